@@ -52,7 +52,7 @@ const ABSENCES: &[Absence] = &[
     Absence {
         folders: &["crates/server/src/services"],
         except: &[],
-        words: &["tonic", "hyper", "h2::", "tokio"],
+        words: &["tonic", "hyper", "http2::", "tokio"],
         reason: "service files do not name what carries gRPC",
     },
     Absence {

@@ -259,6 +259,18 @@ impl Buf for Piece {
         count
     }
 
+    /// Shares the bytes if they are within one part.
+    fn copy_to_bytes(&mut self, count: usize) -> Bytes {
+        if self.prefix_sent < PREFIX_LEN || count > self.first.len() {
+            let mut copy = vec![0; count];
+            self.copy_to_slice(&mut copy);
+            return copy.into();
+        }
+        let shared = self.first.slice(..count);
+        self.advance(count);
+        shared
+    }
+
     fn advance(&mut self, mut count: usize) {
         let of_prefix = count.min(PREFIX_LEN - self.prefix_sent);
         self.prefix_sent += of_prefix;

@@ -4,7 +4,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod descriptors;
-pub mod frames;
+mod frames;
 pub mod framing;
 pub mod handshake;
 pub mod limits;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use http::HeaderMap;
 use tokio::sync::mpsc::Sender;
 
 use crate::otlp::{self, Attribute, Value};
@@ -36,9 +35,12 @@ impl Tracer {
     }
 
     /// Begins the span of a request. Returns `None` if the request is not sampled. The client decides that, if it has sent
-    /// a parent.
-    pub fn begin(self: &Arc<Tracer>, headers: &HeaderMap, name: &str) -> Option<Span> {
-        let header = |name: &str| headers.get(name).map(|value| value.as_bytes());
+    /// a parent. `header` returns the value of a request header.
+    pub fn begin<'a>(
+        self: &Arc<Tracer>,
+        header: impl Fn(&str) -> Option<&'a [u8]>,
+        name: &str,
+    ) -> Option<Span> {
         let parent = header("traceparent").and_then(Parent::parse);
         let trace_id = match parent {
             Some(parent) => (parent.flags & SAMPLED != 0).then_some(parent.trace_id),
@@ -142,19 +144,22 @@ mod tests {
         (Arc::new(Tracer::new(per_million, finished)), queue)
     }
 
-    fn headers(flags: &str) -> HeaderMap {
+    /// Begins the span of a request whose parent has these flags.
+    fn begin_child(tracer: &Arc<Tracer>, flags: &str) -> Option<Span> {
         let parent = format!("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-{flags}");
-        let mut headers = HeaderMap::new();
-        headers.insert("traceparent", parent.parse().unwrap());
-        headers.insert("tracestate", "a=b".parse().unwrap());
-        headers
+        let header = |name: &str| match name {
+            "traceparent" => Some(parent.as_bytes()),
+            "tracestate" => Some(&b"a=b"[..]),
+            _ => None,
+        };
+        tracer.begin(header, "call")
     }
 
     #[test]
     fn the_client_decides_whether_its_request_is_sampled() {
         for (per_million, flags, is_sampled) in [(0, "01", true), (0, "03", true), (1_000_000, "00", false)] {
             let (tracer, _queue) = tracer(per_million, 1);
-            let span = tracer.begin(&headers(flags), "x");
+            let span = begin_child(&tracer, flags);
             assert_eq!(span.is_some(), is_sampled, "{per_million} {flags}");
         }
     }
@@ -173,15 +178,14 @@ mod tests {
             let id = (7 << 64 | last).to_be_bytes();
             assert_eq!(tracer.samples(id), is_sampled, "{per_million} {last}");
         }
-        let none = HeaderMap::new();
-        assert!(tracer(0, 1).0.begin(&none, "x").is_none());
-        assert!(tracer(1_000_000, 1).0.begin(&none, "x").is_some());
+        assert!(tracer(0, 1).0.begin(|_| None, "x").is_none());
+        assert!(tracer(1_000_000, 1).0.begin(|_| None, "x").is_some());
     }
 
     #[test]
     fn spans_name_their_parents() {
         let (tracer, mut queue) = tracer(0, 2);
-        let call = tracer.begin(&headers("01"), "call").unwrap();
+        let call = begin_child(&tracer, "01").unwrap();
         call.child("operation").end();
         call.end();
         let (operation, call) = (queue.try_recv().unwrap(), queue.try_recv().unwrap());
@@ -201,7 +205,7 @@ mod tests {
     fn a_full_queue_drops_new_spans() {
         let (tracer, mut queue) = tracer(1_000_000, 1);
         for name in ["first", "second"] {
-            tracer.begin(&HeaderMap::new(), name).unwrap().end();
+            tracer.begin(|_| None, name).unwrap().end();
         }
         assert_eq!(queue.try_recv().unwrap().name, "first");
         assert!(queue.try_recv().is_err());

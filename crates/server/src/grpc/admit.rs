@@ -2,11 +2,12 @@
 //! valid call get the responses of grpc-go (internal/transport/http2_server.go operateHeaders).
 
 use api::error::{Code, Status};
-use http::{HeaderValue, Response, StatusCode};
+use http::StatusCode;
+use http2::{Head, HeaderBlock};
 use member::frontend;
 use serving::status;
 
-use super::sender::{CONTENT_TYPE, ResponseEncoding, trailers_only};
+use super::sender::ResponseEncoding;
 use crate::http::{HttpRoutes, is_gateway, is_known};
 use crate::services::auth::Bearer;
 
@@ -33,12 +34,9 @@ impl ConnectionPolicy {
     /// Encrypted connections follow embed/serve.go grpcHandlerFunc. On plain-text connections etcd passes
     /// everything to gRPC, which answers 415 to other requests; this server also serves the paths that it knows as
     /// HTTP endpoints.
-    pub(super) fn http_routes(&self, parts: &http::request::Parts) -> Option<HttpRoutes> {
+    pub(super) fn http_routes(&self, target: &str, content_type: &str) -> Option<HttpRoutes> {
         let routes = self.http?;
-        let content_type = parts.headers.get("content-type");
-        let content_type = content_type.and_then(|value| value.to_str().ok());
-        let content_type = content_type.unwrap_or_default();
-        let path = parts.uri.path();
+        let path = target.split_once('?').map_or(target, |(path, _query)| path);
         let is_http = match (self.grpc, self.tls) {
             (false, _) => true,
             (true, true) => !content_type.contains("application/grpc") || is_gateway(path),
@@ -64,17 +62,7 @@ fn is_grpc(content_type: &str) -> bool {
 pub(super) struct Admitted {
     pub(super) context: frontend::Context,
     pub(super) encoding: Option<String>,
-    /// The content type of the response.
-    pub(super) content_type: HeaderValue,
-}
-
-impl Admitted {
-    pub(super) fn response_encoding(&self) -> ResponseEncoding {
-        ResponseEncoding {
-            content_type: self.content_type.clone(),
-            compressed: self.encoding.as_deref() == Some("gzip"),
-        }
-    }
+    pub(super) response_encoding: ResponseEncoding,
 }
 
 /// The response to a request that is not a valid call.
@@ -84,24 +72,18 @@ pub(super) struct Refusal {
 }
 
 impl Refusal {
-    pub(super) fn into_response(self) -> Response<()> {
-        let mut response = trailers_only(CONTENT_TYPE, &Err(self.status));
-        *response.status_mut() = self.http;
-        response
+    pub(super) fn into_response(self) -> HeaderBlock {
+        ResponseEncoding::default().trailers_only(self.http, &Err(self.status))
     }
 }
 
 /// Reads the headers of a request that arrived at `now`.
 pub(super) fn admit(
-    parts: &http::request::Parts,
+    head: &Head,
     policy: &ConnectionPolicy,
     now: api::clock::Instant,
 ) -> Result<Admitted, Refusal> {
-    let header = |name: &str| {
-        let value = parts.headers.get(name)?;
-        std::str::from_utf8(value.as_bytes()).ok()
-    };
-    let content_type = header("content-type").unwrap_or_default();
+    let content_type = head.get("content-type").unwrap_or_default();
     if !is_grpc(content_type) {
         return Err(Refusal {
             http: StatusCode::UNSUPPORTED_MEDIA_TYPE,
@@ -111,7 +93,7 @@ pub(super) fn admit(
             ),
         });
     }
-    let deadline = match header("grpc-timeout").map(status::parse_timeout) {
+    let deadline = match head.get("grpc-timeout").map(status::parse_timeout) {
         None => None,
         Some(Ok(span)) => Some(now + span),
         Some(Err(status)) => {
@@ -121,43 +103,39 @@ pub(super) fn admit(
             });
         }
     };
-    if parts.method != http::Method::POST {
+    let method = head.get(":method").unwrap_or_default();
+    if method != "POST" {
         return Err(Refusal {
             http: StatusCode::METHOD_NOT_ALLOWED,
             status: Status::with(
                 Code::Internal,
-                format!(
-                    "Received a HEADERS frame with :method \"{}\" which should be POST",
-                    parts.method
-                ),
+                format!("Received a HEADERS frame with :method \"{method}\" which should be POST"),
             ),
         });
     }
+    let encoding = head.get("grpc-encoding");
     Ok(Admitted {
         context: frontend::Context {
             deadline,
-            require_leader: header("hasleader") == Some("true"),
+            require_leader: head.get("hasleader") == Some("true"),
             credentials: policy
                 .bearer
-                .credentials(header("token"), header("authorization")),
+                .credentials(head.get("token"), head.get("authorization")),
             client: policy.remote.map(|remote| remote.ip()),
             ..frontend::Context::default()
         },
-        encoding: header("grpc-encoding").map(str::to_string),
-        content_type: response_content_type(content_type),
+        encoding: encoding.map(str::to_string),
+        response_encoding: ResponseEncoding {
+            subtype: subtype(content_type).map(Box::from),
+            compressed: encoding == Some("gzip"),
+        },
     })
 }
 
-/// The content type of the response: it repeats the subtype of the request.
-fn response_content_type(content_type: &str) -> HeaderValue {
-    let rest = content_type.strip_prefix("application/grpc").unwrap_or_default();
-    match rest.get(1..).filter(|subtype| !subtype.is_empty()) {
-        None => CONTENT_TYPE,
-        Some(subtype) => {
-            let whole = HeaderValue::from_str(&format!("application/grpc+{subtype}"));
-            whole.unwrap_or(CONTENT_TYPE)
-        }
-    }
+/// The subtype of the request's content type. The response repeats it.
+fn subtype(content_type: &str) -> Option<&str> {
+    let rest = content_type.strip_prefix("application/grpc")?;
+    rest.get(1..).filter(|subtype| !subtype.is_empty())
 }
 
 #[cfg(test)]
@@ -167,12 +145,12 @@ mod tests {
     #[test]
     fn a_response_repeats_the_content_subtype_of_its_request() {
         for (request, response) in [
-            ("application/grpc", "application/grpc"),
-            ("application/grpc+", "application/grpc"),
-            ("application/grpc+proto", "application/grpc+proto"),
-            ("application/grpc;x", "application/grpc+x"),
+            ("application/grpc", None),
+            ("application/grpc+", None),
+            ("application/grpc+proto", Some("proto")),
+            ("application/grpc;x", Some("x")),
         ] {
-            assert_eq!(response_content_type(request), response);
+            assert_eq!(subtype(request), response);
         }
     }
 
@@ -199,6 +177,7 @@ mod tests {
             (&clear, "/v3/kv/range", "application/json", true),
             (&clear, "/v3/kv/range", GRPC, false),
             (&clear, "/health", "", true),
+            (&clear, "/health?serializable=true", "", true),
             (&clear, "/healthy", "", false),
             (&clear, "/readyz/non_learner", "", true),
             (&tls, "/etcdserverpb.KV/Range", GRPC, false),
@@ -209,11 +188,7 @@ mod tests {
             (&grpc_alone, "/health", "", false),
             (&http_alone, "/etcdserverpb.KV/Range", GRPC, true),
         ] {
-            let request = http::Request::builder()
-                .uri(path)
-                .header("content-type", content_type);
-            let (parts, ()) = request.body(()).unwrap().into_parts();
-            let routes = policy.http_routes(&parts);
+            let routes = policy.http_routes(path, content_type);
             assert_eq!(routes.is_some(), is_http, "{policy:?} {path} {content_type}");
         }
         assert!(clear.counts_pings() && grpc_alone.counts_pings() && !tls.counts_pings());

@@ -5,13 +5,10 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
-use std::time::Instant;
 
 use api::error::{Code, Status};
 use bytes::Bytes;
-use h2::RecvStream;
-use h2::server::SendResponse;
-use http::{HeaderValue, Request};
+use http2::{Head, Reason, Reset, Stream};
 use member::frontend::{self, Method, Shape, Token};
 use member::human_bytes;
 use serving::framing::{Joiner, PREFIX_LEN, Piece, check_encoding};
@@ -23,8 +20,7 @@ use tokio::time::Sleep;
 
 use super::admit::{ConnectionPolicy, admit};
 use super::health_watch::HealthWatch;
-use super::io::ConnectionState;
-use super::sender::{ResponseEncoding, Sender, send_unary, trailers_only};
+use super::sender::Sender;
 use super::trace::CallTrace;
 use super::{http_calls, stats};
 use crate::front::{Front, Owner};
@@ -103,12 +99,12 @@ struct Call {
     started: api::clock::Instant,
     context: frontend::Context,
     encoding: Option<String>,
-    response_encoding: ResponseEncoding,
+    sender: Sender,
     /// The deadline of a stream. The front checks the deadlines of unary calls.
     deadline: Option<Pin<Box<Sleep>>>,
     joiner: Joiner,
-    /// `None` after the client has closed its side.
-    recv: Option<RecvStream>,
+    /// The client has closed its side.
+    has_request_ended: bool,
     /// The request message of a unary call.
     message: Option<Bytes>,
     /// `None` if the call is not sampled, or has ended.
@@ -118,22 +114,19 @@ struct Call {
 
 enum CallState {
     /// A unary call whose request message is incomplete.
-    Reading(SendResponse<Piece>),
+    Reading,
     /// A unary call that waits for the front's response.
-    Waiting(SendResponse<Piece>, Token),
+    Waiting(Token),
     /// A stream of the front, such as a watch.
     Streaming(Streaming),
     /// A stream of the health service. The watch begins with the request message.
-    Watching(Sender, Option<HealthWatch>),
+    Watching(Option<HealthWatch>),
     /// A call of the lock or election service.
-    Recipe(RunningRecipe, Sender),
+    Recipe(RunningRecipe),
 }
 
 struct Streaming {
     token: Token,
-    sender: Sender,
-    /// The front has more responses than the call has taken.
-    more: bool,
     /// The client has sent a message that the front does not accept yet.
     held: bool,
     waker: Waker,
@@ -142,10 +135,9 @@ struct Streaming {
 /// The gRPC calls of one connection.
 pub(super) struct Calls {
     front: Rc<Front>,
-    connection: Rc<ConnectionState>,
     policy: ConnectionPolicy,
     /// The client version of the last call, and its index in the metrics.
-    version: (Option<HeaderValue>, usize),
+    version: (Option<String>, usize),
     message_bytes_max: usize,
     slots: Slab<Call>,
     /// Slots of the unary calls whose request message is incomplete.
@@ -155,12 +147,11 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    pub(super) fn new(front: Rc<Front>, connection: Rc<ConnectionState>, policy: ConnectionPolicy) -> Calls {
+    pub(super) fn new(front: Rc<Front>, policy: ConnectionPolicy) -> Calls {
         Calls {
             message_bytes_max: front.message_bytes_max(),
             version: (None, UNKNOWN_VERSION),
             front,
-            connection,
             policy,
             slots: Slab::new(),
             reading: Vec::new(),
@@ -169,91 +160,58 @@ impl Calls {
         }
     }
 
-    /// When the last bytes arrived.
-    pub(super) fn last_read(&self) -> Instant {
-        self.connection.last_read.get()
-    }
-
-    fn remove(&mut self, slot: usize) {
-        self.slots.try_remove(slot);
-        self.connection.active_streams.set(self.slots.len());
-    }
-
     /// Starts the call of a new request.
-    pub(super) fn open(
-        &mut self,
-        request: Request<RecvStream>,
-        mut respond: SendResponse<Piece>,
-        cx: &mut Context<'_>,
-    ) {
-        let (parts, recv) = request.into_parts();
-        if let Some(routes) = self.policy.http_routes(&parts) {
-            let request = Request::from_parts(parts, recv);
-            let exchange = http_calls::exchange(self.front.clone(), request, respond, routes);
-            let counted = self.connection.clone();
-            counted.http_streams.set(counted.http_streams.get() + 1);
-            tokio::task::spawn_local(async move {
-                exchange.await;
-                counted.http_streams.set(counted.http_streams.get() - 1);
-            });
+    pub(super) fn open(&mut self, head: Head, stream: Stream, cx: &mut Context<'_>) {
+        // gRPC has no query strings: a `?` is part of the method's name.
+        let path = head.get(":path").unwrap_or_default();
+        let content_type = head.get("content-type").unwrap_or_default();
+        if let Some(routes) = self.policy.http_routes(path, content_type) {
+            tokio::task::spawn_local(http_calls::exchange(self.front.clone(), head, stream, routes));
             return;
         }
         let started = self.front.now();
-        let admitted = match admit(&parts, &self.policy, started) {
+        let admitted = match admit(&head, &self.policy, started) {
             Ok(admitted) => admitted,
-            Err(refusal) => {
-                let _ = respond.send_response(refusal.into_response(), true);
-                return;
-            }
+            Err(refusal) => return stream.end(Some(&refusal.into_response())),
         };
-        // gRPC has no query strings: a `?` is part of the method's name.
-        let path = parts.uri.path_and_query().map_or("", |path| path.as_str());
-        let response_encoding = admitted.response_encoding();
+        let sender = Sender::new(stream, admitted.response_encoding);
         let route = match Route::find(path, self.front.common.config.emulated).and_then(|route| {
             check_encoding(admitted.encoding.as_deref())?;
             Ok(route)
         }) {
             Ok(route) => route,
-            Err(refusal) => {
-                let _ =
-                    respond.send_response(trailers_only(response_encoding.content_type, &Err(refusal)), true);
-                return;
-            }
+            Err(refusal) => return sender.end(&Err(refusal)),
         };
         self.front.metrics().started(route);
-        let version = self.version_of(parts.headers.get("client-api-version"));
+        let version = self.version_of(head.get("client-api-version"));
         self.front.metrics().by_version(version, route.shape());
         let deadline = admitted.context.deadline;
         if deadline.is_some_and(|deadline| deadline <= started) {
             self.front.metrics().handled(route, Code::DeadlineExceeded);
-            let head = trailers_only(response_encoding.content_type, &Err(DEADLINE_EXCEEDED));
-            let _ = respond.send_response(head, true);
-            return;
+            return sender.end(&Err(DEADLINE_EXCEEDED));
         }
         let of_stream =
             deadline.filter(|_| matches!(route, Route::Member(_)) && route.shape() != Shape::Unary);
         let tracer = self.front.common.tracer.as_ref();
-        let trace =
-            tracer.and_then(|tracer| CallTrace::begin(tracer, &parts.headers, route, self.policy.local));
+        let trace = tracer.and_then(|tracer| CallTrace::begin(tracer, &head, route, self.policy.local));
         let call = Call {
             route,
             started,
             context: admitted.context,
             encoding: admitted.encoding,
-            response_encoding,
+            sender,
             deadline: of_stream.map(|at| {
                 Box::pin(tokio::time::sleep_until(
                     self.front.common.clock.to_std(at).into(),
                 ))
             }),
             joiner: Joiner::default(),
-            recv: Some(recv),
+            has_request_ended: false,
             message: None,
             trace: Cell::new(trace),
-            state: CallState::Reading(respond),
+            state: CallState::Reading,
         };
         let slot = self.slots.insert(call);
-        self.connection.active_streams.set(self.slots.len());
         match (route, route.shape()) {
             (Route::Recipe(_), _) | (_, Shape::Unary) => {
                 if self.read_unary(slot, cx) {
@@ -271,13 +229,7 @@ impl Calls {
 
     /// Resets a call with `REFUSED_STREAM`, which lets the client retry it.
     fn refuse(&mut self, slot: usize) {
-        if let Some(Call {
-            state: CallState::Reading(respond),
-            ..
-        }) = self.slots.get_mut(slot)
-        {
-            respond.send_reset(h2::Reason::REFUSED_STREAM);
-        }
+        self.slots[slot].sender.stream.reset(Reason::RefusedStream);
         self.drop_call(slot);
     }
 
@@ -333,23 +285,14 @@ impl Calls {
             }
             Route::Recipe(recipe) => {
                 let recipe = RunningRecipe::start(&self.front, recipe, message, call.context.clone());
-                let response_encoding = call.response_encoding.clone();
-                take_mut(&mut call.state, |state| match state {
-                    CallState::Reading(respond) => {
-                        CallState::Recipe(recipe, Sender::New(respond, response_encoding))
-                    }
-                    other => other,
-                });
+                call.state = CallState::Recipe(recipe);
                 return self.run_recipe(slot);
             }
         };
         match result {
             Ok(result) => self.finish_unary(slot, result),
             Err(token) => {
-                take_mut(&mut call.state, |state| match state {
-                    CallState::Reading(respond) => CallState::Waiting(respond, token),
-                    other => other,
-                });
+                call.state = CallState::Waiting(token);
                 self.drop_if_reset(slot);
             }
         }
@@ -358,30 +301,23 @@ impl Calls {
     /// Drops a waiting unary call if its client has cancelled it. Without this check the call might wait forever.
     fn drop_if_reset(&mut self, slot: usize) {
         let waker = self.waker(slot);
-        if let Some(Call {
-            state: CallState::Waiting(respond, _),
-            ..
-        }) = self.slots.get_mut(slot)
-            && respond.poll_reset(&mut Context::from_waker(&waker)).is_ready()
-        {
+        let stream = &self.slots[slot].sender.stream;
+        if stream.poll_reset(&mut Context::from_waker(&waker)).is_ready() {
             self.drop_call(slot);
         }
     }
 
     fn finish_unary(&mut self, slot: usize, result: Result<Bytes, Status>) {
-        let Some(call) = self.slots.try_remove(slot) else {
+        let Some(mut call) = self.slots.try_remove(slot) else {
             return;
         };
-        self.connection.active_streams.set(self.slots.len());
         self.ended(&call, result.as_ref().err());
         self.front
             .metrics()
             .response(call.route, &result, call.message.is_some());
         self.log_stats(&call, &result);
-        if let CallState::Reading(respond) | CallState::Waiting(respond, _) = call.state {
-            // Ignore an error: it means that the client has disconnected.
-            let _ = send_unary(respond, call.response_encoding, result);
-        }
+        let result = result.map(|message| call.sender.send(Piece::new(message)));
+        call.sender.end(&result);
     }
 
     /// Records the end of a call in the metrics and its trace.
@@ -446,14 +382,13 @@ impl Calls {
 
     /// The metrics index of a client version. Consecutive calls mostly have the same version, so the last one is
     /// cached.
-    fn version_of(&mut self, version: Option<&HeaderValue>) -> usize {
-        if self.version.0.as_ref() != version {
-            let text = version.map(|version| version.to_str().unwrap_or_default());
-            let number = match text {
+    fn version_of(&mut self, version: Option<&str>) -> usize {
+        if self.version.0.as_deref() != version {
+            let number = match version {
                 None => UNKNOWN_VERSION,
                 Some(text) => self.front.common.metrics.version_number(text),
             };
-            self.version = (version.cloned(), number);
+            self.version = (version.map(str::to_owned), number);
         }
         self.version.1
     }
@@ -488,29 +423,27 @@ impl Calls {
         let mut cx = Context::from_waker(&waker);
         loop {
             let Some(Call {
-                state: CallState::Recipe(recipe, sender),
+                state: CallState::Recipe(recipe),
+                sender,
                 ..
             }) = self.slots.get_mut(slot)
             else {
                 return;
             };
-            if sender.is_reset(&mut cx) {
+            if sender.stream.poll_reset(&mut cx).is_ready() {
                 return self.drop_call(slot);
             }
-            if !sender.has_capacity(&mut cx) {
+            if sender.stream.poll_capacity(&mut cx).is_pending() {
                 return;
             }
             let Poll::Ready(Some(polled)) = recipe.poll_next(&mut cx) else {
                 return;
             };
-            let mut is_reset = false;
             for frame in polled.frames {
-                is_reset |= sender.send(Piece::from_parts(frame.parts)).is_err();
+                sender.send(Piece::from_parts(frame.parts));
             }
-            match polled.end {
-                _ if is_reset => return self.drop_call(slot),
-                Some(end) => return self.end_stream(slot, &end),
-                None => {}
+            if let Some(end) = polled.end {
+                return self.end_stream(slot, &end);
             }
         }
     }
@@ -525,41 +458,27 @@ impl Calls {
                 Some(self.front.stream_open(&owner, slot, method, call.context.clone()))
             }
         };
-        let refused = matches!(opened, Some(Err(_)));
-        let response_encoding = call.response_encoding.clone();
-        take_mut(&mut call.state, |state| match (state, opened) {
-            (CallState::Reading(respond), None) => {
-                CallState::Watching(Sender::New(respond, response_encoding), None)
-            }
-            (CallState::Reading(respond), Some(Ok(token))) => CallState::Streaming(Streaming {
+        call.state = match opened {
+            None => CallState::Watching(None),
+            Some(Ok(token)) => CallState::Streaming(Streaming {
                 token,
-                sender: Sender::New(respond, response_encoding),
-                more: false,
                 held: false,
                 waker: waker.clone(),
             }),
-            (CallState::Reading(respond), Some(Err(status))) => {
-                let mut sender = Sender::New(respond, response_encoding);
+            Some(Err(status)) => {
                 self.front.metrics().handled(call.route, status.code);
                 if let Some(trace) = call.trace.take() {
                     trace.end(Some(&status));
                 }
-                sender.end(&Err(status));
-                CallState::Watching(sender, None)
+                return self.slots.remove(slot).sender.end(&Err(status));
             }
-            (state, _) => state,
-        });
-        if refused {
-            self.remove(slot);
-        } else {
-            self.run_stream(slot, &waker);
-        }
+        };
+        self.run_stream(slot, &waker);
     }
 
     /// Passes the requests of a stream to the front, then sends the responses.
     fn run_stream(&mut self, slot: usize, waker: &Waker) {
         let mut cx = Context::from_waker(waker);
-        let mut over = false;
         loop {
             let Some(call) = self.slots.get_mut(slot) else {
                 return;
@@ -568,8 +487,10 @@ impl Calls {
             if deadline.is_some_and(|deadline| deadline.as_mut().poll(&mut cx).is_ready()) {
                 return self.end_stream(slot, &Err(DEADLINE_EXCEEDED));
             }
-            if call.recv.is_none() {
-                over |= call.sender().is_some_and(|sender| sender.is_reset(&mut cx));
+            if call.sender.stream.poll_reset(&mut cx).is_ready() {
+                return self.drop_call(slot);
+            }
+            if call.has_request_ended {
                 break;
             }
             if let CallState::Streaming(streaming) = &mut call.state {
@@ -590,21 +511,15 @@ impl Calls {
                     self.end_stream(slot, &Err(status));
                     return;
                 }
-                Read::Reset => {
-                    over = true;
-                    break;
-                }
+                Read::Reset => return self.drop_call(slot),
             }
         }
-        if over {
-            return self.drop_call(slot);
-        }
         if let Some(call) = self.slots.get_mut(slot)
-            && let CallState::Watching(sender, Some(watch)) = &mut call.state
+            && let CallState::Watching(Some(watch)) = &mut call.state
             && let Some(response) = watch.poll_change(self.front.is_serving(), &mut cx)
         {
             self.front.metrics().sent(call.route, response.len());
-            drop(sender.send(Piece::new(response)));
+            call.sender.send(Piece::new(response));
         }
         self.send_stream(slot);
     }
@@ -620,19 +535,13 @@ impl Calls {
             trace.request(call.route, &message);
         }
         match (&mut call.state, call.route) {
-            (CallState::Streaming(streaming), Route::Member(method)) => {
-                self.front.stream_message(streaming.token, message);
-                // A call with a single request can respond at once.
-                if method.shape() == Shape::ServerStream {
-                    streaming.more = true;
-                }
-            }
-            (CallState::Watching(sender, watch), Route::Health(method)) => {
+            (CallState::Streaming(streaming), _) => self.front.stream_message(streaming.token, message),
+            (CallState::Watching(watch), Route::Health(method)) => {
                 match health::respond(method, message.clone(), serving) {
                     Ok(response) => {
                         *watch = Some(HealthWatch::start(message, response.clone()));
                         self.front.metrics().sent(call.route, response.len());
-                        drop(sender.send(Piece::new(response)));
+                        call.sender.send(Piece::new(response));
                     }
                     Err(status) => self.end_stream(slot, &Err(status)),
                 }
@@ -656,6 +565,7 @@ impl Calls {
         loop {
             let Some(Call {
                 state: CallState::Streaming(streaming),
+                sender,
                 route,
                 trace,
                 ..
@@ -664,34 +574,26 @@ impl Calls {
                 return;
             };
             let mut cx = Context::from_waker(&streaming.waker);
-            if !streaming.sender.has_capacity(&mut cx) {
-                // The stream must be polled again when the client accepts more.
-                streaming.more = true;
+            if sender.stream.is_reset() {
+                return self.drop_call(slot);
+            }
+            if sender.stream.poll_capacity(&mut cx).is_pending() {
                 return;
             }
             let polled = self.front.stream_poll(streaming.token);
-            streaming.more = polled.more;
             if let Some(trace) = trace.get_mut()
                 && !polled.frames.is_empty()
             {
                 trace.response(*route);
             }
-            let mut is_reset = false;
             for frame in polled.frames {
                 self.front.metrics().sent(*route, frame.len());
-                is_reset |= streaming.sender.send(Piece::from_parts(frame.parts)).is_err();
+                sender.send(Piece::from_parts(frame.parts));
             }
             if let Some(result) = polled.end {
-                streaming.sender.end(&result);
-                if let Some(call) = self.slots.get(slot) {
-                    self.ended(call, result.as_ref().err());
-                }
-                self.remove(slot);
-                return;
-            }
-            if is_reset {
-                self.drop_call(slot);
-                return;
+                let call = self.slots.remove(slot);
+                self.ended(&call, result.as_ref().err());
+                return call.sender.end(&result);
             }
             if streaming.held && self.front.stream_is_ready(streaming.token) {
                 streaming.waker.wake_by_ref();
@@ -704,37 +606,30 @@ impl Calls {
 
     /// Ends a stream for a reason outside the front, such as its deadline.
     fn end_stream(&mut self, slot: usize, result: &Result<(), Status>) {
-        if let Some(call) = self.slots.get(slot) {
-            self.ended(call, result.as_ref().err());
+        let Some(call) = self.slots.try_remove(slot) else {
+            return;
+        };
+        self.ended(&call, result.as_ref().err());
+        if let CallState::Streaming(streaming) = &call.state {
+            self.front.stream_close(streaming.token);
         }
-        if let Some(call) = self.slots.get_mut(slot) {
-            match &mut call.state {
-                CallState::Streaming(streaming) => {
-                    self.front.stream_close(streaming.token);
-                    streaming.sender.end(result);
-                }
-                CallState::Watching(sender, _) | CallState::Recipe(_, sender) => sender.end(result),
-                CallState::Reading(_) | CallState::Waiting(..) => {}
-            }
-        }
-        self.remove(slot);
+        call.sender.end(result);
     }
 
     /// Removes a call that its client has cancelled.
     fn drop_call(&mut self, slot: usize) {
-        if let Some(call) = self.slots.get(slot) {
-            self.cancelled(call);
+        if let Some(call) = self.slots.try_remove(slot) {
+            self.cancelled(&call);
         }
-        self.remove(slot);
     }
 
     fn cancelled(&self, call: &Call) {
         const CANCELED: Status = Status::new(Code::Canceled, "context canceled");
         self.ended(call, Some(&CANCELED));
         match &call.state {
-            CallState::Waiting(_, token) => self.front.cancel(*token),
+            CallState::Waiting(token) => self.front.cancel(*token),
             CallState::Streaming(streaming) => self.front.stream_close(streaming.token),
-            CallState::Reading(_) | CallState::Watching(..) | CallState::Recipe(..) => {}
+            CallState::Reading | CallState::Watching(..) | CallState::Recipe(..) => {}
         }
     }
 
@@ -748,7 +643,7 @@ impl Calls {
                 CallEvent::Reply(slot, token, result) => {
                     // The call may have been cancelled in the meantime, and its slot reused.
                     let state = self.slots.get(slot).map(|call| &call.state);
-                    if matches!(state, Some(CallState::Waiting(_, waiting)) if *waiting == token) {
+                    if matches!(state, Some(CallState::Waiting(waiting)) if *waiting == token) {
                         self.finish_unary(slot, result);
                     }
                 }
@@ -773,7 +668,7 @@ impl Calls {
                 }
                 Some(CallState::Recipe(..)) => self.run_recipe(slot),
                 Some(CallState::Waiting(..)) => self.drop_if_reset(slot),
-                Some(CallState::Reading(_)) | None => {}
+                Some(CallState::Reading) | None => {}
             }
         }
     }
@@ -832,18 +727,12 @@ impl Call {
                 Ok(None) => {}
                 Err(status) => return Read::Invalid(status),
             }
-            let Some(recv) = &mut self.recv else {
-                return Read::End;
-            };
-            match recv.poll_data(cx) {
+            match self.sender.stream.poll_data(cx) {
                 Poll::Pending => return Read::Pending,
-                Poll::Ready(Some(Ok(piece))) => {
-                    let _ = recv.flow_control().release_capacity(piece.len());
-                    self.joiner.push(piece);
-                }
-                Poll::Ready(Some(Err(_))) => return Read::Reset,
-                Poll::Ready(None) => {
-                    self.recv = None;
+                Poll::Ready(Ok(Some(piece))) => self.joiner.push(piece),
+                Poll::Ready(Err(Reset)) => return Read::Reset,
+                Poll::Ready(Ok(None)) => {
+                    self.has_request_ended = true;
                     return match self.joiner.left() {
                         0 => Read::End,
                         left => Read::Truncated(left < PREFIX_LEN),
@@ -852,18 +741,4 @@ impl Call {
             }
         }
     }
-
-    fn sender(&mut self) -> Option<&mut Sender> {
-        match &mut self.state {
-            CallState::Streaming(streaming) => Some(&mut streaming.sender),
-            CallState::Watching(sender, _) | CallState::Recipe(_, sender) => Some(sender),
-            CallState::Reading(_) | CallState::Waiting(..) => None,
-        }
-    }
-}
-
-/// Replaces a state by one that is made from it.
-fn take_mut(state: &mut CallState, change: impl FnOnce(CallState) -> CallState) {
-    let old = std::mem::replace(state, CallState::Watching(Sender::Ended, None));
-    *state = change(old);
 }

@@ -1,29 +1,30 @@
 //! Serves one HTTP/2 connection in a single task, which reads requests, calls the front and writes responses. gRPC
 //! calls need no task or timer of their own, which keeps unary calls cheap. Each HTTP request gets its own task.
 
-use std::future::Future;
-use std::pin::Pin;
+use std::future::{Future, poll_fn};
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use h2::server::Connection;
-use serving::framing::Piece;
-use serving::limits::{HEADERS_MAX, RESETS_MAX, STREAMS_MAX};
+use http2::{Connection, Event, Limits, Reason};
+use serving::limits::{HEADERS_MAX, STREAMS_MAX};
 use serving::pings::Strikes;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::Sleep;
 
 use super::admit::ConnectionPolicy;
 use super::calls::Calls;
 use super::debug;
-use super::io::{ConnectionState, H2Socket, WriteBuffer};
 use crate::front::Front;
 
-/// Flow-control window of a stream for requests. A request of the largest size needs few window updates.
-const STREAM_WINDOW: u32 = 1 << 20;
-/// Flow-control window of a connection: the bytes that the server may have to buffer for one client.
-const CONNECTION_WINDOW: u32 = 8 << 20;
+/// The size of one read. The buffer is on the stack, so an idle connection has none.
+const READ_BYTES: usize = 32 << 10;
+
+/// Go clients look for this text.
+const TOO_MANY_PINGS: http2::Error = http2::Error::new(Reason::EnhanceYourCalm, "too_many_pings");
 
 /// When the server pings if `--grpc-keepalive-interval` or `--grpc-keepalive-timeout` is 0. In that case embed/etcd.go sets
 /// no policy, and this default of grpc-go applies (internal/transport/defaults.go).
@@ -34,6 +35,8 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the response to a ping may wait for other bytes to the client. Go clients send a ping after each response, so
 /// most pongs travel with the next response, and cost neither side a system call.
 const PONG_DELAY: Duration = Duration::from_millis(10);
+/// A client that has received this much since its last ping may be measuring the connection, so its pong does not wait.
+const MEASURED_BYTES_MIN: usize = 16 << 10;
 
 /// How long the last write may take before the connection is closed.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,61 +50,144 @@ where
     let strikes = policy
         .counts_pings()
         .then(|| Strikes::new(config.grpc_keepalive_min_time));
-    let state = ConnectionState::new(Instant::now(), strikes);
-    let h2_socket = H2Socket::new(socket, state.clone());
-    let write_buffer = h2_socket.write_buffer();
-    let mut builder = h2::server::Builder::new();
-    builder
-        .initial_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_header_list_size(HEADERS_MAX)
-        .max_concurrent_streams(config.max_concurrent_streams.min(STREAMS_MAX))
-        .max_pending_accept_reset_streams(RESETS_MAX)
-        .max_local_error_reset_streams(Some(RESETS_MAX));
-    let handshake = {
-        let mut handshake = std::pin::pin!(builder.handshake::<_, Piece>(h2_socket));
-        std::future::poll_fn(|cx| {
-            state.begin_turn();
-            let shaken = handshake.as_mut().poll(cx);
-            // Send the server's settings. No task flushes the buffer yet.
-            let _ = write_buffer.poll_drain(cx);
-            shaken
-        })
-        .await
-    };
-    let Ok(mut connection) = handshake else {
-        return;
-    };
     let (interval, timeout) = match (config.grpc_keepalive_interval, config.grpc_keepalive_timeout) {
         (Duration::ZERO, _) | (_, Duration::ZERO) => (KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT),
         // grpc-go's server pings at most once a second: server.go KeepaliveParams.
         (interval, timeout) => (interval.max(Duration::from_secs(1)), timeout),
     };
-    let keepalive = Keepalive::new(&mut connection, interval, timeout);
-    let calls = Calls::new(front.clone(), state.clone(), policy);
-    let stopped = {
-        let front = front.clone();
-        Box::pin(async move { front.stopped().await })
-    };
-    Task {
-        connection,
-        state,
-        write_buffer: write_buffer.clone(),
-        calls,
-        keepalive,
+    let mut task = Task {
+        socket,
+        connection: Connection::new(Limits {
+            streams_max: config.max_concurrent_streams.min(STREAMS_MAX),
+            header_bytes_max: HEADERS_MAX,
+        }),
+        calls: Calls::new(front.clone(), policy),
+        last_read: Instant::now(),
+        keepalive: Keepalive::new(interval, timeout),
+        strikes,
         pong_delay: PongDelay::default(),
-        stopped: Some(stopped),
-    }
+        pong_may_wait: true,
+    };
+    let mut stopped = pin!(front.stopped());
+    let mut is_stopping = false;
+    // One poll is enough to wake this task when the server stops.
+    let _ = poll_fn(|cx| Poll::Ready(stopped.as_mut().poll(cx))).await;
+    // An error means that the client has gone.
+    let _ = poll_fn(|cx| {
+        if front.is_stopping() && !std::mem::replace(&mut is_stopping, true) {
+            task.connection.shut_down();
+            task.calls.end_streams();
+        }
+        task.poll_turn(cx)
+    })
     .await;
-    // Send the last frames, which may say why the connection ends.
-    let last_frames = std::future::poll_fn(|cx| write_buffer.poll_drain(cx));
-    let _ = tokio::time::timeout(LAST_WRITE_TIMEOUT, last_frames).await;
+    let _ = tokio::time::timeout(LAST_WRITE_TIMEOUT, task.close()).await;
+}
+
+struct Task<S> {
+    socket: S,
+    connection: Connection,
+    calls: Calls,
+    /// When the last bytes arrived.
+    last_read: Instant,
+    keepalive: Keepalive,
+    /// `None` if the client may ping at any rate.
+    strikes: Option<Strikes>,
+    pong_delay: PongDelay,
+    /// The socket is flushed, and the client does not measure the connection.
+    pong_may_wait: bool,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Task<S> {
+    /// Reads requests, runs the calls, and writes all their responses together. Is ready when the connection ends.
+    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.connection.begin_turn();
+        let waits_for_input = self.poll_read(cx)?.is_pending();
+        while let Some(event) = self.connection.next_event() {
+            self.handle(event, cx);
+        }
+        self.calls.run(cx);
+        if self.keepalive.poll(&mut self.connection, self.last_read, cx) {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        let may_wait = self.pong_may_wait && self.connection.has_only_pongs();
+        if !self.pong_delay.holds(may_wait, self.last_read, cx) {
+            self.pong_may_wait = poll_flush(&mut self.connection, &mut self.socket, cx)?.is_ready();
+        }
+        if self.connection.is_finished() {
+            return Poll::Ready(Ok(()));
+        }
+        let has_work = self.connection.end_turn(cx.waker());
+        if has_work || (!waits_for_input && self.connection.wants_input()) {
+            // Unlike a plain wake-up, this lets the runtime look at the other sockets first.
+            let _ = pin!(tokio::task::yield_now()).poll(cx);
+        }
+        Poll::Pending
+    }
+
+    /// Reads until the connection wants no more input.
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut buffer = [MaybeUninit::uninit(); READ_BYTES];
+        while self.connection.wants_input() {
+            let mut buffer = ReadBuf::uninit(&mut buffer);
+            ready!(Pin::new(&mut self.socket).poll_read(cx, &mut buffer))?;
+            if buffer.filled().is_empty() {
+                return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+            }
+            self.last_read = Instant::now();
+            self.connection.receive(buffer.filled());
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn handle(&mut self, event: Event, cx: &mut Context<'_>) {
+        match event {
+            Event::Request(head, stream) => {
+                debug::print_headers(&head);
+                self.calls.open(head, stream, cx);
+            }
+            Event::Ping {
+                response_bytes,
+                is_idle,
+            } => {
+                self.pong_may_wait &= response_bytes < MEASURED_BYTES_MIN;
+                if let Some(strikes) = &mut self.strikes
+                    && strikes.ping(self.last_read, response_bytes > 0, is_idle)
+                {
+                    self.connection.fail(TOO_MANY_PINGS);
+                }
+            }
+        }
+    }
+
+    /// Sends the last frames, which may say why the connection ends.
+    async fn close(mut self) -> io::Result<()> {
+        // The client must see a lost connection, and not the reset of each call.
+        self.connection.close();
+        drop(self.calls);
+        poll_fn(|cx| poll_flush(&mut self.connection, &mut self.socket, cx)).await?;
+        self.socket.shutdown().await
+    }
+}
+
+fn poll_flush(
+    connection: &mut Connection,
+    socket: &mut (impl AsyncWrite + Unpin),
+    cx: &mut Context<'_>,
+) -> Poll<io::Result<()>> {
+    let mut socket = Pin::new(socket);
+    ready!(connection.poll_write(|slices| match slices {
+        // `send` costs the kernel less than `writev`.
+        [slice] => socket.as_mut().poll_write(cx, slice),
+        _ => socket.as_mut().poll_write_vectored(cx, slices),
+    }))?;
+    // An encrypted socket may still hold bytes that the kernel did not accept.
+    socket.poll_flush(cx)
 }
 
 /// Pings the client after `--grpc-keepalive-interval` without incoming bytes, and waits `--grpc-keepalive-timeout`
 /// for a response.
 struct Keepalive {
-    ping_pong: Option<h2::PingPong>,
     interval: Duration,
     timeout: Duration,
     pinged: Option<Instant>,
@@ -109,16 +195,8 @@ struct Keepalive {
 }
 
 impl Keepalive {
-    fn new<S>(
-        connection: &mut Connection<H2Socket<S>, Piece>,
-        interval: Duration,
-        timeout: Duration,
-    ) -> Keepalive
-    where
-        S: AsyncRead + AsyncWrite + Unpin,
-    {
+    fn new(interval: Duration, timeout: Duration) -> Keepalive {
         Keepalive {
-            ping_pong: connection.ping_pong(),
             interval,
             timeout,
             pinged: None,
@@ -127,11 +205,7 @@ impl Keepalive {
     }
 
     /// Returns true if the client did not respond in time.
-    fn poll(&mut self, last_read: Instant, cx: &mut Context<'_>) -> bool {
-        let Some(ping_pong) = &mut self.ping_pong else {
-            return false;
-        };
-        let _ = ping_pong.poll_pong(cx);
+    fn poll(&mut self, connection: &mut Connection, last_read: Instant, cx: &mut Context<'_>) -> bool {
         while self.timer.as_mut().poll(cx).is_ready() {
             let now = Instant::now();
             if self.pinged.is_some_and(|pinged| last_read >= pinged) {
@@ -140,7 +214,7 @@ impl Keepalive {
             let next = match self.pinged {
                 Some(_) => return true,
                 None if now.saturating_duration_since(last_read) >= self.interval => {
-                    let _ = ping_pong.send_ping(h2::Ping::opaque());
+                    connection.ping();
                     self.pinged = Some(now);
                     now + self.timeout
                 }
@@ -176,56 +250,5 @@ impl PongDelay {
             self.is_waiting = false;
         }
         self.is_waiting
-    }
-}
-
-struct Task<S> {
-    connection: Connection<H2Socket<S>, Piece>,
-    state: Rc<ConnectionState>,
-    write_buffer: Rc<WriteBuffer<S>>,
-    calls: Calls,
-    keepalive: Keepalive,
-    pong_delay: PongDelay,
-    /// `None` after the client was told that the server stops.
-    stopped: Option<Pin<Box<dyn Future<Output = ()>>>>,
-}
-
-impl<S: AsyncRead + AsyncWrite + Unpin> Future for Task<S> {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let this = &mut *self;
-        this.state.begin_turn();
-        if this.keepalive.poll(this.calls.last_read(), cx) {
-            return Poll::Ready(());
-        }
-        if let Some(stopped) = &mut this.stopped
-            && stopped.as_mut().poll(cx).is_ready()
-        {
-            this.stopped = None;
-            this.connection.graceful_shutdown();
-            this.calls.end_streams();
-        }
-        this.calls.run(cx);
-        loop {
-            // Drives the connection: it reads, and writes the responses of the calls. Responses that are made below
-            // wake this task again, so one flush carries all responses of a round.
-            match this.connection.poll_accept(cx) {
-                Poll::Ready(Some(Ok((request, respond)))) => {
-                    debug::print_headers(&request);
-                    this.calls.open(request, respond, cx);
-                }
-                Poll::Ready(Some(Err(_)) | None) => return Poll::Ready(()),
-                Poll::Pending => break,
-            }
-        }
-        let may_wait = this.write_buffer.has_only_pongs() && !this.state.is_measured.get();
-        if this.pong_delay.holds(may_wait, this.state.last_read.get(), cx) {
-            return Poll::Pending;
-        }
-        match this.write_buffer.poll_drain(cx) {
-            Poll::Ready(Err(_)) => Poll::Ready(()),
-            Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
-        }
     }
 }

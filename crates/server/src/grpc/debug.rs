@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 use std::sync::LazyLock;
 
-use http::Request;
+use http2::Head;
 
 /// The environment variable with the settings of Go's runtime.
 const VARIABLE: &str = "GODEBUG";
@@ -22,38 +22,26 @@ fn is_enabled(settings: &str) -> bool {
 }
 
 /// Prints the headers of a request, if enabled.
-pub(super) fn print_headers<B>(request: &Request<B>) {
+pub(super) fn print_headers(head: &Head) {
     if *IS_ENABLED {
         // Standard error may be closed.
-        let _ = std::io::stderr().write_all(lines(request).as_bytes());
+        let _ = std::io::stderr().write_all(lines(head.fields()).as_bytes());
     }
 }
 
 /// golang.org/x/net/http2/frame.go, readMetaFrame.
-fn lines<B>(request: &Request<B>) -> String {
-    let uri = request.uri();
-    let path = uri.path_and_query().map_or("", |path| path.as_str());
-    let pseudo = [
-        (":method", request.method().as_str()),
-        (":scheme", uri.scheme_str().unwrap_or_default()),
-        (":path", path),
-        (":authority", uri.authority().map_or("", |name| name.as_str())),
-    ];
+fn lines<'a>(fields: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> String {
     let mut text = String::new();
-    let mut line = |name: &str, value: &str| {
+    for (name, value) in fields {
+        let name = String::from_utf8_lossy(name);
+        let value = match SECRET.contains(&&*name) {
+            true => "(not shown)".into(),
+            false => String::from_utf8_lossy(value),
+        };
         let _ = writeln!(
             text,
             "http2: decoded hpack field header field {name:?} = {value:?}"
         );
-    };
-    for (name, value) in pseudo.iter().filter(|(_, value)| !value.is_empty()) {
-        line(name, value);
-    }
-    for (name, value) in request.headers() {
-        match SECRET.contains(&name.as_str()) {
-            true => line(name.as_str(), "(not shown)"),
-            false => line(name.as_str(), &String::from_utf8_lossy(value.as_bytes())),
-        }
     }
     text
 }
@@ -76,17 +64,23 @@ mod tests {
 
     #[test]
     fn headers_are_printed_in_the_format_of_go() {
-        let request = Request::post("http://localhost:20000/etcdserverpb.KV/Put")
-            .header("te", "trailers")
-            .header("token", "secret")
-            .body(())
-            .unwrap();
+        let fields = [
+            (":method", "POST"),
+            (":scheme", "http"),
+            (":path", "/etcdserverpb.KV/Put"),
+            (":authority", "localhost:20000"),
+            ("te", "trailers"),
+            ("token", "secret"),
+        ];
+        let fields = fields
+            .iter()
+            .map(|(name, value)| (name.as_bytes(), value.as_bytes()));
         let expect = "http2: decoded hpack field header field \":method\" = \"POST\"\n\
                       http2: decoded hpack field header field \":scheme\" = \"http\"\n\
                       http2: decoded hpack field header field \":path\" = \"/etcdserverpb.KV/Put\"\n\
                       http2: decoded hpack field header field \":authority\" = \"localhost:20000\"\n\
                       http2: decoded hpack field header field \"te\" = \"trailers\"\n\
                       http2: decoded hpack field header field \"token\" = \"(not shown)\"\n";
-        assert_eq!(lines(&request), expect);
+        assert_eq!(lines(fields), expect);
     }
 }

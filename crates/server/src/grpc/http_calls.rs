@@ -1,7 +1,6 @@
 //! Serves one HTTP request on a stream of an HTTP/2 connection, in its own task. The connection belongs to `grpc`.
 //! The handlers are those of HTTP/1.1.
 
-use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -9,36 +8,48 @@ use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use h2::server::SendResponse;
-use h2::{RecvStream, SendStream};
 use http::header::{CONTENT_LENGTH, DATE};
-use http::{HeaderValue, Method, Request, Response};
+use http::{HeaderValue, Method, Request, Response, Uri, Version};
+use http2::{Head, HeaderBlock, Reason, Stream};
 use hyper::body::Body as _;
-use serving::framing::Piece;
 
+use super::sender::with_headers;
 use crate::front::Front;
 use crate::http::{Body, HttpRoutes, Inbound, respond};
 
 /// Responds to a request. Ends early if the client resets the stream.
-pub async fn exchange(
-    front: Rc<Front>,
-    request: Request<RecvStream>,
-    mut responder: SendResponse<Piece>,
-    routes: HttpRoutes,
-) {
-    let bodyless = request.method() == Method::HEAD;
-    let (head, body) = request.into_parts();
-    let shared_body = Rc::new(RefCell::new(body));
-    let request = Request::from_parts(head, Inbound::Http2(shared_body.clone()));
-    let response = tokio::select! {
-        response = respond(front.clone(), request, routes) => response,
-        _ = poll_fn(|cx| responder.poll_reset(cx)) => return,
+pub async fn exchange(front: Rc<Front>, head: Head, stream: Stream, routes: HttpRoutes) {
+    let stream = Rc::new(stream);
+    let Some(request) = request(&head, Inbound::Http2(stream.clone())) else {
+        return stream.reset(Reason::Protocol);
     };
-    send(response, responder, bodyless).await;
+    let bodyless = request.method() == Method::HEAD;
+    let response = tokio::select! {
+        biased;
+        () = poll_fn(|cx| stream.poll_reset(cx)) => return,
+        response = respond(front.clone(), request, routes) => response,
+    };
+    send(response, &stream, bodyless).await;
     tokio::select! {
-        () = drain(Inbound::Http2(shared_body)) => {}
+        () = drain(Inbound::Http2(stream)) => {}
         () = front.stopped() => {}
     }
+}
+
+/// Returns `None` if the method or the URI is malformed.
+fn request(head: &Head, body: Inbound) -> Option<Request<Inbound>> {
+    let mut uri = Uri::builder().path_and_query(head.get(":path")?);
+    if let Some((_, authority)) = head.fields().find(|(name, _)| name == b":authority") {
+        uri = uri.scheme(head.get(":scheme")?).authority(authority);
+    }
+    let mut request = Request::builder()
+        .version(Version::HTTP_2)
+        .method(head.get(":method")?)
+        .uri(uri.build().ok()?);
+    for (name, value) in head.fields().filter(|(name, _)| !name.starts_with(b":")) {
+        request = request.header(name, value);
+    }
+    request.body(body).ok()
 }
 
 /// Reads the rest of the request body: a client that is still sending would take the end of its stream for an
@@ -54,26 +65,20 @@ async fn drain(mut body: Inbound) {
     }
 }
 
-async fn send(response: Response<Body>, mut responder: SendResponse<Piece>, bodyless: bool) {
+async fn send(response: Response<Body>, stream: &Stream, bodyless: bool) {
     let (head, mut body) = head_and_body(response);
-    let no_more = bodyless || body.is_end_stream();
-    // An error means that the client has gone.
-    let Ok(mut stream) = responder.send_response(head, no_more) else {
-        return;
-    };
-    if no_more {
-        return;
+    if bodyless || body.is_end_stream() {
+        return stream.end(Some(&head));
     }
-    while let Some(bytes) = poll_fn(|cx| next(&mut stream, &mut body, cx)).await {
-        if stream.send_data(Piece::raw(bytes), false).is_err() {
-            return;
-        }
+    stream.send_headers(&head);
+    while let Some(bytes) = poll_fn(|cx| next(stream, &mut body, cx)).await {
+        stream.send_data(bytes);
     }
-    let _ = stream.send_data(Piece::raw(Bytes::new()), true);
+    stream.end(None);
 }
 
 /// Adds the headers that hyper adds to HTTP/1.1 responses by itself.
-fn head_and_body(response: Response<Body>) -> (Response<()>, Body) {
+fn head_and_body(response: Response<Body>) -> (HeaderBlock, Body) {
     let (mut parts, body) = response.into_parts();
     if let Some(length) = body.size_hint().exact() {
         parts.headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
@@ -82,22 +87,17 @@ fn head_and_body(response: Response<Body>) -> (Response<()>, Body) {
     if let Ok(now) = HeaderValue::from_str(&now) {
         parts.headers.insert(DATE, now);
     }
-    (Response::from_parts(parts, ()), body)
+    let status = HeaderBlock::response(parts.status.as_u16());
+    (with_headers(status, &parts.headers), body)
 }
 
 /// The next bytes of the body, once the client accepts more. `None` at the end, or if the client has reset the
 /// stream.
-fn next(stream: &mut SendStream<Piece>, body: &mut Body, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+fn next(stream: &Stream, body: &mut Body, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
     if stream.poll_reset(cx).is_ready() {
         return Poll::Ready(None);
     }
-    stream.reserve_capacity(1);
-    while stream.capacity() == 0 {
-        match ready!(stream.poll_capacity(cx)) {
-            Some(Ok(_)) => {}
-            None | Some(Err(_)) => return Poll::Ready(None),
-        }
-    }
+    ready!(stream.poll_capacity(cx));
     let frame = ready!(Pin::new(body).poll_frame(cx));
     Poll::Ready(frame.and_then(|frame| frame.ok()?.into_data().ok()))
 }

@@ -1,4 +1,4 @@
-//! gRPC on the h2 crate: framing, statuses, limits and keepalive as in grpc-go. This module does not interpret the
+//! gRPC on HTTP/2: framing, statuses, limits and keepalive as in grpc-go. This module does not interpret the
 //! messages. Requests that are not gRPC go to `http`.
 
 mod admit;
@@ -7,7 +7,6 @@ mod conn;
 mod debug;
 mod health_watch;
 mod http_calls;
-mod io;
 mod sender;
 mod stats;
 mod trace;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use api::error::{Code, Status};
 use api::etcdserverpb as pb;
 use bytes::Bytes;
-use http::HeaderMap;
+use http2::Head;
 use member::frontend::{Method, is_read_only};
 use pb::request_op::Request;
 use pb::watch_request::RequestUnion;
@@ -26,12 +26,12 @@ impl CallTrace {
     /// Begins the span of a call. Returns `None` if the call is not sampled.
     pub(super) fn begin(
         tracer: &Arc<Tracer>,
-        headers: &HeaderMap,
+        head: &Head,
         route: Route,
         local: Option<SocketAddr>,
     ) -> Option<Box<CallTrace>> {
         let name = &route.path()[1..];
-        let mut call = tracer.begin(headers, name)?;
+        let mut call = tracer.begin(|name| head.get(name).map(str::as_bytes), name)?;
         call.set("rpc.method", name);
         call.set("rpc.system.name", "grpc");
         if let Some(local) = local {

@@ -1,6 +1,5 @@
 //! Request bodies of each protocol, and response bodies: whole, or as the lines of a stream.
 
-use std::cell::RefCell;
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -16,7 +15,7 @@ pub enum Inbound {
     /// Of an HTTP/1.1 request.
     Http1(Incoming),
     /// Of a stream of an HTTP/2 connection. The connection's task reads on after the handler has finished.
-    Http2(Rc<RefCell<h2::RecvStream>>),
+    Http2(Rc<http2::Stream>),
     /// Messages of a WebSocket.
     Fed(mpsc::Receiver<Bytes>),
 }
@@ -37,12 +36,8 @@ impl Inbound {
                 }
             },
             Inbound::Http2(stream) => {
-                let mut stream = stream.borrow_mut();
                 let piece = ready!(stream.poll_data(cx));
-                if let Some(Ok(data)) = &piece {
-                    let _ = stream.flow_control().release_capacity(data.len());
-                }
-                Poll::Ready(piece.map(|piece| piece.map_err(|error| error.to_string())))
+                Poll::Ready(piece.map_err(|reset| reset.to_string()).transpose())
             }
         }
     }

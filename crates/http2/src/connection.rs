@@ -1,0 +1,458 @@
+//! A connection: checks the frames of the client, and passes them to their streams.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::io::{self, IoSlice};
+use std::rc::Rc;
+use std::task::{Poll, Waker, ready};
+
+use crate::error::{Error, Reason};
+use crate::frame::{
+    Frame, HEADER_BYTES, PAYLOAD_BYTES_MAX, PREFACE, U31_MAX, WRONG_LENGTH, flag, kind, setting,
+};
+use crate::head::Head;
+use crate::hpack::{Decoder, HeaderBlock};
+use crate::output::Output;
+use crate::stream::Stream;
+use crate::streams::{CONNECTION_WINDOW_BYTES, OUTPUT_DATA_BYTES_MAX, STREAM_WINDOW_BYTES, Streams};
+use crate::window::DEFAULT_WINDOW_BYTES;
+
+/// The connection takes no input while its output is longer. Otherwise a client that never reads could fill the memory
+/// with responses to pings and settings (CVE-2019-9512, CVE-2019-9515).
+const OUTPUT_BYTES_MAX: usize = 2 * OUTPUT_DATA_BYTES_MAX;
+/// The most slices of one write.
+const SLICES_MAX: usize = 40;
+/// The frames that a connection may process in one turn.
+const TURN_FRAMES: usize = 512;
+/// A reset counts for this many frames, because the server may have started a call in vain (CVE-2023-44487).
+const RESET_FRAMES: usize = 32;
+/// The payload of the ping between the two GOAWAY frames of an orderly end.
+const SHUTDOWN_PING: [u8; 8] = *b"shutdown";
+
+/// The limits that the server announces to its client.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// The most open streams. Further requests are refused.
+    pub streams_max: u32,
+    /// The largest size of the decoded headers of a request. A larger request gets the status 431.
+    pub header_bytes_max: u32,
+}
+
+/// An action of the client that the server has to handle.
+pub enum Event {
+    /// A new request.
+    Request(Head, Stream),
+    /// A ping. Its response is already in the output.
+    Ping {
+        /// The size of the HEADERS and DATA frames that the server has sent since the previous ping.
+        response_bytes: usize,
+        /// No stream is open.
+        is_idle: bool,
+    },
+}
+
+/// The server side of one connection. Dropping it resets all its streams.
+pub struct Connection {
+    limits: Limits,
+    phase: Phase,
+    shutdown: Shutdown,
+    streams: Rc<RefCell<Streams>>,
+    decoder: Decoder,
+    /// The input that is not processed yet: a part of a frame, or the frames after the end of a turn.
+    input: Vec<u8>,
+    continued: Option<ContinuedBlock>,
+    /// The highest stream ID that the client has used.
+    last_stream: u32,
+    /// The frames that the current turn has processed.
+    turn_frames: usize,
+    events: VecDeque<Event>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    AwaitsPreface,
+    AwaitsSettings,
+    Open,
+    Closed,
+}
+
+/// The progress of an orderly end (RFC 9113, 6.8).
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Shutdown {
+    NotBegun,
+    /// In-flight requests are accepted until the client responds to the ping.
+    Announced,
+    /// The stream with this ID was the last one that the server accepted.
+    After(u32),
+}
+
+/// A header block that waits for CONTINUATION frames.
+struct ContinuedBlock {
+    stream: u32,
+    ends_stream: bool,
+    block: Vec<u8>,
+    frames: usize,
+}
+
+impl Connection {
+    /// A connection that has received nothing. Its output has the settings of the server.
+    pub fn new(limits: Limits) -> Connection {
+        let mut settings = Vec::new();
+        for (name, value) in [
+            (setting::MAX_CONCURRENT_STREAMS, limits.streams_max),
+            (setting::INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES),
+            (setting::MAX_HEADER_LIST_SIZE, limits.header_bytes_max),
+        ] {
+            settings.extend(name.to_be_bytes());
+            settings.extend(value.to_be_bytes());
+        }
+        let mut output = Output::default();
+        output.frame(kind::SETTINGS, 0, 0, &settings);
+        output.window_update(0, CONNECTION_WINDOW_BYTES - DEFAULT_WINDOW_BYTES);
+        Connection {
+            limits,
+            phase: Phase::AwaitsPreface,
+            shutdown: Shutdown::NotBegun,
+            streams: Rc::new(RefCell::new(Streams::new(output))),
+            decoder: Decoder::new(),
+            input: Vec::new(),
+            continued: None,
+            last_stream: 0,
+            turn_frames: 0,
+            events: VecDeque::new(),
+        }
+    }
+
+    /// Begins a turn, and processes the input that the last one has left. A turn has a limited amount of work, so that
+    /// one client cannot keep the thread from serving the others.
+    pub fn begin_turn(&mut self) {
+        self.streams.borrow_mut().output.writer = None;
+        let has_input = self.is_turn_over();
+        self.turn_frames = self.turn_frames.saturating_sub(TURN_FRAMES);
+        if has_input {
+            self.receive(&[]);
+        }
+    }
+
+    /// Ends a turn, and returns whether it has left work for the next one. `waker` is woken when a stream adds to the
+    /// output.
+    pub fn end_turn(&mut self, waker: &Waker) -> bool {
+        self.streams.borrow_mut().output.writer = Some(waker.clone());
+        self.is_turn_over()
+    }
+
+    fn is_turn_over(&self) -> bool {
+        self.turn_frames >= TURN_FRAMES
+    }
+
+    /// Whether the caller may read more from the socket. This bounds the memory of the connection.
+    pub fn wants_input(&self) -> bool {
+        let has_room = self.streams.borrow().output.len() <= OUTPUT_BYTES_MAX;
+        has_room && !self.is_turn_over() && self.phase != Phase::Closed
+    }
+
+    /// Processes bytes of the client. If they break the protocol, the connection [fails](Connection::fail).
+    pub fn receive(&mut self, bytes: &[u8]) {
+        let mut joined = std::mem::take(&mut self.input);
+        let mut rest = bytes;
+        if !joined.is_empty() {
+            joined.extend_from_slice(bytes);
+            rest = &joined;
+        }
+        match self.take_frames(&mut rest) {
+            Ok(()) => self.input = rest.to_vec(),
+            Err(error) => self.fail(error),
+        }
+        self.streams.borrow_mut().fill_output();
+    }
+
+    /// Takes the next event. Requests that the client has already reset are left out.
+    pub fn next_event(&mut self) -> Option<Event> {
+        let is_reset = |event: &Event| matches!(event, Event::Request(_, stream) if stream.is_reset());
+        std::iter::from_fn(|| self.events.pop_front()).find(|event| !is_reset(event))
+    }
+
+    /// Passes the output to `write` until it is empty. `write` returns the number of bytes that it has taken, and must
+    /// not use a stream of this connection.
+    pub fn poll_write(
+        &mut self,
+        mut write: impl FnMut(&[IoSlice<'_>]) -> Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<()>> {
+        let mut streams = self.streams.borrow_mut();
+        while streams.output.len() > 0 {
+            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+            let count = streams.output.slices(&mut slices);
+            match ready!(write(&slices[..count]))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => streams.output.advance(written),
+            }
+        }
+        // The next part of a long response has to wait for the next turn.
+        streams.fill_output();
+        if streams.output.len() > 0 {
+            self.turn_frames = self.turn_frames.max(TURN_FRAMES);
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Whether the output has responses to pings and nothing else.
+    pub fn has_only_pongs(&self) -> bool {
+        let output = &self.streams.borrow().output;
+        output.len() > 0 && !output.is_urgent
+    }
+
+    /// Sends a ping.
+    pub fn ping(&mut self) {
+        self.streams.borrow_mut().output.frame(kind::PING, 0, 0, &[0; 8]);
+    }
+
+    /// Asks the client to send no more requests. The open and in-flight ones are still served.
+    pub fn shut_down(&mut self) {
+        if self.shutdown == Shutdown::NotBegun && self.phase != Phase::Closed {
+            self.shutdown = Shutdown::Announced;
+            let output = &mut self.streams.borrow_mut().output;
+            output.goaway(U31_MAX, Reason::NoError, "");
+            output.frame(kind::PING, 0, 0, &SHUTDOWN_PING);
+        }
+    }
+
+    /// Resets all streams without a frame, and takes no more input.
+    pub fn close(&mut self) {
+        self.phase = Phase::Closed;
+        self.streams.borrow_mut().abort_all();
+    }
+
+    /// Closes the connection, and adds the error to the output.
+    pub fn fail(&mut self, error: Error) {
+        if self.phase == Phase::Closed {
+            return;
+        }
+        let last_accepted = match self.shutdown {
+            Shutdown::After(last) => last,
+            Shutdown::NotBegun | Shutdown::Announced => self.last_stream,
+        };
+        self.close();
+        let mut streams = self.streams.borrow_mut();
+        streams.output.goaway(last_accepted, error.reason, error.text);
+    }
+
+    /// Whether the caller should write the rest of the output and close the socket.
+    pub fn is_finished(&self) -> bool {
+        let streams = self.streams.borrow();
+        let is_drained = streams.open_count() == 0 && streams.output.len() == 0;
+        self.phase == Phase::Closed || (matches!(self.shutdown, Shutdown::After(_)) && is_drained)
+    }
+
+    fn take_frames(&mut self, input: &mut &[u8]) -> Result<(), Error> {
+        if self.phase == Phase::AwaitsPreface {
+            match input.split_off(..PREFACE.len()) {
+                None => return Ok(()),
+                Some(PREFACE) => self.phase = Phase::AwaitsSettings,
+                Some(_) => return Err(Error::protocol("the connection preface is wrong")),
+            }
+        }
+        while self.phase != Phase::Closed
+            && !self.is_turn_over()
+            && let Some(frame) = Frame::take(input)?
+        {
+            // Each KiB of data counts as another frame. Other payloads have to be decoded, which takes longer.
+            self.turn_frames += 1 + frame.payload.len() / if frame.kind == kind::DATA { 1024 } else { 64 };
+            self.handle(frame)?;
+        }
+        Ok(())
+    }
+
+    fn handle(&mut self, frame: Frame<'_>) -> Result<(), Error> {
+        if let Some(continued) = self.continued.take() {
+            return self.handle_continuation(continued, frame);
+        }
+        let is_of_client = frame.stream % 2 == 1;
+        let was_opened = is_of_client && frame.stream <= self.last_stream;
+        match (frame.kind, frame.stream) {
+            (kind::SETTINGS, 0) => self.handle_settings(frame),
+            _ if self.phase != Phase::Open => Err(Error::protocol("the first frame must be SETTINGS")),
+            (kind::HEADERS, _) if is_of_client => self.handle_headers(frame),
+            (kind::DATA, id) if was_opened => {
+                let data = frame.unpadded()?;
+                self.receive_data(
+                    id,
+                    data,
+                    frame.payload.len() - data.len(),
+                    frame.has(flag::END_STREAM),
+                )
+            }
+            (kind::WINDOW_UPDATE, id) if id == 0 || was_opened => self.handle_window_update(frame),
+            (kind::RST_STREAM, id) if was_opened => {
+                frame.exactly::<4>()?;
+                self.turn_frames += RESET_FRAMES;
+                let mut streams = self.streams.borrow_mut();
+                if let Some(key) = streams.key_of(id) {
+                    streams.abort(key);
+                }
+                Ok(())
+            }
+            (kind::PING, 0) => self.handle_ping(frame),
+            (kind::PRIORITY, 1..) => frame.exactly::<5>().map(drop),
+            // This frame concerns only streams that the server opens. The client closes the socket itself.
+            (kind::GOAWAY, 0) => Ok(()),
+            (kind::PUSH_PROMISE, _) => Err(Error::protocol("a client cannot push")),
+            (..=kind::CONTINUATION, _) => Err(Error::protocol("a frame is not allowed on its stream")),
+            // Unknown kinds must be ignored (RFC 9113, 5.5).
+            _ => Ok(()),
+        }
+    }
+
+    fn receive_data(&mut self, id: u32, data: &[u8], padding: usize, is_last: bool) -> Result<(), Error> {
+        let received = self.streams.borrow_mut().receive(id, data, padding, is_last);
+        received.map_err(|reason| Error::new(reason, "the data exceeds the window of the connection"))
+    }
+
+    fn handle_headers(&mut self, frame: Frame<'_>) -> Result<(), Error> {
+        let mut block = frame.unpadded()?;
+        if frame.has(flag::PRIORITY) {
+            block.split_off(..5).ok_or(WRONG_LENGTH)?;
+        }
+        let ends_stream = frame.has(flag::END_STREAM);
+        if frame.has(flag::END_HEADERS) {
+            return self.handle_block(frame.stream, block, ends_stream);
+        }
+        self.continued = Some(ContinuedBlock {
+            stream: frame.stream,
+            ends_stream,
+            block: block.to_vec(),
+            frames: 1,
+        });
+        Ok(())
+    }
+
+    fn handle_continuation(&mut self, mut continued: ContinuedBlock, frame: Frame<'_>) -> Result<(), Error> {
+        if (frame.kind, frame.stream) != (kind::CONTINUATION, continued.stream) {
+            return Err(Error::protocol("another frame interrupts a header block"));
+        }
+        // Empty frames count too (CVE-2023-45288). A block somewhat above the limit fails only its own request.
+        continued.frames += 1;
+        let bytes = continued.frames * HEADER_BYTES + continued.block.len() + frame.payload.len();
+        if bytes > 2 * self.limits.header_bytes_max as usize {
+            return Err(Error::new(Reason::EnhanceYourCalm, "a header block is too long"));
+        }
+        continued.block.extend_from_slice(frame.payload);
+        if frame.has(flag::END_HEADERS) {
+            return self.handle_block(continued.stream, &continued.block, continued.ends_stream);
+        }
+        self.continued = Some(continued);
+        Ok(())
+    }
+
+    /// Handles the headers of a new request, or the trailers of an earlier one. The server has no use for trailers.
+    fn handle_block(&mut self, id: u32, block: &[u8], ends_stream: bool) -> Result<(), Error> {
+        let fields = self
+            .decoder
+            .decode(block, self.limits.header_bytes_max as usize)?;
+        let mut streams = self.streams.borrow_mut();
+        if id > self.last_stream {
+            self.last_stream = id;
+            let is_full = streams.open_count() >= self.limits.streams_max as usize;
+            let is_refused = is_full || matches!(self.shutdown, Shutdown::After(_));
+            match fields.map(Head::new) {
+                _ if is_refused => streams.output.reset(id, Reason::RefusedStream),
+                Some(Some(head)) => {
+                    let stream = Stream {
+                        key: streams.open(id, head.content_length),
+                        streams: self.streams.clone(),
+                    };
+                    self.events.push_back(Event::Request(head, stream));
+                }
+                Some(None) => streams.output.reset(id, Reason::Protocol),
+                None => {
+                    streams
+                        .output
+                        .headers(id, &HeaderBlock::response(431), flag::END_STREAM);
+                    if !ends_stream {
+                        streams.output.reset(id, Reason::NoError);
+                    }
+                }
+            }
+        } else if !ends_stream {
+            return Err(Error::protocol("a request reuses a stream ID"));
+        }
+        drop(streams);
+        match ends_stream {
+            true => self.receive_data(id, &[], 0, true),
+            false => Ok(()),
+        }
+    }
+
+    fn handle_window_update(&mut self, frame: Frame<'_>) -> Result<(), Error> {
+        let increment = u32::from_be_bytes(frame.exactly()?) & U31_MAX;
+        if increment == 0 {
+            return Err(Error::protocol("a window update is empty"));
+        }
+        let mut streams = self.streams.borrow_mut();
+        if frame.stream == 0 {
+            streams
+                .send_window
+                .add(increment.into())
+                .map_err(window_too_large)?;
+        } else if let Some(key) = streams.key_of(frame.stream) {
+            streams.widen_window(key, increment);
+        }
+        Ok(())
+    }
+
+    fn handle_settings(&mut self, frame: Frame<'_>) -> Result<(), Error> {
+        if frame.has(flag::ACK) {
+            return frame.exactly::<0>().map(drop);
+        }
+        let (settings, []) = frame.payload.as_chunks::<6>() else {
+            return Err(WRONG_LENGTH);
+        };
+        let mut streams = self.streams.borrow_mut();
+        let mut window = None;
+        for &[high, low, ref value @ ..] in settings {
+            match (u16::from_be_bytes([high, low]), u32::from_be_bytes(*value)) {
+                (setting::HEADER_TABLE_SIZE, _) => streams.output.confirms_table_size = true,
+                (setting::INITIAL_WINDOW_SIZE, bytes @ ..=U31_MAX) => window = Some(bytes),
+                (setting::INITIAL_WINDOW_SIZE, _) => return Err(window_too_large(Reason::FlowControl)),
+                (setting::MAX_FRAME_SIZE, bytes)
+                    if (PAYLOAD_BYTES_MAX..1 << 24).contains(&(bytes as usize)) => {}
+                (setting::MAX_FRAME_SIZE, _) | (setting::ENABLE_PUSH, 2..) => {
+                    return Err(Error::protocol("a setting is out of range"));
+                }
+                _ => {}
+            }
+        }
+        if let Some(bytes) = window {
+            self.turn_frames += streams.open_count();
+            streams.set_initial_window(bytes).map_err(window_too_large)?;
+        }
+        streams.output.frame(kind::SETTINGS, flag::ACK, 0, &[]);
+        self.phase = Phase::Open;
+        Ok(())
+    }
+
+    fn handle_ping(&mut self, frame: Frame<'_>) -> Result<(), Error> {
+        let payload = frame.exactly::<8>()?;
+        let mut streams = self.streams.borrow_mut();
+        if !frame.has(flag::ACK) {
+            streams.output.frame(kind::PING, flag::ACK, 0, &payload);
+            self.events.push_back(Event::Ping {
+                response_bytes: std::mem::take(&mut streams.output.response_bytes),
+                is_idle: streams.open_count() == 0,
+            });
+        } else if payload == SHUTDOWN_PING && self.shutdown == Shutdown::Announced {
+            self.shutdown = Shutdown::After(self.last_stream);
+            streams.output.goaway(self.last_stream, Reason::NoError, "");
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+fn window_too_large(reason: Reason) -> Error {
+    Error::new(reason, "a window is too large")
+}

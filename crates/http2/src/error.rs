@@ -1,0 +1,43 @@
+//! The reasons for which a stream or a connection ends.
+
+/// An error code (RFC 9113, 7).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// An orderly end.
+    NoError = 0,
+    /// The client broke a rule that has no code of its own.
+    Protocol = 1,
+    /// The client exceeded a flow-control window.
+    FlowControl = 3,
+    /// The client sent a frame after the end of its request.
+    StreamClosed = 5,
+    /// A frame has a wrong length.
+    FrameSize = 6,
+    /// The server has not processed the request, so the client may repeat it.
+    RefusedStream = 7,
+    /// The server will not complete the response.
+    Cancel = 8,
+    /// A header block cannot be decoded.
+    Compression = 9,
+    /// The client causes too much load.
+    EnhanceYourCalm = 11,
+}
+
+/// An error of the client that ends its connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct Error {
+    pub(crate) reason: Reason,
+    pub(crate) text: &'static str,
+}
+
+impl Error {
+    /// The client receives both arguments in a GOAWAY frame.
+    pub const fn new(reason: Reason, text: &'static str) -> Error {
+        Error { reason, text }
+    }
+
+    pub(crate) const fn protocol(text: &'static str) -> Error {
+        Error::new(Reason::Protocol, text)
+    }
+}

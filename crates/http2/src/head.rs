@@ -1,0 +1,60 @@
+//! The header fields of a request, and the rules for them (RFC 9113, 8.2 and 8.3).
+
+use crate::hpack::{Field, Text};
+
+const PSEUDO_HEADERS: [&[u8]; 4] = [b":method", b":scheme", b":path", b":authority"];
+
+/// The header fields of a well-formed request. It has no `Debug` form, because fields may hold credentials.
+pub struct Head {
+    fields: Vec<Field>,
+    pub(crate) content_length: Option<u64>,
+}
+
+impl Head {
+    /// Returns `None` if the request is malformed.
+    pub(crate) fn new(fields: Vec<Field>) -> Option<Head> {
+        let (mut seen, mut has_regular, mut content_length) = ([false; 4], false, None);
+        for Field { name, value } in &fields {
+            if matches!(name, Text::Invalid(_)) || matches!(value, Text::Invalid(_)) {
+                return None;
+            }
+            match &name[..] {
+                b":path" if value.is_empty() => return None,
+                name @ [b':', ..] => {
+                    let at = PSEUDO_HEADERS.iter().position(|known| *known == name)?;
+                    if has_regular || std::mem::replace(&mut seen[at], true) {
+                        return None;
+                    }
+                    continue;
+                }
+                b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" => {
+                    return None;
+                }
+                b"te" if &value[..] != b"trailers" => return None,
+                b"content-length" if content_length.is_some() => return None,
+                b"content-length" => content_length = Some(str::from_utf8(value).ok()?.parse().ok()?),
+                _ => {}
+            }
+            has_regular = true;
+        }
+        matches!(seen, [true, true, true, _]).then_some(Head {
+            fields,
+            content_length,
+        })
+    }
+
+    /// The value of the first field with this name, if it is UTF-8. Pseudo-headers such as `:path` are fields too.
+    #[inline]
+    pub fn get(&self, name: &str) -> Option<&str> {
+        let (_, value) = self.fields().find(|field| field.0 == name.as_bytes())?;
+        str::from_utf8(value).ok()
+    }
+
+    /// All names and values in the order of the request.
+    #[inline]
+    pub fn fields(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.fields
+            .iter()
+            .map(|field| (&field.name[..], &field.value[..]))
+    }
+}

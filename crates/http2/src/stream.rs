@@ -1,0 +1,99 @@
+//! The handle by which the server reads one request and sends its response.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+
+use bytes::{Buf, Bytes};
+
+use crate::error::Reason;
+use crate::hpack::HeaderBlock;
+use crate::streams::{State, Streams};
+
+/// One request and its response.
+///
+/// The `poll` methods share one waker, so only one task may wait for a stream. The methods that send do nothing after a
+/// reset or after the end of the response. Dropping the handle before that end resets the stream.
+pub struct Stream {
+    pub(crate) streams: Rc<RefCell<Streams>>,
+    pub(crate) key: usize,
+}
+
+/// The stream was reset, or its connection has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the stream was reset")]
+pub struct Reset;
+
+impl Stream {
+    /// Takes the next bytes of the request, and lets the client send as many more. Returns `None` at the end.
+    pub fn poll_data(&self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Reset>> {
+        let ready = self.poll_until(cx, |state| state.has_request_ended || !state.received.is_empty());
+        ready.map(|()| {
+            if self.is_reset() {
+                return Err(Reset);
+            }
+            let received = self.streams.borrow_mut().take_received(self.key);
+            Ok((!received.is_empty()).then(|| received.into()))
+        })
+    }
+
+    /// Waits until the stream has no queued data. A long response must wait for this between its parts.
+    pub fn poll_capacity(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.poll_until(cx, |state| state.queued_bytes == 0)
+    }
+
+    /// Waits until [`Stream::is_reset`].
+    pub fn poll_reset(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.poll_until(cx, |state| state.is_reset)
+    }
+
+    /// Whether the stream was reset, or its connection ended while it was open.
+    pub fn is_reset(&self) -> bool {
+        self.streams.borrow().states[self.key].is_reset
+    }
+
+    /// Sends the headers of a response that continues.
+    pub fn send_headers(&self, headers: &HeaderBlock) {
+        self.if_open(|streams| streams.output.headers(streams.states[self.key].id, headers, 0));
+    }
+
+    /// Sends a part of the body. The stream queues the bytes that the client does not accept yet, without a limit.
+    pub fn send_data(&self, data: impl Buf) {
+        self.if_open(|streams| streams.send(self.key, data));
+    }
+
+    /// Ends the response. `last_block` has the trailers, or the headers of a response without a body.
+    pub fn end(&self, last_block: Option<&HeaderBlock>) {
+        self.if_open(|streams| streams.end(self.key, last_block));
+    }
+
+    /// Ends the stream without a complete response.
+    pub fn reset(&self, reason: Reason) {
+        self.if_open(|streams| streams.reset(self.key, reason));
+    }
+
+    fn if_open(&self, send: impl FnOnce(&mut Streams)) {
+        let mut streams = self.streams.borrow_mut();
+        if streams.states[self.key].can_send() {
+            send(&mut streams);
+        }
+    }
+
+    fn poll_until(&self, cx: &mut Context<'_>, is_ready: impl FnOnce(&State) -> bool) -> Poll<()> {
+        let state = &mut self.streams.borrow_mut().states[self.key];
+        if is_ready(state) {
+            return Poll::Ready(());
+        }
+        match &mut state.waker {
+            Some(waker) => waker.clone_from(cx.waker()),
+            None => state.waker = Some(cx.waker().clone()),
+        }
+        Poll::Pending
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        self.streams.borrow_mut().dropped(self.key);
+    }
+}

@@ -1,0 +1,346 @@
+//! The streams of a connection: their states, their buffers, and the order in which they send.
+//!
+//! The client names a stream by its *ID*, and the server by its *key*. The ID is forgotten when the stream closes.
+//! The key stays valid until the server has also dropped its [`crate::Stream`].
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::task::Waker;
+
+use bytes::{Buf, Bytes};
+use slab::Slab;
+
+use crate::error::Reason;
+use crate::frame::{PAYLOAD_BYTES_MAX, flag, kind};
+use crate::hpack::HeaderBlock;
+use crate::output::Output;
+use crate::window::{DEFAULT_WINDOW_BYTES, ReceiveWindow, SendWindow};
+
+/// The window of a stream for its request. A request of the largest size needs few updates.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+/// The window of a connection: the unread request bytes that the server holds for one client.
+pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+/// No DATA frame is added to a longer output. This limits how long a short response waits behind a long one.
+pub(crate) const OUTPUT_DATA_BYTES_MAX: usize = 256 << 10;
+
+pub(crate) struct Streams {
+    pub output: Output,
+    pub states: Slab<State>,
+    /// The keys of the open streams by their IDs.
+    keys: BTreeMap<u32, usize>,
+    /// The keys of the streams that have queued data and room in their own window.
+    sendable: BTreeSet<usize>,
+    /// The key of the stream that had the last turn.
+    last_turn: usize,
+    receive_window: ReceiveWindow,
+    pub send_window: SendWindow,
+    /// The client's setting for the window of a new stream.
+    initial_window_bytes: u32,
+}
+
+pub(crate) struct State {
+    pub id: u32,
+    pub is_reset: bool,
+    /// The server has dropped its handle.
+    is_dropped: bool,
+    /// The task that waits for request bytes, for an empty queue, or for a reset.
+    pub waker: Option<Waker>,
+
+    pub received: Vec<u8>,
+    pub has_request_ended: bool,
+    /// The rest of the request's `content-length`.
+    expected_bytes: Option<u64>,
+    receive_window: ReceiveWindow,
+
+    queue: VecDeque<Bytes>,
+    pub queued_bytes: usize,
+    response: Response,
+    send_window: SendWindow,
+}
+
+enum Response {
+    Open,
+    /// The response ends after the queued data, with these trailers.
+    Ending(Option<HeaderBlock>),
+    Ended,
+}
+
+impl State {
+    pub(crate) fn can_send(&self) -> bool {
+        matches!(self.response, Response::Open)
+    }
+
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+
+    fn receive(&mut self, data: &[u8], padding: usize, is_last: bool) -> Result<(), Reason> {
+        if self.has_request_ended {
+            return Err(Reason::StreamClosed);
+        }
+        self.receive_window.consume(data.len() + padding)?;
+        if let Some(expected) = &mut self.expected_bytes {
+            let rest = expected.checked_sub(data.len() as u64);
+            *expected = rest
+                .filter(|rest| *rest == 0 || !is_last)
+                .ok_or(Reason::Protocol)?;
+        }
+        // A copy joins short frames, and keeps no read buffer alive.
+        self.received.extend_from_slice(data);
+        self.has_request_ended = is_last;
+        self.wake();
+        Ok(())
+    }
+}
+
+impl Streams {
+    pub(crate) fn new(output: Output) -> Streams {
+        Streams {
+            output,
+            states: Slab::new(),
+            keys: BTreeMap::new(),
+            sendable: BTreeSet::new(),
+            last_turn: 0,
+            receive_window: ReceiveWindow::new(CONNECTION_WINDOW_BYTES),
+            send_window: SendWindow::new(DEFAULT_WINDOW_BYTES),
+            initial_window_bytes: DEFAULT_WINDOW_BYTES,
+        }
+    }
+
+    pub(crate) fn open_count(&self) -> usize {
+        self.keys.len()
+    }
+
+    pub(crate) fn key_of(&self, id: u32) -> Option<usize> {
+        self.keys.get(&id).copied()
+    }
+
+    /// Opens a stream and returns its key.
+    pub(crate) fn open(&mut self, id: u32, content_length: Option<u64>) -> usize {
+        let key = self.states.insert(State {
+            id,
+            is_reset: false,
+            is_dropped: false,
+            waker: None,
+            received: Vec::new(),
+            has_request_ended: false,
+            expected_bytes: content_length,
+            receive_window: ReceiveWindow::new(STREAM_WINDOW_BYTES),
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            response: Response::Open,
+            send_window: SendWindow::new(self.initial_window_bytes),
+        });
+        self.keys.insert(id, key);
+        key
+    }
+
+    /// Adds bytes to a request. An error means that the client has exceeded the window of the connection.
+    pub(crate) fn receive(
+        &mut self,
+        id: u32,
+        data: &[u8],
+        padding: usize,
+        is_last: bool,
+    ) -> Result<(), Reason> {
+        let bytes = data.len() + padding;
+        self.receive_window.consume(bytes)?;
+        // The client may not know yet that the stream is closed.
+        let Some(key) = self.key_of(id) else {
+            self.release_connection(bytes);
+            return Ok(());
+        };
+        match self.states[key].receive(data, padding, is_last) {
+            Ok(()) => {
+                self.release(key, padding);
+                self.close_if_done(key);
+            }
+            Err(reason) => {
+                self.release_connection(bytes);
+                self.reset(key, reason);
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the unread bytes of a request, and lets the client send as many more.
+    pub(crate) fn take_received(&mut self, key: usize) -> Vec<u8> {
+        let received = std::mem::take(&mut self.states[key].received);
+        self.release(key, received.len());
+        received
+    }
+
+    fn release(&mut self, key: usize, bytes: usize) {
+        let state = &mut self.states[key];
+        if !state.has_request_ended
+            && let Some(increment) = state.receive_window.release(bytes)
+        {
+            self.output.window_update(state.id, increment);
+        }
+        self.release_connection(bytes);
+    }
+
+    fn release_connection(&mut self, bytes: usize) {
+        if let Some(increment) = self.receive_window.release(bytes) {
+            self.output.window_update(0, increment);
+        }
+    }
+
+    /// The largest DATA frame that the connection can add to its output now.
+    fn room(&self) -> usize {
+        match self.output.len() < OUTPUT_DATA_BYTES_MAX {
+            true => self.send_window.available().min(PAYLOAD_BYTES_MAX),
+            false => 0,
+        }
+    }
+
+    pub(crate) fn send(&mut self, key: usize, mut data: impl Buf) {
+        let (bytes, room) = (data.remaining(), self.room());
+        let state = &mut self.states[key];
+        let is_next = self.sendable.is_empty() && state.queued_bytes == 0;
+        if is_next && (1..=room.min(state.send_window.available())).contains(&bytes) {
+            self.send_window.consume(bytes);
+            state.send_window.consume(bytes);
+            self.output.begin(kind::DATA, 0, state.id, bytes);
+            return self.output.copy(data);
+        }
+        state.queued_bytes += bytes;
+        while !data.chunk().is_empty() {
+            state.queue.push_back(data.copy_to_bytes(data.chunk().len()));
+        }
+        self.update_sendable(key);
+        self.fill_output();
+    }
+
+    fn update_sendable(&mut self, key: usize) {
+        let state = &self.states[key];
+        match state.queued_bytes > 0 && state.send_window.available() > 0 {
+            true => self.sendable.insert(key),
+            false => self.sendable.remove(&key),
+        };
+    }
+
+    /// Moves queued data to the output while there is room. The streams take turns.
+    pub(crate) fn fill_output(&mut self) {
+        while self.room() > 0
+            && let Some(first) = self.sendable.first()
+        {
+            self.last_turn = *self.sendable.range(self.last_turn + 1..).next().unwrap_or(first);
+            self.send_queued_frame(self.last_turn);
+        }
+    }
+
+    fn send_queued_frame(&mut self, key: usize) {
+        let room = self.room();
+        let state = &mut self.states[key];
+        let mut bytes = room.min(state.send_window.available()).min(state.queued_bytes);
+        self.send_window.consume(bytes);
+        state.send_window.consume(bytes);
+        state.queued_bytes -= bytes;
+        self.output.begin(kind::DATA, 0, state.id, bytes);
+        while bytes > 0 {
+            let mut part = state.queue.pop_front().expect("the queue has `queued_bytes`");
+            if part.len() > bytes {
+                state.queue.push_front(part.split_off(bytes));
+            }
+            bytes -= part.len();
+            self.output.share(part);
+        }
+        self.update_sendable(key);
+        let state = &mut self.states[key];
+        if state.queued_bytes == 0 {
+            state.queue = VecDeque::new();
+            state.wake();
+            if let Response::Ending(trailers) = &mut state.response {
+                let trailers = trailers.take();
+                self.end(key, trailers.as_ref());
+            }
+        }
+    }
+
+    /// Ends a response after its queued data.
+    pub(crate) fn end(&mut self, key: usize, last_block: Option<&HeaderBlock>) {
+        let state = &mut self.states[key];
+        if state.queued_bytes > 0 {
+            state.response = Response::Ending(last_block.cloned());
+            return;
+        }
+        match last_block {
+            Some(block) => self.output.headers(state.id, block, flag::END_STREAM),
+            None => self.output.begin(kind::DATA, flag::END_STREAM, state.id, 0),
+        }
+        state.response = Response::Ended;
+        self.close_if_done(key);
+    }
+
+    pub(crate) fn widen_window(&mut self, key: usize, increment: u32) {
+        match self.states[key].send_window.add(increment.into()) {
+            Ok(()) => self.update_sendable(key),
+            Err(reason) => self.reset(key, reason),
+        }
+    }
+
+    /// Applies the client's setting, which also changes the windows of the open streams.
+    pub(crate) fn set_initial_window(&mut self, bytes: u32) -> Result<(), Reason> {
+        let change = i64::from(bytes) - i64::from(self.initial_window_bytes);
+        self.initial_window_bytes = bytes;
+        for key in self.keys.values().copied().collect::<Vec<_>>() {
+            self.states[key].send_window.add(change)?;
+            self.update_sendable(key);
+        }
+        Ok(())
+    }
+
+    /// Closes an open stream at once, and sends the reason to the client.
+    pub(crate) fn reset(&mut self, key: usize, reason: Reason) {
+        self.output.reset(self.states[key].id, reason);
+        self.abort(key);
+    }
+
+    /// Closes a stream at once, without a frame.
+    pub(crate) fn abort(&mut self, key: usize) {
+        let state = &mut self.states[key];
+        (state.is_reset, state.has_request_ended, state.response) = (true, true, Response::Ended);
+        (state.queue, state.queued_bytes) = (VecDeque::new(), 0);
+        state.wake();
+        self.sendable.remove(&key);
+        self.take_received(key);
+        self.close_if_done(key);
+    }
+
+    pub(crate) fn abort_all(&mut self) {
+        for key in std::mem::take(&mut self.keys).into_values() {
+            self.abort(key);
+        }
+    }
+
+    /// The server has dropped its handle.
+    pub(crate) fn dropped(&mut self, key: usize) {
+        let state = &mut self.states[key];
+        (state.is_dropped, state.waker) = (true, None);
+        match state.response {
+            Response::Open => self.reset(key, Reason::Cancel),
+            Response::Ending(_) | Response::Ended => self.close_if_done(key),
+        }
+    }
+
+    fn close_if_done(&mut self, key: usize) {
+        if self.states[key].is_dropped {
+            self.take_received(key);
+        }
+        let state = &self.states[key];
+        if !matches!(state.response, Response::Ended) {
+            return;
+        }
+        if state.has_request_ended {
+            self.keys.remove(&state.id);
+            if state.is_dropped {
+                self.states.remove(key);
+            }
+        } else if state.is_dropped {
+            // The client need not send the rest of its request (RFC 9113, 8.1).
+            self.reset(key, Reason::NoError);
+        }
+    }
+}

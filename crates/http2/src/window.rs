@@ -1,0 +1,64 @@
+//! The flow-control windows of a stream or a connection (RFC 9113, 6.9).
+
+use crate::error::Reason;
+use crate::frame::U31_MAX;
+
+/// The size of each window before settings or updates change it.
+pub(crate) const DEFAULT_WINDOW_BYTES: u32 = 65_535;
+
+/// The bytes that the client may send.
+pub(crate) struct ReceiveWindow {
+    /// The size of the window as the client knows it.
+    announced: usize,
+    /// The bytes that were released since the last update.
+    released: usize,
+}
+
+impl ReceiveWindow {
+    pub(crate) fn new(bytes: u32) -> ReceiveWindow {
+        ReceiveWindow {
+            announced: bytes as usize,
+            released: 0,
+        }
+    }
+
+    pub(crate) fn consume(&mut self, bytes: usize) -> Result<(), Reason> {
+        self.announced = self.announced.checked_sub(bytes).ok_or(Reason::FlowControl)?;
+        Ok(())
+    }
+
+    /// Releases bytes that the server no longer holds. Returns the increment of a WINDOW_UPDATE frame if one is due.
+    /// The threshold falls with the window, so a client never waits for bytes that are released.
+    pub(crate) fn release(&mut self, bytes: usize) -> Option<u32> {
+        self.released += bytes;
+        (self.released > self.announced / 2).then(|| {
+            self.announced += self.released;
+            std::mem::take(&mut self.released) as u32
+        })
+    }
+}
+
+/// The bytes that the server may send. A change of the client's settings can make them negative.
+pub(crate) struct SendWindow(i64);
+
+impl SendWindow {
+    pub(crate) fn new(bytes: u32) -> SendWindow {
+        SendWindow(bytes.into())
+    }
+
+    pub(crate) fn available(&self) -> usize {
+        self.0.max(0) as usize
+    }
+
+    pub(crate) fn consume(&mut self, bytes: usize) {
+        self.0 -= bytes as i64;
+    }
+
+    pub(crate) fn add(&mut self, bytes: i64) -> Result<(), Reason> {
+        self.0 += bytes;
+        match self.0 > U31_MAX.into() {
+            true => Err(Reason::FlowControl),
+            false => Ok(()),
+        }
+    }
+}

@@ -42,10 +42,10 @@ pub struct Limits {
 pub enum Event {
     /// A new request.
     Request(Head, Stream),
-    /// A ping. Its response is already in the output.
+    /// A ping, which needs a [`Connection::pong`].
     Ping {
-        /// The size of the HEADERS and DATA frames that the server has sent since the previous ping.
-        response_bytes: usize,
+        /// The bytes to send back.
+        payload: [u8; 8],
         /// No stream is open.
         is_idle: bool,
     },
@@ -195,10 +195,17 @@ impl Connection {
         Poll::Ready(Ok(()))
     }
 
-    /// Whether the output has responses to pings and nothing else.
-    pub fn has_only_pongs(&self) -> bool {
-        let output = &self.streams.borrow().output;
-        output.len() > 0 && !output.is_urgent
+    /// The size of all HEADERS and DATA frames that were added to the output.
+    pub fn response_bytes(&self) -> u64 {
+        self.streams.borrow().output.response_bytes
+    }
+
+    /// Responds to a ping.
+    pub fn pong(&mut self, payload: [u8; 8]) {
+        self.streams
+            .borrow_mut()
+            .output
+            .frame(kind::PING, flag::ACK, 0, &payload);
     }
 
     /// Sends a ping.
@@ -434,9 +441,8 @@ impl Connection {
         let payload = frame.exactly::<8>()?;
         let mut streams = self.streams.borrow_mut();
         if !frame.has(flag::ACK) {
-            streams.output.frame(kind::PING, flag::ACK, 0, &payload);
             self.events.push_back(Event::Ping {
-                response_bytes: std::mem::take(&mut streams.output.response_bytes),
+                payload,
                 is_idle: streams.open_count() == 0,
             });
         } else if payload == SHUTDOWN_PING && self.shutdown == Shutdown::Announced {

@@ -21,10 +21,8 @@ pub(crate) struct Output {
     chunks: VecDeque<Bytes>,
     chunk_bytes: usize,
     buffer: BytesMut,
-    /// A frame other than the response to a ping waits.
-    pub is_urgent: bool,
-    /// The size of the HEADERS and DATA frames since the client's last ping.
-    pub response_bytes: usize,
+    /// The size of all HEADERS and DATA frames so far.
+    pub response_bytes: u64,
     /// The client has set the size of its header table, which the next header block must confirm (RFC 7541, 4.2).
     pub confirms_table_size: bool,
     /// The task that writes to the socket, if it waits for frames.
@@ -38,9 +36,8 @@ impl Output {
 
     /// Begins a frame. The caller adds its payload.
     pub(crate) fn begin(&mut self, kind: u8, flags: u8, stream: u32, payload_bytes: usize) {
-        self.is_urgent |= (kind, flags) != (kind::PING, flag::ACK);
         if matches!(kind, kind::HEADERS | kind::DATA) {
-            self.response_bytes = self.response_bytes.saturating_add(HEADER_BYTES + payload_bytes);
+            self.response_bytes += (HEADER_BYTES + payload_bytes) as u64;
         }
         if self.buffer.capacity() == 0 {
             self.buffer = BytesMut::with_capacity(BUFFER_BYTES);
@@ -131,7 +128,6 @@ impl Output {
         self.buffer.advance(bytes);
         if self.buffer.is_empty() {
             self.buffer = BytesMut::new();
-            self.is_urgent = false;
         }
     }
 }

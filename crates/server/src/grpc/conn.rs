@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use http2::{Connection, Event, Limits, Reason};
+use http2::{Connection, Event, Limits};
 use serving::limits::{HEADERS_MAX, STREAMS_MAX};
 use serving::pings::Strikes;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
@@ -18,25 +18,17 @@ use tokio::time::Sleep;
 use super::admit::ConnectionPolicy;
 use super::calls::Calls;
 use super::debug;
+use super::pongs::Pongs;
 use crate::front::Front;
 
 /// The size of one read. The buffer is on the stack, so an idle connection has none.
 const READ_BYTES: usize = 32 << 10;
-
-/// Go clients look for this text.
-const TOO_MANY_PINGS: http2::Error = http2::Error::new(Reason::EnhanceYourCalm, "too_many_pings");
 
 /// When the server pings if `--grpc-keepalive-interval` or `--grpc-keepalive-timeout` is 0. In that case embed/etcd.go sets
 /// no policy, and this default of grpc-go applies (internal/transport/defaults.go).
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 /// How long the server then waits for a response.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// How long the response to a ping may wait for other bytes to the client. Go clients send a ping after each response, so
-/// most pongs travel with the next response, and cost neither side a system call.
-const PONG_DELAY: Duration = Duration::from_millis(10);
-/// A client that has received this much since its last ping may be measuring the connection, so its pong does not wait.
-const MEASURED_BYTES_MIN: usize = 16 << 10;
 
 /// How long the last write may take before the connection is closed.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,9 +56,7 @@ where
         calls: Calls::new(front.clone(), policy),
         last_read: Instant::now(),
         keepalive: Keepalive::new(interval, timeout),
-        strikes,
-        pong_delay: PongDelay::default(),
-        pong_may_wait: true,
+        pongs: Pongs::new(strikes),
     };
     let mut stopped = pin!(front.stopped());
     let mut is_stopping = false;
@@ -91,11 +81,7 @@ struct Task<S> {
     /// When the last bytes arrived.
     last_read: Instant,
     keepalive: Keepalive,
-    /// `None` if the client may ping at any rate.
-    strikes: Option<Strikes>,
-    pong_delay: PongDelay,
-    /// The socket is flushed, and the client does not measure the connection.
-    pong_may_wait: bool,
+    pongs: Pongs,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Task<S> {
@@ -110,10 +96,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Task<S> {
         if self.keepalive.poll(&mut self.connection, self.last_read, cx) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        let may_wait = self.pong_may_wait && self.connection.has_only_pongs();
-        if !self.pong_delay.holds(may_wait, self.last_read, cx) {
-            self.pong_may_wait = poll_flush(&mut self.connection, &mut self.socket, cx)?.is_ready();
-        }
+        self.pongs.poll_delayed(&mut self.connection, cx);
+        let _ = poll_flush(&mut self.connection, &mut self.socket, cx)?;
         if self.connection.is_finished() {
             return Poll::Ready(Ok(()));
         }
@@ -146,16 +130,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Task<S> {
                 debug::print_headers(&head);
                 self.calls.open(head, stream, cx);
             }
-            Event::Ping {
-                response_bytes,
-                is_idle,
-            } => {
-                self.pong_may_wait &= response_bytes < MEASURED_BYTES_MIN;
-                if let Some(strikes) = &mut self.strikes
-                    && strikes.ping(self.last_read, response_bytes > 0, is_idle)
-                {
-                    self.connection.fail(TOO_MANY_PINGS);
-                }
+            Event::Ping { payload, is_idle } => {
+                self.pongs
+                    .handle_ping(&mut self.connection, payload, is_idle, self.last_read)
             }
         }
     }
@@ -223,32 +200,5 @@ impl Keepalive {
             self.timer.as_mut().reset(next.into());
         }
         false
-    }
-}
-
-/// Lets responses to pings wait for other bytes, but no longer than [`PONG_DELAY`].
-#[derive(Default)]
-struct PongDelay {
-    /// `None` before the first ping.
-    timer: Option<Pin<Box<Sleep>>>,
-    is_waiting: bool,
-}
-
-impl PongDelay {
-    /// Whether the task should write nothing yet. It is woken at the end of the delay. `may_wait` says whether there is
-    /// nothing to write but responses to pings.
-    fn holds(&mut self, may_wait: bool, last_read: Instant, cx: &mut Context<'_>) -> bool {
-        if may_wait {
-            let timer = self
-                .timer
-                .get_or_insert_with(|| Box::pin(tokio::time::sleep(PONG_DELAY)));
-            if !self.is_waiting {
-                timer.as_mut().reset((last_read + PONG_DELAY).into());
-            }
-            self.is_waiting = timer.as_mut().poll(cx).is_pending();
-        } else {
-            self.is_waiting = false;
-        }
-        self.is_waiting
     }
 }

@@ -66,7 +66,7 @@ fn calls_without_a_message_are_refused_beyond_a_limit() {
     running.server.stop(TIMEOUT).unwrap();
 }
 
-/// The response to a ping waits for other bytes, but not for long.
+/// The response to the measuring ping of a Go client is delayed, but not for long.
 #[test]
 fn a_ping_without_other_traffic_gets_its_response() {
     const PING: u8 = 6;
@@ -75,7 +75,7 @@ fn a_ping_without_other_traffic_gets_its_response() {
     let mut socket = TcpStream::connect(&running.client).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.write_all(HELLO).unwrap();
-    for payload in [b"12345678", b"abcdefgh"] {
+    for payload in [b"12345678", &[2, 4, 16, 16, 9, 14, 7, 7]] {
         socket.write_all(&frame(PING, 0, 0, payload)).unwrap();
         let wanted = frame(PING, 1, 0, payload);
         let mut received = Vec::new();

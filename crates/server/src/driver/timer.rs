@@ -71,8 +71,10 @@ fn run(driver: &Driver) {
         }
         driver.run_stages();
         let planned = nanos(next_tick);
+        // A stage that sets its alarm after the next line sees one of the two values, and wakes this thread if needed.
         driver.timer_wake.store(planned, Ordering::SeqCst);
         let until = planned.min(driver.apply_wake.get()).min(driver.wal_wake.get());
+        driver.timer_wake.store(until, Ordering::SeqCst);
         let now = nanos(clock.now());
         if until > now {
             thread::park_timeout(Duration::from_nanos(until - now));

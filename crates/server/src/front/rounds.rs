@@ -1,7 +1,9 @@
 //! Exchanges messages between a front thread and the member's stages. One round handles everything that has arrived
 //! since the last one.
 
+use std::pin::pin;
 use std::rc::Rc;
+use std::time::Duration;
 
 use member::ToFront;
 use member::frontend::Output;
@@ -13,15 +15,21 @@ impl Front {
     /// Runs rounds until the thread ends.
     pub async fn run_rounds(self: Rc<Self>) {
         let mut messages = Vec::new();
+        let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
-            let next_tick = self.round(&mut messages);
-            match next_tick {
-                None => self.mailbox.notified().await,
-                Some(at) => {
-                    let at = tokio::time::Instant::from_std(self.common.clock.to_std(at));
-                    // A timeout is no error: the next round runs the frontend's timers.
-                    let _ = tokio::time::timeout_at(at, self.mailbox.notified()).await;
-                }
+            let Some(at) = self.round(&mut messages) else {
+                self.mailbox.notified().await;
+                continue;
+            };
+            // Setting a timer may take a system call, and a round that comes too early does no harm.
+            let at = self.common.clock.to_std(at).into();
+            if timer.is_elapsed() || at < timer.deadline() {
+                timer.as_mut().reset(at);
+            }
+            tokio::select! {
+                biased;
+                () = self.mailbox.notified() => {}
+                () = &mut timer => {}
             }
         }
     }

@@ -3,6 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// A map whose keys this member creates, so that no client can cause collisions. Its order has no meaning: sort the
+/// keys before they decide the order of anything else.
+pub(crate) type IdMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::FixedState>;
+
 /// The bits that count up. The bits above them belong to the member.
 const NUMBER: u64 = (1 << 48) - 1;
 

@@ -4,7 +4,7 @@
 //! that arrive while a read index request is in flight share the next one. Each request has a new ID, so that a late
 //! reply to an earlier one cannot be mistaken for its own (etcd issue 20418).
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use state::Caller;
 use super::identity::auth_of;
 use super::read::Failure;
 use super::{Context, Frontend, Outcome, RaftRequest, Token, WaitFor, Waiting, read};
+use crate::ids::IdMap;
 use crate::router::JobKind;
 
 /// How long to wait for a read index before the request is repeated (etcd: read.go, readIndexRetryTime).
@@ -74,8 +75,8 @@ pub(super) struct PendingReads {
     in_flight: Option<ReadIndexRequest>,
     /// The requests that wait until an index is applied: index and request ID.
     unapplied: BTreeSet<(u64, u64)>,
-    /// The index for each of those requests. Never iterated, because its order is random.
-    index_of: HashMap<u64, u64>,
+    /// The index for each of those requests.
+    index_of: IdMap<u64, u64>,
 }
 
 #[derive(Debug)]

@@ -24,7 +24,7 @@ mod tests;
 mod validate;
 mod watch;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +42,7 @@ use self::read::Failure;
 use self::streams::Stream;
 use crate::counters::FrontCounters;
 use crate::error::Fatal;
-use crate::ids::RequestIds;
+use crate::ids::{IdMap, RequestIds};
 use crate::router::JobKind;
 use crate::shared::Shared;
 
@@ -278,13 +278,13 @@ pub struct Frontend {
     views: ViewSource,
     quota: state::Quota,
     ids: RequestIds,
-    /// By request ID. Its order is random, so it is never iterated.
-    waiting: HashMap<u64, Waiting>,
-    /// The pending unary calls. Never iterated either.
-    calls: HashMap<Token, u64>,
+    /// By request ID.
+    waiting: IdMap<u64, Waiting>,
+    /// The pending unary calls.
+    calls: IdMap<Token, u64>,
     deadlines: BTreeSet<(Instant, u64)>,
     reads: PendingReads,
-    streams: BTreeMap<Token, Stream>,
+    streams: IdMap<Token, Stream>,
     streams_opened: u64,
     /// The last request that had to wait.
     last_wait: u64,
@@ -335,11 +335,11 @@ impl Frontend {
             now: Instant::default(),
             shared,
             views,
-            waiting: HashMap::new(),
-            calls: HashMap::new(),
+            waiting: IdMap::default(),
+            calls: IdMap::default(),
             deadlines: BTreeSet::new(),
             reads: PendingReads::default(),
-            streams: BTreeMap::new(),
+            streams: IdMap::default(),
             streams_opened: 0,
             last_wait: 0,
             hub,
@@ -766,15 +766,17 @@ impl Frontend {
         if self.leader.absent_checks < NO_LEADER_CHECKS {
             return;
         }
-        let required: Vec<Token> = self
-            .streams
-            .iter()
-            .filter(|(_, stream)| stream.requires_leader())
-            .map(|(token, _)| *token)
-            .collect();
-        for token in required {
+        for token in self.streams_where(Stream::requires_leader) {
             self.end_stream(token, Err(error::NO_LEADER));
         }
+    }
+
+    /// The tokens of the matching streams, in ascending order.
+    fn streams_where(&self, matches: impl Fn(&Stream) -> bool) -> Vec<Token> {
+        let matching = self.streams.iter().filter(|(_, stream)| matches(stream));
+        let mut tokens: Vec<Token> = matching.map(|(token, _)| *token).collect();
+        tokens.sort_unstable();
+        tokens
     }
 
     /// The member acknowledges nothing any more.
@@ -785,8 +787,7 @@ impl Frontend {
         for id in ids {
             self.finish(id, Err(error::STOPPED));
         }
-        let tokens: Vec<Token> = self.streams.keys().copied().collect();
-        for token in tokens {
+        for token in self.streams_where(|_| true) {
             self.end_stream(token, Err(error::STOPPED));
         }
     }

@@ -14,7 +14,7 @@ mod index;
 mod stream;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::clock::Instant;
@@ -26,10 +26,11 @@ use failpoint::failpoint;
 use mvcc::{Event, EventBatch, EventKind, View, Wait};
 
 use self::index::{Index, Span, WatcherId};
-use self::stream::WatchStream;
+use self::stream::{EncodedEvents, WatchStream};
 use super::encode::{Header, WatchHead};
 use super::{Frame, FrameCounts, Token};
 use crate::counters::FrontCounters;
+use crate::ids::IdMap;
 
 pub(super) use self::catch_up::Step;
 
@@ -93,9 +94,8 @@ impl Watcher {
 #[derive(Debug)]
 pub(super) struct Hub {
     settings: Settings,
-    streams: BTreeMap<Token, WatchStream>,
-    /// Never iterated, because its order is random.
-    watchers: HashMap<WatcherId, Watcher>,
+    streams: IdMap<Token, WatchStream>,
+    watchers: IdMap<WatcherId, Watcher>,
     watchers_made: u64,
     synced: Index,
     synced_count: usize,
@@ -130,8 +130,8 @@ impl Hub {
         Hub {
             jitter: settings.seed,
             settings,
-            streams: BTreeMap::new(),
-            watchers: HashMap::new(),
+            streams: IdMap::default(),
+            watchers: IdMap::default(),
             watchers_made: 0,
             synced: Index::default(),
             synced_count: 0,
@@ -415,7 +415,7 @@ impl Hub {
         if stream.is_full() {
             return false;
         }
-        let encoded: Result<Vec<Bytes>, mvcc::Error> = wanted
+        let encoded: Result<EncodedEvents, mvcc::Error> = wanted
             .map(|event| watcher.encode(event, view, Wait::Refuse))
             .collect();
         let Ok(encoded) = encoded else {
@@ -435,12 +435,13 @@ impl Hub {
     /// The store was replaced, or batches were missed. Synced watchers read the store from their own next revision on.
     /// A watcher that waits for a later revision than the store has continues to wait (etcd issues 15271, 20221).
     fn demote_all(&mut self, revision: i64) {
-        let ids: Vec<WatcherId> = self
+        let mut ids: Vec<WatcherId> = self
             .streams
             .values()
             .flat_map(|stream| stream.ids.values().copied())
             .filter(|id| self.watchers[id].state == WatcherState::Synced)
             .collect();
+        ids.sort_unstable();
         let given = self.revision + 1;
         self.revision = self.revision.max(revision);
         for id in ids {

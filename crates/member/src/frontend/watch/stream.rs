@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use api::clock::Instant;
 use bytes::Bytes;
 use failpoint::failpoint;
+use smallvec::SmallVec;
 
 use super::index::WatcherId;
 use crate::frontend::encode::{Header, WatchHead, event_field_len, watch_response};
@@ -23,6 +24,9 @@ const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// The approximate memory of a queued item besides its events.
 const ITEM_BYTES: usize = 64;
 
+/// The events of one response.
+pub(super) type EncodedEvents = SmallVec<[Bytes; 1]>;
+
 /// A queued message. Its header has a revision; the other fields are set when it is sent.
 #[derive(Debug)]
 enum Item {
@@ -30,7 +34,7 @@ enum Item {
     Events {
         watch_id: i64,
         revision: i64,
-        events: Vec<Bytes>,
+        events: EncodedEvents,
         bytes: usize,
         fragment: bool,
     },
@@ -60,7 +64,7 @@ pub(super) struct WatchStream {
 impl WatchStream {
     pub(super) fn new(progress_at: Instant, progress_interval: std::time::Duration) -> WatchStream {
         WatchStream {
-            queue: VecDeque::new(),
+            queue: VecDeque::with_capacity(1),
             queued_bytes: 0,
             counts: FrameCounts::default(),
             queued_events: 0,
@@ -107,7 +111,7 @@ impl WatchStream {
 
     /// Queues the events of one revision, which stay in one response. `revision` is the revision in the header. They
     /// are joined to the previous response if it is small and belongs to the same watcher.
-    pub(super) fn push_events(&mut self, watch_id: i64, revision: i64, new: Vec<Bytes>, fragment: bool) {
+    pub(super) fn push_events(&mut self, watch_id: i64, revision: i64, new: EncodedEvents, fragment: bool) {
         let new_bytes: usize = new.iter().map(event_field_len).sum();
         self.queued_bytes += new_bytes;
         self.queued_events += new.len() as u64;
@@ -266,11 +270,11 @@ mod tests {
     #[test]
     fn small_responses_of_one_watcher_are_joined() {
         let mut stream = WatchStream::new(Instant::default(), std::time::Duration::from_secs(1));
-        stream.push_events(1, 5, vec![event(10)], false);
-        stream.push_events(1, 6, vec![event(10)], false);
-        stream.push_events(2, 6, vec![event(10)], false);
-        stream.push_events(1, 7, vec![event(RESPONSE_BYTES_MAX)], false);
-        stream.push_events(1, 8, vec![event(10)], false);
+        stream.push_events(1, 5, [event(10)].into(), false);
+        stream.push_events(1, 6, [event(10)].into(), false);
+        stream.push_events(2, 6, [event(10)].into(), false);
+        stream.push_events(1, 7, [event(RESPONSE_BYTES_MAX)].into(), false);
+        stream.push_events(1, 8, [event(10)].into(), false);
         let responses = decode(&stream.pop(usize::MAX, Header::default(), 1000));
         let seen: Vec<_> = responses
             .iter()

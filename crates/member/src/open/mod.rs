@@ -105,8 +105,8 @@ pub fn open(
     let have_log = wal::exists(&**disk, &config.wal_dir())?;
     let (db, opened_log) = match have_log {
         true => {
-            let db = start_file::open_with_log(disk, config, log)?;
-            let mut opened_log = wal_dir::open(disk, config, &db, log)?;
+            let (db, newest) = start_file::open_with_log(disk, config, log)?;
+            let mut opened_log = wal_dir::open(disk, config, &db, &newest, log)?;
             // An earlier process may have started at the same time of day without leaving one of its IDs in the WAL.
             opened_log.newest_id.get_or_insert(IdSource::number_at(unix_ms));
             (db, opened_log)

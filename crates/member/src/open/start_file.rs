@@ -34,8 +34,12 @@ pub(super) fn open_new(disk: &Arc<dyn Disk>, config: &Config) -> Result<Db, Erro
 }
 
 /// The data file of a directory with a WAL. A missing data file is created only if the WAL reaches back to the first
-/// entry.
-pub(super) fn open_with_log(disk: &Arc<dyn Disk>, config: &Config, log: &dyn Log) -> Result<Db, Error> {
+/// entry. Also returns the newest snapshot record, because the search for it reads the whole WAL.
+pub(super) fn open_with_log(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+    log: &dyn Log,
+) -> Result<(Db, SnapshotRecord), Error> {
     let path = config.db_path();
     // An empty file counts as missing, because opening it would initialize it.
     let exists = disk
@@ -65,7 +69,7 @@ pub(super) fn open_with_log(disk: &Arc<dyn Disk>, config: &Config, log: &dyn Log
                     .with("consistent-index", index)
                     .with("snapshot-index", start.index),
             );
-            return open_checked(disk, config, held, &behind);
+            return Ok((open_checked(disk, config, held, &behind)?, start));
         }
         if !has_received {
             return Err(Error::Damaged {
@@ -90,9 +94,9 @@ pub(super) fn open_with_log(disk: &Arc<dyn Disk>, config: &Config, log: &dyn Log
             .map_err(|error| Error::io(&received, error))?;
         let db = open_db(disk, config)?;
         check(&db, config)?;
-        return Ok(db);
+        return Ok((db, start));
     }
-    open_checked(disk, config, held, &start)
+    Ok((open_checked(disk, config, held, &start)?, start))
 }
 
 /// The data file, if this release may open it. A new one if there is none and the WAL after `start` can be read.

@@ -16,7 +16,7 @@ use state::{Membership, MembershipRepair};
 use wal::{HardState, Record, Records, SnapshotRecord, Tail, Wal};
 
 use super::membership::{self, KnownMembers, read_members};
-use super::snapshot_records::{earlier_snapshot_record, newest_snapshot_record};
+use super::snapshot_records::earlier_snapshot_record;
 use crate::apply::VersionWindow;
 use crate::config::{Config, InitialMember, Join};
 use crate::convert::{raft_entry, raft_hard_state, state_kind};
@@ -253,6 +253,7 @@ pub(super) fn open(
     disk: &Arc<dyn Disk>,
     config: &Config,
     db: &Db,
+    newest: &SnapshotRecord,
     log: &dyn Log,
 ) -> Result<OpenedWal, Error> {
     let dir = config.wal_dir();
@@ -260,8 +261,7 @@ pub(super) fn open(
     let rows = db.snapshot();
     let damaged = |error: mvcc::Error| Error::damaged(&path, error);
     let (applied, _) = schema::consistent_index(&rows).map_err(damaged)?;
-    let newest = newest_snapshot_record(&**disk, config)?;
-    let start = earlier_snapshot_record(&**disk, config, &newest, applied)?.unwrap_or_else(|| newest.clone());
+    let start = earlier_snapshot_record(&**disk, config, newest, applied)?.unwrap_or_else(|| newest.clone());
     let mut known = read_members(&**disk, config, db, &start)?;
     let WalContent {
         member_id,

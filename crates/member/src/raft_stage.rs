@@ -61,6 +61,9 @@ const LEARNER_PATIENCE: Duration = Duration::from_millis(500);
 /// frequent.
 const COMPACT_EVERY_MAX: u64 = 1024;
 
+/// They are also dropped after this many bytes.
+const COMPACT_EVERY_BYTES: u64 = 4 << 20;
+
 /// The raft stage.
 pub struct RaftStage {
     raft: Raft,
@@ -78,6 +81,8 @@ pub struct RaftStage {
     catchup_entries: u64,
     /// Compact the entries in memory after this many new ones.
     compact_every: u64,
+    /// The size of the entries that were committed since then.
+    committed_bytes: u64,
     heartbeats: Heartbeats,
     /// The role and the term that were logged last.
     logged_role: (raft::Role, u64),
@@ -157,11 +162,13 @@ enum StopState {
 }
 
 impl RaftStage {
+    /// `committed_bytes` is the size of the applied entries that `raft` holds.
     pub(crate) fn new(
         mut raft: Raft,
         catch_up_reader: CatchUpReader,
         shared: Arc<Shared>,
         config: &Config,
+        committed_bytes: u64,
     ) -> RaftStage {
         let campaign_at = Some(raft.commit_index());
         raft.enable_catch_up_reads();
@@ -177,6 +184,7 @@ impl RaftStage {
             election_ticks: u64::from(config.election_ticks),
             catchup_entries: config.snapshot_catchup_entries,
             compact_every: config.snapshot_count.clamp(1, COMPACT_EVERY_MAX),
+            committed_bytes,
             heartbeats: Heartbeats::new(config.tick),
             logged_role: (raft::Role::Follower, 0),
             waiting: VecDeque::new(),
@@ -611,6 +619,7 @@ impl RaftStage {
         }
         if !output.committed.is_empty() {
             let entries = output.committed;
+            self.committed_bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
             router.to_apply(ToApply::Committed(CommittedBatch { entries }));
         }
         for read in output.read_states {
@@ -688,8 +697,11 @@ impl RaftStage {
     /// Drops applied entries from memory.
     fn compact(&mut self) {
         let (applied, first) = (self.raft.applied_index(), self.raft.first_index());
-        if applied < first + self.compact_every {
+        if applied < first + self.compact_every && self.committed_bytes < COMPACT_EVERY_BYTES {
             return;
+        }
+        if applied == self.raft.commit_index() {
+            self.committed_bytes = 0;
         }
         let state = self.raft.conf_state();
         let alone = state.voters.len() == 1 && state.learners.is_empty();

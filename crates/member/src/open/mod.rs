@@ -187,7 +187,7 @@ fn assemble(
     let fronts =
         (0..config.fronts).map(|front| frontend_parts(front, &config, &shared, &views, (unix_ms, seed)));
     Ok(Member {
-        raft: RaftStage::new(raft, catch_up_reader, shared.clone(), &config),
+        raft: RaftStage::new(raft, catch_up_reader, shared.clone(), &config, log.applied_bytes),
         wal: WalStage::new(disk.clone(), dirs, shared.clone(), log.wal),
         apply,
         backend: BackendStage::default(),

@@ -93,7 +93,7 @@ pub(crate) fn varint_len(value: u64) -> usize {
 }
 
 /// Appends a varint.
-pub(crate) fn put_varint(out: &mut BytesMut, mut value: u64) {
+pub(crate) fn put_varint(out: &mut impl BufMut, mut value: u64) {
     while value >= 0x80 {
         out.put_u8(value as u8 | 0x80);
         value >>= 7;
@@ -145,7 +145,7 @@ fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     take(rest, usize::try_from(len).ok()?)
 }
 
-fn take_varint(rest: &mut &[u8]) -> Option<u64> {
+pub(crate) fn take_varint(rest: &mut &[u8]) -> Option<u64> {
     let mut value = 0u64;
     for (position, &byte) in rest.iter().take(10).enumerate() {
         // The tenth byte holds only the highest bit.

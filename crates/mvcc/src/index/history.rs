@@ -2,14 +2,23 @@
 //!
 //! Most keys have none, many have one or two, and a few have thousands. The newest of them is stored directly, and
 //! the others in a linked list of chunks. Clones share the chunks, so adding a revision copies at most one.
+//!
+//! A chunk stores each revision as varints, relative to the one before it. A put that follows a put takes two to four
+//! bytes, because its create revision and version follow from the earlier one:
+//!
+//! ```text
+//! | main - previous main | sub * 2 + 0 |
+//! | main - previous main | sub * 2 + 1 | main - create | version * 2 + tombstone |
+//! ```
 
 use std::sync::Arc;
 
 use super::KeyInfo;
 use crate::Rev;
+use crate::record::{put_varint, take_varint, varint_len};
 
-/// The number of revisions in a chunk.
-const CHUNK_LEN: usize = 32;
+/// The space for revisions in a chunk. The longest revision takes 35 bytes.
+const CHUNK_BYTES: usize = 55;
 
 /// One revision of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,8 +78,10 @@ pub(super) struct History {
 
 #[derive(Clone, Debug)]
 struct Chunk {
-    /// In ascending order.
-    revisions: Vec<KeyRevision>,
+    /// The main revision of the first and oldest revision.
+    first_main: i64,
+    bytes: [u8; CHUNK_BYTES],
+    len: u8,
     older: Option<Arc<Chunk>>,
 }
 
@@ -85,16 +96,7 @@ impl History {
     /// Adds a revision, which must be newer than all others.
     pub(super) fn push(&mut self, revision: KeyRevision) {
         let pushed = std::mem::replace(&mut self.newest, revision);
-        match &mut self.older {
-            Some(chunk) if chunk.revisions.len() < CHUNK_LEN => Arc::make_mut(chunk).revisions.push(pushed),
-            older => {
-                let chunk = Chunk {
-                    revisions: vec![pushed],
-                    older: older.take(),
-                };
-                *older = Some(Arc::new(chunk));
-            }
-        }
+        Chunk::append(&mut self.older, pushed);
     }
 
     /// The newest revision at or below `at`.
@@ -104,13 +106,11 @@ impl History {
         }
         let mut next = &self.older;
         while let Some(chunk) = next {
-            if chunk
-                .revisions
-                .first()
-                .is_some_and(|revision| revision.main <= at)
-            {
-                let up_to = chunk.revisions.partition_point(|revision| revision.main <= at);
-                return chunk.revisions.get(up_to - 1).copied();
+            if chunk.first_main <= at {
+                return chunk
+                    .revisions()
+                    .take_while(|revision| revision.main <= at)
+                    .last();
             }
             next = &chunk.older;
         }
@@ -125,28 +125,17 @@ impl History {
         }
         let mut next = &mut self.older;
         // Chunks with only newer revisions stay. They are copied if they are shared, because their links change.
-        while next
-            .as_ref()
-            .is_some_and(|chunk| chunk.revisions.first().is_some_and(|revision| revision.main > at))
-        {
+        while next.as_ref().is_some_and(|chunk| chunk.first_main > at) {
             let chunk = next.as_mut().expect("the loop condition found a chunk");
             next = &mut Arc::make_mut(chunk).older;
         }
-        let Some(chunk) = next else { return true };
-        let up_to = chunk.revisions.partition_point(|revision| revision.main <= at);
-        let keep = if chunk.revisions[up_to - 1].is_kept_at(at) {
-            up_to - 1
-        } else {
-            up_to
-        };
-        if keep == chunk.revisions.len() {
-            *next = None;
-        } else if keep > 0 || chunk.older.is_some() {
-            let revisions = chunk.revisions[keep..].to_vec();
-            *next = Some(Arc::new(Chunk {
-                revisions,
-                older: None,
-            }));
+        let Some(chunk) = next.take() else { return true };
+        let mut revisions = chunk.revisions().peekable();
+        while let Some(revision) = revisions.next() {
+            let is_replaced = revisions.peek().is_some_and(|newer| newer.main <= at);
+            if revision.main > at || (!is_replaced && revision.is_kept_at(at)) {
+                Chunk::append(next, revision);
+            }
         }
         true
     }
@@ -157,11 +146,75 @@ impl History {
         let mut revisions = vec![self.newest];
         let mut next = &self.older;
         while let Some(chunk) = next {
-            revisions.extend(chunk.revisions.iter().rev());
+            revisions.extend(chunk.revisions().collect::<Vec<_>>().into_iter().rev());
             next = &chunk.older;
         }
         revisions.reverse();
         revisions
+    }
+}
+
+impl Chunk {
+    /// Adds a revision to the newest chunk of a list, or to a new one if that is full.
+    fn append(list: &mut Option<Arc<Chunk>>, revision: KeyRevision) {
+        if list
+            .as_mut()
+            .is_some_and(|chunk| Arc::make_mut(chunk).try_push(revision))
+        {
+            return;
+        }
+        let mut chunk = Chunk {
+            first_main: revision.main,
+            bytes: [0; CHUNK_BYTES],
+            len: 0,
+            older: list.take(),
+        };
+        assert!(
+            chunk.try_push(revision),
+            "an empty chunk has space for any revision"
+        );
+        *list = Some(Arc::new(chunk));
+    }
+
+    fn try_push(&mut self, revision: KeyRevision) -> bool {
+        let previous = self.revisions().last().unwrap_or(self.origin());
+        let follows = revision.create == previous.create && revision.version == previous.version + 2;
+        // A damaged data file may have any create revision, so the differences wrap.
+        let numbers = [
+            revision.main.wrapping_sub(previous.main) as u64,
+            u64::from(revision.sub) * 2 + u64::from(!follows),
+            revision.main.wrapping_sub(revision.create) as u64,
+            revision.version,
+        ];
+        let numbers = &numbers[..if follows { 2 } else { 4 }];
+        let len: usize = numbers.iter().map(|number| varint_len(*number)).sum();
+        let Some(mut space) = self.bytes[usize::from(self.len)..].get_mut(..len) else {
+            return false;
+        };
+        numbers.iter().for_each(|number| put_varint(&mut space, *number));
+        self.len += len as u8;
+        true
+    }
+
+    /// The revisions in ascending order.
+    fn revisions(&self) -> impl Iterator<Item = KeyRevision> {
+        let (mut rest, mut revision) = (&self.bytes[..usize::from(self.len)], self.origin());
+        std::iter::from_fn(move || {
+            revision.main = revision.main.wrapping_add(take_varint(&mut rest)? as i64);
+            let sub = take_varint(&mut rest)?;
+            revision.sub = (sub / 2) as u32;
+            revision.version += 2;
+            if sub % 2 == 1 {
+                revision.create = revision.main.wrapping_sub(take_varint(&mut rest)? as i64);
+                revision.version = take_varint(&mut rest)?;
+            }
+            Some(revision)
+        })
+    }
+
+    /// The first revision is stored relative to this one.
+    fn origin(&self) -> KeyRevision {
+        KeyRevision::new((self.first_main, 0), self.first_main, 0, false)
     }
 }
 
@@ -216,6 +269,46 @@ mod tests {
             let left: Vec<i64> = all.to_vec().iter().map(|revision| revision.main).collect();
             assert_eq!(left, (at.clamp(10, 119)..120).collect::<Vec<_>>(), "at {at}");
         }
+    }
+
+    #[test]
+    fn numbers_of_any_size_survive_chunks_and_compactions() {
+        for seed in 0..300 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let mut all = vec![KeyRevision::new((1, 0), 1, 1, false)];
+            let mut history = History::new(all[0]);
+            for _ in 0..60 {
+                let last = all[all.len() - 1];
+                let main = last.main + (random.i64(0..1 << 56) >> random.u32(..60));
+                let sub = random.u32(..) >> random.u32(..32);
+                all.push(match random.bool() {
+                    true => KeyRevision {
+                        main,
+                        sub,
+                        version: last.version + 2,
+                        ..last
+                    },
+                    false => {
+                        KeyRevision::new((main, sub), random.i64(..), random.i64(1..1 << 54), random.bool())
+                    }
+                });
+                history.push(all[all.len() - 1]);
+            }
+            assert_eq!(history.to_vec(), all, "seed {seed}");
+            let at = all[random.usize(..50)].main + random.i64(0..2);
+            let newest = all.partition_point(|revision| revision.main <= at) - 1;
+            assert_eq!(history.find(at), Some(all[newest]), "seed {seed}");
+            assert!(history.compact(at));
+            let first_kept = newest + usize::from(!all[newest].is_kept_at(at));
+            assert_eq!(history.to_vec(), all[first_kept..], "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn a_revision_of_a_busy_key_takes_less_than_four_bytes() {
+        let history = history(1..10_000);
+        let chunks = std::iter::successors(history.older.as_ref(), |chunk| chunk.older.as_ref());
+        assert!(chunks.count() * size_of::<Chunk>() < 4 * 10_000);
     }
 
     #[test]

@@ -8,8 +8,8 @@ use bytes::Bytes;
 
 use crate::lock;
 
-/// The most unused memory. The commits of a compaction need up to this much for their new pages.
-const UNUSED_BYTES_MAX: usize = 8 << 20;
+/// The most unused memory. Most commits need less for their new pages.
+const UNUSED_BYTES_MAX: usize = 2 << 20;
 
 /// The unused buffers, each as long as a page.
 pub(crate) struct PageBuffers {

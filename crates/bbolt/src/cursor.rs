@@ -220,18 +220,16 @@ impl Cursor {
             }
             ids.push(next);
         }
-        if ids.len() == 1 {
-            return self.snapshot.child(branch, at, self.wait);
-        }
         let high_water = self.snapshot.pin.state.meta.high_water;
-        self.ahead.pages = pager.pages_from_file(&ids, high_water)?;
-        match self.ahead.pages.pop() {
-            Some((_, page)) => {
-                pager.check_child(branch, at, &page, high_water, self.wait)?;
-                Ok(page)
-            }
-            None => self.snapshot.child(branch, at, self.wait),
+        if ids.len() > 1 {
+            self.ahead.pages = pager.pages_from_file(&ids, high_water)?;
         }
+        let page = match self.ahead.pages.pop() {
+            Some((_, page)) => page,
+            None => pager.page_from_file(id, high_water, self.wait)?,
+        };
+        pager.check_child(branch, at, &page, high_water, self.wait)?;
+        Ok(page)
     }
 
     fn descend(&self, mut frames: Vec<Frame>, mut page: Page, toward: Toward) -> Result<Vec<Frame>, Error> {

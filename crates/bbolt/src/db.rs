@@ -27,6 +27,8 @@ use crate::{Batch, Error, Violation, Wait, lock};
 const KEY_BYTES_MAX: usize = 32_768;
 /// The longest value: MaxValueSize in bbolt's bucket.go.
 const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
+/// The most bytes that one call cuts off the file. The syncs of other files may wait while the device discards them.
+const TRUNCATE_BYTES_MAX: u64 = 4 << 20;
 
 /// Options for opening a data file.
 #[derive(Clone, Debug)]
@@ -425,11 +427,17 @@ impl Inner {
             return;
         }
         let high_water = current.state.meta.high_water.max(previous.high_water);
+        // The file system may take long, and readers need this lock. A new reader gets the newest state.
+        drop(current);
         let needed = (high_water + 1) * self.pager.page_size as u64;
         let roomy = needed.next_multiple_of(self.options.growth_bytes.max(self.pager.page_size as u64));
         // A failure is harmless: the file stays longer than necessary.
-        if roomy < writer.file_bytes && self.pager.file.set_len(roomy).is_ok() {
-            writer.file_bytes = roomy;
+        while roomy < writer.file_bytes {
+            let shorter = roomy.max(writer.file_bytes.saturating_sub(TRUNCATE_BYTES_MAX));
+            if self.pager.file.set_len(shorter).is_err() {
+                return;
+            }
+            writer.file_bytes = shorter;
         }
     }
 

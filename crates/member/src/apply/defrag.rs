@@ -1,7 +1,7 @@
 //! Defragmentation: makes the data file smaller in many short steps. Requests and commits continue between two steps.
 //!
-//! A client can ask for it. It also begins on its own when more than half of the file is free, with small steps and a
-//! pause after each.
+//! A client can ask for it. It also begins on its own when more than half of the file is free, with a pause after each
+//! step.
 
 use std::time::Duration;
 
@@ -22,11 +22,10 @@ use crate::measure::{Measure, Work};
 use crate::message::{FrontendEvent, JobDone, JobResult, ToApply};
 use crate::router::{Job, JobKind, Router};
 
-/// The pages that one step writes: 4 MiB with pages of 4 KiB.
-const STEP_PAGES: u64 = 1024;
-/// The same in the background: at most 8 MiB in a second.
-const BACKGROUND_STEP_PAGES: u64 = 512;
-const BACKGROUND_PAUSE: Duration = Duration::from_millis(250);
+/// The pages that one step writes: 512 KiB with pages of 4 KiB. A sync of the WAL may have to wait for them.
+const STEP_PAGES: u64 = 128;
+/// The pause between two steps in the background, for at most 8 MiB in a second.
+const BACKGROUND_PAUSE: Duration = Duration::from_millis(63);
 /// A smaller file is not worth the work.
 const BACKGROUND_FREE_BYTES_MIN: u64 = 64 << 20;
 /// The least time between two beginnings in the background. A reader can keep a file from becoming smaller.
@@ -128,12 +127,8 @@ impl ApplyStage {
 
     fn start_step(&mut self, mut shrink: Box<Shrink>, router: &dyn Router) {
         self.defrag.stepping = true;
-        let pages = match self.defrag.in_background {
-            true => BACKGROUND_STEP_PAGES,
-            false => STEP_PAGES,
-        };
         router.job(Job::new(JobKind::Defragment, move |router: &dyn Router| {
-            let result = step(&mut shrink, pages).map(|()| shrink);
+            let result = step(&mut shrink).map(|()| shrink);
             router.to_apply(ToApply::JobDone(JobDone(JobResult::Shrunk(result))));
         }));
     }
@@ -210,7 +205,7 @@ impl ApplyStage {
 }
 
 /// Takes one step. etcd's defragmentation, from which the names of the failpoints come, has only one.
-fn step(shrink: &mut Shrink, pages: u64) -> Result<(), bbolt::Error> {
+fn step(shrink: &mut Shrink) -> Result<(), bbolt::Error> {
     failpoint!("defragOpenFileError", |text: &str| bbolt::Error::Io {
         file: "db.tmp".into(),
         action: "open it",
@@ -222,7 +217,7 @@ fn step(shrink: &mut Shrink, pages: u64) -> Result<(), bbolt::Error> {
         source: std::io::Error::new(std::io::ErrorKind::StorageFull, text),
     });
     failpoint!("defragBeforeCopy" if !shrink.has_begun());
-    shrink.step(pages)?;
+    shrink.step(STEP_PAGES)?;
     failpoint!("defragBeforeRename" if shrink.is_done());
     Ok(())
 }

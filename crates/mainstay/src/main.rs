@@ -50,7 +50,7 @@ fn main() -> ExitCode {
 }
 
 fn serve(program: &str, args: &[String]) -> ExitCode {
-    allocator::limit_arenas();
+    allocator::configure();
     match args.first().map(String::as_str) {
         Some("gateway") => return tcp_proxy::run(program, args),
         Some("grpc-proxy") => return grpc_proxy::run(program, args),

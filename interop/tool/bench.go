@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"encoding/json"
 	"fmt"
+	"io"
 	"os"
 	"sort"
 	"strconv"
@@ -37,7 +38,9 @@ type scenario struct {
 	prepare func(b *bencher) error
 	one     func(b *bencher, ctx context.Context, client *clientv3.Client, n int64) error
 	// Work in the background. The scenario ends with it, and not after a number of operations.
-	during func(b *bencher) error
+	during func() error
+	// The scenario has no warm-up, which would add to its data set.
+	cold bool
 }
 
 const connectionsMax = 32
@@ -116,8 +119,10 @@ var scenarios = map[string]scenario{
 			_, err := c.Get(ctx, "list/", clientv3.WithPrefix(), clientv3.WithLimit(500))
 			return err
 		}},
-	"watch-200":   {clients: 1, ops: 3000, prepare: watchers(200), one: putSeenBy(200)},
-	"watch-10000": {clients: 1, ops: 60, prepare: watchers(10000), one: putSeenBy(10000)},
+	"watch-200":           {clients: 1, ops: 3000, prepare: watchers(200, false), one: putSeenBy(200)},
+	"watch-10000":         {clients: 1, ops: 60, prepare: watchers(10000, false), one: putSeenBy(10000)},
+	"watch-streams-200":   {clients: 1, ops: 3000, prepare: watchers(200, true), one: putSeenBy(200)},
+	"watch-streams-10000": {clients: 1, ops: 60, prepare: watchers(10000, true), one: putSeenBy(10000)},
 	"put-lease-64": {clients: 64, ops: 60000,
 		prepare: func(b *bencher) error {
 			for i := 0; i < 64; i++ {
@@ -134,17 +139,18 @@ var scenarios = map[string]scenario{
 			return err
 		}},
 	// These scenarios write the data sets for the measurements of memory and restarts.
-	"fill-300000":  fillLarge,
-	"fill-1000000": {clients: 16, ops: 10000, one: putHundred(1000000, 256)},
-	"put-during-defragmentation": {clients: 1, prepare: fragment, one: putOne,
-		during: func(b *bencher) error {
-			_, err := b.clients[1].Defragment(context.Background(), b.clients[1].Endpoints()[0])
+	"fill-400000":   {clients: 16, ops: 4000, one: putHundred(200000, 1024), cold: true},
+	"fill-1000000":  {clients: 16, ops: 10000, one: putHundred(1000000, 256), cold: true},
+	"fill-history":  {clients: 16, ops: 11000, one: putHundred(100000, 256), cold: true},
+	"fill-gigabyte": {clients: 16, ops: 11000, one: putHundred(1100000, 930), cold: true},
+	// This scenario prints an empty line, and puts until its standard input ends.
+	"put-until-eof": {clients: 1, ops: 1000, one: putOne,
+		during: func() error {
+			fmt.Println()
+			_, err := io.Copy(io.Discard, os.Stdin)
 			return err
 		}},
 }
-
-// fillLarge writes 200,000 keys, and half of them again.
-var fillLarge = scenario{clients: 16, ops: 3000, one: putHundred(200000, 1024)}
 
 // putHundred writes the next hundred of the keys in one transaction, and begins again after the last key.
 func putHundred(keys int64, size int) func(*bencher, context.Context, *clientv3.Client, int64) error {
@@ -157,20 +163,6 @@ func putHundred(keys int64, size int) func(*bencher, context.Context, *clientv3.
 		_, err := c.Txn(ctx).Then(puts...).Commit()
 		return err
 	}
-}
-
-// fragment makes a data file of 570 MB in which a third of the pages is free.
-func fragment(b *bencher) error {
-	if err := b.run(fillLarge, fillLarge.ops, 0, nil); err != nil {
-		return err
-	}
-	ctx := context.Background()
-	status, err := b.clients[0].Get(ctx, "fill/")
-	if err != nil {
-		return err
-	}
-	_, err = b.clients[0].Compact(ctx, status.Header.Revision, clientv3.WithCompactPhysical())
-	return err
 }
 
 // putSeenBy puts a key, and waits until n watchers have the event.
@@ -187,12 +179,15 @@ func putSeenBy(n int64) func(*bencher, context.Context, *clientv3.Client, int64)
 	}
 }
 
-// watchers opens n watches on one key, spread over the connections.
-func watchers(n int) func(b *bencher) error {
+// watchers opens n watches on one key, spread over the connections. Each has its own stream, or those of a connection share one.
+func watchers(n int, ownStreams bool) func(b *bencher) error {
 	return func(b *bencher) error {
 		for i := 0; i < n; i++ {
-			// The client opens one stream for each different metadata.
-			ctx := metadata.AppendToOutgoingContext(context.Background(), "stream", fmt.Sprint(i))
+			ctx := context.Background()
+			if ownStreams {
+				// The client opens one stream for each different metadata.
+				ctx = metadata.AppendToOutgoingContext(ctx, "stream", fmt.Sprint(i))
+			}
 			ch := b.clients[i%len(b.clients)].Watch(ctx, "watched/key", clientv3.WithCreatedNotify())
 			<-ch
 			go func() {
@@ -276,6 +271,9 @@ func bench(args []string) error {
 		}
 	}
 	warm := int64(float64(s.ops) * *scale / 10)
+	if s.cold {
+		warm = 0
+	}
 	if err := b.run(s, warm, 0, nil); err != nil {
 		return err
 	}
@@ -302,7 +300,7 @@ func (b *bencher) measure(s scenario, total, offset int64) ([]time.Duration, err
 		return latencies, b.run(s, total, offset, latencies)
 	}
 	ended := make(chan error, 1)
-	go func() { ended <- s.during(b) }()
+	go func() { ended <- s.during() }()
 	var latencies []time.Duration
 	for {
 		start := time.Now()

@@ -1,6 +1,8 @@
 //! Compares Mainstay with etcd: CPU per operation, memory, and the time of a restart. Both run on the same machine one
 //! after the other, so the ratios are comparable between machines.
 
+mod disturbance;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Read;
@@ -12,7 +14,7 @@ use std::time::{Duration, Instant};
 use crate::{peers, root, run, target};
 
 /// The rows of the table: how many members, the name of the scenario, and what it measures.
-const ROWS: [(usize, &str, &str); 19] = [
+const ROWS: [(usize, &str, &str); 25] = [
     (3, "put-64", "put, 64 clients"),
     (3, "put-512", "put, 512 clients"),
     (3, "get-linearizable-256", "linearizable get, 256 clients"),
@@ -27,24 +29,48 @@ const ROWS: [(usize, &str, &str); 19] = [
     (1, "list-500", "list of 500 keys"),
     (1, "watch-200", "put that 200 watchers see"),
     (1, "watch-10000", "put that 10,000 watchers see"),
-    (1, "memory-watch-10000", "memory with 10,000 watchers"),
+    (
+        1,
+        "watch-streams-200",
+        "put that 200 watchers see, each on its own stream",
+    ),
+    (
+        1,
+        "watch-streams-10000",
+        "put that 10,000 watchers see, each on its own stream",
+    ),
+    (
+        1,
+        "memory-watch-streams-10000",
+        "memory with 10,000 watchers, each on its own stream",
+    ),
     (
         1,
         "memory-compaction",
         "memory with 20,000 keys of 1 KiB, after puts and compactions",
     ),
-    (
-        1,
-        "memory-fill-300000",
-        "200,000 keys of 1 KiB, half of them written twice",
-    ),
+    (1, "memory-fill-400000", "200,000 keys of 1 KiB, written twice"),
     (1, "memory-fill-1000000", "1,000,000 keys of 256 B"),
     (
         1,
         "put-during-defragmentation",
-        "slowest put during a defragmentation of 570 MB",
+        "put during a defragmentation of 570 MB",
     ),
+    (
+        1,
+        "put-during-compaction",
+        "put during a compaction of 1,000,000 revisions",
+    ),
+    (1, "put-during-snapshot", "put during a snapshot of 1 GB"),
+    (1, "put-during-catch-up", "put while a learner receives 1 GB"),
+    (1, "put-during-list", "put during a list of 1 GB"),
 ];
+
+/// CPU times are measured this often, with the servers in turn. The table has the round with the median ratio.
+const ROUNDS: usize = 3;
+
+/// The time that a server gets to free the memory of a compaction or a start.
+const SETTLING_TIME: Duration = Duration::from_secs(3);
 
 /// The largest cluster that the benchmark starts.
 const MEMBERS_MAX: usize = 7;
@@ -94,7 +120,7 @@ fn parse(args: &[String]) -> Result<(Options, Vec<(usize, String)>), String> {
     }
     let protected = options.protection.tls || options.protection.auth;
     let is_possible = |(members, name): &(usize, String)| {
-        let is_plain = name.starts_with("memory") || name == "put-during-defragmentation";
+        let is_plain = name.starts_with("memory") || name.starts_with("put-during");
         !is_plain || (*members == 1 && !protected)
     };
     if names.is_empty() {
@@ -125,20 +151,26 @@ fn members(text: &str) -> Result<usize, String> {
 /// Measures each row with both servers, each time on an empty directory, and prints the table.
 pub fn run_all(args: &[String]) -> Result<(), String> {
     let (options, rows) = parse(args)?;
-    let tool = peers::build()?.join("tool");
+    let peers = peers::build()?;
+    let tool = peers.join("tool");
     run(Command::new("cargo")
         .args(["build", "--release", "--package", "mainstay"])
         .current_dir(root()))?;
     let ours = target().join("release/mainstay");
-    println!("| members | work | etcd | Mainstay | ratio | etcd p50; p99 | Mainstay p50; p99 |");
+    println!("| members | work | etcd | Mainstay | ratio | etcd: rate; p99 | Mainstay: rate; p99 |");
     println!("|---|---|---|---|---|---|---|");
     for (members, name) in &rows {
         let what = ROWS.iter().find(|row| row.1 == name).map_or("", |row| row.2);
-        let measure = |binary: &Path| match name.strip_prefix("memory-") {
-            Some(data) => memory(binary, &tool, data, &options),
-            None => Ok(vec![requests(binary, &tool, name, *members, &options)?]),
+        let binaries = [&options.against, &ours];
+        let [theirs, own] = if let Some(data) = name.strip_prefix("memory-") {
+            binaries.map(|binary| memory(binary, &tool, data, &options))
+        } else if let Some(work) = name.strip_prefix("put-during-") {
+            binaries.map(|binary| disturbance::measure(binary, &peers, work))
+        } else {
+            let round = || binaries.map(|binary| requests(binary, &tool, name, *members, &options));
+            median_round(round)?.map(|figure| Ok(vec![figure]))
         };
-        let (theirs, own) = (measure(&options.against)?, measure(&ours)?);
+        let (theirs, own) = (theirs?, own?);
         for (theirs, own) in theirs.iter().zip(own) {
             println!(
                 "| {members} | {what}{} | {} | {} | {:.1}× | {} | {} |",
@@ -146,12 +178,23 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
                 theirs.shown(),
                 own.shown(),
                 theirs.value / own.value,
-                theirs.latency,
-                own.latency
+                theirs.note,
+                own.note
             );
         }
     }
     Ok(())
+}
+
+fn median_round(round: impl Fn() -> [Result<Figure, String>; 2]) -> Result<[Figure; 2], String> {
+    let mut rounds = Vec::new();
+    for _ in 0..ROUNDS {
+        let [theirs, own] = round();
+        rounds.push([theirs?, own?]);
+    }
+    let ratio = |[theirs, own]: &[Figure; 2]| theirs.value / own.value;
+    rounds.sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
+    Ok(rounds.swap_remove(ROUNDS / 2))
 }
 
 /// A figure of one server.
@@ -160,7 +203,7 @@ struct Figure {
     detail: &'static str,
     value: f64,
     unit: &'static str,
-    latency: String,
+    note: String,
 }
 
 impl Figure {
@@ -169,7 +212,7 @@ impl Figure {
             detail,
             value,
             unit,
-            latency: String::new(),
+            note: String::new(),
         }
     }
 
@@ -179,7 +222,7 @@ impl Figure {
     }
 }
 
-/// Measures a scenario on a new cluster: the CPU time of all members for an operation, or the slowest put.
+/// Measures a scenario on a new cluster: the CPU time of all members for an operation.
 fn requests(
     binary: &Path,
     tool: &Path,
@@ -190,17 +233,10 @@ fn requests(
     let dir = Scratch::new()?;
     let servers = start_cluster(binary, &dir.0, members, options.protection)?;
     let text = load(&servers, tool, scenario, &options.scale, options.protection)?;
-    let milliseconds = |name: &str| Ok::<f64, String>(field(&text, name)? / 1000.0);
-    Ok(match scenario {
-        "put-during-defragmentation" => Figure::new("", milliseconds("max_us")?, "ms"),
-        _ => Figure {
-            latency: format!(
-                "{:.1}; {:.1} ms",
-                milliseconds("p50_us")?,
-                milliseconds("p99_us")?
-            ),
-            ..Figure::new("", field(&text, "cpu_us_per_op")?, "µs")
-        },
+    let rate = field(&text, "ops")? / field(&text, "seconds")?;
+    Ok(Figure {
+        note: format!("{rate:.0}/s; {:.1} ms", field(&text, "p99_us")? / 1000.0),
+        ..Figure::new("", field(&text, "cpu_us_per_op")?, "µs")
     })
 }
 
@@ -222,6 +258,10 @@ pub fn field(text: &str, name: &str) -> Result<f64, String> {
 fn memory(binary: &Path, tool: &Path, data: &str, options: &Options) -> Result<Vec<Figure>, String> {
     let dir = Scratch::new()?;
     let mut server = Server::start(binary, &dir.0, options.protection)?;
+    let settled = |detail, server: &Server| {
+        std::thread::sleep(SETTLING_TIME);
+        Ok::<Figure, String>(Figure::new(detail, server.anonymous_megabytes()?, "MB"))
+    };
     if data == "compaction" {
         for _ in 0..3 {
             run(Command::new(tool)
@@ -229,7 +269,8 @@ fn memory(binary: &Path, tool: &Path, data: &str, options: &Options) -> Result<V
                 .args(["-writes=65000", "-compact"])
                 .stdout(Stdio::null()))?;
         }
-        return Ok(vec![Figure::new("", server.anonymous_megabytes()?, "MB")]);
+        let at_once = Figure::new(": at once", server.anonymous_megabytes()?, "MB");
+        return Ok(vec![at_once, settled(": 3 s later", &server)?]);
     }
     let servers = std::slice::from_ref(&server);
     let scale = if data.starts_with("watch") {
@@ -251,7 +292,7 @@ fn memory(binary: &Path, tool: &Path, data: &str, options: &Options) -> Result<V
             detail: ": memory",
             ..filled
         },
-        Figure::new(": memory after a restart", server.anonymous_megabytes()?, "MB"),
+        settled(": memory 3 s after a restart", &server)?,
         Figure::new(": ready after SIGKILL", ready, "s"),
     ])
 }
@@ -261,7 +302,16 @@ pub struct Scratch(pub PathBuf);
 
 impl Scratch {
     pub fn new() -> Result<Scratch, String> {
-        let dir = target().join(format!("bench-{}", std::process::id()));
+        Scratch::under(&target())
+    }
+
+    /// A directory for large files that must not delay the syncs of a member.
+    pub fn in_memory() -> Result<Scratch, String> {
+        Scratch::under(Path::new("/dev/shm"))
+    }
+
+    fn under(parent: &Path) -> Result<Scratch, String> {
+        let dir = parent.join(format!("bench-{}", std::process::id()));
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         Ok(Scratch(dir))
@@ -279,6 +329,7 @@ pub struct Server {
     child: Child,
     /// The client URL.
     pub url: String,
+    peer_url: String,
     /// The port that serves `/health` without TLS.
     health: u16,
 }
@@ -288,13 +339,13 @@ impl Server {
         // Only a new directory takes this peer URL. An existing member keeps the one it has.
         let peer = url(free_port()?, protection);
         let cluster = format!("default={peer}");
-        let mut server = Server::spawn(binary, dir, "default", &peer, &cluster, protection)?;
+        let mut server = Server::spawn(Command::new(binary), dir, "default", &peer, &cluster, protection)?;
         server.wait_until_ready()?;
         Ok(server)
     }
 
     fn spawn(
-        binary: &Path,
+        mut command: Command,
         dir: &Path,
         name: &str,
         peer: &str,
@@ -304,7 +355,6 @@ impl Server {
         let client = url(free_port()?, protection);
         let health = free_port()?;
         let log = fs::File::create(dir.join("log")).map_err(|error| error.to_string())?;
-        let mut command = Command::new(binary);
         command
             .arg(format!("--data-dir={}", dir.join("data").display()))
             .args([
@@ -326,10 +376,11 @@ impl Server {
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
-            .map_err(|error| format!("{}: {error}", binary.display()))?;
+            .map_err(|error| format!("{}: {error}", command.get_program().display()))?;
         Ok(Server {
             child,
             url: client,
+            peer_url: peer.to_string(),
             health,
         })
     }
@@ -398,7 +449,14 @@ fn start_cluster(
     for (name, peer) in &peers {
         let dir = dir.join(name);
         fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-        servers.push(Server::spawn(binary, &dir, name, peer, &cluster, protection)?);
+        servers.push(Server::spawn(
+            Command::new(binary),
+            &dir,
+            name,
+            peer,
+            &cluster,
+            protection,
+        )?);
     }
     for server in &mut servers {
         server.wait_until_ready()?;

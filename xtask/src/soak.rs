@@ -36,7 +36,7 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
     println!("|---|---|---|---|---|---|---|");
     for minute in 1..=minutes {
         let next = Instant::now() + Duration::from_secs(60);
-        one_minute(&peers, &server, &dir.0)?;
+        one_minute(&peers, &server)?;
         std::thread::sleep(next.saturating_duration_since(Instant::now()));
         let latencies = client.report()?;
         println!(
@@ -53,7 +53,7 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
 }
 
 /// One round of everything.
-fn one_minute(peers: &Path, server: &Server, dir: &Path) -> Result<(), String> {
+fn one_minute(peers: &Path, server: &Server) -> Result<(), String> {
     let tool = |args: &[&str]| {
         let mut command = Command::new(peers.join("tool"));
         command.arg(args[0]).args(["-endpoint", &server.url]);
@@ -67,16 +67,9 @@ fn one_minute(peers: &Path, server: &Server, dir: &Path) -> Result<(), String> {
     tool(&["crowd", "-connections=100", "-watches=20", "-writes=2000"])?;
     let writes = format!("-writes={PUTS}");
     tool(&["overwrite", "-keys=20000", "-clients=16", &writes, "-compact"])?;
-    // Writing a large file to the disk of the member would delay its syncs.
-    let shared_memory = Path::new("/dev/shm");
-    let folder = if shared_memory.is_dir() {
-        shared_memory
-    } else {
-        dir
-    };
-    let snapshot = folder.join(format!("mainstay-soak-{}", std::process::id()));
+    let dir = Scratch::in_memory()?;
+    let snapshot = dir.0.join("snapshot");
     ctl(&["snapshot", "save", &snapshot.to_string_lossy()])?;
-    fs::remove_file(&snapshot).map_err(|error| format!("{}: {error}", snapshot.display()))?;
     ctl(&["defrag"])
 }
 

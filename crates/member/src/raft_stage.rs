@@ -1,6 +1,7 @@
 //! The raft stage. Proposals, ticks and acknowledgements come in; entries to save and committed entries go out. Never
 //! does I/O, so a tick never waits for a disk.
 
+mod gathering;
 mod leadership_transfer;
 mod unsent;
 mod warnings;
@@ -32,6 +33,7 @@ use crate::peer;
 use crate::router::{Router, fail};
 use crate::shared::Shared;
 
+use gathering::{Gathering, LeaderLog};
 use leadership_transfer::DiskFullTransfer;
 use unsent::UnsentProposals;
 use warnings::Warnings;
@@ -87,6 +89,7 @@ pub struct RaftStage {
     /// The role and the term that were logged last.
     logged_role: (raft::Role, u64),
     waiting: VecDeque<Waiting>,
+    gathering: Gathering,
     unsent: UnsentProposals,
     /// A lone voter campaigns as soon as it has applied all entries up to this index, which were committed when it
     /// started.
@@ -188,6 +191,7 @@ impl RaftStage {
             heartbeats: Heartbeats::new(config.tick),
             logged_role: (raft::Role::Follower, 0),
             waiting: VecDeque::new(),
+            gathering: Gathering::default(),
             unsent: UnsentProposals::default(),
             campaign_at,
             leader: raft::NONE,
@@ -207,16 +211,22 @@ impl RaftStage {
     /// has passed.
     pub fn handle(&mut self, inputs: &mut Vec<ToRaft>, now: Instant, router: &dyn Router) {
         let mut proposals = Vec::new();
+        let last_index = self.raft.last_index();
         for input in inputs.drain(..) {
-            if !matches!(input, ToRaft::Requests(_)) {
-                self.propose(&mut proposals, now, router);
+            for input in self.gathering.filter(input) {
+                self.take(input, &mut proposals, now, router);
             }
+        }
+        for input in self.gathering.take_due(self.leader_log(), now) {
             self.take(input, &mut proposals, now, router);
         }
         self.promote_waiting(&mut proposals, now, router);
         let leader = self.raft.soft_state().leader;
         proposals.extend(self.unsent.take_for(leader, self.raft.term()));
         self.propose(&mut proposals, now, router);
+        if let Some(log) = self.leader_log().filter(|log| log.last_index > last_index) {
+            self.gathering.appended(log.last_index, now);
+        }
         self.campaign();
         self.transfer_before_stop(now, router);
         self.drain_outputs(now, router);
@@ -225,6 +235,9 @@ impl RaftStage {
     }
 
     fn take(&mut self, input: ToRaft, proposals: &mut Vec<Proposal>, now: Instant, router: &dyn Router) {
+        if !matches!(input, ToRaft::Requests(_)) {
+            self.propose(proposals, now, router);
+        }
         match input {
             ToRaft::Requests(requests) => {
                 for request in requests {
@@ -381,6 +394,13 @@ impl RaftStage {
 
     fn leads(&self) -> bool {
         self.raft.soft_state().role == raft::Role::Leader
+    }
+
+    fn leader_log(&self) -> Option<LeaderLog> {
+        (self.leads() && self.raft.lone_commit().is_none()).then(|| LeaderLog {
+            commit_index: self.raft.commit_index(),
+            last_index: self.raft.last_index(),
+        })
     }
 
     /// If this member leads: the last index of its raft log, and the last index that member `id` has acknowledged.

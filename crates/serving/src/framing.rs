@@ -188,15 +188,15 @@ impl Piece {
     }
 
     /// A message in several parts.
-    pub fn from_parts(parts: Vec<Bytes>) -> Piece {
-        let prefix = prefix(parts.iter().map(Bytes::len).sum());
-        let mut parts = VecDeque::from(parts);
-        let first = parts.pop_front().unwrap_or_default();
+    pub fn from_parts(parts: impl IntoIterator<Item = Bytes>) -> Piece {
+        let mut parts = parts.into_iter();
+        let first = parts.next().unwrap_or_default();
+        let rest: VecDeque<Bytes> = parts.collect();
         Piece {
-            prefix,
+            prefix: prefix(first.len() + rest.iter().map(Bytes::len).sum::<usize>()),
             prefix_sent: 0,
             first,
-            rest: parts,
+            rest,
         }
     }
 }

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use mvcc::RangeResult;
 use prost::Message;
+use smallvec::SmallVec;
 use state::Caller;
 use state::wire::{message_len, number_len, put_message, put_prefix, put_u64};
 
@@ -235,7 +236,7 @@ pub(super) fn event_field_len(event: &Bytes) -> usize {
 
 /// A `WatchResponse`. Each long event is a part of its own, which all streams share.
 pub(super) fn watch_response(head: &WatchHead, events: &[Bytes]) -> Frame {
-    let mut parts = Vec::new();
+    let mut parts = SmallVec::new();
     let total = head.len() + events.iter().map(event_field_len).sum::<usize>();
     let mut joined = Vec::with_capacity(total.min(JOIN_BYTES_MAX + 64));
     head.put(&mut joined);

@@ -34,6 +34,7 @@ use api::error::{self, Code, Status};
 use api::version::{ReleaseLine, Version};
 use bytes::Bytes;
 use mvcc::{EventBatch, View, ViewSource};
+use smallvec::SmallVec;
 use state::Caller;
 
 use self::encode::Header;
@@ -126,7 +127,7 @@ pub enum Output {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Frame {
     /// Short parts have been joined.
-    pub parts: Vec<Bytes>,
+    pub parts: SmallVec<[Bytes; 1]>,
 }
 
 impl Frame {
@@ -143,7 +144,9 @@ impl Frame {
 
 impl From<Bytes> for Frame {
     fn from(message: Bytes) -> Frame {
-        Frame { parts: vec![message] }
+        Frame {
+            parts: [message].into(),
+        }
     }
 }
 

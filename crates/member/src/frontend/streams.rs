@@ -430,14 +430,9 @@ impl Frontend {
         if std::mem::replace(&mut self.checked_at, checked_at) == checked_at || !auth.is_enabled() {
             return view;
         }
-        let watches = self
-            .streams
-            .iter()
-            .filter(|(_, stream)| matches!(stream.kind, Kind::Watch));
-        let watches: Vec<(Token, Context, Caller)> = watches
-            .map(|(token, stream)| (*token, stream.context.clone(), stream.caller.clone()))
-            .collect();
-        for (token, context, known) in watches {
+        for token in self.streams_where(|stream| matches!(stream.kind, Kind::Watch)) {
+            let stream = &self.streams[&token];
+            let (context, known) = (stream.context.clone(), stream.caller.clone());
             // Authentication may have been off when the stream began. If the token has expired since, the last known
             // user counts, as it does between the messages of any stream.
             let caller = match self.identify_in(&view, &context, true) {

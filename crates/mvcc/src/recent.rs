@@ -38,6 +38,19 @@ impl Block {
             slots: (0..BLOCK_LEN).map(|_| OnceLock::new()).collect(),
         })
     }
+
+    /// The first revision that is not below `rev`.
+    fn first_from(&self, rev: Rev) -> Option<&RecentRevision> {
+        let at = |position: usize| self.slots.get(position)?.get();
+        // Most transactions change one key. Then the main revision gives the position.
+        let guess = at((rev.main - self.first.main) as usize).filter(|recent| recent.key.rev == rev);
+        guess.or_else(|| at(self.count_below(rev)))
+    }
+
+    fn count_below(&self, rev: Rev) -> usize {
+        self.slots
+            .partition_point(|slot| slot.get().is_some_and(|recent| recent.key.rev < rev))
+    }
 }
 
 #[derive(Debug)]
@@ -80,9 +93,7 @@ impl RecentRevisions {
     pub(crate) fn get(&self, rev: Rev) -> Option<&Bytes> {
         let blocks = &self.directory.blocks;
         let after = blocks.partition_point(|block| block.get().is_some_and(|block| block.first <= rev));
-        let slots = &blocks[after.checked_sub(1)?].get()?.slots;
-        let before = slots.partition_point(|slot| slot.get().is_some_and(|recent| recent.key.rev < rev));
-        let found = slots.get(before)?.get()?;
+        let found = blocks[after.checked_sub(1)?].get()?.first_from(rev)?;
         (found.key
             == RevKey {
                 rev,
@@ -96,11 +107,7 @@ impl RecentRevisions {
         let blocks = &self.directory.blocks;
         let after = blocks.partition_point(|block| block.get().is_some_and(|block| block.first <= from));
         let start = after.saturating_sub(1);
-        let skipped = blocks[start].get().map_or(0, |block| {
-            block
-                .slots
-                .partition_point(|slot| slot.get().is_some_and(|recent| recent.key.rev < from))
-        });
+        let skipped = blocks[start].get().map_or(0, |block| block.count_below(from));
         let slots = blocks[start..]
             .iter()
             .map_while(OnceLock::get)

@@ -73,6 +73,10 @@ struct ScanProgress {
 }
 
 impl CompactionScan {
+    pub(crate) fn has_deletions(&self) -> bool {
+        !self.deleted.is_empty()
+    }
+
     /// Scans the next rows, and may wait for the disk. An error changes nothing, so the scan can be repeated.
     pub fn run(&mut self) -> Result<(), Error> {
         let progress = &mut self.progress;

@@ -404,6 +404,8 @@ impl Store {
 
     /// Ends a scan. The next commit deletes its rows. Returns the compaction if it is finished.
     pub fn compaction_scanned(&mut self, scan: CompactionScan) -> Result<Option<CompactionDone>, Error> {
+        // A commit holds all pages that it changes in memory, so each scan gets its own, as in etcd.
+        self.pending.urgent |= scan.has_deletions();
         let done = self.compactor.scanned(scan, &mut self.backend);
         if let Some(hash) = done.filter(|done| done.covers_all).map(|done| done.hash) {
             let mut hashes = self.hashes.to_vec();

@@ -7,12 +7,12 @@ use api::error::{self, Status};
 use api::etcdserverpb as pb;
 use api::etcdserverpb::response_op::Response;
 use bytes::Bytes;
-use logging::request;
+use logging::{Level, request};
 use member::frontend::{Ending, Method, StreamPoll};
 use prost::Message;
 use state::OpKind;
 
-use super::{Front, MeasuredCall};
+use super::{Common, Front, MeasuredCall};
 use crate::metrics::RequestKind;
 
 impl Front {
@@ -67,38 +67,10 @@ impl Front {
         metrics.ranges[usize::from(result.is_ok())].observe_alone(reading);
         if took > self.common.config.warning_apply_duration {
             metrics.slow_reads.add(1);
-            self.warn_of_slow_read(measured, result, took);
-        }
-    }
-
-    /// Logs the line of txn/util.go WarnOfExpensiveReadOnlyRangeRequest and WarnOfExpensiveReadOnlyTxnRequest.
-    fn warn_of_slow_read(&self, measured: &MeasuredCall, result: &Result<Bytes, Status>, took: Duration) {
-        let (prefix, text) = match measured.method {
-            Method::Txn => (
-                "read-only txn ",
-                pb::TxnRequest::decode(measured.message.clone()).map(|txn| request::txn(&txn)),
-            ),
-            _ => (
-                "read-only range ",
-                pb::RangeRequest::decode(measured.message.clone()).map(|range| request::range(&range)),
-            ),
-        };
-        let response = result
-            .as_ref()
-            .map(|message| response_text(measured.method, message))
-            .unwrap_or_default();
-        let line = self
-            .common
-            .log
-            .warn("apply request took too long")
-            .span("took", took)
-            .span("expected-duration", self.common.config.warning_apply_duration)
-            .text("prefix", prefix)
-            .text("request", text.unwrap_or_default())
-            .text("response", response);
-        match result {
-            Ok(_) => line.emit(),
-            Err(status) => line.error(&status.message).emit(),
+            let measured = measured.clone();
+            self.inspect_response(result, move |common, result| {
+                warn_of_slow_read(common, &measured, result, took)
+            });
         }
     }
 
@@ -118,6 +90,44 @@ impl Front {
         } else {
             metrics.watch_progress.observe_alone(took);
         }
+    }
+}
+
+/// Logs the line of txn/util.go WarnOfExpensiveReadOnlyRangeRequest and WarnOfExpensiveReadOnlyTxnRequest.
+fn warn_of_slow_read(
+    common: &Common,
+    measured: &MeasuredCall,
+    result: &Result<Bytes, Status>,
+    took: Duration,
+) {
+    if !common.log.is_on(Level::Warn) {
+        return;
+    }
+    let (prefix, text) = match measured.method {
+        Method::Txn => (
+            "read-only txn ",
+            pb::TxnRequest::decode(measured.message.clone()).map(|txn| request::txn(&txn)),
+        ),
+        _ => (
+            "read-only range ",
+            pb::RangeRequest::decode(measured.message.clone()).map(|range| request::range(&range)),
+        ),
+    };
+    let response = result
+        .as_ref()
+        .map(|message| response_text(measured.method, message))
+        .unwrap_or_default();
+    let line = common
+        .log
+        .warn("apply request took too long")
+        .span("took", took)
+        .span("expected-duration", common.config.warning_apply_duration)
+        .text("prefix", prefix)
+        .text("request", text.unwrap_or_default())
+        .text("response", response);
+    match result {
+        Ok(_) => line.emit(),
+        Err(status) => line.error(&status.message).emit(),
     }
 }
 

@@ -72,6 +72,7 @@ impl Front {
                             let end = *answered_at.get_or_insert_with(|| self.now());
                             self.record_response(measured, &result, ending, now, end);
                         }
+                        let result = result.map(|response| self.freed_on_pool(response));
                         waiting.owner.reply(waiting.slot, token, result);
                     }
                 }

@@ -395,18 +395,13 @@ impl Calls {
 
     fn log_stats(&self, call: &Call, result: &Result<Bytes, Status>) {
         let common = &self.front.common;
-        if let (Route::Member(method), Some(message)) = (call.route, &call.message) {
-            let took = self.front.now() - call.started;
-            let took_max = common.config.warning_unary_request_duration;
-            stats::log_call(
-                &common.log,
-                method,
-                message,
-                result,
-                took,
-                took_max,
-                self.policy.remote,
-            );
+        let took = self.front.now() - call.started;
+        let level = stats::level(&common.log, took > common.config.warning_unary_request_duration);
+        if let (Some(level), Route::Member(method), Some(message)) = (level, call.route, &call.message) {
+            let (message, remote) = (message.clone(), self.policy.remote);
+            self.front.inspect_response(result, move |common, result| {
+                stats::log_call(&common.log, level, method, &message, result, took, remote);
+            });
         }
     }
 

@@ -20,21 +20,24 @@ struct Stats {
     content: String,
 }
 
-/// Logs a call that took `took`, if it is slow or the level is debug.
+/// The level at which a call is logged, if it is.
+pub(super) fn level(log: &Log, is_slow: bool) -> Option<Level> {
+    match log.is_on(Level::Debug) {
+        true => Some(Level::Debug),
+        false => (is_slow && log.is_on(Level::Warn)).then_some(Level::Warn),
+    }
+}
+
+/// Logs a call that took `took`.
 pub(super) fn log_call(
     log: &Log,
+    level: Level,
     method: Method,
     message: &Bytes,
     result: &Result<Bytes, Status>,
     took: Duration,
-    took_max: Duration,
     remote: Option<SocketAddr>,
 ) {
-    let level = match (log.is_on(Level::Debug), took > took_max) {
-        (true, _) => Level::Debug,
-        (false, true) => Level::Warn,
-        (false, false) => return,
-    };
     // Go prints "@" for the client of a unix socket.
     let remote = remote.map_or("@".to_string(), |remote| remote.to_string());
     let stats = stats(method, message, result.as_ref().ok());

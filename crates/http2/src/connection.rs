@@ -11,7 +11,7 @@ use crate::frame::{
     Frame, HEADER_BYTES, PAYLOAD_BYTES_MAX, PREFACE, U31_MAX, WRONG_LENGTH, flag, kind, setting,
 };
 use crate::head::Head;
-use crate::hpack::{Decoder, HeaderBlock};
+use crate::hpack::{Decoder, Field, HeaderBlock};
 use crate::output::Output;
 use crate::stream::Stream;
 use crate::streams::{CONNECTION_WINDOW_BYTES, OUTPUT_DATA_BYTES_MAX, STREAM_WINDOW_BYTES, Streams};
@@ -22,10 +22,11 @@ use crate::window::DEFAULT_WINDOW_BYTES;
 const OUTPUT_BYTES_MAX: usize = 2 * OUTPUT_DATA_BYTES_MAX;
 /// The most slices of one write.
 const SLICES_MAX: usize = 40;
-/// The frames that a connection may process in one turn.
-const TURN_FRAMES: usize = 512;
-/// A reset counts for this many frames, because the server may have started a call in vain (CVE-2023-44487).
-const RESET_FRAMES: usize = 32;
+/// The work that a connection may cause in one turn. A short frame costs 1.
+const TURN_COST_MAX: usize = 512;
+/// The cost of a reset that the client sends or provokes. The server may have started a call in vain (CVE-2023-44487,
+/// CVE-2025-8671).
+const RESET_COST: usize = 32;
 /// The payload of the ping between the two GOAWAY frames of an orderly end.
 const SHUTDOWN_PING: [u8; 8] = *b"shutdown";
 
@@ -63,8 +64,10 @@ pub struct Connection {
     continued: Option<ContinuedBlock>,
     /// The highest stream ID that the client has used.
     last_stream: u32,
-    /// The frames that the current turn has processed.
-    turn_frames: usize,
+    /// The cost of the current turn. An excess counts for the next turns.
+    turn_cost: usize,
+    /// The output was written and filled again in this turn.
+    has_more_output: bool,
     events: VecDeque<Event>,
 }
 
@@ -118,7 +121,8 @@ impl Connection {
             input: Vec::new(),
             continued: None,
             last_stream: 0,
-            turn_frames: 0,
+            turn_cost: 0,
+            has_more_output: false,
             events: VecDeque::new(),
         }
     }
@@ -127,9 +131,9 @@ impl Connection {
     /// one client cannot keep the thread from serving the others.
     pub fn begin_turn(&mut self) {
         self.streams.borrow_mut().output.writer = None;
-        let has_input = self.is_turn_over();
-        self.turn_frames = self.turn_frames.saturating_sub(TURN_FRAMES);
-        if has_input {
+        let was_cut_short = self.is_turn_over();
+        self.turn_cost = self.turn_cost.saturating_sub(TURN_COST_MAX);
+        if was_cut_short {
             self.receive(&[]);
         }
     }
@@ -138,14 +142,15 @@ impl Connection {
     /// output.
     pub fn end_turn(&mut self, waker: &Waker) -> bool {
         self.streams.borrow_mut().output.writer = Some(waker.clone());
-        self.is_turn_over()
+        std::mem::take(&mut self.has_more_output) || self.is_turn_over()
     }
 
     fn is_turn_over(&self) -> bool {
-        self.turn_frames >= TURN_FRAMES
+        self.turn_cost >= TURN_COST_MAX
     }
 
-    /// Whether the caller may read more from the socket. This bounds the memory of the connection.
+    /// Whether the caller may read more from the socket. This bounds the input and the output, but not the queues of
+    /// the streams.
     pub fn wants_input(&self) -> bool {
         let has_room = self.streams.borrow().output.len() <= OUTPUT_BYTES_MAX;
         has_room && !self.is_turn_over() && self.phase != Phase::Closed
@@ -189,9 +194,7 @@ impl Connection {
         }
         // The next part of a long response has to wait for the next turn.
         streams.fill_output();
-        if streams.output.len() > 0 {
-            self.turn_frames = self.turn_frames.max(TURN_FRAMES);
-        }
+        self.has_more_output = streams.output.len() > 0;
         Poll::Ready(Ok(()))
     }
 
@@ -262,9 +265,13 @@ impl Connection {
             && !self.is_turn_over()
             && let Some(frame) = Frame::take(input)?
         {
-            // Each KiB of data counts as another frame. Other payloads have to be decoded, which takes longer.
-            self.turn_frames += 1 + frame.payload.len() / if frame.kind == kind::DATA { 1024 } else { 64 };
+            // Each KiB of data costs as much as a frame. Other payloads have to be decoded, which takes longer.
+            self.turn_cost += 1 + frame.payload.len() / if frame.kind == kind::DATA { 1024 } else { 64 };
+            let resets = self.streams.borrow().output.resets;
             self.handle(frame)?;
+            if frame.kind == kind::RST_STREAM || self.streams.borrow().output.resets > resets {
+                self.turn_cost += RESET_COST;
+            }
         }
         Ok(())
     }
@@ -273,12 +280,12 @@ impl Connection {
         if let Some(continued) = self.continued.take() {
             return self.handle_continuation(continued, frame);
         }
-        let is_of_client = frame.stream % 2 == 1;
-        let was_opened = is_of_client && frame.stream <= self.last_stream;
+        let is_client_stream = frame.stream % 2 == 1;
+        let was_opened = is_client_stream && frame.stream <= self.last_stream;
         match (frame.kind, frame.stream) {
             (kind::SETTINGS, 0) => self.handle_settings(frame),
             _ if self.phase != Phase::Open => Err(Error::protocol("the first frame must be SETTINGS")),
-            (kind::HEADERS, _) if is_of_client => self.handle_headers(frame),
+            (kind::HEADERS, _) if is_client_stream => self.handle_headers(frame),
             (kind::DATA, id) if was_opened => {
                 let data = frame.unpadded()?;
                 self.receive_data(
@@ -291,7 +298,6 @@ impl Connection {
             (kind::WINDOW_UPDATE, id) if id == 0 || was_opened => self.handle_window_update(frame),
             (kind::RST_STREAM, id) if was_opened => {
                 frame.exactly::<4>()?;
-                self.turn_frames += RESET_FRAMES;
                 let mut streams = self.streams.borrow_mut();
                 if let Some(key) = streams.key_of(id) {
                     streams.abort(key);
@@ -355,38 +361,44 @@ impl Connection {
         let fields = self
             .decoder
             .decode(block, self.limits.header_bytes_max as usize)?;
-        let mut streams = self.streams.borrow_mut();
         if id > self.last_stream {
             self.last_stream = id;
-            let is_full = streams.open_count() >= self.limits.streams_max as usize;
-            let is_refused = is_full || matches!(self.shutdown, Shutdown::After(_));
-            match fields.map(Head::new) {
-                _ if is_refused => streams.output.reset(id, Reason::RefusedStream),
-                Some(Some(head)) => {
-                    let stream = Stream {
-                        key: streams.open(id, head.content_length),
-                        streams: self.streams.clone(),
-                    };
-                    self.events.push_back(Event::Request(head, stream));
-                }
-                Some(None) => streams.output.reset(id, Reason::Protocol),
-                None => {
-                    streams
-                        .output
-                        .headers(id, &HeaderBlock::response(431), flag::END_STREAM);
-                    if !ends_stream {
-                        streams.output.reset(id, Reason::NoError);
-                    }
-                }
-            }
-        } else if !ends_stream {
+            self.open(id, fields, ends_stream);
+        } else if fields.iter().flatten().any(|field| field.name.starts_with(b":")) {
             return Err(Error::protocol("a request reuses a stream ID"));
+        } else if !ends_stream {
+            return Err(Error::protocol("trailers must end their stream"));
         }
-        drop(streams);
         match ends_stream {
             true => self.receive_data(id, &[], 0, true),
             false => Ok(()),
         }
+    }
+
+    /// Accepts or refuses a request. `fields` is `None` if they were too large.
+    fn open(&mut self, id: u32, fields: Option<Vec<Field>>, ends_stream: bool) {
+        let mut streams = self.streams.borrow_mut();
+        let is_full = streams.open_count() >= self.limits.streams_max as usize;
+        if is_full || matches!(self.shutdown, Shutdown::After(_)) {
+            return streams.output.reset(id, Reason::RefusedStream);
+        }
+        let Some(fields) = fields else {
+            streams
+                .output
+                .headers(id, &HeaderBlock::response(431), flag::END_STREAM);
+            if !ends_stream {
+                streams.output.reset(id, Reason::NoError);
+            }
+            return;
+        };
+        let Some(head) = Head::new(fields) else {
+            return streams.output.reset(id, Reason::Protocol);
+        };
+        let stream = Stream {
+            key: streams.open(id, head.content_length),
+            streams: self.streams.clone(),
+        };
+        self.events.push_back(Event::Request(head, stream));
     }
 
     fn handle_window_update(&mut self, frame: Frame<'_>) -> Result<(), Error> {
@@ -417,7 +429,7 @@ impl Connection {
         let mut window = None;
         for &[high, low, ref value @ ..] in settings {
             match (u16::from_be_bytes([high, low]), u32::from_be_bytes(*value)) {
-                (setting::HEADER_TABLE_SIZE, _) => streams.output.confirms_table_size = true,
+                (setting::HEADER_TABLE_SIZE, _) => streams.output.must_confirm_table_size = true,
                 (setting::INITIAL_WINDOW_SIZE, bytes @ ..=U31_MAX) => window = Some(bytes),
                 (setting::INITIAL_WINDOW_SIZE, _) => return Err(window_too_large(Reason::FlowControl)),
                 (setting::MAX_FRAME_SIZE, bytes)
@@ -429,7 +441,7 @@ impl Connection {
             }
         }
         if let Some(bytes) = window {
-            self.turn_frames += streams.open_count();
+            self.turn_cost += streams.open_count();
             streams.set_initial_window(bytes).map_err(window_too_large)?;
         }
         streams.output.frame(kind::SETTINGS, flag::ACK, 0, &[]);

@@ -50,6 +50,11 @@ impl Head {
         str::from_utf8(value).ok()
     }
 
+    /// The size of the fields, as [`crate::Limits::header_bytes_max`] counts it.
+    pub fn bytes(&self) -> usize {
+        self.fields.iter().map(Field::bytes).sum()
+    }
+
     /// All names and values in the order of the request.
     #[inline]
     pub fn fields(&self) -> impl Iterator<Item = (&[u8], &[u8])> {

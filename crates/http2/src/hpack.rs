@@ -73,7 +73,7 @@ pub(crate) struct Field {
 }
 
 impl Field {
-    fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.name.len() + self.value.len() + FIELD_OVERHEAD_BYTES
     }
 }

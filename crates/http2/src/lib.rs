@@ -3,7 +3,7 @@
 //! The owner of a [`Connection`] passes it the bytes of the client, handles its [`Event`]s, and writes its output to
 //! the socket. Each request comes with a [`Stream`], which any task of the same thread may use.
 //!
-//! The server does not push, and ignores priorities: streams take turns, one frame each. docs/decisions/http2.md
+//! The server does not push, and ignores priorities: streams send in round-robin order. docs/decisions/http2.md
 //! explains why this crate exists.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]

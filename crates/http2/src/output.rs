@@ -23,8 +23,10 @@ pub(crate) struct Output {
     buffer: BytesMut,
     /// The size of all HEADERS and DATA frames so far.
     pub response_bytes: u64,
+    /// The number of RST_STREAM frames so far.
+    pub resets: u64,
     /// The client has set the size of its header table, which the next header block must confirm (RFC 7541, 4.2).
-    pub confirms_table_size: bool,
+    pub must_confirm_table_size: bool,
     /// The task that writes to the socket, if it waits for frames.
     pub writer: Option<Waker>,
 }
@@ -71,7 +73,7 @@ impl Output {
 
     /// Adds a HEADERS frame, and as many CONTINUATION frames as the block needs.
     pub(crate) fn headers(&mut self, stream: u32, block: &HeaderBlock, mut flags: u8) {
-        if std::mem::take(&mut self.confirms_table_size) {
+        if std::mem::take(&mut self.must_confirm_table_size) {
             let block = HeaderBlock([&[NO_DYNAMIC_TABLE], &block.0[..]].concat());
             return self.headers(stream, &block, flags);
         }
@@ -84,6 +86,7 @@ impl Output {
     }
 
     pub(crate) fn reset(&mut self, stream: u32, reason: Reason) {
+        self.resets += 1;
         self.frame(kind::RST_STREAM, 0, stream, &(reason as u32).to_be_bytes());
     }
 

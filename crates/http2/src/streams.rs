@@ -29,8 +29,8 @@ pub(crate) struct Streams {
     keys: BTreeMap<u32, usize>,
     /// The keys of the streams that have queued data and room in their own window.
     sendable: BTreeSet<usize>,
-    /// The key of the stream that had the last turn.
-    last_turn: usize,
+    /// The key of the stream that sent the last queued frame.
+    last_sender: usize,
     receive_window: ReceiveWindow,
     pub send_window: SendWindow,
     /// The client's setting for the window of a new stream.
@@ -101,7 +101,7 @@ impl Streams {
             states: Slab::new(),
             keys: BTreeMap::new(),
             sendable: BTreeSet::new(),
-            last_turn: 0,
+            last_sender: 0,
             receive_window: ReceiveWindow::new(CONNECTION_WINDOW_BYTES),
             send_window: SendWindow::new(DEFAULT_WINDOW_BYTES),
             initial_window_bytes: DEFAULT_WINDOW_BYTES,
@@ -221,13 +221,17 @@ impl Streams {
         };
     }
 
-    /// Moves queued data to the output while there is room. The streams take turns.
+    /// Moves queued data to the output while there is room. The streams send in round-robin order.
     pub(crate) fn fill_output(&mut self) {
         while self.room() > 0
             && let Some(first) = self.sendable.first()
         {
-            self.last_turn = *self.sendable.range(self.last_turn + 1..).next().unwrap_or(first);
-            self.send_queued_frame(self.last_turn);
+            self.last_sender = *self
+                .sendable
+                .range(self.last_sender + 1..)
+                .next()
+                .unwrap_or(first);
+            self.send_queued_frame(self.last_sender);
         }
     }
 

@@ -125,7 +125,7 @@ fn each_violation_ends_its_stream_or_its_connection() {
         (GOAWAY, FrameSize, vec![frame(HEADERS, flag::PRIORITY, 1, POST)]),
         (GOAWAY, Protocol, vec![end.clone()]),
         (GOAWAY, Protocol, vec![open(2)]),
-        (GOAWAY, Protocol, vec![open(3), open(1)]),
+        (GOAWAY, Protocol, vec![open(3), frame(HEADERS, END_HEADERS | END_STREAM, 1, POST)]),
         (GOAWAY, Protocol, vec![open(1), frame(DATA, PADDED, 1, &[2, 0])]),
         (GOAWAY, Protocol, vec![unfinished.clone(), open(3)]),
         (GOAWAY, Protocol, vec![widen(0, 0)]),
@@ -277,13 +277,16 @@ fn an_orderly_end_serves_in_flight_requests() {
     assert!(server.connection.is_finished());
 }
 
-/// CVE-2023-44487.
+/// CVE-2023-44487 and CVE-2025-8671.
 #[test]
 fn rapid_resets_start_no_requests_and_take_many_turns() {
+    check_rapid_resets(|id| frame(RST_STREAM, 0, id, &[0; 4]));
+    check_rapid_resets(|id| widen(id, U31_MAX));
+}
+
+fn check_rapid_resets(reset: fn(u32) -> Vec<u8>) {
     let mut connection = Server::new(0).connection;
-    let pairs = (1..2000)
-        .step_by(2)
-        .flat_map(|id| [open(id), frame(RST_STREAM, 0, id, &[0; 4])]);
+    let pairs = (1..2000).step_by(2).flat_map(|id| [open(id), reset(id)]);
     connection.receive(&pairs.collect::<Vec<_>>().concat());
     let (mut turns, mut requests) = (0, 0);
     while connection.end_turn(Waker::noop()) {

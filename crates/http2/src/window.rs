@@ -28,7 +28,7 @@ impl ReceiveWindow {
     }
 
     /// Releases bytes that the server no longer holds. Returns the increment of a WINDOW_UPDATE frame if one is due.
-    /// The threshold falls with the window, so a client never waits for bytes that are released.
+    /// It is due when the released bytes exceed half of the client's remaining window, so the client never waits for them.
     pub(crate) fn release(&mut self, bytes: usize) -> Option<u32> {
         self.released += bytes;
         (self.released > self.announced / 2).then(|| {

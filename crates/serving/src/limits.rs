@@ -8,6 +8,6 @@ pub const HEADERS_MAX: u32 = 64 << 10;
 /// and each takes about 2 KiB.
 pub const STREAMS_MAX: u32 = 1 << 16;
 
-/// How many streams a client may reset before they are served. More are treated as an attack (rapid reset). One read of the
+/// How many streams a client of the gRPC proxy may reset before they are served. More are treated as an attack. One read of the
 /// socket may bring thousands of calls that were canceled while the thread was busy.
 pub const RESETS_MAX: usize = 20_000;

@@ -24,13 +24,19 @@ use super::sender::Sender;
 use super::trace::CallTrace;
 use super::{http_calls, stats};
 use crate::front::{Front, Owner};
+use crate::http::HttpRoutes;
 use crate::metrics::UNKNOWN_VERSION;
 use crate::services::health;
 use crate::services::recipes::RunningRecipe;
 
-/// How many unary calls of one connection may wait for their request message. All of them are polled whenever
-/// anything arrives.
+/// How many unary calls of one connection may wait for their request message.
 pub const READING_MAX: usize = 10_000;
+
+/// The memory of the open HTTP requests of one connection. Each has its own copy of its headers, which a client can
+/// repeat with a few bytes.
+const HTTP_BYTES_MAX: usize = 32 << 20;
+/// The memory of an HTTP request without its headers.
+const HTTP_REQUEST_BYTES: usize = 4 << 10;
 
 /// Responses and wake-ups from the front for the calls of one connection.
 #[derive(Default)]
@@ -140,8 +146,10 @@ pub(super) struct Calls {
     version: (Option<String>, usize),
     message_bytes_max: usize,
     slots: Slab<Call>,
-    /// Slots of the unary calls whose request message is incomplete.
-    reading: Vec<usize>,
+    /// The number of unary calls whose request message is incomplete.
+    reading: usize,
+    /// The used part of [`HTTP_BYTES_MAX`].
+    http_bytes: Rc<Cell<usize>>,
     events: Rc<CallEvents>,
     ready: Arc<Ready>,
 }
@@ -154,20 +162,20 @@ impl Calls {
             front,
             policy,
             slots: Slab::new(),
-            reading: Vec::new(),
+            reading: 0,
+            http_bytes: Rc::default(),
             events: Rc::new(CallEvents::default()),
             ready: Arc::new(Ready::default()),
         }
     }
 
     /// Starts the call of a new request.
-    pub(super) fn open(&mut self, head: Head, stream: Stream, cx: &mut Context<'_>) {
+    pub(super) fn open(&mut self, head: Head, stream: Stream) {
         // gRPC has no query strings: a `?` is part of the method's name.
         let path = head.get(":path").unwrap_or_default();
         let content_type = head.get("content-type").unwrap_or_default();
         if let Some(routes) = self.policy.http_routes(path, content_type) {
-            tokio::task::spawn_local(http_calls::exchange(self.front.clone(), head, stream, routes));
-            return;
+            return self.open_http(head, stream, routes);
         }
         let started = self.front.now();
         let admitted = match admit(&head, &self.policy, started) {
@@ -214,17 +222,30 @@ impl Calls {
         let slot = self.slots.insert(call);
         match (route, route.shape()) {
             (Route::Recipe(_), _) | (_, Shape::Unary) => {
-                if self.read_unary(slot, cx) {
+                if self.read_unary(slot) {
                     return;
                 }
-                if self.reading.len() < READING_MAX {
-                    self.reading.push(slot);
+                if self.reading < READING_MAX {
+                    self.reading += 1;
                 } else {
                     self.refuse(slot);
                 }
             }
             (_, Shape::ServerStream | Shape::Duplex) => self.open_stream(slot),
         }
+    }
+
+    fn open_http(&self, head: Head, stream: Stream, routes: HttpRoutes) {
+        let (used, bytes) = (self.http_bytes.clone(), HTTP_REQUEST_BYTES + head.bytes());
+        if used.get() + bytes > HTTP_BYTES_MAX {
+            return stream.reset(Reason::RefusedStream);
+        }
+        used.set(used.get() + bytes);
+        let front = self.front.clone();
+        tokio::task::spawn_local(async move {
+            http_calls::exchange(front, head, stream, routes).await;
+            used.set(used.get() - bytes);
+        });
     }
 
     /// Resets a call with `REFUSED_STREAM`, which lets the client retry it.
@@ -235,12 +256,16 @@ impl Calls {
 
     /// Continues to read the message of a unary call. Returns true when the message is complete or the call has
     /// ended.
-    fn read_unary(&mut self, slot: usize, cx: &mut Context<'_>) -> bool {
+    fn read_unary(&mut self, slot: usize) -> bool {
         let Some(call) = self.slots.get_mut(slot) else {
             return true;
         };
-        match call.read(self.message_bytes_max, cx) {
-            Read::Pending => false,
+        match call.read(self.message_bytes_max, &mut Context::from_waker(Waker::noop())) {
+            Read::Pending => {
+                // Most messages arrive with their headers, so the waker is created only now.
+                self.drop_if_reset(slot);
+                false
+            }
             Read::Message(message) => {
                 self.call(slot, message);
                 true
@@ -298,7 +323,7 @@ impl Calls {
         }
     }
 
-    /// Drops a waiting unary call if its client has cancelled it. Without this check the call might wait forever.
+    /// Drops a waiting unary call if its client has cancelled it. Otherwise the next frame of its stream wakes the call.
     fn drop_if_reset(&mut self, slot: usize) {
         let waker = self.waker(slot);
         let stream = &self.slots[slot].sender.stream;
@@ -511,6 +536,7 @@ impl Calls {
         }
         if let Some(call) = self.slots.get_mut(slot)
             && let CallState::Watching(Some(watch)) = &mut call.state
+            && call.sender.stream.poll_capacity(&mut cx).is_ready()
             && let Some(response) = watch.poll_change(self.front.is_serving(), &mut cx)
         {
             self.front.metrics().sent(call.route, response.len());
@@ -531,7 +557,7 @@ impl Calls {
         }
         match (&mut call.state, call.route) {
             (CallState::Streaming(streaming), _) => self.front.stream_message(streaming.token, message),
-            (CallState::Watching(watch), Route::Health(method)) => {
+            (CallState::Watching(watch @ None), Route::Health(method)) => {
                 match health::respond(method, message.clone(), serving) {
                     Ok(response) => {
                         *watch = Some(HealthWatch::start(message, response.clone()));
@@ -645,9 +671,6 @@ impl Calls {
                 CallEvent::Wake(slot) => self.send_stream(slot),
             }
         }
-        let mut reading = std::mem::take(&mut self.reading);
-        reading.retain(|slot| !self.read_unary(*slot, cx));
-        self.reading.append(&mut reading);
         let mut slots = std::mem::take(&mut *lock(&self.ready.slots));
         slots.sort_unstable();
         slots.dedup();
@@ -663,7 +686,8 @@ impl Calls {
                 }
                 Some(CallState::Recipe(..)) => self.run_recipe(slot),
                 Some(CallState::Waiting(..)) => self.drop_if_reset(slot),
-                Some(CallState::Reading) | None => {}
+                Some(CallState::Reading) => self.reading -= usize::from(self.read_unary(slot)),
+                None => {}
             }
         }
     }

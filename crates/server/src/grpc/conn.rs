@@ -90,10 +90,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Task<S> {
         self.connection.begin_turn();
         let waits_for_input = self.poll_read(cx)?.is_pending();
         while let Some(event) = self.connection.next_event() {
-            self.handle(event, cx);
+            self.handle(event);
         }
         self.calls.run(cx);
-        if self.keepalive.poll(&mut self.connection, self.last_read, cx) {
+        if self
+            .keepalive
+            .has_timed_out(&mut self.connection, self.last_read, cx)
+        {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         self.pongs.poll_delayed(&mut self.connection, cx);
@@ -124,11 +127,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Task<S> {
         Poll::Ready(Ok(()))
     }
 
-    fn handle(&mut self, event: Event, cx: &mut Context<'_>) {
+    fn handle(&mut self, event: Event) {
         match event {
             Event::Request(head, stream) => {
                 debug::print_headers(&head);
-                self.calls.open(head, stream, cx);
+                self.calls.open(head, stream);
             }
             Event::Ping { payload, is_idle } => {
                 self.pongs
@@ -143,7 +146,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Task<S> {
         self.connection.close();
         drop(self.calls);
         poll_fn(|cx| poll_flush(&mut self.connection, &mut self.socket, cx)).await?;
-        self.socket.shutdown().await
+        self.socket.shutdown().await?;
+        // A frame that reaches a closed socket resets it, and the kernel then drops the responses that it still holds.
+        tokio::io::copy(&mut self.socket, &mut tokio::io::sink())
+            .await
+            .map(drop)
     }
 }
 
@@ -181,8 +188,13 @@ impl Keepalive {
         }
     }
 
-    /// Returns true if the client did not respond in time.
-    fn poll(&mut self, connection: &mut Connection, last_read: Instant, cx: &mut Context<'_>) -> bool {
+    /// Sends the ping if it is due, and returns whether the response is overdue.
+    fn has_timed_out(
+        &mut self,
+        connection: &mut Connection,
+        last_read: Instant,
+        cx: &mut Context<'_>,
+    ) -> bool {
         while self.timer.as_mut().poll(cx).is_ready() {
             let now = Instant::now();
             if self.pinged.is_some_and(|pinged| last_read >= pinged) {

@@ -20,7 +20,7 @@ use crate::http::{Body, HttpRoutes, Inbound, respond};
 /// Responds to a request. Ends early if the client resets the stream.
 pub async fn exchange(front: Rc<Front>, head: Head, stream: Stream, routes: HttpRoutes) {
     let stream = Rc::new(stream);
-    let Some(request) = request(&head, Inbound::Http2(stream.clone())) else {
+    let Some(request) = request(head, Inbound::Http2(stream.clone())) else {
         return stream.reset(Reason::Protocol);
     };
     let bodyless = request.method() == Method::HEAD;
@@ -37,7 +37,7 @@ pub async fn exchange(front: Rc<Front>, head: Head, stream: Stream, routes: Http
 }
 
 /// Returns `None` if the method or the URI is malformed.
-fn request(head: &Head, body: Inbound) -> Option<Request<Inbound>> {
+fn request(head: Head, body: Inbound) -> Option<Request<Inbound>> {
     let mut uri = Uri::builder().path_and_query(head.get(":path")?);
     if let Some((_, authority)) = head.fields().find(|(name, _)| name == b":authority") {
         uri = uri.scheme(head.get(":scheme")?).authority(authority);

@@ -14,7 +14,7 @@ use super::gateway::Lines;
 pub enum Inbound {
     /// Of an HTTP/1.1 request.
     Http1(Incoming),
-    /// Of a stream of an HTTP/2 connection. The connection's task reads on after the handler has finished.
+    /// Of a stream of an HTTP/2 connection. The request's task reads on after the handler has finished.
     Http2(Rc<http2::Stream>),
     /// Messages of a WebSocket.
     Fed(mpsc::Receiver<Bytes>),

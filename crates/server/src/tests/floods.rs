@@ -5,9 +5,10 @@ use super::*;
 /// The beginning of every connection: the preface and empty settings.
 const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut out = u32::try_from(payload.len()).unwrap().to_be_bytes()[1..].to_vec();
-    out.extend([kind, flags, 0, 0, 0, stream]);
+    out.extend([kind, flags]);
+    out.extend(stream.to_be_bytes());
     out.extend(payload);
     out
 }
@@ -77,13 +78,51 @@ fn a_ping_without_other_traffic_gets_its_response() {
     socket.write_all(HELLO).unwrap();
     for payload in [b"12345678", &[2, 4, 16, 16, 9, 14, 7, 7]] {
         socket.write_all(&frame(PING, 0, 0, payload)).unwrap();
-        let wanted = frame(PING, 1, 0, payload);
-        let mut received = Vec::new();
-        while !received.ends_with(&wanted) {
-            let mut byte = [0];
-            socket.read_exact(&mut byte).unwrap();
-            received.extend(byte);
-        }
+        read_until(&mut socket, &frame(PING, 1, 0, payload));
     }
     running.server.stop(TIMEOUT).unwrap();
+}
+
+/// Returns the bytes of the server up to the end of `wanted`.
+fn read_until(socket: &mut TcpStream, wanted: &[u8]) -> Vec<u8> {
+    let mut received = Vec::new();
+    while !received.ends_with(wanted) {
+        let mut byte = [0];
+        socket.read_exact(&mut byte).unwrap();
+        received.extend(byte);
+    }
+    received
+}
+
+/// Sends frames to a new server, and returns its bytes up to the end of `wanted`.
+fn exchange(frames: &[u8], wanted: &[u8]) -> Vec<u8> {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &[]);
+    let mut socket = TcpStream::connect(&running.client).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    socket.write_all(&[HELLO, frames].concat()).unwrap();
+    let received = read_until(&mut socket, wanted);
+    drop(socket);
+    running.server.stop(TIMEOUT).unwrap();
+    received
+}
+
+#[test]
+fn http_requests_that_repeat_a_large_header_are_refused_beyond_a_limit() {
+    let post = &b"\x83\x86\x04\x0c/v3/kv/range"[..];
+    // The first request puts a header of 3,711 bytes into the table. Each of the others refers to it 17 times.
+    let mut frames = frame(1, 4, 1, &[post, b"\x40\x01x\x7f\x80\x1c", &[b'a'; 3711]].concat());
+    for stream in (3..=1201).step_by(2) {
+        frames.extend(frame(1, 4, stream, &[post, &[0xbe; 17]].concat()));
+    }
+    let refused_stream = frame(3, 0, 1201, &[0, 0, 0, 7]);
+    exchange(&frames, &refused_stream);
+}
+
+#[test]
+fn a_health_watch_responds_only_to_its_first_message() {
+    let head = b"\x83\x86\x04\x1c/grpc.health.v1.Health/Watch\x0f\x10\x10application/grpc";
+    // A thousand empty messages, and a part of one that ends the call.
+    let frames = [frame(1, 4, 1, head), frame(0, 1, 1, &[0; 5001])].concat();
+    assert!(exchange(&frames, b"unexpected EOF").len() < 1000);
 }

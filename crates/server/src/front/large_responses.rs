@@ -1,19 +1,19 @@
 //! Keeps slow work on large responses off the front thread. Decoding a response of 1 GB for the server log takes
 //! hundreds of milliseconds, and freeing it tens.
-
-use std::sync::Arc;
+//!
+//! The work gets its own thread. In the queue of a pool, it would keep the response in memory until all earlier reads
+//! have created theirs.
 
 use api::error::Status;
 use bytes::Bytes;
-use member::JobKind;
 
 use super::{Common, Front};
 
 /// A smaller response is decoded or freed within a few milliseconds.
-const LARGE_BYTES_MIN: usize = 4 << 20;
+const LARGE_BYTES_MIN: usize = 32 << 20;
 
 impl Front {
-    /// Runs `inspect` at once, or on a pool thread if the response is large.
+    /// Runs `inspect` at once, or on another thread if the response is large.
     pub fn inspect_response(
         &self,
         result: &Result<Bytes, Status>,
@@ -23,39 +23,43 @@ impl Front {
             return inspect(&self.common, result);
         }
         let (common, result) = (self.common.clone(), result.clone());
-        self.common
-            .driver
-            .front_job(JobKind::Read, move || inspect(&common, &result));
-    }
-
-    /// Returns the same bytes. If they are large, a pool thread frees them in the end.
-    pub(super) fn freed_on_pool(&self, response: Bytes) -> Bytes {
-        if response.len() < LARGE_BYTES_MIN {
-            return response;
-        }
-        Bytes::from_owner(FreedOnPool {
-            response,
-            common: self.common.clone(),
-        })
+        spawn(move || inspect(&common, &result));
     }
 }
 
-struct FreedOnPool {
-    response: Bytes,
-    common: Arc<Common>,
+/// Returns the same bytes. If they are large, another thread frees them in the end.
+pub(super) fn freed_in_background(response: Bytes) -> Bytes {
+    match response.len() < LARGE_BYTES_MIN {
+        true => response,
+        false => Bytes::from_owner(FreedInBackground(response)),
+    }
 }
 
-impl AsRef<[u8]> for FreedOnPool {
+struct FreedInBackground(Bytes);
+
+impl AsRef<[u8]> for FreedInBackground {
     fn as_ref(&self) -> &[u8] {
-        &self.response
+        &self.0
     }
 }
 
-impl Drop for FreedOnPool {
+impl Drop for FreedInBackground {
     fn drop(&mut self) {
-        let response = std::mem::take(&mut self.response);
-        self.common
-            .driver
-            .front_job(JobKind::Read, move || drop(response));
+        let response = std::mem::take(&mut self.0);
+        spawn(move || drop(response));
     }
+}
+
+/// If the system refuses a thread, `work` is dropped here, together with its response.
+fn spawn(work: impl FnOnce() + Send + 'static) {
+    let _ = std::thread::Builder::new().name("response".into()).spawn(work);
+}
+
+/// The fields of a `RangeResponse` that the server log needs. Decoding them allocates nothing.
+#[derive(prost::Message)]
+pub struct RangeSummary {
+    #[prost(message, repeated, tag = "2")]
+    pub kvs: Vec<()>,
+    #[prost(int64, tag = "4")]
+    pub count: i64,
 }

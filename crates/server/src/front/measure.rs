@@ -12,6 +12,7 @@ use member::frontend::{Ending, Method, StreamPoll};
 use prost::Message;
 use state::OpKind;
 
+use super::large_responses::RangeSummary;
 use super::{Common, Front, MeasuredCall};
 use crate::metrics::RequestKind;
 
@@ -134,7 +135,7 @@ fn warn_of_slow_read(
 fn response_text(method: Method, response: &Bytes) -> String {
     let size = response.len();
     if method != Method::Txn {
-        let count = pb::RangeResponse::decode(response.clone()).map_or(0, |response| response.kvs.len());
+        let count = RangeSummary::decode(&response[..]).map_or(0, |response| response.kvs.len());
         return format!("range_response_count:{count} size:{size}");
     }
     let response = pb::TxnResponse::decode(response.clone()).unwrap_or_default();

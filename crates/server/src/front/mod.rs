@@ -2,7 +2,7 @@
 //! Everything in [`Front`] belongs to one thread. Other threads reach it only through its mailbox.
 
 pub mod call;
-mod large_responses;
+pub mod large_responses;
 mod measure;
 mod rounds;
 

@@ -9,6 +9,7 @@ use member::ToFront;
 use member::frontend::Output;
 
 use super::Front;
+use super::large_responses::freed_in_background;
 use crate::driver::{FromMember, Mailbox};
 
 impl Front {
@@ -72,7 +73,7 @@ impl Front {
                             let end = *answered_at.get_or_insert_with(|| self.now());
                             self.record_response(measured, &result, ending, now, end);
                         }
-                        let result = result.map(|response| self.freed_on_pool(response));
+                        let result = result.map(freed_in_background);
                         waiting.owner.reply(waiting.slot, token, result);
                     }
                 }

@@ -11,6 +11,8 @@ use logging::{Level, Log, request, timestamp};
 use member::frontend::Method;
 use prost::Message;
 
+use crate::front::large_responses::RangeSummary;
+
 /// Counts and sizes of a request and its response. A field is -1 for methods that etcd does not examine.
 struct Stats {
     request_count: i64,
@@ -65,7 +67,7 @@ fn stats(method: Method, message: &Bytes, response: Option<&Bytes>) -> Stats {
     match method {
         Method::Range => {
             let request = pb::RangeRequest::decode(message.clone()).unwrap_or_default();
-            let count = response.and_then(|response| pb::RangeResponse::decode(response.clone()).ok());
+            let count = response.and_then(|response| RangeSummary::decode(&response[..]).ok());
             sized(
                 0,
                 count.map_or(0, |response| response.count),

@@ -292,9 +292,14 @@ impl Frontend {
         id: u64,
         read: impl FnOnce() -> Result<Bytes, Failure> + Send + 'static,
     ) -> Served {
+        let Some(waiting) = self.waiting.get_mut(&id) else {
+            return Served::Later;
+        };
+        let alive = Arc::downgrade(waiting.alive.get_or_insert_default());
         self.push_job(JobKind::Read, move || {
-            let result = read();
+            let result = (alive.strong_count() > 0).then(read);
             move |frontend: &mut Frontend| {
+                let Some(result) = result else { return };
                 let result = frontend.client_result(result);
                 let result = result.and_then(|answer| frontend.check_unchanged(id).map(|()| answer));
                 frontend.finish(id, result);

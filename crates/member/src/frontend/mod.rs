@@ -225,6 +225,8 @@ struct Waiting {
     deadline: Option<(Instant, Status)>,
     /// Whether the request was proposed, so that the reply comes from consensus.
     proposed: bool,
+    /// A queued read holds a weak reference to this, and is skipped if its request has ended.
+    alive: Option<Arc<()>>,
 }
 
 /// The condition that a request waits for.
@@ -592,6 +594,7 @@ impl Frontend {
                 started: self.now,
                 deadline,
                 proposed: false,
+                alive: None,
             },
         );
     }

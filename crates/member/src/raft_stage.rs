@@ -63,7 +63,7 @@ const LEARNER_PATIENCE: Duration = Duration::from_millis(500);
 /// frequent.
 const COMPACT_EVERY_MAX: u64 = 1024;
 
-/// They are also dropped after this many bytes.
+/// Applied entries are also dropped after this many bytes of new ones.
 const COMPACT_EVERY_BYTES: u64 = 4 << 20;
 
 /// The raft stage.
@@ -83,7 +83,7 @@ pub struct RaftStage {
     catchup_entries: u64,
     /// Compact the entries in memory after this many new ones.
     compact_every: u64,
-    /// The size of the entries that were committed since then.
+    /// The size of the entries that were committed since applied entries were last dropped.
     committed_bytes: u64,
     heartbeats: Heartbeats,
     /// The role and the term that were logged last.
@@ -213,7 +213,7 @@ impl RaftStage {
         let mut proposals = Vec::new();
         let last_index = self.raft.last_index();
         for input in inputs.drain(..) {
-            for input in self.gathering.filter(input) {
+            for input in self.gathering.push(input) {
                 self.take(input, &mut proposals, now, router);
             }
         }

@@ -15,7 +15,7 @@ use crate::message::{RaftRequest, ToRaft};
 const UNCOMMITTED_MIN: u64 = 4;
 /// A commit is fast if it takes less than this.
 const FAST_COMMIT: Duration = Duration::from_millis(1);
-/// The leader gathers for this long after a fast commit. Slower ones in between come from a lack of CPU time.
+/// The leader gathers for this long after a fast commit. One fast commit shows that disks and network are fast.
 const FAST_COMMIT_VALIDITY: Duration = Duration::from_millis(250);
 /// A commit that takes longer than this ends the gathering with the next input, which is a tick at the latest.
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(5);
@@ -37,7 +37,7 @@ pub(super) struct Gathering {
 
 impl Gathering {
     /// Takes an input. Returns the inputs that the stage has to handle now.
-    pub(super) fn filter(&mut self, input: ToRaft) -> impl Iterator<Item = ToRaft> + use<> {
+    pub(super) fn push(&mut self, input: ToRaft) -> impl Iterator<Item = ToRaft> + use<> {
         let (before, input) = if is_proposal(&input) {
             self.proposals.push(input);
             (Vec::new(), None)
@@ -129,7 +129,7 @@ mod tests {
             id: 1,
             data: bytes::Bytes::new(),
         };
-        assert_eq!(gathering.filter(ToRaft::Requests(vec![proposal])).count(), 0);
+        assert_eq!(gathering.push(ToRaft::Requests(vec![proposal])).count(), 0);
         gathering
     }
 
@@ -163,10 +163,7 @@ mod tests {
             (ToRaft::Tick, false),
             (ToRaft::Stop, false),
         ] {
-            let proposals: Vec<bool> = leader(900)
-                .filter(input)
-                .map(|input| is_proposal(&input))
-                .collect();
+            let proposals: Vec<bool> = leader(900).push(input).map(|input| is_proposal(&input)).collect();
             assert_eq!(proposals, if overtakes { vec![false] } else { vec![true, false] });
         }
     }

@@ -71,7 +71,8 @@ fn run(driver: &Driver) {
         }
         driver.run_stages();
         let planned = nanos(next_tick);
-        // A stage that sets its alarm after the next line sees one of the two values, and wakes this thread if needed.
+        // A stage that sets its alarm after the next line compares it with `planned` or `until`. Neither is earlier
+        // than the real wake-up, so no alarm is missed.
         driver.timer_wake.store(planned, Ordering::SeqCst);
         let until = planned.min(driver.apply_wake.get()).min(driver.wal_wake.get());
         driver.timer_wake.store(until, Ordering::SeqCst);

@@ -1,0 +1,402 @@
+//! Observes a cluster and sends changes to its leader. Never decides on a change, and never repeats one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use api::error::{self, Code, Status};
+use api::etcdserverpb as pb;
+use client::{Client, Config, Identity};
+use futures_util::future::join_all;
+use prost::Message;
+
+use crate::observation::{Health, History, Observation};
+use crate::plan::Change;
+
+/// The time between two observations.
+pub const PAUSE: Duration = Duration::from_millis(250);
+
+/// The most client URLs that are taken from a member list.
+const URLS_MAX: usize = 256;
+
+/// Why there is no observation, or why a change was not confirmed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// Another attempt may succeed. A change may have been applied nevertheless.
+    #[error("{0}")]
+    Temporary(String),
+    /// The cluster has refused the user.
+    #[error("{0}")]
+    Denied(String),
+    /// The operator has to correct the endpoints or the TLS files.
+    #[error("{0}")]
+    Settings(String),
+}
+
+/// A client that follows one cluster while its members change.
+pub struct Admin {
+    config: Config,
+    request_timeout: Duration,
+    /// All connections share one token, because a learner refuses logins.
+    token: Option<Identity>,
+    /// Whether the next observation begins with a login. The token stays until then: a member that has received a
+    /// snapshot refuses older tokens, but the leader still accepts them.
+    must_log_in: bool,
+    /// The cluster of the first observation.
+    cluster_id: Option<u64>,
+    /// The client URLs in the last member list.
+    listed_urls: BTreeSet<String>,
+    leader_url: String,
+    history: History,
+    start: Instant,
+}
+
+/// The status of the server at each URL.
+type Probes = BTreeMap<String, Result<pb::StatusResponse, CallError>>;
+
+impl Admin {
+    /// A client that begins with the endpoints of `config`, and learns the others from the member list.
+    pub fn new(config: Config, request_timeout: Duration) -> Admin {
+        Admin {
+            config,
+            request_timeout,
+            token: None,
+            must_log_in: true,
+            cluster_id: None,
+            listed_urls: BTreeSet::new(),
+            leader_url: String::new(),
+            history: History::default(),
+            start: Instant::now(),
+        }
+    }
+
+    /// Reads the status of all members, and then the member list of the leader. A member passes its `own` status, because
+    /// it may be unable to reach its advertised URLs.
+    ///
+    /// # Errors
+    /// If no leader with a quorum responds, or the endpoints belong to several clusters.
+    pub async fn observe(&mut self, own: Option<pb::StatusResponse>) -> Result<Observation, Error> {
+        // Members may have been in any state during a failed observation, so an error discards the history.
+        let mut history = std::mem::take(&mut self.history);
+        if let Some(header) = own.as_ref().and_then(|own| own.header.as_ref()) {
+            self.cluster_id = Some(header.cluster_id);
+        }
+        self.log_in().await?;
+        let now = self.start.elapsed();
+        let mut probes = Probes::new();
+        self.probe(&mut probes).await;
+        let found = self.read_members(&mut probes).await;
+        if probes
+            .values()
+            .any(|probe| probe.as_ref().is_err_and(CallError::needs_login))
+        {
+            self.must_log_in = true;
+        }
+        let (cluster_id, leader, members) = found?;
+        let members = members.into_iter().map(|member| {
+            let mut all = own.iter().chain(probes.values().flatten());
+            let status = all.find(|status| ids(status) == (cluster_id, member.id));
+            let status = status
+                .cloned()
+                .ok_or_else(|| health_without_status(&member, &probes));
+            (member, status)
+        });
+        let members = history.rate(&leader, members.collect(), now);
+        self.history = history;
+        Ok(Observation {
+            cluster_id,
+            leader: leader.leader,
+            members,
+        })
+    }
+
+    /// Sends a change to the leader of the last observation. A follower would not do: some releases of etcd forward a
+    /// promotion without its user (etcd issue 20757).
+    ///
+    /// # Errors
+    /// If the leader has not confirmed the change.
+    pub async fn apply(&mut self, change: &Change) -> Result<(), Error> {
+        let url = self.leader_url.clone();
+        let result: Result<(), CallError> = match *change {
+            Change::Add(ref urls) => {
+                let request = pb::MemberAddRequest {
+                    peer_ur_ls: urls.clone(),
+                    is_learner: true,
+                };
+                self.call(&url, "Cluster/MemberAdd", &request).await
+            }
+            Change::Promote(id) => {
+                self.call(&url, "Cluster/MemberPromote", &pb::MemberPromoteRequest { id })
+                    .await
+            }
+            Change::Remove(id) => {
+                self.call(&url, "Cluster/MemberRemove", &pb::MemberRemoveRequest { id })
+                    .await
+            }
+            Change::TransferLeadership(target_id) => {
+                self.call(
+                    &url,
+                    "Maintenance/MoveLeader",
+                    &pb::MoveLeaderRequest { target_id },
+                )
+                .await
+            }
+        };
+        result.map_err(|error| self.failure(&url, &error))
+    }
+
+    /// Returns the cluster ID, the status of the leader and its member list.
+    async fn read_members(
+        &mut self,
+        probes: &mut Probes,
+    ) -> Result<(u64, pb::StatusResponse, Vec<pb::Member>), Error> {
+        let cluster_id = self.identify(probes)?;
+        let (url, status) = best_voter(probes, cluster_id)?;
+        if self.listed_urls.is_empty() || !leads(&status) {
+            self.list(&url, false).await?;
+            self.probe(probes).await;
+        }
+        let (url, status) = best_voter(probes, cluster_id)?;
+        if !leads(&status) {
+            return Err(Error::Temporary(match status.leader {
+                0 => "the cluster has no leader; more than half of its voters must run".to_owned(),
+                id => format!("the leader {id:x} does not respond at its client URLs"),
+            }));
+        }
+        let members = self.list(&url, true).await?;
+        self.probe(probes).await;
+        (self.cluster_id, self.leader_url) = (Some(cluster_id), url);
+        Ok((cluster_id, status, members))
+    }
+
+    /// Returns the ID of the cluster. The endpoints must agree on it.
+    fn identify(&mut self, probes: &Probes) -> Result<u64, Error> {
+        if let Some(id) = self.cluster_id.filter(|id| best_voter(probes, *id).is_ok()) {
+            return Ok(id);
+        }
+        let mut clusters = BTreeMap::new();
+        let mut reasons = Vec::new();
+        for url in self.config.endpoints.clone() {
+            match probes.get(&url) {
+                Some(Ok(status)) => drop(clusters.insert(ids(status).0, url)),
+                // An endpoint that refuses the user may belong to another cluster than those that respond.
+                Some(Err(error)) if error.needs_login() || error.is_final() => {
+                    return Err(self.failure(&url, error));
+                }
+                Some(Err(error)) => reasons.push(error.text(&url)),
+                None => {}
+            }
+        }
+        match (clusters.pop_first(), clusters.pop_first()) {
+            (None, _) => Err(no_response(&reasons)),
+            (Some((id, _)), None) => Ok(self.cluster_id.unwrap_or(id)),
+            (Some((_, one)), Some((_, other))) => Err(Error::Settings(format!(
+                "{one} and {other} belong to different clusters; list the members of one cluster only"
+            ))),
+        }
+    }
+
+    async fn list(&mut self, url: &str, linearizable: bool) -> Result<Vec<pb::Member>, Error> {
+        let list = self
+            .call(url, "Cluster/MemberList", &pb::MemberListRequest { linearizable })
+            .await;
+        let list: pb::MemberListResponse = list.map_err(|error| self.failure(url, &error))?;
+        // A password or token that the operator sends with TLS must not be sent without it.
+        let is_plain = |url: &String| url.starts_with("http://");
+        let tls = self.config.security.for_endpoints(&self.config.endpoints, "h2");
+        let needs_tls = self.config.identity.is_some() && !matches!(tls, Ok(None));
+        let urls = list.members.iter().flat_map(|member| &member.client_ur_ls);
+        self.listed_urls = urls
+            .filter(|url| !(needs_tls && is_plain(url)))
+            .take(URLS_MAX)
+            .cloned()
+            .collect();
+        Ok(list.members)
+    }
+
+    fn urls(&self) -> BTreeSet<String> {
+        self.config
+            .endpoints
+            .iter()
+            .chain(&self.listed_urls)
+            .cloned()
+            .collect()
+    }
+
+    /// Adds the status of each known URL that is not in `probes` yet.
+    async fn probe(&self, probes: &mut Probes) {
+        let mut urls = self.urls();
+        urls.retain(|url| !probes.contains_key(url));
+        let request = pb::StatusRequest {};
+        let found = join_all(
+            urls.iter()
+                .map(|url| self.call(url, "Maintenance/Status", &request)),
+        )
+        .await;
+        probes.extend(urls.into_iter().zip(found));
+    }
+
+    async fn log_in(&mut self) -> Result<(), Error> {
+        if !self.must_log_in {
+            return Ok(());
+        }
+        let Some(Identity::User(name, password)) = self.config.identity.clone() else {
+            self.token = self.config.identity.clone();
+            return Ok(());
+        };
+        self.token = None;
+        let request = pb::AuthenticateRequest { name, password };
+        let mut reasons = Vec::new();
+        for url in self.urls() {
+            match self.call(&url, "Auth/Authenticate", &request).await {
+                Ok(pb::AuthenticateResponse { token, .. }) => {
+                    (self.token, self.must_log_in) = (Some(Identity::Token(token)), false);
+                    break;
+                }
+                Err(error) if error.is_one_of(&[error::AUTH_NOT_ENABLED]) => self.must_log_in = false,
+                Err(error) if error.is_final() => return Err(self.failure(&url, &error)),
+                Err(error) => reasons.push(error.text(&url)),
+            }
+        }
+        match self.must_log_in {
+            true => Err(no_response(&reasons)),
+            false => Ok(()),
+        }
+    }
+
+    /// Sends a request over a new connection, so that each observation shows whether the server still accepts one.
+    async fn call<R: Message + Default>(
+        &self,
+        url: &str,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<R, CallError> {
+        let config = Config {
+            endpoints: vec![url.to_owned()],
+            identity: self.token.clone(),
+            ..self.config.clone()
+        };
+        let call = async {
+            let client = Client::connect(&config, None)
+                .await
+                .map_err(CallError::Connection)?;
+            let response = client.unary(&format!("/etcdserverpb.{method}"), request).await;
+            R::decode(response.map_err(CallError::Request)?)
+                .map_err(|error| CallError::Request(Status::with(Code::Internal, error.to_string())))
+        };
+        let limit = config.dial_timeout.saturating_add(self.request_timeout);
+        tokio::time::timeout(limit, call)
+            .await
+            .unwrap_or(Err(CallError::Request(error::TIMEOUT)))
+    }
+
+    fn failure(&mut self, url: &str, error: &CallError) -> Error {
+        let text = error.text(url);
+        match error {
+            CallError::Connection(client::Error::Settings(_)) => Error::Settings(text),
+            _ if error.needs_login() && matches!(self.config.identity, Some(Identity::User(..))) => {
+                self.must_log_in = true;
+                Error::Temporary(text)
+            }
+            _ if error.needs_login() || error.is_final() => Error::Denied(text),
+            _ if error.is_one_of(&[error::UNHEALTHY]) => Error::Temporary(
+                "the leader accepts the change when the voters have been connected for 5 s; other lost voters must be removed first".to_owned(),
+            ),
+            _ if error.is_one_of(&[error::TOO_MANY_LEARNERS]) => Error::Temporary(
+                "another learner must be promoted or removed first; 'etcdctl member list -w table' shows it".to_owned(),
+            ),
+            _ => Error::Temporary(text),
+        }
+    }
+}
+
+enum CallError {
+    Connection(client::Error),
+    Request(Status),
+}
+
+impl CallError {
+    /// Compares texts without their prefix, because the membership calls of etcd return errors of its package `auth`
+    /// unchanged.
+    fn is_one_of(&self, known: &[Status]) -> bool {
+        let CallError::Request(status) = self else {
+            return false;
+        };
+        known.iter().any(|known| {
+            status
+                .message
+                .ends_with(known.message.trim_start_matches("etcdserver"))
+        })
+    }
+
+    fn needs_login(&self) -> bool {
+        self.is_one_of(&[
+            error::USER_EMPTY,
+            error::INVALID_AUTH_TOKEN,
+            error::AUTH_OLD_REVISION,
+        ])
+    }
+
+    fn is_final(&self) -> bool {
+        matches!(self, CallError::Connection(client::Error::Settings(_)))
+            || self.is_one_of(&[
+                error::AUTH_FAILED,
+                error::PERMISSION_DENIED,
+                error::USER_NOT_FOUND,
+            ])
+    }
+
+    fn text(&self, url: &str) -> String {
+        match self {
+            CallError::Connection(client::Error::TimedOut { last }) => last.clone(),
+            CallError::Connection(error) => error.to_string(),
+            CallError::Request(status) => format!("{url}: {}", status.message),
+        }
+    }
+}
+
+fn no_response(reasons: &[String]) -> Error {
+    Error::Temporary(format!("no member responds: {}", reasons.join("; ")))
+}
+
+/// The cluster ID and the member ID.
+fn ids(status: &pb::StatusResponse) -> (u64, u64) {
+    status
+        .header
+        .as_ref()
+        .map_or((0, 0), |header| (header.cluster_id, header.member_id))
+}
+
+fn leads(status: &pb::StatusResponse) -> bool {
+    status.leader != 0 && status.leader == ids(status).1
+}
+
+/// The URL and status of the newest leader that has responded, or else of another voter.
+fn best_voter(probes: &Probes, cluster_id: u64) -> Result<(String, pb::StatusResponse), Error> {
+    let all = probes
+        .iter()
+        .filter_map(|(url, probe)| Some((url, probe.as_ref().ok()?)));
+    all.filter(|(_, status)| ids(status).0 == cluster_id && !status.is_learner)
+        .max_by_key(|(_, status)| (leads(status), status.raft_term))
+        .map(|(url, status)| (url.clone(), status.clone()))
+        .ok_or_else(|| Error::Temporary(format!("no voter of the cluster {cluster_id:x} responds")))
+}
+
+/// A member is down only if each of its URLs accepts no connection, or belongs to another server now. A server that
+/// refuses the certificate or the request may be this member.
+fn health_without_status(member: &pb::Member, probes: &Probes) -> Health {
+    let mut reason = None;
+    for url in &member.client_ur_ls {
+        match probes.get(url) {
+            None => {}
+            Some(Ok(_)) => reason = Some(format!("{url} belongs to another server")),
+            Some(Err(error @ CallError::Connection(client::Error::TimedOut { .. }))) => {
+                reason = Some(error.text(url))
+            }
+            Some(Err(error)) => return Health::Unwell(error.text(url)),
+        }
+    }
+    match reason {
+        None if !member.client_ur_ls.is_empty() => Health::Unwell("it has no client URL with TLS".to_owned()),
+        reason => Health::Down(reason.unwrap_or_default()),
+    }
+}

@@ -1,0 +1,213 @@
+//! The members of a cluster and their health at one moment. Does no I/O: responses and the time are arguments.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use api::etcdserverpb as pb;
+
+/// How long a member must keep its health before a step relies on it. etcd expects the same of connections before a
+/// membership change (server.go, HealthInterval).
+const STEADY_AFTER: Duration = Duration::from_secs(5);
+
+/// A member that lacks at most this many entries has caught up. etcd accepts 90 % of the leader's index, which can be
+/// millions of entries less.
+const BEHIND_ENTRIES_MAX: u64 = 1000;
+
+/// Under heavy load, a member has also caught up if it has the entries that the leader had this long ago.
+const BEHIND_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// A cluster that has a leader and a quorum.
+#[derive(Clone, Debug)]
+pub struct Observation {
+    /// The cluster ID.
+    pub cluster_id: u64,
+    /// The member ID of the leader.
+    pub leader: u64,
+    /// The members, from a linearizable read.
+    pub members: Vec<Member>,
+}
+
+impl Observation {
+    /// The member with this ID.
+    pub fn member(&self, id: u64) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    /// The members that vote.
+    pub fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| !member.is_learner)
+    }
+}
+
+/// An entry of the member list, with its health.
+#[derive(Clone, Debug)]
+pub struct Member {
+    /// The member ID.
+    pub id: u64,
+    /// Empty if the member was added and has not started. Names need not be unique.
+    pub name: String,
+    /// The URLs for other members. Each belongs to one member only.
+    pub peer_urls: Vec<String>,
+    /// The URLs for clients. Empty until the member has started.
+    pub client_urls: Vec<String>,
+    /// Whether the member has no vote.
+    pub is_learner: bool,
+    /// Its health, as seen from this process.
+    pub health: Health,
+    /// Whether all observations of the last five seconds found the same kind of health.
+    pub is_steady: bool,
+}
+
+impl Member {
+    /// Whether the member has ever run in this cluster.
+    pub fn has_started(&self) -> bool {
+        !self.client_urls.is_empty()
+    }
+
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.health == Health::Healthy
+    }
+
+    pub(crate) fn is_down(&self) -> bool {
+        matches!(self.health, Health::Down(_))
+    }
+
+    /// Whether `text` is the name of the member, or its ID in hexadecimal digits.
+    pub(crate) fn is_called(&self, text: &str) -> bool {
+        (!text.is_empty() && self.name == text) || u64::from_str_radix(text, 16) == Ok(self.id)
+    }
+
+    pub(crate) fn has_any_of(&self, peer_urls: &[String]) -> bool {
+        self.peer_urls.iter().any(|url| peer_urls.contains(url))
+    }
+
+    pub(crate) fn has_exactly(&self, peer_urls: &[String]) -> bool {
+        self.peer_urls.iter().all(|url| peer_urls.contains(url))
+            && peer_urls.iter().all(|url| self.peer_urls.contains(url))
+    }
+
+    /// The member and its health, as a clause.
+    pub fn condition(&self) -> String {
+        match &self.health {
+            _ if !self.has_started() => format!("{self} has not started"),
+            Health::Healthy => format!("{self} is healthy"),
+            Health::Behind(entries) => format!("{self} is {entries} entries behind"),
+            Health::Unwell(reason) => format!("{self} is not healthy ({reason})"),
+            Health::Down(reason) => format!("{self} does not respond ({reason})"),
+        }
+    }
+}
+
+impl fmt::Display for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.name.as_str() {
+            "" => write!(f, "the member at {} ({:x})", self.peer_urls.join(","), self.id),
+            name => write!(f, "{name} ({:x})", self.id),
+        }
+    }
+}
+
+/// The health of a member. Only a healthy one counts for a quorum, and only one that is down counts as lost.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Health {
+    /// It follows the leader, and has caught up.
+    Healthy,
+    /// It follows the leader, and lacks this many entries.
+    Behind(u64),
+    /// It may be running, but there is no proof that it follows the leader.
+    Unwell(String),
+    /// It responds at none of its client URLs.
+    Down(String),
+}
+
+/// The parts of earlier observations that the next one needs. Times count from any fixed moment.
+#[derive(Default)]
+pub(crate) struct History {
+    /// The health of each member, and since when it has been of this kind.
+    since: BTreeMap<u64, (Health, Duration)>,
+    /// The commit index of the leader in the last observation, and its time.
+    committed: Option<(u64, Duration)>,
+}
+
+impl History {
+    /// Rates the members. Each comes with its status, or with the health that follows from the lack of one.
+    pub(crate) fn rate(
+        &mut self,
+        leader: &pb::StatusResponse,
+        members: Vec<(pb::Member, Result<pb::StatusResponse, Health>)>,
+        now: Duration,
+    ) -> Vec<Member> {
+        let last = self.committed.replace((leader.raft_index, now));
+        let recent = last.filter(|(_, at)| now <= *at + BEHIND_TIME_MAX);
+        let needed = leader.raft_index.saturating_sub(BEHIND_ENTRIES_MAX);
+        let needed = recent.map_or(needed, |(index, _)| needed.min(index));
+        let before = std::mem::take(&mut self.since);
+        let mut rated = Vec::new();
+        for (member, status) in members {
+            let health = match status {
+                Err(health) => health,
+                Ok(status) if status.leader != leader.leader => {
+                    Health::Unwell("it does not follow the leader".to_owned())
+                }
+                Ok(status) if status.raft_applied_index < needed => {
+                    Health::Behind(leader.raft_index - status.raft_applied_index)
+                }
+                Ok(_) => Health::Healthy,
+            };
+            let since = match before.get(&member.id) {
+                Some((was, since)) if std::mem::discriminant(was) == std::mem::discriminant(&health) => {
+                    *since
+                }
+                _ => now,
+            };
+            self.since.insert(member.id, (health.clone(), since));
+            rated.push(Member {
+                id: member.id,
+                name: member.name,
+                peer_urls: member.peer_ur_ls,
+                client_urls: member.client_ur_ls,
+                is_learner: member.is_learner,
+                health,
+                is_steady: now >= since + STEADY_AFTER,
+            });
+        }
+        rated
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn health_follows_from_the_lag_and_is_steady_after_five_seconds() {
+        let status = |leader, index| pb::StatusResponse {
+            leader,
+            raft_index: index,
+            raft_applied_index: index,
+            ..pb::StatusResponse::default()
+        };
+        let down = |reason: &str| Health::Down(reason.to_owned());
+        let cut_off = Health::Unwell("it does not follow the leader".to_owned());
+        let mut history = History::default();
+        for (seconds, committed, found, health, is_steady) in [
+            (0, 100_000, Ok(status(1, 98_999)), Health::Behind(1001), false),
+            (1, 100_000, Ok(status(1, 99_000)), Health::Healthy, false),
+            (5, 100_000, Ok(status(1, 100_001)), Health::Healthy, false),
+            (6, 150_000, Ok(status(1, 100_000)), Health::Healthy, true),
+            (8, 200_000, Ok(status(1, 150_000)), Health::Behind(50_000), false),
+            (9, 200_000, Ok(status(0, 200_000)), cut_off, false),
+            (20, 200_000, Err(down("timeout")), down("timeout"), false),
+            (25, 200_000, Err(down("refused")), down("refused"), true),
+        ] {
+            let members = vec![(pb::Member::default(), found)];
+            let rated = history.rate(&status(1, committed), members, Duration::from_secs(seconds));
+            assert_eq!(
+                (&rated[0].health, rated[0].is_steady),
+                (&health, is_steady),
+                "{seconds}"
+            );
+        }
+    }
+}

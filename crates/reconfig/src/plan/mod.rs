@@ -1,0 +1,349 @@
+//! Chooses the next step of a join, a replacement or a promotion from one observation. All functions are pure.
+//!
+//! The rules do not rely on `--strict-reconfig-check`:
+//!
+//! - A new member is a learner until it has caught up.
+//! - The healthy voters are a quorum before and after each change.
+//! - A member that responds is removed only after its successor votes.
+
+use crate::observation::{Member, Observation};
+
+/// The next step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Send this request, and observe again.
+    Change(Change),
+    /// Observe again. The text is the reason.
+    Wait(String),
+    /// Stop. The text has the reason and the operator's next step.
+    Refuse(String),
+    /// The goal is reached. This is the ID of the new member.
+    Done(u64),
+}
+
+/// A request to the leader. A repetition is harmless, because IDs are never reused and peer URLs are unique.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// Adds a learner with these peer URLs.
+    Add(Vec<String>),
+    /// Promotes the learner with this ID.
+    Promote(u64),
+    /// Transfers leadership to the voter with this ID.
+    TransferLeadership(u64),
+    /// Removes the member with this ID.
+    Remove(u64),
+}
+
+impl Change {
+    /// The change in the past tense. `cluster` is the observation before it.
+    pub fn describe(&self, cluster: &Observation) -> String {
+        let label = |id: &u64| {
+            cluster
+                .member(*id)
+                .map_or_else(|| format!("{id:x}"), Member::to_string)
+        };
+        match self {
+            Change::Add(urls) => format!("added a learner at {}", urls.join(",")),
+            Change::Promote(id) => format!("promoted {}", label(id)),
+            Change::TransferLeadership(id) => format!("transferred leadership to {}", label(id)),
+            Change::Remove(id) => format!("removed {}", label(id)),
+        }
+    }
+}
+
+/// The next step for a learner that is to become a voter.
+pub fn promote(cluster: &Observation, id: u64) -> Step {
+    let Some(member) = cluster.member(id) else {
+        return Step::Refuse(format!("{id:x} was removed from the cluster"));
+    };
+    if !member.is_learner {
+        return Step::Done(id);
+    }
+    wait_until_caught_up(member)
+        .or_else(|| wait_for_quorum(cluster))
+        .unwrap_or(Step::Change(Change::Promote(id)))
+}
+
+/// A server with an empty data directory that needs an entry in the member list.
+#[derive(Clone, Copy, Debug)]
+pub struct Joiner<'a> {
+    /// `--name`.
+    pub name: &'a str,
+    /// `--initial-advertise-peer-urls`.
+    pub peer_urls: &'a [String],
+    /// The peer URLs at which the server has reached itself. A member with such a URL ran on this machine.
+    pub verified_urls: &'a [String],
+    /// `--join-replaces`: the name or ID of a lost member, or empty.
+    pub replaces: &'a str,
+}
+
+impl Joiner<'_> {
+    /// The next step. [`Step::Done`] has the ID with which the server starts.
+    pub fn next(&self, cluster: &Observation) -> Step {
+        let members = || cluster.members.iter();
+        if let Some(listed) = members().find(|member| member.has_any_of(self.peer_urls)) {
+            return self.succeed(cluster, listed);
+        }
+        if is_loopback(self.peer_urls) && !members().any(|member| is_loopback(&member.peer_urls)) {
+            return Step::Refuse(format!(
+                "other machines cannot reach {}; set --initial-advertise-peer-urls and --listen-peer-urls",
+                self.peer_urls.join(",")
+            ));
+        }
+        let replaced = match only_one(members(), self.replaces) {
+            Ok(replaced) => replaced,
+            Err(text) => return Step::Refuse(text),
+        };
+        if let Some(running) = replaced.filter(|member| !member.is_down()) {
+            return Step::Refuse(format!(
+                "--join-replaces is for a lost member, but {}; to move it, run 'etcdctl member replace {:x} --peer-urls={}'",
+                running.condition(),
+                running.id,
+                self.peer_urls.join(",")
+            ));
+        }
+        match (self.refuse_name(cluster, replaced), replaced) {
+            (Some(refusal), _) => refusal,
+            (None, Some(lost)) => remove_lost(cluster, lost),
+            (None, None) => add(cluster, self.peer_urls),
+        }
+    }
+
+    /// The next step if `listed` has a peer URL of this server.
+    fn succeed(&self, cluster: &Observation, listed: &Member) -> Step {
+        let urls = listed.peer_urls.join(",");
+        if !listed.is_down() {
+            return Step::Refuse(format!(
+                "{}, and has the peer URL {urls}; give this server its own --initial-advertise-peer-urls",
+                listed.condition()
+            ));
+        }
+        if !listed.has_started() {
+            return match listed.has_exactly(self.peer_urls) {
+                true => Step::Done(listed.id),
+                false => Step::Refuse(format!(
+                    "{listed} was added with other peer URLs; set --initial-advertise-peer-urls={urls}"
+                )),
+            };
+        }
+        if let Some(refusal) = self.refuse_name(cluster, Some(listed)) {
+            return refusal;
+        }
+        if listed.has_any_of(self.verified_urls) {
+            // The predecessor cannot return while this process has its port.
+            return wait_for_quorum(cluster).unwrap_or(Step::Change(Change::Remove(listed.id)));
+        }
+        if listed.is_called(self.replaces) {
+            return remove_lost(cluster, listed);
+        }
+        Step::Wait(format!(
+            "{listed} has the peer URL {urls}, which does not lead to this server; correct --initial-advertise-peer-urls, \
+             or set --join-replaces={:x} if that member is lost",
+            listed.id
+        ))
+    }
+
+    /// Refuses the name of another member. The name may come from copied settings, so it does not prove that the other
+    /// member is a predecessor.
+    fn refuse_name(&self, cluster: &Observation, leaving: Option<&Member>) -> Option<Step> {
+        let stays = |member: &&Member| leaving.is_none_or(|leaving| leaving.id != member.id);
+        let other = cluster
+            .members
+            .iter()
+            .filter(stays)
+            .find(|member| member.name == self.name)?;
+        Some(Step::Refuse(format!(
+            "{other} at {} has the name of this server; choose another --name, or set --join-replaces={:x} if that member is lost",
+            other.peer_urls.join(","),
+            other.id
+        )))
+    }
+}
+
+/// The replacement of one voter by a new member.
+#[derive(Clone, Debug)]
+pub struct Replacement {
+    /// The ID of the old member, or `None` if it was removed before. Its name could come to mean its successor.
+    pub old: Option<u64>,
+    /// The peer URLs of the new member.
+    pub peer_urls: Vec<String>,
+}
+
+impl Replacement {
+    /// Finds the old member by its name or ID, in the first observation.
+    ///
+    /// Two states of an interrupted replacement look like typing errors: neither member is listed, or both vote. They
+    /// are accepted if the number of voters is even, so that it ends odd, or if the operator `resumes` explicitly.
+    ///
+    /// # Errors
+    /// The reason for a refusal, with the operator's next step.
+    pub fn begin(
+        cluster: &Observation,
+        old: &str,
+        peer_urls: Vec<String>,
+        resumes: bool,
+    ) -> Result<Replacement, String> {
+        let members = || cluster.members.iter();
+        let elsewhere = only_one(members().filter(|member| !member.has_exactly(&peer_urls)), old)?;
+        let found = elsewhere.or_else(|| cluster.voters().find(|member| member.is_called(old)));
+        if let Some(learner) = found.filter(|member| member.is_learner) {
+            return Err(format!(
+                "{learner} is a learner and needs no successor; remove it by 'etcdctl member remove {:x}'",
+                learner.id
+            ));
+        }
+        let replacement = Replacement {
+            old: found.map(|member| member.id),
+            peer_urls,
+        };
+        let resumes = resumes || cluster.voters().count().is_multiple_of(2);
+        match (found, replacement.successor(cluster)) {
+            (None, None) if !resumes => Err(format!(
+                "no member has the name or ID {old:?}; see 'etcdctl member list', or add --resume if an earlier run has removed it"
+            )),
+            (Some(_), Some(new)) if !new.is_learner && !resumes => Err(format!(
+                "{new} has these peer URLs and votes already; correct --peer-urls, or add --resume if an earlier run has added it"
+            )),
+            _ => Ok(replacement),
+        }
+    }
+
+    /// The new member, once it is listed.
+    pub fn successor<'a>(&self, cluster: &'a Observation) -> Option<&'a Member> {
+        self.others(cluster)
+            .find(|member| member.has_exactly(&self.peer_urls))
+    }
+
+    fn others<'a>(&self, cluster: &'a Observation) -> impl Iterator<Item = &'a Member> {
+        cluster
+            .members
+            .iter()
+            .filter(|member| Some(member.id) != self.old)
+    }
+
+    /// The next step. [`Step::Done`] has the ID of the old member if that is healthy at the new peer URLs.
+    pub fn next(&self, cluster: &Observation) -> Step {
+        let urls = &self.peer_urls;
+        if let Some(other) = self
+            .others(cluster)
+            .find(|member| member.has_any_of(urls) && !member.has_exactly(urls))
+        {
+            let taken = other.peer_urls.join(",");
+            return Step::Refuse(format!("{other} has the peer URLs {taken}; correct --peer-urls"));
+        }
+        match (
+            self.old.and_then(|id| cluster.member(id)),
+            self.successor(cluster),
+        ) {
+            (None, None) => add(cluster, urls),
+            (None, Some(new)) => promote(cluster, new.id),
+            (Some(old), None) if old.is_down() => remove_lost(cluster, old),
+            (Some(old), None) if old.is_healthy() && old.has_exactly(urls) => Step::Done(old.id),
+            (Some(old), None) if old.has_any_of(urls) => Step::Wait(format!(
+                "{}; stop it, because its successor needs its peer URL",
+                old.condition()
+            )),
+            (Some(_), None) => self
+                .wait_for_others(cluster)
+                .unwrap_or_else(|| add(cluster, urls)),
+            (Some(old), Some(new)) => {
+                wait_until_caught_up(new).unwrap_or_else(|| self.switch(cluster, old, new))
+            }
+        }
+    }
+
+    /// The next step when both members are listed, and the new one has caught up.
+    fn switch(&self, cluster: &Observation, old: &Member, new: &Member) -> Step {
+        if old.is_down() {
+            return remove_lost(cluster, old);
+        }
+        if let Some(wait) = self.wait_for_others(cluster).or_else(|| wait_for_quorum(cluster)) {
+            return wait;
+        }
+        if new.is_learner {
+            return promote(cluster, new.id);
+        }
+        if cluster.leader != old.id {
+            return Step::Change(Change::Remove(old.id));
+        }
+        // The new member leads only if there is no other voter, because its caches are cold.
+        let other = cluster
+            .voters()
+            .find(|voter| ![old.id, new.id].contains(&voter.id));
+        Step::Change(Change::TransferLeadership(other.unwrap_or(new).id))
+    }
+
+    /// A running member is moved only while all other voters are healthy.
+    fn wait_for_others(&self, cluster: &Observation) -> Option<Step> {
+        let other = self
+            .others(cluster)
+            .find(|member| !member.is_learner && !member.is_healthy())?;
+        Some(Step::Wait(format!(
+            "{}; repair or replace that member first",
+            other.condition()
+        )))
+    }
+
+    /// The last change of a replacement whose time is over: a learner that has never started is removed. One that has
+    /// started stays, because it may be receiving a large snapshot, or may promote itself at this moment.
+    pub fn undo(&self, cluster: &Observation) -> Option<Change> {
+        let new = self.successor(cluster)?;
+        (new.is_learner && !new.has_started()).then_some(Change::Remove(new.id))
+    }
+}
+
+fn add(cluster: &Observation, peer_urls: &[String]) -> Step {
+    wait_for_quorum(cluster).unwrap_or_else(|| Step::Change(Change::Add(peer_urls.to_vec())))
+}
+
+/// Removes a member that is down, unless it may only be restarting.
+fn remove_lost(cluster: &Observation, lost: &Member) -> Step {
+    wait_for_quorum(cluster).unwrap_or_else(|| match lost.is_steady {
+        true => Step::Change(Change::Remove(lost.id)),
+        false => Step::Wait(format!("{lost} counts as lost after 5 s without a response")),
+    })
+}
+
+fn wait_until_caught_up(member: &Member) -> Option<Step> {
+    match (member.is_healthy(), member.is_steady) {
+        (true, true) => None,
+        (true, false) => Some(Step::Wait(format!(
+            "{member} has caught up, and must keep up for 5 s"
+        ))),
+        (false, _) if member.is_learner && member.has_started() && member.is_down() => Some(Step::Wait(
+            format!("{}; it may still be receiving the data", member.condition()),
+        )),
+        (false, _) => Some(Step::Wait(member.condition())),
+    }
+}
+
+/// Waits unless the healthy voters are a quorum. They remain one if a voter that is down leaves, or a healthy one is added.
+fn wait_for_quorum(cluster: &Observation) -> Option<Step> {
+    let (healthy, others): (Vec<_>, Vec<_>) = cluster.voters().partition(|voter| voter.is_healthy());
+    (healthy.len() <= others.len()).then(|| {
+        let reasons: Vec<String> = others.into_iter().map(Member::condition).collect();
+        Step::Wait(format!(
+            "a membership change could cost the quorum: {}",
+            reasons.join("; ")
+        ))
+    })
+}
+
+/// The member with a name or ID. It is an error if there are several.
+fn only_one<'a>(members: impl Iterator<Item = &'a Member>, text: &str) -> Result<Option<&'a Member>, String> {
+    let mut found = members.filter(|member| member.is_called(text));
+    match (found.next(), found.next()) {
+        (Some(one), Some(other)) => Err(format!("{text:?} can mean {one} or {other}; give the ID")),
+        (one, _) => Ok(one),
+    }
+}
+
+fn is_loopback(urls: &[String]) -> bool {
+    let urls = api::url::parse_all(urls.iter().map(String::as_str)).unwrap_or_default();
+    let is_local =
+        |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+    urls.iter().all(|url| is_local(url.host()))
+}
+
+#[cfg(test)]
+mod tests;

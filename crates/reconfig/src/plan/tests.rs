@@ -1,0 +1,250 @@
+//! Tables of observations with their steps, and a search through all small clusters for an unsafe step.
+
+use super::*;
+use crate::observation::Health;
+
+/// One URL for each letter.
+fn urls(hosts: &str) -> Vec<String> {
+    hosts.chars().map(|host| format!("http://{host}:1")).collect()
+}
+
+/// A member is `NAME[@HOSTS][:MARKS]`, and its host is its name by default. IDs count from 1, and the first member
+/// leads. The marks are `l`earner, `d`own, `u`nwell, `b`ehind, `n`ever started, and `?` for a health that is not steady.
+fn cluster(text: &str) -> Observation {
+    let members = text.split_whitespace().zip(1..).map(|(word, id)| {
+        let (word, marks) = word.split_once(':').unwrap_or((word, ""));
+        let (name, hosts) = word.split_once('@').unwrap_or((word, word));
+        Member {
+            id,
+            name: name.to_owned(),
+            peer_urls: urls(hosts),
+            client_urls: urls(if marks.contains('n') { "" } else { hosts }),
+            is_learner: marks.contains('l'),
+            health: match marks.trim_matches(['l', '?']) {
+                "d" | "n" => Health::Down(String::new()),
+                "u" => Health::Unwell(String::new()),
+                "b" => Health::Behind(5000),
+                _ => Health::Healthy,
+            },
+            is_steady: !marks.contains('?'),
+        }
+    });
+    Observation {
+        cluster_id: 1,
+        leader: 1,
+        members: members.collect(),
+    }
+}
+
+/// `expected` is the kind of the step, and a part of its text after a space.
+#[track_caller]
+fn check(members: &str, step: &Step, expected: &str) {
+    let (kind, part) = expected.split_once(' ').unwrap_or((expected, ""));
+    let found = format!("{step:?}").replace("Change(", "");
+    assert!(
+        found.starts_with(kind) && found.contains(part),
+        "{members}: {found}, expected {expected}"
+    );
+}
+
+#[test]
+fn a_learner_is_promoted_when_it_has_kept_up() {
+    for (members, expected) in [
+        ("p x:l", "Promote(2)"),
+        ("p x:l q r:d", "Promote(2)"),
+        ("p x:l?", "Wait keep up"),
+        ("p x:lb", "Wait 5000 entries behind"),
+        ("p x:lu", "Wait not healthy"),
+        ("p x:ld", "Wait receiving"),
+        ("p x:ln", "Wait has not started"),
+        ("p x:l q:d", "Wait quorum"),
+        ("p x", "Done(2)"),
+        ("p", "Refuse removed"),
+    ] {
+        check(members, &promote(&cluster(members), 2), expected);
+    }
+}
+
+#[test]
+fn a_joiner_removes_only_its_predecessor_or_the_named_member() {
+    for (members, verified, replaces, expected) in [
+        ("p", "x", "", "Add"),
+        ("p q r:d", "", "", "Add"),
+        ("p q @r:ln", "x", "", "Add"),
+        ("p q:d", "x", "", "Wait quorum"),
+        ("p q @x:ln", "", "", "Done(3)"),
+        ("p q x:n", "x", "", "Done(3)"),
+        ("p q x@r @x:ln", "x", "x", "Done(4)"),
+        ("p q @xy:ln", "x", "", "Refuse other peer URLs"),
+        ("p q x:d?", "x", "", "Remove(3)"),
+        ("p q x:ld", "x", "", "Remove(3)"),
+        ("p q r@xy:d", "x", "", "Remove(3)"),
+        ("p q:b x:d", "x", "", "Wait quorum"),
+        ("p x:d", "x", "", "Wait quorum"),
+        ("p q x", "x", "x", "Refuse its own"),
+        ("p q x:u", "x", "", "Refuse its own"),
+        ("p q x:d", "", "", "Wait does not lead to this server"),
+        ("p q x:d", "", "x", "Remove(3)"),
+        ("p x@q r@x:d", "x", "", "Refuse has the name"),
+        ("p q x@r:d", "x", "", "Refuse --join-replaces=3"),
+        ("p q x@r:d", "x", "3", "Remove(3)"),
+        ("p q r:d", "x", "r", "Remove(3)"),
+        ("p q r:d?", "x", "r", "Wait counts as lost"),
+        ("p x@q r:d", "x", "r", "Refuse has the name"),
+        ("p q r", "x", "r", "Refuse member replace 3"),
+        ("p r@q r:d", "x", "r", "Refuse give the ID"),
+        ("p q", "x", "r", "Add"),
+    ] {
+        let joiner = Joiner {
+            name: "x",
+            peer_urls: &urls("x"),
+            verified_urls: &urls(verified),
+            replaces,
+        };
+        check(members, &joiner.next(&cluster(members)), expected);
+    }
+}
+
+#[test]
+fn the_default_peer_url_cannot_join_other_machines() {
+    let own = ["http://localhost:2380".to_owned()];
+    let joiner = Joiner {
+        name: "x",
+        peer_urls: &own,
+        verified_urls: &own,
+        replaces: "",
+    };
+    let mut cluster = cluster("p");
+    check("remote", &joiner.next(&cluster), "Refuse cannot reach");
+    cluster.members[0].peer_urls = vec!["http://127.0.0.1:1".to_owned()];
+    check("local", &joiner.next(&cluster), "Add");
+}
+
+/// The first step of a new run of the command.
+fn first_step(cluster: &Observation, old: &str, hosts: &str, resumes: bool) -> Step {
+    Replacement::begin(cluster, old, urls(hosts), resumes)
+        .map_or_else(Step::Refuse, |begun| begun.next(cluster))
+}
+
+#[test]
+fn a_replacement_continues_from_each_state() {
+    for (members, hosts, expected) in [
+        // The old member is lost.
+        ("p q r:d?", "x", "Wait counts as lost"),
+        ("p q r:d", "x", "Remove(3)"),
+        ("p q:u r:d", "x", "Wait quorum"),
+        ("p q", "x", "Add"),
+        ("p q @x:ln", "x", "Wait has not started"),
+        ("p q x:l", "x", "Promote(3)"),
+        ("p q x", "x", "Done(3)"),
+        // The new member has its name and its URL.
+        ("p q r:d", "r", "Remove(3)"),
+        ("p q r:ld", "r", "Wait receiving"),
+        ("p q r:l", "r", "Promote(3)"),
+        ("p q r", "r", "Done(3)"),
+        ("p q r:u", "r", "Wait stop it"),
+        ("p q r", "rx", "Wait stop it"),
+        // The old member runs.
+        ("p q r", "x", "Add"),
+        ("p q r:u", "x", "Add"),
+        ("p q:d r", "x", "Wait that member first"),
+        ("p q r x:l", "x", "Promote(4)"),
+        ("p q r x:d", "x", "Wait does not respond"),
+        ("p q:b r x", "x", "Wait that member first"),
+        ("p q r x", "x", "Remove(3)"),
+        ("p q r@x r", "x", "Remove(4)"),
+        ("r x p q", "x", "TransferLeadership(3)"),
+        ("r x", "x", "TransferLeadership(2)"),
+        // The old member stops during the move.
+        ("p q r:d @x:ln", "x", "Wait has not started"),
+        ("p q r:d x:l", "x", "Remove(3)"),
+        // The operator has made a mistake.
+        ("p q s", "x", "Refuse no member"),
+        ("p q r", "q", "Refuse votes already"),
+        ("p q r:d", "qx", "Refuse correct --peer-urls"),
+        ("p r@q r:d", "x", "Refuse give the ID"),
+        ("p q r:l", "x", "Refuse is a learner"),
+    ] {
+        check(
+            members,
+            &first_step(&cluster(members), "r", hosts, false),
+            expected,
+        );
+    }
+}
+
+#[test]
+fn a_running_replacement_does_not_take_the_successor_for_the_old_member() {
+    let mut cluster = cluster("p q r:d");
+    let replacement = Replacement::begin(&cluster, "r", urls("r"), false).unwrap();
+    cluster.members[2].id = 4;
+    assert_eq!(replacement.next(&cluster), Step::Done(4));
+}
+
+#[test]
+fn only_a_learner_that_never_started_is_removed_after_the_timeout() {
+    let replacement = Replacement {
+        old: Some(1),
+        peer_urls: urls("x"),
+    };
+    assert_eq!(replacement.undo(&cluster("r @x:ln")), Some(Change::Remove(2)));
+    for members in ["r", "r x:ld", "r @x:n", "r @y:ln"] {
+        assert_eq!(replacement.undo(&cluster(members)), None, "{members}");
+    }
+}
+
+/// Replaces `old`, with a new run of the command for each step. Returns whether the replacement was completed.
+fn replace_safely(members: &str, old: &str) -> bool {
+    let mut now = cluster(members);
+    let voters = now.voters().count();
+    for _ in 0..5 {
+        match first_step(&now, old, "x", voters.is_multiple_of(2)) {
+            Step::Change(Change::Add(_)) => now.members.push(Member {
+                id: 9,
+                ..cluster("x:l").members.remove(0)
+            }),
+            Step::Change(Change::Promote(_)) => now.members.last_mut().unwrap().is_learner = false,
+            Step::Change(Change::TransferLeadership(id)) => now.leader = id,
+            Step::Change(Change::Remove(id)) => {
+                let removed = now.member(id).unwrap();
+                assert!(removed.name == old && id != now.leader, "{members}: {old}");
+                assert!(
+                    removed.is_down() || now.voters().count() > voters,
+                    "{members}: {old}"
+                );
+                now.members.retain(|member| member.id != id);
+            }
+            Step::Done(_) => {
+                assert_eq!(now.voters().count(), voters, "{members}: {old}");
+                return true;
+            }
+            Step::Wait(_) | Step::Refuse(_) => {
+                assert_eq!(now.members.len(), voters, "{members}: {old} is half replaced");
+                return false;
+            }
+        }
+        let healthy = now.voters().filter(|voter| voter.is_healthy()).count();
+        assert!(2 * healthy > now.voters().count(), "{members}: {old}");
+    }
+    panic!("{members}: the replacement of {old} does not end");
+}
+
+#[test]
+fn no_replacement_in_a_cluster_of_up_to_five_costs_the_quorum() {
+    let names = ["p", "q", "r", "s", "t"];
+    let mut clusters = vec!["p".to_owned()];
+    assert!(replace_safely("p", "p"));
+    for (last, name) in names.iter().enumerate().skip(1) {
+        let longer =
+            |start: &String| ["", ":d", ":d?", ":u", ":b"].map(|marks| format!("{start} {name}{marks}"));
+        clusters = clusters.iter().flat_map(longer).collect();
+        for members in &clusters {
+            for old in &names[..=last] {
+                assert!(
+                    replace_safely(members, old) || members.contains(':'),
+                    "{members}: {old}"
+                );
+            }
+        }
+    }
+}

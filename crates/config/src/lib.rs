@@ -7,6 +7,7 @@ mod discovery;
 mod env;
 mod file;
 mod flags;
+mod join;
 #[cfg(test)]
 mod page;
 mod resolve;
@@ -25,6 +26,7 @@ use api::version::ReleaseLine;
 pub use api::url::{Scheme, Url};
 pub use discovery::Discovery;
 use gocompat::{of_system, quote};
+pub use join::Join;
 use logging::{Level, LogConfig};
 pub use resolve::AutoCompaction;
 pub use tracing::Tracing;
@@ -58,6 +60,7 @@ pub struct Config {
     pub initial_cluster_state: String,
     pub initial_cluster_token: String,
     pub discovery: Discovery,
+    pub join: Join,
     pub discovery_srv: String,
     pub discovery_srv_name: String,
     pub strict_reconfig_check: bool,

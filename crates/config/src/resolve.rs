@@ -13,7 +13,7 @@ use super::rotation;
 use super::table::{self, FLAGS, FlagSupport, RETIRED, Replacement};
 use super::tracing::{Tracing, sampling_rate};
 use super::value::{self, Value};
-use super::{Config, ConfigError, Discovery, Gates, Given, Notice};
+use super::{Config, ConfigError, Discovery, Gates, Given, Join, Notice};
 use api::url::{self, Url};
 
 /// The mode of automatic compaction.
@@ -145,6 +145,7 @@ pub fn resolve(
     }
     check_urls(&config, notices)?;
     discovery::check(&config)?;
+    config.join.check()?;
     check_times(&config)?;
     // An empty list counts as set explicitly.
     if !from_file && given.get("listen-client-urls").is_some() && given.get("advertise-client-urls").is_none()
@@ -207,6 +208,7 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         initial_cluster_state: s.text("initial-cluster-state"),
         initial_cluster_token: s.text("initial-cluster-token"),
         discovery: discovery_of(s),
+        join: join_of(s),
         discovery_srv: s.text("discovery-srv"),
         discovery_srv_name: s.text("discovery-srv-name"),
         strict_reconfig_check: s.flag("strict-reconfig-check"),
@@ -297,6 +299,24 @@ fn discovery_of(s: &Settings<'_>) -> Discovery {
         cacert: text("cacert"),
         user: text("user"),
         password: text("password"),
+    }
+}
+
+fn join_of(s: &Settings<'_>) -> Join {
+    let text = |name: &str| s.text(&format!("join-{name}"));
+    let endpoints: Vec<String> = s.urls("join").iter().map(Url::to_string).collect();
+    Join {
+        auto_promote: match s.0.get("auto-promote") {
+            Some(_) => s.flag("auto-promote"),
+            None => !endpoints.is_empty(),
+        },
+        endpoints,
+        replaces: text("replaces"),
+        cacert: text("cacert"),
+        cert: text("cert"),
+        key: text("key"),
+        user: text("user"),
+        password_file: text("password-file"),
     }
 }
 

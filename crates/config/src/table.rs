@@ -311,12 +311,20 @@ const MEMBER: [Flag; 30] = section("Member", [
 ]);
 
 #[rustfmt::skip]
-const CLUSTERING: [Flag; 25] = section("Clustering", [
+const CLUSTERING: [Flag; 33] = section("Clustering", [
     ("initial-advertise-peer-urls", URLS, "http://localhost:2380", USED, "URLs at which other members reach this one."),
     ("initial-cluster", TEXT, "default=http://localhost:2380", USED, "The members of a new cluster, as name=url,name=url."),
     ("initial-cluster-state", Kind::OneOf(&["new", "existing"]), "new", USED, "Whether a member without data starts a new cluster or joins an existing one."),
     ("initial-cluster-token", TEXT, "etcd-cluster", USED, "Name of the new cluster. Clusters with equal members but different tokens have different IDs."),
     ("advertise-client-urls", URLS, "http://localhost:2379", USED, "URLs at which clients reach this member."),
+    ("join", URLS, "", USED, "Client URLs of a running cluster. A member without data adds itself to it, and never starts a new cluster."),
+    ("join-replaces", TEXT, "", USED, "Join: name or ID of a lost member to remove first. A member with the same peer URL needs no such flag."),
+    ("join-cacert", TEXT, "", USED, "Join: CA certificates that verify the cluster, in place of --trusted-ca-file or else --peer-trusted-ca-file."),
+    ("join-cert", TEXT, "", USED, "Join: client certificate, in place of the peer certificate."),
+    ("join-key", TEXT, "", USED, "Join: key of the client certificate."),
+    ("join-user", TEXT, "", USED, "Join: name of a user with the root role."),
+    ("join-password-file", TEXT, "", USED, "Join: file whose first line is the password of that user."),
+    ("auto-promote", BOOL, "false", USED, "As a learner, become a voter after catching up. With --join, the default is true."),
     ("discovery-token", TEXT, "", USED, "Discovery: token of the new cluster."),
     ("discovery-endpoints", SET, "", USED, "Discovery: endpoints of the service."),
     ("discovery-dial-timeout", SPAN, "2s", USED, "Discovery: timeout of a connection attempt."),
@@ -433,7 +441,7 @@ const IGNORED: [Flag; 15] = section("", [
     ("test.outputdir", Kind::Nothing, "", FlagSupport::Ignored, ""),
 ]);
 
-const LEN: usize = 30 + 25 + 31 + 17 + 15 + 15;
+const LEN: usize = 30 + 33 + 31 + 17 + 15 + 15;
 
 /// All flags, in the order of the help text.
 pub static FLAGS: [Flag; LEN] = {

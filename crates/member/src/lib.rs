@@ -54,7 +54,7 @@ pub use message::{
     LeaderResponse, Leadership, LeaseInfo, Origin, RaftRequest, SaveBatch, SnapshotFile, SnapshotTransfer,
     ToApply, ToBackend, ToFront, ToPeer, ToRaft, ToWal,
 };
-pub use open::{FrontendParts, Member, open, release_line};
+pub use open::{FrontendParts, Member, check_empty, open, release_line};
 pub use raft_stage::RaftStage;
 pub use raft_status::RaftStatus;
 pub use router::{Job, JobKind, Router};

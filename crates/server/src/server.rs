@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 use crate::accept::listen;
 use crate::accept::tls_configs::TlsConfigs;
 use crate::accept::{self, CommandSender, FrontCommand};
-use crate::bootstrap::{self, Once, StartError, discovery, initial_cluster};
+use crate::bootstrap::{self, Once, SelfJoin, StartError, discovery, initial_cluster};
 use crate::clock::{Clock, unix_ms};
 use crate::driver::{Driver, DriverOptions, Event, LONG_THREADS, Mailbox, Pool, READ_THREADS};
 use crate::front::Common;
@@ -94,7 +94,7 @@ impl Server {
             .iter()
             .map(|listener| (listener.kind, listener.address.clone()))
             .collect();
-        if !has_log(&config, &*disk) || config.force_new_cluster {
+        if !(has_log(&config, &*disk) || config.join.is_asked_for()) || config.force_new_cluster {
             discovery::prepare(&mut config, &log).map_err(StartError::Settings)?;
         }
         let metrics = Arc::new(Metrics::new(fronts, config.metrics_extensive));
@@ -117,7 +117,18 @@ impl Server {
                 .for_dialing(server_name, &log)
                 .map_err(StartError::Settings)?,
         );
-        bootstrap::before_opening(&mut member_config, &config, &*disk, &dialer, &log)?;
+        if config.join.is_asked_for() {
+            let join = SelfJoin {
+                given: &config,
+                disk: &disk,
+                dialer: &dialer,
+                listeners: &listeners,
+                log: &log,
+            };
+            join.before_opening(&mut member_config)?;
+        } else {
+            bootstrap::before_opening(&mut member_config, &config, &*disk, &dialer, &log)?;
+        }
         let mut opened = open_member(&disk, &mut member_config, &config, clock, &log)?;
         config.emulated = member_config.line;
         if is_initialized && config.gates.is_on("InitialCorruptCheck") {
@@ -146,6 +157,9 @@ impl Server {
             },
         )?;
         announce_serving(&config, &log, &shared);
+        if config.join.auto_promote {
+            bootstrap::start_auto_promotion(&config, &shared, &log)?;
+        }
         let calls_max = usize::try_from(config.max_concurrent_streams).unwrap_or(usize::MAX);
         tls_configs.announce_clients(&config, &log);
         let peer_options = peers::PeerOptions {

@@ -122,6 +122,15 @@ pub fn open(
     assemble(disk, config, db, opened_log, (now, unix_ms, seed), log)
 }
 
+/// Checks that a new member could be created in a directory without a WAL. Creates missing directories.
+///
+/// # Errors
+/// If a directory is not writable, or the data file has data: `--wal-dir` may be wrong then.
+pub fn check_empty(disk: &Arc<dyn Disk>, config: &Config, log: &dyn Log) -> Result<(), Error> {
+    dirs::prepare(&**disk, config, log)?;
+    start_file::open_new(disk, config).map(drop)
+}
+
 fn assemble(
     disk: &Arc<dyn Disk>,
     config: &Config,

@@ -25,8 +25,8 @@ const BOOTSTRAPPED_MAX: Duration = Duration::from_secs(1);
 
 fn already_bootstrapped(id: u64) -> String {
     format!(
-        "member {id:x} has already been bootstrapped, but its data directory is empty: check --data-dir, or replace the member \
-         if its data is lost"
+        "member {id:x} has already been bootstrapped, but its data directory is empty: check --data-dir, or, if its data is \
+         lost, start it with --join and the client URLs of the other members"
     )
 }
 
@@ -48,6 +48,17 @@ pub struct Bootstrap<'a> {
 }
 
 impl Bootstrap<'_> {
+    /// The start of the member of `config`.
+    pub fn of(config: &member::Config) -> Bootstrap<'_> {
+        Bootstrap {
+            name: &config.name,
+            cluster: &config.initial_cluster,
+            token: &config.initial_cluster_token,
+            version: config.line.release(),
+            request_timeout: config.request_timeout(),
+        }
+    }
+
     /// The entry of this member in `--initial-cluster`.
     pub fn own(&self) -> Option<&InitialMember> {
         self.cluster.iter().find(|member| member.name == self.name)
@@ -92,8 +103,8 @@ impl Bootstrap<'_> {
                 member.id
             )),
             None if was_removed => Err(format!(
-                "this member was removed from the running cluster; add {} by 'etcdctl member add', and start it with \
-                 --initial-cluster-state=existing",
+                "this member was removed from the running cluster; start it with --join, or add {} by \
+                 'etcdctl member add' and start it with --initial-cluster-state=existing",
                 own.peer_urls.join(",")
             )),
             _ => Ok(()),
@@ -219,7 +230,7 @@ impl Bootstrap<'_> {
 
     /// The cluster version, if this release can join: at least one other member must report it, and no reported
     /// version may be incompatible.
-    fn compatible_version(
+    pub fn compatible_version(
         &self,
         send: SendRequest<'_>,
         members: &[member::MemberInfo],

@@ -7,9 +7,10 @@ mod initial_check;
 mod join;
 mod once;
 mod same_urls;
+mod self_join;
 
 use api::url;
-use api::version::{MIN_CLUSTER_VERSION, ReleaseLine};
+use api::version::{MIN_CLUSTER_VERSION, ReleaseLine, Version};
 use config::Discovery;
 use disk::Disk;
 use logging::Log;
@@ -22,6 +23,7 @@ use initial_check::InitialCheck;
 use join::Bootstrap;
 pub use once::Once;
 use same_urls::{Resolver, System, same_urls};
+pub use self_join::{SelfJoin, start_auto_promotion};
 
 /// Why a server did not start.
 #[derive(Debug, thiserror::Error)]
@@ -79,13 +81,7 @@ pub fn before_opening(
             .map_err(StartError::Settings)?;
         config.advertised_urls_match = true;
     }
-    let bootstrap = Bootstrap {
-        name: &config.name,
-        cluster: &config.initial_cluster,
-        token: &config.initial_cluster_token,
-        version: config.line.release(),
-        request_timeout: config.request_timeout(),
-    };
+    let bootstrap = Bootstrap::of(config);
     let send = |url: &str, call: Call| send(dialer, url, call);
     if config.new_cluster {
         bootstrap.check_new(&send).map_err(StartError::Settings)?;
@@ -101,10 +97,15 @@ pub fn before_opening(
     let join = bootstrap.join(&send, &System::new(), log);
     let (join, version) = join.map_err(StartError::Settings)?;
     config.join = Some(join);
+    adopt_release_line(config, given, version);
+    Ok(())
+}
+
+/// Makes a new member serve as the release of its cluster, unless `--emulated-version` is given.
+fn adopt_release_line(config: &mut Config, given: &config::Config, version: Version) {
     if !given.emulated_is_given && version > MIN_CLUSTER_VERSION {
         config.line = ReleaseLine::of(version);
     }
-    Ok(())
 }
 
 /// Returns all members of the new cluster from the discovery service.

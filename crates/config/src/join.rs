@@ -1,0 +1,41 @@
+//! The settings with which a member adds itself to a running cluster, and promotes itself. etcd has none of them.
+
+use super::ConfigError;
+
+/// How a member reaches its cluster as a client.
+#[derive(Clone, Debug, Default)]
+#[allow(missing_docs)] // Each field without a comment is the flag with the prefix `join-`: see `table`.
+pub struct Join {
+    /// `--join`: client URLs of the cluster.
+    pub endpoints: Vec<String>,
+    /// `--auto-promote`.
+    pub auto_promote: bool,
+    pub replaces: String,
+    pub cacert: String,
+    pub cert: String,
+    pub key: String,
+    pub user: String,
+    /// The password has no variable of its own, because etcd logs the values of variables that it does not know.
+    pub password_file: String,
+}
+
+impl Join {
+    /// Whether `--join` is set.
+    pub fn is_asked_for(&self) -> bool {
+        !self.endpoints.is_empty()
+    }
+
+    /// Refuses flags that lack their counterpart.
+    pub(crate) fn check(&self) -> Result<(), ConfigError> {
+        let text = if !self.replaces.is_empty() && !self.is_asked_for() {
+            "--join-replaces needs --join with the client URLs of the cluster"
+        } else if self.cert.is_empty() != self.key.is_empty() {
+            "both --join-cert and --join-key must be set"
+        } else if self.user.is_empty() != self.password_file.is_empty() {
+            "both --join-user and --join-password-file must be set"
+        } else {
+            return Ok(());
+        };
+        Err(ConfigError::Invalid(text.to_owned()))
+    }
+}

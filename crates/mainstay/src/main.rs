@@ -36,6 +36,7 @@ fn main() -> ExitCode {
             dev::end_with_parent();
             serve(program, &rest[1..])
         }
+        (_, Some("member")) => cli::ctl("mainstay ctl", rest),
         (_, Some("gateway" | "grpc-proxy")) => serve(program, rest),
         (_, Some("version" | "-v" | "-V")) => serve(program, &["--version".to_string()]),
         (_, Some("completion")) if rest.len() == 2 && !rest[1].starts_with('-') => {
@@ -68,11 +69,15 @@ fn parts() -> Command {
     let [ctl, utl] = cli::commands();
     let styles = Styles::styled();
     let heading = styles.get_header();
+    let member = ctl.find_subcommand("member").cloned();
+    let member =
+        member.map(|member| member.about("Lists, adds and replaces members: short for 'ctl member'"));
     Command::new("mainstay")
         .about("An etcd-compatible store: the server, its client and its offline tool")
         .after_help(format!("{heading}Examples:{heading:#}\n{EXAMPLES}"))
         .subcommands([config::command(), ctl, utl])
         .subcommands([tcp_proxy::command(), grpc_proxy::command(), dev::command()])
+        .subcommands(member)
         .subcommand(
             Command::new("completion")
                 .about("Prints a script by which a shell completes all this")

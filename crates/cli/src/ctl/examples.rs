@@ -79,6 +79,10 @@ The variables have quotes around their values: \"PUT\" or \"DELETE\".",
         "  etcdctl member add m4 --peer-urls=http://10.0.0.4:2380   # prints the settings of m4",
     ),
     (
+        "member replace",
+        "  etcdctl member replace m3 --peer-urls=http://10.0.0.4:2380   # then start the new member",
+    ),
+    (
         "snapshot save",
         "  etcdctl --endpoints=10.0.0.1:2379 snapshot save backup.db
   etcdutl snapshot status backup.db -w table

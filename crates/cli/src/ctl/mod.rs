@@ -14,6 +14,7 @@ mod mirror;
 mod password;
 mod print;
 mod queue;
+mod replace;
 mod snapshot;
 mod txn;
 mod watch;
@@ -166,6 +167,7 @@ pub(crate) static TOOL: Tool = Tool {
         member::REMOVE,
         member::UPDATE,
         member::PROMOTE,
+        replace::REPLACE,
         snapshot::SAVE,
         mirror::MAKE_MIRROR,
         auth::ENABLE,
@@ -283,6 +285,7 @@ async fn dispatch(context: &Context) -> Result<(), Failure> {
         ["member", "remove"] => member::remove(context).await,
         ["member", "update"] => member::update(context).await,
         ["member", "promote"] => member::promote(context).await,
+        ["member", "replace"] => replace::replace(context).await,
         ["snapshot", "save"] => snapshot::save(context).await,
         ["make-mirror"] => mirror::make_mirror(context).await,
         ["auth", what] => auth::auth(context, what).await,

@@ -20,6 +20,7 @@ mod observe;
 mod peer_tls;
 mod permissions;
 mod refusals;
+mod replacement;
 mod resume;
 mod rolling;
 mod service;

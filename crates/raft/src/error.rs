@@ -32,7 +32,7 @@ pub enum Fatal {
         index: u64,
     },
     /// The leader knows that this member had entries that are missing now: the disk lost acknowledged writes, or the
-    /// data directory is an old copy. Remove the member from the cluster and add it again with an empty directory.
+    /// data directory is an old copy. The member must be replaced: see docs/operations.md.
     #[error("commit {commit} is beyond the last entry {last}: the log was damaged, truncated or lost")]
     LogLost {
         /// The commit index that the leader sent.

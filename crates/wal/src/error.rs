@@ -57,7 +57,7 @@ pub enum Error {
         path: PathBuf,
     },
     /// The checksum of a record is wrong, and an interrupted write cannot be the reason: the file is damaged.
-    #[error("{} at byte {offset}: checksum mismatch (stored {stored:08x}, computed {computed:08x}); the file is damaged, remove the member and add it again, or restore the whole cluster from a snapshot", path.display())]
+    #[error("{} at byte {offset}: checksum mismatch (stored {stored:08x}, computed {computed:08x}); the file is damaged, replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot", path.display())]
     Checksum {
         /// The damaged segment.
         path: PathBuf,
@@ -70,7 +70,7 @@ pub enum Error {
     },
     /// A segment ends within a record, and an interrupted write cannot be the reason: another segment follows, or the
     /// first records are incomplete.
-    #[error("{} at byte {offset}: the file is cut short; remove the member and add it again, or restore the whole cluster from a snapshot", path.display())]
+    #[error("{} at byte {offset}: the file is cut short; replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot", path.display())]
     Truncated {
         /// The segment.
         path: PathBuf,
@@ -120,7 +120,7 @@ pub enum Error {
         found: u64,
     },
     /// Entries are missing between two others.
-    #[error("{} at byte {offset}: entry {found} follows entry {last}: entries are missing; remove the member and add it again, or restore the whole cluster from a snapshot", path.display())]
+    #[error("{} at byte {offset}: entry {found} follows entry {last}: entries are missing; replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot", path.display())]
     Gap {
         /// The segment.
         path: PathBuf,

@@ -31,7 +31,7 @@ pub(super) const CHECK: Command = command(
     ),
 ]);
 
-const REPAIR: &str = "remove the member from its cluster and add it again, or restore the whole cluster from a snapshot \
+const REPAIR: &str = "replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot \
                       (etcdutl snapshot restore)";
 
 /// The result of a check. Each text is a sentence for the operator.
@@ -314,7 +314,7 @@ fn read_store(db: &Db, log: Option<&Log>, report: &mut Report) -> Result<(), Str
     let member_id = member.as_ref().map_or(0, Metadata::node_id);
     if schema::removed_members(&rows).map_err(text)?.contains(&member_id) {
         report.problems.push(format!(
-            "member {member_id:x} was removed from its cluster; remove the directory, and add the member again"
+            "member {member_id:x} was removed from its cluster; remove the directory, and start the member with --join"
         ));
     }
     let options = state::Options {

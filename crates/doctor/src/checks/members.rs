@@ -67,9 +67,17 @@ pub(super) const DOWN: Check = Check {
             );
             // Without a leader, the members cannot be changed.
             match has_leader {
-                true => finding.run(
+                true if member.is_learner => finding.run(
                     format!("etcdctl member remove {:x}", member.id),
-                    "if its data is lost. Then add a new member",
+                    "if it is not needed",
+                ),
+                true => finding.run(
+                    format!(
+                        "etcdctl member replace {:x} --peer-urls={}",
+                        member.id,
+                        member.peer_urls.join(",")
+                    ),
+                    "if its data is lost. See docs/operations.md",
                 ),
                 false => finding,
             }
@@ -174,7 +182,7 @@ pub(super) const DATA_DIFFERS: Check = Check {
                     "etcdctl endpoint hashkv --cluster",
                     "confirms it. Do not restart a member before",
                 )
-                .advise("Save a snapshot of each side. Then replace the members of the smaller side.")
+                .advise("Save a snapshot of each side. Then replace the members of the smaller side: see docs/operations.md.")
         });
         Some(findings.collect())
     },
@@ -273,7 +281,7 @@ pub(super) const SINGLE: Check = Check {
             cluster,
             |voters| voters == 1,
             text,
-            "Add two members: see docs/clustering.md.",
+            "Start two more members with --join: see docs/operations.md.",
         )
     },
 };

@@ -302,7 +302,7 @@ fn a_member_is_removed_only_while_there_is_a_leader() {
             .flat_map(|finding| finding.steps);
         steps
             .into_iter()
-            .any(|step| step.command.contains("member remove"))
+            .any(|step| step.command.contains("member replace"))
     };
     assert!(removes(1));
     assert!(!removes(0));

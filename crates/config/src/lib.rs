@@ -103,6 +103,8 @@ pub struct Config {
     pub host_whitelist: Vec<String>,
     pub auto_shrink: bool,
     pub auto_disarm: bool,
+    /// False if `--auto-compaction-retention` was given, even as 0.
+    pub auto_compaction_guard: bool,
     pub bootstrap_defrag_threshold_megabytes: u64,
     pub unsafe_no_fsync: bool,
     pub force_new_cluster: bool,

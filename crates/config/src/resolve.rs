@@ -247,6 +247,8 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         host_whitelist: s.list("host-whitelist"),
         auto_shrink: s.flag("auto-shrink"),
         auto_disarm: s.flag("auto-disarm"),
+        auto_compaction_guard: s.flag("auto-compaction-guard")
+            && s.0.get("auto-compaction-retention").is_none(),
         bootstrap_defrag_threshold_megabytes: s.uint("bootstrap-defrag-threshold-megabytes"),
         unsafe_no_fsync: s.flag("unsafe-no-fsync"),
         force_new_cluster: s.flag("force-new-cluster"),

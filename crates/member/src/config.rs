@@ -121,6 +121,8 @@ pub struct Config {
     pub auto_shrink: bool,
     /// `--auto-disarm`: whether this member removes its NOSPACE alarm when there is space again.
     pub auto_disarm: bool,
+    /// `--auto-compaction-guard`: whether the leader compacts a store that is almost full. Only without `auto_compaction`.
+    pub auto_compaction_guard: bool,
     /// `--bootstrap-defrag-threshold-megabytes`; 0 means that the member never defragments at the start.
     pub bootstrap_defrag_threshold_megabytes: u64,
     /// `--unsafe-no-fsync`.
@@ -224,6 +226,7 @@ impl Default for Config {
             watch_progress_interval: Duration::from_secs(600),
             auto_shrink: true,
             auto_disarm: true,
+            auto_compaction_guard: true,
             bootstrap_defrag_threshold_megabytes: 0,
             unsafe_no_fsync: false,
             page_cache_bytes_max: 16 << 20,

@@ -13,6 +13,7 @@
 mod apply;
 mod backend_stage;
 mod catch_up_reader;
+mod compaction_guard;
 pub mod compactor;
 mod config;
 mod convert;

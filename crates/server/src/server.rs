@@ -460,6 +460,7 @@ fn member_config(config: &Config, fronts: usize, log: &Log) -> Result<member::Co
         watch_progress_interval: config.watch_progress_notify_interval,
         auto_shrink: config.auto_shrink,
         auto_disarm: config.auto_disarm,
+        auto_compaction_guard: config.auto_compaction_guard,
         bootstrap_defrag_threshold_megabytes: config.bootstrap_defrag_threshold_megabytes,
         unsafe_no_fsync: config.unsafe_no_fsync,
         fronts,
@@ -647,6 +648,19 @@ mod tests {
         assert_eq!(drain(&events, 2, far).unwrap(), Drained::Fronts);
         until_stopped(&events, far).unwrap();
         assert!(until_stopped(&events, Instant::now()).is_err());
+    }
+
+    #[test]
+    fn any_retention_turns_the_compaction_guard_off() {
+        for (flag, is_on) in [
+            ("--auto-compaction-mode=periodic", true),
+            ("--auto-compaction-guard=false", false),
+            ("--auto-compaction-retention=0", false),
+        ] {
+            let config = config_of(&[flag]);
+            let member = member_config(&config, 1, &Log::start(&config.log).unwrap());
+            assert_eq!(member.unwrap().auto_compaction_guard, is_on, "{flag}");
+        }
     }
 
     /// `--auth-token`, `--bcrypt-cost` and `--auth-token-ttl`.

@@ -38,6 +38,8 @@ pub(super) enum InternalProposal {
     ClearCheckpoint { pending: PendingRequest, lease: i64 },
     /// An automatic compaction to a revision.
     Compaction(i64),
+    /// A compaction by the compaction guard.
+    GuardCompaction,
 }
 
 impl InternalProposal {
@@ -53,7 +55,7 @@ impl InternalProposal {
             InternalProposal::Checkpoint | InternalProposal::ClearCheckpoint { .. } => {
                 OpKind::LeaseCheckpoint
             }
-            InternalProposal::Compaction(_) => OpKind::Compaction,
+            InternalProposal::Compaction(_) | InternalProposal::GuardCompaction => OpKind::Compaction,
         }
     }
 
@@ -66,6 +68,7 @@ impl InternalProposal {
             | InternalProposal::ClearCheckpoint { .. }
             | InternalProposal::ClusterVersion(_)
             | InternalProposal::CancelDowngrade
+            | InternalProposal::GuardCompaction
             | InternalProposal::CorruptAlarm(_) => true,
             InternalProposal::Attributes
             | InternalProposal::NoSpaceAlarm

@@ -3,8 +3,7 @@
 use api::authpb::permission::Type;
 use api::error::{self, Status};
 use api::etcdserverpb::{
-    CompactionRequest, InternalRaftRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest,
-    RequestHeader,
+    InternalRaftRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest, RequestHeader,
 };
 use state::Caller;
 
@@ -132,16 +131,15 @@ impl ApplyStage {
         let Some(target) = compactor.poll(revision, self.now) else {
             return;
         };
+        if self.yields_to_kubernetes(router) {
+            if let Some(compactor) = &mut self.compactor {
+                compactor.finished(false, revision, self.now);
+            }
+            return;
+        }
         let mode = self.compactor_mode();
         router.log(LogLine::info(format!("starting auto {mode} compaction")).with("revision", target));
-        let request = InternalRaftRequest {
-            compaction: Some(CompactionRequest {
-                revision: target,
-                physical: false,
-            }),
-            ..InternalRaftRequest::default()
-        };
-        self.propose(InternalProposal::Compaction(target), request, router);
+        self.propose_compaction(InternalProposal::Compaction(target), target, router);
     }
 
     pub(super) fn compaction_answered(&mut self, target: i64, status: Option<Status>, router: &dyn Router) {

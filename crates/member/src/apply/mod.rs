@@ -15,6 +15,7 @@ mod proposals;
 mod readiness;
 mod replica;
 mod replies;
+mod retention;
 mod snapshot_install;
 mod space_alarm;
 mod storage_version;
@@ -52,6 +53,7 @@ use leader_requests::{PendingRequest, PendingRequests};
 use readiness::Readiness;
 use replica::Replica;
 use replies::{Held, Replies};
+use retention::Retention;
 use snapshot_install::Installing;
 use space_alarm::SpaceChecks;
 pub(crate) use version_window::VersionWindow;
@@ -80,6 +82,7 @@ pub struct ApplyStage {
     readiness: Readiness,
     leader_requests: PendingRequests,
     compactor: Option<Compactor>,
+    retention: Retention,
     corruption: CorruptionCheck,
     defrag: Defrag,
     space: SpaceChecks,
@@ -133,6 +136,7 @@ impl ApplyStage {
                 AutoCompaction::Periodic(period) => Some(Compactor::periodic(period, revision, now)),
                 AutoCompaction::Revision(count) => Some(Compactor::revision(count, revision, now)),
             },
+            retention: Retention::new(&config),
             corruption: CorruptionCheck::new(&config, now),
             defrag: Defrag::default(),
             space: SpaceChecks::default(),
@@ -503,6 +507,7 @@ impl ApplyStage {
             self.purge_at = self.now + PURGE_EVERY;
             self.purge(router);
             self.shrink_if_half_free(router);
+            self.check_retention(router);
         }
     }
 

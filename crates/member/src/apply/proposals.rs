@@ -147,6 +147,7 @@ impl ApplyStage {
             (
                 InternalProposal::Checkpoint
                 | InternalProposal::CorruptAlarm(_)
+                | InternalProposal::GuardCompaction
                 | InternalProposal::DisarmNoSpace,
                 _,
             ) => {}

@@ -1,0 +1,197 @@
+//! Decides when a store without automatic compaction must lose history, because it would refuse all writes otherwise. Never
+//! proposes, and never reads a clock.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use api::clock::Instant;
+
+/// The guard acts from this part of the quota on.
+const USED_PERCENT_MIN: u64 = 90;
+/// The guard leaves the history to a client that has compacted within this time.
+const IDLE_MIN: Duration = Duration::from_secs(60 * 60);
+/// The history that the first compaction keeps.
+const KEPT_FIRST: Duration = Duration::from_secs(60 * 60);
+/// The history that always stays.
+const KEPT_MIN: Duration = Duration::from_secs(10 * 60);
+/// A compaction has freed too little if the store is almost full again within this time. If it has kept only [`KEPT_MIN`], the
+/// next one waits this long, because each compaction reads the whole data file.
+const PAUSE: Duration = Duration::from_secs(5 * 60);
+
+/// The compaction guard of a member.
+#[derive(Debug)]
+pub(crate) struct CompactionGuard {
+    /// The revisions of the last hour and one older one, each with the first check that saw it.
+    revisions: VecDeque<(Instant, i64)>,
+    compact_revision: i64,
+    /// The last compaction that this guard has not proposed.
+    foreign_at: Option<Instant>,
+    proposed: Option<Compaction>,
+    /// The end of the last compaction of this guard, and the history that it has kept.
+    finished: Option<(Instant, Duration)>,
+    was_compacting: bool,
+}
+
+/// The state of the store at a check.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Usage {
+    pub(crate) revision: i64,
+    pub(crate) compact_revision: i64,
+    pub(crate) is_compacting: bool,
+    /// The part of the quota that is in use.
+    pub(crate) used_percent: u64,
+}
+
+/// A compaction to propose.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Compaction {
+    pub(crate) revision: i64,
+    /// At least this much history stays.
+    pub(crate) kept: Duration,
+}
+
+impl CompactionGuard {
+    pub(crate) fn new() -> CompactionGuard {
+        CompactionGuard {
+            revisions: VecDeque::new(),
+            // No file has the time of a compaction. One from before the start therefore counts from the first check.
+            compact_revision: 0,
+            foreign_at: None,
+            proposed: None,
+            finished: None,
+            was_compacting: false,
+        }
+    }
+
+    /// Records the state of the store, and returns a compaction if one is due. All members call this about twice a minute, so
+    /// that a new leader knows the age of the revisions. A later check repeats a proposal that was lost.
+    pub(crate) fn check(&mut self, usage: Usage, is_leader: bool, now: Instant) -> Option<Compaction> {
+        self.record_revision(usage.revision, now);
+        let is_settled = self.record_compaction(usage, now);
+        let is_idle = self.foreign_at.is_none_or(|at| now - at >= IDLE_MIN);
+        if !is_leader || !is_settled || !is_idle || usage.used_percent < USED_PERCENT_MIN {
+            return None;
+        }
+        let due = match self.finished.filter(|(at, _)| now - *at < PAUSE) {
+            Some((_, kept)) if kept == KEPT_MIN => None,
+            Some(_) => self.keeping(KEPT_MIN, now),
+            None => self
+                .keeping(KEPT_FIRST, now)
+                .or_else(|| self.keeping(KEPT_MIN, now)),
+        }?;
+        self.proposed = Some(due);
+        Some(due)
+    }
+
+    fn record_revision(&mut self, revision: i64, now: Instant) {
+        if self.revisions.back().is_none_or(|(_, last)| *last != revision) {
+            self.revisions.push_back((now, revision));
+        }
+        while self
+            .revisions
+            .get(1)
+            .is_some_and(|(at, _)| now - *at >= KEPT_FIRST)
+        {
+            self.revisions.pop_front();
+        }
+    }
+
+    /// Returns whether no compaction has run since the last check. Only then does the size in use show its whole effect.
+    fn record_compaction(&mut self, usage: Usage, now: Instant) -> bool {
+        let was_compacting = std::mem::replace(&mut self.was_compacting, usage.is_compacting);
+        if usage.compact_revision <= self.compact_revision && !was_compacting && !usage.is_compacting {
+            return true;
+        }
+        self.compact_revision = usage.compact_revision;
+        match self.proposed.filter(|own| own.revision == usage.compact_revision) {
+            Some(own) => self.finished = Some((now, own.kept)),
+            None => self.foreign_at = Some(now),
+        }
+        false
+    }
+
+    /// `None` if no history is known to be older than `kept`.
+    fn keeping(&self, kept: Duration, now: Instant) -> Option<Compaction> {
+        let &(_, revision) = self.revisions.iter().rfind(|(at, _)| now - *at >= kept)?;
+        // Revision 1 is the empty store.
+        (revision > self.compact_revision.max(1)).then_some(Compaction { revision, kept })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks once a minute until `end`. The revision is the minute. `change` sets the usage, and returns whether the member
+    /// leads. Returns the minute and the revision of each compaction.
+    fn run(end: i64, change: impl Fn(i64, &mut Usage) -> bool) -> Vec<(i64, i64)> {
+        let mut guard = CompactionGuard::new();
+        let mut usage = Usage {
+            revision: 0,
+            compact_revision: -1,
+            is_compacting: false,
+            used_percent: 95,
+        };
+        let mut seen = Vec::new();
+        for minute in 1..=end {
+            usage.revision = minute;
+            let is_leader = change(minute, &mut usage);
+            let now = Instant::from_start(Duration::from_secs(60 * minute as u64));
+            if let Some(due) = guard.check(usage, is_leader, now) {
+                usage.compact_revision = due.revision;
+                seen.push((minute, due.revision));
+            }
+            assert!(guard.revisions.len() <= 61);
+        }
+        seen
+    }
+
+    #[test]
+    fn an_hour_of_history_stays_if_that_frees_enough() {
+        let seen = run(150, |minute, usage| {
+            usage.used_percent = (minute - usage.compact_revision.max(0)) as u64;
+            true
+        });
+        assert_eq!(seen, [(90, 30), (120, 60), (150, 90)]);
+    }
+
+    #[test]
+    fn ten_minutes_of_history_stay_if_the_store_remains_full() {
+        assert_eq!(
+            run(110, |minute, _| minute >= 100),
+            [(100, 40), (102, 92), (108, 98)]
+        );
+        assert_eq!(run(12, |_, _| true), [(12, 2)]);
+    }
+
+    #[test]
+    fn the_second_compaction_waits_for_the_end_of_the_first() {
+        let seen = run(112, |minute, usage| {
+            usage.is_compacting = (101..110).contains(&minute);
+            minute >= 100
+        });
+        assert_eq!(seen, [(100, 40), (111, 101)]);
+    }
+
+    #[test]
+    fn a_lost_proposal_does_not_shorten_the_history() {
+        let seen = run(102, |minute, usage| {
+            usage.compact_revision = -1;
+            minute >= 100
+        });
+        assert_eq!(seen, [(100, 40), (101, 41), (102, 42)]);
+    }
+
+    #[test]
+    fn a_compaction_by_a_client_or_before_the_start_stops_the_guard_for_an_hour() {
+        for (at, expected) in [(5, (65, 5)), (1, (61, 51))] {
+            let seen = run(at + 60, |minute, usage| {
+                if minute == at {
+                    usage.compact_revision = 1;
+                }
+                true
+            });
+            assert_eq!(seen, [expected]);
+        }
+    }
+}

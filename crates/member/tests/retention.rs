@@ -1,13 +1,14 @@
-//! The compaction guard, and automatic compaction next to Kubernetes, over hours of virtual time.
+//! The compaction guard, automatic compaction next to Kubernetes, and a full store, in virtual time.
 #![allow(clippy::unwrap_used)]
 
 mod driver;
 
 use std::time::Duration;
 
-use api::etcdserverpb::{InternalRaftRequest, PutRequest};
+use api::etcdserverpb::{CompactionRequest, InternalRaftRequest, PutRequest};
 use disk::mem::MemDisk;
 use driver::Driver;
+use driver::trio::Trio;
 use member::{AutoCompaction, Config};
 
 /// A member with a quota of 2 MiB.
@@ -24,17 +25,21 @@ fn start(auto_compaction: AutoCompaction, auto_compaction_guard: bool) -> Driver
     driver
 }
 
-/// Puts a key, and lets a minute pass. Returns whether the put succeeded.
-fn minute(driver: &mut Driver, key: &'static str, value_bytes: usize) -> bool {
+fn put(key: &'static str, value_bytes: usize) -> InternalRaftRequest {
     let put = Some(PutRequest {
         key: key.into(),
         value: vec![0; value_bytes].into(),
         ..PutRequest::default()
     });
-    let result = driver.call(InternalRaftRequest {
+    InternalRaftRequest {
         put,
         ..InternalRaftRequest::default()
-    });
+    }
+}
+
+/// Puts a key, and lets a minute pass. Returns whether the put succeeded.
+fn minute(driver: &mut Driver, key: &'static str, value_bytes: usize) -> bool {
+    let result = driver.call(put(key, value_bytes));
     for _ in 0..60 {
         driver.now = driver.now + Duration::from_secs(1);
         driver.settle();
@@ -105,4 +110,31 @@ fn automatic_compaction_pauses_for_15_minutes_after_one_by_kubernetes() {
 fn automatic_compaction_does_not_yield_until_the_store_is_full() {
     let mut driver = start(AutoCompaction::Periodic(Duration::from_secs(60)), true);
     assert!((0..30).all(|_| minute(&mut driver, "compact_rev_key", 200_000)));
+}
+
+#[test]
+fn three_full_members_accept_writes_within_30_seconds_of_a_compaction() {
+    let mut trio = Trio::start(|config| config.quota_backend_bytes = 1 << 20);
+    let alarms = |trio: &Trio| trio.members[0].member.shared.cluster_info().alarms.len();
+    for _ in 0..30 {
+        trio.members[0].propose(put("a", 60_000));
+        trio.pass(Duration::from_millis(200));
+    }
+    trio.pass(Duration::from_secs(30));
+    assert_eq!(alarms(&trio), 3);
+    let revision = trio.members[0].member.views.load().revision;
+    let compaction = Some(CompactionRequest {
+        revision,
+        physical: false,
+    });
+    trio.call(
+        1,
+        InternalRaftRequest {
+            compaction,
+            ..InternalRaftRequest::default()
+        },
+    );
+    trio.pass(Duration::from_secs(29));
+    (0..3).for_each(|at| trio.call(at, put("b", 60_000)));
+    assert_eq!(alarms(&trio), 0);
 }

@@ -129,7 +129,7 @@ impl CertificateRules {
 
 /// Whether a certificate is valid for a host (Go's `Certificate.VerifyHostname`). An invalid host name, such as one
 /// with a wildcard, must be in the certificate literally.
-fn is_valid_for(cert: &CertificateDer<'_>, host: &str) -> bool {
+pub(crate) fn is_valid_for(cert: &CertificateDer<'_>, host: &str) -> bool {
     let address = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     match ServerName::try_from(address.unwrap_or(host)) {
         Ok(name) => {

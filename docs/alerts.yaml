@@ -112,6 +112,27 @@ groups:
           summary: On {{ $labels.instance }}, {{ $value | humanizePercentage }} of the requests fail.
           action: The metric grpc_server_handled_total has the methods and the codes.
 
+      # The next two rules leave out the checks that other rules of this file cover.
+      - alert: EtcdDoctorError
+        expr: >
+          mainstay_doctor_findings{job="etcd", severity="error",
+          check!~"no-leader|member-down|disk-full|disk-sync|failed-calls"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The check {{ $labels.check }} reports an error on {{ $labels.instance }}.
+          action: Run mainstay doctor, or read /doctor of the member. Both show the next step.
+
+      - alert: EtcdDoctorWarning
+        expr: >
+          mainstay_doctor_findings{job="etcd", severity="warning",
+          check!~"member-down|elections|unsteady|round-trip|disk-commit|open-files"} > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: The check {{ $labels.check }} reports a warning on {{ $labels.instance }}.
+          action: Run mainstay doctor, or read /doctor of the member. Both show the next step.
+
       - alert: EtcdFewFileDescriptors
         expr: process_open_fds{job="etcd"} / process_max_fds{job="etcd"} > 0.8
         for: 10m

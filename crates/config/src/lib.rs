@@ -105,6 +105,7 @@ pub struct Config {
     pub auto_disarm: bool,
     /// False if `--auto-compaction-retention` was given, even as 0.
     pub auto_compaction_guard: bool,
+    pub doctor_ignore: Vec<String>,
     pub bootstrap_defrag_threshold_megabytes: u64,
     pub unsafe_no_fsync: bool,
     pub force_new_cluster: bool,

@@ -249,6 +249,7 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         auto_disarm: s.flag("auto-disarm"),
         auto_compaction_guard: s.flag("auto-compaction-guard")
             && s.0.get("auto-compaction-retention").is_none(),
+        doctor_ignore: s.list("doctor-ignore"),
         bootstrap_defrag_threshold_megabytes: s.uint("bootstrap-defrag-threshold-megabytes"),
         unsafe_no_fsync: s.flag("unsafe-no-fsync"),
         force_new_cluster: s.flag("force-new-cluster"),

@@ -299,7 +299,7 @@ fn commands_in_the_documents_succeed() {
 fn alert_metrics(rules: &str) -> BTreeSet<&str> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let words = rules.split(|c| !is_name(c));
-    let prefixes = ["etcd_", "grpc_server_", "process_"];
+    let prefixes = ["etcd_", "grpc_server_", "mainstay_doctor_", "process_"];
     words
         .filter(|word| prefixes.iter().any(|prefix| word.starts_with(prefix)))
         .map(|word| word.trim_end_matches("_bucket"))

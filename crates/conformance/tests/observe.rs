@@ -100,7 +100,11 @@ fn all_series_of_etcd_exist_from_the_start() {
         };
         let theirs = look("metrics-shape-go", Program::Etcd("3.7"));
         let mut ours = look("metrics-shape-ours", Program::Mainstay("3.7"));
-        for own in ["mainstay_build_info", "mainstay_disk_full"] {
+        for own in [
+            "mainstay_build_info",
+            "mainstay_disk_full",
+            "mainstay_doctor_findings",
+        ] {
             assert!(ours.kinds.remove(own).is_some(), "{own}");
             ours.series.retain(|name, _| !name.starts_with(own));
         }

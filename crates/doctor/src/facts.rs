@@ -2,6 +2,9 @@
 
 use api::etcdserverpb::{AlarmType, StatusResponse};
 
+use crate::clock::ClockOffset;
+use crate::finding::Finding;
+use crate::host::{Files, Host, Preflight};
 use crate::metrics::Window;
 
 /// A cluster, as its members describe it.
@@ -9,12 +12,20 @@ use crate::metrics::Window;
 pub struct Cluster {
     /// The members in the list of the cluster.
     pub members: Vec<Member>,
+    /// Whether the list has only the members that run.
+    pub may_lack_members: bool,
     /// The alarms, with the IDs of the members that have raised them. `None` if they are not known.
     pub alarms: Option<Vec<(u64, AlarmType)>>,
     /// Whether clients must log in. `None` if this is not known.
     pub needs_login: Option<bool>,
     /// The number of leases. `None` if it is not known.
     pub leases: Option<usize>,
+    /// The checks whose findings the caller accepts, on all members.
+    pub ignored: Vec<String>,
+    /// `None` except for `--preflight`.
+    pub preflight: Option<Preflight>,
+    /// `None` except for `--offline`.
+    pub files: Option<Files>,
 }
 
 /// A member in the list of the cluster.
@@ -40,6 +51,12 @@ pub struct Member {
     pub hash: Option<Hash>,
     /// The certificate that it shows to clients. `None` without TLS.
     pub certificate: Option<Certificate>,
+    /// Whether a peer is connected to it. This shows that it runs if it could not be asked for its status.
+    pub is_connected: bool,
+    /// The offset of its clock. `None` if it is not known.
+    pub clock: Option<ClockOffset>,
+    /// Its machine and settings. `None` for a member of etcd.
+    pub host: Option<Host>,
 }
 
 /// The hash of all keys.
@@ -62,11 +79,21 @@ pub struct Certificate {
 
 impl Member {
     /// The name, or the ID of a member that has none.
-    pub(crate) fn label(&self) -> String {
+    pub fn label(&self) -> String {
         match self.name.is_empty() {
             true => format!("{:x}", self.id),
             false => self.name.clone(),
         }
+    }
+
+    /// Whether the member is known to run.
+    pub(crate) fn is_up(&self) -> bool {
+        self.status.is_some() || self.is_connected
+    }
+
+    /// The value of a flag. `None` if the member does not report it.
+    pub(crate) fn setting(&self, flag: &str) -> Option<&str> {
+        self.host.as_ref()?.settings.get(flag).map(String::as_str)
     }
 
     /// Whether the member has started at least once.
@@ -82,6 +109,23 @@ impl Member {
 }
 
 impl Cluster {
+    /// The members whose machine is known.
+    pub(crate) fn hosts(&self) -> impl Iterator<Item = (&Member, &Host)> {
+        self.members
+            .iter()
+            .filter_map(|member| Some((member, member.host.as_ref()?)))
+    }
+
+    /// A member that reports its `--doctor-ignore` decides on the findings about itself. Any member can accept the others.
+    pub(crate) fn ignores(&self, finding: &Finding) -> bool {
+        let has = |list: &[String]| list.iter().any(|check| check == finding.check);
+        has(&self.ignored)
+            || match self.hosts().find(|(member, _)| member.name == finding.member) {
+                Some((_, host)) => has(&host.ignored),
+                None => self.hosts().any(|(_, host)| has(&host.ignored)),
+            }
+    }
+
     /// The members with a vote.
     pub(crate) fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !member.is_learner)

@@ -1,8 +1,11 @@
 //! A problem, with what it costs and what to do.
 
+use serde::Serialize;
+
 /// How much a finding matters. An error means that writes fail, or that one more failure is enough for that. A warning will become an error,
 /// or clients notice it. A note names an improvement.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// Something could be better.
     Note,
@@ -13,6 +16,9 @@ pub enum Severity {
 }
 
 impl Severity {
+    /// All severities, the lowest first.
+    pub const ALL: [Severity; 3] = [Severity::Note, Severity::Warning, Severity::Error];
+
     /// The name in the output and in `--fail-on`.
     pub fn name(self) -> &'static str {
         match self {
@@ -24,9 +30,7 @@ impl Severity {
 
     /// The severity with this name.
     pub fn parse(name: &str) -> Option<Severity> {
-        [Severity::Note, Severity::Warning, Severity::Error]
-            .into_iter()
-            .find(|severity| severity.name() == name)
+        Severity::ALL.into_iter().find(|severity| severity.name() == name)
     }
 
     /// The severity of a value that is above the first, second or third limit. `None` if it is below all.
@@ -42,7 +46,7 @@ impl Severity {
 }
 
 /// A problem that an operator can act on.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Finding {
     /// The name of the check, which stays the same between releases.
     pub check: &'static str,
@@ -57,7 +61,7 @@ pub struct Finding {
 }
 
 /// The next step of the operator.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Step {
     /// A command to type. Empty if there is none.
     pub command: String,

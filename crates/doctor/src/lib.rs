@@ -4,17 +4,23 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod checks;
+mod clock;
 mod facts;
 mod finding;
+mod host;
 mod metrics;
+mod page;
 
-pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME};
+pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope};
+pub use clock::ClockOffset;
 pub use facts::{Certificate, Cluster, Hash, Member};
 pub use finding::{Finding, Severity, Step};
+pub use host::{CertificateFile, FileSystem, Files, Host, Preflight, Share};
 pub use metrics::{Metrics, Window};
+pub use page::{Listed, PageFacts};
 
 /// The result of all checks.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, serde::Serialize)]
 pub struct Report {
     /// The most severe findings are first.
     pub findings: Vec<Finding>,
@@ -22,12 +28,14 @@ pub struct Report {
     pub passed: usize,
     /// The checks that lacked facts, such as metrics.
     pub skipped: Vec<&'static str>,
+    /// The findings that the operator has accepted.
+    pub ignored: Vec<Finding>,
 }
 
-/// Runs all checks.
-pub fn examine(cluster: &Cluster) -> Report {
+/// Runs all checks of a scope.
+pub fn examine(cluster: &Cluster, scope: Scope) -> Report {
     let mut report = Report::default();
-    for check in CHECKS {
+    for check in scope.checks() {
         match (check.run)(cluster) {
             None => report.skipped.push(check.name),
             Some(found) if found.is_empty() => report.passed += 1,
@@ -40,5 +48,9 @@ pub fn examine(cluster: &Cluster) -> Report {
     report
         .findings
         .sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+    (report.ignored, report.findings) = report
+        .findings
+        .drain(..)
+        .partition(|finding| cluster.ignores(finding));
     report
 }

@@ -1,11 +1,13 @@
 //! Metrics in the text format of Prometheus, read twice.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
+
+use api::etcdserverpb::{ResponseHeader, StatusResponse};
 
 /// One reading of the metrics of a member.
 #[derive(Debug, Clone, Default)]
 pub struct Metrics {
-    samples: HashMap<String, Vec<(String, f64)>>,
+    samples: BTreeMap<String, Vec<(String, f64)>>,
 }
 
 /// A duration in seconds below which a share of all samples lies.
@@ -40,6 +42,77 @@ impl Metrics {
             }
         }
         metrics
+    }
+
+    /// The samples in the text format, sorted by name.
+    pub fn lines(&self) -> Vec<String> {
+        let lines = self.samples.iter().flat_map(|(name, samples)| {
+            samples
+                .iter()
+                .map(move |(labels, value)| match labels.is_empty() {
+                    true => format!("{name} {value}"),
+                    false => format!("{name}{{{labels}}} {value}"),
+                })
+        });
+        lines.collect()
+    }
+
+    /// The status of the member, as far as the checks read it. A leader other than the member itself has the ID `u64::MAX`.
+    /// `None` if these are not the metrics of a member.
+    pub fn status(&self) -> Option<StatusResponse> {
+        let number = |name| self.sum(name).unwrap_or(0.0).max(0.0) as i64;
+        let member_id = self.member_id()?;
+        Some(StatusResponse {
+            header: Some(ResponseHeader {
+                member_id,
+                revision: number("etcd_debugging_mvcc_current_revision"),
+                ..ResponseHeader::default()
+            }),
+            version: self
+                .labels("etcd_server_version", "server_version")
+                .next()?
+                .to_owned(),
+            leader: match (number("etcd_server_has_leader"), number("etcd_server_is_leader")) {
+                (0, _) => 0,
+                (_, 0) => u64::MAX,
+                _ => member_id,
+            },
+            db_size: number("etcd_mvcc_db_total_size_in_bytes"),
+            db_size_in_use: number("etcd_mvcc_db_total_size_in_use_in_bytes"),
+            db_size_quota: match number("etcd_server_quota_backend_bytes") {
+                0 => -1,
+                quota => quota,
+            },
+            raft_applied_index: number("etcd_server_proposals_applied_total").unsigned_abs(),
+            is_learner: number("etcd_server_is_learner") > 0,
+            ..StatusResponse::default()
+        })
+    }
+
+    /// The ID of the member. `None` if these are not the metrics of a member.
+    pub fn member_id(&self) -> Option<u64> {
+        self.ids("etcd_server_id", "server_id").next()
+    }
+
+    /// The IDs in the member list. etcd 3.5 does not report them.
+    pub fn known_peers(&self) -> impl Iterator<Item = u64> {
+        self.ids("etcd_network_known_peers", "Remote")
+    }
+
+    /// The IDs of the peers that the member is connected to.
+    pub fn active_peers(&self) -> impl Iterator<Item = u64> {
+        self.ids("etcd_network_active_peers", "Remote")
+    }
+
+    fn ids(&self, name: &str, label: &str) -> impl Iterator<Item = u64> {
+        self.labels(name, label)
+            .filter_map(|id| u64::from_str_radix(id, 16).ok())
+    }
+
+    /// The values of a label in the samples that are above 0.
+    fn labels<'a>(&'a self, name: &str, label: &str) -> impl Iterator<Item = &'a str> {
+        let set = self.samples(name).iter().filter(|(_, value)| *value > 0.0);
+        set.filter_map(move |(labels, _)| value_of(labels, label))
     }
 
     /// All samples of a metric: labels as `name="value",…`, and the value.

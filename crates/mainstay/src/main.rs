@@ -31,6 +31,7 @@ fn main() -> ExitCode {
         ("etcdutl", _) => cli::utl(name, rest),
         ("etcd", _) => serve(program, rest),
         (_, Some("ctl")) => cli::ctl("mainstay ctl", &rest[1..]),
+        (_, Some("doctor")) => cli::ctl("mainstay ctl", rest),
         (_, Some("utl")) => cli::utl("mainstay utl", &rest[1..]),
         (_, Some("server")) => {
             dev::end_with_parent();
@@ -67,6 +68,11 @@ fn serve(program: &str, args: &[String]) -> ExitCode {
 /// All parts of the program, for help and completion.
 fn parts() -> Command {
     let [ctl, utl] = cli::commands();
+    let globals = ctl.get_arguments().filter(|flag| flag.is_global_set()).cloned();
+    let doctor = ctl
+        .find_subcommand("doctor")
+        .cloned()
+        .map(|doctor| doctor.args(globals));
     let styles = Styles::styled();
     let heading = styles.get_header();
     let member = ctl.find_subcommand("member").cloned();
@@ -76,6 +82,7 @@ fn parts() -> Command {
         .about("An etcd-compatible store: the server, its client and its offline tool")
         .after_help(format!("{heading}Examples:{heading:#}\n{EXAMPLES}"))
         .subcommands([config::command(), ctl, utl])
+        .subcommands(doctor)
         .subcommands([tcp_proxy::command(), grpc_proxy::command(), dev::command()])
         .subcommands(member)
         .subcommand(

@@ -17,7 +17,7 @@ use signal_hook::low_level::emulate_default_handler;
 
 use crate::bootstrap::StartError;
 use crate::driver::Event;
-use crate::server::{self, Server, texts};
+use crate::server::{Server, texts};
 
 /// How often systemd hears from a member that is not ready yet.
 const START_REPORT: Duration = Duration::from_secs(5);
@@ -39,7 +39,7 @@ pub fn run(program: &str, args: &[String], env: &[(String, String)]) -> ExitCode
         args,
         env,
         read_file: &|path| std::fs::read_to_string(path),
-        default_host: &server::default_host,
+        default_host: &host::default_host,
     };
     let mut config = match config::load(&sources, &mut notices) {
         Ok(Loaded::Run(config)) => *config,
@@ -67,6 +67,14 @@ pub fn run(program: &str, args: &[String], env: &[(String, String)]) -> ExitCode
     log.info("Running: ")
         .list("args", without_passwords(program, args))
         .emit();
+    for name in &config.doctor_ignore {
+        // Not an error: the name may be that of a check in a newer version.
+        if doctor::CHECKS.iter().all(|check| check.name != name) {
+            log.warn("--doctor-ignore names an unknown check; 'mainstay doctor --explain=all' lists them")
+                .text("check", name)
+                .emit();
+        }
+    }
     report_panics(&log);
     descriptors::raise_limit();
     let code = serve(program, config, &log);

@@ -1,6 +1,5 @@
 //! Starts and stops a server: the member with its driver, front threads and listeners.
 
-use std::net::UdpSocket;
 use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -617,15 +616,6 @@ fn announce_serving(config: &Config, log: &Log, shared: &Shared) {
         .list("listen-client-urls", texts(&config.listen_client_urls))
         .list("listen-metrics-urls", texts(&config.listen_metrics_urls))
         .emit();
-}
-
-/// The local address of the default route, by which other machines can probably reach this one. Nothing is sent:
-/// `connect` on a UDP socket only looks up the route.
-pub fn default_host() -> Option<String> {
-    // TEST-NET-1 (RFC 5737) stands for any remote address.
-    let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    socket.connect("192.0.2.1:9").ok()?;
-    Some(socket.local_addr().ok()?.ip().to_string())
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The callbacks by which the transport reaches the rest of the member, and their types. No sockets here.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use raft::Message;
@@ -130,6 +130,8 @@ pub enum Count {
     ReceiveFailed(String),
     /// `peer_round_trip_time_seconds`.
     RoundTrip(u64, Duration),
+    /// A probe has read the clock of a peer: the local time before, the time of the peer, and the local time after.
+    Clock(u64, [SystemTime; 3]),
     /// The transfer of a snapshot to a peer began or ended: `snapshot_send_inflights_total`.
     SnapshotSending(u64, bool),
     /// `snapshot_send_success` and `snapshot_send_total_duration_seconds`.

@@ -89,9 +89,13 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, round_tripper: &'s
 
 async fn probe(shared: &Shared, peer: &Peer, connection: &mut Option<HttpConnection>, status: &mut Status) {
     let url = peer.url();
-    let started = Instant::now();
+    let (started, sent) = (Instant::now(), SystemTime::now());
     match request_time(shared, &url, connection).await {
-        Ok(remote) => status.record(started.elapsed(), remote, SystemTime::now()),
+        Ok(remote) => {
+            let received = SystemTime::now();
+            status.record(started.elapsed(), remote, received);
+            shared.count(Count::Clock(peer.id, [sent, remote, received]));
+        }
         Err(error) => {
             *connection = None;
             status.record_failure(error);

@@ -89,6 +89,14 @@ The variables have quotes around their values: \"PUT\" or \"DELETE\".",
   etcdutl snapshot restore backup.db --data-dir=restored.etcd",
     ),
     (
+        "doctor",
+        "  etcdctl doctor
+  etcdctl doctor --explain=disk-sync
+  etcdctl doctor --bundle=report.json
+  etcdctl doctor --offline=/var/lib/etcd
+  etcdctl doctor --preflight -- --config-file=/etc/etcd/etcd.yaml",
+    ),
+    (
         "make-mirror",
         "  etcdctl make-mirror http://10.0.1.1:2379 --prefix=app/   # runs until Ctrl-C",
     ),

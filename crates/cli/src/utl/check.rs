@@ -70,23 +70,7 @@ pub(super) fn check(parsed: &Parsed) -> Result<(), Failure> {
     if !["simple", "json"].contains(&format) {
         return Err(Failure::unsupported_format().with_tip("this command has the formats simple and json"));
     }
-    let member_dir = Path::new(dir).join("member");
-    if !member_dir.is_dir() {
-        return Err(failed(format!(
-            "{dir} has no directory \"member\": give the directory that the member has as --data-dir"
-        )));
-    }
-    let snap_dir = member_dir.join("snap");
-    let files = Files {
-        disk: RealDisk::shared(),
-        db: snap_dir.join("db"),
-        snap_dir,
-        wal_dir: match parsed.text("wal-dir") {
-            "" => member_dir.join("wal"),
-            dir => PathBuf::from(dir),
-        },
-    };
-    let report = examine(dir, &files)?;
+    let report = examine(dir, &files_of(dir, parsed.text("wal-dir"))?)?;
     match format {
         "json" => say!("{}", json::line(&report.to_json())),
         _ => report.print(dir),
@@ -97,6 +81,32 @@ pub(super) fn check(parsed: &Parsed) -> Result<(), Failure> {
         1 => Err(failed("1 problem found")),
         count => Err(failed(format!("{count} problems found"))),
     }
+}
+
+/// Checks the files for `doctor --offline`. An error means that no check was possible.
+pub(crate) fn for_doctor(dir: &str, wal_dir: &str) -> Result<doctor::Files, Failure> {
+    let Report { problems, notes, .. } = examine(dir, &files_of(dir, wal_dir)?)?;
+    Ok(doctor::Files { problems, notes })
+}
+
+/// `wal_dir` is empty if the WAL is in the data directory.
+fn files_of(dir: &str, wal_dir: &str) -> Result<Files, Failure> {
+    let member_dir = Path::new(dir).join("member");
+    if !member_dir.is_dir() {
+        return Err(failed(format!(
+            "{dir} has no directory \"member\": give the directory that the member has as --data-dir"
+        )));
+    }
+    let snap_dir = member_dir.join("snap");
+    Ok(Files {
+        disk: RealDisk::shared(),
+        db: snap_dir.join("db"),
+        snap_dir,
+        wal_dir: match wal_dir {
+            "" => member_dir.join("wal"),
+            dir => PathBuf::from(dir),
+        },
+    })
 }
 
 impl Report {

@@ -1,6 +1,6 @@
 //! etcdutl: works on the files of a stopped member.
 
-mod check;
+pub(crate) mod check;
 mod data_file;
 mod migrate;
 mod restore;

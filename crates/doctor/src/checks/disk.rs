@@ -3,16 +3,23 @@
 use super::{Check, each, milliseconds};
 use crate::facts::{Cluster, Member};
 use crate::finding::{Finding, Severity};
-use crate::metrics::Window;
 
 pub(super) const SYNC: Check = Check {
     name: "disk-sync",
     about: "The time of a WAL sync, which each write waits for. A note from 10 ms on (99th percentile), a warning from 100 ms, an error from \
             500 ms.",
     run: |cluster| {
+        let tested = cluster
+            .preflight
+            .as_ref()
+            .and_then(|preflight| preflight.sync_seconds);
+        let tested = cluster
+            .members
+            .first()
+            .zip(tested)
+            .map(|(member, seconds)| Some((member, seconds, "in a test")));
         slow(
-            cluster,
-            "etcd_disk_wal_fsync_duration_seconds",
+            percentiles(cluster, "etcd_disk_wal_fsync_duration_seconds").chain(tested),
             [0.01, 0.1, 0.5],
             |member, took, when| {
                 format!(
@@ -29,8 +36,7 @@ pub(super) const COMMIT: Check = Check {
     run: |cluster| {
         let limits = [0.025, 0.25, f64::INFINITY];
         slow(
-            cluster,
-            "etcd_disk_backend_commit_duration_seconds",
+            percentiles(cluster, "etcd_disk_backend_commit_duration_seconds"),
             limits,
             |member, took, when| {
                 format!(
@@ -41,17 +47,30 @@ pub(super) const COMMIT: Check = Check {
     },
 };
 
-fn slow(
-    cluster: &Cluster,
-    histogram: &str,
+/// For each member, the 99th percentile of a histogram in seconds and the time that it covers.
+fn percentiles<'a>(cluster: &'a Cluster, histogram: &str) -> impl Iterator<Item = Timed<'a>> {
+    cluster.measured().map(move |(member, metrics)| {
+        let found = metrics.p99(histogram, "")?;
+        Some((
+            member,
+            found.seconds,
+            if found.is_recent { "now" } else { "since its start" },
+        ))
+    })
+}
+
+/// `None` if the member has too few samples.
+type Timed<'a> = Option<(&'a Member, f64, &'static str)>;
+
+fn slow<'a>(
+    times: impl Iterator<Item = Timed<'a>>,
     limits: [f64; 3],
     text: impl Fn(&str, &str, &str) -> String,
 ) -> Option<Vec<Finding>> {
-    each(cluster.measured(), |(member, metrics): (&Member, &Window)| {
-        let found = metrics.p99(histogram, "")?;
-        let severity = Severity::above(found.seconds, limits)?;
-        let when = if found.is_recent { "now" } else { "since its start" };
-        let text = text(&member.label(), &milliseconds(found.seconds), when);
+    each(times, |timed| {
+        let (member, seconds, when) = timed?;
+        let severity = Severity::above(seconds, limits)?;
+        let text = text(&member.label(), &milliseconds(seconds), when);
         Some(Finding::new(severity, &member.name, text).advise(
             "Give the member a local SSD, or the WAL a disk of its own (--wal-dir). 'iostat -x 1' shows whether other programs use the disk.",
         ))

@@ -33,8 +33,11 @@ pub(super) const DOWN: Check = Check {
     name: "member-down",
     about: "Members that do not respond. An error if one more failure would stop all writes.",
     run: |cluster| {
+        if cluster.may_lack_members {
+            return None;
+        }
         let voters = cluster.voters().count();
-        let up = cluster.voters().filter(|member| member.status.is_some()).count();
+        let up = cluster.voters().filter(|member| member.is_up()).count();
         let quorum = voters / 2 + 1;
         let has_leader = cluster.running().any(|(_, status)| status.leader != 0);
         let cost = match up {
@@ -54,7 +57,7 @@ pub(super) const DOWN: Check = Check {
         let down = cluster
             .members
             .iter()
-            .filter(|member| member.has_started() && member.status.is_none());
+            .filter(|member| member.has_started() && !member.is_up());
         let findings = down.map(|member| {
             let (severity, cost) = match member.is_learner {
                 true => (Severity::Warning, "It has no vote, so the cluster continues."),
@@ -243,35 +246,6 @@ pub(super) const VERSIONS: Check = Check {
     },
 };
 
-pub(super) const SETTINGS: Check = Check {
-    name: "settings-differ",
-    about: "Whether all members have the same quota.",
-    run: |cluster| {
-        let known = cluster.measured().filter_map(|(member, metrics)| {
-            Some((member.label(), metrics.now("etcd_server_quota_backend_bytes")?))
-        });
-        let quotas: Vec<(String, f64)> = known.collect();
-        let (_, first) = quotas.first()?;
-        Some(match quotas.iter().all(|(_, quota)| quota == first) {
-            true => Vec::new(),
-            false => {
-                let list: Vec<String> = quotas
-                    .iter()
-                    .map(|(name, quota)| format!("{name} has {quota:.0} bytes"))
-                    .collect();
-                let text = format!(
-                    "The quotas differ: {}. The member with the smallest one stops the writes of all.",
-                    list.join(", ")
-                );
-                vec![
-                    Finding::new(Severity::Warning, "", text)
-                        .advise("Give --quota-backend-bytes the same value on all members."),
-                ]
-            }
-        })
-    },
-};
-
 pub(super) const SINGLE: Check = Check {
     name: "member-single",
     about: "Clusters of one voter.",
@@ -315,6 +289,9 @@ pub(super) const MANY: Check = Check {
 };
 
 fn size(cluster: &Cluster, is_bad: impl Fn(usize) -> bool, text: &str, advice: &str) -> Option<Vec<Finding>> {
+    if cluster.may_lack_members {
+        return None;
+    }
     let voters = cluster
         .voters()
         .filter(|member: &&Member| member.has_started())

@@ -1,10 +1,14 @@
 //! The checks. Each returns its findings, or `None` if it lacks facts.
 
+mod certificates;
 mod disk;
+mod machine;
 mod members;
 mod network;
 mod safety;
+mod settings;
 mod space;
+mod stopped;
 mod usage;
 
 #[cfg(test)]
@@ -12,8 +16,9 @@ mod tests;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::facts::Cluster;
+use crate::facts::{Cluster, Member};
 use crate::finding::Finding;
+use crate::host::Host;
 
 pub use members::DATA_DIFFERS_NAME;
 
@@ -30,13 +35,28 @@ pub struct Check {
 
 /// All checks. The most important ones are first.
 pub const CHECKS: &[Check] = &[
+    stopped::FILES,
+    stopped::SETTINGS,
+    stopped::PORTS,
+    stopped::NAMES,
+    stopped::DIRECTORY,
+    stopped::PEERS,
     members::NO_LEADER,
     members::DOWN,
     members::DATA_DIFFERS,
     space::ALARM,
     disk::FULL,
     space::QUOTA,
-    safety::CERTIFICATE,
+    machine::FREE,
+    machine::MEMORY,
+    settings::FORCE_NEW,
+    settings::NO_FSYNC,
+    certificates::EXPIRY,
+    certificates::FILE,
+    certificates::NAME,
+    machine::KIND,
+    machine::SAME_HOST,
+    machine::CPU,
     disk::SYNC,
     disk::COMMIT,
     members::BEHIND,
@@ -44,7 +64,10 @@ pub const CHECKS: &[Check] = &[
     members::UNSTARTED,
     members::LEARNER_READY,
     members::VERSIONS,
-    members::SETTINGS,
+    settings::DIFFER,
+    settings::CHECKS_OFF,
+    machine::CLOCK,
+    machine::RIGHTS,
     network::ROUND_TRIP,
     network::UNSTEADY,
     safety::CLIENT_ACCESS,
@@ -53,6 +76,7 @@ pub const CHECKS: &[Check] = &[
     space::COMPACTION,
     space::FRAGMENTED,
     usage::FAILED_CALLS,
+    usage::SLOW_CALLS,
     usage::LEASES,
     usage::WATCHERS,
     usage::ONE_SIDED,
@@ -61,6 +85,97 @@ pub const CHECKS: &[Check] = &[
     members::EVEN,
     members::MANY,
 ];
+
+/// The checks that compare members, or need requests to them.
+const ONLY_CLUSTER: &[Check] = &[
+    members::DATA_DIFFERS,
+    members::BEHIND,
+    members::LEARNER_READY,
+    members::VERSIONS,
+    settings::DIFFER,
+    machine::SAME_HOST,
+    safety::BACKUP,
+    usage::LEASES,
+    usage::ONE_SIDED,
+];
+
+const ONLY_PREFLIGHT: &[Check] = &[
+    stopped::SETTINGS,
+    stopped::PORTS,
+    stopped::NAMES,
+    stopped::DIRECTORY,
+    stopped::PEERS,
+];
+
+const ONLY_OFFLINE: &[Check] = &[stopped::FILES];
+
+/// The checks that need only the directories of a member.
+const OF_DIRECTORIES: &[Check] = &[machine::FREE, machine::KIND, machine::RIGHTS];
+
+/// The other checks of a running member that also work before its start.
+const ALSO_PREFLIGHT: &[Check] = &[
+    settings::FORCE_NEW,
+    settings::NO_FSYNC,
+    settings::CHECKS_OFF,
+    certificates::EXPIRY,
+    certificates::FILE,
+    certificates::NAME,
+    disk::SYNC,
+    machine::CLOCK,
+    safety::CLIENT_ACCESS,
+    safety::PEER_ACCESS,
+];
+
+/// The subject of a report, which selects the checks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// All members, as a client sees them.
+    Cluster,
+    /// The cluster as one member sees it: `GET /doctor`.
+    Member,
+    /// A machine before the start of its member.
+    Preflight,
+    /// The directories of a stopped member.
+    Offline,
+}
+
+impl Scope {
+    /// The checks of this scope, in the order of [`CHECKS`].
+    pub fn checks(self) -> impl Iterator<Item = &'static Check> {
+        CHECKS.iter().filter(move |check| self.has(check))
+    }
+
+    /// Whether a check runs in this scope.
+    pub fn has(self, check: &Check) -> bool {
+        let is_in = |lists: &[&[Check]]| {
+            lists
+                .iter()
+                .copied()
+                .flatten()
+                .any(|other| other.name == check.name)
+        };
+        match self {
+            Scope::Cluster => !is_in(&[ONLY_PREFLIGHT, ONLY_OFFLINE]),
+            Scope::Member => !is_in(&[ONLY_PREFLIGHT, ONLY_OFFLINE, ONLY_CLUSTER]),
+            Scope::Preflight => is_in(&[ONLY_PREFLIGHT, OF_DIRECTORIES, ALSO_PREFLIGHT]),
+            Scope::Offline => is_in(&[ONLY_OFFLINE, OF_DIRECTORIES]),
+        }
+    }
+}
+
+/// Runs a check on each member whose machine is known. `None` if there is no such member.
+fn on_hosts<'a, I: Iterator<Item = Finding>>(
+    cluster: &'a Cluster,
+    check: impl Fn(&'a Member, &'a Host) -> I,
+) -> Option<Vec<Finding>> {
+    cluster.hosts().next()?;
+    Some(
+        cluster
+            .hosts()
+            .flat_map(|(member, host)| check(member, host))
+            .collect(),
+    )
+}
 
 /// Runs a check on each fact, and keeps the findings. `None` if there is no fact.
 fn each<T>(facts: impl Iterator<Item = T>, check: impl FnMut(T) -> Option<Finding>) -> Option<Vec<Finding>> {
@@ -82,4 +197,31 @@ fn milliseconds(seconds: f64) -> String {
         true => format!("{milliseconds:.1} ms"),
         false => format!("{milliseconds:.0} ms"),
     }
+}
+
+fn megabytes(bytes: f64) -> String {
+    format!("{:.0} MiB", bytes / f64::from(1 << 20))
+}
+
+/// A text as one word of a shell command.
+fn quoted(text: &str) -> String {
+    match text
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c))
+    {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
+/// Whether other machines can reach a URL.
+fn is_remote(url: &str) -> bool {
+    let address = url
+        .strip_prefix("http://")
+        .or_else(|| url.strip_prefix("https://"));
+    address.is_some_and(|address| {
+        !["localhost:", "127.", "[::1]"]
+            .iter()
+            .any(|host| address.starts_with(host))
+    })
 }

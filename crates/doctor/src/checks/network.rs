@@ -5,22 +5,23 @@ use crate::facts::{Cluster, Member};
 use crate::finding::{Finding, Severity};
 use crate::metrics::{Window, value_of};
 
-/// A tenth of the default election timeout.
-const ROUND_TRIP_MAX: f64 = 0.1;
+/// The default of `--election-timeout`, for members that do not report it.
+const ELECTION_MS: f64 = 1000.0;
 
 /// Fewer lost messages are normal, for example after a restart.
 const FAILURES_MIN: f64 = 10.0;
 
 pub(super) const ROUND_TRIP: Check = Check {
     name: "round-trip",
-    about: "The time of a message to another member and back. A warning from 100 ms on (99th percentile), a tenth of the default election timeout.",
+    about: "The time of a message to another member and back. A warning from a tenth of the election timeout on (99th percentile), by default 100 ms.",
     run: |cluster| {
         pairs(cluster, |from, metrics, to| {
             let label = format!("To=\"{:x}\"", to.id);
             let took = metrics
                 .p99("etcd_network_peer_round_trip_time_seconds", &label)?
                 .seconds;
-            (took > ROUND_TRIP_MAX).then(|| {
+            let election_ms = from.setting("election-timeout").and_then(|ms| ms.parse().ok());
+            (took * 1000.0 > election_ms.unwrap_or(ELECTION_MS) / 10.0).then(|| {
                 let text = format!(
                     "A message from {} to {} and back takes {} (99th percentile). Each write takes longer, and elections become likelier.",
                     from.label(),
@@ -49,7 +50,7 @@ pub(super) const UNSTEADY: Check = Check {
                 to_member.map(|(_, count)| count).sum()
             };
             let failed = failures(&metrics.after) - failures(&metrics.before);
-            (failed >= FAILURES_MIN && to.status.is_some()).then(|| {
+            (failed >= FAILURES_MIN && to.is_up()).then(|| {
                 let text = format!(
                     "{failed:.0} messages from {} to {} have just failed, although both run.",
                     from.label(),

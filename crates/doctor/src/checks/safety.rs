@@ -1,71 +1,46 @@
-//! Certificates, access and backups.
+//! Access and backups.
 
-use super::{Check, each};
-use crate::facts::Member;
+use super::{Check, each, is_remote};
 use crate::finding::{Finding, Severity};
 
 const DAY: f64 = 24.0 * 3600.0;
 
-pub(super) const CERTIFICATE: Check = Check {
-    name: "certificate",
-    about: "When the certificates that clients see expire. A note 30 days before, a warning 7 days before, an error on the last day.",
+pub(super) const CLIENT_ACCESS: Check = Check {
+    name: "client-access",
+    about: "Whether other machines can read and change all keys without a certificate and without a password.",
     run: |cluster| {
-        let uses_tls = |member: &Member| member.client_urls.iter().any(|url| url.starts_with("https"));
-        if !cluster.members.iter().any(uses_tls) {
-            return Some(Vec::new());
-        }
-        let known = cluster
-            .members
-            .iter()
-            .filter_map(|member| Some((member, member.certificate?)));
-        each(known, |(member, certificate)| {
-            let severity = match certificate.days {
-                ..1 => Severity::Error,
-                1..7 => Severity::Warning,
-                7..30 => Severity::Note,
-                _ => return None,
-            };
-            let when = match certificate.days {
-                ..0 => "has expired. Clients cannot connect".to_owned(),
-                0 => "expires today. Clients cannot connect after that".to_owned(),
-                days => format!("expires in {days} days. Clients cannot connect after that"),
-            };
-            let text = format!("The certificate of {} {when}.", member.label());
+        let is_open = !cluster.needs_login?;
+        each(cluster.members.iter(), |member| {
+            let listening = member.host.as_ref().map(|host| &host.open_client_urls[..]);
+            let url = open_url(listening, &member.client_urls).filter(|_| is_open)?;
+            let text = format!(
+                "Every machine that reaches {} at {url} can read and delete all keys.",
+                member.label()
+            );
             Some(
-                Finding::new(severity, &member.name, text)
-                    .run("kubeadm certs renew etcd-server", "on its machine, if kubeadm made the certificate. Then restart the pod")
-                    .advise("Otherwise replace the files of --cert-file and --key-file. A member that runs Mainstay or etcd reads them without a restart."),
+                Finding::new(Severity::Warning, &member.name, text).advise(
+                    "Use TLS with --client-cert-auth, or turn on authentication: see docs/security.md.",
+                ),
             )
         })
     },
 };
 
-pub(super) const CLIENT_ACCESS: Check =
-    Check {
-        name: "client-access",
-        about: "Whether other machines can read and change all keys without TLS and without a password.",
-        run: |cluster| {
-            let is_open = !cluster.needs_login?;
-            each(cluster.members.iter(), |member| {
-                let url = member
-                    .client_urls
-                    .iter()
-                    .find(|url| is_open && is_plain_and_remote(url))?;
-                let text = format!("Every machine that reaches {url} can read and delete all keys.");
-                Some(Finding::new(Severity::Warning, &member.name, text).advise(
-                    "Use TLS with --client-cert-auth, or turn on authentication: see docs/security.md.",
-                ))
-            })
-        },
-    };
-
 pub(super) const PEER_ACCESS: Check = Check {
     name: "peer-access",
     about: "Whether other machines can take part in the cluster without a certificate.",
     run: |cluster| {
-        each(cluster.members.iter(), |member| {
-            let url = member.peer_urls.iter().find(|url| is_plain_and_remote(url))?;
-            let text = format!("Every machine that reaches {url} can act as a member, and change all data.");
+        let known = cluster
+            .members
+            .iter()
+            .filter(|member| member.host.is_some() || !member.peer_urls.is_empty());
+        each(known, |member| {
+            let listening = member.host.as_ref().map(|host| &host.open_peer_urls[..]);
+            let url = open_url(listening, &member.peer_urls)?;
+            let text = format!(
+                "Every machine that reaches {} at {url} can act as a member, and change all data.",
+                member.label()
+            );
             Some(
                 Finding::new(Severity::Warning, &member.name, text)
                     .advise("Use TLS with --peer-client-cert-auth: see docs/tls.md."),
@@ -74,14 +49,15 @@ pub(super) const PEER_ACCESS: Check = Check {
     },
 };
 
-/// Whether a URL has no TLS and can be reached from other machines.
-fn is_plain_and_remote(url: &str) -> bool {
-    let Some(address) = url.strip_prefix("http://") else {
-        return false;
-    };
-    !["localhost", "127.", "[::1]"]
-        .iter()
-        .any(|host| address.starts_with(host))
+/// A URL that other machines can use without a certificate. If the member does not report its listeners, only an advertised URL
+/// without TLS is known to be one.
+fn open_url<'a>(listening: Option<&'a [String]>, advertised: &'a [String]) -> Option<&'a String> {
+    match listening {
+        Some(urls) => urls.iter().find(|url| is_remote(url)),
+        None => advertised
+            .iter()
+            .find(|url| url.starts_with("http://") && is_remote(url)),
+    }
 }
 
 pub(super) const BACKUP: Check = Check {

@@ -2,7 +2,7 @@
 
 use api::etcdserverpb::{AlarmType, StatusResponse};
 
-use super::{Check, each};
+use super::{Check, each, megabytes};
 use crate::facts::{Cluster, Member};
 use crate::finding::{Finding, Severity};
 
@@ -18,8 +18,12 @@ pub(super) const ALARM: Check = Check {
     run: |cluster| {
         let findings = cluster.alarms.as_ref()?.iter().map(|(id, alarm)| {
             let member = cluster.members.iter().find(|member| member.id == *id);
-            let name = member.map_or_else(|| format!("{id:x}"), |member| member.label());
-            match alarm {
+            let name = match member {
+                Some(member) => member.label(),
+                None if *id == 0 => "A member".to_owned(),
+                None => format!("{id:x}"),
+            };
+            let mut finding = match alarm {
                 AlarmType::Corrupt => Finding::new(
                     Severity::Error,
                     &name,
@@ -27,7 +31,11 @@ pub(super) const ALARM: Check = Check {
                 )
                 .run("etcdctl endpoint hashkv --cluster", "shows which member differs. Replace it, and then disarm the alarm"),
                 _ => no_space(cluster, &name, member.and_then(used_share)),
+            };
+            if *id == 0 {
+                finding.member.clear();
             }
+            finding
         });
         Some(findings.collect())
     },
@@ -157,7 +165,9 @@ pub(super) const COMPACTION: Check = Check {
                 - metrics.now("etcd_debugging_mvcc_compact_revision")?;
             let keys = metrics.now("etcd_debugging_mvcc_keys_total")?;
             let last = metrics.now("etcd_debugging_mvcc_db_compaction_last")?;
-            Some((member, kept, keys, now - last))
+            // A member that restarts forgets the time of the last compaction.
+            let started = metrics.now("process_start_time_seconds").unwrap_or(0.0);
+            Some((member, kept, keys, now - last.max(started)))
         });
         let mut findings = each(known, |(member, kept, keys, age)| {
             (kept > 100_000.0 && kept > 2.0 * keys && age > 3600.0).then(|| {
@@ -173,7 +183,3 @@ pub(super) const COMPACTION: Check = Check {
         Some(findings)
     },
 };
-
-fn megabytes(bytes: f64) -> String {
-    format!("{:.0} MiB", bytes / f64::from(1 << 20))
-}

@@ -6,7 +6,13 @@ use super::CHECKS;
 use crate::facts::{Certificate, Cluster, Hash, Member};
 use crate::finding::Severity;
 use crate::metrics::{Metrics, Window};
-use crate::{examine, facts};
+use crate::{CertificateFile, ClockOffset, FileSystem, Files, Host, Preflight, Report, Scope, Share, facts};
+
+const SCOPES: [Scope; 4] = [Scope::Cluster, Scope::Member, Scope::Preflight, Scope::Offline];
+
+fn examine(cluster: &Cluster) -> Report {
+    crate::examine(cluster, Scope::Cluster)
+}
 
 /// The metrics of a member of etcd that has run for two days, with `more` in the second reading. A later line replaces an earlier one.
 fn window(more: &str) -> Option<Window> {
@@ -23,6 +29,7 @@ fn window(more: &str) -> Option<Window> {
          etcd_disk_backend_commit_duration_seconds_bucket{{le=\"0.004\"}} 1000\netcd_disk_backend_commit_duration_seconds_bucket{{le=\"0.2\"}} 1000\netcd_disk_backend_commit_duration_seconds_bucket{{le=\"+Inf\"}} 1000\n\
          etcd_network_peer_round_trip_time_seconds_bucket{{To=\"2\",le=\"0.004\"}} 1000\n\
          etcd_network_peer_round_trip_time_seconds_bucket{{To=\"2\",le=\"0.2\"}} 1000\netcd_network_peer_round_trip_time_seconds_bucket{{To=\"2\",le=\"+Inf\"}} 1000\n\
+         etcd_server_request_duration_seconds_bucket{{type=\"Put\",le=\"0.1\"}} 0\n\
          grpc_server_handled_total{{grpc_code=\"OK\",grpc_method=\"Snapshot\"}} 1\n\
          grpc_server_handled_total{{grpc_code=\"OK\",grpc_method=\"Range\"}} 5000\n",
         now - 2 * 24 * 3600,
@@ -62,6 +69,8 @@ fn member(id: u64) -> Member {
             hash: 77,
         }),
         certificate: Some(Certificate { days: 200 }),
+        clock: clock(-0.1, 0.1),
+        host: Some(healthy_host(id)),
         ..Default::default()
     }
 }
@@ -72,11 +81,85 @@ fn healthy() -> Cluster {
         alarms: Some(Vec::new()),
         needs_login: Some(false),
         leases: Some(10),
+        may_lack_members: false,
+        ignored: Vec::new(),
+        preflight: Some(Preflight {
+            sync_seconds: Some(0.009),
+            ..Preflight::default()
+        }),
+        files: Some(Files::default()),
     }
 }
 
 fn status(cluster: &mut Cluster, at: usize) -> &mut StatusResponse {
     cluster.members[at].status.as_mut().unwrap()
+}
+
+/// Its numbers are just on the healthy side of each limit.
+fn healthy_host(id: u64) -> Host {
+    let settings = [
+        ("election-timeout", "1000"),
+        ("unsafe-no-fsync", "false"),
+        ("force-new-cluster", "false"),
+        ("pre-vote", "true"),
+    ];
+    Host {
+        boot_id: id.to_string(),
+        file_systems: vec![FileSystem {
+            path: "/data".into(),
+            magic: 0xef53,
+            free_bytes: Share {
+                part: 11 << 30,
+                total: 4 << 40,
+            },
+            data_file_bytes: 10 << 30,
+        }],
+        memory_bytes: per_mille(790),
+        throttled_periods: per_mille(49),
+        certificates: vec![CertificateFile {
+            flag: "peer-cert-file".into(),
+            path: "/p.crt".into(),
+            expiry: in_days(30.5),
+            ..CertificateFile::default()
+        }],
+        open_client_urls: vec!["http://127.0.0.1:2379".into(), "unix://socket".into()],
+        settings: settings.map(pair).into(),
+        ..Host::default()
+    }
+}
+
+fn pair((one, other): (&str, &str)) -> (String, String) {
+    (one.into(), other.into())
+}
+
+fn per_mille(part: u64) -> Option<Share> {
+    Some(Share {
+        part: part << 20,
+        total: 1000 << 20,
+    })
+}
+
+fn in_days(days: f64) -> Option<i64> {
+    Some((super::now() + days * 86_400.0) as i64)
+}
+
+fn clock(seconds_min: f64, seconds_max: f64) -> Option<ClockOffset> {
+    Some(ClockOffset {
+        seconds_min,
+        seconds_max,
+    })
+}
+
+fn host(cluster: &mut Cluster) -> &mut Host {
+    cluster.members[0].host.as_mut().unwrap()
+}
+
+fn set(cluster: &mut Cluster, flag: &str, value: &str) {
+    host(cluster).settings.insert(flag.into(), value.into());
+}
+
+fn preflight(cluster: &mut Cluster) -> &mut Preflight {
+    cluster.preflight.as_mut().unwrap()
 }
 
 type Change = fn(&mut Cluster);
@@ -122,9 +205,14 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("versions", Severity::Note, "m1 runs 3.6.9", |c| {
         status(c, 0).version = "3.6.9".into()
     }),
-    ("settings-differ", Severity::Warning, "quotas differ", |c| {
-        c.members[0].metrics = window("etcd_server_quota_backend_bytes 1000");
-    }),
+    (
+        "settings-differ",
+        Severity::Warning,
+        "--quota-backend-bytes differs: m1 has 1000, m2",
+        |c| {
+            c.members[0].metrics = window("etcd_server_quota_backend_bytes 1000");
+        },
+    ),
     ("member-single", Severity::Note, "one voter", |c| {
         c.members.truncate(1)
     }),
@@ -194,9 +282,11 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         c.members[0].certificate = Some(Certificate { days: -1 })
     }),
     ("client-access", Severity::Warning, "http://10.0.0.1:2379", |c| {
+        c.members[0].host = None;
         c.members[0].client_urls = vec!["http://10.0.0.1:2379".into()]
     }),
     ("peer-access", Severity::Warning, "http://10.0.0.1:2380", |c| {
+        c.members[0].host = None;
         c.members[0].peer_urls = vec!["http://10.0.0.1:2380".into()]
     }),
     ("backup", Severity::Warning, "2 days", |c| {
@@ -221,16 +311,114 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         c.members[0].metrics =
             window("grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Range\"} 9000");
     }),
+    ("disk-free", Severity::Warning, "9216 MiB free in /data", |c| {
+        host(c).file_systems[0].free_bytes.part = 9 << 30
+    }),
+    ("disk-free", Severity::Warning, "11264 MiB", |c| {
+        host(c).file_systems[0].data_file_bytes = 12 << 30
+    }),
+    ("disk-free", Severity::Error, "1024 MiB", |c| {
+        host(c).file_systems[0].free_bytes.part = 1 << 30
+    }),
+    ("disk-kind", Severity::Warning, "network file system", |c| {
+        host(c).file_systems[0].magic = 0x6969
+    }),
+    ("memory-limit", Severity::Warning, "810 MiB", |c| {
+        host(c).memory_bytes = per_mille(810)
+    }),
+    ("memory-limit", Severity::Error, "960 MiB", |c| {
+        host(c).memory_bytes = per_mille(960)
+    }),
+    ("cpu-throttled", Severity::Warning, "m1 in 6 %", |c| {
+        host(c).throttled_periods = per_mille(60)
+    }),
+    ("file-rights", Severity::Warning, "read /p.key", |c| {
+        host(c).exposed_paths.push("/p.key".into())
+    }),
+    ("same-host", Severity::Warning, "m1 and m3", |c| {
+        host(c).boot_id = "3".into()
+    }),
+    ("clock", Severity::Note, "m2 is at least 0.6 s ahead", |c| {
+        c.members[1].clock = clock(0.7, 0.9)
+    }),
+    (
+        "clock",
+        Severity::Warning,
+        "1.9 s ahead of the clock of m2",
+        |c| c.members[1].clock = clock(-3.0, -2.0),
+    ),
+    (
+        "settings-differ",
+        Severity::Warning,
+        "m1 has 5000, m2 has 1000",
+        |c| set(c, "election-timeout", "5000"),
+    ),
+    ("unsafe-no-fsync", Severity::Error, "power failure", |c| {
+        set(c, "unsafe-no-fsync", "true")
+    }),
+    ("force-new-cluster", Severity::Error, "splits", |c| {
+        set(c, "force-new-cluster", "true")
+    }),
+    ("checks-off", Severity::Note, "--pre-vote=false", |c| {
+        set(c, "pre-vote", "false")
+    }),
+    ("certificate", Severity::Note, "in 29 days. Peers", |c| {
+        host(c).certificates[0].expiry = in_days(29.5)
+    }),
+    ("certificate-name", Severity::Warning, "for https://a:1", |c| {
+        host(c).certificates[0].uncovered_urls.push("https://a:1".into())
+    }),
+    ("certificate-file", Severity::Error, "/p.crt: gone", |c| {
+        host(c).certificates[0].error = Some("gone".into())
+    }),
+    ("client-access", Severity::Warning, "https://0.0.0.0:1", |c| {
+        host(c).open_client_urls.push("https://0.0.0.0:1".into())
+    }),
+    ("peer-access", Severity::Warning, "https://[::]:1", |c| {
+        host(c).open_peer_urls.push("https://[::]:1".into())
+    }),
+    (
+        "slow-calls",
+        Severity::Warning,
+        "Put requests to m1 take 199",
+        |c| {
+            c.members[0].metrics =
+                window("etcd_server_request_duration_seconds_bucket{type=\"Put\",le=\"0.2\"} 500")
+        },
+    ),
+    ("disk-sync", Severity::Note, "in a test", |c| {
+        preflight(c).sync_seconds = Some(0.02)
+    }),
+    ("start-settings", Severity::Error, "wrong", |c| {
+        preflight(c).contradictions.push("wrong".into())
+    }),
+    ("ports", Severity::Error, "on a: b", |c| {
+        preflight(c).unusable_urls.push(pair(("a", "b")))
+    }),
+    ("names", Severity::Error, "no address: b", |c| {
+        preflight(c).unresolved_urls.push(pair(("a", "b")))
+    }),
+    ("data-dir", Severity::Error, "use a: b", |c| {
+        preflight(c).unusable_directories.push(pair(("a", "b")))
+    }),
+    ("peers", Severity::Note, "respond: b", |c| {
+        preflight(c).unreachable_peers.push(pair(("a", "b")))
+    }),
+    ("files", Severity::Error, "damaged", |c| {
+        c.files.as_mut().unwrap().problems.push("damaged".into())
+    }),
 ];
 
 #[test]
 fn a_healthy_cluster_has_no_findings_and_no_check_lacks_facts() {
-    let report = examine(&healthy());
-    assert_eq!(report.findings, []);
-    assert_eq!(
-        (report.skipped.as_slice(), report.passed),
-        (&[][..], CHECKS.len())
-    );
+    for scope in SCOPES {
+        let report = crate::examine(&healthy(), scope);
+        assert_eq!(report.findings, []);
+        assert_eq!(
+            (report.skipped.as_slice(), report.passed),
+            (&[][..], scope.checks().count())
+        );
+    }
 }
 
 #[test]
@@ -245,7 +433,9 @@ fn each_problem_is_found() {
     for (name, severity, words, change) in PROBLEMS {
         let mut cluster = healthy();
         change(&mut cluster);
-        let found = examine(&cluster).findings;
+        let found = SCOPES
+            .map(|scope| crate::examine(&cluster, scope).findings)
+            .concat();
         let is_meant = |finding: &&crate::Finding| finding.check == *name && finding.text.contains(words);
         let finding = found
             .iter()
@@ -272,6 +462,7 @@ fn a_cluster_that_does_not_respond_is_reported() {
         metrics: None,
         hash: None,
         certificate: None,
+        host: None,
         error: "refused".into(),
         ..member(id)
     };
@@ -306,4 +497,48 @@ fn a_member_is_removed_only_while_there_is_a_leader() {
     };
     assert!(removes(1));
     assert!(!removes(0));
+}
+
+#[test]
+fn states_that_only_resemble_a_problem_have_no_findings() {
+    let states: [Change; 5] = [
+        |c| c.members[1].clock = clock(-0.1, 9.0),
+        |c| (c.members[1].status, c.members[1].is_connected) = (None, true),
+        |c| host(c).file_systems[0].free_bytes = Share::default(),
+        |c| host(c).throttled_periods = Some(Share { part: 9, total: 10 }),
+        |c| {
+            host(c).boot_id = "2".into();
+            c.members[0].peer_urls = vec!["http://localhost:2380".into()];
+        },
+    ];
+    for change in states {
+        let mut cluster = healthy();
+        change(&mut cluster);
+        assert_eq!(examine(&cluster).findings, []);
+    }
+}
+
+#[test]
+fn a_member_cannot_ignore_the_findings_about_another_one() {
+    let mut cluster = healthy();
+    cluster.members.truncate(2);
+    for member in &mut cluster.members {
+        member.host.as_mut().unwrap().memory_bytes = per_mille(990);
+    }
+    host(&mut cluster).ignored = vec!["memory-limit".into(), "member-even".into()];
+    let report = examine(&cluster);
+    assert_eq!((report.findings.len(), report.ignored.len()), (1, 2));
+    assert_eq!(report.findings[0].member, "m2");
+    cluster.ignored = vec!["memory-limit".into()];
+    assert_eq!(examine(&cluster).findings, []);
+}
+
+#[test]
+fn a_path_is_one_word_of_a_command() {
+    let mut cluster = healthy();
+    host(&mut cluster).exposed_paths.push("/a b'; reboot".into());
+    assert_eq!(
+        examine(&cluster).findings[0].steps[0].command,
+        r"chmod o-rwx '/a b'\''; reboot'"
+    );
 }

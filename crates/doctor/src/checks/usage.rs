@@ -1,6 +1,6 @@
 //! How clients use the cluster.
 
-use super::{Check, each};
+use super::{Check, each, milliseconds};
 use crate::finding::{Finding, Severity};
 use crate::metrics::{Metrics, Window, value_of};
 
@@ -48,6 +48,33 @@ pub(super) const FAILED_CALLS: Check = Check {
                 Finding::new(severity, &member.name, text)
                     .advise("The server log has the reasons. Another finding may explain them."),
             )
+        })
+    },
+};
+
+pub(super) const SLOW_CALLS: Check = Check {
+    name: "slow-calls",
+    about: "The time of puts, transactions and range reads now. A warning from 150 ms on (99th percentile). Older releases of etcd do not report it.",
+    run: |cluster| {
+        const HISTOGRAM: &str = "etcd_server_request_duration_seconds";
+        let known = cluster
+            .measured()
+            .filter(|(_, metrics)| metrics.now(&format!("{HISTOGRAM}_bucket")).is_some());
+        each(known, |(member, metrics)| {
+            let times = ["Put", "Txn", "Range"].into_iter().filter_map(|kind| {
+                let found = metrics.p99(HISTOGRAM, &format!("type=\"{kind}\""))?;
+                (found.is_recent && found.seconds > 0.15).then_some((kind, found.seconds))
+            });
+            let (kind, seconds) = times.max_by(|a, b| a.1.total_cmp(&b.1))?;
+            let text = format!(
+                "{kind} requests to {} take {} (99th percentile).",
+                member.label(),
+                milliseconds(seconds)
+            );
+            Some(Finding::new(Severity::Warning, &member.name, text).run(
+                "journalctl -u etcd --grep 'took too long'",
+                "on its machine, to see the slow requests. A finding about disks or the network may explain them",
+            ))
         })
     },
 };

@@ -1,4 +1,4 @@
-//! `/version` and `/metrics`.
+//! `/version`, `/doctor` and `/metrics`.
 
 use std::io::Write;
 
@@ -10,7 +10,7 @@ use http::{HeaderValue, Request, Response, StatusCode};
 use member::Shared;
 
 use super::body::{Body, Inbound};
-use super::{json_response, metrics_page};
+use super::{doctor_page, json_response, metrics_page, text_response};
 use crate::front::Front;
 
 pub fn version(front: &Front) -> Response<Body> {
@@ -36,10 +36,22 @@ pub fn version_text(shared: &Shared) -> String {
     }
 }
 
+/// Responds to `/doctor`. Findings do not change the status, because the page is not a probe.
+pub async fn doctor(front: &Front) -> Response<Body> {
+    match doctor_page::page(&front.common).await {
+        Some(page) => json_response(StatusCode::OK, page),
+        None => text_response(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the checks have not finished; the disk with the data or the certificates may hang",
+        ),
+    }
+}
+
 /// Responds to `/metrics`. Like Go's handler, it accepts every method.
 pub fn metrics(front: &Front, request: &Request<Inbound>) -> Response<Body> {
     let common = &front.common;
     let page = common.metrics.making_page(|| metrics_page::page(common));
+    doctor_page::refresh_metric(common);
     let accepted = request
         .headers()
         .get(ACCEPT_ENCODING)

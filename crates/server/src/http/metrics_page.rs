@@ -32,6 +32,7 @@ pub fn page(common: &Common) -> String {
     metrics.network.write(&mut text, common.shared.member_id);
     metrics.network.write_files(&mut text);
     write_health(&mut text, metrics);
+    metrics.findings.write(&mut text);
     write_gates(&mut text, &common.config.gates);
     write_absent(&mut text, common.config.emulated);
     let process = Process::now();

@@ -2,6 +2,7 @@
 //! task, and each HTTP/2 request.
 
 mod body;
+mod doctor_page;
 mod gateway;
 mod health;
 mod info;
@@ -199,7 +200,7 @@ pub fn is_gateway(path: &str) -> bool {
 /// Whether a path is one of the HTTP endpoints.
 pub fn is_known(path: &str) -> bool {
     let first = path.split('/').nth(1).unwrap_or_default();
-    let whole = matches!(path, "/metrics" | "/health" | "/version");
+    let whole = matches!(path, "/metrics" | "/doctor" | "/health" | "/version");
     whole || is_gateway(path) || matches!(first, "livez" | "readyz" | "debug")
 }
 
@@ -252,6 +253,8 @@ async fn route(front: Rc<Front>, request: Request<Inbound>) -> Response<Body> {
 async fn endpoint(front: &Rc<Front>, request: &Request<Inbound>) -> Result<Response<Body>, ()> {
     match request.uri().path() {
         "/metrics" => Ok(info::metrics(front, request)),
+        "/doctor" if request.method() != Method::GET => Ok(method_not_allowed()),
+        "/doctor" => Ok(info::doctor(front).await),
         "/health" => Ok(health::health(front, request).await),
         path if path.starts_with("/livez") || path.starts_with("/readyz") => {
             health::checks(front, request).await.ok_or(())

@@ -3,6 +3,7 @@
 
 pub mod calls;
 mod disk;
+mod findings;
 pub mod histogram;
 mod network;
 mod stages;
@@ -14,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use calls::VERSIONS_MAX;
 pub use calls::{FrontMetrics, RequestKind};
 pub use disk::{DiskMetrics, MeasuredDisk};
+pub use findings::{Examination, Findings};
 pub use network::NetworkMetrics;
 use serving::sync::lock;
 pub use stages::StageMetrics;
@@ -41,6 +43,7 @@ pub struct Metrics {
     pub stages: StageMetrics,
     /// Traffic between members.
     pub network: NetworkMetrics,
+    pub findings: Findings,
     /// `etcd_server_health_success`.
     pub health_success: AtomicU64,
     /// `etcd_server_health_failures`.
@@ -60,6 +63,7 @@ impl Metrics {
             disk: DiskMetrics::default(),
             stages: StageMetrics::default(),
             network: NetworkMetrics::default(),
+            findings: Findings::default(),
             health_success: AtomicU64::new(0),
             health_failures: AtomicU64::new(0),
             checks: Mutex::new(BTreeMap::new()),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use doctor::ClockOffset;
 use serving::sync::lock;
 use serving::text::{Text, label};
 use transport::Count;
@@ -76,6 +77,8 @@ const SPANS: [(Spans, &str, &str, &str, Bounds); 3] = [
 pub struct NetworkMetrics {
     numbers: Mutex<BTreeMap<(Family, Label), i64>>,
     spans: Mutex<BTreeMap<(Spans, u64), Histogram>>,
+    /// The clocks of the peers at their last probes.
+    clocks: Mutex<BTreeMap<u64, ClockOffset>>,
     /// Durations of data file transfers.
     files: Files,
 }
@@ -111,7 +114,14 @@ impl NetworkMetrics {
         let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         match count {
             Count::Active(id, active) => self.add(Family::Active, Label::Member(id), step(active)),
-            Count::Disconnected(id) => self.add(Family::Disconnected, Label::Member(id), 1),
+            Count::Disconnected(id) => {
+                lock(&self.clocks).remove(&id);
+                self.add(Family::Disconnected, Label::Member(id), 1);
+            }
+            Count::Clock(id, [sent, remote, received]) => {
+                let offset = ClockOffset::measured(sent, remote, received, Duration::ZERO);
+                lock(&self.clocks).insert(id, offset);
+            }
             Count::Sent(id, sent) => self.add(Family::Sent, Label::Member(id), bytes(sent)),
             Count::Received(id, received) => self.add(Family::Received, Label::Member(id), bytes(received)),
             Count::SendFailed(id) => self.add(Family::SentFailures, Label::Member(id), 1),
@@ -140,6 +150,11 @@ impl NetworkMetrics {
                 self.add(Family::SnapshotReceiveFailures, label, 1);
             }
         }
+    }
+
+    /// The offset of a peer's clock. `None` until a probe has succeeded.
+    pub fn clock_of(&self, id: u64) -> Option<ClockOffset> {
+        lock(&self.clocks).get(&id).copied()
     }
 
     fn add(&self, family: Family, label: Label, more: i64) {

@@ -1,0 +1,106 @@
+//! The facts that only a process on the machine of a member can collect. `GET /doctor` publishes them, so they never contain
+//! keys, values or credentials. Missing fields have defaults, because the page may come from another version.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The machine, the files and the settings of a member.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Host {
+    /// The same for all processes of one running kernel. Empty if it is not known.
+    pub boot_id: String,
+    /// The file systems of the data directory and of the WAL.
+    pub file_systems: Vec<FileSystem>,
+    /// Private keys and directories with data that every user of the machine can read.
+    pub exposed_paths: Vec<String>,
+    /// The bytes that the kernel cannot reclaim, of the limit of the cgroup. `None` without a limit.
+    pub memory_bytes: Option<Share>,
+    /// The scheduling periods in which the cgroup has reached its CPU limit, of all periods. `None` without a limit.
+    pub throttled_periods: Option<Share>,
+    /// The certificate files in the settings.
+    pub certificates: Vec<CertificateFile>,
+    /// The URLs on which the member accepts clients without a certificate.
+    pub open_client_urls: Vec<String>,
+    /// The URLs on which the member accepts peers without a certificate.
+    pub open_peer_urls: Vec<String>,
+    /// Selected settings, by the names of their flags.
+    pub settings: BTreeMap<String, String>,
+    /// `--doctor-ignore`.
+    pub ignored: Vec<String>,
+}
+
+/// A part of an amount.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Share {
+    /// The part.
+    pub part: u64,
+    /// The whole amount.
+    pub total: u64,
+}
+
+impl Share {
+    /// `None` if the total is 0.
+    pub fn percent(self) -> Option<f64> {
+        (self.total > 0).then(|| self.part as f64 * 100.0 / self.total as f64)
+    }
+}
+
+/// The file system of a directory.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FileSystem {
+    /// The directory.
+    pub path: String,
+    /// `f_type` of statfs(2).
+    pub magic: u32,
+    /// The bytes that a user without privileges can still write, of the size.
+    pub free_bytes: Share,
+    /// The size of the data file. It is 0 if the file is on another file system.
+    pub data_file_bytes: u64,
+}
+
+/// A file with a certificate chain, or with authorities.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CertificateFile {
+    /// The flag that names the file, without dashes.
+    pub flag: String,
+    /// The file.
+    pub path: String,
+    /// When it expires, in seconds since 1970. `None` if it cannot be used.
+    pub expiry: Option<i64>,
+    /// Why the file or its private key cannot be used.
+    pub error: Option<String>,
+    /// The advertised URLs whose host is not in the certificate.
+    pub uncovered_urls: Vec<String>,
+}
+
+/// The results of trying out the settings of a member before its start. Each pair is a subject and its error.
+#[derive(Debug, Clone, Default)]
+pub struct Preflight {
+    /// Settings that contradict each other, each as a sentence.
+    pub contradictions: Vec<String>,
+    /// The URLs on which the member cannot listen.
+    pub unusable_urls: Vec<(String, String)>,
+    /// The URLs whose host has no address.
+    pub unresolved_urls: Vec<(String, String)>,
+    /// The directories in which the member cannot write.
+    pub unusable_directories: Vec<(String, String)>,
+    /// The peer URLs that do not respond.
+    pub unreachable_peers: Vec<(String, String)>,
+    /// Whether the member joins a running cluster.
+    pub joins: bool,
+    /// The 99th percentile of the syncs in a test of the WAL disk, in seconds.
+    pub sync_seconds: Option<f64>,
+}
+
+/// The result of reading all files of a stopped member. Each text is a sentence for the operator.
+#[derive(Debug, Clone, Default)]
+pub struct Files {
+    /// They keep the member from starting, or from serving the right data.
+    pub problems: Vec<String>,
+    /// They need no repair.
+    pub notes: Vec<String>,
+}

@@ -1,0 +1,57 @@
+//! The format of `GET /doctor`.
+
+use api::etcdserverpb::AlarmType;
+use serde::{Deserialize, Serialize};
+
+use crate::facts::{Cluster, Member};
+use crate::host::Host;
+
+/// The field `facts` of the page: all that the command needs from a member in addition to its metrics.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PageFacts {
+    /// The member list.
+    pub members: Vec<Listed>,
+    /// Member IDs, each with the number of an `AlarmType`.
+    pub alarms: Vec<(u64, i32)>,
+    /// Whether clients must log in.
+    pub needs_login: bool,
+    /// The machine of the member that serves the page.
+    pub host: Host,
+}
+
+/// An element of the member list. The fields are those of [`Member`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[allow(missing_docs)]
+pub struct Listed {
+    pub id: u64,
+    pub name: String,
+    pub peer_urls: Vec<String>,
+    pub client_urls: Vec<String>,
+    pub is_learner: bool,
+}
+
+impl PageFacts {
+    /// The cluster, without facts about the state of its members.
+    pub fn cluster(&self) -> Cluster {
+        let members = self.members.iter().cloned().map(|listed| Member {
+            id: listed.id,
+            name: listed.name,
+            peer_urls: listed.peer_urls,
+            client_urls: listed.client_urls,
+            is_learner: listed.is_learner,
+            ..Member::default()
+        });
+        let alarms = self
+            .alarms
+            .iter()
+            .filter_map(|(id, alarm)| Some((*id, AlarmType::try_from(*alarm).ok()?)));
+        Cluster {
+            members: members.collect(),
+            alarms: Some(alarms.collect()),
+            needs_login: Some(self.needs_login),
+            ..Cluster::default()
+        }
+    }
+}

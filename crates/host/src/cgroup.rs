@@ -1,0 +1,131 @@
+//! The limits of the cgroups of this process, in versions 1 and 2 (Linux: Documentation/admin-guide/cgroup-v2.rst). `root` is the
+//! mount point, and `groups` is the text of `/proc/self/cgroup`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use doctor::Share;
+
+/// Version 1 shows the absence of a limit as a number above this.
+const LIMIT_BYTES_MAX: u64 = 1 << 62;
+
+/// The memory of the cgroup that is closest to its limit. Cached files do not count, because the kernel reclaims them.
+pub(crate) fn memory_bytes(root: &Path, groups: &str) -> Option<Share> {
+    largest(root, groups, "memory", |dir| {
+        let limit = read(dir, "memory.max").or_else(|| read(dir, "memory.limit_in_bytes"))?;
+        let total = limit
+            .trim()
+            .parse()
+            .ok()
+            .filter(|limit| *limit < LIMIT_BYTES_MAX)?;
+        let stat = read(dir, "memory.stat")?;
+        let either = |v1, v2| field(&stat, v1).or_else(|| field(&stat, v2));
+        let shared = either("total_shmem", "shmem").unwrap_or(0);
+        let part = either("total_rss", "anon")?.saturating_add(shared);
+        Some(Share { part, total })
+    })
+}
+
+/// The periods of the cgroup that has reached its CPU limit most often.
+pub(crate) fn throttled_periods(root: &Path, groups: &str) -> Option<Share> {
+    largest(root, groups, "cpu", |dir| {
+        // The counters stay when the limit is removed. The limit is then `max` or -1.
+        let limit = read(dir, "cpu.max").or_else(|| read(dir, "cpu.cfs_quota_us"))?;
+        limit.split_whitespace().next()?.parse::<u64>().ok()?;
+        let stat = read(dir, "cpu.stat")?;
+        Some(Share {
+            part: field(&stat, "nr_throttled")?,
+            total: field(&stat, "nr_periods")?,
+        })
+    })
+}
+
+/// Looks at the cgroup and all its ancestors, because each may have a limit. In a container, only the mount point may exist.
+fn largest(
+    root: &Path,
+    groups: &str,
+    controller: &str,
+    share: impl Fn(&Path) -> Option<Share>,
+) -> Option<Share> {
+    let own = directory(root, groups, controller).or_else(|| directory(root, groups, ""))?;
+    let shares = own
+        .ancestors()
+        .take_while(|dir| dir.starts_with(root))
+        .filter_map(share);
+    shares.max_by_key(|share| share.percent().map(|percent| percent as u64))
+}
+
+/// The line of version 2 has an empty controller.
+fn directory(root: &Path, groups: &str, controller: &str) -> Option<PathBuf> {
+    groups.lines().find_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+        controllers
+            .split(',')
+            .any(|name| name == controller)
+            .then(|| root.join(controller).join(path))
+    })
+}
+
+fn read(dir: &Path, file: &str) -> Option<String> {
+    fs::read_to_string(dir.join(file)).ok()
+}
+
+fn field(stat: &str, name: &str) -> Option<u64> {
+    stat.lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CPU: &str = "nr_periods 50\nnr_throttled 5\n";
+
+    /// Returns the percentages of memory and of throttled periods.
+    fn percentages(groups: &str, files: &[(&str, &str)]) -> [Option<f64>; 2] {
+        let root = tempfile::tempdir().unwrap();
+        for (path, text) in files {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        [memory_bytes, throttled_periods].map(|read| read(root.path(), groups)?.percent())
+    }
+
+    #[test]
+    fn the_fullest_ancestor_counts_in_version_2() {
+        let files = [
+            ("a/b/memory.max", "1000\n"),
+            ("a/b/memory.stat", "anon 100\n"),
+            ("a/memory.max", "2000\n"),
+            ("a/memory.stat", "anon_thp 1\nanon 900\nfile 1000\nshmem 100\n"),
+            ("a/b/cpu.max", "5000 100000\n"),
+            ("a/b/cpu.stat", CPU),
+        ];
+        assert_eq!(percentages("0::/a/b\n", &files), [Some(50.0), Some(10.0)]);
+    }
+
+    #[test]
+    fn a_container_sees_its_cgroup_at_the_mount_point_in_version_1() {
+        let files = [
+            ("memory/memory.limit_in_bytes", "1000\n"),
+            ("memory/memory.stat", "rss 1\ntotal_rss 900\n"),
+            ("cpu/cpu.cfs_quota_us", "5000\n"),
+            ("cpu/cpu.stat", CPU),
+        ];
+        let groups = "4:memory:/docker/x\n3:cpuset:/\n2:cpu,cpuacct:/docker/x\n0::/\n";
+        assert_eq!(percentages(groups, &files), [Some(90.0), Some(10.0)]);
+    }
+
+    #[test]
+    fn a_cgroup_without_limits_has_no_shares() {
+        let files = [
+            ("memory.max", "max\n"),
+            ("memory.stat", "anon 1\n"),
+            ("cpu.max", "max 100000\n"),
+            ("cpu.stat", CPU),
+        ];
+        assert_eq!(percentages("0::/\n", &files), [None, None]);
+        assert_eq!(percentages("garbage", &[]), [None, None]);
+    }
+}

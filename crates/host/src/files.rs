@@ -1,0 +1,102 @@
+//! File systems and permissions.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use doctor::{FileSystem, Host, Share};
+
+/// The facts about the directories of a member, which need not exist yet.
+pub fn of_directories(data_dir: &Path, wal_dir: Option<&Path>) -> Host {
+    let data_file = data_dir.join("member/snap/db");
+    let wal_dir = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);
+    let mut host = Host::default();
+    let data_file_bytes = fs::metadata(&data_file).map_or(0, |file| file.len());
+    host.file_systems.extend(file_system(data_dir, data_file_bytes));
+    let device = |dir| fs::metadata(existing_ancestor(dir)).ok().map(|found| found.dev());
+    if device(&wal_dir) != device(data_dir) {
+        host.file_systems.extend(file_system(&wal_dir, 0));
+    }
+    if is_exposed(&data_file) {
+        host.exposed_paths.push(absolute(data_dir));
+    }
+    let mut segments = fs::read_dir(&wal_dir).into_iter().flatten().flatten();
+    if segments.any(|segment| is_exposed(&segment.path())) {
+        host.exposed_paths.push(absolute(&wal_dir));
+    }
+    host
+}
+
+/// The absolute form of `path` if it exists, otherwise its nearest ancestor that does.
+pub fn existing_ancestor(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    path.ancestors()
+        .find(|dir| dir.exists())
+        .unwrap_or(&path)
+        .to_owned()
+}
+
+/// A path that is valid in any working directory.
+pub(crate) fn absolute(path: &Path) -> String {
+    std::path::absolute(path)
+        .as_deref()
+        .unwrap_or(path)
+        .display()
+        .to_string()
+}
+
+fn file_system(dir: &Path, data_file_bytes: u64) -> Option<FileSystem> {
+    let dir = existing_ancestor(dir);
+    let space = rustix::fs::statvfs(&dir).ok()?;
+    Some(FileSystem {
+        path: dir.display().to_string(),
+        magic: rustix::fs::statfs(&dir).ok()?.f_type as u32,
+        free_bytes: Share {
+            part: space.f_bavail.saturating_mul(space.f_frsize),
+            total: space.f_blocks.saturating_mul(space.f_frsize),
+        },
+        data_file_bytes,
+    })
+}
+
+/// Whether every user may read a file, and may enter all directories above it.
+pub(crate) fn is_exposed(file: &Path) -> bool {
+    let allows = |path: &Path, bit: u32| fs::metadata(path).is_ok_and(|found| found.mode() & bit != 0);
+    allows(file, 0o004)
+        && file
+            .canonicalize()
+            .is_ok_and(|file| file.ancestors().skip(1).all(|dir| allows(dir, 0o001)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn a_file_is_exposed_only_if_its_directories_are_open_too() {
+        // The directory of TMPDIR may be private.
+        let dir = tempfile::tempdir_in("/tmp").unwrap();
+        let file = dir.path().join("key");
+        fs::write(&file, "").unwrap();
+        for (of_dir, of_file, expected) in
+            [(0o711, 0o644, true), (0o750, 0o644, false), (0o755, 0o640, false)]
+        {
+            fs::set_permissions(&dir, fs::Permissions::from_mode(of_dir)).unwrap();
+            fs::set_permissions(&file, fs::Permissions::from_mode(of_file)).unwrap();
+            assert_eq!(is_exposed(&file), expected, "{of_dir:o} {of_file:o}");
+        }
+        assert!(!is_exposed(Path::new("")));
+    }
+
+    #[test]
+    fn each_file_system_is_listed_once_also_for_missing_directories() {
+        let dir = tempfile::tempdir().unwrap();
+        let systems = |wal_dir| of_directories(&dir.path().join("a/b"), wal_dir).file_systems;
+        assert_eq!(systems(None).len(), 1);
+        let both = systems(Some(Path::new("/proc/missing")));
+        assert!(both[0].free_bytes.part > 0);
+        assert_eq!((both[1].path.as_str(), both[1].magic), ("/proc", 0x9fa0));
+    }
+}

@@ -1,0 +1,60 @@
+//! Collects the facts about this machine that the checks of `doctor` read. It judges nothing and writes nothing. Its functions may
+//! wait for a disk, so a front thread never calls them.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod cgroup;
+mod files;
+mod settings;
+
+use std::fs;
+use std::net::UdpSocket;
+use std::path::Path;
+
+use config::Config;
+use doctor::Host;
+
+pub use files::{existing_ancestor, of_directories};
+
+/// The facts about the member that this process runs.
+pub fn of_this_process(config: &Config) -> Host {
+    let read = |path| fs::read_to_string(path).unwrap_or_default();
+    let (root, groups) = (Path::new("/sys/fs/cgroup"), read("/proc/self/cgroup"));
+    Host {
+        boot_id: read("/proc/sys/kernel/random/boot_id").trim().to_owned(),
+        memory_bytes: cgroup::memory_bytes(root, &groups),
+        throttled_periods: cgroup::throttled_periods(root, &groups),
+        ..of_settings(config)
+    }
+}
+
+/// The facts about a member with these settings, without the limits of its process.
+pub fn of_settings(config: &Config) -> Host {
+    let clients = config
+        .listen_client_urls
+        .iter()
+        .chain(&config.listen_client_http_urls);
+    let mut host = Host {
+        certificates: settings::certificates(config),
+        open_client_urls: settings::open_urls(clients, &config.client_tls),
+        open_peer_urls: settings::open_urls(config.listen_peer_urls.iter(), &config.peer_tls),
+        settings: settings::published(config),
+        ignored: config.doctor_ignore.clone(),
+        ..of_directories(&config.data_dir, config.wal_dir.as_deref())
+    };
+    let keys = settings::private_keys(config).map(Path::new);
+    host.exposed_paths
+        .extend(keys.filter(|key| files::is_exposed(key)).map(files::absolute));
+    host.exposed_paths.sort();
+    host.exposed_paths.dedup();
+    host
+}
+
+/// The local address of the default route, by which other machines can probably reach this one. Nothing is sent:
+/// `connect` on a UDP socket only looks up the route.
+pub fn default_host() -> Option<String> {
+    // TEST-NET-1 (RFC 5737) stands for any remote address.
+    let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
+    socket.connect("192.0.2.1:9").ok()?;
+    Some(socket.local_addr().ok()?.ip().to_string())
+}

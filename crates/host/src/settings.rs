@@ -1,0 +1,103 @@
+//! The settings of a member, and the certificate files that they name.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use config::{ALL_GATES, AutoCompaction, Config, Scheme, Url};
+use doctor::CertificateFile;
+use tls::{Info, Inspected};
+
+use crate::files::absolute;
+
+/// The settings that a client may read without a login. The list has no free text, so a new flag cannot publish a secret.
+pub(crate) fn published(config: &Config) -> BTreeMap<String, String> {
+    let retention = match config.auto_compaction {
+        AutoCompaction::Off => "0".to_owned(),
+        AutoCompaction::Periodic(span) => format!("{span:?}"),
+        AutoCompaction::Revision(count) => format!("{count} revisions"),
+    };
+    let gates: Vec<&str> = ALL_GATES
+        .iter()
+        .map(|gate| gate.name)
+        .filter(|name| config.gates.is_on(name))
+        .collect();
+    let settings = [
+        ("auto-compaction-guard", config.auto_compaction_guard.to_string()),
+        ("auto-compaction-retention", retention),
+        ("auto-disarm", config.auto_disarm.to_string()),
+        ("auto-shrink", config.auto_shrink.to_string()),
+        ("election-timeout", config.election_ms.to_string()),
+        ("feature-gates", format!("[{}]", gates.join(" "))),
+        ("force-new-cluster", config.force_new_cluster.to_string()),
+        ("heartbeat-interval", config.heartbeat_ms.to_string()),
+        ("max-request-bytes", config.max_request_bytes.to_string()),
+        ("max-txn-ops", config.max_txn_ops.to_string()),
+        ("pre-vote", config.pre_vote.to_string()),
+        ("quota-backend-bytes", config.quota_backend_bytes.to_string()),
+        ("snapshot-count", config.snapshot_count.to_string()),
+        ("strict-reconfig-check", config.strict_reconfig_check.to_string()),
+        ("unsafe-no-fsync", config.unsafe_no_fsync.to_string()),
+    ];
+    settings.map(|(flag, value)| (flag.to_owned(), value)).into()
+}
+
+/// The URLs that accept connections without a certificate.
+pub(crate) fn open_urls<'a>(urls: impl Iterator<Item = &'a Url>, info: &Info) -> Vec<String> {
+    let open = urls.filter(|url| !url.scheme().is_tls() || !info.demands_certificates());
+    open.map(Url::to_string).collect()
+}
+
+/// The files with the private keys for TLS and for tokens. A flag that is not set gives an empty path.
+pub(crate) fn private_keys(config: &Config) -> impl Iterator<Item = &str> {
+    let of_tokens = config
+        .auth_token
+        .split(',')
+        .filter_map(|option| option.strip_prefix("priv-key="));
+    let sides = [&config.client_tls, &config.peer_tls].into_iter();
+    sides
+        .flat_map(|info| [info.key_file.as_str(), &info.client_key_file])
+        .chain(of_tokens)
+}
+
+/// Reads the certificate files for clients and for peers.
+pub(crate) fn certificates(config: &Config) -> Vec<CertificateFile> {
+    // With SRV records, peers may check the domain instead of the host.
+    let peer_urls: &[Url] = match config.discovery_srv.is_empty() {
+        true => &config.initial_advertise_peer_urls,
+        false => &[],
+    };
+    let mut found = Vec::new();
+    for (prefix, info, urls) in [
+        ("", &config.client_tls, &config.advertise_client_urls[..]),
+        ("peer-", &config.peer_tls, peer_urls),
+    ] {
+        let files = [
+            ("cert-file", &info.cert_file, Some(&info.key_file), urls),
+            (
+                "client-cert-file",
+                &info.client_cert_file,
+                Some(&info.client_key_file),
+                &[],
+            ),
+            ("trusted-ca-file", &info.trusted_ca_file, None, &[]),
+        ];
+        for (flag, path, key, urls) in files.into_iter().filter(|(_, path, ..)| !path.is_empty()) {
+            let read = match key {
+                Some(key) => Inspected::pair(path, key),
+                None => Inspected::authorities(path),
+            };
+            let lacks = |url: &&Url| {
+                url.scheme() == Scheme::Https
+                    && read.as_ref().is_ok_and(|file| !file.is_valid_for(url.host()))
+            };
+            found.push(CertificateFile {
+                flag: format!("{prefix}{flag}"),
+                path: absolute(Path::new(path)),
+                uncovered_urls: urls.iter().filter(lacks).map(Url::to_string).collect(),
+                expiry: read.as_ref().ok().and_then(|file| file.expiry),
+                error: read.err().map(|error| error.to_string()),
+            });
+        }
+    }
+    found
+}

@@ -1,0 +1,333 @@
+//! `mainstay doctor` and `GET /doctor` with real members, files and sockets. The crate `doctor` tests the limits of each check.
+
+use std::fs::{self, Permissions};
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, SystemTime};
+
+use conformance::cluster::Cluster;
+use conformance::keys::Keys;
+use conformance::{Harness, Member, Program, Stop, eventually, free_port, http};
+use serde_json::Value;
+
+const OURS: Program = Program::Mainstay("3.7");
+
+/// The checks whose result depends on the machine that runs the tests.
+pub const OF_TEST_MACHINE: &str = "disk-kind,disk-free,disk-sync,disk-commit,cpu-throttled,memory-limit";
+
+/// Runs the command. Returns its exit code and its report.
+fn doctor(harness: &Harness, args: &[&str]) -> (i32, Value) {
+    let output = Command::new(&harness.mainstay)
+        .args(["doctor", "-w=json", "--ignore", OF_TEST_MACHINE])
+        .args(args)
+        .env("ETCD_DISCOVERY_PASSWORD", "SECRET-variable")
+        .output()
+        .expect("it runs");
+    eprintln!("{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    (
+        output.status.code().expect("it exits"),
+        serde_json::from_slice(&output.stdout).unwrap_or_default(),
+    )
+}
+
+/// The names of the checks in a list of findings, sorted.
+fn checks(findings: &Value) -> String {
+    let findings = findings.as_array().into_iter().flatten();
+    let names = findings.filter_map(|finding| finding["check"].as_str());
+    let mut names: Vec<&str> = names
+        .filter(|name| !OF_TEST_MACHINE.split(',').any(|other| other == *name))
+        .collect();
+    names.sort_unstable();
+    names.join(" ")
+}
+
+fn get(port: u16, path: &str) -> Option<String> {
+    let response = http(port, &format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n")).ok()?;
+    Some(response.split_once("\r\n\r\n")?.1.to_owned())
+}
+
+/// Waits until `/doctor` has findings of exactly these checks.
+fn page_with(port: u16, expected: &str) -> Value {
+    let mut last = String::new();
+    eventually(expected, || {
+        let page: Value = serde_json::from_str(&get(port, "/doctor")?).ok()?;
+        if std::mem::replace(&mut last, checks(&page["findings"])) != last {
+            eprintln!("/doctor has: {last}");
+        }
+        (last == expected).then_some(page)
+    })
+}
+
+/// Starts a peer whose clock is decades behind, and returns its URL. It responds only to probes.
+fn peer_with_wrong_clock() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://{}", listener.local_addr().expect("an address"));
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut request = [0; 4096];
+            let _ = stream.read(&mut request);
+            let status = if request.starts_with(b"GET /raft/probing") {
+                200
+            } else {
+                404
+            };
+            let date = httpdate::fmt_http_date(SystemTime::now() - Duration::from_secs(1 << 30));
+            let body = r#"{"OK":true,"Now":"2001-01-01T00:00:00Z"}"#;
+            let _ = stream.write_all(format!("HTTP/1.0 {status} X\r\nDate: {date}\r\n\r\n{body}").as_bytes());
+        }
+    });
+    url
+}
+
+#[test]
+#[ignore = "needs the binary: run `cargo xtask interop`"]
+fn a_member_reports_its_problems_until_they_are_repaired() {
+    let (harness, member) = (Harness::find(), Member::new("doctor-page"));
+    let keys = Keys::new(&member.dir);
+    let ca = keys.authority("ca");
+    keys.pair_with("peer", &ca, |params| {
+        params.not_after = rcgen::date_time_ymd(2020, 1, 1);
+        params.subject_alt_names.clear();
+    });
+    let key = keys.path("peer.key");
+    fs::set_permissions(&key, Permissions::from_mode(0o600)).expect("the key exists");
+    let (port, peer) = (free_port(), member.peer().replace("http", "https"));
+    let mut flags = keys.server("peer-", "ca", "peer");
+    flags.extend([
+        format!("--listen-metrics-urls=http://127.0.0.1:{port}"),
+        format!("--initial-advertise-peer-urls={peer}"),
+        format!("--initial-cluster=default={peer}"),
+    ]);
+    let mut flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+    flags.extend([
+        "--unsafe-no-fsync",
+        "--doctor-ignore=member-single,typo",
+        "--host-whitelist=localhost",
+    ]);
+    let server = member.start(&harness, OURS, &flags);
+    eventually("a warning", || {
+        server.log().contains("unknown check").then_some(())
+    });
+
+    let metrics = eventually("requests of /metrics alone run the checks", || {
+        get(port, "/metrics")
+            .filter(|page| page.contains(r#"findings{check="certificate",severity="error"} 1"#))
+    });
+    assert!(metrics.contains(r#"findings{check="member-single",severity="note"} 0"#));
+    let page = page_with(port, "certificate certificate-name unsafe-no-fsync");
+    assert_eq!(checks(&page["ignored"]), "member-single");
+    let foreign = http(
+        member.client_port(),
+        "GET /doctor HTTP/1.0\r\nHost: other\r\n\r\n",
+    );
+    assert!(foreign.expect("a response").contains(" 421 "));
+
+    fs::write(&key, "garbage").expect("written");
+    page_with(port, "certificate-file unsafe-no-fsync");
+    keys.pair("peer", &ca, "");
+    page_with(member.client_port(), "unsafe-no-fsync");
+
+    // Opening a named pipe hangs, like a read from a disk that does not respond.
+    fs::remove_file(&key).expect("removed");
+    assert!(conformance::run(Path::new("mkfifo"), &[&key]).0);
+    eventually("the page times out", || {
+        get(port, "/doctor").filter(|page| page.contains("have not finished"))
+    });
+    for _ in 0..16 {
+        eventually("metrics", || get(port, "/metrics"));
+    }
+    let threads = fs::read_dir(format!("/proc/{}/task", server.id()))
+        .expect("it runs")
+        .flatten();
+    let names = threads.filter_map(|thread| fs::read_to_string(thread.path().join("comm")).ok());
+    assert_eq!(names.filter(|name| name == "doctor\n").count(), 1);
+    server.stop(Stop::Term);
+}
+
+#[test]
+#[ignore = "needs the binary: run `cargo xtask interop`"]
+fn a_member_without_a_quorum_reports_its_peers_and_their_clocks() {
+    let (harness, member, port) = (Harness::find(), Member::new("doctor-clock"), free_port());
+    let cluster = format!(
+        "--initial-cluster=default={},b={}",
+        member.peer(),
+        peer_with_wrong_clock()
+    );
+    let metrics = format!("--listen-metrics-urls=http://127.0.0.1:{port}");
+    let _server = member.spawn(&harness, OURS, &[&cluster, &metrics]);
+    page_with(port, "clock member-down member-even no-leader");
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_cluster_without_a_leader_is_examined_without_a_login() {
+    let harness = Harness::find();
+    let examine = |program| {
+        let mut cluster = Cluster::start(&harness, "doctor-login", &[program; 3], &["--bcrypt-cost=4"]);
+        cluster.ctl(0, &["user", "add", "root:secret"]);
+        cluster.ctl(0, &["auth", "enable"]);
+        cluster.stop(1, Stop::Kill);
+        cluster.stop(2, Stop::Kill);
+        let args = [
+            "--endpoints",
+            &cluster.endpoint(0).replace("http://", ""),
+            "--user=root:secret",
+            "--command-timeout=3s",
+        ];
+        let (code, report) = doctor(&harness, &args);
+        assert_eq!(
+            (code, &*checks(&report["findings"])),
+            (7, "member-down member-down no-leader"),
+            "{program:?}: {report}"
+        );
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| examine(Program::Etcd("3.7")));
+        examine(OURS);
+    });
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn bundles_and_the_page_have_no_secrets() {
+    let (harness, member) = (Harness::find(), Member::new("doctor-bundle"));
+    let keys = Keys::new(&member.dir);
+    keys.pair("peer", &keys.authority("ca"), "");
+    let tls = keys.server("peer-", "ca", "peer");
+    let mut flags = vec![
+        "--initial-cluster-token=SECRET-token",
+        "--discovery-user=SECRET-user",
+        "--bcrypt-cost=4",
+        "--warning-apply-duration=1ns",
+    ];
+    flags.extend(tls.iter().map(String::as_str));
+    let _server = member.start(
+        &harness,
+        OURS,
+        &[&flags[..], &["--discovery-password=SECRET-flag"]].concat(),
+    );
+    member.ctl(&harness, &["put", "/SECRET/a/b/SECRET-key", "SECRET-value"]);
+    member.ctl(&harness, &["user", "add", "SECRET-name:SECRET-password"]);
+    member.ctl(&harness, &["user", "add", "root:SECRET-root"]);
+    member.ctl(&harness, &["auth", "enable"]);
+
+    let (online, preflight) = (keys.path("online.json"), keys.path("preflight.json"));
+    let (code, report) = doctor(
+        &harness,
+        &[
+            "--endpoints",
+            &member.endpoint(),
+            "--user=root:SECRET-root",
+            "--bundle",
+            &online,
+        ],
+    );
+    assert_eq!(code, 0, "{report}");
+    let before_start = |bundle: &str| {
+        let own = listeners(&member);
+        let own: Vec<&str> = own.iter().map(String::as_str).collect();
+        doctor(
+            &harness,
+            &[&["--preflight", "--bundle", bundle, "--"], &own[..], &flags].concat(),
+        )
+        .0
+    };
+    assert_eq!(before_start(&preflight), 7);
+    assert_eq!(before_start(&online), 1, "a file is never replaced");
+
+    let read = |path: &str| fs::read_to_string(path).expect("a file");
+    assert_eq!(read(&online).matches("etcd_mvcc_put_total 1").count(), 2);
+    let private_key = read(&keys.path("peer.key"));
+    // The word as text, in base64, in hexadecimal and as a list of bytes. Then the start of a password hash.
+    let secrets = ["SECRET", "U0VDUkVU", "534543524554", "83,69,67", "$2a$"];
+    let page = get(member.client_port(), "/doctor").expect("a page");
+    for text in [read(&online), read(&preflight), page] {
+        let text: String = text.split_whitespace().collect();
+        assert!(
+            text.contains("election-timeout") && text.contains("peer.crt"),
+            "{text}"
+        );
+        for secret in private_key.lines().filter(|line| line.len() > 20).chain(secrets) {
+            assert!(!text.contains(secret), "{secret}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn the_preflight_reaches_peers_only_with_their_authority() {
+    let (harness, member) = (Harness::find(), Member::new("doctor-peers"));
+    let mut cluster = Cluster::new(&harness, "doctor-peers", &[OURS, Program::Etcd("3.7")], &[]);
+    let keys = cluster.enable_tls(&[]);
+    keys.pair("foreign", &keys.authority("other"), "");
+    cluster.start_all();
+    for (pair, expected) in [("member", ""), ("foreign", "peers peers")] {
+        let mut flags = keys.server("peer-", "ca", pair);
+        flags.extend(listeners(&member));
+        flags.push(format!("{},default={}", cluster.initial(&[0, 1]), member.peer()));
+        // A WAL directory that cannot be used saves the time of the disk test.
+        let mut args = vec![
+            "--preflight",
+            "--ignore=data-dir,file-rights",
+            "--",
+            "--wal-dir=/proc/wal",
+        ];
+        args.extend(flags.iter().map(String::as_str));
+        let (code, report) = doctor(&harness, &args);
+        assert_eq!((code, &*checks(&report["findings"])), (0, expected), "{report}");
+    }
+}
+
+/// The flags for the directory and the ports of a member.
+fn listeners(member: &Member) -> [String; 5] {
+    [
+        format!("--data-dir={}", member.data().display()),
+        format!("--listen-client-urls={}", member.endpoint()),
+        format!("--advertise-client-urls={}", member.endpoint()),
+        format!("--listen-peer-urls={}", member.peer()),
+        format!("--initial-advertise-peer-urls={}", member.peer()),
+    ]
+}
+
+#[test]
+#[ignore = "needs the binary: run `cargo xtask interop`"]
+fn a_machine_is_examined_before_the_start_and_after_the_stop() {
+    let (harness, member) = (Harness::find(), Member::new("doctor-stopped"));
+    let own = listeners(&member);
+    let own: Vec<&str> = own.iter().map(String::as_str).collect();
+    let found = |args: &[&str]| {
+        let (code, report) = doctor(&harness, args);
+        format!("{code}: {}", checks(&report["findings"]))
+    };
+    let preflight = |more: &[&str]| found(&[&["--preflight", "--"], &own[..], more].concat());
+    assert_eq!(
+        preflight(&[&format!("--initial-cluster=default={}", member.peer())]),
+        "0: "
+    );
+    assert_eq!(fs::read_dir(&member.dir).expect("a directory").count(), 0);
+    assert_eq!(preflight(&["--no-such-flag"]), "1: ");
+    // A name with an empty label fails without a DNS server.
+    let others = format!("--initial-cluster=b={},c=http://a..b:1", peer_with_wrong_clock());
+    assert_eq!(
+        preflight(&[
+            &others,
+            "--wal-dir=/proc/wal",
+            "--force-new-cluster",
+            "--pre-vote=false"
+        ]),
+        "7: checks-off clock data-dir force-new-cluster names peers start-settings"
+    );
+
+    let server = member.start(&harness, OURS, &[]);
+    assert_eq!(preflight(&[]), "7: data-dir ports ports");
+    let offline = format!("--offline={}", member.data().display());
+    assert_eq!(found(&[&offline]), "1: ");
+    server.stop(Stop::Term);
+    assert_eq!(found(&[&offline]), "0: ");
+    fs::write(member.db(), [7; 20_000]).expect("written");
+    assert_eq!(found(&[&offline]), "7: files");
+}

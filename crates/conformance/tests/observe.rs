@@ -270,10 +270,14 @@ impl Drop for Watcher {
 /// The programs have files of different sizes, but the metrics must agree with Status. The number of open descriptors
 /// must be plausible.
 fn check_sizes(harness: &Harness, member: &Member, page: &Page) {
-    let status = harness.ask_one(&member.endpoint(), "etcdserverpb.Maintenance/Status", "");
-    let size = status["dbSize"].as_str().and_then(|text| text.parse().ok());
-    assert_eq!(Some(page.value("etcd_mvcc_db_total_size_in_bytes")), size);
-    assert!(page.value("etcd_mvcc_db_total_size_in_use_in_bytes") <= size.unwrap_or_default());
+    // A commit between the two requests may change the size.
+    eventually("the metrics have the size of the status", || {
+        let page = Page::of(member.client_port());
+        let status = harness.ask_one(&member.endpoint(), "etcdserverpb.Maintenance/Status", "");
+        let size = page.value("etcd_mvcc_db_total_size_in_bytes");
+        assert!(page.value("etcd_mvcc_db_total_size_in_use_in_bytes") <= size);
+        (status["dbSize"].as_str()?.parse() == Ok(size)).then_some(())
+    });
     let (used, limit) = (page.value("os_fd_used"), page.value("os_fd_limit"));
     assert!(used > 5.0 && used < limit, "{used} of {limit}");
     for name in [

@@ -134,12 +134,13 @@ fn a_member_reports_its_problems_until_they_are_repaired() {
     // Opening a named pipe hangs, like a read from a disk that does not respond.
     fs::remove_file(&key).expect("removed");
     assert!(conformance::run(Path::new("mkfifo"), &[&key]).0);
-    eventually("the page times out", || {
-        get(port, "/doctor").filter(|page| page.contains("have not finished"))
+    let timed_out = || get(port, "/doctor").filter(|page| page.contains("have not finished"));
+    thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| eventually("the page times out", timed_out));
+        }
     });
-    for _ in 0..16 {
-        eventually("metrics", || get(port, "/metrics"));
-    }
+    eventually("metrics", || get(port, "/metrics"));
     let threads = fs::read_dir(format!("/proc/{}/task", server.id()))
         .expect("it runs")
         .flatten();

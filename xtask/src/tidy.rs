@@ -84,9 +84,11 @@ const ABSENCES: &[Absence] = &[
     Absence {
         folders: &[
             "crates/api/src",
+            "crates/backup/src",
             "crates/bbolt/src",
             "crates/cli/src",
             "crates/client/src",
+            "crates/cloud/src",
             "crates/config/src",
             "crates/failpoint/src",
             "crates/gocompat/src",

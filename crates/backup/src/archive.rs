@@ -1,0 +1,305 @@
+//! Writes, lists, reads and deletes the backups of one cluster, in `<cluster ID>/full/` of a target. Never touches a
+//! file with another name, and never overwrites a file.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::Path;
+
+use crate::age::{self, Identity, Recipient};
+use crate::catalog::{Catalog, Entry, State};
+use crate::checksum::{Hashing, OnProgress, copy, copy_snapshot};
+use crate::draft::Draft;
+use crate::error::Error;
+use crate::location::Location;
+use crate::manifest::{FORMAT, MANIFEST_BYTES_MAX, Manifest};
+use crate::name::{BackupId, MANIFEST};
+use crate::paced_file::PacedFile;
+use crate::retention::Policy;
+use crate::snapshot::Snapshot;
+
+/// The backups of one cluster in one target.
+pub struct Archive {
+    /// The target.
+    pub location: Location,
+    /// The cluster ID.
+    pub cluster_id: u64,
+}
+
+/// The settings of one backup. [`Manifest`] explains the fields.
+#[derive(Clone, Debug, Default)]
+#[allow(missing_docs)]
+pub struct StoreOptions {
+    pub member: String,
+    pub name: Option<String>,
+    pub recipients: Vec<Recipient>,
+    pub policy: Option<Policy>,
+}
+
+impl Archive {
+    /// Uploads a snapshot and then its manifest, and reads each of them back.
+    ///
+    /// # Errors
+    /// If the target fails or returns other bytes. The files are then deleted, as far as the target allows it.
+    pub fn store(
+        &self,
+        draft: &Draft,
+        options: &StoreOptions,
+        progress: OnProgress<'_>,
+    ) -> Result<Entry, Error> {
+        let content = draft.snapshot.content.clone();
+        let id = BackupId {
+            time: draft.time,
+            index: content.index,
+            revision: content.revision,
+            nonce: fastrand::u32(..),
+        };
+        let mut manifest = Manifest {
+            format: FORMAT,
+            cluster_id: format!("{:016x}", self.cluster_id),
+            id: id.to_string(),
+            name: options.name.clone(),
+            member: options.member.clone(),
+            stored_bytes: 0,
+            stored_sha256: String::new(),
+            recipients: options.recipients.iter().map(Recipient::to_string).collect(),
+            content,
+            comparison: draft.comparison.clone(),
+            policy: options.policy.clone(),
+        };
+        let mut files = vec![manifest.file()];
+        let stored = self
+            .store_snapshot(&draft.snapshot, &options.recipients, &mut manifest, progress)
+            .and_then(|()| {
+                files.push(format!("{id}{MANIFEST}"));
+                self.store_manifest(&files[1], &manifest)
+            });
+        let entry = Entry {
+            id,
+            state: State::Complete(Box::new(manifest)),
+            files,
+        };
+        if stored.is_err() {
+            let _ = self.delete(&entry);
+        }
+        stored.map(|()| entry)
+    }
+
+    fn store_snapshot(
+        &self,
+        snapshot: &Snapshot,
+        recipients: &[Recipient],
+        manifest: &mut Manifest,
+        progress: OnProgress<'_>,
+    ) -> Result<(), Error> {
+        let path = self.path(&manifest.file());
+        // This key decrypts the read-back. It is dropped afterwards, so the process cannot read its older backups.
+        let mut identities = Vec::new();
+        let mut upload = || {
+            let mut stream: Box<dyn Read> = Box::new(snapshot.reader()?);
+            if !recipients.is_empty() {
+                identities.push(Identity::generate()?);
+                stream = Box::new(age::encrypt(
+                    stream,
+                    &[recipients, &[identities[0].recipient()]].concat(),
+                )?);
+            }
+            let on_bytes = |bytes| progress("uploading", bytes, snapshot.content.bytes);
+            let mut stream = Hashing::new(stream, &on_bytes);
+            self.location.target.write(&path, &mut stream)?;
+            Ok((stream.bytes, stream.sha256()))
+        };
+        (manifest.stored_bytes, manifest.stored_sha256) =
+            upload().map_err(self.location.failed("write", &path))?;
+        self.download(manifest, &identities, (&mut io::sink(), Path::new("")), progress)
+    }
+
+    fn store_manifest(&self, file: &str, manifest: &Manifest) -> Result<(), Error> {
+        let (path, text) = (self.path(file), manifest.encode());
+        let written = self.location.target.write(&path, &mut text.as_bytes());
+        written.map_err(self.location.failed("write", &path))?;
+        match self
+            .read_manifest(file)
+            .map_err(|error| self.unreadable(file, error))?
+            == text.as_bytes()
+        {
+            true => Ok(()),
+            false => Err(self.damaged(file, "the target returns other bytes than it has received")),
+        }
+    }
+
+    /// Lists the backups and reads their manifests. Does not read snapshots.
+    pub fn catalog(&self) -> Result<Catalog, Error> {
+        let folder = self.path("");
+        let listing = self
+            .location
+            .target
+            .list(&folder)
+            .map_err(self.location.failed("list", &folder))?;
+        let mut groups: BTreeMap<BackupId, BTreeMap<String, u64>> = BTreeMap::new();
+        for (name, bytes) in listing.files {
+            if let Some(id) = BackupId::of_file(&name) {
+                groups.entry(id).or_default().insert(name, bytes);
+            }
+        }
+        let mut catalog = Catalog::default();
+        for (id, sizes) in groups {
+            let file = format!("{id}{MANIFEST}");
+            let state = match sizes.contains_key(&file).then(|| self.read_manifest(&file)) {
+                None => State::Unfinished,
+                Some(Ok(bytes)) => self
+                    .check(id, &bytes, &sizes)
+                    .map_or_else(State::Damaged, State::Complete),
+                // Another process has pruned it since the listing.
+                Some(Err(error)) if error.kind() == ErrorKind::NotFound => continue,
+                // One such file must not stop new backups.
+                Some(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
+                    State::Damaged(format!("the manifest cannot be read: {error}"))
+                }
+                Some(Err(error)) => return Err(self.unreadable(&file, error)),
+            };
+            catalog.entries.push(Entry {
+                id,
+                state,
+                files: sizes.into_keys().collect(),
+            });
+        }
+        Ok(catalog)
+    }
+
+    fn read_manifest(&self, file: &str) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        self.location
+            .target
+            .read(&self.path(file))?
+            .take(MANIFEST_BYTES_MAX)
+            .read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn check(
+        &self,
+        id: BackupId,
+        bytes: &[u8],
+        sizes: &BTreeMap<String, u64>,
+    ) -> Result<Box<Manifest>, String> {
+        let manifest = Manifest::decode(bytes)?;
+        if manifest.cluster_id != format!("{:016x}", self.cluster_id) {
+            return Err("the manifest belongs to another cluster".to_owned());
+        }
+        let content = &manifest.content;
+        if manifest.id != id.to_string() || (content.index, content.revision) != (id.index, id.revision) {
+            return Err("the manifest belongs to another backup".to_owned());
+        }
+        match sizes.get(&manifest.file()) {
+            Some(bytes) if *bytes == manifest.stored_bytes => Ok(Box::new(manifest)),
+            Some(bytes) => Err(format!(
+                "the snapshot has {bytes} bytes instead of {}",
+                manifest.stored_bytes
+            )),
+            None => Err("the snapshot is missing".to_owned()),
+        }
+    }
+
+    /// Downloads a backup to a file in `work_dir`, decrypts and checks it, and compares it with its manifest.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`] names the damage. After [`Error::NoKey`], the encrypted file is known to match its checksum.
+    pub fn fetch(
+        &self,
+        entry: &Entry,
+        identities: &[Identity],
+        work_dir: &Path,
+        progress: OnProgress<'_>,
+    ) -> Result<Snapshot, Error> {
+        let manifest = match &entry.state {
+            State::Complete(manifest) => manifest,
+            State::Unfinished => return Err(self.damaged(&entry.id.to_string(), "the manifest is missing")),
+            State::Damaged(reason) => return Err(self.damaged(&entry.id.to_string(), reason)),
+        };
+        let file = tempfile::tempfile_in(work_dir).map_err(Error::work_dir(work_dir))?;
+        self.download(
+            manifest,
+            identities,
+            (&mut PacedFile::new(&file), work_dir),
+            progress,
+        )?;
+        let snapshot = Snapshot::open(file).map_err(|reason| self.damaged(&manifest.file(), reason))?;
+        match snapshot.content == manifest.content {
+            true => Ok(snapshot),
+            false => Err(self.damaged(
+                &manifest.file(),
+                "the hash or the revisions differ from the manifest",
+            )),
+        }
+    }
+
+    /// Copies the decrypted snapshot to a file in a directory. Checks the stored bytes and the decrypted ones.
+    fn download(
+        &self,
+        manifest: &Manifest,
+        identities: &[Identity],
+        (to, dir): (&mut dyn Write, &Path),
+        progress: OnProgress<'_>,
+    ) -> Result<(), Error> {
+        let file = manifest.file();
+        let unreadable = |error| self.unreadable(&file, error);
+        let stored = self.location.target.read(&self.path(&file)).map_err(unreadable)?;
+        let on_bytes = |bytes| progress("reading", bytes, manifest.stored_bytes);
+        let mut stored = Hashing::new(stored.take(manifest.stored_bytes.saturating_add(1)), &on_bytes);
+        let mut copy_plain = |plain: &mut dyn Read| copy_snapshot(plain, manifest.content.bytes, to);
+        let copied = match manifest.recipients.is_empty() {
+            true => copy_plain(&mut stored).map(Some),
+            false => age::decrypt(&mut stored, identities)
+                .and_then(|plain| plain.map(|mut plain| copy_plain(&mut plain)).transpose()),
+        };
+        let outcome = match copied {
+            Ok(Some(())) => Ok(()),
+            Ok(None) => Err(Error::NoKey(manifest.recipients.clone())),
+            Err(error) if stored.has_failed => return Err(unreadable(error)),
+            Err(error) if error.kind() == ErrorKind::InvalidData => Err(self.damaged(&file, error)),
+            Err(error) => return Err(Error::work_dir(dir)(error)),
+        };
+        // Damage in the header looks like a wrong key, so the checksum decides first.
+        copy(&mut stored, &mut io::sink()).map_err(unreadable)?;
+        match stored.sha256() == manifest.stored_sha256 {
+            true => outcome,
+            false => Err(self.damaged(&file, "its SHA-256 differs from that of the uploaded file")),
+        }
+    }
+
+    /// Deletes a backup. The manifest is first, so an interruption leaves an unfinished backup and not a damaged one.
+    pub fn delete(&self, entry: &Entry) -> Result<(), Error> {
+        let mut files: Vec<&String> = entry.files.iter().collect();
+        files.sort_by_key(|file| !file.ends_with(MANIFEST));
+        for path in files.into_iter().map(|file| self.path(file)) {
+            match self.location.target.delete(&path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                deleted => deleted.map_err(self.location.failed("delete", &path))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// The URL of a file of a backup.
+    pub fn url(&self, file: &str) -> String {
+        format!("{}/{}", self.location.url, self.path(file))
+    }
+
+    fn path(&self, file: &str) -> String {
+        format!("{:016x}/full/{file}", self.cluster_id)
+    }
+
+    fn damaged(&self, file: &str, reason: impl ToString) -> Error {
+        Error::Damaged {
+            path: self.url(file),
+            reason: reason.to_string(),
+        }
+    }
+
+    fn unreadable(&self, file: &str, error: io::Error) -> Error {
+        match error.kind() {
+            ErrorKind::NotFound => self.damaged(file, "the file is missing"),
+            _ => self.location.failed("read", &self.path(file))(error),
+        }
+    }
+}

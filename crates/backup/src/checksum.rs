@@ -1,0 +1,85 @@
+//! SHA-256 of streams. A snapshot is a data file that is followed by its SHA-256 (etcd: v3rpc/maintenance.go).
+
+use std::io::{self, BufReader, Read, Write};
+
+use aws_lc_rs::digest::{self, Context, Digest, SHA256};
+
+const CHECKSUM_BYTES: u64 = 32;
+const COPY_BYTES: usize = 128 << 10;
+
+/// Receives the name of a step, the bytes that it has handled since the last call, and its total bytes.
+pub type OnProgress<'a> = &'a dyn Fn(&'static str, u64, u64);
+
+/// Counts and hashes the bytes of a reader.
+pub(crate) struct Hashing<'a, R> {
+    inner: R,
+    context: Context,
+    on_bytes: &'a dyn Fn(u64),
+    pub(crate) bytes: u64,
+    /// Whether an error has come from `inner`, and not from a later step.
+    pub(crate) has_failed: bool,
+}
+
+impl<'a, R> Hashing<'a, R> {
+    pub(crate) fn new(inner: R, on_bytes: &'a dyn Fn(u64)) -> Hashing<'a, R> {
+        Hashing {
+            inner,
+            context: Context::new(&SHA256),
+            on_bytes,
+            bytes: 0,
+            has_failed: false,
+        }
+    }
+
+    pub(crate) fn sha256(self) -> String {
+        hex(self.context.finish())
+    }
+}
+
+impl<R: Read> Read for Hashing<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.inner.read(buffer);
+        self.has_failed = read.is_err();
+        let count = read?;
+        self.context.update(&buffer[..count]);
+        self.bytes += count as u64;
+        (self.on_bytes)(count as u64);
+        Ok(count)
+    }
+}
+
+pub(crate) fn sha256(bytes: &[u8]) -> String {
+    hex(digest::digest(&SHA256, bytes))
+}
+
+fn hex(digest: Digest) -> String {
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+pub(crate) fn copy(from: &mut dyn Read, to: &mut dyn Write) -> io::Result<u64> {
+    io::copy(&mut BufReader::with_capacity(COPY_BYTES, from), to)
+}
+
+/// Writes a data file as a snapshot. An error of the data file has the kind [`io::ErrorKind::Other`].
+pub fn write_snapshot(mut stream: bbolt::Stream, to: &mut dyn Write) -> io::Result<()> {
+    let mut context = Context::new(&SHA256);
+    while let Some(chunk) = stream.next_chunk().map_err(io::Error::other)? {
+        context.update(&chunk);
+        to.write_all(&chunk)?;
+    }
+    to.write_all(context.finish().as_ref())
+}
+
+/// Copies a snapshot of this size. A wrong size or checksum is [`io::ErrorKind::InvalidData`].
+pub(crate) fn copy_snapshot(from: &mut dyn Read, bytes: u64, to: &mut dyn Write) -> io::Result<()> {
+    let mut data = Hashing::new((&mut *from).take(bytes.saturating_sub(CHECKSUM_BYTES)), &|_| {});
+    copy(&mut data, to)?;
+    let expected = data.context.finish();
+    let mut rest = Vec::new();
+    from.take(CHECKSUM_BYTES + 1).read_to_end(&mut rest)?;
+    if rest != expected.as_ref() {
+        let text = "the snapshot does not match the checksum at its end";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+    }
+    to.write_all(&rest)
+}

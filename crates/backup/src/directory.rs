@@ -1,0 +1,85 @@
+//! A directory as a target. Files have mode 0600, and new directories 0700.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown, lchown};
+use std::path::{Path, PathBuf};
+
+use crate::checksum::copy;
+use crate::name::PART;
+use crate::paced_file::PacedFile;
+use crate::target::{Listing, Target};
+
+pub(crate) struct Directory(pub(crate) PathBuf);
+
+impl Target for Directory {
+    fn write(&self, path: &str, content: &mut dyn Read) -> io::Result<()> {
+        let (part, path) = (self.0.join(format!("{path}{PART}")), self.0.join(path));
+        let dir = disk::parent(&path);
+        create_dir(&dir)?;
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&part)?;
+        let _ = fchown(&file, owner(&dir), None);
+        let written = copy(content, &mut PacedFile::new(&file)).and_then(|_| file.sync_all());
+        if let Err(error) = written.and_then(|()| fs::rename(&part, &path)) {
+            let _ = fs::remove_file(&part);
+            return Err(error);
+        }
+        // The read-back must come from the device, and not from the page cache.
+        let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
+        File::open(dir)?.sync_all()
+    }
+
+    fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>> {
+        Ok(Box::new(File::open(self.0.join(path))?))
+    }
+
+    fn list(&self, folder: &str) -> io::Result<Listing> {
+        let mut listing = Listing::default();
+        let entries = match fs::read_dir(self.0.join(folder)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(listing),
+            entries => entries?,
+        };
+        for entry in entries {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            match fs::metadata(entry.path()) {
+                Ok(found) if found.is_dir() => listing.folders.push(name),
+                Ok(found) if found.is_file() => listing.files.push((name, found.len())),
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                // It is a pipe or a device, or another process has deleted it.
+                _ => {}
+            }
+        }
+        Ok(listing)
+    }
+
+    fn delete(&self, path: &str) -> io::Result<()> {
+        let path = self.0.join(path);
+        fs::remove_file(&path)?;
+        File::open(disk::parent(&path))?.sync_all()
+    }
+}
+
+/// Creates a directory and its parents durably.
+fn create_dir(dir: &Path) -> io::Result<()> {
+    let Some(parent) = dir.parent().filter(|_| !dir.is_dir()) else {
+        return Ok(());
+    };
+    create_dir(parent)?;
+    match DirBuilder::new().mode(0o700).create(dir) {
+        Ok(()) => drop(lchown(dir, owner(parent), None)),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+        Err(error) => return Err(error),
+    }
+    File::open(parent)?.sync_all()
+}
+
+/// The owner for new files in a directory. A member could not read the files of `sudo mainstay backup now` if they
+/// belonged to root. Other users cannot change the owner, and keep their files.
+fn owner(dir: &Path) -> Option<u32> {
+    fs::metadata(dir).ok().map(|found| found.uid())
+}

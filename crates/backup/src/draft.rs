@@ -1,0 +1,163 @@
+//! The first half of a backup: a local copy of a member's data, checked and compared with the running members. Never
+//! uses the target, so a slow upload cannot hold pages of the data file, and a compaction during the upload cannot
+//! prevent the comparison.
+
+use std::io::{self, ErrorKind, Seek, Write};
+use std::path::Path;
+use std::time::Duration;
+
+use crate::checksum::{Hashing, OnProgress, copy_snapshot};
+use crate::error::Error;
+use crate::manifest::{Comparison, Content};
+use crate::paced_file::PacedFile;
+use crate::snapshot::Snapshot;
+
+/// A compaction between the copy and the comparison makes another copy necessary.
+const COPIES_MAX: usize = 3;
+/// How often a member that is behind the snapshot is asked, and the pause in between.
+const REQUESTS_MAX: usize = 20;
+const REQUEST_PAUSE: Duration = Duration::from_millis(250);
+/// The longest error of a member in a manifest.
+const REASON_CHARS_MAX: usize = 300;
+
+/// Parts of etcd's errors, which are the same for clients and for peers (etcd: mvcc/kvstore.go).
+const COMPACTED: &str = "has been compacted";
+const FUTURE: &str = "is a future revision";
+
+/// A running cluster, as a member or a client sees it.
+pub trait Cluster {
+    /// Writes a snapshot of one member. An error of the member must have the kind [`ErrorKind::Other`].
+    fn copy(&self, to: &mut dyn Write) -> io::Result<()>;
+
+    /// All voters, with the leader last. They are asked in this order until a quorum agrees.
+    fn voters(&self) -> Vec<Voter>;
+
+    /// Calls `HashKV` on a voter. Revision 0 means its newest one. The error has the text of the member.
+    fn hash(&self, voter: &Voter, revision: i64) -> Result<MemberHash, String>;
+}
+
+/// A member whose hash counts.
+#[derive(Clone, Debug)]
+pub struct Voter {
+    /// The member ID.
+    pub id: u64,
+    /// The name, for the manifest.
+    pub name: String,
+    /// The URLs that [`Cluster::hash`] uses.
+    pub urls: Vec<String>,
+}
+
+impl Voter {
+    /// A member that has never started has no name, and gets its ID as one.
+    pub fn new(id: u64, name: &str, urls: &[String]) -> Voter {
+        let name = if name.is_empty() {
+            format!("{id:x}")
+        } else {
+            name.to_owned()
+        };
+        Voter {
+            id,
+            name,
+            urls: urls.to_vec(),
+        }
+    }
+}
+
+/// The response to `HashKV`.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberHash {
+    /// The hash.
+    pub hash: u32,
+    /// Hashes with different compact revisions cannot be compared.
+    pub compact_revision: i64,
+    /// The newest revision of the member.
+    pub current_revision: i64,
+}
+
+/// A snapshot that is ready for the upload.
+pub struct Draft {
+    /// When the copy began.
+    pub time: i64,
+    /// The local copy.
+    pub snapshot: Snapshot,
+    /// The responses of the voters.
+    pub comparison: Comparison,
+}
+
+impl Draft {
+    /// Copies the data to a file in `work_dir`, checks it, and compares it with the voters.
+    ///
+    /// # Errors
+    /// If the copy fails or is invalid. A failed comparison is no error: a cluster without a quorum needs a backup most.
+    pub fn take(cluster: &dyn Cluster, work_dir: &Path, progress: OnProgress<'_>) -> Result<Draft, Error> {
+        let mut copies = 0;
+        loop {
+            copies += 1;
+            let time = crate::name::now();
+            let snapshot = copy(cluster, work_dir, progress).map_err(|error| match error.kind() {
+                ErrorKind::Other | ErrorKind::InvalidData => Error::Source(error.to_string()),
+                _ => Error::work_dir(work_dir)(error),
+            })?;
+            let comparison = compare(cluster, &snapshot.content);
+            let is_outdated = comparison.unknown.iter().any(|reason| reason.contains(COMPACTED));
+            if comparison.verified || !is_outdated || copies == COPIES_MAX {
+                return Ok(Draft {
+                    time,
+                    snapshot,
+                    comparison,
+                });
+            }
+        }
+    }
+}
+
+fn copy(cluster: &dyn Cluster, work_dir: &Path, progress: OnProgress<'_>) -> io::Result<Snapshot> {
+    let mut file = tempfile::tempfile_in(work_dir)?;
+    cluster.copy(&mut PacedFile::new(&file))?;
+    let total = file.stream_position()?;
+    file.rewind()?;
+    let on_bytes = |bytes| progress("checking", bytes, total);
+    copy_snapshot(&mut Hashing::new(&file, &on_bytes), total, &mut io::sink())?;
+    Snapshot::open(file).map_err(io::Error::other)
+}
+
+fn compare(cluster: &dyn Cluster, content: &Content) -> Comparison {
+    let voters = cluster.voters();
+    let mut comparison = Comparison::default();
+    for voter in &voters {
+        match comparable_hash(cluster, voter, content) {
+            Ok(hash) if hash == content.hash => comparison.same.push(voter.name.clone()),
+            Ok(_) => comparison.different.push(voter.name.clone()),
+            Err(reason) => comparison
+                .unknown
+                .push(format!("{}: {reason:.REASON_CHARS_MAX$}", voter.name)),
+        }
+        if comparison.same.len() > voters.len() / 2 {
+            comparison.verified = true;
+            break;
+        }
+    }
+    comparison
+}
+
+/// The hash of a voter over the same revisions as that of the snapshot.
+fn comparable_hash(cluster: &dyn Cluster, voter: &Voter, content: &Content) -> Result<u32, String> {
+    // For the revision of a compaction, a member returns the hash from before that compaction. An idle cluster stays
+    // at this revision, and only a request for the newest revision makes it compute the hash again.
+    let is_at_compaction = content.revision == content.compact_revision;
+    let revision = if is_at_compaction { 0 } else { content.revision };
+    for _ in 0..REQUESTS_MAX {
+        match cluster.hash(voter, revision) {
+            Ok(found)
+                if found.compact_revision > content.compact_revision
+                    || is_at_compaction && found.current_revision > content.revision =>
+            {
+                return Err(format!("the revision of the snapshot {COMPACTED}"));
+            }
+            Ok(found) if found.compact_revision == content.compact_revision => return Ok(found.hash),
+            Err(reason) if !reason.contains(FUTURE) => return Err(reason),
+            _ => std::thread::sleep(REQUEST_PAUSE),
+        }
+    }
+    Err("it is behind the snapshot".to_owned())
+}

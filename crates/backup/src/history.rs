@@ -1,0 +1,81 @@
+//! Finds the changes of a key range in a series of snapshots. A compaction removes deleted keys without a trace, so a
+//! key also counts as deleted if one snapshot has it and the next one does not.
+
+use std::collections::BTreeSet;
+
+use crate::snapshot::{KeyRange, Snapshot};
+
+/// The state of a search after the snapshots so far.
+#[derive(Default)]
+pub struct History {
+    revision: i64,
+    keys: BTreeSet<Vec<u8>>,
+}
+
+/// One change of a key.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Change {
+    /// The key.
+    pub key: Vec<u8>,
+    /// The revision of the change. `None` if a compaction has removed it.
+    pub revision: Option<i64>,
+    /// Whether the key was written or deleted.
+    pub kind: ChangeKind,
+    /// A revision at which one of the snapshots has the written value, or the last known value of a deleted key.
+    pub readable_at: Option<i64>,
+}
+
+/// The kind of a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangeKind {
+    /// The key was created or updated.
+    Put,
+    /// The key was deleted.
+    Delete,
+}
+
+impl History {
+    /// The changes since the previous snapshot.
+    pub fn advance(&mut self, snapshot: &Snapshot, range: KeyRange<'_>) -> Result<Vec<Change>, mvcc::Error> {
+        if snapshot.content.revision < self.revision {
+            // The cluster was restored with the same ID, so its revisions stand for other changes now.
+            *self = History::default();
+        }
+        let oldest = snapshot.content.compact_revision;
+        let (mut keys, mut changes) = (BTreeSet::new(), Vec::new());
+        let mut vanished = self.keys.clone();
+        snapshot.scan(range, |at, key, _| {
+            let revision = at.rev.main;
+            vanished.remove(key);
+            let (kind, readable_at) = match at.tombstone {
+                false => (ChangeKind::Put, Some(revision.max(oldest))),
+                true if revision > oldest => (ChangeKind::Delete, Some(revision - 1)),
+                true => (
+                    ChangeKind::Delete,
+                    self.keys.contains(key).then_some(self.revision),
+                ),
+            };
+            match kind {
+                ChangeKind::Put => keys.insert(key.to_vec()),
+                ChangeKind::Delete => keys.remove(key),
+            };
+            if revision > self.revision {
+                changes.push(Change {
+                    key: key.to_vec(),
+                    revision: Some(revision),
+                    kind,
+                    readable_at,
+                });
+            }
+        })?;
+        let readable_at = Some(self.revision);
+        let vanished = vanished.into_iter().map(|key| Change {
+            key,
+            revision: None,
+            kind: ChangeKind::Delete,
+            readable_at,
+        });
+        (self.revision, self.keys) = (snapshot.content.revision, keys);
+        Ok(vanished.chain(changes).collect())
+    }
+}

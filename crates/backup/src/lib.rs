@@ -1,0 +1,45 @@
+//! Backups of a cluster: snapshots in etcd's format, each with a manifest, in a directory or a bucket.
+//!
+//! [`Draft::take`] copies the data of a member to a local file, checks it, and compares its hash with those of the
+//! members. [`Archive::store`] uploads it, reads it back, and writes the manifest last. [`Archive::catalog`] lists the
+//! backups, and [`Catalog::plan`] says which of them a [`Policy`] keeps.
+//!
+//! All calls block. The crate takes no lock in a target: each backup has a name of its own, so writers cannot disturb
+//! each other. Times are seconds since 1970 in UTC. docs/backup.md describes the files.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+pub mod age;
+mod archive;
+#[cfg(feature = "cloud")]
+mod bucket;
+mod catalog;
+mod checksum;
+mod directory;
+mod draft;
+mod error;
+mod history;
+mod location;
+mod manifest;
+mod name;
+mod paced_file;
+mod retention;
+mod schedule;
+mod snapshot;
+mod target;
+#[cfg(test)]
+mod tests;
+
+pub use archive::{Archive, StoreOptions};
+pub use catalog::{Catalog, Entry, State};
+pub use checksum::{OnProgress, write_snapshot};
+pub use draft::{Cluster, Draft, MemberHash, Voter};
+pub use error::Error;
+pub use history::{Change, ChangeKind, History};
+pub use location::Location;
+pub use manifest::{Comparison, Content, Manifest};
+pub use name::{BackupId, check_name, format_time, now};
+pub use retention::{Policy, Reason};
+pub use schedule::{Schedule, parse_seconds};
+pub use snapshot::{KeyRange, Snapshot};
+pub use target::{Listing, Target};

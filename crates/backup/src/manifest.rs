@@ -1,0 +1,133 @@
+//! The JSON file that describes a backup. A snapshot counts as a backup only when its manifest exists. A manifest is
+//! never changed or encrypted, and has no keys or values.
+
+use serde::{Deserialize, Serialize};
+
+use crate::checksum::sha256;
+use crate::name::{ENCRYPTED, PLAIN};
+use crate::retention::Policy;
+
+/// A reader refuses other formats. It ignores fields that it does not know.
+pub(crate) const FORMAT: u64 = 1;
+pub(crate) const MANIFEST_BYTES_MAX: u64 = 64 << 10;
+
+/// Begins the last field, which has the SHA-256 of all bytes before this text.
+const CHECKSUM_FIELD: &str = ",\n  \"manifest_sha256\": ";
+
+/// The description of a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The version of this layout.
+    pub format: u64,
+    /// The cluster ID, as 16 hexadecimal digits.
+    pub cluster_id: String,
+    /// The [`crate::BackupId`].
+    pub id: String,
+    /// The name from `backup now --name`. Retention keeps every backup that has one.
+    pub name: Option<String>,
+    /// The name of the member whose data was copied.
+    pub member: String,
+    /// The size of the file in the target.
+    pub stored_bytes: u64,
+    /// The SHA-256 of the file in the target, in hexadecimal.
+    pub stored_sha256: String,
+    /// The public keys for which the file is encrypted. Empty without encryption.
+    pub recipients: Vec<String>,
+    /// The facts that were read from the snapshot.
+    pub content: Content,
+    /// The comparison with the running members.
+    pub comparison: Comparison,
+    /// The retention settings of the member. `None` if a command has made the backup.
+    pub policy: Option<Policy>,
+}
+
+/// The facts about a snapshot. All are read from the snapshot itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Content {
+    /// The size without encryption, with the checksum at its end.
+    pub bytes: u64,
+    /// The consistent index.
+    pub index: u64,
+    /// The term of that index.
+    pub term: u64,
+    /// The newest revision.
+    pub revision: i64,
+    /// The oldest revision that can be read, or -1 before the first compaction.
+    pub compact_revision: i64,
+    /// The result of `HashKV` at `revision`.
+    pub hash: u32,
+    /// The cluster version, if the cluster has one yet.
+    pub cluster_version: Option<String>,
+}
+
+/// The result of comparing the hash of a snapshot with those of the voters.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Comparison {
+    /// Whether a quorum has reported the same hash.
+    pub verified: bool,
+    /// The names of the voters with the same hash.
+    pub same: Vec<String>,
+    /// The names of the voters with another hash. Their data or that of the snapshot is corrupt.
+    pub different: Vec<String>,
+    /// The voters that were asked without a result, each as `name: reason`.
+    pub unknown: Vec<String>,
+}
+
+impl Comparison {
+    /// One line about the voters that did not confirm the hash.
+    pub fn problems(&self) -> String {
+        let different = self
+            .different
+            .iter()
+            .map(|name| format!("{name}: its data differs"));
+        different
+            .chain(self.unknown.iter().cloned())
+            .collect::<Vec<_>>()
+            .join("; ")
+    }
+}
+
+impl Manifest {
+    /// The file name of the snapshot.
+    pub fn file(&self) -> String {
+        format!(
+            "{}{}",
+            self.id,
+            if self.recipients.is_empty() {
+                PLAIN
+            } else {
+                ENCRYPTED
+            }
+        )
+    }
+
+    /// The content of the manifest's file.
+    pub fn encode(&self) -> String {
+        let json = serde_json::to_string_pretty(self).expect("a manifest has only texts and numbers");
+        with_checksum(
+            json.strip_suffix("\n}")
+                .expect("an object ends on a line of its own"),
+        )
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Manifest, String> {
+        let invalid = |error| format!("the manifest is invalid: {error}");
+        let value: serde_json::Value = serde_json::from_slice(bytes).map_err(invalid)?;
+        if let Some(format) = value["format"].as_u64().filter(|format| *format != FORMAT) {
+            return Err(format!(
+                "the manifest has format {format}, which needs a newer Mainstay"
+            ));
+        }
+        let text = String::from_utf8_lossy(bytes);
+        match text.rsplit_once(CHECKSUM_FIELD) {
+            Some((fields, _)) if with_checksum(fields) == text => {
+                serde_json::from_value(value).map_err(invalid)
+            }
+            _ => Err("the manifest does not match its checksum".to_owned()),
+        }
+    }
+}
+
+fn with_checksum(fields: &str) -> String {
+    format!("{fields}{CHECKSUM_FIELD}\"{}\"\n}}\n", sha256(fields.as_bytes()))
+}

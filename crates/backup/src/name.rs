@@ -1,0 +1,127 @@
+//! The names of backups and of their files. The time of a backup comes from its name, because a copy of a bucket has
+//! new modification times.
+
+use std::fmt;
+
+use time::format_description::well_known::Iso8601;
+use time::{OffsetDateTime, UtcDateTime};
+
+use crate::error::Error;
+
+pub(crate) const MANIFEST: &str = ".json";
+pub(crate) const PLAIN: &str = ".db";
+pub(crate) const ENCRYPTED: &str = ".db.age";
+/// Follows one of the other endings while a file is written to a directory.
+pub(crate) const PART: &str = ".part";
+
+const NAME_BYTES_MAX: usize = 64;
+
+/// The part that the file names of one backup share: `20261218T060003Z.i<index>.r<revision>.<nonce>`. IDs and their
+/// texts are ordered by time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BackupId {
+    /// When the copy began.
+    pub time: i64,
+    /// The consistent index of the snapshot.
+    pub index: u64,
+    /// The revision of the snapshot.
+    pub revision: i64,
+    /// A random number. Two members may copy the same state in the same second, and their files differ.
+    pub nonce: u32,
+}
+
+impl BackupId {
+    /// The short form that commands show and accept.
+    pub fn short(&self) -> String {
+        format!("{:08x}", self.nonce)
+    }
+
+    /// The backup that a file belongs to. `None` for every name that this crate does not write.
+    pub(crate) fn of_file(name: &str) -> Option<BackupId> {
+        let mut parts = name.split('.');
+        let id = BackupId {
+            time: OffsetDateTime::parse(parts.next()?, &Iso8601::DEFAULT)
+                .ok()?
+                .unix_timestamp(),
+            index: parts.next()?.strip_prefix('i')?.parse().ok()?,
+            revision: parts.next()?.strip_prefix('r')?.parse().ok()?,
+            nonce: u32::from_str_radix(parts.next()?, 16).ok()?,
+        };
+        let ending = name.strip_prefix(&id.to_string())?;
+        let ending = ending.strip_suffix(PART).unwrap_or(ending);
+        [MANIFEST, PLAIN, ENCRYPTED].contains(&ending).then_some(id)
+    }
+}
+
+impl fmt::Display for BackupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let time = format_time(self.time).replace(['-', ':'], "");
+        write!(
+            f,
+            "{time}.i{:020}.r{:020}.{}",
+            self.index,
+            self.revision,
+            self.short()
+        )
+    }
+}
+
+/// The time of this machine.
+pub fn now() -> i64 {
+    UtcDateTime::now().unix_timestamp()
+}
+
+pub(crate) fn calendar(time: i64) -> UtcDateTime {
+    UtcDateTime::from_unix_timestamp(time).unwrap_or(UtcDateTime::UNIX_EPOCH)
+}
+
+/// A time by RFC 3339: `2026-12-18T06:00:03Z`.
+pub fn format_time(time: i64) -> String {
+    let time = calendar(time);
+    let (hour, minute, second) = time.as_hms();
+    format!("{}T{hour:02}:{minute:02}:{second:02}Z", time.date())
+}
+
+/// Checks the name that an operator gives to a backup.
+pub fn check_name(name: &str) -> Result<(), Error> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    match (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed) && name != "latest" {
+        true => Ok(()),
+        false => Err(Error::Settings(format!(
+            "a name has up to {NAME_BYTES_MAX} letters, digits, dots, dashes and underscores, and is not \"latest\""
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_exact_names_belong_to_a_backup() {
+        let stem = "20261218T060003Z.i00000000000004120007.r00000000000003981122.00c0ffee";
+        let id = BackupId {
+            time: 1_797_573_603,
+            index: 4_120_007,
+            revision: 3_981_122,
+            nonce: 0xc0ffee,
+        };
+        for ending in [".db", ".db.age", ".json", ".db.part"] {
+            assert_eq!(BackupId::of_file(&format!("{stem}{ending}")), Some(id));
+        }
+        for (from, to) in [
+            (".db", ""),
+            (".db", ".db.bak"),
+            (".i0", ".i"),
+            (".r0", ".r+"),
+            ("1218", "1318"),
+            ("ff", "FF"),
+        ] {
+            assert_eq!(
+                BackupId::of_file(&format!("{stem}.db").replace(from, to)),
+                None,
+                "{to}"
+            );
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Writes a large file to a disk that a member may use at the same time. Never fills the disk.
+
+use std::fs::File;
+use std::io::{self, Write};
+
+/// A sync of the WAL may have to wait for the unsynced bytes of other files, so there are at most this many.
+const UNSYNCED_BYTES_MAX: usize = 2 << 20;
+/// The space that stays free for the WAL and the data file. On a small disk, it is a tenth of the disk.
+const RESERVE_BYTES: u64 = 512 << 20;
+
+pub(crate) struct PacedFile<'a> {
+    file: &'a File,
+    unsynced_bytes: usize,
+}
+
+impl PacedFile<'_> {
+    pub(crate) fn new(file: &File) -> PacedFile<'_> {
+        PacedFile {
+            file,
+            unsynced_bytes: 0,
+        }
+    }
+
+    fn check_space(&self) -> io::Result<()> {
+        // Some network file systems do not report their size.
+        let Ok(disk) = rustix::fs::fstatvfs(self.file) else {
+            return Ok(());
+        };
+        let reserve = RESERVE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 10);
+        if disk.f_bavail.saturating_mul(disk.f_frsize) >= reserve {
+            return Ok(());
+        }
+        let text = format!(
+            "less than {} would stay free on this disk",
+            gocompat::human_bytes(reserve)
+        );
+        Err(io::Error::new(io::ErrorKind::StorageFull, text))
+    }
+}
+
+impl Write for PacedFile<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.unsynced_bytes >= UNSYNCED_BYTES_MAX {
+            self.file.sync_data()?;
+            self.unsynced_bytes = 0;
+        }
+        if self.unsynced_bytes == 0 {
+            self.check_space()?;
+        }
+        let written = self.file.write(bytes)?;
+        self.unsynced_bytes += written;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,114 @@
+//! A checked snapshot in a local file. The file has no name, so a killed process leaves no unencrypted data behind.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Seek};
+use std::os::fd::AsRawFd;
+use std::path::Path;
+
+use bbolt::{Db, Wait};
+use disk::RealDisk;
+use mvcc::{Record, RevKey, schema};
+
+use crate::manifest::Content;
+
+/// Snapshots are read from start to end, so a larger cache would not help.
+const CACHE_BYTES_MAX: usize = 2 << 20;
+
+/// The `key` and the `range_end` of a range request.
+pub type KeyRange<'a> = (&'a [u8], &'a [u8]);
+
+/// A snapshot whose pages and revisions were all read without an error.
+pub struct Snapshot {
+    file: File,
+    db: Db,
+    /// The facts for the manifest.
+    pub content: Content,
+}
+
+impl Snapshot {
+    /// Checks all pages, builds the key index as a starting member does, and computes the hash. The caller checks the
+    /// SHA-256 at the end of the file.
+    pub(crate) fn open(file: File) -> Result<Snapshot, String> {
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        Snapshot::open_at(file, Path::new(&path)).map_err(|error| {
+            let text = error.to_string().replace(&path, "the snapshot");
+            text.replace(bbolt::REPAIR, "it cannot be restored")
+        })
+    }
+
+    fn open_at(file: File, path: &Path) -> Result<Snapshot, Box<dyn std::error::Error>> {
+        let options = bbolt::Options {
+            read_only: true,
+            cache_bytes_max: CACHE_BYTES_MAX,
+            ..bbolt::Options::default()
+        };
+        let db = Db::open(&RealDisk::shared(), path, options)?;
+        if let Some(violation) = db.check().first() {
+            return Err(format!("the snapshot has an invalid page: {violation}").into());
+        }
+        let rows = db.snapshot();
+        let hash = mvcc::hash_kv_of_file(&rows, 0)?;
+        let (index, term) = schema::consistent_index(&rows)?;
+        // The hash covers only keys, and a member cannot start if these rows are invalid.
+        schema::leases(&rows)?;
+        schema::alarms(&rows)?;
+        let content = Content {
+            bytes: file.metadata()?.len(),
+            index,
+            term,
+            revision: hash.revision,
+            compact_revision: hash.compact_revision,
+            hash: hash.hash,
+            cluster_version: schema::cluster_version(&rows)?.map(|version| version.to_string()),
+        };
+        Ok(Snapshot { file, db, content })
+    }
+
+    /// The bytes from the start, as `etcdctl snapshot save` writes them.
+    pub fn reader(&self) -> io::Result<&File> {
+        (&self.file).rewind()?;
+        Ok(&self.file)
+    }
+
+    /// The encoded `KeyValue` messages of a range at a revision, ordered by key.
+    ///
+    /// # Errors
+    /// If the snapshot does not have the revision, or if the local file cannot be read.
+    pub fn range(&self, range: KeyRange<'_>, revision: i64) -> Result<Vec<Vec<u8>>, mvcc::Error> {
+        if revision < self.content.compact_revision {
+            return Err(mvcc::Error::Compacted);
+        }
+        if revision > self.content.revision {
+            return Err(mvcc::Error::FutureRevision);
+        }
+        let mut pairs = BTreeMap::new();
+        self.scan(range, |at, key, pair| {
+            match at.tombstone {
+                _ if at.rev.main > revision => None,
+                true => pairs.remove(key),
+                false => pairs.insert(key.to_vec(), pair.to_vec()),
+            };
+        })?;
+        Ok(pairs.into_values().collect())
+    }
+
+    /// Calls `found` with the revision, the key and the encoded pair of each stored change in a range, oldest first.
+    pub(crate) fn scan(
+        &self,
+        (start, end): KeyRange<'_>,
+        mut found: impl FnMut(RevKey, &[u8], &[u8]),
+    ) -> Result<(), mvcc::Error> {
+        let rows = self.db.snapshot();
+        let mut cursor = rows.cursor(schema::KEY.as_bytes(), Wait::Block)?;
+        let mut next = cursor.first()?;
+        while let Some((row, pair)) = next {
+            if let Some(record) = Record::decode(&pair).filter(|record| mvcc::covers(start, end, record.key))
+            {
+                found(RevKey::decode(&row)?, record.key, &pair);
+            }
+            next = cursor.next()?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,28 @@
+//! The operations that backups need from a directory or a bucket.
+
+use std::io::{self, Read};
+
+/// A place for files. Paths are relative, with `/` between their parts. A missing file is
+/// [`io::ErrorKind::NotFound`], and a refused request is [`io::ErrorKind::PermissionDenied`].
+pub trait Target: Send + Sync {
+    /// Stores a file durably. The file appears under its path only when it is complete.
+    fn write(&self, path: &str, content: &mut dyn Read) -> io::Result<()>;
+
+    /// Opens a file.
+    fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>>;
+
+    /// The content of a folder, in any order. The top folder is `""`. A missing folder is empty.
+    fn list(&self, folder: &str) -> io::Result<Listing>;
+
+    /// Deletes a file.
+    fn delete(&self, path: &str) -> io::Result<()>;
+}
+
+/// The content of one folder.
+#[derive(Debug, Default)]
+pub struct Listing {
+    /// The name and the size in bytes of each file.
+    pub files: Vec<(String, u64)>,
+    /// The names of the folders in it.
+    pub folders: Vec<String>,
+}

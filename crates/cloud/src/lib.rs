@@ -1,0 +1,186 @@
+//! Blocking access to a bucket of S3, Google Cloud Storage or Azure Blob Storage. `object_store` signs the requests and
+//! renews credentials. They come from the environment or the platform, and never appear in an error.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod connector;
+mod service;
+
+use std::io::{self, ErrorKind, Read};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use object_store::path::Path;
+use object_store::{GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt};
+use tokio::runtime::Runtime;
+
+/// One part of an upload is in memory at a time. S3 allows 10,000 parts, which is 160 GiB.
+const PART_BYTES: usize = 16 << 20;
+/// Ends a listing whose pages never end.
+const LISTING_MAX: Duration = Duration::from_secs(120);
+const ERROR_CHARS_MAX: usize = 600;
+
+/// The objects below a prefix. The methods do their work on the calling thread, which must not run async code. A missing
+/// object is [`ErrorKind::NotFound`], and a refused request is [`ErrorKind::PermissionDenied`].
+pub struct Bucket {
+    store: Box<dyn ObjectStore>,
+    prefix: Path,
+    runtime: Runtime,
+}
+
+impl Bucket {
+    /// Checks the parts of the URL `scheme://path?options`, where the scheme is `s3`, `gs` or `az`. Sends no request.
+    ///
+    /// # Errors
+    /// The text says what is allowed, and does not repeat the URL.
+    pub fn open(scheme: &str, path: &str, options: &str) -> Result<Bucket, String> {
+        let (store, prefix) = service::open(scheme, path, options)?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        Ok(Bucket {
+            store,
+            prefix,
+            runtime: runtime.map_err(|error| error.to_string())?,
+        })
+    }
+
+    /// Stores an object. It appears only when it is complete.
+    pub fn upload(&self, path: &str, content: &mut dyn Read) -> io::Result<()> {
+        let (path, first) = (self.path(path)?, read_part(content)?);
+        if first.len() < PART_BYTES {
+            return self.wait(self.store.put(&path, first.into())).map(drop);
+        }
+        let mut upload = self.wait(self.store.put_multipart(&path))?;
+        let uploaded = self.upload_parts(&mut *upload, first, content);
+        if uploaded.is_err() {
+            let _ = self.wait(upload.abort());
+        }
+        uploaded
+    }
+
+    fn upload_parts(
+        &self,
+        upload: &mut dyn MultipartUpload,
+        mut part: Vec<u8>,
+        rest: &mut dyn Read,
+    ) -> io::Result<()> {
+        while !part.is_empty() {
+            self.wait(upload.put_part(part.into()))?;
+            part = read_part(rest)?;
+        }
+        self.wait(upload.complete()).map(drop)
+    }
+
+    /// Opens an object.
+    pub fn download(&self, path: &str) -> io::Result<impl Read + use<'_>> {
+        let mut options = GetOptions::default();
+        options.extensions.insert(connector::Streamed);
+        let chunks = self
+            .wait(self.store.get_opts(&self.path(path)?, options))?
+            .into_stream();
+        Ok(Download {
+            bucket: self,
+            chunks: chunks.fuse().boxed(),
+            chunk: Bytes::new(),
+        })
+    }
+
+    /// The names in a folder. An object has its size in bytes, and a folder has `None`.
+    pub fn children(&self, folder: &str) -> io::Result<Vec<(String, Option<u64>)>> {
+        let folder = self.path(folder)?;
+        let listing =
+            async { tokio::time::timeout(LISTING_MAX, self.store.list_with_delimiter(Some(&folder))).await };
+        let listing = self.runtime.block_on(listing)?.map_err(|error| convert(&error))?;
+        let objects = listing
+            .objects
+            .iter()
+            .map(|object| (&object.location, Some(object.size)));
+        let all = objects.chain(listing.common_prefixes.iter().map(|folder| (folder, None)));
+        Ok(all
+            .filter_map(|(path, bytes)| Some((path.filename()?.to_owned(), bytes)))
+            .collect())
+    }
+
+    /// Deletes an object.
+    pub fn remove(&self, path: &str) -> io::Result<()> {
+        self.wait(self.store.delete(&self.path(path)?))
+    }
+
+    fn path(&self, path: &str) -> io::Result<Path> {
+        Path::parse(format!("{}/{path}", self.prefix)).map_err(io::Error::other)
+    }
+
+    fn wait<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+        self.runtime.block_on(request).map_err(|error| convert(&error))
+    }
+}
+
+struct Download<'a> {
+    bucket: &'a Bucket,
+    chunks: BoxStream<'static, object_store::Result<Bytes>>,
+    chunk: Bytes,
+}
+
+impl Read for Download<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() {
+            match self.bucket.wait(async { self.chunks.next().await.transpose() })? {
+                Some(chunk) => self.chunk = chunk,
+                None => return Ok(0),
+            }
+        }
+        (&mut self.chunk).reader().read(buffer)
+    }
+}
+
+fn read_part(content: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let mut part = Vec::with_capacity(PART_BYTES);
+    content.take(PART_BYTES as u64).read_to_end(&mut part)?;
+    Ok(part)
+}
+
+fn convert(error: &object_store::Error) -> io::Error {
+    let mut text = without_secrets(&error.to_string());
+    let kind = match error {
+        object_store::Error::NotFound { .. } => ErrorKind::NotFound,
+        // The error of a listing has its status only in the text.
+        _ if text.contains("403 Forbidden") || text.contains("401 Unauthorized") => {
+            ErrorKind::PermissionDenied
+        }
+        _ => ErrorKind::Other,
+    };
+    if text.contains("//169.254.169.254") {
+        text += "; the environment has no credentials, and the platform gave none: see docs/backup.md";
+    }
+    io::Error::new(kind, text)
+}
+
+/// Removes the queries of URLs, and all of an XML response except its code. Both may contain tokens: S3 repeats the
+/// headers of a request whose signature is wrong.
+fn without_secrets(text: &str) -> String {
+    let (head, xml) = text.split_once('<').unwrap_or((text, ""));
+    let head = head
+        .rsplit_once("Error performing ")
+        .map_or(head, |(_, request)| request);
+    let code = xml
+        .split_once("<Code>")
+        .and_then(|(_, rest)| rest.split('<').next());
+    let words = head.split_whitespace().filter_map(|word| word.split('?').next());
+    words
+        .chain(code)
+        .collect::<Vec<_>>()
+        .join(" ")
+        .chars()
+        .take(ERROR_CHARS_MAX)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn errors_have_no_tokens() {
+        let text = "Error performing GET https://a/b?sig=SECRET - 403:\n<Error><Code>Wrong</Code><H>SECRET</H></Error>";
+        assert_eq!(super::without_secrets(text), "GET https://a/b - 403: Wrong");
+    }
+}

@@ -42,7 +42,7 @@ pub fn apply(
                         .with("variable-name", &name)
                         .with(
                             "variable-value",
-                            if name.ends_with("PASSWORD") { HIDDEN } else { text },
+                            if super::is_hidden(flag) { HIDDEN } else { text },
                         ),
                 );
                 target.give(value, given, notices);

@@ -3,6 +3,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod backup;
 mod discovery;
 mod env;
 mod file;
@@ -24,6 +25,7 @@ use std::time::Duration;
 use api::version::ReleaseLine;
 
 pub use api::url::{Scheme, Url};
+pub use backup::Backup;
 pub use discovery::Discovery;
 use gocompat::{of_system, quote};
 pub use join::Join;
@@ -36,6 +38,14 @@ use value::Value;
 
 /// Replaces a password in the server log.
 pub const HIDDEN: &str = "********";
+
+/// Whether the server log hides the value of a flag. Two flags of backups take no secret, but they are logged before a
+/// URL with a password or a private key is refused.
+pub fn is_hidden(flag: &str) -> bool {
+    ["password", "backup-target", "backup-encrypt-to"]
+        .iter()
+        .any(|name| flag.ends_with(name))
+}
 
 /// The checked settings of a server. Values that select a default are replaced by it.
 #[derive(Clone, Debug)]
@@ -122,6 +132,8 @@ pub struct Config {
     pub cipher_suites: Vec<String>,
     /// `--enable-distributed-tracing` and the flags that belong to it.
     pub tracing: Option<Tracing>,
+    /// `--backup-target` and the flags that belong to it.
+    pub backup: Option<Backup>,
     pub log: LogConfig,
     /// Whether a flag about the server log was given.
     pub log_is_given: bool,

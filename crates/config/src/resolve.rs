@@ -8,6 +8,7 @@ use api::version::ReleaseLine;
 use gocompat::{parse_duration, quote, quote_all};
 use logging::{LogConfig, Style};
 
+use super::backup::Backup;
 use super::discovery;
 use super::rotation;
 use super::table::{self, FLAGS, FlagSupport, RETIRED, Replacement};
@@ -261,9 +262,23 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         self_signed_cert_validity: s.uint("self-signed-cert-validity"),
         cipher_suites: s.list("cipher-suites"),
         tracing: tracing(s)?,
+        backup: backup(s),
         log: log_config(s)?,
         log_is_given: s.0.names().any(|name| name.contains("log")),
         name,
+    })
+}
+
+fn backup(s: &Settings<'_>) -> Option<Backup> {
+    let text = |name: &str| s.text(&format!("backup-{name}"));
+    (!text("target").is_empty()).then(|| Backup {
+        target: text("target"),
+        interval: text("interval"),
+        retention: text("retention"),
+        keep: text("keep"),
+        prune: s.flag("backup-prune"),
+        encrypt_to: text("encrypt-to"),
+        work_dir: text("work-dir"),
     })
 }
 

@@ -425,6 +425,17 @@ const FEATURES: [Flag; 17] = section("Features", [
 ]);
 
 #[rustfmt::skip]
+const BACKUPS: [Flag; 7] = section("Backups", [
+    ("backup-target", TEXT, "", USED, "Save backups to file:///path, s3://bucket/prefix, gs://bucket/prefix or az://account/container/prefix."),
+    ("backup-interval", TEXT, "6h", USED, "Time between two backups."),
+    ("backup-retention", TEXT, "7d", USED, "Keep all backups of this time span."),
+    ("backup-keep", TEXT, "daily=14", USED, "Also keep one backup for each of the last hours, days and so on: hourly=N, daily=N, weekly=N, monthly=N, yearly=N, or none."),
+    ("backup-prune", BOOL, "true", USED, "Delete the backups that have expired."),
+    ("backup-encrypt-to", TEXT, "", USED, "Encrypt backups for these public keys (age1...), or for those in this file."),
+    ("backup-work-dir", TEXT, "", USED, "Directory for the temporary copy of the data during a backup; empty for the data directory."),
+]);
+
+#[rustfmt::skip]
 const IGNORED: [Flag; 15] = section("", [
     ("cluster-active-size", Kind::Nothing, "", FlagSupport::Ignored, ""),
     ("cluster-remove-delay", Kind::Nothing, "", FlagSupport::Ignored, ""),
@@ -443,12 +454,20 @@ const IGNORED: [Flag; 15] = section("", [
     ("test.outputdir", Kind::Nothing, "", FlagSupport::Ignored, ""),
 ]);
 
-const LEN: usize = 30 + 33 + 31 + 17 + FEATURES.len() + 15;
+const LEN: usize = 30 + 33 + 31 + 17 + FEATURES.len() + 7 + 15;
 
 /// All flags, in the order of the help text.
 pub static FLAGS: [Flag; LEN] = {
     let mut flags = [MEMBER[0]; LEN];
-    let sections: [&[Flag]; 6] = [&MEMBER, &CLUSTERING, &SECURITY, &MONITORING, &FEATURES, &IGNORED];
+    let sections: [&[Flag]; 7] = [
+        &MEMBER,
+        &CLUSTERING,
+        &SECURITY,
+        &MONITORING,
+        &FEATURES,
+        &BACKUPS,
+        &IGNORED,
+    ];
     let (mut section, mut at) = (0, 0);
     while section < sections.len() {
         let mut row = 0;

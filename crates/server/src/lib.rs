@@ -4,6 +4,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod accept;
+mod backups;
 mod bootstrap;
 mod clock;
 mod driver;

@@ -186,7 +186,7 @@ fn without_passwords(program: &str, args: &[String]) -> Vec<String> {
             Some((flag, value)) => (flag, Some(value)),
             None => (word.as_str(), None),
         };
-        let is_secret = flag.starts_with('-') && flag.ends_with("password");
+        let is_secret = flag.starts_with('-') && config::is_hidden(flag);
         words.push(match value {
             Some(_) if is_secret => format!("{flag}={}", config::HIDDEN),
             None if hides_next => config::HIDDEN.to_owned(),

@@ -20,6 +20,7 @@ use tokio::sync::Semaphore;
 use crate::accept::listen;
 use crate::accept::tls_configs::TlsConfigs;
 use crate::accept::{self, CommandSender, FrontCommand};
+use crate::backups;
 use crate::bootstrap::{self, Once, SelfJoin, StartError, discovery, initial_cluster};
 use crate::clock::{Clock, unix_ms};
 use crate::driver::{Driver, DriverOptions, Event, LONG_THREADS, Mailbox, Pool, READ_THREADS};
@@ -63,6 +64,7 @@ impl Server {
     ) -> Result<Server, StartError> {
         let fronts = thread::available_parallelism().map_or(1, usize::from);
         check_directory(&config, &*disk)?;
+        let backups = backups::Settings::of(&config)?;
         let is_initialized = announce_directory(&config, &log, &*disk);
         log.info("configuring peer listeners")
             .list("listen-peer-urls", texts(&config.listen_peer_urls))
@@ -169,6 +171,7 @@ impl Server {
             shared: shared.clone(),
             clock,
         };
+        let backups = backups.map(|settings| settings.start(&shared, &views, &dialer, &log));
         let common = Arc::new(Common {
             gateway_calls: Semaphore::new(calls_max.min(Semaphore::MAX_PERMITS)),
             config,
@@ -179,6 +182,7 @@ impl Server {
             log: log.clone(),
             metrics,
             tracer,
+            backups: backups.transpose()?,
         });
         let mut commands = Vec::new();
         for (parts, mailbox) in front_parts.into_iter().zip(mailboxes) {

@@ -37,6 +37,9 @@ pub enum StartError {
     /// The settings contradict each other.
     #[error("{0}")]
     Settings(String),
+    /// A setting of backups is wrong.
+    #[error(transparent)]
+    Backup(#[from] backup::Error),
     /// The discovery service refused the member.
     #[error("{0}")]
     Discovery(String),
@@ -218,7 +221,8 @@ pub fn before_serving(opened: &Member, config: &Config, dialer: &Dialer, log: &L
     checked
 }
 
-fn send(dialer: &Dialer, url: &str, call: Call) -> Result<HttpResponse, String> {
+/// Sends a request to a peer URL, and waits for the response.
+pub fn send(dialer: &Dialer, url: &str, call: Call) -> Result<HttpResponse, String> {
     let urls = url::parse_all([url])?;
     call_and_wait(dialer, &urls[0], call).map_err(|error| error.to_string())
 }

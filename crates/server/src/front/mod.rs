@@ -49,6 +49,8 @@ pub struct Common {
     pub metrics: Arc<Metrics>,
     /// `None` unless `--enable-distributed-tracing` is given.
     pub tracer: Option<Arc<Tracer>>,
+    /// `None` unless `--backup-target` is given.
+    pub backups: Option<Arc<std::sync::Mutex<crate::metrics::backups::Status>>>,
     /// The permits for calls of the JSON gateway. etcd's gateway uses one connection to its own server, so that
     /// `--max-concurrent-streams` limits all its calls together.
     pub gateway_calls: Semaphore,

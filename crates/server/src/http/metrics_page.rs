@@ -33,6 +33,9 @@ pub fn page(common: &Common) -> String {
     metrics.network.write_files(&mut text);
     write_health(&mut text, metrics);
     metrics.findings.write(&mut text);
+    if let Some(backups) = &common.backups {
+        lock(backups).write(&mut text);
+    }
     write_gates(&mut text, &common.config.gates);
     write_absent(&mut text, common.config.emulated);
     let process = Process::now();

@@ -1,6 +1,7 @@
 //! All metrics and their page for Prometheus. Names, labels, types and bounds are etcd's. On the path of a request,
 //! counting takes no lock and writes no cache line that another thread writes.
 
+pub mod backups;
 pub mod calls;
 mod disk;
 mod findings;

@@ -1,0 +1,238 @@
+//! The thread that makes scheduled backups. It reads views and calls other members, and no other thread waits for it.
+//! The server does not wait for it when it stops either, because an interrupted backup is harmless.
+
+mod source;
+
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use backup::age::Recipient;
+use backup::{Archive, Catalog, Draft, Error, Location, Policy, Schedule, State, StoreOptions};
+use config::Config;
+use logging::Log;
+use serving::sync::lock;
+
+use crate::metrics::backups::Status;
+use source::Source;
+
+/// How often the thread looks at the clock and at the cluster.
+const TICK: Duration = Duration::from_millis(250);
+/// How often it lists the target between backups, to find lost files.
+const LIST_INTERVAL: Duration = Duration::from_secs(3600);
+/// The pause after a failure doubles between these limits.
+const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(900);
+/// The thread gets a tenth of the processor time of another one. With less, it could hold a lock of the allocator or of
+/// the page cache for long.
+const NICENESS: i32 = 10;
+
+/// The checked settings.
+pub struct Settings {
+    location: Location,
+    schedule: Schedule,
+    options: StoreOptions,
+    prunes: bool,
+    work_dir: PathBuf,
+}
+
+impl Settings {
+    /// `None` without `--backup-target`. A target that cannot be reached is no error.
+    pub fn of(config: &Config) -> Result<Option<Settings>, Error> {
+        let Some(given) = &config.backup else {
+            return Ok(None);
+        };
+        Ok(Some(Settings {
+            location: Location::open(&given.target)?,
+            schedule: Schedule::parse(&given.interval).ok_or_else(|| {
+                Error::Settings(format!(
+                    "invalid --backup-interval {:?}: use a duration such as 6h or 1d",
+                    given.interval
+                ))
+            })?,
+            options: StoreOptions {
+                member: config.name.clone(),
+                name: None,
+                recipients: Recipient::parse_list(&given.encrypt_to)?,
+                policy: Some(Policy::parse(&given.retention, &given.keep)?),
+            },
+            prunes: given.prune,
+            work_dir: match given.work_dir.as_str() {
+                "" => config.data_dir.join("member"),
+                dir => dir.into(),
+            },
+        }))
+    }
+
+    /// Starts the thread, which ends after the member.
+    pub fn start(
+        self,
+        shared: &Arc<member::Shared>,
+        views: &mvcc::ViewSource,
+        dialer: &transport::Dialer,
+        log: &Log,
+    ) -> std::io::Result<Arc<Mutex<Status>>> {
+        let is_encrypted = !self.options.recipients.is_empty();
+        log.info("scheduled backups are enabled")
+            .text("target", &self.location.url)
+            .span("interval", self.schedule.interval())
+            .flag("encrypted", is_encrypted)
+            .emit();
+        let status = Arc::new(Mutex::new(Status {
+            interval: self.schedule.interval(),
+            is_bucket: self.location.is_bucket(),
+            is_encrypted,
+            ..Status::default()
+        }));
+        let worker = Worker {
+            archive: Archive {
+                location: self.location.clone(),
+                cluster_id: shared.cluster_id,
+            },
+            settings: self,
+            source: Source {
+                shared: shared.clone(),
+                views: views.clone(),
+                dialer: dialer.clone(),
+            },
+            log: log.clone(),
+            status: status.clone(),
+            must_prune: false,
+        };
+        thread::Builder::new()
+            .name("backup".to_owned())
+            .spawn(move || worker.run())?;
+        Ok(status)
+    }
+}
+
+struct Worker {
+    settings: Settings,
+    archive: Archive,
+    source: Source,
+    log: Log,
+    status: Arc<Mutex<Status>>,
+    /// Whether this member has made a backup and has not pruned since.
+    must_prune: bool,
+}
+
+impl Worker {
+    fn run(mut self) {
+        let _ = rustix::process::nice(NICENESS);
+        let (schedule, shared) = (self.settings.schedule, self.source.shared.clone());
+        // The turns count from `since`, so they also keep their order when all members start within a period.
+        let (mut period, mut since, mut is_due) = (0..0, Instant::now(), true);
+        let (mut list_at, mut pause) = (Instant::now(), RETRY_PAUSE_MIN);
+        while !shared.raft_status.is_stopped() {
+            thread::sleep(TICK);
+            let current = schedule.period(shared.cluster_id, backup::now());
+            if current != period || !shared.is_ready() {
+                (period, since, is_due) = (current, Instant::now(), true);
+            }
+            let has_turn = self
+                .source
+                .delay(&schedule)
+                .is_some_and(|delay| since.elapsed() >= delay);
+            if !(is_due && has_turn) && Instant::now() < list_at {
+                continue;
+            }
+            let start = Instant::now();
+            match self.attempt(&period, has_turn) {
+                Ok(is_done) => {
+                    (is_due, list_at) = (!is_done, Instant::now() + LIST_INTERVAL);
+                    if is_done {
+                        (lock(&self.status).failing, pause) = (None, RETRY_PAUSE_MIN);
+                    }
+                }
+                Err(error) => {
+                    // A large store must not be copied all the time while its upload fails.
+                    pause = start.elapsed().min(RETRY_PAUSE_MAX).max(pause);
+                    lock(&self.status).failed(&error);
+                    self.log
+                        .error("backup failed")
+                        .error(error)
+                        .span("retry-in", pause)
+                        .emit();
+                    thread::sleep(pause);
+                    pause = (pause * 2).min(RETRY_PAUSE_MAX).min(schedule.interval());
+                }
+            }
+        }
+    }
+
+    /// Makes the backup of a period if it is missing and this member has its turn. Returns whether it exists now.
+    fn attempt(&mut self, period: &Range<i64>, has_turn: bool) -> Result<bool, Error> {
+        let mut catalog = self.list()?;
+        // After an unverified backup, each other member tries as well, because the first one may have corrupt data.
+        let exists = catalog.complete().any(|(entry, manifest)| {
+            let counts = manifest.comparison.verified || manifest.member == self.settings.options.member;
+            counts && manifest.policy.is_some() && period.contains(&entry.id.time)
+        });
+        if !exists {
+            if !has_turn {
+                return Ok(false);
+            }
+            self.back_up()?;
+            self.must_prune = self.settings.prunes;
+            catalog = self.list()?;
+        }
+        if let Some(policy) = self.settings.options.policy.as_ref().filter(|_| self.must_prune) {
+            let plan = catalog.plan(policy, backup::now());
+            for (entry, _) in plan.iter().filter(|(_, reasons)| reasons.is_empty()) {
+                self.archive.delete(entry)?;
+                self.log
+                    .info("deleted an expired backup")
+                    .show("backup", entry.id)
+                    .emit();
+            }
+            self.must_prune = false;
+        }
+        Ok(true)
+    }
+
+    fn list(&self) -> Result<Catalog, Error> {
+        let catalog = self.archive.catalog()?;
+        if lock(&self.status).listed(&catalog) {
+            for entry in &catalog.entries {
+                if let State::Damaged(reason) = &entry.state {
+                    self.log
+                        .warn("found a damaged backup")
+                        .show("backup", entry.id)
+                        .error(reason)
+                        .emit();
+                }
+            }
+        }
+        Ok(catalog)
+    }
+
+    fn back_up(&self) -> Result<(), Error> {
+        let start = Instant::now();
+        let draft = Draft::take(&self.source, &self.settings.work_dir, &|_, _, _| {})?;
+        let entry = self
+            .archive
+            .store(&draft, &self.settings.options, &|_, _, _| {})?;
+        let comparison = &draft.comparison;
+        let line = match comparison.verified {
+            true => self.log.info("saved a verified backup"),
+            false => self
+                .log
+                .error("saved a backup that could not be verified")
+                .error(comparison.problems()),
+        };
+        line.show("backup", entry.id)
+            .num("bytes", draft.snapshot.content.bytes)
+            .span("took", start.elapsed())
+            .emit();
+        if !comparison.different.is_empty() {
+            self.log
+                .error("members have different data; run 'etcdctl doctor --compare-data'")
+                .list("same-as-backup", &comparison.same)
+                .list("different", &comparison.different)
+                .emit();
+        }
+        Ok(())
+    }
+}

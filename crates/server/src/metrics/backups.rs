@@ -1,0 +1,61 @@
+//! The metrics of backups. They name no file and no host, because the metrics page needs no login.
+
+use std::time::Duration;
+
+use backup::{Catalog, Error, State};
+use serving::process::one;
+use serving::text::Text;
+
+#[derive(Default)]
+pub struct Status {
+    pub interval: Duration,
+    pub is_bucket: bool,
+    pub is_encrypted: bool,
+    /// The times of the newest backup and of the newest verified one, of any member. 0 if there is none.
+    pub newest: i64,
+    pub newest_verified: i64,
+    pub damaged: usize,
+    pub failures: u64,
+    /// The cause of the last failure, until an attempt succeeds.
+    pub failing: Option<&'static str>,
+}
+
+impl Status {
+    pub fn failed(&mut self, error: &Error) {
+        self.failures += 1;
+        self.failing = Some(error.cause());
+    }
+
+    /// Takes the facts of a listing. Returns whether the number of damaged backups has changed.
+    pub fn listed(&mut self, catalog: &Catalog) -> bool {
+        // A backup with a time far in the future would hide that later ones fail.
+        let limit = backup::now().saturating_add_unsigned(self.interval.as_secs());
+        (self.newest, self.newest_verified) = (0, 0);
+        for (entry, manifest) in catalog.complete().filter(|(entry, _)| entry.id.time <= limit) {
+            self.newest = entry.id.time;
+            if manifest.comparison.verified {
+                self.newest_verified = entry.id.time;
+            }
+        }
+        let damaged = catalog
+            .entries
+            .iter()
+            .filter(|entry| matches!(entry.state, State::Damaged(_)))
+            .count();
+        std::mem::replace(&mut self.damaged, damaged) != damaged
+    }
+
+    #[rustfmt::skip]
+    pub fn write(&self, text: &mut Text) {
+        let kind = if self.is_bucket { "bucket" } else { "directory" };
+        one(text, "mainstay_backup_info", "The settings of backups.", &format!("encrypted=\"{}\",kind=\"{kind}\"", self.is_encrypted));
+        text.gauge("mainstay_backup_interval_seconds", "The time between two scheduled backups.", self.interval.as_secs());
+        text.gauge("mainstay_backup_last_timestamp_seconds", "The time of the newest backup in the target, or 0.", self.newest);
+        text.gauge("mainstay_backup_last_verified_timestamp_seconds", "The time of the newest verified backup in the target, or 0.", self.newest_verified);
+        text.gauge("mainstay_backup_damaged", "Backups with an invalid manifest, or with a snapshot that is missing or has another size.", self.damaged);
+        text.counter("mainstay_backup_failures_total", "Failed attempts of this member.", self.failures);
+        if let Some(cause) = self.failing {
+            one(text, "mainstay_backup_failing", "Present while the attempts of this member fail.", &format!("cause=\"{cause}\""));
+        }
+    }
+}

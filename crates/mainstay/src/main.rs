@@ -33,6 +33,7 @@ fn main() -> ExitCode {
         (_, Some("ctl")) => cli::ctl("mainstay ctl", &rest[1..]),
         (_, Some("doctor")) => cli::ctl("mainstay ctl", rest),
         (_, Some("utl")) => cli::utl("mainstay utl", &rest[1..]),
+        (_, Some("backup")) => cli::ctl("mainstay ctl", rest),
         (_, Some("server")) => {
             dev::end_with_parent();
             serve(program, &rest[1..])
@@ -73,6 +74,7 @@ fn parts() -> Command {
         .find_subcommand("doctor")
         .cloned()
         .map(|doctor| doctor.args(globals));
+    let backup = ctl.find_subcommand("backup").cloned();
     let styles = Styles::styled();
     let heading = styles.get_header();
     let member = ctl.find_subcommand("member").cloned();
@@ -83,6 +85,7 @@ fn parts() -> Command {
         .after_help(format!("{heading}Examples:{heading:#}\n{EXAMPLES}"))
         .subcommands([config::command(), ctl, utl])
         .subcommands(doctor)
+        .subcommands(backup.map(|command| command.about("Makes, checks and reads backups")))
         .subcommands([tcp_proxy::command(), grpc_proxy::command(), dev::command()])
         .subcommands(member)
         .subcommand(

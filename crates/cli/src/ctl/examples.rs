@@ -97,6 +97,16 @@ The variables have quotes around their values: \"PUT\" or \"DELETE\".",
   etcdctl doctor --preflight -- --config-file=/etc/etcd/etcd.yaml",
     ),
     (
+        "backup now",
+        "  etcdctl backup now --backup-target=file:///var/backups/etcd
+  etcdctl backup now --backup-target=s3://bucket/prod --name=before-upgrade",
+    ),
+    (
+        "backup get",
+        "  etcdctl backup find app/ --prefix --deleted             # shows the value for --rev
+  etcdctl backup get app/ --prefix --rev=41 --put --yes   # creates the keys that are missing",
+    ),
+    (
         "make-mirror",
         "  etcdctl make-mirror http://10.0.1.1:2379 --prefix=app/   # runs until Ctrl-C",
     ),

@@ -228,7 +228,7 @@ pub(super) fn serializable(text: &str) -> Result<bool, Failure> {
 }
 
 /// The key and the range end that `--prefix`, `--from-key` and a second argument select.
-fn key_range(parsed: &Parsed, key: &str) -> Result<(bytes::Bytes, bytes::Bytes), Failure> {
+pub(super) fn key_range(parsed: &Parsed, key: &str) -> Result<(bytes::Bytes, bytes::Bytes), Failure> {
     let (prefix, from_key) = (parsed.is("prefix"), parsed.is("from-key"));
     if prefix && from_key {
         return Err(Failure::bad_args(

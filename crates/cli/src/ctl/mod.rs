@@ -1,6 +1,7 @@
 //! etcdctl: its commands, and their connection, timeout and printer.
 
 mod auth;
+mod backup;
 mod check;
 mod cluster;
 mod connection;
@@ -169,6 +170,15 @@ pub(crate) static TOOL: Tool = Tool {
         member::PROMOTE,
         replace::REPLACE,
         snapshot::SAVE,
+        backup::NOW,
+        backup::LIST,
+        backup::VERIFY,
+        backup::PRUNE,
+        backup::DELETE,
+        backup::EXPORT,
+        backup::FIND,
+        backup::GET,
+        backup::KEYGEN,
         mirror::MAKE_MIRROR,
         auth::ENABLE,
         auth::DISABLE,
@@ -226,7 +236,10 @@ pub(crate) fn run(program: &str, args: &[String]) -> Result<(), Failure> {
         endpoints: endpoints(&parsed)?,
         parsed,
     };
-    let done = runtime.block_on(dispatch(&context));
+    let done = match context.parsed.command.path {
+        ["backup", command] => backup::run(&context, &runtime, command),
+        _ => runtime.block_on(dispatch(&context)),
+    };
     done.map_err(|failure| {
         let is_of_certificate = context.identity.is_none() && context.has_certificate();
         if is_of_certificate

@@ -66,6 +66,14 @@ pub(super) async fn save(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Asks a member for its snapshot.
+pub(super) async fn request(client: &Client) -> Result<client::Stream, Failure> {
+    let mut stream = client.stream("/etcdserverpb.Maintenance/Snapshot", &[]).await?;
+    stream.send(&pb::SnapshotRequest {})?;
+    stream.finish()?;
+    Ok(stream)
+}
+
 /// Writes the stream to `part` and syncs the file. Returns the storage version in the response.
 async fn fetch(client: &Client, part: &Path, endpoint: &str) -> Result<String, Failure> {
     let start = Instant::now();
@@ -88,9 +96,7 @@ async fn fetch(client: &Client, part: &Path, endpoint: &str) -> Result<String, F
     let shown = json!(part.display().to_string());
     log::json_info("created temporary db file", &[("path", shown)]);
     log::json_info("fetching snapshot", &[("endpoint", json!(endpoint))]);
-    let mut stream = client.stream("/etcdserverpb.Maintenance/Snapshot", &[]).await?;
-    stream.send(&pb::SnapshotRequest {})?;
-    stream.finish()?;
+    let mut stream = request(client).await?;
     let (mut size, mut version) = (0u64, String::new());
     let mut progress = Progress::of_bytes("saving", 0);
     while let Some(answer) = stream.next().await? {

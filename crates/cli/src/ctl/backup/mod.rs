@@ -1,0 +1,238 @@
+//! The commands `backup …`. They read and write the target themselves; only `now` and `get --put` need a cluster.
+//!
+//! Calls of a target block, so these commands run outside of the runtime and enter it for each request to a member.
+
+mod files;
+mod keys;
+mod now;
+
+use std::cell::RefCell;
+use std::path::PathBuf;
+
+use backup::age::Identity;
+use backup::{Archive, Catalog, Entry, Error, Location, Snapshot};
+use serde_json::Value;
+use tokio::runtime::Runtime;
+
+use super::Context;
+use super::print::Format;
+use crate::flags::{Flag, Kind, flag, text_flag};
+use crate::progress::Progress;
+use crate::{EXIT_ERROR, Failure, json, table};
+
+pub(super) use files::{DELETE, EXPORT, KEYGEN, LIST, PRUNE, VERIFY};
+pub(super) use keys::{FIND, GET};
+pub(super) use now::NOW;
+
+/// The work is done, but the backup is not verified.
+const EXIT_UNVERIFIED: u8 = 4;
+
+/// A larger difference between the clocks of two machines causes a warning.
+const CLOCK_SECONDS_MAX: i64 = 300;
+
+const TARGET: Flag = text_flag(
+    "backup-target",
+    "URL of the directory or bucket (default: ETCD_BACKUP_TARGET)",
+);
+const CLUSTER_ID: Flag = text_flag("cluster-id", "the cluster, if the target has backups of several");
+const IDENTITY: Flag = text_flag("identity", "file with the private key of encrypted backups");
+const WORK_DIR: Flag = text_flag(
+    "backup-work-dir",
+    "directory for a temporary copy of the data (default: ETCD_BACKUP_WORK_DIR, or TMPDIR)",
+);
+const FROM: Flag = flag("from", Kind::Text, "latest", "ID or name of the backup");
+
+pub(super) fn run(context: &Context, runtime: &Runtime, command: &str) -> Result<(), Failure> {
+    if [Format::Fields, Format::Protobuf].contains(&context.printer.format) {
+        return Err(Failure::bad_args(
+            "the formats of backup commands are simple, table and json",
+        ));
+    }
+    let open = || Backups::open(context);
+    match (command, context.args()) {
+        ("now", []) => now::now(context, runtime),
+        ("keygen", [file]) => files::keygen(context, file),
+        ("list", []) => files::list(&open()?),
+        ("verify", [] | [_]) => files::verify(&open()?),
+        ("prune", []) => files::prune(&open()?),
+        ("delete", [wanted]) => files::delete(&open()?, wanted),
+        ("export", [file]) => files::export(&open()?, file),
+        ("get", [key] | [key, _]) => keys::get(&open()?, runtime, key),
+        ("find", [key] | [key, _]) => keys::find(&open()?, key),
+        _ => Err(Failure::bad_args(format!(
+            "usage: backup {command} {}",
+            context.parsed.command.usage
+        ))),
+    }
+}
+
+/// The backups of the cluster that the flags select.
+struct Backups<'a> {
+    context: &'a Context,
+    archive: Archive,
+    catalog: Catalog,
+}
+
+impl Backups<'_> {
+    fn open(context: &Context) -> Result<Backups<'_>, Failure> {
+        let location = location(context)?;
+        let all = location.clusters()?;
+        let cluster_id = match (context.parsed.text(CLUSTER_ID.name), all.as_slice()) {
+            (_, []) => {
+                let text = format!("{} has no backups", location.url);
+                return Err(failed(text).with_tip("check the URL, or make one with 'backup now'"));
+            }
+            ("", [only]) => Some(*only),
+            (given, _) => u64::from_str_radix(given, 16).ok().filter(|id| all.contains(id)),
+        };
+        let Some(cluster_id) = cluster_id else {
+            let mut text = format!("choose one of the clusters in {}:", location.url);
+            for cluster_id in all {
+                let catalog = Archive {
+                    location: location.clone(),
+                    cluster_id,
+                }
+                .catalog()?;
+                let newest = catalog
+                    .complete()
+                    .next_back()
+                    .map(|(entry, _)| backup::format_time(entry.id.time));
+                text += &format!(
+                    "\n  --cluster-id={cluster_id:016x}   newest backup: {}",
+                    newest.as_deref().unwrap_or("none")
+                );
+            }
+            return Err(failed(text));
+        };
+        let archive = Archive { location, cluster_id };
+        let catalog = archive.catalog()?;
+        if let Some(entry) = catalog
+            .entries
+            .last()
+            .filter(|entry| entry.id.time > backup::now() + CLOCK_SECONDS_MAX)
+        {
+            eprintln!(
+                "The backup {} is dated in the future, so 'latest' may not have the newest data. Check the clocks.",
+                entry.id.short()
+            );
+        }
+        Ok(Backups {
+            context,
+            archive,
+            catalog,
+        })
+    }
+
+    /// Downloads and checks a backup.
+    fn fetch(&self, entry: &Entry, identities: &[Identity]) -> Result<Snapshot, Error> {
+        self.archive
+            .fetch(entry, identities, &work_dir(self.context), &progress())
+    }
+
+    /// Downloads a backup whose data the command uses, and warns if it is not verified.
+    fn fetch_for_use(&self, entry: &Entry, identities: &[Identity]) -> Result<Snapshot, Failure> {
+        if let Some(manifest) = entry.manifest().filter(|manifest| !manifest.comparison.verified) {
+            eprintln!(
+                "The backup {} is not verified: {}",
+                entry.id.short(),
+                manifest.comparison.problems()
+            );
+        }
+        Ok(self.fetch(entry, identities)?)
+    }
+
+    fn identities(&self) -> Result<Vec<Identity>, Error> {
+        match self.context.parsed.text(IDENTITY.name) {
+            "" => Ok(Vec::new()),
+            path => Identity::read_file(path),
+        }
+    }
+}
+
+/// The value of a flag that the server has as well, or else of the server's variable.
+fn setting(context: &Context, flag: &str) -> String {
+    match context.parsed.text(flag) {
+        "" => std::env::var(format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))).unwrap_or_default(),
+        given => given.to_owned(),
+    }
+}
+
+fn location(context: &Context) -> Result<Location, Failure> {
+    match setting(context, TARGET.name).as_str() {
+        "" => Err(Failure::bad_args("no target is given")
+            .with_tip("set --backup-target or ETCD_BACKUP_TARGET, for example to file:///var/backups/etcd")),
+        url => Ok(Location::open(url)?),
+    }
+}
+
+fn work_dir(context: &Context) -> PathBuf {
+    match setting(context, WORK_DIR.name).as_str() {
+        "" => std::env::temp_dir(),
+        dir => dir.into(),
+    }
+}
+
+/// Shows the progress of one step after another.
+fn progress() -> impl Fn(&'static str, u64, u64) {
+    let current = RefCell::new(("", Progress::of_bytes("", 0)));
+    move |step, bytes, total| {
+        let mut current = current.borrow_mut();
+        if current.0 != step {
+            *current = (step, Progress::of_bytes(step, total));
+        }
+        current.1.add(bytes);
+    }
+}
+
+/// Prints a result as JSON or as text.
+fn print(context: &Context, value: &Value, text: &str) {
+    match context.printer.format {
+        Format::Json => say!("{}", json::line(value)),
+        _ => say!("{text}"),
+    }
+}
+
+/// Prints rows, each of which has its JSON and its cells.
+fn print_rows(context: &Context, head: &[&str], rows: Vec<(Value, Vec<String>)>) {
+    let (values, mut rows): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
+    if context.printer.format == Format::Table {
+        return say!("{}", table::render(head, &rows));
+    }
+    rows.insert(0, head.iter().map(|name| name.to_uppercase()).collect());
+    let width = |column: usize| {
+        rows.iter()
+            .map(|row| row[column].chars().count())
+            .max()
+            .unwrap_or(0)
+    };
+    let widths: Vec<usize> = (0..head.len()).map(width).collect();
+    let line = |row: &Vec<String>| {
+        let cells = row
+            .iter()
+            .zip(&widths)
+            .map(|(cell, width)| cell.clone() + &" ".repeat(width + 2 - cell.chars().count()));
+        cells.collect::<String>().trim_end().to_owned()
+    };
+    print(
+        context,
+        &Value::Array(values),
+        &rows.iter().map(line).collect::<Vec<_>>().join("\n"),
+    );
+}
+
+fn failed(text: impl ToString) -> Failure {
+    Failure::new(EXIT_ERROR, text.to_string())
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        failed(&error).with_tip(match error {
+            _ if error.cause() == "denied" => {
+                "check the credentials and their permissions: see docs/backup.md"
+            }
+            Error::WorkDir { .. } => "--backup-work-dir selects another directory",
+            Error::Damaged { .. } => "'backup verify --all' shows which backups are intact",
+            _ => "",
+        })
+    }
+}

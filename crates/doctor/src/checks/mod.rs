@@ -1,6 +1,7 @@
 //! The checks. Each returns its findings, or `None` if it lacks facts.
 
 mod certificates;
+mod backup;
 mod disk;
 mod machine;
 mod members;
@@ -73,6 +74,11 @@ pub const CHECKS: &[Check] = &[
     safety::CLIENT_ACCESS,
     safety::PEER_ACCESS,
     safety::BACKUP,
+    backup::OLD,
+    backup::FAILING,
+    backup::UNVERIFIED,
+    backup::DAMAGED,
+    backup::PLAIN,
     space::COMPACTION,
     space::FRAGMENTED,
     usage::FAILED_CALLS,

@@ -64,6 +64,9 @@ pub(super) const BACKUP: Check = Check {
     name: "backup",
     about: "Whether a snapshot was saved since the members started. A warning if they have run for more than a day.",
     run: |cluster| {
+        if super::backup::is_scheduled(cluster) {
+            return Some(Vec::new());
+        }
         if cluster.measured().count() < cluster.members.len() {
             return None;
         }
@@ -85,8 +88,8 @@ pub(super) const BACKUP: Check = Check {
                     (youngest / DAY).floor()
                 );
                 vec![Finding::new(Severity::Warning, "", text).run(
-                    "etcdctl snapshot save backup.db",
-                    "with one endpoint. docs/backup.md has a line for cron",
+                    "etcdctl backup now --backup-target=file:///var/backups/etcd",
+                    "saves one. Members with ETCD_BACKUP_TARGET do it by themselves: see docs/backup.md",
                 )]
             }
             false => Vec::new(),

@@ -162,6 +162,27 @@ fn preflight(cluster: &mut Cluster) -> &mut Preflight {
     cluster.preflight.as_mut().unwrap()
 }
 
+/// Gives m2 hourly backups. The newest one and the newest verified one have these ages in hours.
+fn with_backups(cluster: &mut Cluster, ages: [f64; 2], more: &str) {
+    let [last, verified] = ages.map(|hours| (super::now().floor() - hours * 3600.0).max(0.0));
+    cluster.members[1].metrics = window(&format!(
+        "mainstay_backup_interval_seconds 3600\nmainstay_backup_last_timestamp_seconds {last}\n\
+         mainstay_backup_last_verified_timestamp_seconds {verified}\n{more}"
+    ));
+}
+
+#[test]
+fn scheduled_backups_replace_saved_snapshots() {
+    let mut cluster = healthy();
+    let no_snapshot = r#"grpc_server_handled_total{grpc_code="OK",grpc_method="Snapshot"} 0"#;
+    cluster
+        .members
+        .iter_mut()
+        .for_each(|member| member.metrics = window(no_snapshot));
+    with_backups(&mut cluster, [1.5; 2], no_snapshot);
+    assert_eq!(examine(&cluster).findings, []);
+}
+
 type Change = fn(&mut Cluster);
 
 /// For each check a problem, the severity, and words of the text.
@@ -201,6 +222,28 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     }),
     ("elections", Severity::Warning, "changed 60 times", |c| {
         c.members[1].metrics = window("etcd_server_leader_changes_seen_total 60");
+    }),
+    ("backup-old", Severity::Warning, "for 3 h", |c| {
+        with_backups(c, [3.0; 2], "")
+    }),
+    ("backup-old", Severity::Error, "for 48 h", |c| {
+        with_backups(c, [f64::INFINITY; 2], "")
+    }),
+    ("backup-unverified", Severity::Warning, "not verified", |c| {
+        with_backups(c, [0.0, 1.0], "")
+    }),
+    ("backup-failing", Severity::Warning, "refuses", |c| {
+        with_backups(c, [0.0; 2], r#"mainstay_backup_failing{cause="denied"} 1"#)
+    }),
+    ("backup-damaged", Severity::Warning, "2 of the", |c| {
+        with_backups(c, [0.0; 2], "mainstay_backup_damaged 2")
+    }),
+    ("backup-plain", Severity::Note, "not encrypted", |c| {
+        with_backups(
+            c,
+            [0.0; 2],
+            r#"mainstay_backup_info{encrypted="false",kind="bucket"} 1"#,
+        )
     }),
     ("versions", Severity::Note, "m1 runs 3.6.9", |c| {
         status(c, 0).version = "3.6.9".into()

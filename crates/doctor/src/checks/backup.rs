@@ -1,0 +1,152 @@
+//! Scheduled backups, by the metrics of the members that have `--backup-target`. Never reads the target.
+
+use super::{Check, each, now};
+use crate::facts::Cluster;
+use crate::finding::{Finding, Severity};
+use crate::metrics::value_of;
+
+const INTERVAL: &str = "mainstay_backup_interval_seconds";
+const LAST: &str = "mainstay_backup_last_timestamp_seconds";
+
+pub(super) const FAILING: Check = Check {
+    name: "backup-failing",
+    about: "Whether the last attempt of a member to make or prune backups has failed.",
+    run: |cluster| {
+        each(cluster.measured(), |(member, metrics)| {
+            let (labels, _) = metrics.after.samples("mainstay_backup_failing").first()?;
+            let cause = match value_of(labels, "cause")? {
+                "denied" => "the target refuses its credentials, or a permission is missing",
+                "read-back" => "the target does not return the bytes that it has received",
+                "work-dir" => "it cannot write its local copy; free some space, or set --backup-work-dir",
+                "data" => "its data file cannot be copied",
+                _ => "the target is unreachable, full or failing",
+            };
+            let text = format!("The backups of {} fail: {cause}.", member.label());
+            Some(with_log_search(Finding::new(
+                Severity::Warning,
+                &member.name,
+                text,
+            )))
+        })
+    },
+};
+
+pub(super) const OLD: Check = Check {
+    name: "backup-old",
+    about: "The age of the newest backup. A warning after two intervals of --backup-interval, an error after four.",
+    run: |cluster| {
+        once(cluster, || {
+            let (interval, last) = (highest(cluster, INTERVAL)?, highest(cluster, LAST)?);
+            let scheduled = cluster
+                .measured()
+                .filter(|(_, metrics)| metrics.now(INTERVAL).is_some());
+            let age = match last > 0.0 {
+                true => now() - last,
+                false => scheduled
+                    .filter_map(|(_, metrics)| super::usage::uptime(metrics))
+                    .reduce(f64::max)?,
+            };
+            let severity = Severity::above(age / interval, [2.0, 2.0, 4.0])?;
+            let text = format!(
+                "No backup was saved for {}, and one is due every {}.",
+                span(age),
+                span(interval)
+            );
+            Some(with_log_search(Finding::new(severity, "", text)).run(
+                "etcdctl backup now",
+                "with the ETCD_BACKUP_ variables of the members",
+            ))
+        })
+    },
+};
+
+pub(super) const UNVERIFIED: Check = Check {
+    name: "backup-unverified",
+    about: "Whether a quorum has confirmed the hash of the newest backup.",
+    run: |cluster| {
+        once(cluster, || {
+            let verified = highest(cluster, "mainstay_backup_last_verified_timestamp_seconds")?;
+            let text = "The newest backup is not verified, so its data may differ from that of the cluster.";
+            (verified < highest(cluster, LAST)?).then(|| {
+                Finding::new(Severity::Warning, "", text)
+                    .run("etcdctl backup list", "shows the reason")
+                    .run("etcdctl doctor --compare-data", "finds a member with other data")
+            })
+        })
+    },
+};
+
+pub(super) const DAMAGED: Check = Check {
+    name: "backup-damaged",
+    about: "Whether a backup has an invalid manifest, or a snapshot that is missing or has another size.",
+    run: |cluster| {
+        once(cluster, || {
+            let count = highest(cluster, "mainstay_backup_damaged").filter(|count| *count > 0.0)?;
+            Some(
+                Finding::new(
+                    Severity::Warning,
+                    "",
+                    format!("{count} of the backups cannot be restored."),
+                )
+                .run("etcdctl backup verify --all", "names the damage")
+                .run(
+                    "etcdctl backup delete ID",
+                    "for each damaged one. The members notice it within an hour",
+                ),
+            )
+        })
+    },
+};
+
+pub(super) const PLAIN: Check = Check {
+    name: "backup-plain",
+    about: "Whether backups are sent to a bucket without encryption.",
+    run: |cluster| {
+        once(cluster, || {
+            let mut settings = cluster
+                .measured()
+                .flat_map(|(_, metrics)| metrics.after.samples("mainstay_backup_info"));
+            settings.find(|(labels, _)| {
+                value_of(labels, "kind") == Some("bucket") && value_of(labels, "encrypted") == Some("false")
+            })?;
+            let text = "Backups are not encrypted, so each reader of the bucket can read all keys.";
+            Some(Finding::new(Severity::Note, "", text).run(
+                "etcdctl backup keygen backup.key",
+                "then set ETCD_BACKUP_ENCRYPT_TO on all members",
+            ))
+        })
+    },
+};
+
+/// Whether any member makes scheduled backups.
+pub(super) fn is_scheduled(cluster: &Cluster) -> bool {
+    highest(cluster, INTERVAL).is_some()
+}
+
+/// Runs a check that has one result for the cluster. `None` if no metrics are known.
+fn once(cluster: &Cluster, check: impl Fn() -> Option<Finding>) -> Option<Vec<Finding>> {
+    each(cluster.measured().take(1), |_| check())
+}
+
+/// The highest value among the members. Only the member that has made a backup knows of it at once.
+fn highest(cluster: &Cluster, metric: &str) -> Option<f64> {
+    cluster
+        .measured()
+        .filter_map(|(_, metrics)| metrics.now(metric))
+        .reduce(f64::max)
+}
+
+fn with_log_search(finding: Finding) -> Finding {
+    finding.run(
+        "journalctl -u etcd --grep 'backup failed'",
+        "on the member's machine, shows the error",
+    )
+}
+
+fn span(seconds: f64) -> String {
+    match seconds {
+        ..120.0 => format!("{seconds:.0} s"),
+        ..7200.0 => format!("{:.0} min", seconds / 60.0),
+        _ => format!("{:.0} h", seconds / 3600.0),
+    }
+}

@@ -1,6 +1,7 @@
 //! The harness of the black-box tests. It starts the built binary and etcd on the same data directories, stops them in
 //! different ways, and sends requests with the interop tool. Tests see only what clients and operators see.
 
+pub mod bucket;
 pub mod checking_client;
 pub mod cluster;
 pub mod differences;
@@ -23,6 +24,8 @@ pub struct Harness {
     pub peers: PathBuf,
     /// Whether the tests run in their long form: `cargo xtask interop --all`.
     pub is_long: bool,
+    /// Further environment variables of servers.
+    pub env: Vec<(&'static str, String)>,
 }
 
 impl Harness {
@@ -38,6 +41,7 @@ impl Harness {
             mainstay: path("MAINSTAY_BIN"),
             peers: path("MAINSTAY_PEERS"),
             is_long: std::env::var("MAINSTAY_INTEROP").is_ok_and(|form| form == "all"),
+            env: Vec::new(),
         }
     }
 
@@ -419,6 +423,7 @@ impl Member {
             .arg(format!("--initial-cluster=default={peer}"))
             .args(flags)
             .stdout(file.try_clone().expect("a log file"))
+            .envs(harness.env.clone())
             .stderr(file)
             .spawn()
             .unwrap_or_else(|error| panic!("{command:?}: {error}"));

@@ -1,0 +1,323 @@
+//! Scheduled backups and the backup commands, with directories, with a bucket that fails, and next to real etcd.
+
+use std::process::Command;
+use std::{fs, thread};
+
+use conformance::bucket::{Bucket, Fault};
+use conformance::cluster::Cluster;
+use conformance::{Harness, Member, Program, Stop, eventually, http, run};
+use serde_json::Value;
+
+const OURS: Program = Program::Mainstay("3.7");
+const SAVED: &str = "saved a verified backup";
+/// No second period begins during a test.
+const ONCE: &str = "--backup-interval=36500d";
+const TOKEN: &str = "secret-token";
+
+/// Programs whose environment has a target and credentials.
+fn with_target(url: &str) -> Harness {
+    let env = [
+        ("ETCD_BACKUP_TARGET", url),
+        ("AWS_ACCESS_KEY_ID", "id"),
+        ("AWS_SECRET_ACCESS_KEY", TOKEN),
+        ("AWS_SESSION_TOKEN", TOKEN),
+    ];
+    Harness {
+        env: env.map(|(name, value)| (name, value.to_owned())).into(),
+        ..Harness::find()
+    }
+}
+
+/// Runs `mainstay LINE` in the directory of a member, and checks its exit code. Returns its output, and its errors if it
+/// fails.
+#[track_caller]
+fn tool(harness: &Harness, member: &Member, line: &str, code: i32) -> String {
+    let mut command = Command::new(&harness.mainstay);
+    command
+        .args(line.split(' '))
+        .envs(harness.env.clone())
+        .env("ETCDCTL_ENDPOINTS", member.endpoint());
+    let output = command.current_dir(&member.dir).output().expect("it runs");
+    let [out, errors] =
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    assert_eq!(output.status.code(), Some(code), "{line}: {out}{errors}");
+    if code == 0 { out } else { out + &errors }
+}
+
+fn json(text: &str) -> Value {
+    serde_json::from_str(text).expect("JSON")
+}
+
+fn metrics(member: &Member) -> String {
+    http(
+        member.client_port(),
+        "GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n",
+    )
+    .expect("the metrics")
+}
+
+fn hash(harness: &Harness, member: &Member) -> Value {
+    json(&member.ctl(harness, &["endpoint", "hashkv", "-w", "json"]))[0]["HashKV"]["hash"].clone()
+}
+
+/// Waits for a verified backup with the present data of a member.
+fn wait_for_current(harness: &Harness, member: &Member, bucket: &Bucket) {
+    let hash = hash(harness, member);
+    eventually("a backup has the newest data", || {
+        let manifest: Value = serde_json::from_slice(&bucket.objects(".json").pop()?).ok()?;
+        (manifest["content"]["hash"] == hash && manifest["comparison"]["verified"] == true).then_some(())
+    });
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn etcd_restores_the_newest_file_of_a_mixed_cluster() {
+    thread::scope(|scope| {
+        for line in ["3.5", "3.6", "3.7"] {
+            scope.spawn(move || restore_with_etcd(line));
+        }
+    });
+}
+
+fn restore_with_etcd(line: &'static str) {
+    let bucket = Bucket::start();
+    let mut harness = with_target(&bucket.url());
+    harness.env.push(("ETCD_BACKUP_INTERVAL", "1s".to_owned()));
+    // With two voters, each verified backup needs the hash of etcd.
+    let programs = [Program::Etcd(line), Program::Mainstay(line)];
+    let cluster = Cluster::start(&harness, &format!("backup-{line}"), &programs, &[]);
+    for key in ["a", "a", "b"] {
+        cluster.put(0, key);
+    }
+    cluster.ctl(0, &["compaction", "4", "--physical"]);
+    wait_for_current(&harness, &cluster.members[0], &bucket);
+
+    let restored = Member::new(&format!("backup-restored-{line}"));
+    let file = restored.dir.join("newest.db");
+    fs::write(&file, bucket.objects(".db").pop().expect("a snapshot")).expect("a file");
+    let (peer, data) = (restored.peer(), restored.data());
+    let args = format!(
+        "snapshot restore {} --data-dir={} --initial-cluster=default={peer} --initial-advertise-peer-urls={peer}",
+        file.display(),
+        data.display()
+    );
+    let (done, text) = run(
+        &harness.etcd_program(line, "etcdutl"),
+        &args.split(' ').collect::<Vec<_>>(),
+    );
+    assert!(done, "{text}");
+    let _server = restored.start(&harness, Program::Etcd(line), &[]);
+    assert_eq!(hash(&harness, &restored), hash(&harness, &cluster.members[0]));
+    assert!(tool(&harness, &restored, "backup now", 0).contains("Verified"));
+    assert_eq!(
+        tool(&harness, &restored, "backup list", 1)
+            .matches("--cluster-id=")
+            .count(),
+        2
+    );
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn backups_continue_without_the_member_that_made_them() {
+    let bucket = Bucket::start();
+    let harness = with_target(&bucket.url());
+    let mut cluster = Cluster::start(&harness, "backup-turns", &[OURS; 3], &[]);
+    let first = eventually("the target alone enables backups", || {
+        (0..3).find(|at| cluster.server(*at).log().contains(SAVED))
+    });
+    let oldest = bucket.objects(".json").remove(0);
+    let [second, third] = [1, 2].map(|step| (first + step) % 3);
+    tool(&harness, &cluster.members[second], "backup now --name=kept", 0);
+
+    cluster.flags = [
+        "--backup-interval=1s",
+        "--backup-retention=0",
+        "--backup-keep=none",
+    ]
+    .map(String::from)
+    .into();
+    cluster.restart(second, Stop::Term);
+    cluster.stop(first, Stop::Kill);
+    cluster.put(second, "a");
+    wait_for_current(&harness, &cluster.members[second], &bucket);
+    eventually("the oldest backup is pruned", || {
+        (!bucket.objects(".json").contains(&oldest)).then_some(())
+    });
+
+    cluster.stop(second, Stop::Kill);
+    let check = |line, code| tool(&harness, &cluster.members[third], line, code);
+    assert!(check("backup now --name=alone", 4).contains("no quorum"));
+    check("backup verify alone", 4);
+    assert!(check("backup prune", 0).contains("last-verified"));
+    check("backup verify kept", 0);
+    check("backup delete kept", 0);
+    check("backup verify kept", 1);
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn no_fault_of_the_target_passes_for_a_success() {
+    let faults = [
+        (("GET", "bucket", Fault::Status(403)), "denied", "cannot list"),
+        (("GET", "bucket", Fault::LongToken), "target", "too long"),
+        (("PUT", ".db", Fault::Status(403)), "denied", "cannot write"),
+        (("GET", ".db", Fault::Status(403)), "denied", "cannot read"),
+        (("PUT", ".db", Fault::Status(500)), "target", "cannot write"),
+        (("PUT", ".json", Fault::Status(503)), "target", "cannot write"),
+        (("PUT", ".db", Fault::Cut), "target", "cannot write"),
+        (("GET", ".db", Fault::Cut), "target", "cannot read"),
+        (("PUT", ".db", Fault::Discard), "read-back", "is missing"),
+        (("PUT", ".json", Fault::Discard), "read-back", "is missing"),
+        (("PUT", ".db", Fault::Alter), "read-back", "SHA-256"),
+        (("PUT", ".db", Fault::Shorten), "read-back", "SHA-256"),
+        (("PUT", ".json", Fault::Alter), "read-back", "other bytes"),
+    ];
+    thread::scope(|scope| {
+        for (number, (fault, cause, words)) in faults.into_iter().enumerate() {
+            scope.spawn(move || {
+                let (bucket, member) = (Bucket::start(), Member::new(&format!("backup-fault-{number}")));
+                let harness = with_target(&bucket.url());
+                bucket.fail(Some(fault));
+                let server = member.start(&harness, OURS, &["--backup-interval=1s"]);
+                let error = tool(&harness, &member, "backup now", 1);
+                assert!(
+                    error.contains(words) && !error.contains(TOKEN),
+                    "{fault:?}: {error}"
+                );
+                eventually(words, || server.log().contains(words).then_some(()));
+                let findings = tool(&harness, &member, "ctl doctor -w json", 7);
+                assert!(
+                    findings.contains("backup-failing") && findings.contains("backup-old"),
+                    "{findings}"
+                );
+                let (page, log) = (metrics(&member), server.log());
+                assert!(
+                    page.contains(&format!("mainstay_backup_failing{{cause=\"{cause}\"}} 1")),
+                    "{fault:?}: {log}"
+                );
+                assert!(page.contains("mainstay_backup_last_timestamp_seconds 0"));
+                assert!(!log.contains("saved a") && !log.contains(TOKEN), "{log}");
+
+                bucket.fail(None);
+                eventually("the failure ends", || {
+                    (!metrics(&member).contains("mainstay_backup_failing")).then_some(())
+                });
+                tool(&harness, &member, "backup verify --all", 0);
+            });
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_stalled_upload_holds_no_pages_and_does_not_delay_the_stop() {
+    let bucket = Bucket::start();
+    let (plain, harness) = (Harness::find(), with_target(&bucket.url()));
+    let mut cluster = Cluster::start(&plain, "backup-stall", &[OURS], &[ONCE]);
+    // This is enough for a multipart upload.
+    for _ in 0..17 {
+        assert!(cluster.try_ctl(0, &["put", "a"], &"x".repeat(1 << 20)).0);
+    }
+    tool(&harness, &cluster.members[0], "backup now", 0);
+    bucket.fail(Some(("PUT", ".db", Fault::Stall)));
+    cluster.harness = &harness;
+    cluster.restart(0, Stop::Term);
+    eventually("the upload begins", || bucket.is_stalled().then_some(()));
+    cluster.put(0, "a");
+    cluster.ctl(0, &["compaction", "19", "--physical"]);
+    cluster.ctl(0, &["defrag", "--command-timeout=60s"]);
+    let status = json(&cluster.ctl(0, &["endpoint", "status", "-w", "json"]));
+    assert!(
+        status[0]["Status"]["dbSize"].as_u64().expect("a size") < 1 << 20,
+        "{status}"
+    );
+    cluster.end();
+    assert_eq!(bucket.objects(".json").len(), 1);
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn deleted_keys_come_back_from_encrypted_backups() {
+    let member = Member::new("backup-keys");
+    let target = member.dir.join("target").display().to_string();
+    let harness = with_target(&target);
+    let check = |line: &str, code| tool(&harness, &member, line, code);
+    let encrypt = format!("--backup-encrypt-to={}", check("backup keygen key", 0).trim());
+    check("backup keygen key", 1);
+    check("backup keygen other", 0);
+    let server = member.start(&harness, OURS, &[&encrypt, ONCE]);
+    eventually(SAVED, || server.log().contains(SAVED).then_some(()));
+    assert!(check("backup now", 1).contains("is encrypted"));
+    for lines in [
+        ["put app/a secret-a", "put app/b secret-b", "put apq 1", "put z 1"],
+        [
+            "del ap --prefix",
+            "put app/b newer",
+            "put z 2",
+            "compaction 8 --physical",
+        ],
+    ] {
+        for line in lines {
+            check(&format!("ctl {line}"), 0);
+        }
+        check(&format!("backup now {encrypt}"), 0);
+    }
+    assert_eq!(
+        run("grep".as_ref(), &["-r", "secret-a", &target]),
+        (false, String::new())
+    );
+    for line in ["get z", "get z --identity=other", "find z", "export plain.db"] {
+        assert!(check(&format!("backup {line}"), 1).contains("is encrypted"));
+    }
+    check("backup verify", 4);
+    check("backup verify --all --identity=key", 0);
+    check("backup export plain.db --identity=key", 0);
+    check("utl snapshot restore plain.db --data-dir=restored", 0);
+
+    let found = json(&check(
+        "backup find app/ --prefix --deleted --identity=key -w json",
+        0,
+    ));
+    let get = format!(
+        "backup get app/ --prefix --identity=key --rev={} --put",
+        found[0]["readable_at"]
+    );
+    let keys = || check("ctl get a --from-key", 0).replace('\n', " ");
+    check(&get, 0);
+    assert_eq!(keys(), "app/b newer z 2 ");
+    check(&format!("{get} --yes"), 0);
+    assert_eq!(keys(), "app/a secret-a app/b newer z 2 ");
+
+    // The period has its backup, so a restart makes no other one.
+    server.stop(Stop::Kill);
+    let _server = member.start(&harness, OURS, &[&encrypt, ONCE]);
+    eventually("the member lists the target", || {
+        (!metrics(&member).contains("last_timestamp_seconds 0")).then_some(())
+    });
+    assert_eq!(
+        check("backup verify --all --identity=key", 0)
+            .matches("verified")
+            .count(),
+        3
+    );
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn wrong_settings_stop_the_start_and_are_not_logged() {
+    let member = Member::new("backup-settings");
+    for (target, flag) in [
+        ("s3://user:SECRET@bucket", ONCE),
+        ("s3://bucket", "--backup-encrypt-to=AGE-SECRET-KEY-1"),
+        ("s3://bucket", "--backup-interval=6"),
+    ] {
+        let mut server = member.spawn(&with_target(target), OURS, &[flag]);
+        assert_eq!(server.wait().code(), Some(1));
+        let log = server.log();
+        assert!(
+            log.contains("invalid --backup-") && !log.contains("SECRET"),
+            "{log}"
+        );
+    }
+}

@@ -140,3 +140,21 @@ groups:
         annotations:
           summary: The member {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors.
           action: New connections will be refused soon. Look for clients that leave connections open, or raise LimitNOFILE.
+
+      - alert: EtcdBackupOld
+        expr: >
+          time() - max by (job) (mainstay_backup_last_verified_timestamp_seconds{job="etcd"})
+          > 2 * max by (job) (mainstay_backup_interval_seconds{job="etcd"})
+        for: 30m
+        labels: {severity: critical}
+        annotations:
+          summary: The cluster has saved no verified backup for two intervals.
+          action: Run "etcdctl doctor" and "mainstay backup list".
+
+      - alert: EtcdBackupFailing
+        expr: mainstay_backup_failing{job="etcd"} == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: The backups of {{ $labels.instance }} fail, with the cause "{{ $labels.cause }}".
+          action: Look for "backup failed" in its server log.

@@ -9,6 +9,7 @@ use std::io::Read;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::{peers, root, run, target};
@@ -330,6 +331,7 @@ pub struct Server {
     /// The client URL.
     pub url: String,
     peer_url: String,
+    log_path: PathBuf,
     /// The port that serves `/health` without TLS.
     health: u16,
 }
@@ -354,7 +356,8 @@ impl Server {
     ) -> Result<Server, String> {
         let client = url(free_port()?, protection);
         let health = free_port()?;
-        let log = fs::File::create(dir.join("log")).map_err(|error| error.to_string())?;
+        let log_path = dir.join("log");
+        let log = fs::File::create(&log_path).map_err(|error| error.to_string())?;
         command
             .arg(format!("--data-dir={}", dir.join("data").display()))
             .args([
@@ -381,6 +384,7 @@ impl Server {
             child,
             url: client,
             peer_url: peer.to_string(),
+            log_path,
             health,
         })
     }
@@ -389,7 +393,8 @@ impl Server {
         let deadline = Instant::now() + Duration::from_secs(60);
         while Instant::now() < deadline {
             if let Ok(Some(status)) = self.child.try_wait() {
-                return Err(format!("the server stopped: {status}"));
+                let log = fs::read_to_string(&self.log_path).unwrap_or_default();
+                return Err(format!("the server stopped: {status}\n{log}"));
             }
             if healthy(self.health) {
                 return Ok(());
@@ -495,12 +500,13 @@ fn url(port: u16, protection: Protection) -> String {
     format!("{scheme}://127.0.0.1:{port}")
 }
 
+/// A free port that no earlier call has returned. It is below the ports that the kernel gives to outgoing connections.
 fn free_port() -> Result<u16, String> {
-    let listener = TcpListener::bind("127.0.0.1:0").map_err(|error| error.to_string())?;
-    listener
-        .local_addr()
-        .map(|address| address.port())
-        .map_err(|error| error.to_string())
+    static NEXT: AtomicU16 = AtomicU16::new(7000);
+    std::iter::repeat_with(|| NEXT.fetch_add(1, Ordering::Relaxed))
+        .take_while(|port| *port < 10_000)
+        .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
+        .ok_or_else(|| "no port from 7000 to 9999 is left".to_string())
 }
 
 /// Whether `/health` reports success, which includes a linearizable read.

@@ -1,7 +1,7 @@
 //! The checks. Each returns its findings, or `None` if it lacks facts.
 
-mod certificates;
 mod backup;
+mod certificates;
 mod disk;
 mod machine;
 mod members;

@@ -18,6 +18,13 @@ const EXAMPLES: &str = "  mainstay                          Serve localhost:2379
 'mainstay server --help' lists the flags of the server. They also work without the word 'server'.
 Under the names etcd, etcdctl and etcdutl, as links, the program is the tool of that name.";
 
+/// The commands of `ctl` that also work without that word, with their descriptions.
+const SHORTCUTS: [(&str, &str); 3] = [
+    ("doctor", "Finds problems of a cluster, and says what to do"),
+    ("backup", "Makes, checks and reads backups"),
+    ("member", "Lists, adds and replaces members"),
+];
+
 fn main() -> ExitCode {
     // Invalid Unicode is replaced by U+FFFD.
     let args: Vec<String> = std::env::args_os()
@@ -31,14 +38,12 @@ fn main() -> ExitCode {
         ("etcdutl", _) => cli::utl(name, rest),
         ("etcd", _) => serve(program, rest),
         (_, Some("ctl")) => cli::ctl("mainstay ctl", &rest[1..]),
-        (_, Some("doctor")) => cli::ctl("mainstay ctl", rest),
+        (_, Some(word)) if SHORTCUTS.iter().any(|(name, _)| *name == word) => cli::ctl("mainstay ctl", rest),
         (_, Some("utl")) => cli::utl("mainstay utl", &rest[1..]),
-        (_, Some("backup")) => cli::ctl("mainstay ctl", rest),
         (_, Some("server")) => {
             dev::end_with_parent();
             serve(program, &rest[1..])
         }
-        (_, Some("member")) => cli::ctl("mainstay ctl", rest),
         (_, Some("gateway" | "grpc-proxy")) => serve(program, rest),
         (_, Some("version" | "-v" | "-V")) => serve(program, &["--version".to_string()]),
         (_, Some("completion")) if rest.len() == 2 && !rest[1].starts_with('-') => {
@@ -69,25 +74,19 @@ fn serve(program: &str, args: &[String]) -> ExitCode {
 /// All parts of the program, for help and completion.
 fn parts() -> Command {
     let [ctl, utl] = cli::commands();
-    let globals = ctl.get_arguments().filter(|flag| flag.is_global_set()).cloned();
-    let doctor = ctl
-        .find_subcommand("doctor")
-        .cloned()
-        .map(|doctor| doctor.args(globals));
-    let backup = ctl.find_subcommand("backup").cloned();
+    let shortcuts = SHORTCUTS.map(|(name, about)| {
+        let globals = ctl.get_arguments().filter(|flag| flag.is_global_set()).cloned();
+        let command = ctl.find_subcommand(name).expect("a shortcut is a command of ctl");
+        command.clone().about(about).args(globals)
+    });
     let styles = Styles::styled();
     let heading = styles.get_header();
-    let member = ctl.find_subcommand("member").cloned();
-    let member =
-        member.map(|member| member.about("Lists, adds and replaces members: short for 'ctl member'"));
     Command::new("mainstay")
         .about("An etcd-compatible store: the server, its client and its offline tool")
         .after_help(format!("{heading}Examples:{heading:#}\n{EXAMPLES}"))
         .subcommands([config::command(), ctl, utl])
-        .subcommands(doctor)
-        .subcommands(backup.map(|command| command.about("Makes, checks and reads backups")))
+        .subcommands(shortcuts)
         .subcommands([tcp_proxy::command(), grpc_proxy::command(), dev::command()])
-        .subcommands(member)
         .subcommand(
             Command::new("completion")
                 .about("Prints a script by which a shell completes all this")

@@ -352,6 +352,24 @@ fn a_read_of_pages_on_disk_runs_in_a_job() {
 }
 
 #[test]
+fn a_queued_read_is_skipped_after_its_client_has_given_up() {
+    let mut rig = Rig::new();
+    for i in 0..1000 {
+        rig.put(&format!("k{i:03}"), "v");
+    }
+    rig.commit();
+    rig.disk.set_cold(true);
+    rig.hold_jobs = true;
+    assert_eq!(rig.call(1, Method::Range, &all()), Outcome::Pending);
+    rig.front.cancel(Token(1));
+    // A failed read of the data file would stop the member.
+    rig.disk.fail_reads(Path::new("/d/db"), 0..u64::MAX).unwrap();
+    rig.hold_jobs = false;
+    rig.drain();
+    assert_eq!(rig.jobs_run, 1);
+}
+
+#[test]
 fn a_large_range_is_read_in_a_job() {
     let mut rig = Rig::new();
     rig.apply(|txn| {

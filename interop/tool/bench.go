@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -14,6 +15,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc/metadata"
@@ -304,7 +306,9 @@ func (b *bencher) measure(s scenario, total, offset int64) ([]time.Duration, err
 	var latencies []time.Duration
 	for {
 		start := time.Now()
-		if err := s.one(b, context.Background(), b.clients[0], int64(len(latencies))); err != nil {
+		// A request that times out counts with the time that it has waited.
+		err := s.one(b, context.Background(), b.clients[0], int64(len(latencies)))
+		if err != nil && !errors.Is(err, rpctypes.ErrTimeout) {
 			return nil, err
 		}
 		latencies = append(latencies, time.Since(start))

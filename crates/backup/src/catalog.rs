@@ -8,6 +8,8 @@ use crate::schedule::DAY;
 
 /// After this time, a snapshot without a manifest is no longer taken for a running upload.
 const UNFINISHED_SECONDS_MAX: i64 = DAY;
+/// Of two backups within this time, the later one may come from a member that is a little behind.
+const OVERLAP_SECONDS_MAX: i64 = 300;
 
 /// The backups of one cluster.
 #[derive(Debug, Default)]
@@ -67,12 +69,42 @@ impl Catalog {
             .find_map(|(_, manifest)| manifest.policy.as_ref())
     }
 
+    /// The backups after which the revision went back. A cluster that loses all its data and starts again keeps its ID,
+    /// so its empty backups follow the good ones.
+    fn before_resets(&self) -> impl Iterator<Item = BackupId> {
+        let ids = || self.complete().map(|(entry, _)| entry.id);
+        ids().zip(ids().skip(1)).filter_map(|(before, after)| {
+            let may_overlap =
+                after.time - before.time <= OVERLAP_SECONDS_MAX && after.revision > before.revision / 2;
+            (after.revision < before.revision && !may_overlap).then_some(before)
+        })
+    }
+
+    /// Refuses a backup without encryption after an encrypted one, unless `--backup-encrypt-to` is `none`. The keys in a
+    /// manifest cannot be used, because an attacker with access to the target could put a key there.
+    pub fn check_encryption(&self, encrypt_to: &str) -> Result<(), Error> {
+        let newest = self.complete().next_back();
+        if encrypt_to.is_empty() && newest.is_some_and(|(_, newest)| !newest.recipients.is_empty()) {
+            let text = "the latest backup in this target is encrypted, and this one would not be; \
+                        set --backup-encrypt-to to your public key, or to none";
+            return Err(Error::Settings(text.to_owned()));
+        }
+        Ok(())
+    }
+
     /// Finds a backup by its name, by its ID in the short or the long form, or as `latest`. The latest backup may be a
     /// damaged one: a command must not fall back to older data without the operator's knowledge.
     ///
     /// # Errors
-    /// Unless exactly one backup matches.
+    /// Unless exactly one backup matches. `latest` is also refused if the revision went back between two backups.
     pub fn select(&self, wanted: &str) -> Result<&Entry, Error> {
+        if let ("latest", Some(before)) = (wanted, self.before_resets().last()) {
+            return Err(Error::Settings(format!(
+                "the revision went back after the backup {0}, so later backups may lack its data; name a backup of \
+                 'backup list', or run 'backup delete {0}' if the old data is no longer needed",
+                before.short()
+            )));
+        }
         let is_wanted = |entry: &&Entry| match wanted {
             "latest" => !matches!(entry.state, State::Unfinished),
             _ => entry.name() == Some(wanted) || entry.id.short() == wanted || entry.id.to_string() == wanted,
@@ -99,13 +131,18 @@ impl Catalog {
         };
         let candidates: Vec<Candidate> = self.complete().map(candidate).collect();
         let mut reasons = policy.reasons(&candidates, now).into_iter();
+        let before_resets: Vec<BackupId> = self.before_resets().collect();
         let is_replaced = |time| {
             candidates
                 .iter()
                 .any(|other| other.is_verified && other.time > time)
         };
         let reasons = self.entries.iter().map(|entry| match entry.state {
-            State::Complete(_) => reasons.next().expect("each complete backup is a candidate"),
+            State::Complete(_) => {
+                let mut reasons = reasons.next().expect("each complete backup is a candidate");
+                reasons.extend(before_resets.contains(&entry.id).then_some("before-reset"));
+                reasons
+            }
             State::Unfinished
                 if now - entry.id.time > UNFINISHED_SECONDS_MAX && is_replaced(entry.id.time) =>
             {

@@ -276,6 +276,19 @@ fn each_damage_is_found_and_named() {
 }
 
 #[test]
+fn backups_of_a_cluster_that_lost_its_data_do_not_replace_the_last_good_one() {
+    let mut fixture = Fixture::new(&["a=1 b=2 c=3"]);
+    fixture.back_up(DAY, &[]);
+    fixture.stores = Fixture::new(&["x=1"]).stores;
+    fixture.back_up(2 * DAY, &[]);
+    let catalog = fixture.archive.catalog().unwrap();
+    let plan = catalog.plan(&Policy::parse("0", "none").unwrap(), 3 * DAY);
+    assert_eq!(plan[0].1, ["before-reset"]);
+    let refusal = catalog.select("latest").unwrap_err().to_string();
+    assert!(refusal.contains(&plan[0].0.id.short()), "{refusal}");
+}
+
+#[test]
 fn pruning_keeps_foreign_damaged_and_new_unfinished_files() {
     let fixture = Fixture::new(&["a=1"]);
     let [expired, abandoned, running, intact, damaged] =

@@ -34,6 +34,7 @@ pub struct Settings {
     location: Location,
     schedule: Schedule,
     options: StoreOptions,
+    encrypt_to: String,
     prunes: bool,
     work_dir: PathBuf,
 }
@@ -58,6 +59,7 @@ impl Settings {
                 recipients: Recipient::parse_list(&given.encrypt_to)?,
                 policy: Some(Policy::parse(&given.retention, &given.keep)?),
             },
+            encrypt_to: given.encrypt_to.clone(),
             prunes: given.prune,
             work_dir: match given.work_dir.as_str() {
                 "" => config.data_dir.join("member"),
@@ -174,6 +176,7 @@ impl Worker {
             if !has_turn {
                 return Ok(false);
             }
+            catalog.check_encryption(&self.settings.encrypt_to)?;
             self.back_up()?;
             self.must_prune = self.settings.prunes;
             catalog = self.list()?;

@@ -52,18 +52,7 @@ pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     if let Some(name) = name.filter(|name| catalog.select(name).is_ok()) {
         return Err(failed(format!("the backup {name} exists")).with_tip("choose another name"));
     }
-    // The keys in a manifest are not used, because an attacker with access to the target could put a key there.
-    if encrypt_to.is_empty()
-        && catalog
-            .complete()
-            .next_back()
-            .is_some_and(|(_, newest)| !newest.recipients.is_empty())
-    {
-        return Err(
-            failed("the latest backup in this target is encrypted, and this one would not be")
-                .with_tip("set --backup-encrypt-to to your public key, or to none"),
-        );
-    }
+    catalog.check_encryption(&encrypt_to)?;
     let options = StoreOptions {
         member: remote.source.name.clone(),
         name: name.map(str::to_owned),

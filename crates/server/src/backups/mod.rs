@@ -18,6 +18,7 @@ use serving::sync::lock;
 use crate::metrics::backups::Status;
 use source::Source;
 
+const THREAD_NAME: &str = "backup";
 /// How often the thread looks at the clock and at the cluster.
 const TICK: Duration = Duration::from_millis(250);
 /// How often it lists the target between backups, to find lost files.
@@ -88,6 +89,9 @@ impl Settings {
             is_encrypted,
             ..Status::default()
         }));
+        if self.location.is_bucket() {
+            survive_panics_of_object_store(log.clone(), status.clone());
+        }
         let worker = Worker {
             archive: Archive {
                 location: self.location.clone(),
@@ -104,10 +108,33 @@ impl Settings {
             must_prune: false,
         };
         thread::Builder::new()
-            .name("backup".to_owned())
+            .name(THREAD_NAME.to_owned())
             .spawn(move || worker.run())?;
         Ok(status)
     }
+}
+
+/// `object_store` panics on a malformed token or URL, also on one that a credential service has sent. A panic ends the
+/// process, and the same cause would end all members. So the backup thread reports the failure and stops forever, before
+/// the panic takes effect. It holds no lock or page of the member while it uses the target.
+fn survive_panics_of_object_store(log: Log, status: Arc<Mutex<Status>>) {
+    let previous = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        let is_of_library = panic
+            .location()
+            .is_some_and(|at| at.file().contains("object_store"));
+        if !is_of_library || thread::current().name() != Some(THREAD_NAME) {
+            return previous(panic);
+        }
+        let text = "a token or URL for the bucket is malformed; check the variables and token files of the cloud for line \
+                    breaks and missing schemes, and restart this member";
+        let error = Error::Settings(text.to_owned());
+        lock(&status).failed(&error);
+        log.error("backup failed").error(error).emit();
+        loop {
+            thread::park();
+        }
+    }));
 }
 
 struct Worker {

@@ -196,12 +196,14 @@ impl Replacement {
             old: found.map(|member| member.id),
             peer_urls,
         };
+        // A typing error must not leave a single voter.
+        let may_remove = resumes || cluster.voters().count() > 2;
         let resumes = resumes || cluster.voters().count().is_multiple_of(2);
         match (found, replacement.successor(cluster)) {
             (None, None) if !resumes => Err(format!(
                 "no member has the name or ID {old:?}; see 'etcdctl member list', or add --resume if an earlier run has removed it"
             )),
-            (Some(_), Some(new)) if !new.is_learner && !resumes => Err(format!(
+            (Some(_), Some(new)) if !(new.is_learner || resumes && may_remove) => Err(format!(
                 "{new} has these peer URLs and votes already; correct --peer-urls, or add --resume if an earlier run has added it"
             )),
             _ => Ok(replacement),

@@ -154,7 +154,7 @@ fn a_replacement_continues_from_each_state() {
         ("p q r x", "x", "Remove(3)"),
         ("p q r@x r", "x", "Remove(4)"),
         ("r x p q", "x", "TransferLeadership(3)"),
-        ("r x", "x", "TransferLeadership(2)"),
+        ("r x", "x", "Refuse --resume"),
         // The old member stops during the move.
         ("p q r:d @x:ln", "x", "Wait has not started"),
         ("p q r:d x:l", "x", "Remove(3)"),
@@ -171,6 +171,11 @@ fn a_replacement_continues_from_each_state() {
             expected,
         );
     }
+    check(
+        "r x",
+        &first_step(&cluster("r x"), "r", "x", true),
+        "TransferLeadership(2)",
+    );
 }
 
 #[test]
@@ -198,7 +203,7 @@ fn replace_safely(members: &str, old: &str) -> bool {
     let mut now = cluster(members);
     let voters = now.voters().count();
     for _ in 0..5 {
-        match first_step(&now, old, "x", voters.is_multiple_of(2)) {
+        match first_step(&now, old, "x", voters == 1 || voters.is_multiple_of(2)) {
             Step::Change(Change::Add(_)) => now.members.push(Member {
                 id: 9,
                 ..cluster("x:l").members.remove(0)

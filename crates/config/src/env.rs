@@ -55,7 +55,9 @@ pub fn apply(
     for (name, value) in env {
         let known = used.contains(name) || KNOWN.contains(&name.as_str());
         if name.starts_with("ETCD_") && !known {
-            let variable = format!("{name}={value}");
+            // An operator may guess a name such as ETCD_JOIN_PASSWORD.
+            let may_be_secret = name.starts_with("ETCD_JOIN") || name.starts_with("ETCD_BACKUP");
+            let variable = format!("{name}={}", if may_be_secret { HIDDEN } else { value });
             notices.push(
                 Notice::warn("unrecognized environment variable").with("environment-variable", &variable),
             );

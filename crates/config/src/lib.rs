@@ -39,10 +39,10 @@ use value::Value;
 /// Replaces a password in the server log.
 pub const HIDDEN: &str = "********";
 
-/// Whether the server log hides the value of a flag. Two flags of backups take no secret, but they are logged before a
-/// URL with a password or a private key is refused.
+/// Whether the server log hides the value of a flag. Some of these flags take no secret, but an operator may add a
+/// password or a private key by mistake.
 pub fn is_hidden(flag: &str) -> bool {
-    ["password", "backup-target", "backup-encrypt-to"]
+    ["password", "join-user", "backup-target", "backup-encrypt-to"]
         .iter()
         .any(|name| flag.ends_with(name))
 }

@@ -332,3 +332,13 @@ fn a_machine_is_examined_before_the_start_and_after_the_stop() {
     fs::write(member.db(), [7; 20_000]).expect("written");
     assert_eq!(found(&[&offline]), "7: files");
 }
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn endpoints_of_two_clusters_are_an_error() {
+    let harness = Harness::find();
+    let members = ["doctor-split-1", "doctor-split-2"].map(Member::new);
+    let _servers = members.each_ref().map(|member| member.start(&harness, OURS, &[]));
+    let endpoints = members.each_ref().map(Member::endpoint).join(",");
+    assert_eq!(doctor(&harness, &["--endpoints", &endpoints]), (1, Value::Null));
+}

@@ -57,6 +57,7 @@ pub(crate) fn private_keys(config: &Config) -> impl Iterator<Item = &str> {
     sides
         .flat_map(|info| [info.key_file.as_str(), &info.client_key_file])
         .chain(of_tokens)
+        .chain([config.join.key.as_str(), &config.join.password_file])
 }
 
 /// Reads the certificate files for clients and for peers.

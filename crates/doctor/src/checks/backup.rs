@@ -18,6 +18,7 @@ pub(super) const FAILING: Check = Check {
                 "denied" => "the target refuses its credentials, or a permission is missing",
                 "read-back" => "the target does not return the bytes that it has received",
                 "work-dir" => "it cannot write its local copy; free some space, or set --backup-work-dir",
+                "settings" => "a setting is missing or malformed",
                 "data" => "its data file cannot be copied",
                 _ => "the target is unreachable, full or failing",
             };

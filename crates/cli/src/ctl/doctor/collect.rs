@@ -1,16 +1,19 @@
 //! Collects the facts about a running cluster. Changes nothing.
 
+use std::collections::BTreeMap;
+
 use api::error::{AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY};
 use api::etcdserverpb as pb;
 use doctor::{Cluster, Hash, Member};
 use futures_util::future::join_all;
 
 use super::pages;
-use crate::Failure;
 use crate::ctl::{Context, decode, login_timed_out, within};
+use crate::{EXIT_ERROR, Failure};
 
 /// Returns the facts. If they come from the HTTP pages alone, also returns why requests have failed.
 pub(super) async fn cluster(context: &Context) -> Result<(Cluster, Option<Failure>), Failure> {
+    refuse_several_clusters(context).await?;
     let failure = match examine(context).await {
         Ok(cluster) => return Ok((cluster, None)),
         Err(failure) if failure.text == AUTH_FAILED.message => return Err(failure),
@@ -33,6 +36,27 @@ pub(super) async fn cluster(context: &Context) -> Result<(Cluster, Option<Failur
         Some(cluster) => Ok((cluster, Some(failure))),
         None => Err(failure),
     }
+}
+
+/// A report about one of them would hide that a cluster has split, as it does after restores with different settings.
+async fn refuse_several_clusters(context: &Context) -> Result<(), Failure> {
+    if context.endpoints.len() < 2 {
+        return Ok(());
+    }
+    let cluster_of = async |endpoint: &String| {
+        let status = context.ask_at(endpoint, "Maintenance/Status", &pb::StatusRequest {});
+        let status: pb::StatusResponse = decode(&within(context.timeout(), status).await.ok()?).ok()?;
+        // A member without a leader accepts no writes. The report names it if it has the data of another cluster.
+        (status.leader != 0).then_some((status.header?.cluster_id, endpoint.clone()))
+    };
+    let found = join_all(context.endpoints.iter().map(cluster_of)).await;
+    let mut clusters: BTreeMap<u64, String> = found.into_iter().flatten().collect();
+    let (Some((_, one)), Some((_, other))) = (clusters.pop_first(), clusters.pop_first()) else {
+        return Ok(());
+    };
+    let text = format!("{one} and {other} belong to different clusters, and each has a leader");
+    let tip = "if they should be one cluster, stop the clients, and restore all members with the same --initial-cluster";
+    Err(Failure::new(EXIT_ERROR, text).with_tip(tip))
 }
 
 /// Collects the facts about all members.

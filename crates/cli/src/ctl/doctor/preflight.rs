@@ -34,11 +34,12 @@ pub(super) async fn collect(context: &Context) -> Result<Cluster, Failure> {
         .wal_dir
         .clone()
         .unwrap_or_else(|| config.data_dir.join("member/wal"));
-    // A member with a WAL ignores `--initial-cluster`.
+    // A member with a WAL or with `--join` ignores `--initial-cluster`.
     let is_new = !wal::exists(&*disk::RealDisk::shared(), &wal_dir).unwrap_or(false);
-    let listed = initial_cluster(if is_new { &config.initial_cluster } else { "" })?;
+    let is_listed = is_new && !config.join.is_asked_for();
+    let listed = initial_cluster(if is_listed { &config.initial_cluster } else { "" })?;
     let mut found = Preflight {
-        joins: config.initial_cluster_state != "new",
+        joins: config.initial_cluster_state != "new" || config.join.is_asked_for(),
         contradictions: contradictions(&config, &listed),
         unusable_urls: try_listeners(&config),
         ..Preflight::default()

@@ -321,3 +321,20 @@ fn wrong_settings_stop_the_start_and_are_not_logged() {
         );
     }
 }
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_malformed_credential_url_fails_the_backup_and_not_the_member() {
+    let member = Member::new("backup-malformed");
+    let mut harness = with_target("s3://bucket?endpoint=http://127.0.0.1:1");
+    harness.env.retain(|(name, _)| !name.starts_with("AWS_"));
+    harness
+        .env
+        .push(("AWS_METADATA_ENDPOINT", "127.0.0.1:1".to_owned()));
+    let server = member.start(&harness, OURS, &[ONCE]);
+    eventually("the failure", || {
+        server.log().contains("backup failed").then_some(())
+    });
+    assert!(metrics(&member).contains("mainstay_backup_failing{"));
+    member.ctl(&harness, &["put", "a", "b"]);
+}

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use http2::{Connection, Event, Limits};
 use serving::limits::{HEADERS_MAX, STREAMS_MAX};
 use serving::pings::Strikes;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::Sleep;
 
 use super::admit::ConnectionPolicy;
@@ -32,6 +32,8 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long the last write may take before the connection is closed.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most bytes that are read and dropped after it. A client that only receives sends far fewer.
+const LAST_READ_BYTES_MAX: u64 = 64 << 10;
 
 /// Serves one connection until it ends.
 pub async fn serve<S>(front: Rc<Front>, socket: S, policy: ConnectionPolicy)
@@ -148,7 +150,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Task<S> {
         poll_fn(|cx| poll_flush(&mut self.connection, &mut self.socket, cx)).await?;
         self.socket.shutdown().await?;
         // A frame that reaches a closed socket resets it, and the kernel then drops the responses that it still holds.
-        tokio::io::copy(&mut self.socket, &mut tokio::io::sink())
+        tokio::io::copy(&mut self.socket.take(LAST_READ_BYTES_MAX), &mut tokio::io::sink())
             .await
             .map(drop)
     }

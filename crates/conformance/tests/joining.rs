@@ -63,6 +63,38 @@ fn mainstay_and_etcd_join_each_others_clusters() {
     }
 }
 
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_forwarded_promotion_needs_and_carries_the_token_of_root() {
+    let harness = Harness::find();
+    for programs in [[ETCD, MAINSTAY, MAINSTAY], [MAINSTAY, ETCD, MAINSTAY]] {
+        let flags = ["--bcrypt-cost=4", "--strict-reconfig-check=false"];
+        let mut cluster = Cluster::start(&harness, "promotion-token", &programs, &flags);
+        cluster.make_leader(0);
+        cluster.replace(2, 0, MAINSTAY, &["--learner"]);
+        eventually("the learner serves", || cluster.status(2));
+        let learner = u64::from_str_radix(&cluster.id(2), 16).expect("an ID");
+        cluster.ctl(0, &["user", "add", "root:secret"]);
+        cluster.ctl(0, &["auth", "enable"]);
+
+        let port = cluster
+            .peer(0)
+            .rsplit(':')
+            .next()
+            .and_then(|port| port.parse().ok());
+        for header in ["", "Authorization: guess.1\r\n"] {
+            let request = format!(
+                "POST /members/promote/{learner} HTTP/1.1\r\nHost: m0\r\n{header}Connection: close\r\n\r\n"
+            );
+            let response = conformance::http(port.expect("a port"), &request).expect("a response");
+            assert!(response.starts_with("HTTP/1.1 500"), "{programs:?}: {response}");
+        }
+        cluster.client_flags.push("--user=root:secret".to_owned());
+        cluster.promote_learner(1);
+        cluster.end();
+    }
+}
+
 /// A third member starts with wrong settings next to a cluster of two.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]

@@ -34,6 +34,8 @@ pub(super) struct PendingRequest {
     pub(super) until: Instant,
     /// The user of a client that renews a lease.
     pub(super) caller: Caller,
+    /// The token of a client that promotes a learner.
+    pub(super) auth_token: Option<String>,
 }
 
 impl PendingRequest {
@@ -189,9 +191,14 @@ impl ApplyStage {
         if to == raft::NONE {
             return self.leader_requests.leader.push(pending);
         }
-        let (id, request) = (pending.id, pending.request);
+        let (id, request, auth_token) = (pending.id, pending.request, pending.auth_token.clone());
         self.leader_requests.forwarded.insert(id, (pending, to));
-        router.to_peer(ToPeer::LeaderRequest { to, id, request });
+        router.to_peer(ToPeer::LeaderRequest {
+            to,
+            id,
+            request,
+            auth_token,
+        });
     }
 
     fn confirm_leadership(&mut self, pending: PendingRequest, router: &dyn Router) {

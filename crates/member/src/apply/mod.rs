@@ -435,6 +435,7 @@ impl ApplyStage {
                 request,
                 origin,
                 caller,
+                auth_token,
             } => {
                 let pending = PendingRequest {
                     id,
@@ -442,6 +443,7 @@ impl ApplyStage {
                     origin,
                     until: self.now + self.config.request_timeout(),
                     caller,
+                    auth_token,
                 };
                 self.take_leader_request(pending, router);
             }

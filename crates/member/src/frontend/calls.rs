@@ -299,6 +299,7 @@ impl Frontend {
             },
             origin: Origin::Client,
             caller: Caller::default(),
+            auth_token: None,
         });
         Ok(Outcome::Pending)
     }

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use api::clock::Instant;
 use api::error::{self, Status};
 use api::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListResponse, MemberPromoteRequest,
@@ -20,6 +19,14 @@ use crate::shared::{self, ClusterInfo};
 
 /// A member counts as healthy after it has been connected for this long (etcd: server.go, HealthInterval).
 const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A promotion whose result is not known yet.
+#[derive(Clone, Debug)]
+pub(super) struct Promotion {
+    learner: u64,
+    origin: Origin,
+    auth_token: Option<String>,
+}
 
 /// The peer URLs of a new member in the form in which they are stored.
 pub(super) fn peer_urls(request: &MemberAddRequest) -> Result<Vec<String>, Status> {
@@ -148,8 +155,7 @@ impl Frontend {
 
     pub(super) fn member_promote(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
         let MemberPromoteRequest { id: learner } = decode(raw)?;
-        let deadline = self.consensus_deadline(context);
-        Ok(self.promote(token, learner, Origin::Client, deadline))
+        Ok(self.promote(token, learner, Origin::Client, context))
     }
 
     /// Asks the raft stage of this member first. It refuses if another member leads.
@@ -158,17 +164,18 @@ impl Frontend {
         token: Token,
         learner: u64,
         origin: Origin,
-        deadline: Option<(Instant, Status)>,
+        context: &Context,
     ) -> Outcome {
-        let id = self.ids.next_id();
-        self.wait_as(
-            id,
+        let credentials = context.credentials.as_deref();
+        let promotion = Promotion {
+            learner,
+            origin,
+            auth_token: credentials.and_then(|credentials| credentials.token.clone()),
+        };
+        let id = self.wait(
             token,
-            WaitFor::Promoted {
-                member: learner,
-                origin,
-            },
-            deadline,
+            WaitFor::Promoted(promotion),
+            self.consensus_deadline(context),
         );
         self.propose_promotion(id, learner);
         Outcome::Pending
@@ -188,20 +195,17 @@ impl Frontend {
 
     /// A promotion was applied or refused. If this member does not lead, the request is forwarded: only the leader
     /// knows how far the learner has caught up (etcd: server.go, PromoteMember).
-    pub(super) fn promotion_done(
-        &mut self,
-        id: u64,
-        member: u64,
-        origin: Origin,
-        result: Result<Bytes, Status>,
-    ) {
+    pub(super) fn promotion_done(&mut self, id: u64, promotion: Promotion, result: Result<Bytes, Status>) {
         match result {
-            Err(status) if status == error::NOT_LEADER && origin == Origin::Client => {
+            Err(status) if status == error::NOT_LEADER && promotion.origin == Origin::Client => {
                 self.to_apply.push(ApplyRequest::Leader {
                     id,
-                    request: LeaderRequest::Promote { member },
+                    request: LeaderRequest::Promote {
+                        member: promotion.learner,
+                    },
                     origin: Origin::Client,
                     caller: Caller::default(),
+                    auth_token: promotion.auth_token,
                 });
             }
             result => self.finish_as(id, result, true),
@@ -210,11 +214,10 @@ impl Frontend {
 
     /// The leader has answered a promotion.
     pub(super) fn promoted(&mut self, id: u64, result: Result<Vec<shared::MemberInfo>, Status>) {
-        let Some(WaitFor::Promoted { member, .. }) = self.waiting.get(&id).map(|waiting| &waiting.what)
-        else {
+        let Some(WaitFor::Promoted(promotion)) = self.waiting.get(&id).map(|waiting| &waiting.what) else {
             return;
         };
-        let member = *member;
+        let member = promotion.learner;
         match result {
             // This member has become the leader.
             Err(status) if status == error::NOT_LEADER => self.propose_promotion(id, member),

@@ -252,7 +252,7 @@ enum WaitFor {
     /// A [`FrontendEvent::Lease`] for another member.
     LeaseForPeer { lease: i64 },
     /// The promotion of a learner. For a client, the request is forwarded if another member leads.
-    Promoted { member: u64, origin: Origin },
+    Promoted(member_calls::Promotion),
     /// A [`FrontendEvent::Pinned`], to hash the file.
     PinnedForHash(Caller),
     /// A [`FrontendEvent::Pinned`], for a snapshot stream.
@@ -677,8 +677,8 @@ impl Frontend {
         let Some(waiting) = self.waiting.get(&id) else {
             return;
         };
-        if let WaitFor::Promoted { member, origin } = waiting.what {
-            return self.promotion_done(id, member, origin, result);
+        if let WaitFor::Promoted(promotion) = &waiting.what {
+            return self.promotion_done(id, promotion.clone(), result);
         }
         if let WaitFor::Granted(attempt) = &waiting.what {
             let attempt = attempt.clone();

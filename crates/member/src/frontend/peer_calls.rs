@@ -8,8 +8,11 @@ use bytes::Bytes;
 use prost::Message;
 use state::Caller;
 
+use super::identity::Identity;
 use super::linearizable::Read;
-use super::{ApplyRequest, Context, Frontend, LeaderRequest, LeaseInfo, Origin, Outcome, Token, WaitFor};
+use super::{
+    ApplyRequest, Context, Frontend, LeaderRequest, LeaseInfo, Method, Origin, Outcome, Token, WaitFor,
+};
 
 /// A request of another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +55,10 @@ impl Frontend {
             LeaderRequest::Renew { lease } => WaitFor::RenewedForPeer { lease },
             LeaderRequest::TimeToLive { lease, .. } => WaitFor::LeaseForPeer { lease },
             LeaderRequest::Promote { member } => {
-                return self.promote(token, member, Origin::Peer, deadline);
+                return match self.authorize_promotion(context) {
+                    Ok(()) => self.promote(token, member, Origin::Peer, context),
+                    Err(status) => Outcome::Done(Err(status)),
+                };
             }
         };
         let id = self.wait(token, what, deadline);
@@ -61,8 +67,18 @@ impl Frontend {
             request,
             origin: Origin::Peer,
             caller: Caller::default(),
+            auth_token: None,
         });
         Outcome::Pending
+    }
+
+    /// A forwarded promotion needs the token of a user with the root role (etcd: server.go, promoteMember).
+    fn authorize_promotion(&mut self, context: &Context) -> Result<(), Status> {
+        match self.identify(context, false)? {
+            Identity::Known(caller) => self.authorize(Method::MemberPromote, &Bytes::new(), &caller),
+            // The follower repeats its request.
+            Identity::GrantedAt(_) => Err(error::INVALID_AUTH_TOKEN),
+        }
     }
 
     pub(super) fn renewed_for_peer(&mut self, id: u64, lease: i64, result: Result<Option<i64>, Status>) {

@@ -473,6 +473,7 @@ impl Frontend {
             request: LeaderRequest::Renew { lease: request.id },
             origin: Origin::Client,
             caller: caller.unwrap_or_default(),
+            auth_token: None,
         });
     }
 

@@ -75,6 +75,8 @@ pub enum ApplyRequest {
         origin: Origin,
         /// The user of a client that renews a lease. The user must be allowed to write the keys of the lease.
         caller: Caller,
+        /// The token of a client that promotes a learner. The leader checks it again.
+        auth_token: Option<String>,
     },
     /// List all leases: [`FrontendEvent::Leases`].
     Leases {

@@ -20,6 +20,8 @@ pub enum ToPeer {
         id: u64,
         /// The request.
         request: LeaderRequest,
+        /// The token of a client that promotes a learner.
+        auth_token: Option<String>,
     },
     /// A request to a member for the hash of its store. [`crate::ToApply::PeerHash`] always follows.
     HashRequest {

@@ -269,6 +269,7 @@ impl Driver {
             request: LeaderRequest::Renew { lease },
             origin: Origin::Peer,
             caller: state::Caller::default(),
+            auth_token: None,
         })
     }
 

@@ -269,6 +269,7 @@ impl Trio {
             request: LeaderRequest::TimeToLive { lease, keys: false },
             origin: Origin::Peer,
             caller: state::Caller::default(),
+            auth_token: None,
         });
         self.settle();
         self.members[at].events.iter().find_map(|event| match event {

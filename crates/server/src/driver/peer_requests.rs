@@ -25,17 +25,20 @@ pub fn send_leader_request(
     leader: u64,
     id: u64,
     request: LeaderRequest,
+    auth_token: Option<String>,
     timeout: Duration,
 ) {
     let purpose = match request {
         LeaderRequest::Renew { .. } => Purpose::Renewal,
         LeaderRequest::TimeToLive { .. } | LeaderRequest::Promote { .. } => Purpose::ClientRequest,
     };
+    let mut headers = vec![("content-type".to_owned(), "application/protobuf".to_owned())];
+    headers.extend(auth_token.map(|token| ("authorization".to_owned(), token)));
     let call = Call {
         purpose,
         method: "POST",
         path: peer_codec::leader_request_path(request),
-        headers: vec![("content-type".to_owned(), "application/protobuf".to_owned())],
+        headers,
         body: peer_codec::leader_request_body(request),
         timeout,
     };

@@ -53,13 +53,22 @@ impl Router for Driver {
                 id: transfer.message.to,
                 arrived: false,
             }),
-            (ToPeer::LeaderRequest { to, id, request }, _) => {
+            (
+                ToPeer::LeaderRequest {
+                    to,
+                    id,
+                    request,
+                    auth_token,
+                },
+                _,
+            ) => {
                 if let Some(driver) = self.myself.upgrade() {
                     peer_requests::send_leader_request(
                         &driver,
                         to,
                         id,
                         request,
+                        auth_token,
                         self.options.request_timeout,
                     );
                 }

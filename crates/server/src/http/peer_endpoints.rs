@@ -14,7 +14,7 @@ use api::etcdserverpb::{
 use api::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use bytes::Bytes;
 use member::LeaderRequest;
-use member::frontend::{Context, PeerRequest};
+use member::frontend::{Context, Credentials, PeerRequest};
 use prost::Message;
 use transport::{HttpRequest, HttpResponse, Responder};
 
@@ -215,13 +215,17 @@ async fn promote(front: &Front, request: &HttpRequest) -> HttpResponse {
     let Ok(member) = id.parse::<u64>() else {
         return HttpResponse::error(404, &format!("member {id} not found in cluster"));
     };
-    match call::peer(
-        front,
-        PeerRequest::Leader(LeaderRequest::Promote { member }),
-        Context::default(),
-    )
-    .await
-    {
+    let token = request.header("authorization");
+    let credentials = Credentials {
+        token: token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token).to_owned()),
+        common_name: None,
+    };
+    let context = Context {
+        credentials: Some(credentials.into()),
+        ..Context::default()
+    };
+    let promotion = PeerRequest::Leader(LeaderRequest::Promote { member });
+    match call::peer(front, promotion, context).await {
         Ok(bytes) => {
             let members = MemberPromoteResponse::decode(bytes).unwrap_or_default().members;
             let members: Vec<member::MemberInfo> = members

@@ -47,6 +47,11 @@ pub fn apply(
                 );
                 target.give(value, given, notices);
             }
+            Err(_) if flag == "join" && text.contains('@') => {
+                failure = Some(format!(
+                    "a URL in {name} cannot have a password; set ETCD_JOIN_USER and ETCD_JOIN_PASSWORD_FILE"
+                ));
+            }
             Err(error) => {
                 failure = Some(format!("invalid value {} for {name}: {error}", quote(text)));
             }

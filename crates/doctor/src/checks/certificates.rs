@@ -53,7 +53,9 @@ fn expiring(member: &Member) -> Vec<Finding> {
         let text = format!("{subject} of {} {when}. {users} cannot connect without a valid one.", member.label());
         let finding = Finding::new(severity, &member.name, text);
         Some(match flag.ends_with("ca-file") {
-            true => finding.advise("Add a new authority to this file on all members and clients. Then replace the certificates that the old one has signed."),
+            true => finding
+                .run("systemctl cat etcd", format!("on its machine, to find the file of --{flag}"))
+                .advise("Add a new authority to this file on all members and clients. Then replace the certificates that the old one has signed."),
             false => finding
                 .run(format!("kubeadm certs renew {kubeadm}"), "on its machine, if kubeadm made the certificate. Then restart the pod")
                 .advise(format!("Otherwise replace the file of --{flag} and its key. The member reads them without a restart.")),

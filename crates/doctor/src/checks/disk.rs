@@ -71,9 +71,11 @@ fn slow<'a>(
         let (member, seconds, when) = timed?;
         let severity = Severity::above(seconds, limits)?;
         let text = text(&member.label(), &milliseconds(seconds), when);
-        Some(Finding::new(severity, &member.name, text).advise(
-            "Give the member a local SSD, or the WAL a disk of its own (--wal-dir). 'iostat -x 1' shows whether other programs use the disk.",
-        ))
+        Some(
+            Finding::new(severity, &member.name, text)
+                .run("iostat -x 1 10", "on its machine. It shows how busy the disk is")
+                .advise("Give the member a local SSD, or the WAL a disk of its own (--wal-dir)."),
+        )
     })
 }
 
@@ -113,7 +115,8 @@ pub(super) const OPEN_FILES: Check = Check {
                     member.label()
                 );
                 Finding::new(Severity::Warning, &member.name, text)
-                    .advise("Raise LimitNOFILE in its systemd unit, and look for clients that open a connection for each request.")
+                .run("ss -tn state established 'sport = :2379'", "on its machine, to see its clients")
+                .advise("Raise LimitNOFILE in its systemd unit, and look for clients that open a connection for each request.")
             })
         })
     },

@@ -161,6 +161,7 @@ pub(super) const SAME_HOST: Check = Check {
                 names.join(" and ")
             );
             Finding::new(Severity::Warning, "", text)
+                .run("etcdctl member replace --help", "explains how to move a member")
                 .advise("Give each voter its own machine. In Kubernetes, use podAntiAffinity.")
         });
         Some(findings.collect())

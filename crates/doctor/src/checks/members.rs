@@ -22,9 +22,11 @@ pub(super) const NO_LEADER: Check = Check {
             return Some(Vec::new());
         }
         let text = "There is no leader. Writes and linearizable reads fail.";
-        Some(vec![Finding::new(Severity::Error, "", text).advise(
+        Some(vec![Finding::new(Severity::Error, "", text)
+                .run("mainstay recover --plan", "on the machine of a member. It changes nothing, and says whether the cluster needs a recovery")
+                .advise(
             "More than half of the voters must run and reach each other on their peer URLs. The server log of each member names those that it cannot \
-             reach. If the others are lost, save a snapshot of the member with the highest RAFT APPLIED INDEX, and restore the cluster from it.",
+             reach.",
         )])
     },
 };
@@ -120,7 +122,8 @@ pub(super) const BEHIND: Check = Check {
             (behind > BEHIND_MAX).then(|| {
                 let text = format!("{} is {behind} entries behind. Serializable reads return old data there, and watches are late.", member.label());
                 Finding::new(Severity::Warning, &member.name, text)
-                    .advise("If it does not catch up, its disk, processor or network is too slow. Compare the findings about them.")
+                .run("etcdctl endpoint status --cluster -w table", "shows whether it catches up")
+                .advise("If it does not catch up, its disk, processor or network is too slow. Compare the findings about them.")
             })
         })
     },
@@ -203,7 +206,9 @@ pub(super) const ELECTIONS: Check = Check {
             let hours = uptime / 3600.0;
             (changes >= 4.0 && changes / hours > 1.0).then(|| {
                 let text = format!("The leader has changed {changes:.0} times in {hours:.1} hours. Writes wait about a second each time.");
-                Finding::new(Severity::Warning, &member.name, text).advise(
+                Finding::new(Severity::Warning, &member.name, text)
+                .run("journalctl -u etcd --grep 'leader|slow'", "on its machine, to see the times of the elections")
+                .advise(
                     "The usual reasons are slow disks, members without enough processor time, and a network that loses packets. If members are far \
                      apart, raise --heartbeat-interval and --election-timeout on all of them.",
                 )
@@ -240,7 +245,14 @@ pub(super) const VERSIONS: Check = Check {
                     "The members run different releases: {}. Features of the newer one are off.",
                     list.join(", ")
                 );
-                vec![Finding::new(Severity::Note, "", text).advise("Finish the upgrade, or the downgrade.")]
+                vec![
+                    Finding::new(Severity::Note, "", text)
+                        .run(
+                            "etcdctl endpoint status --cluster -w table",
+                            "shows the version of each member",
+                        )
+                        .advise("Finish the upgrade, or the downgrade."),
+                ]
             }
         })
     },
@@ -297,7 +309,11 @@ fn size(cluster: &Cluster, is_bad: impl Fn(usize) -> bool, text: &str, advice: &
         .filter(|member: &&Member| member.has_started())
         .count();
     Some(match voters > 0 && is_bad(voters) {
-        true => vec![Finding::new(Severity::Note, "", text).advise(advice)],
+        true => vec![
+            Finding::new(Severity::Note, "", text)
+                .run("etcdctl member list -w table", "shows the voters")
+                .advise(advice),
+        ],
         false => Vec::new(),
     })
 }

@@ -1,6 +1,6 @@
 //! The connections between members.
 
-use super::{Check, milliseconds};
+use super::{Check, milliseconds, quoted};
 use crate::facts::{Cluster, Member};
 use crate::finding::{Finding, Severity};
 use crate::metrics::{Window, value_of};
@@ -28,7 +28,9 @@ pub(super) const ROUND_TRIP: Check = Check {
                     to.label(),
                     milliseconds(took)
                 );
-                Finding::new(Severity::Warning, &from.name, text).advise(format!(
+                Finding::new(Severity::Warning, &from.name, text)
+                .run(format!("time curl {}", quoted(&version_url(to))), "repeats the measurement, with a new connection")
+                .advise(format!(
                     "If the distance is the reason, set --heartbeat-interval={:.0} and --election-timeout={:.0} on all members.",
                     took * 1000.0,
                     took * 10_000.0
@@ -57,7 +59,7 @@ pub(super) const UNSTEADY: Check = Check {
                     to.label()
                 );
                 Finding::new(Severity::Warning, &from.name, text).run(
-                    format!("curl {}/version", to.peer_urls.first().map_or("", String::as_str)),
+                    format!("curl {}", quoted(&version_url(to))),
                     format!("on the machine of {}", from.label()),
                 )
             })
@@ -79,4 +81,8 @@ fn pairs(
             .collect::<Vec<_>>()
     });
     Some(findings.collect())
+}
+
+fn version_url(member: &Member) -> String {
+    format!("{}/version", member.peer_urls.first().map_or("", String::as_str))
 }

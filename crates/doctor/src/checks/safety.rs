@@ -18,9 +18,11 @@ pub(super) const CLIENT_ACCESS: Check = Check {
                 member.label()
             );
             Some(
-                Finding::new(Severity::Warning, &member.name, text).advise(
-                    "Use TLS with --client-cert-auth, or turn on authentication: see docs/security.md.",
-                ),
+                Finding::new(Severity::Warning, &member.name, text)
+                    .run("systemctl cat etcd", "on its machine, to find its settings")
+                    .advise(
+                        "Use TLS with --client-cert-auth, or turn on authentication: see docs/security.md.",
+                    ),
             )
         })
     },
@@ -43,6 +45,7 @@ pub(super) const PEER_ACCESS: Check = Check {
             );
             Some(
                 Finding::new(Severity::Warning, &member.name, text)
+                    .run("systemctl cat etcd", "on its machine, to find its settings")
                     .advise("Use TLS with --peer-client-cert-auth: see docs/tls.md."),
             )
         })

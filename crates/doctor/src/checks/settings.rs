@@ -49,6 +49,7 @@ pub(super) const DIFFER: Check = Check {
                     "",
                     format!("--{flag} differs: {}. {cost}", list.join(", ")),
                 )
+                .run("systemctl cat etcd", "on each machine, to find the setting")
                 .advise("Set the same value on all members, and restart one after the other.")
             })
         });

@@ -118,7 +118,9 @@ pub(super) const QUOTA: Check = Check {
                     ),
                     false => finding,
                 };
-            Some(finding.advise("Delete keys that you do not need and compact, or raise --quota-backend-bytes (at most 8 GiB are usual)."))
+            Some(finding
+                .run("etcdctl get --prefix / --keys-only | cut -d/ -f2,3 | grep . | uniq -c | sort -rn | head", "counts the keys by prefix")
+                .advise("Delete keys that you do not need and compact, or raise --quota-backend-bytes (at most 8 GiB are usual)."))
         })
     },
 };
@@ -172,7 +174,9 @@ pub(super) const COMPACTION: Check = Check {
         let mut findings = each(known, |(member, kept, keys, age)| {
             (kept > 100_000.0 && kept > 2.0 * keys && age > 3600.0).then(|| {
                 let text = format!("There are {kept:.0} revisions of {keys:.0} keys, and no compaction for an hour. They fill the data file.");
-                Finding::new(Severity::Warning, &member.name, text).advise(
+                Finding::new(Severity::Warning, &member.name, text)
+                .run("systemctl cat etcd", "on its machine, to find its settings")
+                .advise(
                     "Set --auto-compaction-retention=1h on all members. In a Kubernetes cluster, the API server compacts every 5 minutes; check its \
                      --etcd-compaction-interval.",
                 )

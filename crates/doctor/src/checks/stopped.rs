@@ -9,6 +9,7 @@ pub(super) const SETTINGS: Check = Check {
     run: |cluster| {
         let findings = cluster.preflight.as_ref()?.contradictions.iter().map(|text| {
             Finding::new(Severity::Error, "", text)
+                .run("mainstay --help", "lists the flags")
                 .advise("Correct the settings. docs/three-machines.md has an example.")
         });
         Some(findings.collect())
@@ -51,6 +52,10 @@ pub(super) const NAMES: Check = Check {
                     Severity::Error,
                     "",
                     format!("The host of {url} has no address: {error}."),
+                )
+                .run(
+                    "cat /etc/hosts /etc/resolv.conf",
+                    "shows how this machine resolves names",
                 )
                 .advise("Correct the name, or add it to DNS or to /etc/hosts on all machines.")
             });
@@ -95,6 +100,7 @@ pub(super) const PEERS: Check = Check {
         };
         let findings = preflight.unreachable_peers.iter().map(|(url, error)| {
             Finding::new(severity, "", format!("The peer {url} does not respond: {error}."))
+                .run("systemctl status etcd", "on the machine of that member")
                 .advise("If that member runs, check the firewall and the peer certificates of both members.")
         });
         Some(findings.collect())
@@ -107,7 +113,12 @@ pub(super) const FILES: Check = Check {
     run: |cluster| {
         let files = cluster.files.as_ref()?;
         let problems = files.problems.iter().map(|text| {
-            Finding::new(Severity::Error, "", text).advise("Copy the directory before you repair it.")
+            Finding::new(Severity::Error, "", text)
+                .run(
+                    "etcdctl member replace --help",
+                    "explains the repair from the other members",
+                )
+                .advise("Copy the directory before you repair it.")
         });
         let notes = files
             .notes

@@ -485,7 +485,10 @@ fn each_problem_is_found() {
             .find(is_meant)
             .unwrap_or_else(|| panic!("{name}: {found:#?}"));
         assert_eq!(finding.severity, *severity, "{name}");
-        assert!(!finding.steps.is_empty(), "{name} has no next step");
+        assert!(
+            finding.steps.iter().any(|step| !step.command.is_empty()),
+            "{name} has no command"
+        );
     }
 }
 

@@ -46,6 +46,10 @@ pub(super) const FAILED_CALLS: Check = Check {
             );
             Some(
                 Finding::new(severity, &member.name, text)
+                    .run(
+                        "journalctl -u etcd --since=-1h --grep 'warn|error'",
+                        "on its machine",
+                    )
                     .advise("The server log has the reasons. Another finding may explain them."),
             )
         })
@@ -91,6 +95,10 @@ pub(super) const LEASES: Check = Check {
                 );
                 vec![
                     Finding::new(Severity::Warning, "", text)
+                        .run(
+                            "etcdctl lease list",
+                            "lists them. 'lease timetolive --keys' shows the keys of one",
+                        )
                         .advise("Clients should use one lease for many keys."),
                 ]
             }
@@ -112,7 +120,9 @@ pub(super) const WATCHERS: Check = Check {
                     "{} serves {watchers:.0} watches. Each write may have to reach all of them.",
                     member.label()
                 );
-                Finding::new(Severity::Note, &member.name, text).advise(
+                Finding::new(Severity::Note, &member.name, text)
+                .run("ss -tn state established 'sport = :2379'", "on its machine, to see its clients")
+                .advise(
                     "Spread the clients over all members, or let them share watches by 'etcd grpc-proxy'.",
                 )
             })
@@ -143,6 +153,7 @@ pub(super) const ONE_SIDED: Check = Check {
                 calls / all * 100.0
             );
             Finding::new(Severity::Note, &member.name, text)
+                .run("etcdctl member list", "shows the client URLs")
                 .advise("Give clients the URLs of all members, in different orders.")
         });
         Some(findings.collect())

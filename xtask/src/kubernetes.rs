@@ -47,7 +47,18 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
             target().join("release/mainstay")
         }
     };
-    run_tests(&etcd, quick, &rest)
+    run_tests(&etcd, quick, &rest)?;
+    if quick { Ok(()) } else { test_decoder() }
+}
+
+/// The long tests of the console's decoder: all kinds of the module k8s.io/api, and more random input.
+fn test_decoder() -> Result<(), String> {
+    let module = module_folder(&root().join("interop/kubernetes"), "k8s.io/api")?;
+    run(Command::new("cargo")
+        .args(["test", "--package", "values", "--", "--include-ignored"])
+        .env("KUBERNETES_API", module)
+        .env("VALUES_SEEDS", "50000")
+        .current_dir(root()))
 }
 
 /// Runs the tests against one program.

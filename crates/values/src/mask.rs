@@ -1,0 +1,371 @@
+//! Decides which parts of a value are secret. In doubt, a rule masks more. docs/console.md lists the rules.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+use crate::node::Node;
+use crate::{key, protobuf, text};
+
+/// The first bytes of a Kubernetes object in CBOR (RFC 8949, section 3.4.6).
+const CBOR_MAGIC: &[u8] = b"\xd9\xd9\xf7";
+/// The first bytes of gzip (RFC 1952).
+pub(crate) const GZIP_MAGIC: &[u8] = b"\x1f\x8b\x08";
+
+/// A name with one of these parts is that of a secret.
+const SECRET_WORDS: [&str; 11] = [
+    "password",
+    "passwd",
+    "passphrase",
+    "secret",
+    "token",
+    "privatekey",
+    "apikey",
+    "accesskey",
+    "clientkey",
+    "credential",
+    "authorization",
+];
+/// A name with one of these endings only describes a secret, such as `secretName`.
+const HARMLESS_ENDINGS: [&str; 8] = [
+    "name",
+    "namespace",
+    "ref",
+    "file",
+    "path",
+    "mode",
+    "ttl",
+    "seconds",
+];
+/// The fields with which a Kubernetes object refers to a secret. A reference has one of the first three.
+const REFERENCE_FIELDS: [&str; 10] = [
+    "name",
+    "secretName",
+    "path",
+    "namespace",
+    "key",
+    "items",
+    "optional",
+    "defaultMode",
+    "audience",
+    "expirationSeconds",
+];
+/// The only fields of a Secret and of its metadata that are shown.
+const PUBLIC_FIELDS: [&str; 14] = [
+    "apiVersion",
+    "kind",
+    "type",
+    "immutable",
+    "name",
+    "generateName",
+    "namespace",
+    "uid",
+    "generation",
+    "creationTimestamp",
+    "deletionTimestamp",
+    "finalizers",
+    "labels",
+    "ownerReferences",
+];
+
+/// The built-in rules for secrets, and those that the operator adds.
+#[derive(Clone, Debug, Default)]
+pub struct Mask {
+    prefixes: Vec<String>,
+    fields: Vec<String>,
+}
+
+impl Mask {
+    /// Also masks the whole values below `prefixes`, and the fields with these names. Case and punctuation of field
+    /// names do not count.
+    pub fn new(prefixes: &[String], fields: &[String]) -> Mask {
+        Mask {
+            prefixes: prefixes.to_vec(),
+            fields: fields
+                .iter()
+                .map(|name| letters(name))
+                .filter(|name| !name.is_empty())
+                .collect(),
+        }
+    }
+
+    /// Whether the value of this key is masked as a whole, whatever it is.
+    pub(crate) fn covers(&self, key: &[u8]) -> bool {
+        key::has_secret_name(key)
+            || self
+                .prefixes
+                .iter()
+                .any(|prefix| key.starts_with(prefix.as_bytes()))
+    }
+
+    /// The rules for one value.
+    pub(crate) fn rules(&self, key: &[u8], is_kubernetes: bool) -> Rules<'_> {
+        let mut segments = key.split(|byte| *byte == b'/');
+        Rules {
+            mask: self,
+            is_kubernetes,
+            is_apisix: !is_kubernetes
+                && segments.any(|segment| matches!(segment, b"ssl" | b"ssls" | b"consumers")),
+            is_embedded: false,
+        }
+    }
+}
+
+/// The rules for one value.
+#[derive(Clone, Copy)]
+pub(crate) struct Rules<'a> {
+    mask: &'a Mask,
+    is_kubernetes: bool,
+    /// APISIX calls its private keys and API keys just `key`. Its root prefix is configurable.
+    is_apisix: bool,
+    /// The document is inside a string of another one.
+    is_embedded: bool,
+}
+
+impl Rules<'_> {
+    /// Whether the name of a key says that its value is a secret.
+    pub(crate) fn is_secret_key(self, key: &[u8]) -> bool {
+        // The name and the namespace of an object say nothing about its content.
+        let is_object = self.is_kubernetes && key::title(key).is_some();
+        match key::below_root(key).filter(|_| is_object) {
+            Some(path) => path.starts_with("secrets/"),
+            None => {
+                let key = String::from_utf8_lossy(key);
+                key.starts_with("/openshift.io/oauth/")
+                    || key.split('/').any(|part| self.is_secret_name(part))
+            }
+        }
+    }
+
+    fn is_secret_name(self, name: &str) -> bool {
+        // The domain of an annotation or a label does not count.
+        let short = name
+            .rsplit('/')
+            .next()
+            .filter(|_| self.is_kubernetes)
+            .unwrap_or(name);
+        let plain = letters(short);
+        SECRET_WORDS.iter().any(|word| plain.contains(word))
+            && !HARMLESS_ENDINGS.iter().any(|ending| plain.ends_with(ending))
+            || matches!(plain.as_str(), "pass" | "pwd" | "tlskey")
+            || self.is_apisix && matches!(plain.as_str(), "key" | "keys")
+            || self
+                .mask
+                .fields
+                .iter()
+                .any(|field| *field == plain || *field == letters(name))
+    }
+
+    /// Masks the secrets of a document.
+    pub(crate) fn apply(self, node: &mut Node) {
+        if is_kubernetes_secret(node) {
+            mask_secret(node);
+        }
+        match node {
+            Node::Map(fields) if fields.iter().any(|field| self.secret_start(&field.0).is_some()) => {
+                node.mask()
+            }
+            Node::Map(fields) => self.apply_to_fields(fields),
+            Node::List(items) => {
+                let mut follows_flag = false;
+                for item in items {
+                    let is_flag = matches!(item, Node::Text(text)
+                        if text.starts_with('-') && !text.contains('=') && self.is_secret_name(text));
+                    match std::mem::replace(&mut follows_flag, is_flag) {
+                        true => item.mask(),
+                        false => self.apply(item),
+                    }
+                }
+            }
+            Node::Text(text) => {
+                if let Some(start) = self.secret_start_in_string(text) {
+                    *node = Node::masked(&text[..start], &text.as_bytes()[start..]);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn apply_to_fields(self, fields: &mut [(String, Node)]) {
+        // Environment variables are pairs of a name and a value. So are the entries of a map without a schema.
+        let is_secret_pair = fields.iter().any(|(name, node)| {
+            ["name", "key", "1"]
+                .iter()
+                .any(|known| name.eq_ignore_ascii_case(known))
+                && matches!(node, Node::Text(text) if self.is_secret_name(text))
+        });
+        for (name, node) in fields {
+            let is_secret = self.is_secret_name(name)
+                || is_secret_pair && (name.eq_ignore_ascii_case("value") || name == "2");
+            // The tag in `external-secrets:1.0` is not a secret.
+            let is_image = name == "image" && matches!(node, Node::Text(text) if text::is_name(text));
+            if is_secret && has_content(node) && !(self.is_kubernetes && is_reference(node)) {
+                node.mask();
+            } else if !is_image {
+                self.apply(node);
+            }
+        }
+    }
+
+    /// Like [`Rules::secret_start`], but a string that holds JSON is checked by its fields.
+    fn secret_start_in_string(self, text: &str) -> Option<usize> {
+        if !self.is_embedded
+            && text.starts_with(['{', '['])
+            && let Some(mut inner) = Node::from_json(text.as_bytes())
+        {
+            Rules {
+                is_embedded: true,
+                ..self
+            }
+            .apply(&mut inner);
+            return (inner.masked_count() > 0).then_some(0);
+        }
+        self.secret_start(text)
+    }
+
+    /// The offset at which the first secret of a text may begin. Its end is unknown without the syntax of the text.
+    pub(crate) fn secret_start(self, text: &str) -> Option<usize> {
+        let may_be_object = text.contains("apiVersion") || text.contains("kind");
+        if may_be_object && words(text).any(|(word, _)| matches!(word, "Secret" | "SecretList")) {
+            return Some(0);
+        }
+        let mut follows_name = false;
+        let assignment = words(text).find_map(|(word, end)| {
+            let rest = text[end..].trim_start_matches(['"', '\'', '\\', ' ', '\t', '\r', '\n']);
+            let is_name = self.is_secret_name(word);
+            let is_secret = is_name
+                || follows_name && word.eq_ignore_ascii_case("value")
+                || may_be_object && matches!(word, "data" | "stringData");
+            follows_name = is_name;
+            let is_flag = word.starts_with("--") && word.len() < text.len();
+            let value = rest
+                .strip_prefix([':', '=', '>', ']'])
+                .or(is_flag.then_some(rest));
+            Some(text.len() - value.filter(|_| is_secret)?.trim_start_matches(' ').len())
+        });
+        // An alias of YAML takes its content from an earlier anchor.
+        let anchor = assignment
+            .filter(|start| text[*start..].contains('*'))
+            .and_then(|_| text.find('&'));
+        let private_key = text.find("PRIVATE KEY").map(|at| {
+            // Without its first line, the key stands before the match.
+            let header = text[..at].rfind("-----BEGIN").filter(|begin| at - begin < 32);
+            header.unwrap_or(0)
+        });
+        let starts = [assignment, anchor, private_key, url_password(text)];
+        starts
+            .into_iter()
+            .flatten()
+            .min()
+            .filter(|start| *start < text.len())
+    }
+
+    /// Whether bytes of an unknown format show any sign of a secret.
+    pub(crate) fn suspects(self, bytes: &[u8]) -> bool {
+        let text = String::from_utf8_lossy(bytes);
+        let plain = letters(&text);
+        let has = |magic: &&[u8]| bytes.windows(magic.len()).any(|window| window == *magic);
+        self.is_apisix
+            || [protobuf::MAGIC, CBOR_MAGIC, GZIP_MAGIC, b"apiVersion"]
+                .iter()
+                .any(has)
+            || SECRET_WORDS.iter().any(|word| plain.contains(word))
+            || self.mask.fields.iter().any(|field| plain.contains(field))
+            || self.secret_start(&text).is_some()
+    }
+}
+
+/// The letters and digits of a name, in lower case.
+fn letters(name: &str) -> String {
+    name.chars()
+        .filter(|c| c.is_alphanumeric())
+        .map(|c| c.to_ascii_lowercase())
+        .collect()
+}
+
+/// The words of a text, each with the offset of its end.
+fn words(text: &str) -> impl Iterator<Item = (&str, usize)> {
+    let is_separator = |c: char| !c.is_alphanumeric() && !matches!(c, '_' | '-' | '.');
+    let mut offset = 0;
+    text.split_inclusive(is_separator).filter_map(move |piece| {
+        let word = piece.trim_end_matches(is_separator);
+        let end = offset + word.len();
+        offset += piece.len();
+        (!word.is_empty()).then_some((word, end))
+    })
+}
+
+/// The offset of the password in the first `scheme://user:password@host`.
+fn url_password(text: &str) -> Option<usize> {
+    text.match_indices("://").find_map(|(at, _)| {
+        let authority = text[at + 3..].split(['/', ' ', '\n', '"']).next()?;
+        Some(at + 4 + authority.rsplit_once('@')?.0.find(':')?)
+    })
+}
+
+fn has_content(node: &Node) -> bool {
+    node.count(|node| matches!(node, Node::Number(_)) || matches!(node, Node::Text(text) if !text.is_empty()))
+        > 0
+}
+
+fn is_reference(node: &Node) -> bool {
+    if let Node::List(items) = node {
+        return items.iter().all(is_reference);
+    }
+    REFERENCE_FIELDS[..3].iter().any(|name| node.get(name).is_some())
+        && node
+            .fields()
+            .iter()
+            .all(|field| REFERENCE_FIELDS.contains(&field.0.as_str()))
+}
+
+/// Whether a node is a Secret, or may be one whose kind is damaged.
+pub(crate) fn is_kubernetes_secret(node: &Node) -> bool {
+    let may_be_secret = node.text_of("apiVersion") == Some("v1")
+        && !matches!(node.text_of("kind"), Some("ConfigMap" | "RangeAllocation"));
+    node.fields()
+        .iter()
+        .any(|(name, value)| match (name.as_str(), value) {
+            ("kind", Node::Text(kind)) => kind == "Secret" || kind == "SecretList",
+            (name, _) => may_be_secret && matches!(name, "data" | "stringData"),
+        })
+}
+
+/// Masks all of a Secret except its public fields. Several tools copy the data into annotations, not only kubectl.
+fn mask_secret(node: &mut Node) {
+    if !node.fields().iter().all(|field| text::is_name(&field.0)) {
+        return node.mask();
+    }
+    let Node::Map(fields) = node else {
+        return node.mask();
+    };
+    for (name, node) in fields {
+        match (name.as_str(), node) {
+            ("metadata", node) => mask_secret(node),
+            ("data" | "stringData" | "annotations", Node::Map(entries))
+                if entries.iter().all(|entry| text::is_name(&entry.0)) =>
+            {
+                for (_, entry) in entries {
+                    if let Node::Text(text) = entry
+                        && name == "data"
+                        && let Ok(secret) = BASE64_STANDARD.decode(text)
+                    {
+                        *entry = Node::masked("", &secret);
+                    }
+                    entry.mask();
+                }
+            }
+            (name, node) if PUBLIC_FIELDS.contains(&name) && has_only_names(node) => {}
+            (_, node) => node.mask(),
+        }
+    }
+}
+
+fn has_only_names(node: &Node) -> bool {
+    match node {
+        Node::Text(text) => text::is_name(text),
+        Node::List(items) => items.iter().all(has_only_names),
+        other => other
+            .fields()
+            .iter()
+            .all(|(name, node)| text::is_name(name) && has_only_names(node)),
+    }
+}

@@ -4,6 +4,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod backup;
+mod console;
 mod discovery;
 mod env;
 mod file;
@@ -26,6 +27,7 @@ use api::version::ReleaseLine;
 
 pub use api::url::{Scheme, Url};
 pub use backup::Backup;
+pub use console::{ConsoleMode, ConsoleSettings};
 pub use discovery::Discovery;
 use gocompat::{of_system, quote};
 pub use join::Join;
@@ -115,6 +117,7 @@ pub struct Config {
     pub auto_disarm: bool,
     /// False if `--auto-compaction-retention` was given, even as 0.
     pub auto_compaction_guard: bool,
+    pub console: ConsoleSettings,
     pub doctor_ignore: Vec<String>,
     pub bootstrap_defrag_threshold_megabytes: u64,
     pub unsafe_no_fsync: bool,

@@ -9,6 +9,7 @@ use gocompat::{parse_duration, quote, quote_all};
 use logging::{LogConfig, Style};
 
 use super::backup::Backup;
+use super::console::{ConsoleMode, ConsoleSettings};
 use super::discovery;
 use super::rotation;
 use super::table::{self, FLAGS, FlagSupport, RETIRED, Replacement};
@@ -250,6 +251,7 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         auto_disarm: s.flag("auto-disarm"),
         auto_compaction_guard: s.flag("auto-compaction-guard")
             && s.0.get("auto-compaction-retention").is_none(),
+        console: console_of(s),
         doctor_ignore: s.list("doctor-ignore"),
         bootstrap_defrag_threshold_megabytes: s.uint("bootstrap-defrag-threshold-megabytes"),
         unsafe_no_fsync: s.flag("unsafe-no-fsync"),
@@ -317,6 +319,23 @@ fn discovery_of(s: &Settings<'_>) -> Discovery {
         cacert: text("cacert"),
         user: text("user"),
         password: text("password"),
+    }
+}
+
+fn console_of(s: &Settings<'_>) -> ConsoleSettings {
+    let list = |name| s.list(name).into_iter().filter(|item| !item.is_empty()).collect();
+    ConsoleSettings {
+        mode: match s.text("console").as_str() {
+            "read-only" => ConsoleMode::ReadOnly,
+            "read-write" => ConsoleMode::ReadWrite,
+            _ => ConsoleMode::Off,
+        },
+        reveal: s.flag("console-reveal"),
+        label: s.text("console-label"),
+        color: s.text("console-color"),
+        mask_prefixes: list("console-mask-prefixes"),
+        mask_fields: list("console-mask-fields"),
+        insecure_sign_in: s.flag("console-insecure-sign-in"),
     }
 }
 

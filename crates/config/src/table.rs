@@ -404,6 +404,17 @@ const MONITORING: [Flag; 17] = section("Monitoring", [
 ]);
 
 #[rustfmt::skip]
+const CONSOLE: [Flag; 7] = section("Console", [
+    ("console", Kind::OneOf(&["read-only", "read-write", "off"]), "read-only", USED, "The web console at /console/ on the client URLs: read-only, read-write or off."),
+    ("console-label", TEXT, "", USED, "Text at the top of each page of the console, such as PRODUCTION."),
+    ("console-color", Kind::OneOf(&["gray", "red", "orange", "green", "blue", "purple"]), "gray", USED, "Color of that label: gray, red, orange, green, blue or purple."),
+    ("console-reveal", BOOL, "false", USED, "Let users of the console reveal masked values that they may read. Each use is logged."),
+    ("console-mask-prefixes", Kind::List, "", USED, "Further key prefixes whose values the console masks, separated by commas."),
+    ("console-mask-fields", Kind::List, "", USED, "Further names of fields whose values the console masks, separated by commas."),
+    ("console-insecure-sign-in", BOOL, "false", USED, "Let the console accept passwords from other machines without TLS."),
+]);
+
+#[rustfmt::skip]
 const FEATURES: [Flag; 17] = section("Features", [
     ("corrupt-check-time", SPAN, "0s", USED, "Time between two comparisons of the members' data; 0 for none."),
     ("compact-hash-check-time", SPAN, "1m0s", USED, "Time between two comparisons of compaction hashes."),
@@ -454,16 +465,17 @@ const IGNORED: [Flag; 15] = section("", [
     ("test.outputdir", Kind::Nothing, "", FlagSupport::Ignored, ""),
 ]);
 
-const LEN: usize = 30 + 33 + 31 + 17 + FEATURES.len() + 7 + 15;
+const LEN: usize = 30 + 33 + 31 + 17 + CONSOLE.len() + FEATURES.len() + 7 + 15;
 
 /// All flags, in the order of the help text.
 pub static FLAGS: [Flag; LEN] = {
     let mut flags = [MEMBER[0]; LEN];
-    let sections: [&[Flag]; 7] = [
+    let sections: [&[Flag]; 8] = [
         &MEMBER,
         &CLUSTERING,
         &SECURITY,
         &MONITORING,
+        &CONSOLE,
         &FEATURES,
         &BACKUPS,
         &IGNORED,

@@ -4,6 +4,7 @@
 pub mod bucket;
 pub mod checking_client;
 pub mod cluster;
+pub mod console;
 pub mod differences;
 pub mod keys;
 

@@ -98,6 +98,11 @@ impl Shared {
         self.active.load().get(&id).copied()
     }
 
+    /// Makes and checks passwords and tokens.
+    pub fn secrets(&self) -> &dyn Secrets {
+        &*self.secrets
+    }
+
     /// The transport reports which members are connected, and since when.
     pub fn set_active(&self, since: BTreeMap<u64, Instant>) {
         self.active.store(Arc::new(since));

@@ -7,6 +7,7 @@ mod accept;
 mod backups;
 mod bootstrap;
 mod clock;
+mod console;
 mod driver;
 mod front;
 mod grpc;

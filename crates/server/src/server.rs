@@ -174,6 +174,9 @@ impl Server {
         let backups = backups.map(|settings| settings.start(&shared, &views, &dialer, &log));
         let common = Arc::new(Common {
             gateway_calls: Semaphore::new(calls_max.min(Semaphore::MAX_PERMITS)),
+            console: Default::default(),
+            console_pools: Default::default(),
+            dialer: dialer.clone(),
             config,
             shared,
             views,

@@ -118,9 +118,12 @@ async fn serve(front: Rc<Front>, plain: Plain, kind: ListenerKind, listener_tls:
     // Like etcd, ignore the name in a certificate if clients are not required to have one.
     let requires_certificate = front.common.config.client_tls.client_cert_auth;
     let common_name = socket.common_name().filter(|_| requires_certificate);
+    // An HTTP listener without the gateway gives no access to keys, and the console must not change that.
+    let serves_keys = kind != ListenerKind::ClientHttp || front.common.config.enable_grpc_gateway;
     let routes = HttpRoutes::Client {
         tls,
-        is_named: common_name.as_ref().is_some_and(|name| !name.is_empty()),
+        common_name: common_name.clone().filter(|name| !name.is_empty()),
+        has_console: serves_keys && front.common.config.console.mode != config::ConsoleMode::Off,
         client: remote.map(|remote| remote.ip()),
     };
     let policy = ConnectionPolicy {
@@ -141,7 +144,7 @@ async fn serve(front: Rc<Front>, plain: Plain, kind: ListenerKind, listener_tls:
         protocol = tokio::time::timeout(DETECT_PROTOCOL_MAX, socket.detect_protocol()) => protocol,
         () = front.stopped() => return,
     };
-    match (protocol, policy.http) {
+    match (protocol, policy.http.clone()) {
         (Ok(Ok(Protocol::Http2)), _) => grpc::serve(front.clone(), socket, policy).await,
         (Ok(Ok(Protocol::Http1)), Some(routes)) => http::serve(front.clone(), socket, routes).await,
         _ => {}

@@ -37,7 +37,7 @@ use transport::Transport;
 
 pub use mailbox::{FromMember, Mailbox};
 use peer_queue_budget::PeerQueueBudget;
-pub use pool::Pool;
+pub use pool::{LazyPool, Pool};
 use stage::Stage;
 use worker_parker::WorkerParker;
 

@@ -65,9 +65,27 @@ impl Pool {
         self.shared.parker.wake_one();
     }
 
+    /// The number of jobs that have not started.
+    pub fn waiting(&self) -> usize {
+        lock(&self.shared.queue).len()
+    }
+
     /// Ends the threads after they have finished the queue.
     pub fn close(&self) {
         self.shared.parker.close();
+    }
+}
+
+/// A pool with low priority that has no threads before its first use.
+#[derive(Default)]
+pub struct LazyPool(Mutex<Option<Pool>>);
+
+impl LazyPool {
+    pub fn get(&self, name: &str, threads: usize) -> std::io::Result<Pool> {
+        match &mut *lock(&self.0) {
+            Some(pool) => Ok(pool.clone()),
+            empty => Ok(empty.insert(Pool::start_in_background(name, threads)?).clone()),
+        }
     }
 }
 

@@ -21,7 +21,7 @@ use telemetry::Tracer;
 use tokio::sync::Semaphore;
 
 use crate::clock::Clock;
-use crate::driver::{Driver, Mailbox};
+use crate::driver::{Driver, LazyPool, Mailbox};
 use crate::metrics::{FrontMetrics, Metrics};
 
 /// The size that a message may have in addition to `--max-request-bytes`: embed/config.go grpcOverheadBytes.
@@ -54,6 +54,11 @@ pub struct Common {
     /// The permits for calls of the JSON gateway. etcd's gateway uses one connection to its own server, so that
     /// `--max-concurrent-streams` limits all its calls together.
     pub gateway_calls: Semaphore,
+    pub console: ::console::Console,
+    /// One pool for each `console::Lane`.
+    pub console_pools: [LazyPool; 4],
+    /// Connects to the peer URLs of other members.
+    pub dialer: transport::Dialer,
 }
 
 struct Waiting {

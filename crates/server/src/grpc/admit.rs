@@ -35,14 +35,14 @@ impl ConnectionPolicy {
     /// everything to gRPC, which answers 415 to other requests; this server also serves the paths that it knows as
     /// HTTP endpoints.
     pub(super) fn http_routes(&self, target: &str, content_type: &str) -> Option<HttpRoutes> {
-        let routes = self.http?;
+        let routes = self.http.as_ref()?;
         let path = target.split_once('?').map_or(target, |(path, _query)| path);
         let is_http = match (self.grpc, self.tls) {
             (false, _) => true,
             (true, true) => !content_type.contains("application/grpc") || is_gateway(path),
             (true, false) => !is_grpc(content_type) && is_known(path),
         };
-        is_http.then_some(routes)
+        is_http.then(|| routes.clone())
     }
 
     /// Whether a client that pings too often is disconnected. On encrypted connections that serve both gRPC and
@@ -160,7 +160,8 @@ mod tests {
             grpc,
             http: http.then_some(HttpRoutes::Client {
                 tls,
-                is_named: false,
+                common_name: None,
+                has_console: false,
                 client: None,
             }),
             tls,

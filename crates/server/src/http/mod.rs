@@ -2,6 +2,7 @@
 //! task, and each HTTP/2 request.
 
 mod body;
+mod console_page;
 mod doctor_page;
 mod gateway;
 mod health;
@@ -16,6 +17,7 @@ mod websocket;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::{ALLOW, CONTENT_TYPE, HOST, ORIGIN};
@@ -40,14 +42,15 @@ const HEADERS_MAX: usize = 1000;
 const HEAD_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// The endpoints that a listener serves over HTTP.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HttpRoutes {
     /// All endpoints for clients.
     Client {
         /// The connection is encrypted, so the certificate proves the host name.
         tls: bool,
-        /// The client's certificate has a name. The gateway does not accept it as a user.
-        is_named: bool,
+        /// The name in the client's certificate. The console accepts it as a user, and the gateway does not.
+        common_name: Option<Arc<str>>,
+        has_console: bool,
         /// The client's address; `None` on a unix socket.
         client: Option<IpAddr>,
     },
@@ -67,7 +70,7 @@ where
     let handler = {
         let front = front.clone();
         service_fn(move |request: Request<Incoming>| {
-            let front = front.clone();
+            let (front, routes) = (front.clone(), routes.clone());
             async move {
                 Ok::<_, Infallible>(match transport::host_refusal(&request) {
                     Some(reason) => {
@@ -102,9 +105,23 @@ where
 pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: HttpRoutes) -> Response<Body> {
     clean_path(request.uri_mut());
     match routes {
-        HttpRoutes::Client { is_named: true, .. }
-            if is_gateway_call(&front, &request) && front.is_auth_enabled() =>
-        {
+        // The console has stricter checks than `guarded`, and must not get its CORS headers.
+        HttpRoutes::Client {
+            has_console: true,
+            tls,
+            common_name,
+            client,
+        } if ::console::is_console(request.uri().path()) => {
+            let connection = ::console::Connection {
+                tls,
+                address: client,
+                common_name,
+            };
+            console_page::respond(&front, request, connection).await
+        }
+        HttpRoutes::Client {
+            common_name: Some(_), ..
+        } if is_gateway_call(&front, &request) && front.is_auth_enabled() => {
             text_response(StatusCode::BAD_REQUEST, NAME_IGNORED)
         }
         HttpRoutes::Client { tls, client, .. } => {
@@ -201,7 +218,7 @@ pub fn is_gateway(path: &str) -> bool {
 pub fn is_known(path: &str) -> bool {
     let first = path.split('/').nth(1).unwrap_or_default();
     let whole = matches!(path, "/metrics" | "/doctor" | "/health" | "/version");
-    whole || is_gateway(path) || matches!(first, "livez" | "readyz" | "debug")
+    whole || is_gateway(path) || matches!(first, "livez" | "readyz" | "debug" | "console")
 }
 
 /// Turns `/v3//kv/range` into `/v3/kv/range`, because some clients append a path to a URL that ends in a slash.

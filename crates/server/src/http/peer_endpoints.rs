@@ -53,7 +53,9 @@ pub async fn respond(front: Rc<Front>, request: HttpRequest, responder: Responde
             None => return,
         },
         _ if path.starts_with(PROMOTE) => promote(&front, &request).await.with_cluster(&front),
-        _ => HttpResponse::error(404, "404 page not found"),
+        _ => super::console_page::report(&front, &request)
+            .await
+            .unwrap_or_else(|| HttpResponse::error(404, "404 page not found")),
     };
     responder.send(response);
 }

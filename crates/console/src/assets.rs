@@ -1,0 +1,60 @@
+//! The files for the browser. `build.rs` embeds them.
+
+use std::io::Read;
+use std::path::Path;
+
+use bytes::Bytes;
+use flate2::read::GzDecoder;
+use http::header::{
+    ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_NONE_MATCH, VARY,
+};
+use http::{HeaderMap, Response, StatusCode};
+
+use crate::guard::header;
+
+/// The path below `web`, the ETag, and the content in the gzip format.
+const FILES: &[(&str, &str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/assets.rs"));
+
+/// The file at a path below `/console/`.
+pub(crate) fn respond(path: &str, headers: &HeaderMap) -> Option<Response<Bytes>> {
+    let path = if path.is_empty() { "index.html" } else { path };
+    // The browser checks the ETag each time, so it never mixes the files of two releases.
+    let response = Response::builder()
+        .header(CONTENT_TYPE, content_type(path)?)
+        .header(CACHE_CONTROL, "no-cache");
+    if cfg!(debug_assertions)
+        && let Some(folder) = std::env::var_os("MAINSTAY_CONSOLE_DIR")
+        && path.split('/').all(|part| !matches!(part, "" | ".."))
+    {
+        let content = std::fs::read(Path::new(&folder).join(path)).ok()?;
+        return response.body(content.into()).ok();
+    }
+    let &(_, tag, compressed) = FILES.iter().find(|(name, ..)| *name == path)?;
+    let response = response.header(ETAG, tag).header(VARY, "Accept-Encoding");
+    if header(headers, IF_NONE_MATCH) == Some(tag) {
+        return response.status(StatusCode::NOT_MODIFIED).body(Bytes::new()).ok();
+    }
+    let encodings = header(headers, ACCEPT_ENCODING).unwrap_or_default();
+    if encodings.split(',').any(|encoding| encoding.trim() == "gzip") {
+        return response
+            .header(CONTENT_ENCODING, "gzip")
+            .body(compressed.into())
+            .ok();
+    }
+    let mut content = Vec::new();
+    GzDecoder::new(compressed).read_to_end(&mut content).ok()?;
+    response.body(content.into()).ok()
+}
+
+fn content_type(path: &str) -> Option<&'static str> {
+    Some(match path.rsplit_once('.')?.1 {
+        "html" => "text/html; charset=utf-8",
+        "js" => "text/javascript; charset=utf-8",
+        "css" => "text/css; charset=utf-8",
+        "txt" => "text/plain; charset=utf-8",
+        "json" => "application/json",
+        "svg" => "image/svg+xml",
+        "png" => "image/png",
+        _ => return None,
+    })
+}

@@ -1,0 +1,67 @@
+//! All calls of the API, `POST /console/api/NAME`, and all reports for other members.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::context::{Context, Right};
+use crate::error::{Error, Kind};
+use crate::sign_in;
+use crate::source::Member;
+use crate::state::State;
+
+macro_rules! route {
+    ($name:literal, $right:expr, $handler:path) => {
+        route!($name, $right, $handler, Lane::Data)
+    };
+    ($name:literal, $right:expr, $handler:path, $lane:expr) => {
+        Route {
+            name: $name,
+            right: $right,
+            lane: $lane,
+            run: |context, body| run($handler, context, body),
+        }
+    };
+}
+
+pub(crate) const ROUTES: &[Route] = &[
+    route!("session", Right::Nothing, sign_in::session, Lane::Quick),
+    route!("sign-in", Right::Nothing, sign_in::sign_in, Lane::Password),
+    route!("sign-out", Right::Nothing, sign_in::sign_out, Lane::Quick),
+    route!("editing", Right::SignedIn, sign_in::editing, Lane::Quick),
+];
+
+/// The reports for other members. The member that asks checks the rights of its user.
+pub(crate) const PEER_ROUTES: &[(&str, PeerHandler)] = &[];
+
+type PeerHandler = fn(&State, &dyn Member) -> serde_json::Value;
+
+pub(crate) struct Route {
+    pub name: &'static str,
+    pub right: Right,
+    pub lane: Lane,
+    pub run: fn(&Context<'_>, &[u8]) -> Result<Vec<u8>, Error>,
+}
+
+/// A class of requests with its own threads, so that neither searches nor guessed passwords delay Overview.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// Files, sessions and reports for other members. They never wait for another member.
+    Quick,
+    /// The state of the cluster.
+    Status,
+    /// Reads and changes of the store.
+    Data,
+    /// Password checks.
+    Password,
+}
+
+fn run<Q: DeserializeOwned, R: Serialize>(
+    handler: fn(&Context<'_>, Q) -> Result<R, Error>,
+    context: &Context<'_>,
+    body: &[u8],
+) -> Result<Vec<u8>, Error> {
+    let request = serde_json::from_slice(body)
+        .map_err(|error| Error::new(Kind::Invalid, "The request is malformed.").with_detail(error))?;
+    serde_json::to_vec(&handler(context, request)?)
+        .map_err(|error| Error::new(Kind::Internal, "The response cannot be encoded.").with_detail(error))
+}

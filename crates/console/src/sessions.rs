@@ -1,0 +1,192 @@
+//! Sessions, the tokens for editing, and the limits on sign-in attempts. No other part of the server accepts these tokens.
+
+use std::collections::{HashMap, VecDeque};
+use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+
+const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
+pub(crate) const SESSION_MAX: Duration = Duration::from_secs(8 * 60 * 60);
+pub(crate) const EDITING_MAX: Duration = Duration::from_secs(15 * 60);
+const TOKENS_MAX: usize = 4096;
+/// One user cannot displace the tokens of the others.
+const TOKENS_PER_USER_MAX: usize = 64;
+
+const ATTEMPT_WINDOW: Duration = Duration::from_secs(60);
+/// Counted for each address, so that an attacker cannot lock a user out from elsewhere.
+const ATTEMPTS_PER_USER_MAX: usize = 5;
+const ATTEMPTS_PER_ADDRESS_MAX: usize = 30;
+const ATTEMPTS_MAX: usize = 4096;
+
+#[derive(Default)]
+pub(crate) struct Sessions {
+    pub signed_in: Tokens,
+    pub editing: Tokens,
+    pub attempts: Attempts,
+}
+
+/// The meaning of a token.
+#[derive(Clone)]
+pub(crate) struct Grant {
+    /// `None` while authentication is off.
+    pub user: Option<Arc<str>>,
+    /// The token is valid only while this stays the same: the password hash for a session, and the session for editing.
+    pub basis: Bytes,
+    used: Instant,
+    ends: Instant,
+}
+
+impl Grant {
+    /// The time until it expires if it is not used.
+    pub fn remaining(&self, now: Instant) -> Duration {
+        self.ends.min(self.used + IDLE_MAX).saturating_duration_since(now)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Tokens(HashMap<String, Grant>);
+
+impl Tokens {
+    /// Returns a new token. At a limit, it replaces the least recently used one.
+    pub fn grant(
+        &mut self,
+        user: Option<Arc<str>>,
+        basis: Bytes,
+        lifetime: Duration,
+        now: Instant,
+    ) -> String {
+        self.0.retain(|_, grant| !grant.remaining(now).is_zero());
+        let has_many = self.0.values().filter(|grant| grant.user == user).count() >= TOKENS_PER_USER_MAX;
+        if has_many || self.0.len() >= TOKENS_MAX {
+            let candidates = self.0.iter().filter(|(_, grant)| !has_many || grant.user == user);
+            if let Some((token, _)) = candidates.min_by_key(|(_, grant)| grant.used) {
+                self.revoke(&token.clone());
+            }
+        }
+        let token = random_token();
+        self.0.insert(
+            token.clone(),
+            Grant {
+                user,
+                basis,
+                used: now,
+                ends: now + lifetime,
+            },
+        );
+        token
+    }
+
+    /// The grant of a token that has not expired. `extends` restarts its idle time.
+    pub fn find(&mut self, token: &str, extends: bool, now: Instant) -> Option<Grant> {
+        let grant = self
+            .0
+            .get_mut(token)
+            .filter(|grant| !grant.remaining(now).is_zero())?;
+        if extends {
+            grant.used = now;
+        }
+        Some(grant.clone())
+    }
+
+    pub fn revoke(&mut self, token: &str) {
+        self.0.remove(token);
+    }
+}
+
+/// The recent attempts that have failed or are in flight, each with a hash of its user name.
+#[derive(Default)]
+pub(crate) struct Attempts {
+    recent: VecDeque<(Instant, Option<IpAddr>, u64)>,
+    hasher: RandomState,
+}
+
+impl Attempts {
+    /// Counts an attempt. Returns false if it exceeds a limit.
+    pub fn admit(&mut self, address: Option<IpAddr>, user: &str, now: Instant) -> bool {
+        self.recent.retain(|(at, ..)| now - *at < ATTEMPT_WINDOW);
+        let user = self.hasher.hash_one(user);
+        let of_address = self.recent.iter().filter(|(_, from, _)| *from == address);
+        let of_user = of_address.clone().filter(|(.., name)| *name == user);
+        if of_user.count() >= ATTEMPTS_PER_USER_MAX || of_address.count() >= ATTEMPTS_PER_ADDRESS_MAX {
+            return false;
+        }
+        if self.recent.len() == ATTEMPTS_MAX {
+            self.recent.pop_front();
+        }
+        self.recent.push_back((now, address, user));
+        true
+    }
+
+    pub fn succeeded(&mut self, address: Option<IpAddr>, user: &str) {
+        let user = self.hasher.hash_one(user);
+        self.recent
+            .retain(|(_, from, name)| (*from, *name) != (address, user));
+    }
+}
+
+/// 192 random bits in base64url.
+pub fn random_token() -> String {
+    let mut bytes = [0; 24];
+    aws_lc_rs::rand::fill(&mut bytes)
+        .expect("the generator ends the process itself if the system has no randomness");
+    URL_SAFE_NO_PAD.encode(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_expires_when_it_is_idle_or_old() {
+        for (lifetime, extends, minutes) in [
+            (SESSION_MAX, false, 30),
+            (SESSION_MAX, true, 480),
+            (EDITING_MAX, true, 15),
+        ] {
+            let (mut tokens, start) = (Tokens::default(), Instant::now());
+            let token = tokens.grant(None, Bytes::new(), lifetime, start);
+            let at = |minute: u64| start + Duration::from_secs(60 * minute);
+            assert_eq!(
+                (0..1000).find(|minute| tokens.find(&token, extends, at(*minute)).is_none()),
+                Some(minutes)
+            );
+            assert!(tokens.find(&token, true, at(minutes)).is_none());
+        }
+    }
+
+    #[test]
+    fn a_user_displaces_only_its_own_tokens() {
+        let (mut tokens, start) = (Tokens::default(), Instant::now());
+        let token = tokens.grant(Some("root".into()), Bytes::new(), SESSION_MAX, start);
+        for _ in 0..=TOKENS_MAX {
+            tokens.grant(
+                Some("eve".into()),
+                Bytes::new(),
+                SESSION_MAX,
+                start + ATTEMPT_WINDOW,
+            );
+        }
+        assert!(tokens.find(&token, false, start).is_some());
+        assert_eq!(tokens.0.len(), TOKENS_PER_USER_MAX + 1);
+    }
+
+    #[test]
+    fn attempts_are_limited_by_user_and_by_address() {
+        let (mut attempts, now) = (Attempts::default(), Instant::now());
+        assert_eq!((0..99).filter(|_| attempts.admit(None, "root", now)).count(), 5);
+        attempts.succeeded(None, "eve");
+        assert_eq!(
+            (0..99)
+                .filter(|n| attempts.admit(None, &n.to_string(), now))
+                .count(),
+            25
+        );
+        assert!(attempts.admit(Some([10, 0, 0, 1].into()), "root", now));
+        assert!(attempts.admit(None, "root", now + ATTEMPT_WINDOW));
+    }
+}

@@ -1,0 +1,66 @@
+//! The interface between the console and the server.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use api::error::Status;
+use bytes::Bytes;
+use member::frontend::Method;
+use member::{LogLine, MemberInfo};
+use serde::Serialize;
+
+/// The member that serves the console. The methods may block, and only [`Member::call`] checks permissions.
+pub trait Member: Sync {
+    /// The settings of the server.
+    fn config(&self) -> &config::Config;
+
+    /// IDs, the state of raft, the member list and counters.
+    fn shared(&self) -> &member::Shared;
+
+    /// The newest local view. It needs no quorum, so it may be old.
+    fn view(&self) -> Arc<mvcc::View>;
+
+    /// Milliseconds since 1970.
+    fn now_ms(&self) -> u64;
+
+    /// Writes to the server log.
+    fn log(&self, line: LogLine);
+
+    /// Whether the certificate for clients is valid for a host name.
+    fn has_certificate_for(&self, host: &str) -> bool;
+
+    /// Runs a unary call with the checks of gRPC, for a user that the console has authenticated.
+    ///
+    /// # Errors
+    /// Those of the call. It fails at once without a leader.
+    fn call(&self, user: Option<Arc<str>>, method: Method, request: Bytes) -> Result<Bytes, Status>;
+
+    /// Asks another member for the result of its [`crate::Console::report`].
+    ///
+    /// # Errors
+    /// If it has no console, or does not respond in time.
+    fn ask_peer(&self, peer: &MemberInfo, name: &str) -> Result<Bytes, PeerState>;
+}
+
+/// The facts about a client that come from its connection, never from a header.
+#[derive(Clone, Debug, Default)]
+pub struct Connection {
+    /// Whether the connection is encrypted.
+    pub tls: bool,
+    /// `None` on a unix socket.
+    pub address: Option<IpAddr>,
+    /// The common name of the verified client certificate, with `--client-cert-auth`.
+    pub common_name: Option<Arc<str>>,
+}
+
+/// The outcome of the last request to another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PeerState {
+    /// It sent its figures.
+    Reported,
+    /// It runs etcd, or its console is off.
+    NotReported,
+    /// It did not respond.
+    Unreachable,
+}

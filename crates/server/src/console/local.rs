@@ -1,0 +1,95 @@
+//! This member as the console sees it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ::console::{Member, PeerState};
+use api::error::{self, Status};
+use bytes::Bytes;
+use member::frontend::Method;
+use member::{LogLine, MemberInfo};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::bootstrap;
+use crate::clock::unix_ms;
+use crate::front::Common;
+
+/// The path on peer URLs below which a member serves its reports. etcd responds with 404.
+pub const REPORT_PATH: &str = "/mainstay/report/";
+/// How long another member may take for a report, at each of its URLs.
+const REPORT_MAX: Duration = Duration::from_secs(1);
+
+pub struct Local {
+    pub common: Arc<Common>,
+    /// Leads to the front thread of the request. `None` if there is no request.
+    pub(super) calls: Option<mpsc::Sender<Call>>,
+}
+
+/// A call that a front thread makes for a handler.
+pub(super) struct Call {
+    pub user: Option<Arc<str>>,
+    pub method: Method,
+    pub message: Bytes,
+    pub reply: oneshot::Sender<Result<Bytes, Status>>,
+}
+
+impl Member for Local {
+    fn config(&self) -> &config::Config {
+        &self.common.config
+    }
+
+    fn shared(&self) -> &member::Shared {
+        &self.common.shared
+    }
+
+    fn view(&self) -> Arc<mvcc::View> {
+        self.common.views.load()
+    }
+
+    fn now_ms(&self) -> u64 {
+        unix_ms()
+    }
+
+    fn log(&self, line: LogLine) {
+        member::Log::log(&self.common.log, line);
+    }
+
+    fn has_certificate_for(&self, host: &str) -> bool {
+        let files = &self.common.config.client_tls;
+        tls::Inspected::pair(&files.cert_file, &files.key_file).is_ok_and(|pair| pair.is_valid_for(host))
+    }
+
+    fn call(&self, user: Option<Arc<str>>, method: Method, message: Bytes) -> Result<Bytes, Status> {
+        let (reply, response) = oneshot::channel();
+        let calls = self.calls.as_ref().ok_or(error::STOPPED)?;
+        calls
+            .blocking_send(Call {
+                user,
+                method,
+                message,
+                reply,
+            })
+            .map_err(|_| error::STOPPED)?;
+        response.blocking_recv().unwrap_or(Err(error::STOPPED))
+    }
+
+    fn ask_peer(&self, peer: &MemberInfo, name: &str) -> Result<Bytes, PeerState> {
+        // A machine that is down would delay each page until the timeout.
+        self.shared()
+            .active_since(peer.id)
+            .ok_or(PeerState::Unreachable)?;
+        let response = peer.peer_urls.iter().find_map(|url| {
+            let mut call = transport::Call::get(&format!("{REPORT_PATH}{name}"), REPORT_MAX);
+            call.headers.push((
+                "x-etcd-cluster-id".to_owned(),
+                format!("{:x}", self.shared().cluster_id),
+            ));
+            bootstrap::send(&self.common.dialer, url, call).ok()
+        });
+        match response {
+            Some(response) if response.status == 200 => Ok(response.body),
+            Some(response) if response.status == 404 => Err(PeerState::NotReported),
+            _ => Err(PeerState::Unreachable),
+        }
+    }
+}

@@ -26,6 +26,7 @@ const BELOW_SERVER: &[&str] = &[
     "crates/raft/src",
     "crates/state/src",
     "crates/tls/src",
+    "crates/usage/src",
     "crates/values/src",
     "crates/wal/src",
 ];

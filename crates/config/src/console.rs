@@ -7,6 +7,7 @@ pub struct ConsoleSettings {
     /// `--console`.
     pub mode: ConsoleMode,
     pub reveal: bool,
+    pub metrics: bool,
     pub label: String,
     pub color: String,
     pub mask_prefixes: Vec<String>,

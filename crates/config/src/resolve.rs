@@ -331,6 +331,7 @@ fn console_of(s: &Settings<'_>) -> ConsoleSettings {
             _ => ConsoleMode::Off,
         },
         reveal: s.flag("console-reveal"),
+        metrics: s.flag("console-metrics"),
         label: s.text("console-label"),
         color: s.text("console-color"),
         mask_prefixes: list("console-mask-prefixes"),

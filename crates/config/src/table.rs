@@ -404,11 +404,12 @@ const MONITORING: [Flag; 17] = section("Monitoring", [
 ]);
 
 #[rustfmt::skip]
-const CONSOLE: [Flag; 7] = section("Console", [
+const CONSOLE: [Flag; 8] = section("Console", [
     ("console", Kind::OneOf(&["read-only", "read-write", "off"]), "read-only", USED, "The web console at /console/ on the client URLs: read-only, read-write or off."),
     ("console-label", TEXT, "", USED, "Text at the top of each page of the console, such as PRODUCTION."),
     ("console-color", Kind::OneOf(&["gray", "red", "orange", "green", "blue", "purple"]), "gray", USED, "Color of that label: gray, red, orange, green, blue or purple."),
     ("console-reveal", BOOL, "false", USED, "Let users of the console reveal masked values that they may read. Each use is logged."),
+    ("console-metrics", BOOL, "false", USED, "Add the largest and busiest key prefixes and users to /metrics, which needs no login."),
     ("console-mask-prefixes", Kind::List, "", USED, "Further key prefixes whose values the console masks, separated by commas."),
     ("console-mask-fields", Kind::List, "", USED, "Further names of fields whose values the console masks, separated by commas."),
     ("console-insecure-sign-in", BOOL, "false", USED, "Let the console accept passwords from other machines without TLS."),

@@ -20,6 +20,9 @@ pub trait Member: Sync {
     /// The newest local view. It needs no quorum, so it may be old.
     fn view(&self) -> Arc<mvcc::View>;
 
+    /// The figures by prefix and client.
+    fn usage(&self) -> &usage::Usage;
+
     /// Milliseconds since 1970.
     fn now_ms(&self) -> u64;
 

@@ -49,7 +49,7 @@ pub use gocompat::human_bytes;
 pub use hash_comparison::{PeerHash, PeerHashResponse};
 pub use ids::{IdOrigin, IdSource, RequestIds};
 pub use log::{Level, Log, LogLine, LogValue};
-pub use measure::{AppliedEntry, Measure, Work};
+pub use measure::{AppliedBatch, AppliedEntry, Author, Cause, Measure, Work};
 pub use message::{
     ApplyRequest, CatchUpEntries, CommittedBatch, FrontendEvent, FullDisk, JobDone, LeaderRequest,
     LeaderResponse, Leadership, LeaseInfo, Origin, RaftRequest, SaveBatch, SnapshotFile, SnapshotTransfer,

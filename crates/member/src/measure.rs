@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use api::error::Status;
+use bytes::Bytes;
 use state::OpKind;
 
 /// Work with a beginning and an end. The same thread reports both.
@@ -34,6 +35,8 @@ pub enum Measure<'a> {
     Ends(Work),
     /// An entry was applied now.
     Applied(AppliedEntry<'a>),
+    /// A batch of entries was applied now. Its replies have not been sent yet.
+    AppliedBatch(AppliedBatch<'a>),
     /// A compaction has ended.
     Compacted {
         /// The time since it was scheduled, including the pauses between its steps.
@@ -48,6 +51,43 @@ pub enum Measure<'a> {
         /// Whether a reply came.
         answered: bool,
     },
+}
+
+/// A batch of entries that was just applied.
+#[derive(Debug)]
+pub struct AppliedBatch<'a> {
+    /// The index of the last entry.
+    pub index: u64,
+    /// The revision of the store after it.
+    pub revision: i64,
+    /// The authors of the new revisions, in order.
+    pub authors: &'a [Author],
+}
+
+/// The author of consecutive revisions.
+#[derive(Debug)]
+pub struct Author {
+    /// The first revision.
+    pub first: i64,
+    /// The last revision.
+    pub last: i64,
+    /// Empty without authentication.
+    pub user: Bytes,
+    /// Why the keys have changed.
+    pub cause: Cause,
+}
+
+/// Why keys have changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// A put, a deletion or a transaction.
+    Request,
+    /// Their lease has expired.
+    LeaseExpired,
+    /// A client has revoked their lease.
+    LeaseRevoked,
+    /// Their lease has expired or was revoked.
+    LeaseEnded,
 }
 
 /// An entry that was just applied.

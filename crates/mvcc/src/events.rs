@@ -230,7 +230,19 @@ pub(crate) fn history(
         rows: 0,
         last: 0,
     };
-    let start = Rev::new(from.max(0), 0);
+    rows(view, Rev::new(from.max(0), 0), wait, |at, value| {
+        reader.add_row(at, value)
+    })?;
+    Ok(reader.history)
+}
+
+/// See [`View::rows`].
+pub(crate) fn rows(
+    view: &View,
+    start: Rev,
+    wait: Wait,
+    mut found: impl FnMut(RevKey, &Bytes) -> Result<bool, Error>,
+) -> Result<(), Error> {
     let mut in_memory = start;
     // The oldest revision in memory may be in the middle of a transaction.
     if view.recent.oldest().is_none_or(|oldest| oldest >= start) {
@@ -238,18 +250,18 @@ pub(crate) fn history(
         let mut cursor = view.db.cursor(KEY.as_bytes(), wait)?;
         let mut next = cursor.seek(&start.to_bytes())?;
         while let Some((key, value)) = next {
-            if !reader.add_row(RevKey::decode(&key)?, &value)? {
-                return Ok(reader.history);
+            if !found(RevKey::decode(&key)?, &value)? {
+                return Ok(());
             }
             next = cursor.next()?;
         }
     }
     for recent in view.recent.iter_from(in_memory) {
-        if !reader.add_row(recent.key, &recent.record)? {
+        if !found(recent.key, &recent.record)? {
             break;
         }
     }
-    Ok(reader.history)
+    Ok(())
 }
 
 /// See [`View::previous`].

@@ -8,8 +8,8 @@ use arc_swap::ArcSwap;
 use crate::index::KeyIndex;
 use crate::recent::RecentRevisions;
 use crate::{
-    Error, Event, Hash, HashKv, History, HistoryLimits, KeyValueHash, RangeOptions, RangeResult, Reader,
-    Wait, events,
+    Error, Event, Hash, HashKv, History, HistoryLimits, KeyValueHash, RangeOptions, RangeResult, Reader, Rev,
+    RevKey, Wait, events,
 };
 
 /// Data that an upper layer publishes together with a view, such as leases and members.
@@ -77,6 +77,17 @@ impl View {
         wait: Wait,
     ) -> Result<History, Error> {
         events::history(self, from, to, limits, wanted, wait)
+    }
+
+    /// Calls `found` with each stored row from `start` on, in revision order, until it returns `false`. This includes
+    /// rows that a compaction has not deleted yet.
+    pub fn rows(
+        &self,
+        start: Rev,
+        wait: Wait,
+        found: impl FnMut(RevKey, &bytes::Bytes) -> Result<bool, Error>,
+    ) -> Result<(), Error> {
+        events::rows(self, start, wait, found)
     }
 
     /// The encoded pair that an event replaced (`prev_kv`). `None` if there was none, or if it is compacted.

@@ -21,6 +21,7 @@ mod server;
 mod services;
 #[cfg(test)]
 mod tests;
+mod usage_host;
 
 pub use process_lookup::listener_on;
 pub use run::run;

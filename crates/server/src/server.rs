@@ -27,7 +27,7 @@ use crate::driver::{Driver, DriverOptions, Event, LONG_THREADS, Mailbox, Pool, R
 use crate::front::Common;
 use crate::http::wal_failure;
 use crate::metrics::{MeasuredDisk, Metrics};
-use crate::peers;
+use crate::{peers, usage_host};
 
 /// Pause between attempts to open a data directory that another process has locked.
 const LOCK_PAUSE: Duration = Duration::from_millis(100);
@@ -148,6 +148,7 @@ impl Server {
                 clock,
                 log: log.clone(),
                 metrics: metrics.clone(),
+                timeline: (config.console.mode != config::ConsoleMode::Off).then(Arc::default),
                 warning_apply_duration: config.warning_apply_duration,
                 events: sender.clone(),
                 request_timeout: member_config.request_timeout(),
@@ -172,7 +173,11 @@ impl Server {
             clock,
         };
         let backups = backups.map(|settings| settings.start(&shared, &views, &dialer, &log));
+        let usage = driver
+            .timeline()
+            .map(|timeline| usage_host::start(timeline.clone(), clock, &views, &mailboxes, config.console.metrics));
         let common = Arc::new(Common {
+            usage: usage.transpose()?,
             gateway_calls: Semaphore::new(calls_max.min(Semaphore::MAX_PERMITS)),
             console: Default::default(),
             console_pools: Default::default(),

@@ -22,6 +22,8 @@ pub struct Applied {
     pub op: Option<OpKind>,
     /// The error of a refused request, with or without a waiting client.
     pub refused: Option<Status>,
+    /// The request ID and the user of a request for keys or leases. The user is empty without authentication.
+    pub author: (u64, Bytes),
 }
 
 /// The reply to a request.

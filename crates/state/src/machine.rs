@@ -249,6 +249,7 @@ impl Machine {
             effects,
             op: Some(op),
             refused,
+            author: (decoded.id, decoded.caller.user),
         })
     }
 

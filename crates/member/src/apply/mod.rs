@@ -2,6 +2,7 @@
 //! clients. It also drives everything that depends on time: leases, automatic compaction, versions, snapshots and hash
 //! checks. It may wait for a page of the data file, but never for a sync.
 
+mod authors;
 mod commit_schedule;
 mod compaction;
 mod corruption_check;
@@ -39,7 +40,7 @@ use crate::config::{AutoCompaction, Config};
 use crate::convert::committed;
 use crate::error::ApplyError;
 use crate::log::{Level, LogLine};
-use crate::measure::{AppliedEntry, Measure, Work};
+use crate::measure::{AppliedEntry, Author, Measure, Work};
 use crate::message::{ApplyRequest, FrontendEvent, JobDone, JobResult, Leadership, ToApply, ToFront, ToRaft};
 use crate::router::{Job, JobKind, Router, fail};
 use crate::shared::{ClusterInfo, Shared};
@@ -76,6 +77,8 @@ pub struct ApplyStage {
     replica: Replica,
     leadership: Leadership,
     replies: Replies,
+    /// The authors of the revisions since the last report.
+    authors: Vec<Author>,
     proposals: InternalProposals,
     commits: CommitSchedule,
     versions: VersionMonitor,
@@ -126,6 +129,7 @@ impl ApplyStage {
             views: parts.views,
             leadership: Leadership::default(),
             replies: Replies::new(shared.clone()),
+            authors: Vec::new(),
             proposals: InternalProposals::new(shared.ids(shared.fronts), config.request_timeout()),
             commits: CommitSchedule::new(&config, parts.snapshot_index, parts.applied_bytes),
             versions: VersionMonitor::new(shared.member_id, config.line, config.downgrade_check_time, now),
@@ -232,10 +236,12 @@ impl ApplyStage {
                     self.commits.entry_applied(entry.data.len());
                     self.apply_entry(entry, router)?;
                     if self.replica.unpublished >= PUBLISH_EVERY {
+                        self.report_batch(router);
                         self.publish(router);
                         router.measure(Measure::Begins(Work::Applying));
                     }
                 }
+                self.report_batch(router);
             }
             ToApply::Leadership(leadership) => self.set_leadership(leadership, router),
             ToApply::Requests(requests) => {
@@ -276,6 +282,7 @@ impl ApplyStage {
             .window
             .observe(committed.index, committed.kind, &committed.data);
         let shared = &self.shared;
+        let before = replica.machine.store().revision();
         let applied = replica.machine.apply(&committed, |id| shared.is_local(id))?;
         replica.unpublished += 1;
         if let Some(op) = applied.op {
@@ -289,6 +296,11 @@ impl ApplyStage {
                     .map(Bytes::len),
                 refused: applied.refused.as_ref(),
             }));
+        }
+        let revision = replica.machine.store().revision();
+        if revision > before {
+            let (id, user) = applied.author;
+            self.note_author(revision, applied.op, id, user);
         }
         for effect in applied.effects {
             self.take_effect(committed.index, effect, router);

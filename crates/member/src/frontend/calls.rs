@@ -90,6 +90,7 @@ impl Frontend {
             // A client asks for a new token on a connection that still sends the old one.
             context.credentials = None;
         }
+        self.last_user.clear();
         let checked = self.check_context(method, &message, &context);
         let answer = match checked.and_then(|()| self.identify(&context, waited)) {
             Ok(Identity::GrantedAt(index)) => {
@@ -97,10 +98,12 @@ impl Frontend {
             }
             Ok(Identity::Known(caller)) => {
                 context.caller = caller;
-                match self.authorize(method, &message, &context.caller) {
+                let answer = match self.authorize(method, &message, &context.caller) {
                     Ok(()) => self.dispatch(token, method, message, &context),
                     Err(status) => Err(self.first_error(method, &message).unwrap_or(status)),
-                }
+                };
+                self.last_user = context.caller.user;
+                answer
             }
             Err(status) => Err(self.first_error(method, &message).unwrap_or(status)),
         };

@@ -1,12 +1,14 @@
 //! The jobs of the front threads: large reads, reads that need the disk, hashes, parts of snapshots, and scans for
 //! watchers. Each job is short; long work consists of many jobs.
 
-use super::Frontend;
+use super::{Frontend, Token};
 use crate::router::JobKind;
 
 /// A job for a pool thread.
 pub struct FrontendJob {
     kind: JobKind,
+    /// The call whose keys the job reads.
+    pub reads_for: Option<Token>,
     work: Box<dyn FnOnce() -> FrontendJobDone + Send>,
 }
 
@@ -21,6 +23,7 @@ impl FrontendJob {
     {
         FrontendJob {
             kind,
+            reads_for: None,
             work: Box::new(|| FrontendJobDone(Box::new(work()))),
         }
     }

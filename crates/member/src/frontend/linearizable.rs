@@ -18,7 +18,7 @@ use state::Caller;
 
 use super::identity::auth_of;
 use super::read::Failure;
-use super::{Context, Frontend, Outcome, RaftRequest, Token, WaitFor, Waiting, read};
+use super::{Context, Frontend, FrontendJob, Outcome, Output, RaftRequest, Token, WaitFor, Waiting, read};
 use crate::ids::IdMap;
 use crate::router::JobKind;
 
@@ -296,7 +296,7 @@ impl Frontend {
             return Served::Later;
         };
         let alive = Arc::downgrade(waiting.alive.get_or_insert_default());
-        self.push_job(JobKind::Read, move || {
+        let mut job = FrontendJob::new(JobKind::Read, move || {
             let result = (alive.strong_count() > 0).then(read);
             move |frontend: &mut Frontend| {
                 let Some(result) = result else { return };
@@ -305,6 +305,8 @@ impl Frontend {
                 frontend.finish(id, result);
             }
         });
+        job.reads_for = Some(waiting.caller);
+        self.outputs.push_back(Output::Job(job));
         Served::Later
     }
 

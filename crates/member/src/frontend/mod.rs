@@ -53,6 +53,7 @@ pub use jobs::{FrontendJob, FrontendJobDone};
 pub use method::{Method, Shape};
 pub use peer_calls::PeerRequest;
 pub use validate::is_read_only;
+pub use watch::WatcherInfo;
 
 /// Identifies a call or a stream. The caller chooses it; it must be unique among the open ones of a frontend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -72,6 +73,8 @@ pub struct Context {
     pub credentials: Option<Arc<Credentials>>,
     /// The client's address; `None` on a unix socket.
     pub client: Option<IpAddr>,
+    /// The user agent under which the server counts a call that has no gRPC connection. The frontend ignores it.
+    pub agent: Option<Arc<str>>,
     /// The user to whom the credentials belong. The frontend sets it and ignores the given value.
     pub caller: Caller,
 }
@@ -293,6 +296,7 @@ pub struct Frontend {
     streams_opened: u64,
     /// The last request that had to wait.
     last_wait: u64,
+    last_user: Bytes,
     hub: watch::Hub,
     outputs: VecDeque<Output>,
     to_raft: Vec<RaftRequest>,
@@ -347,6 +351,7 @@ impl Frontend {
             streams: IdMap::default(),
             streams_opened: 0,
             last_wait: 0,
+            last_user: Bytes::new(),
             hub,
             outputs: VecDeque::new(),
             to_raft: Vec::new(),
@@ -382,6 +387,17 @@ impl Frontend {
     /// Whether authentication is on.
     pub fn is_auth_enabled(&self) -> bool {
         identity::auth_of(&self.views.peek()).is_ok_and(state::Auth::is_enabled)
+    }
+
+    /// The user of the last call or stream message. Empty if it has none, or if its token is not known yet.
+    pub fn last_user(&self) -> &[u8] {
+        &self.last_user
+    }
+
+    /// The number of all watchers, and up to `count_max` of them: those of `key`, or any. Watchers that are behind come
+    /// first.
+    pub fn watchers(&self, key: Option<&[u8]>, count_max: usize) -> (usize, Vec<WatcherInfo>) {
+        self.hub.list(key, count_max)
     }
 
     /// The caller of a pending call has gone. A proposed entry is applied nevertheless.

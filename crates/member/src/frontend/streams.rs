@@ -225,6 +225,7 @@ impl Frontend {
     /// Takes a message of the client. Errors are returned by `stream_poll`.
     pub fn stream_message(&mut self, token: Token, message: Bytes, now: Instant) {
         self.begin(now);
+        self.last_user.clear();
         self.take_message(token, message, false);
     }
 
@@ -246,7 +247,10 @@ impl Frontend {
                 }
                 return self.postpone_message(token, message, index);
             }
-            Ok(Identity::Known(caller)) => self.authorize(method, &message, &caller).map(|()| caller),
+            Ok(Identity::Known(caller)) => {
+                self.last_user = caller.user.clone();
+                self.authorize(method, &message, &caller).map(|()| caller)
+            }
             Err(status) => Err(status),
         };
         let result = match (method, caller) {

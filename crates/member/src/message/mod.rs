@@ -139,6 +139,11 @@ pub struct SaveBatch {
 }
 
 impl SaveBatch {
+    /// The index of the last entry, if there is one.
+    pub fn last_index(&self) -> Option<u64> {
+        self.entries.last().map(|entry| entry.index)
+    }
+
     /// Whether something waits for this batch. A commit index alone is not urgent: the driver need not wake the WAL
     /// thread for it.
     pub fn is_urgent(&self) -> bool {

@@ -46,6 +46,11 @@ impl Member for Local {
         self.common.views.load()
     }
 
+    fn usage(&self) -> &usage::Usage {
+        let usage = self.common.usage.as_ref();
+        usage.expect("a member with a console counts its usage")
+    }
+
     fn now_ms(&self) -> u64 {
         unix_ms()
     }

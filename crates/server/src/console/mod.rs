@@ -67,6 +67,7 @@ async fn make_calls(front: Rc<Front>, client: Option<IpAddr>, mut requested: mps
             require_leader: true,
             credentials: Some(Arc::new(credentials)),
             client,
+            agent: Some("mainstay-console".into()),
             ..Context::default()
         };
         let called = call::unary(&front, request.method, request.message, context);

@@ -1,6 +1,7 @@
 //! The mailbox through which other threads reach a front thread.
 
 use std::sync::Mutex;
+use std::sync::mpsc::Sender;
 
 use member::ToFront;
 use member::frontend::FrontendJobDone;
@@ -13,6 +14,10 @@ pub enum FromMember {
     Stage(ToFront),
     /// The result of one of the front thread's own jobs.
     Job(FrontendJobDone),
+    /// Asks for the requests that were counted since the last time.
+    TakeUsage(Sender<usage::Batch>),
+    /// Asks for the watchers of a key, or for all.
+    ListWatchers(Option<Box<[u8]>>, Sender<usage::Watchers>),
 }
 
 /// The queued messages of one front thread. Only the first message wakes the thread; it takes all of them at once.

@@ -107,6 +107,8 @@ pub struct DriverOptions {
     pub clock: Clock,
     pub log: Log,
     pub metrics: Arc<Metrics>,
+    /// `None` with `--console=off`.
+    pub timeline: Option<Arc<usage::Timeline>>,
     /// `--warning-apply-duration`.
     pub warning_apply_duration: Duration,
     /// How long a request may wait for a quorum, or for another member.
@@ -172,6 +174,11 @@ impl Driver {
     /// The parts of the member that every thread may read.
     pub fn shared(&self) -> &Shared {
         &self.shared
+    }
+
+    /// The times of recent batches. `None` with `--console=off`.
+    pub fn timeline(&self) -> Option<&Arc<usage::Timeline>> {
+        self.options.timeline.as_ref()
     }
 
     /// Sets the connections to other members. Until then all of them count as unreachable.
@@ -331,7 +338,17 @@ impl Driver {
 
     fn run_wal(&self) -> bool {
         self.wal.run_ready(|wal, batch| {
-            wal.handle(batch, self.options.clock.now(), self);
+            let now = self.options.clock.now();
+            let last_index = |message: &ToWal| match message {
+                ToWal::Save(save) => save.last_index(),
+                _ => None,
+            };
+            if let Some(timeline) = self.timeline()
+                && let Some(index) = batch.iter().rev().find_map(last_index)
+            {
+                timeline.sync_begins(index, now);
+            }
+            wal.handle(batch, now, self);
             self.wake_timer_before(self.wal_wake.set(wal.next_wake()));
             self.follow_up(self.wal.has_more());
         })

@@ -15,6 +15,9 @@ impl member::Log for Driver {
 
 impl Router for Driver {
     fn to_raft(&self, message: ToRaft) {
+        if let (ToRaft::Persisted { .. }, Some(timeline)) = (&message, self.timeline()) {
+            timeline.sync_ends(self.options.clock.now());
+        }
         self.raft.push(message, true);
     }
 
@@ -31,6 +34,11 @@ impl Router for Driver {
     }
 
     fn to_apply(&self, message: ToApply) {
+        if let (ToApply::Committed(batch), Some(timeline)) = (&message, self.timeline())
+            && let Some(last) = batch.entries().last()
+        {
+            timeline.committed(last.index, self.options.clock.now());
+        }
         self.apply.push(message, true);
     }
 
@@ -110,6 +118,9 @@ impl Router for Driver {
     fn measure(&self, measure: Measure<'_>) {
         let metrics = &self.options.metrics;
         let now = self.options.clock.now();
+        if let (Measure::AppliedBatch(batch), Some(timeline)) = (&measure, self.timeline()) {
+            timeline.applied(batch, self.shared.is_ready(), now);
+        }
         metrics.stages.measure(
             measure,
             now,

@@ -17,15 +17,21 @@ use super::{Common, Front, MeasuredCall};
 use crate::metrics::RequestKind;
 
 impl Front {
-    /// Records a call that got its response without waiting: it was a read, or it was rejected.
-    pub(super) fn record_immediate_response(&self, measured: &MeasuredCall, result: &Result<Bytes, Status>) {
+    /// Records a call that got its response without waiting: it was a read, or it was rejected. Returns the end of a read.
+    pub(super) fn record_immediate_response(
+        &self,
+        measured: &MeasuredCall,
+        result: &Result<Bytes, Status>,
+    ) -> Option<Instant> {
         // etcd starts its measurement after it has validated the request.
         let refused_by_store = |status: &Status| *status == error::COMPACTED || *status == error::FUTURE_REV;
         let reads = matches!(measured.method, Method::Range | Method::Txn);
         if reads && result.as_ref().err().is_none_or(refused_by_store) {
             let took = self.now() - measured.at;
             self.read(measured, result, took, took);
+            return Some(measured.at + took);
         }
+        None
     }
 
     /// Records a pending call that gets its response now. The current round of the thread began at `round`.

@@ -2,6 +2,7 @@
 //! Everything in [`Front`] belongs to one thread. Other threads reach it only through its mailbox.
 
 pub mod call;
+pub mod counting;
 pub mod large_responses;
 mod measure;
 mod rounds;
@@ -35,6 +36,10 @@ pub trait Owner {
     fn reply(&self, slot: usize, token: Token, result: Result<Bytes, Status>);
     /// The stream in `slot` may have new responses.
     fn wake(&self, slot: usize);
+    /// The connection under which the calls are counted. Without one, [`Context::agent`] decides.
+    fn connection(&self) -> Option<&usage::Connection> {
+        None
+    }
 }
 
 /// The state that all front threads share.
@@ -47,6 +52,8 @@ pub struct Common {
     pub clock: Clock,
     pub log: Log,
     pub metrics: Arc<Metrics>,
+    /// `None` with `--console=off`.
+    pub usage: Option<Arc<usage::Usage>>,
     /// `None` unless `--enable-distributed-tracing` is given.
     pub tracer: Option<Arc<Tracer>>,
     /// `None` unless `--backup-target` is given.
@@ -67,6 +74,11 @@ struct Waiting {
     /// `Some` for a unary call of a client.
     call: Option<MeasuredCall>,
     token: Token,
+    /// `None` if the call is not counted.
+    sender: Option<Rc<usage::Sender>>,
+    stream: Option<Box<counting::CountedStream>>,
+    /// When a job was started to read the keys.
+    read_at: Option<api::clock::Instant>,
 }
 
 /// The calls in progress, by token. Tokens are never reused, so a stale token cannot refer to another client's
@@ -91,6 +103,9 @@ impl WaitingList {
             slot,
             call,
             token,
+            sender: None,
+            stream: None,
+            read_at: None,
         });
         token
     }
@@ -102,6 +117,10 @@ impl WaitingList {
 
     fn get(&self, token: Token) -> Option<&Waiting> {
         self.slab.get(self.index(token)?)
+    }
+
+    fn get_mut(&mut self, token: Token) -> Option<&mut Waiting> {
+        self.index(token).map(|index| &mut self.slab[index])
     }
 
     fn remove(&mut self, token: Token) -> Option<Waiting> {
@@ -123,6 +142,8 @@ pub struct Front {
     number: usize,
     frontend: RefCell<Frontend>,
     waiting: RefCell<WaitingList>,
+    /// `None` with `--console=off`.
+    recorder: Option<RefCell<usage::Recorder>>,
     mailbox: Arc<Mailbox>,
     /// The server is stopping: connections finish their in-flight requests and end.
     stopping: Cell<bool>,
@@ -146,7 +167,10 @@ impl Drop for OpenConnection {
 
 impl Front {
     pub fn new(common: Arc<Common>, frontend: Frontend, mailbox: Arc<Mailbox>) -> Rc<Front> {
+        let (fronts, slow_after) = (common.shared.fronts, common.config.warning_apply_duration);
+        let timeline = common.driver.timeline().cloned();
         Rc::new(Front {
+            recorder: timeline.map(|timeline| usage::Recorder::new(timeline, fronts, slow_after).into()),
             common,
             number: frontend.config().slot,
             frontend: RefCell::new(frontend),
@@ -222,17 +246,26 @@ impl Front {
             at,
         };
         let token = self.admit(owner, slot, Some(measured.clone()));
+        let connection = self.connection_of(&context);
         let outcome = self
             .frontend
             .borrow_mut()
             .call(token, method, message, context, at);
+        let sender = self.sender(&**owner, connection.as_ref());
         match outcome {
             Outcome::Done(result) => {
                 self.release(token);
-                self.record_immediate_response(&measured, &result);
+                let ended = match self.record_immediate_response(&measured, &result) {
+                    Some(end) => (usage::Path::Read(at), end),
+                    None => (usage::Path::Other, at),
+                };
+                self.count(sender.as_deref(), &measured, &result, ended, 0);
                 Ok(result)
             }
             Outcome::Pending => {
+                if let Some(waiting) = self.waiting.borrow_mut().get_mut(token) {
+                    waiting.sender = sender;
+                }
                 self.mailbox.notify();
                 Err(token)
             }
@@ -267,7 +300,7 @@ impl Front {
     /// Abandons a call. Does nothing if its response has already been delivered.
     pub fn cancel(&self, token: Token) {
         self.frontend.borrow_mut().cancel(token);
-        self.release(token);
+        self.count_and_release(token, None);
     }
 
     pub fn stream_open(
@@ -278,10 +311,12 @@ impl Front {
         context: Context,
     ) -> Result<Token, Status> {
         let token = self.admit(owner, slot, None);
+        let now = self.now();
+        self.count_stream(token, method, &context, now);
         let opened = self
             .frontend
             .borrow_mut()
-            .stream_open(token, method, context, self.now());
+            .stream_open(token, method, context, now);
         self.mailbox.notify();
         match opened {
             Ok(()) => Ok(token),
@@ -301,7 +336,8 @@ impl Front {
     pub fn stream_message(&self, token: Token, message: Bytes) {
         self.frontend
             .borrow_mut()
-            .stream_message(token, message, self.now());
+            .stream_message(token, message.clone(), self.now());
+        self.count_request(token, message);
         self.mailbox.notify();
     }
 
@@ -316,8 +352,9 @@ impl Front {
         let now = self.now();
         let polled = self.frontend.borrow_mut().stream_poll(token, STREAM_BATCH, now);
         self.stream_polled(&polled, now);
+        self.count_responses(token, &polled);
         if polled.end.is_some() {
-            self.release(token);
+            self.count_and_release(token, polled.end.as_ref());
         }
         self.mailbox.notify();
         polled
@@ -326,7 +363,7 @@ impl Front {
     /// The client has cancelled the stream.
     pub fn stream_close(&self, token: Token) {
         self.frontend.borrow_mut().stream_close(token);
-        self.release(token);
+        self.count_and_release(token, None);
         self.mailbox.notify();
     }
 

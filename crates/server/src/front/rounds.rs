@@ -6,7 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use member::ToFront;
-use member::frontend::Output;
+use member::frontend::{Ending, Frontend, Method, Output};
+use usage::Path;
 
 use super::Front;
 use super::large_responses::freed_in_background;
@@ -35,6 +36,29 @@ impl Front {
         }
     }
 
+    fn deliver(&self, frontend: &mut Frontend, message: FromMember, now: api::clock::Instant) {
+        match message {
+            FromMember::Stage(ToFront::Published { view, events }) => {
+                frontend.published(&view, events.as_ref(), now);
+            }
+            FromMember::Stage(ToFront::Replaced { view }) => frontend.replaced(&view, now),
+            FromMember::Stage(ToFront::Events(events)) => {
+                for event in events {
+                    frontend.handle(event, now);
+                }
+            }
+            FromMember::Job(done) => frontend.job_done(done, now),
+            FromMember::TakeUsage(answer) => {
+                if let Some(recorder) = &self.recorder {
+                    let _ = answer.send(recorder.borrow_mut().take());
+                }
+            }
+            FromMember::ListWatchers(key, answer) => {
+                let _ = answer.send(self.list_watchers(frontend, key.as_deref()));
+            }
+        }
+    }
+
     /// Delivers all messages, and returns when the frontend next needs a tick.
     fn round(&self, messages: &mut Vec<FromMember>) -> Option<api::clock::Instant> {
         let (mut raft, mut apply) = (Vec::new(), Vec::new());
@@ -42,18 +66,7 @@ impl Front {
         self.mailbox.take(messages);
         let now = self.now();
         for message in messages.drain(..) {
-            match message {
-                FromMember::Stage(ToFront::Published { view, events }) => {
-                    frontend.published(&view, events.as_ref(), now);
-                }
-                FromMember::Stage(ToFront::Replaced { view }) => frontend.replaced(&view, now),
-                FromMember::Stage(ToFront::Events(events)) => {
-                    for event in events {
-                        frontend.handle(event, now);
-                    }
-                }
-                FromMember::Job(done) => frontend.job_done(done, now),
-            }
+            self.deliver(&mut frontend, message, now);
         }
         if frontend.next_tick().is_some_and(|at| at <= now) {
             frontend.tick(now);
@@ -72,6 +85,14 @@ impl Front {
                             // Read the clock once for all responses of a round.
                             let end = *answered_at.get_or_insert_with(|| self.now());
                             self.record_response(measured, &result, ending, now, end);
+                            let path = match ending {
+                                Ending::Applied => Path::Applied,
+                                Ending::Read if measured.method != Method::Authenticate => {
+                                    Path::Read(waiting.read_at.unwrap_or(now))
+                                }
+                                _ => Path::Other,
+                            };
+                            self.count(waiting.sender.as_deref(), measured, &result, (path, end), 0);
                         }
                         let result = result.map(freed_in_background);
                         waiting.owner.reply(waiting.slot, token, result);
@@ -86,6 +107,11 @@ impl Front {
                 Output::Apply(requests) => apply.extend(requests),
                 Output::Fatal(fatal) => self.common.driver.fail(fatal),
                 Output::Job(job) => {
+                    if let Some(token) = job.reads_for
+                        && let Some(waiting) = self.waiting.borrow_mut().get_mut(token)
+                    {
+                        waiting.read_at = Some(now);
+                    }
                     let mailbox: std::sync::Arc<Mailbox> = self.mailbox.clone();
                     let kind = job.kind();
                     self.common

@@ -1,6 +1,6 @@
 //! The gRPC calls of one connection: passes requests to the front, and its responses back to the client.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,7 @@ use super::health_watch::HealthWatch;
 use super::sender::Sender;
 use super::trace::CallTrace;
 use super::{http_calls, stats};
-use crate::front::{Front, Owner};
+use crate::front::{Front, Owner, counting};
 use crate::http::HttpRoutes;
 use crate::metrics::UNKNOWN_VERSION;
 use crate::services::health;
@@ -43,6 +43,8 @@ const HTTP_REQUEST_BYTES: usize = 4 << 10;
 struct CallEvents {
     queue: RefCell<Vec<CallEvent>>,
     waker: RefCell<Option<Waker>>,
+    /// Has the user agent of the first call. Empty with `--console=off`.
+    connection: OnceCell<usage::Connection>,
 }
 
 enum CallEvent {
@@ -67,6 +69,10 @@ impl Owner for CallEvents {
 
     fn wake(&self, slot: usize) {
         self.push(CallEvent::Wake(slot));
+    }
+
+    fn connection(&self) -> Option<&usage::Connection> {
+        self.connection.get()
     }
 }
 
@@ -178,7 +184,7 @@ impl Calls {
             return self.open_http(head, stream, routes);
         }
         let started = self.front.now();
-        let admitted = match admit(&head, &self.policy, started) {
+        let mut admitted = match admit(&head, &self.policy, started) {
             Ok(admitted) => admitted,
             Err(refusal) => return stream.end(Some(&refusal.into_response())),
         };
@@ -191,6 +197,7 @@ impl Calls {
             Err(refusal) => return sender.end(&Err(refusal)),
         };
         self.front.metrics().started(route);
+        self.note_agent(&head, route, &mut admitted.context);
         let version = self.version_of(head.get("client-api-version"));
         self.front.metrics().by_version(version, route.shape());
         let deadline = admitted.context.deadline;
@@ -232,6 +239,20 @@ impl Calls {
                 }
             }
             (_, Shape::ServerStream | Shape::Duplex) => self.open_stream(slot),
+        }
+    }
+
+    /// Names the client for the traffic figures. The lock and election services make their calls without the connection.
+    fn note_agent(&self, head: &Head, route: Route, context: &mut frontend::Context) {
+        if self.front.common.usage.is_none() {
+            return;
+        }
+        let agent = || head.get("user-agent").unwrap_or_default();
+        self.events
+            .connection
+            .get_or_init(|| counting::connection(context, agent()));
+        if let Route::Recipe(_) = route {
+            context.agent = Some(usage::name(agent().as_bytes()).into());
         }
     }
 

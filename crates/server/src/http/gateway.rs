@@ -107,6 +107,7 @@ fn context(headers: &HeaderMap, now: api::clock::Instant) -> Result<frontend::Co
     };
     Ok(frontend::Context {
         deadline,
+        agent: Some(usage::name(header("user-agent").unwrap_or_default().as_bytes()).into()),
         // Headers with the prefix `Grpc-Metadata-` are metadata of the call.
         require_leader: header("grpc-metadata-hasleader") == Some("true"),
         // Ignore the name in the client's certificate (CVE-2018-16886).

@@ -86,7 +86,7 @@ impl HistoryJob {
 }
 
 impl Span {
-    fn contains(&self, key: &[u8]) -> bool {
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
         match self {
             Span::Key(only) => only[..] == *key,
             Span::Range(start, end) => start[..] <= *key && end.as_ref().is_none_or(|end| *key < end[..]),

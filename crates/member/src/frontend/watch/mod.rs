@@ -11,6 +11,7 @@
 
 mod catch_up;
 mod index;
+mod list;
 mod stream;
 
 use std::borrow::Cow;
@@ -33,6 +34,7 @@ use crate::counters::FrontCounters;
 use crate::ids::IdMap;
 
 pub(super) use self::catch_up::Step;
+pub use self::list::WatcherInfo;
 
 /// The watch ID in responses that belong to no watcher (etcd: clientv3.InvalidWatchID).
 const NO_WATCH_ID: i64 = -1;

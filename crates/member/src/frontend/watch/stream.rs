@@ -104,6 +104,14 @@ impl WatchStream {
         self.queue.is_empty()
     }
 
+    /// The revision in the header of the next message, if that has events.
+    pub(super) fn oldest_revision(&self) -> Option<i64> {
+        match self.queue.front()? {
+            Item::Events { revision, .. } => Some(*revision),
+            Item::Control(_) => None,
+        }
+    }
+
     pub(super) fn push_control(&mut self, head: WatchHead) {
         self.queued_bytes += ITEM_BYTES;
         self.queue.push_back(Item::Control(head));

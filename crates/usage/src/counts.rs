@@ -1,0 +1,46 @@
+//! The counters of one row of traffic.
+
+use serde::{Deserialize, Serialize};
+
+/// Requests and their bytes, or their rates.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counts<T = u64> {
+    /// All requests that are not writes.
+    pub reads: T,
+    /// Requests to change keys, to compact, or to grant or revoke a lease.
+    pub writes: T,
+    /// The size of the request messages.
+    pub bytes_in: T,
+    /// The size of the response messages.
+    pub bytes_out: T,
+    /// The requests that failed, or that the client cancelled.
+    pub errors: T,
+}
+
+impl<T: Copy> Counts<T> {
+    /// Combines each counter with the same one of `other`.
+    #[inline]
+    pub fn zip<U, R>(self, other: Counts<U>, combine: impl Fn(T, U) -> R) -> Counts<R> {
+        Counts {
+            reads: combine(self.reads, other.reads),
+            writes: combine(self.writes, other.writes),
+            bytes_in: combine(self.bytes_in, other.bytes_in),
+            bytes_out: combine(self.bytes_out, other.bytes_out),
+            errors: combine(self.errors, other.errors),
+        }
+    }
+}
+
+impl Counts {
+    /// Adds `other`.
+    #[inline]
+    pub fn add(&mut self, other: Counts) {
+        *self = self.zip(other, u64::saturating_add);
+    }
+
+    /// Decides which rows stay in a full table. A request weighs as much as 1 KiB.
+    pub fn weight(&self) -> u64 {
+        let requests = self.reads.saturating_add(self.writes);
+        requests.saturating_add(self.bytes_in.saturating_add(self.bytes_out) >> 10)
+    }
+}

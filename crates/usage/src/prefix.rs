@@ -1,0 +1,104 @@
+//! The prefix under which a key is counted. A prefix ends with a slash, or is empty.
+
+/// A path segment that ends after this many bytes is not part of a prefix.
+pub(crate) const BYTES_MAX: usize = 128;
+
+/// The roots of Kubernetes and OpenShift.
+const ROOTS: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
+
+/// The first two path segments of a key, or its resource and namespace in Kubernetes.
+#[inline]
+pub fn of(key: &[u8]) -> &[u8] {
+    match resource(key) {
+        Some((_, end)) => extend(key, end, 1),
+        None => extend(key, 0, 2),
+    }
+}
+
+/// As [`of`], without the namespace.
+pub fn two_segments(key: &[u8]) -> &[u8] {
+    resource(key).map_or_else(|| extend(key, 0, 2), |(_, end)| &key[..end])
+}
+
+/// The resource and the namespace of a Kubernetes prefix. The namespace may be empty.
+pub fn kubernetes(prefix: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (start, end) = resource(prefix)?;
+    let namespace = prefix[end..].strip_suffix(b"/").unwrap_or_default();
+    Some((&prefix[start..end - 1], namespace))
+}
+
+/// The range end that selects all keys with this prefix.
+pub fn range_end(prefix: &[u8]) -> Vec<u8> {
+    match prefix.iter().rposition(|byte| *byte < 0xff) {
+        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
+        None => vec![0],
+    }
+}
+
+/// The prefix without its last segment.
+pub(crate) fn parent(prefix: &[u8]) -> &[u8] {
+    let inner = &prefix[..prefix.len().saturating_sub(1)];
+    match inner.iter().rposition(|byte| *byte == b'/') {
+        None | Some(0) => &[],
+        Some(at) => &prefix[..=at],
+    }
+}
+
+/// The start and the end of the resource in a Kubernetes key. Custom resources begin with their API group, which has a
+/// dot. Services are stored in `services/specs` and `services/endpoints`.
+fn resource(key: &[u8]) -> Option<(usize, usize)> {
+    let start = ROOTS.iter().find(|root| key.starts_with(root))?.len();
+    let end = extend(key, start, 1).len();
+    let first = &key[start..end];
+    let has_second = first.contains(&b'.') || first == b"services/";
+    (end > start).then(|| (start, extend(key, end, usize::from(has_second)).len()))
+}
+
+/// The first `end` bytes of the key, and up to `segments` further segments. A leading slash ends no segment.
+fn extend(key: &[u8], mut end: usize, segments: usize) -> &[u8] {
+    for _ in 0..segments {
+        let from = end.max(1);
+        let rest = key.get(from..key.len().min(BYTES_MAX)).unwrap_or_default();
+        match rest.iter().position(|byte| *byte == b'/') {
+            Some(at) => end = from + at + 1,
+            None => break,
+        }
+    }
+    &key[..end]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_grouped_by_two_segments_or_by_resource_and_namespace() {
+        let long = format!("/a/{}/b", "x".repeat(BYTES_MAX));
+        for (key, expected, names) in [
+            ("", "", None),
+            ("/a", "", None),
+            ("a/b", "a/", None),
+            ("/a/b/c/d", "/a/b/", None),
+            ("////", "///", None),
+            (&long, "/a/", None),
+            ("/registry/health", "/registry/", None),
+            ("/registry/minions/n", "/registry/minions/", Some(("minions", ""))),
+            ("/registry/pods/a/b", "/registry/pods/a/", Some(("pods", "a"))),
+            (
+                "/registry/x.io/y/a/b",
+                "/registry/x.io/y/a/",
+                Some(("x.io/y", "a")),
+            ),
+            (
+                "/registry/services/specs/a/b",
+                "/registry/services/specs/a/",
+                Some(("services/specs", "a")),
+            ),
+        ] {
+            let prefix = of(key.as_bytes());
+            assert_eq!(prefix, expected.as_bytes(), "{key}");
+            let names = names.map(|(resource, namespace)| (resource.as_bytes(), namespace.as_bytes()));
+            assert_eq!(kubernetes(prefix), names, "{key}");
+        }
+    }
+}

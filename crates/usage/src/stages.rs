@@ -1,0 +1,108 @@
+//! The time that requests spend in each part of their path.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// A part of the path of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// Until the WAL of this member has synced the entry.
+    Wal,
+    /// The remaining time until the entry is committed: the network, and the disks of other members.
+    Replication,
+    /// From the commit until the entry is applied.
+    Apply,
+    /// Until the front thread has the response.
+    Respond,
+    /// A linearizable read waits for the leader, and until its index is applied.
+    ReadIndex,
+    /// Reading keys and encoding the response.
+    Read,
+    /// The whole time of a request whose path is not known, such as one that timed out.
+    Waiting,
+}
+
+const STAGES: [(Stage, &str, &str); 7] = [
+    (Stage::Wal, "wal", "WAL sync"),
+    (Stage::Replication, "replication", "Replication"),
+    (Stage::Apply, "apply", "Apply"),
+    (Stage::Respond, "respond", "Response"),
+    (Stage::ReadIndex, "read_index", "Read index"),
+    (Stage::Read, "read", "Read"),
+    (Stage::Waiting, "waiting", "Waiting"),
+];
+
+impl Stage {
+    /// The name in JSON and in metrics.
+    pub fn name(self) -> &'static str {
+        STAGES[self as usize].1
+    }
+
+    /// The name for people.
+    pub fn label(self) -> &'static str {
+        STAGES[self as usize].2
+    }
+}
+
+/// A duration for each stage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stages([Duration; STAGES.len()]);
+
+impl Stages {
+    pub(crate) fn of(parts: &[(Stage, Duration)]) -> Stages {
+        let mut stages = Stages::default();
+        for (stage, took) in parts {
+            stages.0[*stage as usize] = *took;
+        }
+        stages
+    }
+
+    /// The stages that took any time, in the order of the path.
+    pub fn iter(&self) -> impl Iterator<Item = (Stage, Duration)> + use<> {
+        let all = STAGES.into_iter().map(|(stage, ..)| stage).zip(self.0);
+        all.filter(|(_, took)| !took.is_zero())
+    }
+
+    /// The sum of all stages.
+    pub fn total(&self) -> Duration {
+        self.0.into_iter().fold(Duration::ZERO, Duration::saturating_add)
+    }
+}
+
+/// The time of many requests, estimated from samples.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Latency {
+    /// The number of requests that the samples stand for.
+    pub requests: u64,
+    /// The sum of their times.
+    pub sum: Stages,
+}
+
+impl Latency {
+    /// Adds a sample that stands for `requests` requests.
+    pub(crate) fn add_sample(&mut self, stages: Stages, requests: u32) {
+        self.add(&Latency {
+            requests: requests.into(),
+            sum: Stages(stages.0.map(|took| took.saturating_mul(requests))),
+        });
+    }
+
+    fn add(&mut self, other: &Latency) {
+        self.requests += other.requests;
+        for (sum, took) in self.sum.0.iter_mut().zip(other.sum.0) {
+            *sum = sum.saturating_add(took);
+        }
+    }
+
+    pub(crate) fn mean(self) -> Stages {
+        Stages(self.sum.0.map(|sum| sum.div_f64(self.requests.max(1) as f64)))
+    }
+}
+
+/// Adds the latencies of writes and reads.
+pub(crate) fn add_latencies(sums: &mut [Latency; 2], others: &[Latency; 2]) {
+    sums.iter_mut()
+        .zip(others)
+        .for_each(|(sum, other)| sum.add(other));
+}

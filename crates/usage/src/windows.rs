@@ -1,0 +1,167 @@
+//! The traffic of the last seconds, minute, hour and day. Each window consists of a few intervals, and drops the oldest
+//! one as a whole.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::clock::Instant;
+use serde::{Deserialize, Serialize};
+
+use crate::client::Client;
+use crate::counts::Counts;
+use crate::recorder::Batch;
+use crate::stages::{Latency, Stages, add_latencies};
+use crate::top::Top;
+
+/// The number of intervals in a window.
+const INTERVALS: u32 = 5;
+/// The number of rows that each table of an interval keeps.
+const ROWS: usize = 128;
+
+/// A period that ends now.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum Window {
+    /// Ten seconds.
+    #[default]
+    #[serde(rename = "10s")]
+    Seconds,
+    /// A minute.
+    #[serde(rename = "1m")]
+    Minute,
+    /// An hour.
+    #[serde(rename = "1h")]
+    Hour,
+    /// A day.
+    #[serde(rename = "1d")]
+    Day,
+}
+
+const SECONDS: [u64; 4] = [10, 60, 3600, 86_400];
+
+/// The requests to one member in a window. The lists have the heaviest rows, in no order.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Traffic {
+    /// The time that the figures cover: at least four fifths of the window, or the time since the start.
+    pub period: Duration,
+    /// All requests, exactly.
+    pub total: Counts,
+    /// By client.
+    pub clients: Vec<(Client, Counts)>,
+    /// By prefix.
+    pub prefixes: Vec<(Vec<u8>, Counts)>,
+    /// By client and prefix.
+    pub pairs: Vec<(Client, Vec<u8>, Counts)>,
+    /// The mean of writes and of reads.
+    pub latency: [Stages; 2],
+}
+
+#[derive(Default)]
+struct Interval {
+    start: Instant,
+    total: Counts,
+    clients: Top<Arc<Client>, ROWS>,
+    prefixes: Top<Arc<[u8]>, ROWS>,
+    pairs: Top<(Arc<[u8]>, Arc<Client>), ROWS>,
+    latency: [Latency; 2],
+}
+
+impl Interval {
+    fn of(batches: &[Batch]) -> Interval {
+        let rows = batches.iter().flat_map(|batch| {
+            let rests = batch.clients.iter().map(|rows| (&rows.client, None, rows.rest));
+            let rows = batch.rows.iter();
+            rests.chain(rows.map(|row| (&batch.clients[row.client].client, Some(&row.prefix), row.counts)))
+        });
+        let mut interval =
+            Interval {
+                clients: Top::of(
+                    rows.clone()
+                        .filter_map(|(client, _, counts)| Some((client.clone()?, counts))),
+                ),
+                prefixes: Top::of(
+                    rows.clone()
+                        .filter_map(|(_, prefix, counts)| Some((prefix?.clone(), counts))),
+                ),
+                pairs: Top::of(rows.clone().filter_map(|(client, prefix, counts)| {
+                    Some(((prefix?.clone(), client.clone()?), counts))
+                })),
+                ..Interval::default()
+            };
+        rows.for_each(|(.., counts)| interval.total.add(counts));
+        for batch in batches {
+            add_latencies(&mut interval.latency, &batch.latency);
+        }
+        interval
+    }
+
+    fn merge(&mut self, other: &Interval) {
+        self.total.add(other.total);
+        self.clients.merge(&other.clients);
+        self.prefixes.merge(&other.prefixes);
+        self.pairs.merge(&other.pairs);
+        add_latencies(&mut self.latency, &other.latency);
+    }
+
+    fn trim(&mut self) {
+        self.clients.trim();
+        self.prefixes.trim();
+        self.pairs.trim();
+    }
+}
+
+/// The intervals of each window, newest first.
+#[derive(Default)]
+pub(crate) struct Windows([VecDeque<Interval>; 4]);
+
+impl Windows {
+    /// Adds the batches that began at `start`.
+    pub(crate) fn add(&mut self, batches: &[Batch], start: Instant) {
+        let new = Interval::of(batches);
+        for (intervals, seconds) in self.0.iter_mut().zip(SECONDS) {
+            let number = |at: Instant| at.since_start().as_secs() * u64::from(INTERVALS) / seconds;
+            if intervals
+                .front()
+                .is_none_or(|newest| number(newest.start) < number(start))
+            {
+                intervals.retain(|old| number(old.start) + u64::from(INTERVALS) > number(start));
+                intervals.iter_mut().for_each(Interval::trim);
+                intervals.push_front(Interval {
+                    start,
+                    ..Interval::default()
+                });
+            }
+            intervals[0].merge(&new);
+        }
+    }
+
+    /// `end` is the end of the last batches.
+    pub(crate) fn traffic(&self, window: Window, end: Instant) -> Traffic {
+        let intervals = &self.0[window as usize];
+        let (mut total, mut latency) = (Counts::default(), <[Latency; 2]>::default());
+        for interval in intervals {
+            total.add(interval.total);
+            add_latencies(&mut latency, &interval.latency);
+        }
+        let clients = Top::<_, ROWS>::of(intervals.iter().flat_map(|interval| interval.clients.rows()));
+        let prefixes = Top::<_, ROWS>::of(intervals.iter().flat_map(|interval| interval.prefixes.rows()));
+        let pairs = Top::<_, ROWS>::of(intervals.iter().flat_map(|interval| interval.pairs.rows()));
+        Traffic {
+            period: end.saturating_since(intervals.back().map_or(end, |oldest| oldest.start)),
+            total,
+            clients: clients
+                .rows()
+                .map(|(client, counts)| (Client::clone(client), counts))
+                .collect(),
+            prefixes: prefixes
+                .rows()
+                .map(|(prefix, counts)| (prefix.to_vec(), counts))
+                .collect(),
+            pairs: pairs
+                .rows()
+                .map(|((prefix, client), counts)| (Client::clone(client), prefix.to_vec(), counts))
+                .collect(),
+            latency: latency.map(Latency::mean),
+        }
+    }
+}

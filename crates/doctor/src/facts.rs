@@ -87,7 +87,7 @@ impl Member {
     }
 
     /// Whether the member is known to run.
-    pub(crate) fn is_up(&self) -> bool {
+    pub fn is_up(&self) -> bool {
         self.status.is_some() || self.is_connected
     }
 
@@ -127,7 +127,7 @@ impl Cluster {
     }
 
     /// The members with a vote.
-    pub(crate) fn voters(&self) -> impl Iterator<Item = &Member> {
+    pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !member.is_learner)
     }
 

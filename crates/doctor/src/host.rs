@@ -19,6 +19,10 @@ pub struct Host {
     pub memory_bytes: Option<Share>,
     /// The scheduling periods in which the cgroup has reached its CPU limit, of all periods. `None` without a limit.
     pub throttled_periods: Option<Share>,
+    /// The lasting growth of the used part of the data file. `None` soon after the start, and with `--console=off`.
+    pub growth_bytes_per_second: Option<f64>,
+    /// Whether a write or sync of the WAL has not returned for longer than a request may take.
+    pub wal_is_stalled: bool,
     /// The certificate files in the settings.
     pub certificates: Vec<CertificateFile>,
     /// The URLs on which the member accepts clients without a certificate.

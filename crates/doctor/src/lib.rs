@@ -11,12 +11,12 @@ mod host;
 mod metrics;
 mod page;
 
-pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope};
+pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope, seconds_until_full};
 pub use clock::ClockOffset;
 pub use facts::{Certificate, Cluster, Hash, Member};
 pub use finding::{Finding, Severity, Step};
 pub use host::{CertificateFile, FileSystem, Files, Host, Preflight, Share};
-pub use metrics::{Metrics, Window};
+pub use metrics::{Buckets, Metrics, Window};
 pub use page::{Listed, PageFacts};
 
 /// The result of all checks.

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use api::etcdserverpb::{ResponseHeader, StatusResponse};
+use serde::{Deserialize, Serialize};
 
 /// One reading of the metrics of a member.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Metrics {
     samples: BTreeMap<String, Vec<(String, f64)>>,
 }
@@ -20,6 +21,9 @@ pub(crate) struct Quantile {
 
 /// The fewest samples from which a 99th percentile says something.
 const SAMPLES_MIN: f64 = 100.0;
+/// The same if their median is above `SLOW_SECONDS`.
+const SLOW_SAMPLES_MIN: f64 = 10.0;
+const SLOW_SECONDS: f64 = 0.1;
 
 impl Metrics {
     /// Reads a page of metrics. Ignores lines that it does not understand.
@@ -127,19 +131,15 @@ impl Metrics {
     }
 
     /// The numbers of samples up to each limit of a histogram, for all series whose labels contain `label`.
-    fn buckets(&self, name: &str, label: &str) -> Vec<(f64, f64)> {
-        let mut buckets: Vec<(f64, f64)> = Vec::new();
+    fn buckets(&self, name: &str, label: &str) -> Buckets {
+        let mut buckets = Buckets::default();
         for (labels, count) in self.samples(&format!("{name}_bucket")) {
             let limit = value_of(labels, "le").and_then(|limit| limit.replace("+Inf", "inf").parse().ok());
             let Some(limit) = limit.filter(|_| labels.contains(label)) else {
                 continue;
             };
-            match buckets.iter_mut().find(|(known, _)| *known == limit) {
-                Some((_, sum)) => *sum += count,
-                None => buckets.push((limit, *count)),
-            }
+            buckets.add(limit, *count);
         }
-        buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
         buckets
     }
 }
@@ -151,7 +151,7 @@ pub(crate) fn value_of<'a>(labels: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Two readings of the metrics of a member.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Window {
     /// The first reading.
     pub before: Metrics,
@@ -161,43 +161,93 @@ pub struct Window {
 
 impl Window {
     /// The newest value of a metric.
-    pub(crate) fn now(&self, name: &str) -> Option<f64> {
+    pub fn now(&self, name: &str) -> Option<f64> {
         self.after.sum(name)
     }
 
     /// The 99th percentile of a histogram in seconds, over the series whose labels contain `label`. `None` if there are too few samples.
     pub(crate) fn p99(&self, name: &str, label: &str) -> Option<Quantile> {
-        let (before, after) = (self.before.buckets(name, label), self.after.buckets(name, label));
-        let grown: Vec<(f64, f64)> = after
-            .iter()
-            .map(|(limit, count)| {
-                let old = before.iter().find(|(known, _)| known == limit);
-                (*limit, count - old.map_or(0.0, |(_, count)| *count))
-            })
-            .collect();
-        let recent = quantile(&grown, 0.99).map(|seconds| (seconds, true));
-        let (seconds, is_recent) =
-            recent.or_else(|| quantile(&after, 0.99).map(|seconds| (seconds, false)))?;
-        Some(Quantile { seconds, is_recent })
+        let (buckets, is_recent) = self.histogram(name, label, Buckets::is_significant)?;
+        Some(Quantile {
+            seconds: buckets.quantile(0.99)?,
+            is_recent,
+        })
+    }
+
+    /// A quantile in seconds for display, from any number of samples. Without samples in the window, it covers all since the start.
+    pub fn quantile(&self, name: &str, label: &str, share: f64) -> Option<f64> {
+        self.histogram(name, label, |buckets| buckets.count() > 0.0)?
+            .0
+            .quantile(share)
+    }
+
+    /// The samples of the window and true if they suffice, or else all samples and false.
+    fn histogram(&self, name: &str, label: &str, suffice: fn(&Buckets) -> bool) -> Option<(Buckets, bool)> {
+        let all = self.after.buckets(name, label);
+        let recent = all.since(&self.before.buckets(name, label));
+        [(recent, true), (all, false)]
+            .into_iter()
+            .find(|(buckets, _)| suffice(buckets))
     }
 }
 
-/// Interpolates within a bucket, as Prometheus does.
-fn quantile(buckets: &[(f64, f64)], share: f64) -> Option<f64> {
-    let (_, total) = buckets.last()?;
-    if *total < SAMPLES_MIN {
-        return None;
+/// A histogram: ascending limits in seconds, each with the number of samples up to it.
+#[derive(Debug, Clone, Default)]
+pub struct Buckets(Vec<(f64, f64)>);
+
+impl Buckets {
+    /// Adds to the number of samples up to a limit.
+    pub fn add(&mut self, limit: f64, count: f64) {
+        match self.0.binary_search_by(|(known, _)| known.total_cmp(&limit)) {
+            Ok(at) => self.0[at].1 += count,
+            Err(at) => self.0.insert(at, (limit, count)),
+        }
     }
-    let rank = total * share;
-    let at = buckets.iter().position(|(_, count)| *count >= rank)?;
-    let (below, fewer) = match at {
-        0 => (0.0, 0.0),
-        _ => buckets[at - 1],
-    };
-    let (limit, count) = buckets[at];
-    match limit.is_finite() {
-        true => Some(below + (limit - below) * (rank - fewer) / (count - fewer)),
-        false => Some(below),
+
+    /// The samples that an earlier reading does not have.
+    pub fn since(&self, before: &Buckets) -> Buckets {
+        let old = |limit| {
+            before
+                .0
+                .iter()
+                .find(|(known, _)| *known == limit)
+                .map_or(0.0, |(_, count)| *count)
+        };
+        Buckets(
+            self.0
+                .iter()
+                .map(|&(limit, count)| (limit, count - old(limit)))
+                .collect(),
+        )
+    }
+
+    /// The number of samples.
+    pub fn count(&self) -> f64 {
+        self.0.last().map_or(0.0, |(_, count)| *count)
+    }
+
+    /// A very slow disk cannot finish many syncs in a window. So fewer samples suffice if most of them are slow.
+    fn is_significant(&self) -> bool {
+        self.count() >= SAMPLES_MIN
+            || (self.count() >= SLOW_SAMPLES_MIN && self.quantile(0.5) > Some(SLOW_SECONDS))
+    }
+
+    /// Interpolates within a bucket, as Prometheus does. `None` without samples.
+    pub fn quantile(&self, share: f64) -> Option<f64> {
+        let rank = self.count() * share;
+        let at = self
+            .0
+            .iter()
+            .position(|(_, count)| *count >= rank && *count > 0.0)?;
+        let (below, fewer) = match at {
+            0 => (0.0, 0.0),
+            _ => self.0[at - 1],
+        };
+        let (limit, count) = self.0[at];
+        match limit.is_finite() {
+            true => Some(below + (limit - below) * (rank - fewer) / (count - fewer)),
+            false => Some(below),
+        }
     }
 }
 

@@ -79,6 +79,26 @@ fn slow<'a>(
     })
 }
 
+pub(super) const STALLED: Check = Check {
+    name: "disk-stalled",
+    about: "Whether a write to the WAL does not return. An error. Only members that run Mainstay report it.",
+    run: |cluster| {
+        each(cluster.hosts(), |(member, host)| {
+            let text = format!(
+                "The WAL disk of {} does not respond. The member confirms no writes.",
+                member.label()
+            );
+            let finding = Finding::new(Severity::Error, &member.name, text);
+            host.wal_is_stalled.then(|| {
+                finding.run(
+                    "dmesg --level=err,warn",
+                    "on its machine, shows errors of the disk",
+                )
+            })
+        })
+    },
+};
+
 pub(super) const FULL: Check = Check {
     name: "disk-full",
     about: "Whether the disk of a member is full. Only members that run Mainstay report it.",

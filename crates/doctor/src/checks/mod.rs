@@ -22,6 +22,7 @@ use crate::finding::Finding;
 use crate::host::Host;
 
 pub use members::DATA_DIFFERS_NAME;
+pub use space::seconds_until_full;
 
 /// A question about the cluster.
 #[derive(Debug, Clone, Copy)]
@@ -47,7 +48,9 @@ pub const CHECKS: &[Check] = &[
     members::DATA_DIFFERS,
     space::ALARM,
     disk::FULL,
+    disk::STALLED,
     space::QUOTA,
+    space::FORECAST,
     machine::FREE,
     machine::MEMORY,
     settings::FORCE_NEW,

@@ -125,6 +125,39 @@ pub(super) const QUOTA: Check = Check {
     },
 };
 
+/// The time until a member reaches its quota. `None` if it has reached it, does not grow, or does not report its growth.
+pub fn seconds_until_full(member: &Member) -> Option<f64> {
+    let (status, growth) = (
+        member.status.as_ref()?,
+        member.host.as_ref()?.growth_bytes_per_second?,
+    );
+    let free = quota(member, status)? - status.db_size_in_use as f64;
+    (growth > 0.0 && free > 0.0).then(|| free / growth)
+}
+
+pub(super) const FORECAST: Check = Check {
+    name: "quota-forecast",
+    about: "When the quota will be used up, by the growth in the last 18 minutes. A warning within 4 hours, an error within 1 hour. Only members \
+            that run Mainstay with its console report their growth.",
+    run: |cluster| {
+        cluster.hosts().next()?;
+        // All members grow alike, and the first full one stops the writes of all.
+        let forecasts = cluster
+            .members
+            .iter()
+            .filter_map(|member| Some((member, seconds_until_full(member)? / 60.0)));
+        let first = forecasts.min_by(|one, other| one.1.total_cmp(&other.1));
+        let finding = first.filter(|(_, minutes)| *minutes < 240.0).map(|(member, minutes)| {
+            let severity = if minutes < 60.0 { Severity::Error } else { Severity::Warning };
+            let text = format!("At its current growth, {} reaches its quota in about {:.0} min. Then the cluster accepts no more writes.", member.label(), minutes.ceil());
+            Finding::new(severity, &member.name, text)
+                .run("etcdctl console", "the pages Space and Traffic show the prefix that grows, and its writer")
+                .advise("Stop the writer, delete keys that you do not need and compact, or raise --quota-backend-bytes.")
+        });
+        Some(finding.into_iter().collect())
+    },
+};
+
 /// A variable works whether or not it is already set. `etcdctl` refuses a flag whose variable is set.
 fn defragment(member: &Member) -> String {
     format!(

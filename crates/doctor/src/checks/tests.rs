@@ -276,6 +276,18 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("quota", Severity::Warning, "m1 uses 80 %", |c| {
         status(c, 0).db_size_quota = 625 << 20
     }),
+    (
+        "quota-forecast",
+        Severity::Error,
+        "m2 reaches its quota in about 28 min",
+        |c| {
+            c.members[0].host.as_mut().unwrap().growth_bytes_per_second = Some(-1.0);
+            c.members[1].host.as_mut().unwrap().growth_bytes_per_second = Some(f64::from(1 << 20));
+        },
+    ),
+    ("disk-stalled", Severity::Error, "disk of m1", |c| {
+        c.members[0].host.as_mut().unwrap().wal_is_stalled = true
+    }),
     ("fragmented", Severity::Note, "300 MiB of the 500 MiB", |c| {
         status(c, 0).db_size_in_use = 200 << 20
     }),

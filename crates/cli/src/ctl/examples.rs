@@ -89,6 +89,11 @@ The variables have quotes around their values: \"PUT\" or \"DELETE\".",
   etcdutl snapshot restore backup.db --data-dir=restored.etcd",
     ),
     (
+        "console",
+        "  etcdctl --endpoints=https://10.0.0.1:2379 --cacert=ca.crt --cert=root.crt --key=root.key console
+  etcdctl console --port=8379                # for ssh -L 8379:127.0.0.1:8379",
+    ),
+    (
         "doctor",
         "  etcdctl doctor
   etcdctl doctor --explain=disk-sync

@@ -5,6 +5,7 @@ mod backup;
 mod check;
 mod cluster;
 mod connection;
+mod console;
 mod doctor;
 mod examples;
 mod kv;
@@ -198,6 +199,7 @@ pub(crate) static TOOL: Tool = Tool {
         auth::ROLE_REVOKE,
         check::PERF,
         check::DATASCALE,
+        console::CONSOLE,
         doctor::DOCTOR,
         COMPLETION,
         OPTIONS,
@@ -306,6 +308,7 @@ async fn dispatch(context: &Context) -> Result<(), Failure> {
         ["role", what] => auth::role(context, what).await,
         ["check", "perf"] => check::perf(context).await,
         ["check", "datascale"] => check::datascale(context).await,
+        ["console"] => console::console(context).await,
         ["doctor"] => doctor::doctor(context).await,
         path => Err(Failure::new(EXIT_ERROR, format!("no command {path:?}"))),
     }

@@ -8,6 +8,7 @@ use crate::error::{Error, Kind};
 use crate::sign_in;
 use crate::source::Member;
 use crate::state::State;
+use crate::status;
 
 macro_rules! route {
     ($name:literal, $right:expr, $handler:path) => {
@@ -27,11 +28,15 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("session", Right::Nothing, sign_in::session, Lane::Quick),
     route!("sign-in", Right::Nothing, sign_in::sign_in, Lane::Password),
     route!("sign-out", Right::Nothing, sign_in::sign_out, Lane::Quick),
+    route!("health", Right::SignedIn, status::health, Lane::Status),
+    route!("overview", Right::SignedIn, status::overview, Lane::Status),
+    route!("cluster", Right::SignedIn, status::cluster, Lane::Status),
+    route!("events", Right::SignedIn, status::events, Lane::Status),
     route!("editing", Right::SignedIn, sign_in::editing, Lane::Quick),
 ];
 
 /// The reports for other members. The member that asks checks the rights of its user.
-pub(crate) const PEER_ROUTES: &[(&str, PeerHandler)] = &[];
+pub(crate) const PEER_ROUTES: &[(&str, PeerHandler)] = &[(status::REPORT, status::report)];
 
 type PeerHandler = fn(&State, &dyn Member) -> serde_json::Value;
 

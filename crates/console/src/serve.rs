@@ -13,6 +13,7 @@ use crate::error::{Error, Kind};
 use crate::routes::{Lane, PEER_ROUTES, ROUTES, Route};
 use crate::source::{Connection, Member};
 use crate::state::State;
+use crate::status::Observer;
 use crate::{assets, guard};
 
 const BODY_BYTES_MAX: usize = 64 << 10;
@@ -77,6 +78,16 @@ impl Console {
             Ok(response)
         });
         result.map_or_else(|error| guard::refusal(&error), guard::protect)
+    }
+
+    /// Records events and time series. Call it after each [`Observer::PAUSE`].
+    pub fn observe(&self, member: &dyn Member, observer: &mut Observer) {
+        observer.observe(&self.state, member);
+    }
+
+    /// The lasting growth of the used part of the data file. `None` in the first 18 minutes.
+    pub fn growth_bytes_per_second(&self) -> Option<f64> {
+        lock(&self.state.series).growth_bytes_per_second()
     }
 
     /// A report in JSON for the console of another member. `None` if the name is not known.

@@ -7,7 +7,7 @@ use api::error::Status;
 use bytes::Bytes;
 use member::frontend::Method;
 use member::{LogLine, MemberInfo};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// The member that serves the console. The methods may block, and only [`Member::call`] checks permissions.
 pub trait Member: Sync {
@@ -29,6 +29,18 @@ pub trait Member: Sync {
     /// Writes to the server log.
     fn log(&self, line: LogLine);
 
+    /// The facts from the last run of this member's own checks. `None` if that was long ago.
+    fn examined(&self) -> Option<Examined>;
+
+    /// The offset of a member's clock from that of this member.
+    fn clock_of(&self, id: u64) -> Option<doctor::ClockOffset>;
+
+    /// The current values for the time series.
+    fn reading(&self) -> Reading;
+
+    /// The copies of the store that this member knows of.
+    fn snapshots(&self) -> Snapshots;
+
     /// Whether the certificate for clients is valid for a host name.
     fn has_certificate_for(&self, host: &str) -> bool;
 
@@ -43,6 +55,41 @@ pub trait Member: Sync {
     /// # Errors
     /// If it has no console, or does not respond in time.
     fn ask_peer(&self, peer: &MemberInfo, name: &str) -> Result<Bytes, PeerState>;
+}
+
+/// The facts about one member that the checks of `doctor` read.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Examined {
+    /// Its machine and its settings.
+    pub host: doctor::Host,
+    /// Its metrics now, and about a minute ago.
+    pub metrics: doctor::Window,
+}
+
+/// Counters since the start of the member, and current amounts.
+#[derive(Clone, Debug, Default)]
+pub struct Reading {
+    /// The durations of the puts, deletes and writing transactions of its clients.
+    pub writes: doctor::Buckets,
+    /// The number of their ranges and read-only transactions.
+    pub reads: u64,
+    /// The durations of WAL syncs.
+    pub wal_syncs: doctor::Buckets,
+    /// The part of the data file that counts for the quota.
+    pub used_bytes: u64,
+    /// The number of watchers.
+    pub watchers: u64,
+    /// Resident memory.
+    pub memory_bytes: u64,
+}
+
+/// See [`Member::snapshots`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Snapshots {
+    /// The number of snapshots that clients have received completely.
+    pub sent: u64,
+    /// The time of the newest backup in `--backup-target`.
+    pub last_backup_ms: Option<u64>,
 }
 
 /// The facts about a client that come from its connection, never from a header.

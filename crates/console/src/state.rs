@@ -1,14 +1,22 @@
 //! The data that the console keeps between requests. All of it is bounded, and none of it is written to disk.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::time::Instant;
 
 use crate::events::Events;
 use crate::peers::Peers;
+use crate::series::Series;
 use crate::sessions::Sessions;
 
 #[derive(Default)]
 pub(crate) struct State {
     pub sessions: Mutex<Sessions>,
+    pub series: Mutex<Series>,
+    /// When this member lost its connection to each member that is down.
+    pub down_since_ms: Mutex<BTreeMap<u64, u64>>,
+    /// The last survey of the cluster, and when it ended.
+    pub survey: Mutex<Option<(Instant, serde_json::Value)>>,
     pub events: Mutex<Events>,
     pub peers: Peers,
 }

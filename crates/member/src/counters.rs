@@ -63,6 +63,8 @@ pub struct StageCounters {
     pub heartbeats_late: Counter,
     /// Snapshots of the leader that are being installed: 0 or 1.
     pub snapshots_applied_now: Counter,
+    /// Snapshots of the leader that were installed.
+    pub snapshots_installed: Counter,
     /// Rows deleted by compactions.
     pub compacted_rows: Counter,
     /// The auth revision.

@@ -320,6 +320,9 @@ impl RaftStage {
         if message.kind == raft::MessageKind::Propose && self.refusal().is_some() {
             return;
         }
+        if let Some(term) = message.transfer_term() {
+            self.shared.raft_status.set_transfer_term(term);
+        }
         match self.raft.step(message) {
             Ok(()) => {}
             Err(error) if error.is_fatal() => self.fail(&error, router),

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 pub struct RaftStatus {
     term: AtomicU64,
     leader: AtomicU64,
+    transfer_term: AtomicU64,
     committed: AtomicU64,
     read_gate: AtomicBool,
     learner: AtomicBool,
@@ -25,6 +26,11 @@ impl RaftStatus {
     /// The member ID of the leader; 0 if none is known.
     pub fn leader(&self) -> u64 {
         self.leader.load(Ordering::Acquire)
+    }
+
+    /// The last term that a leadership transfer began, as far as this member has seen; 0 if there is none.
+    pub fn transfer_term(&self) -> u64 {
+        self.transfer_term.load(Ordering::Acquire)
     }
 
     /// The commit index.
@@ -67,6 +73,11 @@ impl RaftStatus {
     pub fn set_leader(&self, term: u64, leader: u64) {
         self.term.store(term, Ordering::Release);
         self.leader.store(leader, Ordering::Release);
+    }
+
+    /// A leadership transfer begins this term.
+    pub fn set_transfer_term(&self, term: u64) {
+        self.transfer_term.fetch_max(term, Ordering::AcqRel);
     }
 
     /// Whether `read_index` may answer.

@@ -17,6 +17,17 @@ const MEMBERS_MAX: usize = 1024;
 /// (raft.go, campaignTransfer).
 pub(crate) const TRANSFER_CONTEXT: &[u8] = b"CampaignTransfer";
 
+impl Message {
+    /// The term of the election, if this message belongs to a leadership transfer.
+    pub fn transfer_term(&self) -> Option<u64> {
+        match self.kind {
+            MessageKind::TimeoutNow => self.term.checked_add(1),
+            MessageKind::Vote if self.context == TRANSFER_CONTEXT => Some(self.term),
+            _ => None,
+        }
+    }
+}
+
 impl Raft {
     /// Handles a message for [`Raft::step`].
     pub(crate) fn handle(&mut self, message: Message) -> Result<(), Error> {

@@ -192,6 +192,7 @@ impl Server {
             tracer,
             backups: backups.transpose()?,
         });
+        crate::console::start_observer(&common)?;
         let mut commands = Vec::new();
         for (parts, mailbox) in front_parts.into_iter().zip(mailboxes) {
             commands.push(accept::start(common.clone(), parts, mailbox, sender.clone())?);

@@ -201,6 +201,7 @@ impl ApplyStage {
         router.to_raft(ToRaft::Installed { index });
         router.to_wal(ToWal::Installed { index });
         self.shared.counters.snapshots_applied_now.set(0);
+        self.shared.counters.snapshots_installed.add(1);
     }
 }
 

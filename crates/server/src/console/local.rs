@@ -3,21 +3,28 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ::console::{Member, PeerState};
+use ::console::{Examined, Member, PeerState, Reading, Snapshots};
 use api::error::{self, Status};
 use bytes::Bytes;
 use member::frontend::Method;
 use member::{LogLine, MemberInfo};
+use serving::route::Route;
+use serving::sync::lock;
+use state::OpKind;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::bootstrap;
 use crate::clock::unix_ms;
 use crate::front::Common;
+use crate::metrics::calls::{RequestKind, number_of};
+use crate::metrics::histogram::buckets;
 
 /// The path on peer URLs below which a member serves its reports. etcd responds with 404.
 pub const REPORT_PATH: &str = "/mainstay/report/";
 /// How long another member may take for a report, at each of its URLs.
 const REPORT_MAX: Duration = Duration::from_secs(1);
+/// Older facts say nothing about the present.
+const EXAMINED_AGE_MAX: Duration = Duration::from_secs(60);
 
 pub struct Local {
     pub common: Arc<Common>,
@@ -57,6 +64,63 @@ impl Member for Local {
 
     fn log(&self, line: LogLine) {
         member::Log::log(&self.common.log, line);
+    }
+
+    fn examined(&self) -> Option<Examined> {
+        let last = self.common.metrics.findings.last.borrow();
+        let recent = last
+            .as_ref()
+            .filter(|last| last.ended.elapsed() < EXAMINED_AGE_MAX);
+        recent.map(|last| last.facts.clone())
+    }
+
+    fn clock_of(&self, id: u64) -> Option<doctor::ClockOffset> {
+        match id == self.shared().member_id {
+            true => Some(doctor::ClockOffset::default()),
+            false => self.common.metrics.network.clock_of(id),
+        }
+    }
+
+    fn reading(&self) -> Reading {
+        let metrics = &self.common.metrics;
+        let requests = |kinds: &[RequestKind]| {
+            buckets(
+                metrics
+                    .fronts
+                    .iter()
+                    .flat_map(|front| kinds.iter().flat_map(|kind| &front.requests[kind.number()])),
+            )
+        };
+        let memory = procfs::process::Process::myself().and_then(|process| process.statm());
+        Reading {
+            writes: requests(&[OpKind::Put, OpKind::DeleteRange, OpKind::Txn].map(RequestKind::Op)),
+            reads: requests(&[RequestKind::Op(OpKind::Range), RequestKind::ReadonlyTxn]).count() as u64,
+            wal_syncs: buckets([&metrics.disk.wal_fsync]),
+            used_bytes: self.view().db.size_in_use(),
+            watchers: self
+                .shared()
+                .front_counters
+                .iter()
+                .map(|front| front.watchers.get())
+                .sum(),
+            memory_bytes: memory.map_or(0, |memory| memory.resident * procfs::page_size()),
+        }
+    }
+
+    fn snapshots(&self) -> Snapshots {
+        let fronts = self.common.metrics.fronts.iter();
+        let calls = fronts.map(|front| &front.calls[number_of(Route::Member(Method::Snapshot))]);
+        let newest = self
+            .common
+            .backups
+            .as_ref()
+            .map_or(0, |backups| lock(backups).newest);
+        Snapshots {
+            sent: calls
+                .map(|calls| calls.handled[error::Code::Ok as usize].get())
+                .sum(),
+            last_backup_ms: (newest > 0).then(|| newest.unsigned_abs().saturating_mul(1000)),
+        }
     }
 
     fn has_certificate_for(&self, host: &str) -> bool {

@@ -5,17 +5,35 @@ mod local;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::thread;
 use std::time::Duration;
 
-use ::console::Lane;
+use ::console::{Lane, Observer};
 use member::frontend::{Context, Credentials};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::front::{Front, call};
+use crate::front::{Common, Front, call};
 pub use local::{Local, REPORT_PATH};
 
 /// How long a call of a handler may wait for the cluster.
 const CALL_MAX: Duration = Duration::from_secs(5);
+
+/// Starts the thread that records events and time series, unless the console is off.
+pub fn start_observer(common: &Arc<Common>) -> std::io::Result<()> {
+    if common.config.console.mode == config::ConsoleMode::Off {
+        return Ok(());
+    }
+    let (common, mut observer) = (Arc::downgrade(common), Observer::default());
+    let started = thread::Builder::new().name("observer".to_owned()).spawn(move || {
+        while let Some(common) = common.upgrade() {
+            let local = Local { common, calls: None };
+            local.common.console.observe(&local, &mut observer);
+            drop(local);
+            thread::sleep(Observer::PAUSE);
+        }
+    });
+    started.map(drop)
+}
 
 /// Runs `work` on a thread of the lane. Returns `None` if too many requests wait there.
 pub async fn run<T: Send + 'static>(

@@ -9,7 +9,7 @@ use config::ConsoleMode;
 use http::{Request, Response};
 use transport::{HttpRequest, HttpResponse};
 
-use super::{Body, Inbound};
+use super::{Body, Inbound, doctor_page};
 use crate::console::{REPORT_PATH, run};
 use crate::front::Front;
 
@@ -36,6 +36,9 @@ pub async fn respond(front: &Rc<Front>, request: Request<Inbound>, connection: C
             .await
             .map_err(incomplete)??;
         let lane = Console::lane(&head);
+        if lane == Lane::Status {
+            doctor_page::refresh_console(&front.common).await;
+        }
         let response = run(front, lane, connection.address, move |local| {
             local.common.console.respond(local, &connection, &head, &body)
         });
@@ -75,6 +78,7 @@ pub async fn report(front: &Rc<Front>, request: &HttpRequest) -> Option<HttpResp
     if !is_peer || front.common.config.console.mode == ConsoleMode::Off {
         return None;
     }
+    doctor_page::refresh_console(&front.common).await;
     let report = run(front, Lane::Quick, None, move |local| {
         local.common.console.report(local, &name)
     });

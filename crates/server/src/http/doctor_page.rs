@@ -1,6 +1,6 @@
 //! `/doctor`: the checks of `etcdctl doctor`, on the facts that this member has. It sends no request and reads no key.
 //!
-//! The checks run only after a request for `/doctor` or `/metrics`, so they cost an idle member nothing. They run on a thread of
+//! The checks run only after a request for `/doctor`, `/metrics` or the console, so they cost an idle member nothing. They run on a thread of
 //! their own, one at a time: a file system that hangs must block neither a front thread nor a pool.
 
 use std::sync::Arc;
@@ -22,6 +22,9 @@ const PAGE_AGE_MAX: Duration = Duration::from_secs(1);
 const METRIC_AGE_MAX: Duration = Duration::from_secs(30);
 /// How long `/doctor` waits for the checks.
 const WAIT_MAX: Duration = Duration::from_secs(4);
+/// The same two limits for the console. Another member waits only a second for its report.
+const CONSOLE_AGE_MAX: Duration = Duration::from_secs(4);
+const CONSOLE_WAIT_MAX: Duration = Duration::from_millis(500);
 /// The shortest time between two stored readings of the metrics.
 const READING_EVERY: Duration = Duration::from_secs(60);
 /// An older reading says nothing about the present.
@@ -34,6 +37,14 @@ pub async fn page(common: &Arc<Common>) -> Option<Bytes> {
         tokio::time::timeout(WAIT_MAX, last.changed()).await.ok()?.ok()?;
     }
     last.borrow().as_ref().map(|last| last.page.clone())
+}
+
+/// Updates the facts that the console reads. It continues with the old ones if the checks hang.
+pub async fn refresh_console(common: &Arc<Common>) {
+    let mut last = common.metrics.findings.last.subscribe();
+    if refresh(common, CONSOLE_AGE_MAX) {
+        let _ = tokio::time::timeout(CONSOLE_WAIT_MAX, last.changed()).await;
+    }
 }
 
 /// Updates `mainstay_doctor_findings` for the next request of `/metrics`.
@@ -96,7 +107,7 @@ fn examine(common: &Common) -> Examination {
     {
         own.name.clone_from(&common.config.name);
         own.status = window.after.status();
-        own.metrics = Some(window);
+        own.metrics = Some(window.clone());
         own.clock = Some(ClockOffset::default());
         own.host = Some(facts.host.clone());
     }
@@ -107,12 +118,20 @@ fn examine(common: &Common) -> Examination {
         ended: Instant::now(),
         page: format!("{page}\n").into(),
         report,
+        facts: console::Examined {
+            host: facts.host,
+            metrics: window,
+        },
         readings,
     }
 }
 
 fn facts(common: &Common) -> PageFacts {
-    let host = host::of_this_process(&common.config);
+    let host = doctor::Host {
+        growth_bytes_per_second: common.console.growth_bytes_per_second(),
+        wal_is_stalled: common.shared.raft_status.wal_is_stalled(),
+        ..host::of_this_process(&common.config)
+    };
     let info = common.shared.cluster_info();
     let members = info.members.iter().map(|member| Listed {
         id: member.id,

@@ -22,6 +22,7 @@ pub struct Findings {
 pub struct Examination {
     pub ended: Instant,
     pub report: Report,
+    pub facts: console::Examined,
     /// The body of `/doctor`.
     pub page: Bytes,
     /// Up to two earlier metrics pages without their zeros, the older one first.

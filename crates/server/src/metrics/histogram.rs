@@ -143,6 +143,20 @@ impl Histogram {
     }
 }
 
+/// The sum of histograms that have the same bounds.
+pub fn buckets<'a>(parts: impl IntoIterator<Item = &'a Histogram>) -> doctor::Buckets {
+    let mut sum = doctor::Buckets::default();
+    for part in parts {
+        let bounds = (0..part.bounds.count()).map(|bucket| part.bounds.bound(bucket, SECOND));
+        let mut total = 0;
+        for (bound, count) in bounds.chain([f64::INFINITY]).zip(&part.buckets) {
+            total += count.load(Ordering::Relaxed);
+            sum.add(bound, total as f64);
+        }
+    }
+    sum
+}
+
 fn nanos(span: Duration) -> u64 {
     u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }

@@ -1,0 +1,106 @@
+//! The state of the cluster in one sentence.
+
+use doctor::{Cluster, Finding, Member, Severity};
+use serde_json::{Value, json};
+
+/// The verdict of the member `own`. `leader` is 0 if it knows none.
+pub(super) fn verdict(cluster: &Cluster, own: u64, leader: u64, findings: &[Finding]) -> Value {
+    let (up, down): (Vec<&Member>, Vec<&Member>) = cluster.voters().partition(|member| member.is_up());
+    let voters = up.len() + down.len();
+    let spare = up.len().checked_sub(voters / 2 + 1);
+    // A leader without a quorum steps down, so it may reach members that this one does not.
+    let has_quorum = spare.is_some() || (leader != own && up.iter().any(|member| member.id == leader));
+    let missing = down
+        .iter()
+        .map(|member| member.label())
+        .collect::<Vec<_>>()
+        .join(", ");
+    let worst = findings.iter().map(|finding| finding.severity).max();
+    let level = if worst == Some(Severity::Error) {
+        "critical"
+    } else {
+        "warning"
+    };
+    let (state, word, text) = if !has_quorum {
+        (
+            "critical",
+            "No quorum",
+            format!("There is no quorum: this member cannot reach {missing}."),
+        )
+    } else if leader == 0 {
+        (
+            "critical",
+            "No leader",
+            "This member has no leader, although it reaches a quorum.".to_owned(),
+        )
+    } else if cluster.alarms.as_ref().is_some_and(|alarms| !alarms.is_empty()) {
+        (
+            "critical",
+            "Writes stopped",
+            "An alarm has stopped the writes of the cluster.".to_owned(),
+        )
+    } else if !down.is_empty() {
+        (level, "Degraded", format!("The cluster runs without {missing}."))
+    } else if worst > Some(Severity::Note) {
+        (
+            level,
+            "Degraded",
+            "The cluster runs, but needs attention.".to_owned(),
+        )
+    } else {
+        ("ok", "Healthy", "The cluster is healthy.".to_owned())
+    };
+    let count = format!(
+        "{} of {voters} voters {} up",
+        up.len(),
+        if up.len() == 1 { "is" } else { "are" }
+    );
+    let detail = match spare {
+        _ if !has_quorum || leader == 0 => {
+            format!("{count}. Writes fail here, and the keys in the console may be out of date.")
+        }
+        _ if voters == 1 => "It has one voter, and so no fault tolerance.".to_owned(),
+        None | Some(0) => format!("{count}; one more failure may stop all writes."),
+        Some(spare) => format!("{count}; {spare} may fail."),
+    };
+    json!({
+        "state": state, "word": word, "text": text, "detail": detail,
+        "voters": voters, "up": up.len(), "may_fail": spare.unwrap_or(0), "has_quorum": has_quorum,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_voters_count_for_the_quorum() {
+        // `+` is a voter that is up, `-` one that is down, and `L` a learner that is up.
+        for (members, leader, word, may_fail) in [
+            ("+", 1, "Healthy", 0),
+            ("++++L", 1, "Healthy", 1),
+            ("++-", 2, "Degraded", 0),
+            ("++-", 0, "No leader", 0),
+            ("+--LL", 1, "No quorum", 0),
+            ("+--", 2, "No quorum", 0),
+            ("++---", 2, "Degraded", 0),
+        ] {
+            let member = |(id, sign)| Member {
+                id,
+                is_connected: sign != '-',
+                is_learner: sign == 'L',
+                ..Member::default()
+            };
+            let cluster = Cluster {
+                members: (1..).zip(members.chars()).map(member).collect(),
+                ..Cluster::default()
+            };
+            let found = verdict(&cluster, 1, leader, &[]);
+            assert_eq!(
+                (&found["word"], &found["may_fail"]),
+                (&json!(word), &json!(may_fail)),
+                "{members}"
+            );
+        }
+    }
+}

@@ -4,6 +4,8 @@ mod attacks;
 mod backup;
 mod catch_up;
 mod cluster;
+mod console_access;
+mod console_status;
 mod crowd;
 mod descriptors;
 mod differential;

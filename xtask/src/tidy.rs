@@ -65,6 +65,12 @@ const ABSENCES: &[Absence] = &[
         reason: "`raft` knows nothing of etcd's store",
     },
     Absence {
+        folders: &["crates/console/src/keys"],
+        except: &["crates/console/src/keys/store.rs"],
+        words: &[".view", "mvcc::", "Method::Range", "Method::Txn", "revealed("],
+        reason: "handlers read keys only through `Store`, which checks permissions and masks values",
+    },
+    Absence {
         folders: &["crates/state/src"],
         except: &[],
         words: &["disk::", "std::fs"],

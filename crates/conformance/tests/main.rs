@@ -5,6 +5,7 @@ mod backup;
 mod catch_up;
 mod cluster;
 mod console_access;
+mod console_keys;
 mod console_status;
 mod crowd;
 mod descriptors;

@@ -10,6 +10,7 @@ mod context;
 mod error;
 mod events;
 mod guard;
+mod keys;
 mod peers;
 mod routes;
 mod series;

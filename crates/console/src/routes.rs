@@ -5,6 +5,7 @@ use serde::de::DeserializeOwned;
 
 use crate::context::{Context, Right};
 use crate::error::{Error, Kind};
+use crate::keys;
 use crate::sign_in;
 use crate::source::Member;
 use crate::state::State;
@@ -33,6 +34,20 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("cluster", Right::SignedIn, status::cluster, Lane::Status),
     route!("events", Right::SignedIn, status::events, Lane::Status),
     route!("editing", Right::SignedIn, sign_in::editing, Lane::Quick),
+    route!("keys", Right::SignedIn, keys::list::list),
+    route!("search", Right::SignedIn, keys::list::search),
+    route!("key", Right::SignedIn, keys::one::key),
+    route!("reveal", Right::SignedIn, keys::one::reveal),
+    route!("history", Right::SignedIn, keys::history::history),
+    route!("compare", Right::SignedIn, keys::history::compare),
+    route!("watch", Right::SignedIn, keys::history::watch),
+    route!("leases", Right::SignedIn, keys::leases::leases),
+    route!("locks", Right::SignedIn, keys::leases::locks),
+    // Unlike `compare`, this route accepts a request of the size of a value.
+    route!("preview", Right::Editing, keys::history::compare),
+    route!("save", Right::Editing, keys::edit::save),
+    route!("delete", Right::Editing, keys::edit::delete),
+    route!("put-back", Right::Editing, keys::edit::put_back),
 ];
 
 /// The reports for other members. The member that asks checks the rights of its user.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::index::{KeyIndex, KeyRange};
 use crate::recent::RecentRevisions;
 use crate::schema::KEY;
-use crate::{Error, KeyInfo, RangeOptions, RangeResult, Rev, Wait, range};
+use crate::{Error, KeyInfo, RangeOptions, RangeResult, Rev, RevKey, Wait, range};
 
 /// Reads keys and pairs at any revision from the compact revision to the current one.
 pub struct Reader<'a> {
@@ -47,6 +47,13 @@ impl Reader<'_> {
     /// The entry of a key in the index at revision `at`, which must not be compacted. Needs no file access.
     pub fn info(&self, key: &[u8], at: i64) -> Option<KeyInfo> {
         self.index.get(key, at)
+    }
+
+    /// The newest put or deletion of a key up to revision `at`, which must not be compacted. Needs no file access.
+    pub fn last_change(&self, key: &[u8], at: i64) -> Option<RevKey> {
+        // The index still has older deletions while a compaction runs.
+        let is_kept = |found: &RevKey| !found.tombstone || found.rev.main >= self.compact_revision;
+        self.index.last_change(key, at).filter(is_kept)
     }
 
     /// Calls `found` with each key of the range that exists at revision `at`, in ascending order, until it returns

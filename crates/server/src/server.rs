@@ -173,9 +173,15 @@ impl Server {
             clock,
         };
         let backups = backups.map(|settings| settings.start(&shared, &views, &dialer, &log));
-        let usage = driver
-            .timeline()
-            .map(|timeline| usage_host::start(timeline.clone(), clock, &views, &mailboxes, config.console.metrics));
+        let usage = driver.timeline().map(|timeline| {
+            usage_host::start(
+                timeline.clone(),
+                clock,
+                &views,
+                &mailboxes,
+                config.console.metrics,
+            )
+        });
         let common = Arc::new(Common {
             usage: usage.transpose()?,
             gateway_calls: Semaphore::new(calls_max.min(Semaphore::MAX_PERMITS)),

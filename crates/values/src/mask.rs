@@ -11,7 +11,7 @@ const CBOR_MAGIC: &[u8] = b"\xd9\xd9\xf7";
 pub(crate) const GZIP_MAGIC: &[u8] = b"\x1f\x8b\x08";
 
 /// A name with one of these parts is that of a secret.
-const SECRET_WORDS: [&str; 11] = [
+const SECRET_WORDS: [&str; 14] = [
     "password",
     "passwd",
     "passphrase",
@@ -21,6 +21,9 @@ const SECRET_WORDS: [&str; 11] = [
     "apikey",
     "accesskey",
     "clientkey",
+    "tlskey",
+    "signingkey",
+    "encryptionkey",
     "credential",
     "authorization",
 ];
@@ -143,9 +146,13 @@ impl Rules<'_> {
             .filter(|_| self.is_kubernetes)
             .unwrap_or(name);
         let plain = letters(short);
+        let last_word = short.rsplit(['_', '-', '.']).next().unwrap_or(short);
         SECRET_WORDS.iter().any(|word| plain.contains(word))
             && !HARMLESS_ENDINGS.iter().any(|ending| plain.ends_with(ending))
-            || matches!(plain.as_str(), "pass" | "pwd" | "tlskey")
+            || ["pass", "pwd"]
+                .iter()
+                .any(|word| last_word.eq_ignore_ascii_case(word))
+                && plain != "proxypass"
             || self.is_apisix && matches!(plain.as_str(), "key" | "keys")
             || self
                 .mask

@@ -186,6 +186,7 @@ fn secrets_are_masked_by_key_and_by_content() {
         "a: 1\n# password: hunter2\nb: 2\n",
         "a: &x hunter2\npassword: *x\n",
         "A=1\nAPI_TOKEN = hunter2",
+        "DB_PASS=hunter2",
         "run --password hunter2",
         "<password>hunter2</password>",
         "-----BEGIN EC PRIVATE KEY-----\nhunter2",

@@ -206,14 +206,18 @@ impl Leaf {
         self.histories[slot.history()?].find(at)?.info()
     }
 
+    /// The newest put or deletion up to `at`.
+    pub(super) fn last_change(&self, position: usize, at: i64) -> Option<KeyRevision> {
+        let slot = &self.slots[position];
+        if slot.main <= at {
+            return Some(slot.revision());
+        }
+        self.histories[slot.history()?].find(at)
+    }
+
     /// The revision up to `at` that a compaction at `at` keeps, and whether it is a tombstone.
     pub(super) fn kept(&self, position: usize, at: i64) -> Option<(Rev, bool)> {
-        let slot = &self.slots[position];
-        let revision = if slot.main <= at {
-            slot.revision()
-        } else {
-            self.histories[slot.history()?].find(at)?
-        };
+        let revision = self.last_change(position, at)?;
         revision
             .is_kept_at(at)
             .then(|| (revision.rev(), revision.is_tombstone()))

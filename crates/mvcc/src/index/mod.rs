@@ -26,7 +26,7 @@ use leaf::{FirstRevision, Leaf};
 
 pub(crate) use builder::{IndexBuilder, Row};
 
-use crate::Rev;
+use crate::{Rev, RevKey};
 
 /// The state of a key at a revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,6 +115,16 @@ impl KeyIndex {
     pub fn get(&self, key: &[u8], at: i64) -> Option<KeyInfo> {
         let leaf = self.leaf_of(key);
         leaf.get(leaf.find(key).ok()?, at)
+    }
+
+    /// The newest put or deletion of a key up to revision `at`.
+    pub(crate) fn last_change(&self, key: &[u8], at: i64) -> Option<RevKey> {
+        let leaf = self.leaf_of(key);
+        let found = leaf.last_change(leaf.find(key).ok()?, at)?;
+        Some(RevKey {
+            rev: found.rev(),
+            tombstone: found.is_tombstone(),
+        })
     }
 
     fn leaf_of(&self, key: &[u8]) -> &Leaf {

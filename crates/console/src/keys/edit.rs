@@ -1,0 +1,145 @@
+//! Changes one key, and only if it still has the mod revision that the user has seen (`expected`; 0 for no key).
+
+use serde::Deserialize;
+use serde_json::{Value as Json, json};
+
+use super::parts;
+use super::store::{Change, Store, Write, Written};
+use crate::context::Context;
+use crate::error::{Error, Kind};
+use crate::wire::Key;
+
+#[derive(Deserialize)]
+pub(crate) struct SaveRequest {
+    key: Key,
+    expected: i64,
+    text: String,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct DeleteRequest {
+    key: Key,
+    expected: i64,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct PutBackRequest {
+    key: Key,
+    expected: i64,
+    revision: i64,
+}
+
+pub(crate) fn save(context: &Context<'_>, request: SaveRequest) -> Result<Json, Error> {
+    let store = Store::new(context);
+    let old = original(&store, &request.key, request.expected)?.map(|old| store.value(&old));
+    for value in old
+        .iter()
+        .chain([&store.decode(&request.key.0, request.text.as_bytes())])
+    {
+        value.editable().map_err(|why| Error::new(Kind::Invalid, why))?;
+    }
+    run(
+        context,
+        &store,
+        &request.key,
+        request.expected,
+        Write::Text(&request.text),
+    )
+}
+
+pub(crate) fn delete(context: &Context<'_>, request: DeleteRequest) -> Result<Json, Error> {
+    if request.expected <= 0 {
+        return Err(Error::new(
+            Kind::Invalid,
+            "A deletion needs the revision of the key. Open the key again.",
+        ));
+    }
+    run(
+        context,
+        &Store::new(context),
+        &request.key,
+        request.expected,
+        Write::Delete,
+    )
+}
+
+/// Writes the bytes of an older revision. They stay in the member, so this works for masked values too.
+pub(crate) fn put_back(context: &Context<'_>, request: PutBackRequest) -> Result<Json, Error> {
+    let store = Store::new(context);
+    let old = store
+        .change(&request.key.0, Some(request.revision))?
+        .filter(Change::is_put);
+    let old = old.ok_or_else(|| {
+        Error::new(
+            Kind::NotFound,
+            "The key has no value at this revision. Choose another one.",
+        )
+    })?;
+    let current = original(&store, &request.key, request.expected)?;
+    if current.is_some_and(|current| {
+        [&current, &old]
+            .iter()
+            .any(|put| store.value(put).is_kubernetes())
+    }) {
+        return Err(Error::new(
+            Kind::Invalid,
+            "The console puts back a Kubernetes object only if it is deleted. Change this one with kubectl.",
+        ));
+    }
+    run(
+        context,
+        &store,
+        &request.key,
+        request.expected,
+        Write::Again(&old),
+    )
+    .map_err(|error| match error.kind {
+        // Without its lease, the key of a lock would block all other clients forever.
+        Kind::NotFound => Error {
+            message:
+                "The lease of this key has ended. To store the value without a lease, save it as a new key."
+                    .to_owned(),
+            ..error
+        },
+        _ => error,
+    })
+}
+
+/// The put that the user has seen. If there is none at a revision above 0, the transaction cannot succeed.
+fn original(store: &Store<'_>, key: &Key, expected: i64) -> Result<Option<Change>, Error> {
+    match store.change(&key.0, Some(expected)) {
+        Err(error) if error.kind == Kind::Compacted => Ok(None),
+        found => Ok(found?.filter(|change| change.is_put() && change.revision == expected)),
+    }
+}
+
+fn run(
+    context: &Context<'_>,
+    store: &Store<'_>,
+    key: &Key,
+    expected: i64,
+    write: Write<'_>,
+) -> Result<Json, Error> {
+    let theirs = match store.write(&key.0, expected, write)? {
+        Written::At(revision) => return Ok(json!({"revision": revision, "conflict": null})),
+        Written::Conflict(theirs) => theirs,
+    };
+    let theirs = theirs.as_ref();
+    let yours = match write {
+        Write::Text(text) => Some(parts::value(
+            &store.decode(&key.0, text.as_bytes()),
+            Some(text.len()),
+            false,
+        )),
+        Write::Again(old) => parts::value_of(store, old),
+        Write::Delete => None,
+    };
+    let conflict = json!({
+        "latest": theirs.filter(|theirs| theirs.is_put()).map_or(0, |theirs| theirs.revision),
+        "origin": theirs.map(|theirs| parts::origin(context, theirs.revision)),
+        "yours": yours,
+        "theirs": theirs.and_then(|theirs| parts::value_of(store, theirs)),
+        "original": original(store, key, expected)?.and_then(|put| parts::value_of(store, &put)),
+    });
+    Ok(json!({"revision": null, "conflict": conflict}))
+}

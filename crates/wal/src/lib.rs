@@ -43,6 +43,7 @@
 //! removes it, and keeps a copy of the segment. Everything else that is wrong in a file is damage: it leads to an
 //! [`Error`] that names the file and the byte, and the file is left unchanged.
 
+mod committed;
 mod error;
 mod inspect;
 mod open;
@@ -55,10 +56,11 @@ mod spare;
 mod wal;
 mod wire;
 
+pub use committed::CommittedReader;
 pub use error::Error;
 pub use inspect::{Summary, check, snapshot_record_before, valid_snapshot_records};
 pub use open::Recovered;
-pub use purge::purge;
+pub use purge::{purge, segments_since};
 pub use record::{ConfState, Entry, EntryKind, HardState, Record, SnapshotRecord};
 pub use scan::{Located, Records, Tail};
 pub use segment_name::exists;

@@ -41,3 +41,9 @@ pub fn purge(disk: &dyn Disk, dir: &Path, max: usize) -> Result<Vec<PathBuf>, Er
     }
     Ok(removed)
 }
+
+/// The number of segments that must stay for the entries from `index` on.
+pub fn segments_since(disk: &dyn Disk, dir: &Path, index: u64) -> Result<usize, Error> {
+    let names = crate::segment_name::segments(disk, dir)?;
+    Ok(names.len() - names.iter().rposition(|name| name.index <= index).unwrap_or(0))
+}

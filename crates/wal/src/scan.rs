@@ -73,6 +73,13 @@ pub enum Tail {
     Torn(u64),
 }
 
+/// The beginning of a record, with the checksum of all records before it.
+pub(crate) struct Position {
+    pub(crate) path: Arc<Path>,
+    pub(crate) offset: u64,
+    pub(crate) crc: u32,
+}
+
 /// Iterates over the records of several segments, and verifies their checksums.
 pub struct Records {
     waiting: VecDeque<Segment>,
@@ -99,6 +106,22 @@ impl Records {
     pub fn open_from(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Records, Error> {
         let names = segments_from(disk, dir, index)?;
         Records::from_names(disk, dir, &names)
+    }
+
+    /// Reads from a record that an earlier scan has found.
+    pub(crate) fn open_at(disk: &dyn Disk, dir: &Path, at: &Position) -> Result<Records, Error> {
+        let mut names = segments(disk, dir)?;
+        names.retain(|name| *dir.join(name.to_string()) >= *at.path);
+        check_sequence(dir, &names)?;
+        let mut records = Records::from_names(disk, dir, &names)?;
+        match &mut records.current {
+            Some(segment) if segment.path == at.path && at.offset <= segment.len => {
+                segment.offset = at.offset
+            }
+            _ => return Err(std::io::Error::from(std::io::ErrorKind::NotFound)).at("open", &at.path),
+        }
+        records.crc = at.crc;
+        Ok(records)
     }
 
     fn from_names(disk: &dyn Disk, dir: &Path, names: &[SegmentName]) -> Result<Records, Error> {

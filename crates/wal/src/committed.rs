@@ -1,0 +1,177 @@
+//! Reads committed entries from a WAL that a member is writing. Takes no lock, and never returns an entry that a later
+//! leader has replaced.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use disk::Disk;
+
+use crate::scan::{Position, Records};
+use crate::{Entry, Error, Record};
+
+/// A reader of committed entries.
+pub struct CommittedReader {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    /// The index and the position of the first entry of the last read. It saves a scan from the start of the segment.
+    bookmark: Option<(u64, Position)>,
+}
+
+/// The first index and the term of each run of entries with one term, ascending.
+type Terms = Vec<(u64, u64)>;
+
+impl CommittedReader {
+    /// Opens no file yet.
+    pub fn new(disk: Arc<dyn Disk>, dir: PathBuf) -> CommittedReader {
+        CommittedReader {
+            disk,
+            dir,
+            bookmark: None,
+        }
+    }
+
+    /// The entries from index `first` up to the entry with the index and the term of `last`. The caller must know that
+    /// this entry is committed and synced. The entries that precede it are then committed too (Raft paper, 5.3).
+    ///
+    /// Returns `None` if one of them was purged, or if the member has received a snapshot in its place.
+    pub fn read(
+        &mut self,
+        first: u64,
+        last: (u64, u64),
+    ) -> Result<Option<impl Iterator<Item = Result<Entry, Error>> + use<>>, Error> {
+        let (disk, dir) = (&*self.disk, self.dir.clone());
+        let bookmark = self.bookmark.take().filter(|(index, _)| *index <= first);
+        let resumed = bookmark.and_then(|(_, at)| Records::open_at(disk, &dir, &at).ok());
+        let records = match resumed.map_or_else(|| Records::open_from(disk, &dir, first), Ok) {
+            Err(Error::NoSegment { .. }) => return Ok(None),
+            records => records?,
+        };
+        let Some((start, terms)) = find_terms(records, first, last)? else {
+            return Ok(None);
+        };
+        let mut records = Records::open_at(disk, &dir, &start)?;
+        self.bookmark = Some((first, start));
+        Ok(Some((first..=last.0).map(move |index| {
+            while let Some(located) = records.next()? {
+                if let Record::Entry(entry) = located.record()?
+                    && entry.index == index
+                    && Some(entry.term) == term_of(&terms, index)
+                {
+                    return Ok(entry);
+                }
+            }
+            Err(Error::NoSegment {
+                dir: dir.clone(),
+                index,
+            })
+        })))
+    }
+}
+
+/// Follows the appends and replacements up to the entry `last`. Returns the position of the entry `first`, and the terms
+/// of the raft log at that moment.
+fn find_terms(
+    mut records: Records,
+    first: u64,
+    last: (u64, u64),
+) -> Result<Option<(Position, Terms)>, Error> {
+    let (mut start, mut terms, mut end, mut received) = (None, Terms::new(), 0u64, None);
+    loop {
+        let crc = records.crc();
+        let Some(located) = records.next()? else {
+            return Ok(None);
+        };
+        match located.record()? {
+            // This snapshot comes from a leader. The entries before it may never have been committed.
+            Record::Snapshot(at) if at.index >= first && term_of(&terms, at.index) != Some(at.term) => {
+                received = Some(at.index);
+            }
+            Record::Entry(entry) => {
+                let follows_snapshot = received.take().is_some_and(|index| entry.index > index);
+                if entry.index == first {
+                    start = Some(Position {
+                        path: located.path,
+                        offset: located.offset,
+                        crc,
+                    });
+                } else if entry.index < first || entry.index > end.saturating_add(1) || follows_snapshot {
+                    start = None;
+                }
+                terms.truncate(terms.partition_point(|(index, _)| *index < entry.index));
+                if terms.last().is_none_or(|(_, term)| *term != entry.term) {
+                    terms.push((entry.index, entry.term));
+                }
+                end = entry.index;
+                if (entry.index, entry.term) == last {
+                    return Ok(start.map(|start| (start, terms)));
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn term_of(terms: &Terms, index: u64) -> Option<u64> {
+    let runs = terms.partition_point(|(first, _)| *first <= index);
+    Some(terms[runs.checked_sub(1)?].1)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::{EntryKind, SnapshotRecord, Wal};
+
+    #[test]
+    fn replaced_entries_and_those_before_a_received_snapshot_are_never_read() {
+        for seed in 0..100 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let (disk, dir) = (disk::mem::MemDisk::new().shared(), PathBuf::from("/wal"));
+            let mut wal = Wal::create(&disk, &dir, b"").unwrap();
+            let mut reader = CommittedReader::new(disk, dir);
+            // The model has the term of each index.
+            let (mut log, mut term, mut commit, mut received) = (vec![0], 1, 0, 0);
+            for _ in 0..60 {
+                let step = random.u8(..16);
+                if step < 4 {
+                    term += 1;
+                    log.truncate(random.usize(commit..log.len()) + 1);
+                }
+                if step == 0 {
+                    log.resize(log.len() + random.usize(1..3), term);
+                    (commit, received) = (log.len() - 1, log.len() - 1);
+                }
+                if step == 0 || step == 4 {
+                    let record = SnapshotRecord {
+                        index: commit as u64,
+                        term: log[commit],
+                        conf_state: Some(Default::default()),
+                    };
+                    wal.save_snapshot_record(&record).unwrap();
+                }
+                if step == 5 {
+                    wal.cut().unwrap();
+                }
+                for _ in 0..random.u8(1..4) {
+                    let entry = Entry {
+                        kind: EntryKind::Normal,
+                        term,
+                        index: log.len() as u64,
+                        data: "x".into(),
+                    };
+                    wal.save(None, &[entry]).unwrap();
+                    log.push(term);
+                }
+                commit = random.usize(commit.max(1)..log.len());
+                let first = random.usize(commit.saturating_sub(8).max(1)..=commit);
+                let read = reader.read(first as u64, (commit as u64, log[commit])).unwrap();
+                let terms: Option<Vec<u64>> = read.map(|all| all.map(|entry| entry.unwrap().term).collect());
+                assert_eq!(
+                    terms.as_deref(),
+                    (first > received).then(|| &log[first..=commit]),
+                    "seed {seed}"
+                );
+            }
+        }
+    }
+}

@@ -86,6 +86,8 @@ pub struct Shared {
     applied: AtomicU64,
     durable: AtomicU64,
     durable_wanted: AtomicU64,
+    held_index: AtomicU64,
+    held_bytes_max: AtomicU64,
     ready: AtomicBool,
     readable: AtomicBool,
     wants_views: Vec<AtomicBool>,
@@ -133,6 +135,8 @@ impl Shared {
             applied: AtomicU64::new(0),
             durable: AtomicU64::new(0),
             durable_wanted: AtomicU64::new(0),
+            held_index: AtomicU64::new(0),
+            held_bytes_max: AtomicU64::new(0),
             ready: AtomicBool::new(false),
             readable: AtomicBool::new(false),
             active: ArcSwap::default(),
@@ -195,6 +199,27 @@ impl Shared {
     /// Members, versions and alarms as of the newest applied entries.
     pub fn cluster_info(&self) -> Arc<ClusterInfo> {
         self.cluster_info.load_full()
+    }
+
+    /// The index up to which the WAL of this member is synced.
+    pub fn durable(&self) -> u64 {
+        self.durable.load(Ordering::SeqCst)
+    }
+
+    /// Keeps the WAL segments with the entries from `index` on, as far as they fit into `bytes_max`.
+    pub fn hold_wal(&self, index: u64, bytes_max: u64) {
+        self.held_index.store(index, Ordering::SeqCst);
+        self.held_bytes_max.store(bytes_max, Ordering::SeqCst);
+    }
+
+    /// The number of WAL segments that [`Shared::hold_wal`] keeps. Lists the directory.
+    pub fn held_segments(&self, disk: &dyn disk::Disk, wal_dir: &Path) -> usize {
+        let max = (self.held_bytes_max.load(Ordering::SeqCst) / wal::SEGMENT_BYTES) as usize;
+        if max == 0 {
+            return 0;
+        }
+        wal::segments_since(disk, wal_dir, self.held_index.load(Ordering::SeqCst))
+            .map_or(max, |count| count.min(max))
     }
 
     /// The highest applied index, 0 before the first entry.

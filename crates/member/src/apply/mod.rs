@@ -526,7 +526,7 @@ impl ApplyStage {
     }
 
     fn purge(&self, router: &dyn Router) {
-        let (disk, config) = (self.disk.clone(), self.config.clone());
+        let (disk, config, shared) = (self.disk.clone(), self.config.clone(), self.shared.clone());
         router.job(Job::new(JobKind::Purge, move |router: &dyn Router| {
             let log = |removed: Result<Vec<std::path::PathBuf>, wal::Error>| match removed {
                 Ok(paths) => {
@@ -538,7 +538,11 @@ impl ApplyStage {
                     router.log(LogLine::warn("failed to purge files").with("error", error.to_string()));
                 }
             };
-            log(wal::purge(&*disk, &config.wal_dir(), config.wals_max));
+            let wals_max = match config.wals_max {
+                0 => 0,
+                max => max.max(shared.held_segments(&*disk, &config.wal_dir())),
+            };
+            log(wal::purge(&*disk, &config.wal_dir(), wals_max));
             log(wal::snapfile::purge(
                 &*disk,
                 &config.snap_dir(),

@@ -65,6 +65,7 @@ impl Archive {
             content,
             comparison: draft.comparison.clone(),
             policy: options.policy.clone(),
+            point: draft.point,
         };
         let mut files = vec![manifest.file()];
         let stored = self
@@ -187,7 +188,12 @@ impl Archive {
             return Err("the manifest belongs to another cluster".to_owned());
         }
         let content = &manifest.content;
-        if manifest.id != id.to_string() || (content.index, content.revision) != (id.index, id.revision) {
+        if manifest.id != id.to_string()
+            || (content.index, content.revision) != (id.index, id.revision)
+            || manifest
+                .point
+                .is_some_and(|point| (point.index, point.revision) != (id.index, id.revision))
+        {
             return Err("the manifest belongs to another backup".to_owned());
         }
         match sizes.get(&manifest.file()) {
@@ -271,13 +277,16 @@ impl Archive {
     pub fn delete(&self, entry: &Entry) -> Result<(), Error> {
         let mut files: Vec<&String> = entry.files.iter().collect();
         files.sort_by_key(|file| !file.ends_with(MANIFEST));
-        for path in files.into_iter().map(|file| self.path(file)) {
-            match self.location.target.delete(&path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                deleted => deleted.map_err(self.location.failed("delete", &path))?,
-            }
+        files
+            .into_iter()
+            .try_for_each(|file| self.delete_file(&self.path(file)))
+    }
+
+    pub(crate) fn delete_file(&self, path: &str) -> Result<(), Error> {
+        match self.location.target.delete(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            deleted => deleted.map_err(self.location.failed("delete", path)),
         }
-        Ok(())
     }
 
     /// The URL of a file of a backup.

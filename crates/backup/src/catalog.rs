@@ -1,6 +1,7 @@
 //! The list of a cluster's backups, as it was read from the target. Does no I/O.
 
 use crate::error::Error;
+use crate::log::name::Point;
 use crate::manifest::Manifest;
 use crate::name::BackupId;
 use crate::retention::{Candidate, Policy, Reason};
@@ -9,7 +10,7 @@ use crate::schedule::DAY;
 /// After this time, a snapshot without a manifest is no longer taken for a running upload.
 const UNFINISHED_SECONDS_MAX: i64 = DAY;
 /// Of two backups within this time, the later one may come from a member that is a little behind.
-const OVERLAP_SECONDS_MAX: i64 = 300;
+pub(crate) const OVERLAP_SECONDS_MAX: i64 = 300;
 
 /// The backups of one cluster.
 #[derive(Debug, Default)]
@@ -48,6 +49,34 @@ impl Entry {
         }
     }
 
+    /// The state according to the file names.
+    pub(crate) fn point(&self) -> Point {
+        let BackupId {
+            index,
+            revision,
+            time,
+            ..
+        } = self.id;
+        Point {
+            index,
+            revision,
+            time,
+            fingerprint: 0,
+        }
+    }
+
+    /// A sentence for the user of a backup that is not verified.
+    pub fn warning(&self) -> Option<String> {
+        let comparison = &self.manifest()?.comparison;
+        (!comparison.verified).then(|| {
+            format!(
+                "The backup {} is not verified: {}.",
+                self.id.short(),
+                comparison.problems()
+            )
+        })
+    }
+
     /// The name that an operator has given to the backup.
     pub fn name(&self) -> Option<&str> {
         self.manifest()?.name.as_deref()
@@ -80,16 +109,13 @@ impl Catalog {
         })
     }
 
-    /// Refuses a backup without encryption after an encrypted one, unless `--backup-encrypt-to` is `none`. The keys in a
-    /// manifest cannot be used, because an attacker with access to the target could put a key there.
+    /// Applies [`check_encryption`] to the newest backup.
     pub fn check_encryption(&self, encrypt_to: &str) -> Result<(), Error> {
         let newest = self.complete().next_back();
-        if encrypt_to.is_empty() && newest.is_some_and(|(_, newest)| !newest.recipients.is_empty()) {
-            let text = "the latest backup in this target is encrypted, and this one would not be; \
-                        set --backup-encrypt-to to your public key, or to none";
-            return Err(Error::Settings(text.to_owned()));
-        }
-        Ok(())
+        check_encryption(
+            newest.is_some_and(|(_, newest)| !newest.recipients.is_empty()),
+            encrypt_to,
+        )
     }
 
     /// Finds a backup by its name, by its ID in the short or the long form, or as `latest`. The latest backup may be a
@@ -122,6 +148,22 @@ impl Catalog {
         }
     }
 
+    /// The beginning of the retention, which counts back from the newest backup.
+    pub(crate) fn retention_start(&self, policy: &Policy, now: i64) -> Option<i64> {
+        let (newest, _) = self.complete().rfind(|(entry, _)| entry.id.time <= now)?;
+        Some(newest.id.time - i64::from(policy.retention_seconds))
+    }
+
+    /// The last verified, scheduled backup before a time. The replay of the seconds after that time begins there.
+    pub(crate) fn log_base(&self, time: i64) -> Option<&Entry> {
+        let (entry, _) = self.complete().rfind(|(entry, manifest)| {
+            manifest.point.unwrap_or(entry.point()).time <= time
+                && manifest.policy.is_some()
+                && manifest.comparison.verified
+        })?;
+        Some(entry)
+    }
+
     /// Each entry with the reasons to keep it. An entry without a reason can be deleted.
     pub fn plan(&self, policy: &Policy, now: i64) -> Vec<(&Entry, Vec<Reason>)> {
         let candidate = |(entry, manifest): (&Entry, &Manifest)| Candidate {
@@ -132,15 +174,20 @@ impl Catalog {
         let candidates: Vec<Candidate> = self.complete().map(candidate).collect();
         let mut reasons = policy.reasons(&candidates, now).into_iter();
         let before_resets: Vec<BackupId> = self.before_resets().collect();
+        let log_base = self
+            .retention_start(policy, now)
+            .and_then(|start| self.log_base(start));
         let is_replaced = |time| {
             candidates
                 .iter()
                 .any(|other| other.is_verified && other.time > time)
         };
-        let reasons = self.entries.iter().map(|entry| match entry.state {
-            State::Complete(_) => {
+        let reasons = self.entries.iter().map(|entry| match &entry.state {
+            State::Complete(manifest) => {
                 let mut reasons = reasons.next().expect("each complete backup is a candidate");
                 reasons.extend(before_resets.contains(&entry.id).then_some("before-reset"));
+                let is_base = manifest.point.is_some() && log_base.is_some_and(|base| base.id == entry.id);
+                reasons.extend((is_base && reasons.is_empty()).then_some("log-base"));
                 reasons
             }
             State::Unfinished
@@ -154,4 +201,15 @@ impl Catalog {
         });
         self.entries.iter().zip(reasons).collect()
     }
+}
+
+/// Refuses a file without encryption after an encrypted one, unless `--backup-encrypt-to` is `none`. The keys in a
+/// manifest cannot be used, because an attacker with access to the target could put a key there.
+pub fn check_encryption(follows_encrypted: bool, encrypt_to: &str) -> Result<(), Error> {
+    if follows_encrypted && encrypt_to.is_empty() {
+        let text = "the latest backup in this target is encrypted, and this one would not be; \
+                    set --backup-encrypt-to to your public key, or to none";
+        return Err(Error::Settings(text.to_owned()));
+    }
+    Ok(())
 }

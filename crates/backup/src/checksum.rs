@@ -4,7 +4,7 @@ use std::io::{self, BufReader, Read, Write};
 
 use aws_lc_rs::digest::{self, Context, Digest, SHA256};
 
-const CHECKSUM_BYTES: u64 = 32;
+pub(crate) const CHECKSUM_BYTES: u64 = 32;
 const COPY_BYTES: usize = 128 << 10;
 
 /// Receives the name of a step, the bytes that it has handled since the last call, and its total bytes.

@@ -57,6 +57,10 @@ impl Target for Directory {
         Ok(listing)
     }
 
+    fn delete_empty_folder(&self, folder: &str) {
+        let _ = fs::remove_dir(self.0.join(folder));
+    }
+
     fn delete(&self, path: &str) -> io::Result<()> {
         let path = self.0.join(path);
         fs::remove_file(&path)?;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::checksum::{Hashing, OnProgress, copy_snapshot};
 use crate::error::Error;
+use crate::log::name::Point;
 use crate::manifest::{Comparison, Content};
 use crate::paced_file::PacedFile;
 use crate::snapshot::Snapshot;
@@ -34,6 +35,11 @@ pub trait Cluster {
 
     /// Calls `HashKV` on a voter. Revision 0 means its newest one. The error has the text of the member.
     fn hash(&self, voter: &Voter, revision: i64) -> Result<MemberHash, String>;
+
+    /// The [`crate::fingerprint`] of a committed entry. Only a member can know it.
+    fn fingerprint(&self, _index: u64, _term: u64) -> Option<u64> {
+        None
+    }
 }
 
 /// A member whose hash counts.
@@ -82,6 +88,8 @@ pub struct Draft {
     pub snapshot: Snapshot,
     /// The responses of the voters.
     pub comparison: Comparison,
+    /// The place of the snapshot in the raft log, if [`Cluster::fingerprint`] knows it.
+    pub point: Option<Point>,
 }
 
 impl Draft {
@@ -94,10 +102,23 @@ impl Draft {
         loop {
             copies += 1;
             let time = crate::name::now();
-            let snapshot = copy(cluster, work_dir, progress).map_err(|error| match error.kind() {
-                ErrorKind::Other | ErrorKind::InvalidData => Error::Source(error.to_string()),
-                _ => Error::work_dir(work_dir)(error),
-            })?;
+            let (snapshot, copied_at) =
+                copy(cluster, work_dir, progress).map_err(|error| match error.kind() {
+                    ErrorKind::Other | ErrorKind::InvalidData => Error::Source(error.to_string()),
+                    _ => Error::work_dir(work_dir)(error),
+                })?;
+            let Content {
+                index,
+                term,
+                revision,
+                ..
+            } = snapshot.content;
+            let point = cluster.fingerprint(index, term).map(|fingerprint| Point {
+                index,
+                revision,
+                time: copied_at,
+                fingerprint,
+            });
             let comparison = compare(cluster, &snapshot.content);
             let is_outdated = comparison.unknown.iter().any(|reason| reason.contains(COMPACTED));
             if comparison.verified || !is_outdated || copies == COPIES_MAX {
@@ -105,20 +126,23 @@ impl Draft {
                     time,
                     snapshot,
                     comparison,
+                    point,
                 });
             }
         }
     }
 }
 
-fn copy(cluster: &dyn Cluster, work_dir: &Path, progress: OnProgress<'_>) -> io::Result<Snapshot> {
+/// Returns the snapshot, and a time before which all its entries were committed.
+fn copy(cluster: &dyn Cluster, work_dir: &Path, progress: OnProgress<'_>) -> io::Result<(Snapshot, i64)> {
     let mut file = tempfile::tempfile_in(work_dir)?;
     cluster.copy(&mut PacedFile::new(&file))?;
+    let copied_at = crate::name::now() + 1;
     let total = file.stream_position()?;
     file.rewind()?;
     let on_bytes = |bytes| progress("checking", bytes, total);
     copy_snapshot(&mut Hashing::new(&file, &on_bytes), total, &mut io::sink())?;
-    Snapshot::open(file).map_err(io::Error::other)
+    Ok((Snapshot::open(file).map_err(io::Error::other)?, copied_at))
 }
 
 fn compare(cluster: &dyn Cluster, content: &Content) -> Comparison {

@@ -41,17 +41,57 @@ pub enum Error {
     /// None of the given private keys decrypts the backup. The field has the public keys from the manifest.
     #[error("the backup is encrypted; give --identity a file with the private key of {}", .0.join(" or "))]
     NoKey(Vec<String>),
+    /// A log file does not continue the backup or the log file before it.
+    #[error("the history has forked: the log file {file} follows another entry {index}")]
+    Fork {
+        /// The index with two different entries.
+        index: u64,
+        /// The name of the file.
+        file: String,
+    },
+    /// An entry is invalid, or has another result than it had in the cluster.
+    #[error("cannot replay the raft log: {0}")]
+    Replay(String),
+    /// The local data file of a replay has failed.
+    #[error("cannot use the local copy of the data: {0}")]
+    Store(String),
+    /// The target does not have a moment. The text names the closest one.
+    #[error("{0}")]
+    Unreachable(String),
+}
+
+impl From<mvcc::Error> for Error {
+    fn from(error: mvcc::Error) -> Error {
+        Error::Store(error.to_string())
+    }
+}
+
+impl From<state::Error> for Error {
+    fn from(error: state::Error) -> Error {
+        match error {
+            state::Error::Store(error) => error.into(),
+            error => Error::Replay(error.to_string()),
+        }
+    }
 }
 
 impl Error {
+    /// Whether the content of the target is the cause, so that another attempt would fail too.
+    pub fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            Error::Damaged { .. } | Error::Fork { .. } | Error::Replay(_) | Error::Unreachable(_)
+        )
+    }
+
     /// One word for the cause, without names of files or hosts. Metrics have it as a label.
     pub fn cause(&self) -> &'static str {
         match self {
             Error::Target { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => "denied",
             Error::Target { .. } => "target",
             Error::Damaged { .. } => "read-back",
-            Error::WorkDir { .. } => "work-dir",
-            Error::Source(_) => "data",
+            Error::WorkDir { .. } | Error::Store(_) => "work-dir",
+            Error::Source(_) | Error::Fork { .. } | Error::Replay(_) | Error::Unreachable(_) => "data",
             Error::Settings(_) | Error::NoKey(_) => "settings",
         }
     }

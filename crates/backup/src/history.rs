@@ -21,7 +21,7 @@ pub struct Change {
     pub revision: Option<i64>,
     /// Whether the key was written or deleted.
     pub kind: ChangeKind,
-    /// A revision at which one of the snapshots has the written value, or the last known value of a deleted key.
+    /// A revision at which the target has the written value, or the last known value of a deleted key.
     pub readable_at: Option<i64>,
 }
 
@@ -35,6 +35,30 @@ pub enum ChangeKind {
 }
 
 impl History {
+    /// Takes the next event of a replay. Returns it as a change if it is in the range.
+    pub(crate) fn record(&mut self, event: &mvcc::Event, (start, end): KeyRange<'_>) -> Option<Change> {
+        self.revision = event.rev.main;
+        let key = Some(event.key())
+            .filter(|key| mvcc::covers(start, end, key))?
+            .to_vec();
+        let (kind, readable_at) = match event.kind {
+            mvcc::EventKind::Put => {
+                self.keys.insert(key.clone());
+                (ChangeKind::Put, self.revision)
+            }
+            mvcc::EventKind::Delete => {
+                self.keys.remove(&key);
+                (ChangeKind::Delete, self.revision - 1)
+            }
+        };
+        Some(Change {
+            key,
+            revision: Some(self.revision),
+            kind,
+            readable_at: Some(readable_at),
+        })
+    }
+
     /// The changes since the previous snapshot.
     pub fn advance(&mut self, snapshot: &Snapshot, range: KeyRange<'_>) -> Result<Vec<Change>, mvcc::Error> {
         if snapshot.content.revision < self.revision {

@@ -4,6 +4,9 @@
 //! members. [`Archive::store`] uploads it, reads it back, and writes the manifest last. [`Archive::catalog`] lists the
 //! backups, and [`Catalog::plan`] says which of them a [`Policy`] keeps.
 //!
+//! [`Archive::store_log`] adds the committed entries between the backups. [`Archive::inventory`] lists both, and a
+//! [`Restorer`] replays the entries up to a [`Moment`].
+//!
 //! All calls block. The crate takes no lock in a target: each backup has a name of its own, so writers cannot disturb
 //! each other. Times are seconds since 1970 in UTC. docs/backup.md describes the files.
 
@@ -19,10 +22,15 @@ mod directory;
 mod draft;
 mod error;
 mod history;
+mod inventory;
 mod location;
+mod log;
 mod manifest;
+mod moment;
 mod name;
 mod paced_file;
+mod replayer;
+mod restore;
 mod retention;
 mod schedule;
 mod snapshot;
@@ -31,14 +39,20 @@ mod target;
 mod tests;
 
 pub use archive::{Archive, StoreOptions};
-pub use catalog::{Catalog, Entry, State};
+pub use catalog::{Catalog, Entry, State, check_encryption};
 pub use checksum::{OnProgress, write_snapshot};
 pub use draft::{Cluster, Draft, MemberHash, Voter};
 pub use error::Error;
 pub use history::{Change, ChangeKind, History};
+pub use inventory::{Gap, Inventory, Span};
 pub use location::Location;
+pub use log::format::{FILE_MARKS_MAX, Header, Mark, fingerprint};
+pub use log::name::{Chain, Folder, LogFile, Point};
 pub use manifest::{Comparison, Content, Manifest};
+pub use moment::{Moment, parse_time};
 pub use name::{BackupId, check_name, format_time, now};
+pub use replayer::{Replayer, Rules};
+pub use restore::{Restored, Restorer};
 pub use retention::{Policy, Reason};
 pub use schedule::{Schedule, parse_seconds};
 pub use snapshot::{KeyRange, Snapshot};

@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::checksum::sha256;
+use crate::log::name::Point;
 use crate::name::{ENCRYPTED, PLAIN};
 use crate::retention::Policy;
 
@@ -39,6 +40,8 @@ pub struct Manifest {
     pub comparison: Comparison,
     /// The retention settings of the member. `None` if a command has made the backup.
     pub policy: Option<Policy>,
+    /// The place of the snapshot in the raft log. A replay can begin only at a backup that has it.
+    pub point: Option<Point>,
 }
 
 /// The facts about a snapshot. All are read from the snapshot itself.
@@ -74,6 +77,10 @@ pub struct Comparison {
 }
 
 impl Comparison {
+    pub(crate) fn is_contradicted(&self) -> bool {
+        !self.verified && !self.different.is_empty()
+    }
+
     /// One line about the voters that did not confirm the hash.
     pub fn problems(&self) -> String {
         let different = self

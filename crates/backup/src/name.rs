@@ -40,9 +40,7 @@ impl BackupId {
     pub(crate) fn of_file(name: &str) -> Option<BackupId> {
         let mut parts = name.split('.');
         let id = BackupId {
-            time: OffsetDateTime::parse(parts.next()?, &Iso8601::DEFAULT)
-                .ok()?
-                .unix_timestamp(),
+            time: parse_compact_time(parts.next()?)?,
             index: parts.next()?.strip_prefix('i')?.parse().ok()?,
             revision: parts.next()?.strip_prefix('r')?.parse().ok()?,
             nonce: u32::from_str_radix(parts.next()?, 16).ok()?,
@@ -55,7 +53,7 @@ impl BackupId {
 
 impl fmt::Display for BackupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let time = format_time(self.time).replace(['-', ':'], "");
+        let time = compact_time(self.time);
         write!(
             f,
             "{time}.i{:020}.r{:020}.{}",
@@ -80,6 +78,19 @@ pub fn format_time(time: i64) -> String {
     let time = calendar(time);
     let (hour, minute, second) = time.as_hms();
     format!("{}T{hour:02}:{minute:02}:{second:02}Z", time.date())
+}
+
+/// A time in a file name: `20261218T060003Z`.
+pub(crate) fn compact_time(time: i64) -> String {
+    format_time(time).replace(['-', ':'], "")
+}
+
+pub(crate) fn parse_compact_time(text: &str) -> Option<i64> {
+    Some(
+        OffsetDateTime::parse(text, &Iso8601::DEFAULT)
+            .ok()?
+            .unix_timestamp(),
+    )
 }
 
 /// Checks the name that an operator gives to a backup.

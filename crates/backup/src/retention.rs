@@ -12,7 +12,7 @@ use crate::schedule::{DAY, parse_seconds};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
     /// All backups of this time span are kept.
-    retention_seconds: u32,
+    pub(crate) retention_seconds: u32,
     /// For how many hours, days and so on one backup is kept. Only those with a backup count.
     keep: BTreeMap<Unit, u32>,
 }

@@ -2,15 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Seek};
+use std::io::{self, Read, Seek};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use bbolt::{Db, Wait};
 use disk::RealDisk;
 use mvcc::{Record, RevKey, schema};
 
+use crate::checksum::{CHECKSUM_BYTES, write_snapshot};
+use crate::error::Error;
 use crate::manifest::Content;
+use crate::paced_file::PacedFile;
+use crate::replayer::{Replayer, Rules};
 
 /// Snapshots are read from start to end, so a larger cache would not help.
 const CACHE_BYTES_MAX: usize = 2 << 20;
@@ -30,7 +35,7 @@ impl Snapshot {
     /// Checks all pages, builds the key index as a starting member does, and computes the hash. The caller checks the
     /// SHA-256 at the end of the file.
     pub(crate) fn open(file: File) -> Result<Snapshot, String> {
-        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let path = path_of(&file);
         Snapshot::open_at(file, Path::new(&path)).map_err(|error| {
             let text = error.to_string().replace(&path, "the snapshot");
             text.replace(bbolt::REPAIR, "it cannot be restored")
@@ -63,6 +68,45 @@ impl Snapshot {
             cluster_version: schema::cluster_version(&rows)?.map(|version| version.to_string()),
         };
         Ok(Snapshot { file, db, content })
+    }
+
+    /// Turns the local file into a data file that takes entries.
+    pub(crate) fn into_replayer(self, work_dir: &Path) -> Result<Replayer, Error> {
+        drop(self.db);
+        self.file
+            .set_len(self.content.bytes - CHECKSUM_BYTES)
+            .map_err(Error::work_dir(work_dir))?;
+        // The leases keep their stored TTLs. Each log file has the rules for its entries.
+        Replayer::open(
+            Path::new(&path_of(&self.file)),
+            Rules {
+                min_ttl: 0,
+                ..Rules::default()
+            },
+        )
+    }
+
+    /// Copies the result of a replay to a new file, and checks it.
+    pub(crate) fn of_replay(mut replayer: Replayer, work_dir: &Path) -> Result<Snapshot, Error> {
+        let stream = replayer.flush()?.stream();
+        drop(replayer);
+        let file = tempfile::tempfile_in(work_dir).map_err(Error::work_dir(work_dir))?;
+        write_snapshot(stream, &mut PacedFile::new(&file)).map_err(Error::work_dir(work_dir))?;
+        Snapshot::open(file).map_err(Error::Store)
+    }
+
+    /// Writes the data without the checksum to a new file with mode 0600, and syncs that file.
+    pub fn save_data_file(&self, path: &Path) -> io::Result<()> {
+        let mut file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)?;
+        io::copy(
+            &mut self.reader()?.take(self.content.bytes - CHECKSUM_BYTES),
+            &mut file,
+        )?;
+        file.sync_all()
     }
 
     /// The bytes from the start, as `etcdctl snapshot save` writes them.
@@ -111,4 +155,8 @@ impl Snapshot {
         }
         Ok(())
     }
+}
+
+fn path_of(file: &File) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
 }

@@ -16,6 +16,9 @@ pub trait Target: Send + Sync {
 
     /// Deletes a file.
     fn delete(&self, path: &str) -> io::Result<()>;
+
+    /// Deletes a folder if it is empty. A bucket has no empty folders.
+    fn delete_empty_folder(&self, _folder: &str) {}
 }
 
 /// The content of one folder.

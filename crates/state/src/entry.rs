@@ -64,6 +64,23 @@ pub fn cluster_version(data: &Bytes) -> Option<Version> {
     None
 }
 
+/// For the entry of a login, one with the same request ID that has no user and no token. Neither changes the data
+/// file. `None` for other entries.
+pub fn without_token(data: &Bytes) -> Option<Vec<u8>> {
+    Fields::of(data.clone())
+        .find(|field| matches!(field, Ok((1012, _))))?
+        .ok()?;
+    let request = pb::InternalRaftRequest {
+        header: Some(pb::RequestHeader {
+            id: request_id(data)?,
+            ..Default::default()
+        }),
+        authenticate: Some(Default::default()),
+        ..Default::default()
+    };
+    Some(request.encode_to_vec())
+}
+
 fn request_id_fast(data: &Bytes) -> Option<u64> {
     let mut header = None;
     for field in Fields::of(data.clone()) {

@@ -189,6 +189,11 @@ impl Machine {
         &self.options
     }
 
+    /// The options for the next entries. A replay follows the settings that the members had at each time.
+    pub fn options_mut(&mut self) -> &mut Options {
+        &mut self.options
+    }
+
     /// Users and roles as of the last entry.
     pub fn auth(&self) -> &Arc<Auth> {
         &self.shared.auth

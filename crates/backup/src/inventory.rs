@@ -1,0 +1,225 @@
+//! The time spans that a target can restore, by its listings and manifests. Downloads no snapshot and no log file.
+
+use std::fmt;
+
+use crate::archive::Archive;
+use crate::catalog::{Catalog, Entry, OVERLAP_SECONDS_MAX};
+use crate::error::Error;
+use crate::log::name::{Chain, LogFile, Point};
+use crate::retention::Policy;
+
+/// The backups and the log files of one cluster.
+#[derive(Debug, Default)]
+pub struct Inventory {
+    /// The backups.
+    pub catalog: Catalog,
+    /// Ascending by chain, and then by first index.
+    pub(crate) files: Vec<LogFile>,
+}
+
+/// Log files without a gap, and the backups from which a replay of them can begin.
+#[derive(Debug)]
+pub struct Span<'a> {
+    /// The oldest state that can be restored.
+    pub from: Point,
+    /// The newest one.
+    pub to: Point,
+    /// The files, ascending by their first index.
+    pub files: Vec<&'a LogFile>,
+    pub(crate) chain: Chain,
+    /// Ascending, and not empty.
+    pub(crate) bases: Vec<(Point, &'a Entry)>,
+}
+
+/// A time span of which only the backups can be restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Gap {
+    /// The last state before it.
+    pub from: Point,
+    /// The first state after it.
+    pub to: Point,
+    /// `lost-file`, `not-archived` or `fork`.
+    pub cause: &'static str,
+}
+
+impl Archive {
+    /// Lists the backups and the log files.
+    pub fn inventory(&self) -> Result<Inventory, Error> {
+        let mut files = Vec::new();
+        for folder in self.log_folders()? {
+            files.extend(self.log_files_in(folder)?);
+        }
+        files.sort_by_key(|file| (file.folder.chain, file.from.index, file.to.index));
+        // A chain is younger than its first backup, so this order lists no chain without it.
+        Ok(Inventory {
+            catalog: self.catalog()?,
+            files,
+        })
+    }
+}
+
+impl Inventory {
+    /// The spans, oldest first.
+    pub fn spans(&self) -> Vec<Span<'_>> {
+        self.runs()
+            .into_iter()
+            .filter_map(|(to, files)| self.span(to, files))
+            .collect()
+    }
+
+    /// The series of files without a gap, each with its end.
+    pub(crate) fn runs(&self) -> Vec<(Point, Vec<&LogFile>)> {
+        let mut runs: Vec<(Point, Vec<&LogFile>)> = Vec::new();
+        for file in self.files.iter().filter(|file| file.is_complete()) {
+            match runs.last_mut() {
+                Some((end, run))
+                    if run[0].folder.chain == file.folder.chain && file.from.index <= end.index =>
+                {
+                    *end = file.to.max(*end);
+                    run.push(file);
+                }
+                _ => runs.push((file.to, vec![file])),
+            }
+        }
+        runs
+    }
+
+    fn span<'a>(&'a self, to: Point, files: Vec<&'a LogFile>) -> Option<Span<'a>> {
+        let linked = self
+            .catalog
+            .complete()
+            .filter_map(|(entry, manifest)| Some((manifest.point?, entry)));
+        let mut bases: Vec<_> = linked
+            .filter(|(point, entry)| {
+                files.iter().any(|file| {
+                    may_contain(
+                        file,
+                        &Point {
+                            time: entry.id.time,
+                            ..*point
+                        },
+                    )
+                })
+            })
+            .collect();
+        bases.sort_by_key(|(point, _)| *point);
+        Some(Span {
+            from: bases.first()?.0,
+            to: to.max(bases.last()?.0),
+            chain: files[0].folder.chain,
+            files,
+            bases,
+        })
+    }
+
+    /// The gaps after the beginning of the first span, oldest first.
+    pub fn gaps(&self) -> Vec<Gap> {
+        let (spans, mut gaps) = (self.spans(), Vec::new());
+        let Some(mut before) = spans.first() else {
+            return gaps;
+        };
+        for after in &spans[1..] {
+            let cause = match after.chain == before.chain {
+                true => Some("lost-file"),
+                false if after.chain.is_fork && after.chain.number > before.chain.number => Some("fork"),
+                // Two members may begin a chain at the same time.
+                false => (after.from.index > before.to.index).then_some("not-archived"),
+            };
+            gaps.extend(cause.map(|cause| Gap {
+                from: before.to,
+                to: after.from,
+                cause,
+            }));
+            before = after;
+        }
+        gaps.extend(self.stranded().map(|to| Gap {
+            from: before.to,
+            to,
+            cause: "lost-file",
+        }));
+        gaps
+    }
+
+    /// The end of the newest log files, if no backup leads to them. The cluster then needs a new backup.
+    pub fn stranded(&self) -> Option<Point> {
+        let (end, files) = self.runs().pop()?;
+        self.span(end, files).is_none().then_some(end)
+    }
+
+    /// The newest state in the target.
+    pub fn newest(&self) -> Option<Point> {
+        let end = self.spans().last().map(|span| span.to);
+        self.backup_after(end, i64::MAX).map(Entry::point).or(end)
+    }
+
+    /// The newest backup up to a time, if it has a later state than `point`.
+    pub(crate) fn backup_after(&self, point: Option<Point>, time: i64) -> Option<&Entry> {
+        let (entry, _) = self
+            .catalog
+            .complete()
+            .rfind(|(entry, _)| entry.id.time <= time)?;
+        let is_later = |point: Point| match entry.id.time.abs_diff(point.time) > OVERLAP_SECONDS_MAX as u64 {
+            true => entry.id.time > point.time,
+            false => {
+                entry.id.index > point.index && (entry.id.time >= point.time || !self.is_before_fork(entry))
+            }
+        };
+        point.is_none_or(is_later).then_some(entry)
+    }
+
+    /// Whether a fork has followed a backup, so that its index cannot be compared with later ones.
+    fn is_before_fork(&self, entry: &Entry) -> bool {
+        self.gaps()
+            .iter()
+            .any(|gap| gap.cause == "fork" && entry.id.time < gap.to.time)
+    }
+
+    /// The log files that no second of the retention needs, oldest first.
+    pub fn expired_log(&self, policy: &Policy, now: i64) -> Vec<&LogFile> {
+        let Some(start) = self.catalog.retention_start(policy, now) else {
+            return Vec::new();
+        };
+        let (base, spans) = (self.catalog.log_base(start), self.spans());
+        let first_needed = |span: &Span<'_>| {
+            let is_kept =
+                |entry: &Entry| entry.id.time > start || base.is_none_or(|base| entry.id >= base.id);
+            let (point, _) = span.bases.iter().find(|(_, entry)| is_kept(entry))?;
+            Some((span.chain, point.index))
+        };
+        let needed: Vec<(Chain, u64)> = spans.iter().filter_map(first_needed).collect();
+        // The file that ends at a backup stays too, because the members of an idle cluster continue from it.
+        let is_needed = |file: &LogFile| {
+            needed
+                .iter()
+                .any(|(chain, index)| file.folder.chain == *chain && file.to.index >= *index)
+        };
+        self.files
+            .iter()
+            .filter(|file| file.to.time < start && !is_needed(file))
+            .collect()
+    }
+}
+
+/// Whether the name of a file fits a state. Only the replay can compare the fingerprints in the middle of a file.
+fn may_contain(file: &LogFile, point: &Point) -> bool {
+    let (from, to) = (&file.from, &file.to);
+    match [from, to].into_iter().find(|end| end.index == point.index) {
+        Some(end) => end.fingerprint == point.fingerprint,
+        None => {
+            (from.index..to.index).contains(&point.index)
+                && (from.revision..=to.revision).contains(&point.revision)
+                && (from.time - OVERLAP_SECONDS_MAX..to.time + OVERLAP_SECONDS_MAX).contains(&point.time)
+        }
+    }
+}
+
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cause = match self.cause {
+            "fork" => "the history has forked, as after --force-new-cluster or a start without the data",
+            "lost-file" => "a file in the target is missing or has the wrong size",
+            _ => "the members no longer had the entries when they could upload again",
+        };
+        write!(f, "from {} to {}: {cause}", self.from, self.to)
+    }
+}

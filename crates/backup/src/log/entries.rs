@@ -1,0 +1,110 @@
+//! Reads the entries of overlapping log files in order, each once. Never joins the entries of two histories.
+
+use wal::Entry;
+
+use super::format::{Decoder, Mark, fingerprint};
+use super::name::LogFile;
+use crate::archive::Archive;
+use crate::error::Error;
+use crate::replayer::Rules;
+
+/// An archived entry.
+pub(crate) struct Archived {
+    pub(crate) entry: Entry,
+    /// The first mark at or after the entry.
+    pub(crate) mark: Mark,
+    pub(crate) rules: Rules,
+}
+
+/// A position in log files of one chain.
+pub(crate) struct Entries<'a, Open> {
+    archive: &'a Archive,
+    open: Open,
+    /// The files that were not opened yet, descending by their first index.
+    files: Vec<&'a LogFile>,
+    current: Option<(&'a LogFile, Decoder)>,
+    index: u64,
+    /// The fingerprint that the next file must have at `index`.
+    fingerprint: Option<u64>,
+}
+
+impl<'a, Open: Fn(&LogFile) -> Result<Decoder, Error>> Entries<'a, Open> {
+    /// Begins after `index`. The files are ascending by their first index, and have no gap.
+    pub(crate) fn new(
+        archive: &'a Archive,
+        files: &[&'a LogFile],
+        (index, fingerprint): (u64, Option<u64>),
+        open: Open,
+    ) -> Self {
+        let files = files.iter().rev().copied().collect();
+        Entries {
+            archive,
+            open,
+            files,
+            current: None,
+            index,
+            fingerprint,
+        }
+    }
+
+    pub(crate) fn next_entry(&mut self) -> Result<Option<Archived>, Error> {
+        if self
+            .current
+            .as_ref()
+            .is_none_or(|(file, _)| file.to.index == self.index)
+        {
+            self.current = self.next_file()?;
+        }
+        let Some((file, decoder)) = &mut self.current else {
+            return Ok(None);
+        };
+        let next = decoder
+            .next_entry()
+            .map_err(|error| self.archive.damaged_log(file, error))?;
+        self.index = decoder.index;
+        Ok(next.map(|(entry, mark)| {
+            self.fingerprint = (entry.index == file.to.index).then(|| fingerprint(&entry));
+            Archived {
+                entry,
+                mark,
+                rules: decoder.header.rules,
+            }
+        }))
+    }
+
+    /// Opens the file that has the next entry and reaches furthest. An overlapping file can replace a damaged one.
+    fn next_file(&mut self) -> Result<Option<(&'a LogFile, Decoder)>, Error> {
+        let later = self.files.partition_point(|file| file.from.index > self.index);
+        let mut candidates = self.files.split_off(later);
+        candidates.retain(|file| file.to.index > self.index);
+        candidates.sort_by_key(|file| file.to.index);
+        let mut outcome = Ok(None);
+        while let Some(file) = candidates.pop() {
+            match self.open_at_index(file) {
+                Ok(decoder) => return Ok(Some((file, decoder))),
+                Err(error) if error.is_damage() => outcome = outcome.and(Err(error)),
+                Err(error) => return Err(error),
+            }
+            // If no other file has its entries, a later call reports the damage.
+            self.files.push(file);
+        }
+        outcome
+    }
+
+    fn open_at_index(&self, file: &LogFile) -> Result<Decoder, Error> {
+        let (mut decoder, mut last) = ((self.open)(file)?, None);
+        for _ in file.from.index..self.index {
+            last = decoder
+                .next_entry()
+                .map_err(|error| self.archive.damaged_log(file, error))?;
+        }
+        let found = last.map_or(file.from.fingerprint, |(entry, _)| fingerprint(&entry));
+        match self.fingerprint.is_none_or(|expected| expected == found) {
+            true => Ok(decoder),
+            false => Err(Error::Fork {
+                index: self.index,
+                file: file.to_string(),
+            }),
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! The names of log files. A name has everything that listings and retention need, so these work without a private key.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::name::{PART, compact_time, parse_compact_time};
+
+/// The state of a cluster after one entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Point {
+    /// The index of the entry.
+    pub index: u64,
+    /// The revision after the entry.
+    pub revision: i64,
+    /// The entry was committed before this time.
+    pub time: i64,
+    /// The [`crate::fingerprint`] of the entry, or 0 if it is unknown.
+    pub fingerprint: u64,
+}
+
+/// The identity of a chain. Members continue the highest one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Chain {
+    /// One more than the number of the chain before it.
+    pub number: u32,
+    /// The short ID of the backup at which it begins.
+    pub root: u32,
+    /// Whether the chain before it has entries that do not belong to this history.
+    pub is_fork: bool,
+}
+
+/// The folder of a log file. A chain has many, so that a member finds its end with two short listings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Folder {
+    /// The chain of all files in it.
+    pub chain: Chain,
+    /// Counts the folders of the chain from 0.
+    pub part: u32,
+}
+
+/// A log file in a target. Files are ordered by their folder, and then by their end.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LogFile {
+    /// The folder.
+    pub folder: Folder,
+    /// The state after the last entry.
+    pub to: Point,
+    /// The state before the first entry. The first file of a chain has no entries.
+    pub from: Point,
+    /// The size that was uploaded.
+    pub bytes: u64,
+    /// Whether the content needs a private key.
+    pub is_encrypted: bool,
+    /// The first [`CHECKSUM_DIGITS`] of the SHA-256 of the stored bytes.
+    pub(crate) checksum: String,
+    pub(crate) listed_bytes: u64,
+    pub(crate) is_unfinished: bool,
+}
+
+pub(crate) const CHECKSUM_DIGITS: usize = 32;
+
+impl LogFile {
+    /// `None` for every name that this crate does not write.
+    pub(crate) fn parse(folder: Folder, name: &str, listed_bytes: u64) -> Option<LogFile> {
+        let mut parts = name.split('_');
+        let file = LogFile {
+            folder,
+            from: Point::parse(parts.next()?)?,
+            to: Point::parse(parts.next()?)?,
+            bytes: parts.next()?.parse().ok()?,
+            checksum: parts.next()?.get(..CHECKSUM_DIGITS)?.to_owned(),
+            is_encrypted: name.contains(".age"),
+            is_unfinished: name.ends_with(PART),
+            listed_bytes,
+        };
+        let is_valid =
+            file.from.index <= file.to.index && file.checksum.bytes().all(|byte| byte.is_ascii_hexdigit());
+        (is_valid && file.to_string() == format!("{folder}/{name}")).then_some(file)
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        !self.is_unfinished && self.listed_bytes == self.bytes
+    }
+}
+
+impl fmt::Display for LogFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let LogFile {
+            folder,
+            bytes,
+            checksum,
+            ..
+        } = self;
+        let (from, to) = (self.from.name(), self.to.name());
+        let age = if self.is_encrypted { ".age" } else { "" };
+        let part = if self.is_unfinished { PART } else { "" };
+        write!(f, "{folder}/{from}_{to}_{bytes}_{checksum}.log{age}{part}")
+    }
+}
+
+impl Point {
+    fn parse(text: &str) -> Option<Point> {
+        let mut parts = text.split('.');
+        Some(Point {
+            time: parse_compact_time(parts.next()?)?,
+            index: parts.next()?.strip_prefix('i')?.parse().ok()?,
+            revision: parts.next()?.strip_prefix('r')?.parse().ok()?,
+            fingerprint: u64::from_str_radix(parts.next()?, 16).ok()?,
+        })
+    }
+
+    fn name(&self) -> String {
+        let time = compact_time(self.time);
+        format!(
+            "{time}.i{}.r{}.{:012x}",
+            self.index, self.revision, self.fingerprint
+        )
+    }
+}
+
+impl fmt::Display for Point {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} (revision {})",
+            crate::name::format_time(self.time),
+            self.revision
+        )
+    }
+}
+
+impl Folder {
+    pub(crate) fn parse(name: &str) -> Option<Folder> {
+        let mut parts = name.split('.');
+        let folder = Folder {
+            chain: Chain {
+                number: parts.next()?.parse().ok()?,
+                root: u32::from_str_radix(parts.next()?, 16).ok()?,
+                is_fork: name.ends_with(".fork"),
+            },
+            part: parts.next()?.parse().ok()?,
+        };
+        (folder.to_string() == name).then_some(folder)
+    }
+}
+
+impl fmt::Display for Folder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let fork = if self.chain.is_fork { ".fork" } else { "" };
+        write!(
+            f,
+            "{:04}.{:08x}.{:06}{fork}",
+            self.chain.number, self.chain.root, self.part
+        )
+    }
+}

@@ -1,0 +1,234 @@
+//! Writes, lists, reads and deletes log files. Never touches a file with another name, and never overwrites a file.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io::{self, Cursor, ErrorKind, Read, Seek};
+use std::path::Path;
+
+use flate2::{Compression, GzBuilder};
+use wal::Entry;
+
+use super::format::{Decoder, Header, fingerprint, write_entry};
+use super::name::{CHECKSUM_DIGITS, Folder, LogFile};
+use crate::age::{self, Identity, Recipient};
+use crate::archive::Archive;
+use crate::checksum::{Hashing, copy};
+use crate::error::Error;
+use crate::paced_file::PacedFile;
+
+/// A full folder still fits into one page of a listing.
+const FOLDER_FILES_MAX: usize = 500;
+/// The rest of a larger log file waits in the work directory.
+const MEMORY_BYTES_MAX: u64 = 8 << 20;
+const ENCODE_BYTES: usize = 64 << 10;
+
+impl Archive {
+    /// Uploads the entries after `header.from` up to the last mark as one log file, and reads it back.
+    ///
+    /// # Errors
+    /// If the WAL or the target fails, or if the target returns other bytes.
+    pub fn store_log(
+        &self,
+        folder: Folder,
+        header: &Header,
+        entries: &mut dyn Iterator<Item = Result<Entry, wal::Error>>,
+        recipients: &[Recipient],
+        work_dir: &Path,
+    ) -> Result<LogFile, Error> {
+        let mut encoder = Encoder {
+            entries,
+            buffer: header.encode().into(),
+            last: None,
+        };
+        let mut encode = || {
+            // The random bytes give each upload a checksum, and so a name, of its own.
+            let gzip = GzBuilder::new().comment(fastrand::u64(..).to_string());
+            let mut stream: Box<dyn Read> = Box::new(gzip.read(&mut encoder, Compression::fast()));
+            if !recipients.is_empty() {
+                stream = Box::new(age::encrypt(stream, recipients)?);
+            }
+            let mut stream = Hashing::new(stream, &|_| {});
+            io::Result::Ok((spool(&mut stream, work_dir)?, stream.bytes, stream.sha256()))
+        };
+        let (mut content, bytes, sha256) = encode().map_err(|error| match error.kind() {
+            ErrorKind::Other => Error::Source(error.to_string()),
+            _ => Error::work_dir(work_dir)(error),
+        })?;
+        let file = LogFile {
+            folder,
+            from: header.from,
+            to: header.end(encoder.last.as_ref().map_or(0, fingerprint)),
+            bytes,
+            is_encrypted: !recipients.is_empty(),
+            checksum: sha256[..CHECKSUM_DIGITS].to_owned(),
+            listed_bytes: bytes,
+            is_unfinished: false,
+        };
+        let path = self.log_path(&file);
+        let written = self.location.target.write(&path, &mut content);
+        written.map_err(self.location.failed("write", &path))?;
+        let checked = self.check_log(&file);
+        // After any other error the file stays, because another member may have read it and continued from it.
+        if matches!(checked, Err(Error::Damaged { .. })) && self.check_log(&file).is_err() {
+            let _ = self.location.target.delete(&path);
+        }
+        checked.map(|()| file)
+    }
+
+    /// The last intact file of the newest chain, and the folder for the next file. The file is downloaded and checked,
+    /// unless it is `known`: its writer may have died before the read-back.
+    pub fn log_end(&self, known: Option<&LogFile>) -> Result<Option<(LogFile, Folder)>, Error> {
+        for mut folder in self.log_folders()?.into_iter().rev() {
+            let files = self.log_files_in(folder)?;
+            folder.part = folder
+                .part
+                .saturating_add((files.len() >= FOLDER_FILES_MAX).into());
+            for file in files.into_iter().rev().filter(LogFile::is_complete) {
+                match (Some(&file) != known).then(|| self.check_log(&file)) {
+                    None | Some(Ok(())) => return Ok(Some((file, folder))),
+                    Some(Err(Error::Damaged { .. })) => {}
+                    Some(Err(error)) => return Err(error),
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) fn log_folders(&self) -> Result<BTreeSet<Folder>, Error> {
+        let path = self.log_path("");
+        let listing = self
+            .location
+            .target
+            .list(&path)
+            .map_err(self.location.failed("list", &path))?;
+        Ok(listing
+            .folders
+            .iter()
+            .filter_map(|name| Folder::parse(name))
+            .collect())
+    }
+
+    pub(crate) fn log_files_in(&self, folder: Folder) -> Result<BTreeSet<LogFile>, Error> {
+        let path = self.log_path(folder);
+        let listing = self
+            .location
+            .target
+            .list(&path)
+            .map_err(self.location.failed("list", &path))?;
+        Ok(listing
+            .files
+            .iter()
+            .filter_map(|(name, bytes)| LogFile::parse(folder, name, *bytes))
+            .collect())
+    }
+
+    /// Downloads a log file and compares it with its checksum. Needs no private key.
+    pub fn check_log(&self, file: &LogFile) -> Result<(), Error> {
+        self.download_log(file, Path::new(""), |stored| {
+            copy(stored, &mut io::sink()).map(drop)
+        })
+    }
+
+    /// Downloads and checks a whole file, so that no entry of a damaged one is applied.
+    pub(crate) fn open_log(
+        &self,
+        file: &LogFile,
+        identities: &[Identity],
+        work_dir: &Path,
+    ) -> Result<Decoder, Error> {
+        let damaged = |error| self.damaged_log(file, error);
+        let mut content = self.download_log(file, work_dir, |stored| spool(stored, work_dir))?;
+        if file.is_encrypted {
+            let no_key = || Error::NoKey(vec![format!("the log file that ends at {}", file.to)]);
+            content = Box::new(
+                age::decrypt(content, identities)
+                    .map_err(damaged)?
+                    .ok_or_else(no_key)?,
+            );
+        }
+        let decoder = Decoder::new(content).map_err(damaged)?;
+        match (decoder.header.from, decoder.header.end(file.to.fingerprint)) == (file.from, file.to) {
+            true => Ok(decoder),
+            false => Err(self.damaged_log(file, "its content does not belong to its name")),
+        }
+    }
+
+    fn download_log<T>(
+        &self,
+        file: &LogFile,
+        work_dir: &Path,
+        keep: impl FnOnce(&mut dyn Read) -> io::Result<T>,
+    ) -> Result<T, Error> {
+        let path = self.log_path(file);
+        let unreadable = |error: io::Error| match error.kind() {
+            ErrorKind::NotFound => self.damaged_log(file, "the file is missing"),
+            _ => self.location.failed("read", &path)(error),
+        };
+        let stored = self.location.target.read(&path).map_err(unreadable)?;
+        let mut stored = Hashing::new(stored.take(file.bytes.saturating_add(1)), &|_| {});
+        let kept = keep(&mut stored).map_err(|error| match stored.has_failed {
+            true => unreadable(error),
+            false => Error::work_dir(work_dir)(error),
+        })?;
+        match stored.sha256().starts_with(&file.checksum) {
+            true => Ok(kept),
+            false => Err(self.damaged_log(file, "its SHA-256 differs from that of the uploaded file")),
+        }
+    }
+
+    /// Deletes log files in the given order, and the folders that become empty.
+    pub fn delete_log(&self, files: &[&LogFile]) -> Result<(), Error> {
+        for group in files.chunk_by(|a, b| a.folder == b.folder) {
+            for file in group {
+                self.delete_file(&self.log_path(file))?;
+            }
+            self.location
+                .target
+                .delete_empty_folder(&self.log_path(group[0].folder));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn damaged_log(&self, file: &LogFile, reason: impl ToString) -> Error {
+        Error::Damaged {
+            path: format!("{}/{}", self.location.url, self.log_path(file)),
+            reason: reason.to_string(),
+        }
+    }
+
+    fn log_path(&self, name: impl std::fmt::Display) -> String {
+        format!("{:016x}/log/{name}", self.cluster_id)
+    }
+}
+
+/// The uncompressed content of a log file, as a stream.
+struct Encoder<'a> {
+    entries: &'a mut dyn Iterator<Item = Result<Entry, wal::Error>>,
+    buffer: VecDeque<u8>,
+    last: Option<Entry>,
+}
+
+impl Read for Encoder<'_> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        while self.buffer.len() < ENCODE_BYTES
+            && let Some(entry) = self.entries.next()
+        {
+            write_entry(
+                self.last.insert(entry.map_err(io::Error::other)?),
+                &mut self.buffer,
+            )?;
+        }
+        self.buffer.read(to)
+    }
+}
+
+/// Reads a stream to its end, and returns a local copy.
+fn spool(from: &mut dyn Read, work_dir: &Path) -> io::Result<Box<dyn Read>> {
+    let mut head = Vec::new();
+    if ((&mut *from).take(MEMORY_BYTES_MAX).read_to_end(&mut head)? as u64) < MEMORY_BYTES_MAX {
+        return Ok(Box::new(Cursor::new(head)));
+    }
+    let mut rest = tempfile::tempfile_in(work_dir)?;
+    copy(from, &mut PacedFile::new(&rest))?;
+    rest.rewind()?;
+    Ok(Box::new(Cursor::new(head).chain(rest)))
+}

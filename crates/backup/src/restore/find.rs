@@ -1,0 +1,113 @@
+//! Finds the changes of keys. A replay yields each change with its second. Where the target has no log files, the
+//! changes come from the backups, with the time of the first backup that has them.
+
+use super::replay::Goal;
+use super::{Restorer, skip_damage};
+use crate::catalog::{Entry, State};
+use crate::error::Error;
+use crate::history::{Change, History};
+use crate::inventory::Span;
+use crate::snapshot::KeyRange;
+
+impl Restorer<'_> {
+    /// Passes the changes since a time to `found`, oldest first, each with a time before which it happened. Returns a
+    /// sentence for each damaged file: the search continues after it.
+    pub fn find(
+        &self,
+        range: KeyRange<'_>,
+        since: i64,
+        found: &mut dyn FnMut(i64, Change),
+    ) -> Result<Vec<String>, Error> {
+        let (spans, entries) = (self.inventory.spans(), &self.inventory.catalog.entries);
+        let (mut history, mut notes) = (History::default(), Vec::new());
+        let mut report = |time, change| {
+            if time >= since {
+                found(time, change);
+            }
+        };
+        // A backup without a fingerprint would hide the times of the log files that follow it.
+        let is_start = |entry: &Entry| match base_of(&spans, entry) {
+            Some((_, point)) => point.time < since,
+            None => {
+                entry.id.time < since
+                    && entry.manifest().is_some()
+                    && !spans.iter().any(|span| is_within(span, entry))
+            }
+        };
+        let mut replayed: Option<(&Span<'_>, u64)> = None;
+        for entry in &entries[entries.iter().rposition(is_start).unwrap_or(0)..] {
+            let base = base_of(&spans, entry);
+            let is_covered = replayed.is_some_and(|(span, index)| {
+                entry.id.index <= index
+                    && base.map_or_else(|| is_within(span, entry), |(own, _)| own.chain == span.chain)
+            });
+            if is_covered || matches!(entry.state, State::Unfinished) {
+                continue;
+            }
+            let Some(snapshot) = skip_damage(self.fetch(entry), &mut notes)? else {
+                continue;
+            };
+            for change in history.advance(&snapshot, range)? {
+                report(entry.id.time, change);
+            }
+            if let Some((span, point)) = base {
+                let goal = Goal::index(span.to.index);
+                let mut replay = self.replay(span, point, snapshot, goal)?;
+                let outcome = replay.run(goal, &mut |time, event| {
+                    if let Some(change) = history.record(event, range) {
+                        report(time, change);
+                    }
+                });
+                skip_damage(outcome, &mut notes)?;
+                replayed = Some((span, replay.reached.index));
+            }
+        }
+        Ok(notes)
+    }
+
+    /// The time and the revision of the last change of a key. The search doubles the number of backups in each round.
+    pub(super) fn last_change(&self, key: &[u8]) -> Result<(i64, i64), Error> {
+        let entries = self.inventory.catalog.entries.iter().rev().zip(1usize..);
+        let starts = entries.filter(|(_, number)| number.is_power_of_two());
+        let starts = starts.map(|(entry, _)| {
+            entry
+                .manifest()
+                .and_then(|manifest| manifest.point)
+                .unwrap_or(entry.point())
+                .time
+        });
+        let refuse = |text: &str| {
+            Err(Error::Unreachable(format!(
+                "{text}; 'backup find KEY --since=7d' shows the known changes"
+            )))
+        };
+        for since in starts.map(|time| time.saturating_add(1)).chain([i64::MIN]) {
+            let mut last = None;
+            let damage = self.find((key, &[]), since, &mut |time, change| {
+                last = Some((time, change.revision))
+            })?;
+            match last {
+                _ if !damage.is_empty() || self.inventory.stranded().is_some() => {
+                    return refuse("a damaged or missing file may hide the last change of the key");
+                }
+                Some((time, Some(revision))) => return Ok((time, revision)),
+                Some((_, None)) => return refuse("the log archive does not have the last change of the key"),
+                None => {}
+            }
+        }
+        refuse("the target has no change of the key")
+    }
+}
+
+/// The newest span whose replay can begin at a backup.
+fn base_of<'a, 'b>(spans: &'a [Span<'b>], entry: &Entry) -> Option<(&'a Span<'b>, crate::log::name::Point)> {
+    let span = spans
+        .iter()
+        .rfind(|span| span.bases.iter().any(|(_, base)| base.id == entry.id))?;
+    Some((span, entry.manifest()?.point?))
+}
+
+fn is_within(span: &Span<'_>, entry: &Entry) -> bool {
+    (span.from.index..=span.to.index).contains(&entry.id.index)
+        && (span.bases[0].1.id.time..=span.to.time).contains(&entry.id.time)
+}

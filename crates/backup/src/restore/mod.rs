@@ -1,0 +1,379 @@
+//! Restores a moment: downloads a backup, and replays the log files after it. Never returns an older state than the
+//! wanted one without a note.
+
+mod find;
+mod replay;
+mod verify;
+
+use std::path::Path;
+
+use crate::age::Identity;
+use crate::archive::Archive;
+use crate::catalog::{Entry, State};
+use crate::checksum::OnProgress;
+use crate::error::Error;
+use crate::inventory::{Inventory, Span};
+use crate::log::entries::Entries;
+use crate::log::format::Decoder;
+use crate::log::name::{LogFile, Point};
+use crate::moment::Moment;
+use crate::name::{BackupId, format_time};
+use crate::snapshot::Snapshot;
+use replay::Goal;
+
+/// Reads past states from a target.
+pub struct Restorer<'a> {
+    /// The target and the cluster.
+    pub archive: &'a Archive,
+    /// The result of [`Archive::inventory`].
+    pub inventory: &'a Inventory,
+    /// The private keys for encrypted files.
+    pub identities: &'a [Identity],
+    /// The directory for unnamed files. It needs space for twice the data.
+    pub work_dir: &'a Path,
+    /// Receives the progress of downloads.
+    pub progress: OnProgress<'a>,
+}
+
+/// A restored state.
+pub struct Restored {
+    /// The data, with its index, term and revision.
+    pub snapshot: Snapshot,
+    /// The second by which the cluster had reached this state.
+    pub time: i64,
+    /// The backup at which the replay began.
+    pub base: BackupId,
+    /// Sentences that the operator must see, for example about a damaged backup that was skipped.
+    pub notes: Vec<String>,
+    /// Whether the target has later data that is damaged. Only [`Moment::Latest`] has such a result.
+    pub is_partial: bool,
+}
+
+impl Restorer<'_> {
+    /// Restores a moment. If a backup is damaged, the replay begins at an older one.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] names the reason and the closest moment that can be restored.
+    pub fn restore(&self, moment: &Moment) -> Result<Restored, Error> {
+        let (spans, mut notes) = (self.inventory.spans(), Vec::new());
+        let mut restored = match moment {
+            Moment::Latest => self.latest(&spans, &mut notes),
+            Moment::Time(time) => self.at_time(&spans, *time, &mut notes),
+            Moment::Revision(revision) => self.at_revision(&spans, *revision, &mut notes),
+            Moment::BeforeChange(key) => {
+                let (time, revision) = self.last_change(key)?;
+                notes.push(format!(
+                    "The last change of the key in the target is revision {revision}, before {}.",
+                    format_time(time)
+                ));
+                // A later history may have used the revision again.
+                let earlier = spans
+                    .iter()
+                    .rposition(|span| span.from.time <= time)
+                    .map_or(0, |at| at + 1);
+                self.at_revision(&spans[..earlier], revision.saturating_sub(1), &mut notes)
+            }
+        }?;
+        restored.notes = notes;
+        match moment {
+            Moment::Latest => Ok(restored),
+            _ => restored.complete(),
+        }
+    }
+
+    /// The archived entries after an index, from the newest files that have the next one. Ends at a gap, and after an
+    /// error. The caller must compare a [`crate::fingerprint`] to know that they belong to its history.
+    pub fn entries_after(&self, index: u64) -> impl Iterator<Item = Result<wal::Entry, Error>> {
+        let mut runs = self.inventory.runs().into_iter();
+        let run = runs.rfind(|(end, files)| (files[0].from.index..end.index).contains(&index));
+        let mut entries =
+            run.map(|(_, files)| Entries::new(self.archive, &files, (index, None), |file| self.open(file)));
+        std::iter::from_fn(move || {
+            let next = entries.as_mut()?.next_entry().transpose()?;
+            entries.take_if(|_| next.is_err());
+            Some(next.map(|archived| archived.entry))
+        })
+    }
+
+    fn latest(&self, spans: &[Span<'_>], notes: &mut Vec<String>) -> Result<Restored, Error> {
+        let (inventory, mut spans) = (self.inventory, spans);
+        let newest = inventory.catalog.select("latest")?;
+        if let State::Damaged(reason) = &newest.state {
+            notes.push(format!("The backup {} is damaged: {reason}.", newest.id.short()));
+        }
+        let (mut time, mut best, mut has_failed) = (i64::MAX, None::<Restored>, false);
+        while best.is_none() {
+            let backup = inventory.backup_after(spans.last().map(|span| span.to), time);
+            let attempt = match (backup, spans.split_last()) {
+                (Some(entry), _) => {
+                    time = entry.id.time - 1;
+                    self.of_backup(entry, notes)
+                }
+                (None, Some((span, older))) => {
+                    spans = older;
+                    self.of_span(span, Goal::index(span.to.index), notes)
+                }
+                (None, None) => break,
+            };
+            best = skip_damage(attempt, notes)?;
+            has_failed |= best.is_none();
+        }
+        let mut best =
+            best.ok_or_else(|| Error::Unreachable(format!("no backup is intact. {}", notes.join(" "))))?;
+        // A backup of `backup now` is no base for a replay, but may be later than the damage.
+        if best.is_partial
+            && let Some(entry) = inventory.backup_after(Some(best.point()), time)
+        {
+            best = skip_damage(self.of_backup(entry, notes), notes)?.unwrap_or(best);
+            has_failed = true;
+        }
+        let index = best.snapshot.content.index;
+        let stranded = inventory.stranded().filter(|end| end.index > index);
+        notes.extend(
+            stranded.map(|end| format!("The log files up to {end} follow a file that is missing or cut.")),
+        );
+        best.is_partial |= stranded.is_some()
+            || has_failed && inventory.newest().is_some_and(|newest| newest.index != index)
+            || newest.manifest().is_none() && newest.id.index > index;
+        Ok(best)
+    }
+
+    fn at_time(&self, spans: &[Span<'_>], time: i64, notes: &mut Vec<String>) -> Result<Restored, Error> {
+        let span = spans.iter().rfind(|span| span.from.time <= time);
+        if let Some(span) = span.filter(|span| time <= span.to.time) {
+            return self.of_span(span, Goal::index(self.index_at(span, time, notes)?), notes);
+        }
+        let end = span.map(|span| span.to);
+        let backup = self.inventory.backup_after(end, time);
+        let Some(closest) = backup.map(Entry::point).or(end) else {
+            return Err(Error::Unreachable(
+                "the target has no state of that time; 'backup list' shows the oldest".to_owned(),
+            ));
+        };
+        if closest.time < time {
+            let gaps = self.inventory.gaps();
+            let gap = gaps
+                .iter()
+                .find(|gap| (gap.from.time..gap.to.time).contains(&time));
+            if gap.is_some()
+                || self
+                    .inventory
+                    .newest()
+                    .is_some_and(|newest| newest.index != closest.index)
+            {
+                let reason = gap.map_or("does not cover that time".to_owned(), |gap| {
+                    format!("has a gap {gap}")
+                });
+                return Err(Error::Unreachable(format!(
+                    "the log archive {reason}; the closest earlier moment is --at={}",
+                    format_time(closest.time)
+                )));
+            }
+            notes.push(format!("The target has no change after {closest}."));
+        }
+        match (backup, span) {
+            (Some(entry), _) => self.of_backup(entry, notes),
+            (None, span) => self.of_span(
+                span.expect("the closest state is its end"),
+                Goal::index(closest.index),
+                notes,
+            ),
+        }
+    }
+
+    /// The highest index that any member had applied before a time.
+    fn index_at(&self, span: &Span<'_>, time: i64, notes: &mut Vec<String>) -> Result<u64, Error> {
+        let points = span
+            .files
+            .iter()
+            .map(|file| file.to)
+            .chain(span.bases.iter().map(|(point, _)| *point));
+        let known = points
+            .filter(|point| point.time <= time)
+            .max()
+            .unwrap_or(span.from);
+        let (mut index, mut next_marks, mut damage) = (known.index, Vec::new(), None);
+        for file in span
+            .files
+            .iter()
+            .filter(|file| (file.from.time..file.to.time).contains(&time))
+        {
+            match self.open(file) {
+                Ok(decoder) => {
+                    let (past, future): (Vec<_>, Vec<_>) = decoder
+                        .header
+                        .marks
+                        .into_iter()
+                        .partition(|mark| mark.time <= time);
+                    index = past.last().map_or(index, |mark| mark.index.max(index));
+                    next_marks.extend(future.first().copied());
+                }
+                Err(error) if error.is_damage() => damage = Some(error),
+                Err(error) => return Err(error),
+            }
+        }
+        match (next_marks.iter().min_by_key(|mark| mark.is_late), damage) {
+            (None, Some(error)) if known.time < time => {
+                return Err(Error::Unreachable(format!("{error}; the closest earlier moment is --revision={}", known.revision)));
+            }
+            (Some(next), _) if next.is_late => notes.push(format!(
+                "The exact times of the next changes, up to revision {}, are not known. Some may be older than {}; \
+                 --revision selects them.", next.revision, format_time(time)
+            )),
+            _ => {}
+        }
+        Ok(index)
+    }
+
+    fn at_revision(
+        &self,
+        spans: &[Span<'_>],
+        revision: i64,
+        notes: &mut Vec<String>,
+    ) -> Result<Restored, Error> {
+        let mut fitting = spans
+            .iter()
+            .rev()
+            .filter(|span| (span.from.revision..=span.to.revision).contains(&revision));
+        let backups = || self.inventory.catalog.complete().map(|(entry, _)| entry);
+        let exact = backups().rfind(|entry| entry.id.revision == revision);
+        if let Some(span) = fitting.next() {
+            notes.extend(fitting.map(|other| {
+                format!(
+                    "The history up to {} has this revision too; --at selects it.",
+                    other.to
+                )
+            }));
+            let replayed = self.of_span(
+                span,
+                Goal {
+                    index: span.to.index,
+                    revision,
+                },
+                notes,
+            );
+            let is_damaged = replayed
+                .as_ref()
+                .map_or_else(Error::is_damage, |restored| restored.is_partial);
+            if !is_damaged || exact.is_none_or(|entry| entry.id < span.bases[0].1.id) {
+                return replayed;
+            }
+        }
+        if let Some(entry) = exact {
+            return self.of_backup(entry, notes);
+        }
+        let known = backups()
+            .map(|entry| entry.id.revision)
+            .chain(spans.iter().map(|span| span.to.revision));
+        let next = match known.filter(|found| *found < revision).max() {
+            Some(earlier) => format!("the closest earlier one is --revision={earlier}"),
+            None => "'backup list' shows the oldest".to_owned(),
+        };
+        Err(Error::Unreachable(format!(
+            "the target does not have revision {revision}; {next}"
+        )))
+    }
+
+    fn of_span(&self, span: &Span<'_>, goal: Goal, notes: &mut Vec<String>) -> Result<Restored, Error> {
+        let mut bases: Vec<_> = span
+            .bases
+            .iter()
+            .rev()
+            .filter(|(point, _)| point.index <= goal.index && point.revision <= goal.revision)
+            .collect();
+        // A backup whose hash the members have contradicted is the last choice.
+        bases.sort_by_key(|(_, entry)| {
+            entry
+                .manifest()
+                .is_some_and(|manifest| manifest.comparison.is_contradicted())
+        });
+        for (point, entry) in bases {
+            let Some(mut restored) = skip_damage(self.of_backup(entry, notes), notes)? else {
+                continue;
+            };
+            restored.time = point.time;
+            if goal.is_reached(point) {
+                return Ok(restored);
+            }
+            let mut replay = self.replay(span, *point, restored.snapshot, goal)?;
+            match replay.run(goal, &mut |_, _| {}) {
+                Ok(()) => {}
+                // The backup belongs to another history.
+                Err(error @ Error::Fork { index, .. }) if index == point.index => {
+                    notes.push(format!("Skipped: {error}."));
+                    continue;
+                }
+                Err(error @ (Error::Damaged { .. } | Error::Fork { .. })) => {
+                    notes.push(format!("The replay has stopped early: {error}."));
+                    restored.is_partial = true;
+                }
+                Err(error) => return Err(error),
+            }
+            restored.time = replay.reached.time;
+            restored.snapshot = Snapshot::of_replay(replay.replayer, self.work_dir)?;
+            return Ok(restored);
+        }
+        Err(Error::Unreachable(format!(
+            "no intact backup leads to that moment. {}",
+            std::mem::take(notes).join(" ")
+        )))
+    }
+
+    fn of_backup(&self, entry: &Entry, notes: &mut Vec<String>) -> Result<Restored, Error> {
+        let snapshot = self.fetch(entry)?;
+        notes.extend(entry.warning());
+        Ok(Restored {
+            snapshot,
+            time: entry.id.time,
+            base: entry.id,
+            notes: Vec::new(),
+            is_partial: false,
+        })
+    }
+
+    fn fetch(&self, entry: &Entry) -> Result<Snapshot, Error> {
+        self.archive
+            .fetch(entry, self.identities, self.work_dir, self.progress)
+    }
+
+    fn open(&self, file: &LogFile) -> Result<Decoder, Error> {
+        self.archive.open_log(file, self.identities, self.work_dir)
+    }
+}
+
+impl Restored {
+    /// Turns a partial result into an error that names the revision which can be restored.
+    pub fn complete(self) -> Result<Restored, Error> {
+        match self.is_partial {
+            false => Ok(self),
+            true => Err(Error::Unreachable(format!(
+                "that moment cannot be restored. {} The closest earlier one is --revision={}, of {}",
+                self.notes.join(" "),
+                self.snapshot.content.revision,
+                format_time(self.time)
+            ))),
+        }
+    }
+
+    /// The index, the revision and the time.
+    pub fn point(&self) -> Point {
+        let content = &self.snapshot.content;
+        Point {
+            index: content.index,
+            revision: content.revision,
+            time: self.time,
+            fingerprint: 0,
+        }
+    }
+}
+
+/// Turns damage into a note. A target that fails for a moment must not lead to older data, so other errors stay.
+fn skip_damage<T>(result: Result<T, Error>, notes: &mut Vec<String>) -> Result<Option<T>, Error> {
+    match result {
+        Err(error) if error.is_damage() => {
+            notes.push(format!("Skipped: {}.", error.to_string().trim_end_matches('.')));
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}

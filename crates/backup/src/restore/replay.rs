@@ -1,0 +1,129 @@
+//! Applies the log files of a span to one of its backups, and compares the revision with each time mark.
+
+use mvcc::Event;
+
+use super::Restorer;
+use crate::error::Error;
+use crate::inventory::Span;
+use crate::log::entries::Entries;
+use crate::log::format::{Decoder, Mark};
+use crate::log::name::{LogFile, Point};
+use crate::replayer::Replayer;
+use crate::snapshot::Snapshot;
+
+const BATCH_ENTRIES_MAX: usize = 2000;
+const BATCH_BYTES_MAX: usize = 4 << 20;
+
+/// A replay ends at this index or at this revision, whichever is first.
+#[derive(Clone, Copy)]
+pub(super) struct Goal {
+    pub(super) index: u64,
+    pub(super) revision: i64,
+}
+
+impl Goal {
+    pub(super) fn index(index: u64) -> Goal {
+        Goal {
+            index,
+            revision: i64::MAX,
+        }
+    }
+
+    pub(super) fn is_reached(&self, point: &Point) -> bool {
+        point.index >= self.index || point.revision >= self.revision
+    }
+}
+
+type Open<'a> = Box<dyn Fn(&LogFile) -> Result<Decoder, Error> + 'a>;
+
+pub(super) struct Replay<'a> {
+    pub(super) replayer: Replayer,
+    /// The state of the replayer, without a fingerprint.
+    pub(super) reached: Point,
+    entries: Entries<'a, Open<'a>>,
+}
+
+impl Restorer<'_> {
+    /// Prepares a replay from a backup. `goal` only gives the progress its total.
+    pub(super) fn replay<'a>(
+        &'a self,
+        span: &Span<'a>,
+        base: Point,
+        snapshot: Snapshot,
+        goal: Goal,
+    ) -> Result<Replay<'a>, Error> {
+        let needed = span
+            .files
+            .iter()
+            .filter(|file| file.to.index > base.index && !goal.is_reached(&file.from));
+        let total = needed.fold(0, |sum, file| file.bytes.saturating_add(sum));
+        let open: Open<'a> = Box::new(move |file| {
+            self.open(file)
+                .inspect(|_| (self.progress)("replaying", file.bytes, total))
+        });
+        Ok(Replay {
+            replayer: snapshot.into_replayer(self.work_dir)?,
+            reached: Point {
+                fingerprint: 0,
+                ..base
+            },
+            entries: Entries::new(
+                self.archive,
+                &span.files,
+                (base.index, Some(base.fingerprint)),
+                open,
+            ),
+        })
+    }
+}
+
+impl Replay<'_> {
+    /// Applies entries, and passes each event with the time of its mark to `on_event`. After [`Error::Damaged`] and
+    /// [`Error::Fork`], the replayer still has a state that the cluster had.
+    pub(super) fn run(&mut self, goal: Goal, on_event: &mut dyn FnMut(i64, &Event)) -> Result<(), Error> {
+        while !goal.is_reached(&self.reached) {
+            let (batch, mark) = self.next_batch(goal)?;
+            let last_good = self.reached.revision;
+            let refuse = |text| {
+                Error::Replay(format!(
+                    "{text}; the last state before that is --revision={last_good}"
+                ))
+            };
+            let events = match self.replayer.apply_until(&batch, goal.revision) {
+                Err(Error::Replay(text)) => return Err(refuse(text)),
+                events => events?,
+            };
+            let (index, _, revision) = self.replayer.position();
+            if index == mark.index && revision != mark.revision {
+                return Err(refuse(format!(
+                    "the entry {index} leads to revision {revision}, but the cluster had {}",
+                    mark.revision
+                )));
+            }
+            events.events.iter().for_each(|event| on_event(mark.time, event));
+            self.reached = Point {
+                index,
+                revision,
+                time: mark.time,
+                fingerprint: 0,
+            };
+        }
+        Ok(())
+    }
+
+    /// The next entries, up to their mark at most.
+    fn next_batch(&mut self, goal: Goal) -> Result<(Vec<wal::Entry>, Mark), Error> {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        loop {
+            let missing = || Error::Replay(format!("the log files end at {}", self.reached));
+            let next = self.entries.next_entry()?.ok_or_else(missing)?;
+            let is_last = next.entry.index == next.mark.index.min(goal.index);
+            bytes += next.entry.data.len();
+            batch.push(next.entry);
+            if is_last || batch.len() == BATCH_ENTRIES_MAX || bytes >= BATCH_BYTES_MAX {
+                self.replayer.set_rules(next.rules);
+                return Ok((batch, next.mark));
+            }
+        }
+    }
+}

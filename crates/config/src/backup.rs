@@ -6,6 +6,8 @@
 pub struct Backup {
     pub target: String,
     pub interval: String,
+    pub log_interval: String,
+    pub log_hold: String,
     pub retention: String,
     pub keep: String,
     pub prune: bool,

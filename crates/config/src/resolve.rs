@@ -276,6 +276,8 @@ fn backup(s: &Settings<'_>) -> Option<Backup> {
     (!text("target").is_empty()).then(|| Backup {
         target: text("target"),
         interval: text("interval"),
+        log_interval: text("log-interval"),
+        log_hold: text("log-hold"),
         retention: text("retention"),
         keep: text("keep"),
         prune: s.flag("backup-prune"),

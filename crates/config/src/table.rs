@@ -437,10 +437,12 @@ const FEATURES: [Flag; 17] = section("Features", [
 ]);
 
 #[rustfmt::skip]
-const BACKUPS: [Flag; 7] = section("Backups", [
+const BACKUPS: [Flag; 9] = section("Backups", [
     ("backup-target", TEXT, "", USED, "Save backups to file:///path, s3://bucket/prefix, gs://bucket/prefix or az://account/container/prefix."),
     ("backup-interval", TEXT, "6h", USED, "Time between two backups."),
-    ("backup-retention", TEXT, "7d", USED, "Keep all backups of this time span."),
+    ("backup-log-interval", TEXT, "1m", USED, "Longest time until the upload of a change to the log archive begins; 0 for no log archive."),
+    ("backup-log-hold", TEXT, "1GiB", USED, "Size up to which the WAL keeps entries that are not in the log archive yet."),
+    ("backup-retention", TEXT, "7d", USED, "Keep all backups and log files of this time span."),
     ("backup-keep", TEXT, "daily=14", USED, "Also keep one backup for each of the last hours, days and so on: hourly=N, daily=N, weekly=N, monthly=N, yearly=N, or none."),
     ("backup-prune", BOOL, "true", USED, "Delete the backups that have expired."),
     ("backup-encrypt-to", TEXT, "", USED, "Encrypt backups for these public keys (age1...), or for those in this file."),
@@ -466,7 +468,7 @@ const IGNORED: [Flag; 15] = section("", [
     ("test.outputdir", Kind::Nothing, "", FlagSupport::Ignored, ""),
 ]);
 
-const LEN: usize = 30 + 33 + 31 + 17 + CONSOLE.len() + FEATURES.len() + 7 + 15;
+const LEN: usize = 30 + 33 + 31 + 17 + CONSOLE.len() + FEATURES.len() + BACKUPS.len() + 15;
 
 /// All flags, in the order of the help text.
 pub static FLAGS: [Flag; LEN] = {

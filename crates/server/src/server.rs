@@ -141,6 +141,14 @@ impl Server {
         let views = front_parts.first().map(|parts| parts.views.clone());
         let views = views.expect("the member was opened with at least one front");
         let mailboxes: Vec<Arc<Mailbox>> = front_parts.iter().map(|_| Arc::new(Mailbox::default())).collect();
+        // The log archive must hold its WAL segments before the first purge.
+        let backups = backups.map(|settings| {
+            settings.start(
+                backups::Source::new(&shared, &views, &dialer, &disk, &member_config),
+                &log,
+            )
+        });
+        let backups = backups.transpose()?;
         let driver = Driver::start(
             opened,
             mailboxes.clone(),
@@ -172,7 +180,6 @@ impl Server {
             shared: shared.clone(),
             clock,
         };
-        let backups = backups.map(|settings| settings.start(&shared, &views, &dialer, &log));
         let usage = driver.timeline().map(|timeline| {
             usage_host::start(
                 timeline.clone(),
@@ -196,7 +203,7 @@ impl Server {
             log: log.clone(),
             metrics,
             tracer,
-            backups: backups.transpose()?,
+            backups,
         });
         crate::console::start_observer(&common)?;
         let mut commands = Vec::new();

@@ -119,6 +119,72 @@ pub(super) const PLAIN: Check = Check {
     },
 };
 
+pub(super) const GAP: Check = Check {
+    name: "backup-gap",
+    about: "Whether the log archive has a gap that has ended within the last day.",
+    run: |cluster| {
+        once(cluster, || {
+            let age = now() - highest(cluster, "mainstay_backup_log_gap_timestamp_seconds")?;
+            let text = format!(
+                "The log archive has a gap that ended {} ago. Its seconds cannot be restored.",
+                span(age.max(0.0))
+            );
+            (age < 86_400.0).then(|| {
+                Finding::new(Severity::Warning, "", text)
+                    .run("etcdctl backup list", "shows its times and its cause")
+            })
+        })
+    },
+};
+
+pub(super) const LOG_LATE: Check = Check {
+    name: "log-late",
+    about: "The age of the oldest change that is not in the log archive. A warning after three intervals of --backup-log-interval and five minutes.",
+    run: |cluster| {
+        once(cluster, || {
+            let limit = 3.0 * highest(cluster, "mainstay_backup_log_interval_seconds")? + 300.0;
+            // One member that reaches the target is enough.
+            let lags = cluster
+                .measured()
+                .filter_map(|(_, metrics)| metrics.now("mainstay_backup_log_lag_seconds"));
+            let lag = lags.reduce(f64::min).filter(|lag| *lag > limit)?;
+            let text = format!(
+                "The changes of the last {} are not in the log archive, so a restore could lose them.",
+                span(lag)
+            );
+            Some(
+                with_log_search(Finding::new(Severity::Warning, "", text))
+                    .run("etcdctl backup list", "shows where the log archive ends"),
+            )
+        })
+    },
+};
+
+pub(super) const LOG_HELD: Check = Check {
+    name: "log-held",
+    about: "The WAL segments that wait for the log archive. A warning from 40 % of --backup-log-hold.",
+    run: |cluster| {
+        each(cluster.measured(), |(member, metrics)| {
+            let held = metrics.now("mainstay_backup_log_held_bytes")?;
+            let limit = metrics
+                .now("mainstay_backup_log_hold_limit_bytes")
+                .filter(|limit| held > 0.4 * limit)?;
+            let text = format!(
+                "{} keeps {:.0} MB of its WAL for the log archive. Above {:.0} MB, the log archive gets a gap: repair the \
+                 target, or raise --backup-log-hold.",
+                member.label(),
+                held / 1e6,
+                limit / 1e6
+            );
+            Some(with_log_search(Finding::new(
+                Severity::Warning,
+                &member.name,
+                text,
+            )))
+        })
+    },
+};
+
 /// Whether any member makes scheduled backups.
 pub(super) fn is_scheduled(cluster: &Cluster) -> bool {
     highest(cluster, INTERVAL).is_some()

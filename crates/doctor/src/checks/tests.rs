@@ -238,6 +238,27 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("backup-damaged", Severity::Warning, "2 of the", |c| {
         with_backups(c, [0.0; 2], "mainstay_backup_damaged 2")
     }),
+    ("backup-gap", Severity::Warning, "ended 3 h ago", |c| {
+        with_backups(
+            c,
+            [0.0; 2],
+            &format!("mainstay_backup_log_gap_timestamp_seconds {}", now() - 10_800.0),
+        )
+    }),
+    ("log-late", Severity::Warning, "last 10 min", |c| {
+        with_backups(
+            c,
+            [0.0; 2],
+            "mainstay_backup_log_interval_seconds 60\nmainstay_backup_log_lag_seconds 600",
+        )
+    }),
+    ("log-held", Severity::Warning, "keeps 640 MB", |c| {
+        with_backups(
+            c,
+            [0.0; 2],
+            "mainstay_backup_log_held_bytes 64e7\nmainstay_backup_log_hold_limit_bytes 1e9",
+        )
+    }),
     ("backup-plain", Severity::Note, "not encrypted", |c| {
         with_backups(
             c,

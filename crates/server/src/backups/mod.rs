@@ -1,22 +1,26 @@
 //! The thread that makes scheduled backups. It reads views and calls other members, and no other thread waits for it.
 //! The server does not wait for it when it stops either, because an interrupted backup is harmless.
 
+mod log_archive;
+mod marks;
 mod source;
 
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use backup::age::Recipient;
-use backup::{Archive, Catalog, Draft, Error, Location, Policy, Schedule, State, StoreOptions};
+use backup::{Archive, Draft, Error, Inventory, Location, Policy, Schedule, State, StoreOptions};
 use config::Config;
 use logging::Log;
 use serving::sync::lock;
 
-use crate::metrics::backups::Status;
-use source::Source;
+use crate::metrics::backups::{LogStatus, Status};
+use marks::Marks;
+pub use source::Source;
 
 const THREAD_NAME: &str = "backup";
 /// How often the thread looks at the clock and at the cluster.
@@ -34,6 +38,8 @@ const NICENESS: i32 = 10;
 pub struct Settings {
     location: Location,
     schedule: Schedule,
+    log_schedule: Option<Schedule>,
+    log_hold_bytes: u64,
     options: StoreOptions,
     encrypt_to: String,
     prunes: bool,
@@ -46,14 +52,22 @@ impl Settings {
         let Some(given) = &config.backup else {
             return Ok(None);
         };
+        let invalid = |flag: &str, text: &str, form: &str| {
+            Error::Settings(format!("invalid --backup-{flag} {text:?}: use {form}"))
+        };
         Ok(Some(Settings {
             location: Location::open(&given.target)?,
-            schedule: Schedule::parse(&given.interval).ok_or_else(|| {
-                Error::Settings(format!(
-                    "invalid --backup-interval {:?}: use a duration such as 6h or 1d",
-                    given.interval
-                ))
-            })?,
+            schedule: Schedule::parse(&given.interval)
+                .ok_or_else(|| invalid("interval", &given.interval, "a duration such as 6h or 1d"))?,
+            log_schedule: match given.log_interval.as_str() {
+                "0" | "0s" => None,
+                text => Some(
+                    Schedule::parse(text)
+                        .ok_or_else(|| invalid("log-interval", text, "0, or a duration of at least 1s"))?,
+                ),
+            },
+            log_hold_bytes: parse_size(&given.log_hold)
+                .ok_or_else(|| invalid("log-hold", &given.log_hold, "a size such as 512MiB or 4GiB"))?,
             options: StoreOptions {
                 member: config.name.clone(),
                 name: None,
@@ -69,14 +83,8 @@ impl Settings {
         }))
     }
 
-    /// Starts the thread, which ends after the member.
-    pub fn start(
-        self,
-        shared: &Arc<member::Shared>,
-        views: &mvcc::ViewSource,
-        dialer: &transport::Dialer,
-        log: &Log,
-    ) -> std::io::Result<Arc<Mutex<Status>>> {
+    /// Starts the threads, which end after the member.
+    pub fn start(self, source: Source, log: &Log) -> std::io::Result<Arc<Mutex<Status>>> {
         let is_encrypted = !self.options.recipients.is_empty();
         log.info("scheduled backups are enabled")
             .text("target", &self.location.url)
@@ -87,31 +95,50 @@ impl Settings {
             interval: self.schedule.interval(),
             is_bucket: self.location.is_bucket(),
             is_encrypted,
+            log: LogStatus {
+                interval: self.log_schedule.map(|schedule| schedule.interval()),
+                hold_bytes: self.log_hold_bytes,
+                ..LogStatus::default()
+            },
             ..Status::default()
         }));
         if self.location.is_bucket() {
             survive_panics_of_object_store(log.clone(), status.clone());
         }
-        let worker = Worker {
+        let common = Arc::new(Common {
             archive: Archive {
                 location: self.location.clone(),
-                cluster_id: shared.cluster_id,
+                cluster_id: source.shared.cluster_id,
             },
             settings: self,
-            source: Source {
-                shared: shared.clone(),
-                views: views.clone(),
-                dialer: dialer.clone(),
-            },
+            source,
             log: log.clone(),
             status: status.clone(),
-            must_prune: false,
-        };
-        thread::Builder::new()
-            .name(THREAD_NAME.to_owned())
-            .spawn(move || worker.run())?;
+            wants_backup: AtomicBool::new(false),
+            marks: Mutex::default(),
+        });
+        if let Some(schedule) = common.settings.log_schedule {
+            log_archive::start(&common, schedule)?;
+        }
+        // A fingerprint may have to decode a nested txn.
+        let thread = thread::Builder::new().stack_size(state::APPLY_STACK_BYTES);
+        thread.name(THREAD_NAME.to_owned()).spawn(move || common.run())?;
         Ok(status)
     }
+}
+
+/// Parses a number of bytes, with or without a unit.
+fn parse_size(text: &str) -> Option<u64> {
+    let units = [
+        ("MiB", 1 << 20),
+        ("GiB", 1 << 30),
+        ("MB", 1_000_000),
+        ("GB", 1_000_000_000),
+        ("", 1),
+    ];
+    units
+        .into_iter()
+        .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes))
 }
 
 /// `object_store` panics on a malformed token or URL, also on one that a credential service has sent. A panic ends the
@@ -123,7 +150,11 @@ fn survive_panics_of_object_store(log: Log, status: Arc<Mutex<Status>>) {
         let is_of_library = panic
             .location()
             .is_some_and(|at| at.file().contains("object_store"));
-        if !is_of_library || thread::current().name() != Some(THREAD_NAME) {
+        if !is_of_library
+            || !thread::current()
+                .name()
+                .is_some_and(|name| name.starts_with(THREAD_NAME))
+        {
             return previous(panic);
         }
         let text = "a token or URL for the bucket is malformed; check the variables and token files of the cloud for line \
@@ -137,27 +168,34 @@ fn survive_panics_of_object_store(log: Log, status: Arc<Mutex<Status>>) {
     }));
 }
 
-struct Worker {
+/// The data that the threads of backups share.
+struct Common {
     settings: Settings,
     archive: Archive,
     source: Source,
     log: Log,
     status: Arc<Mutex<Status>>,
-    /// Whether this member has made a backup and has not pruned since.
-    must_prune: bool,
+    /// Whether a new chain waits for its backup.
+    wants_backup: AtomicBool,
+    marks: Mutex<Marks>,
 }
 
-impl Worker {
-    fn run(mut self) {
+impl Common {
+    fn run(&self) {
         let _ = rustix::process::nice(NICENESS);
         let (schedule, shared) = (self.settings.schedule, self.source.shared.clone());
         // The turns count from `since`, so they also keep their order when all members start within a period.
         let (mut period, mut since, mut is_due) = (0..0, Instant::now(), true);
         let (mut list_at, mut pause) = (Instant::now(), RETRY_PAUSE_MIN);
+        let (mut was_wanted, mut must_prune) = (false, false);
         while !shared.raft_status.is_stopped() {
             thread::sleep(TICK);
             let current = schedule.period(shared.cluster_id, backup::now());
-            if current != period || !shared.is_ready() {
+            let is_wanted = self.wants_backup.load(Ordering::Relaxed);
+            if !std::mem::replace(&mut was_wanted, is_wanted) && is_wanted
+                || current != period
+                || !shared.is_ready()
+            {
                 (period, since, is_due) = (current, Instant::now(), true);
             }
             let has_turn = self
@@ -168,7 +206,7 @@ impl Worker {
                 continue;
             }
             let start = Instant::now();
-            match self.attempt(&period, has_turn) {
+            match self.attempt(&period, has_turn, &mut must_prune) {
                 Ok(is_done) => {
                     (is_due, list_at) = (!is_done, Instant::now() + LIST_INTERVAL);
                     if is_done {
@@ -192,24 +230,37 @@ impl Worker {
     }
 
     /// Makes the backup of a period if it is missing and this member has its turn. Returns whether it exists now.
-    fn attempt(&mut self, period: &Range<i64>, has_turn: bool) -> Result<bool, Error> {
-        let mut catalog = self.list()?;
+    /// `must_prune` says whether this member has made a backup and has not pruned since.
+    fn attempt(&self, period: &Range<i64>, has_turn: bool, must_prune: &mut bool) -> Result<bool, Error> {
+        let mut inventory = self.list()?;
+        let catalog = &inventory.catalog;
         // After an unverified backup, each other member tries as well, because the first one may have corrupt data.
         let exists = catalog.complete().any(|(entry, manifest)| {
             let counts = manifest.comparison.verified || manifest.member == self.settings.options.member;
             counts && manifest.policy.is_some() && period.contains(&entry.id.time)
         });
-        if !exists {
+        let has_backup_from = |index| {
+            catalog
+                .complete()
+                .any(|(_, manifest)| manifest.point.is_some_and(|point| point.index >= index))
+        };
+        let is_stranded = self.settings.log_schedule.is_some()
+            && inventory
+                .stranded()
+                .is_some_and(|end| !has_backup_from(end.index));
+        if !exists || is_stranded || self.wants_backup.load(Ordering::Relaxed) {
             if !has_turn {
                 return Ok(false);
             }
             catalog.check_encryption(&self.settings.encrypt_to)?;
             self.back_up()?;
-            self.must_prune = self.settings.prunes;
-            catalog = self.list()?;
+            *must_prune = self.settings.prunes;
+            self.wants_backup.store(false, Ordering::Relaxed);
+            lock(&self.status).saved += 1;
+            inventory = self.list()?;
         }
-        if let Some(policy) = self.settings.options.policy.as_ref().filter(|_| self.must_prune) {
-            let plan = catalog.plan(policy, backup::now());
+        if let Some(policy) = self.settings.options.policy.as_ref().filter(|_| *must_prune) {
+            let plan = inventory.catalog.plan(policy, backup::now());
             for (entry, _) in plan.iter().filter(|(_, reasons)| reasons.is_empty()) {
                 self.archive.delete(entry)?;
                 self.log
@@ -217,15 +268,20 @@ impl Worker {
                     .show("backup", entry.id)
                     .emit();
             }
-            self.must_prune = false;
+            self.archive
+                .delete_log(&inventory.expired_log(policy, backup::now()))?;
+            *must_prune = false;
         }
         Ok(true)
     }
 
-    fn list(&self) -> Result<Catalog, Error> {
-        let catalog = self.archive.catalog()?;
-        if lock(&self.status).listed(&catalog) {
-            for entry in &catalog.entries {
+    fn list(&self) -> Result<Inventory, Error> {
+        let inventory = self.archive.inventory()?;
+        if let Some(gap) = inventory.gaps().pop() {
+            self.report_gap(gap);
+        }
+        if lock(&self.status).listed(&inventory.catalog) {
+            for entry in &inventory.catalog.entries {
                 if let State::Damaged(reason) = &entry.state {
                     self.log
                         .warn("found a damaged backup")
@@ -235,7 +291,13 @@ impl Worker {
                 }
             }
         }
-        Ok(catalog)
+        Ok(inventory)
+    }
+
+    fn report_gap(&self, gap: backup::Gap) {
+        if std::mem::replace(&mut lock(&self.status).log.gap_at, gap.to.time) != gap.to.time {
+            self.log.warn("the log archive has a gap").error(gap).emit();
+        }
     }
 
     fn back_up(&self) -> Result<(), Error> {

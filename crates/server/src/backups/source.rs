@@ -1,10 +1,12 @@
 //! This member and its peers as the source of a backup. Uses only requests that members of etcd answer as well.
 
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use backup::{Cluster, MemberHash, Schedule, Voter};
+use backup::{Cluster, MemberHash, Rules, Schedule, Voter};
+use disk::Disk;
 use member::Shared;
 use transport::Dialer;
 
@@ -19,10 +21,50 @@ const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
 pub struct Source {
     pub shared: Arc<Shared>,
     pub views: mvcc::ViewSource,
-    pub dialer: Dialer,
+    pub rules: Rules,
+    dialer: Dialer,
+    disk: Arc<dyn Disk>,
+    wal_dir: PathBuf,
 }
 
 impl Source {
+    pub fn new(
+        shared: &Arc<Shared>,
+        views: &mvcc::ViewSource,
+        dialer: &Dialer,
+        disk: &Arc<dyn Disk>,
+        config: &member::Config,
+    ) -> Source {
+        Source {
+            shared: shared.clone(),
+            views: views.clone(),
+            rules: Rules {
+                min_ttl: member::lessor::min_ttl_seconds(config.election_ticks, config.tick),
+                checkpoint_persist: config.lease_checkpoint_persist,
+                learners_max: config.learners_max,
+            },
+            dialer: dialer.clone(),
+            disk: disk.clone(),
+            wal_dir: config.wal_dir(),
+        }
+    }
+
+    pub(super) fn wal(&self) -> wal::CommittedReader {
+        wal::CommittedReader::new(self.disk.clone(), self.wal_dir.clone())
+    }
+
+    /// The size of the full WAL segments that wait for the log archive.
+    pub(super) fn held_bytes(&self) -> u64 {
+        self.shared
+            .held_segments(&*self.disk, &self.wal_dir)
+            .saturating_sub(1) as u64
+            * wal::SEGMENT_BYTES
+    }
+
+    pub(super) fn has_peers(&self) -> bool {
+        self.shared.cluster_info().members.len() > 1
+    }
+
     /// How long this member waits for the others in each period. `None` without a leader, as its data may be old then.
     pub(super) fn delay(&self, schedule: &Schedule) -> Option<Duration> {
         let (own, leader) = (self.shared.member_id, self.shared.raft_status.leader());
@@ -71,6 +113,11 @@ impl Cluster for Source {
         })?;
         let stream = self.views.load().db.stream();
         backup::write_snapshot(stream, to)
+    }
+
+    fn fingerprint(&self, index: u64, term: u64) -> Option<u64> {
+        let entry = self.wal().read(index, (index, term)).ok()??.next()?.ok()?;
+        Some(backup::fingerprint(&entry))
     }
 
     fn voters(&self) -> Vec<Voter> {

@@ -11,6 +11,7 @@ mod ctl;
 mod flags;
 mod json;
 mod log;
+mod moment;
 mod progress;
 mod table;
 mod text;

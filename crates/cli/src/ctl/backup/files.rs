@@ -8,36 +8,43 @@ use backup::age::Identity;
 use backup::{Archive, Entry, Error, Policy, Reason, State, format_time};
 use serde_json::{Value, json};
 
+use super::log_archive::{self, describe_restored};
 use super::{
     Backups, CLUSTER_ID, EXIT_UNVERIFIED, FROM, IDENTITY, TARGET, WORK_DIR, failed, print, print_rows,
 };
 use crate::Failure;
 use crate::ctl::Context;
+use crate::ctl::print::Format;
 use crate::flags::{Command, command, switch, text_flag};
+use crate::moment::{AT, BEFORE, BEFORE_CHANGE, REVISION};
 use crate::text::bytes;
 
 pub(in crate::ctl) const LIST: Command = command(
     &["backup", "list"],
     "[options]",
-    "Lists the backups, newest first",
+    "Lists the backups and the time spans that can be restored",
 )
 .flags(&[TARGET, CLUSTER_ID]);
 pub(in crate::ctl) const VERIFY: Command = command(
     &["backup", "verify"],
     "[options] [backup]",
-    "Downloads the latest or the given backup, and checks all its data",
+    "Checks the latest backup and replays the log archive, or checks the given backup or moment",
 )
 .flags(&[
     TARGET,
     CLUSTER_ID,
     IDENTITY,
     WORK_DIR,
-    switch("all", "check all backups"),
+    switch("all", "check all backups and the whole log archive"),
+    AT,
+    REVISION,
+    BEFORE,
+    BEFORE_CHANGE,
 ]);
 pub(in crate::ctl) const PRUNE: Command = command(
     &["backup", "prune"],
     "[options]",
-    "Deletes the backups that have expired",
+    "Deletes the backups and log files that have expired",
 )
 .flags(&[
     TARGET,
@@ -65,9 +72,19 @@ pub(in crate::ctl) const DELETE: Command = command(
 pub(in crate::ctl) const EXPORT: Command = command(
     &["backup", "export"],
     "[options] <filename>",
-    "Writes a backup to a new file, checked and decrypted, for 'snapshot restore'",
+    "Writes a backup or a past state to a new file, checked and decrypted, for 'snapshot restore'",
 )
-.flags(&[TARGET, CLUSTER_ID, IDENTITY, WORK_DIR, FROM]);
+.flags(&[
+    TARGET,
+    CLUSTER_ID,
+    IDENTITY,
+    WORK_DIR,
+    FROM,
+    AT,
+    REVISION,
+    BEFORE,
+    BEFORE_CHANGE,
+]);
 pub(in crate::ctl) const KEYGEN: Command = command(
     &["backup", "keygen"],
     "<filename>",
@@ -88,6 +105,7 @@ fn state(entry: &Entry) -> (&'static str, String) {
 pub(super) fn describe(archive: &Archive, entry: &Entry) -> Value {
     let (state, problem) = state(entry);
     json!({
+        "kind": "backup",
         "id": entry.id.short(),
         "time": format_time(entry.id.time),
         "revision": entry.id.revision,
@@ -98,8 +116,9 @@ pub(super) fn describe(archive: &Archive, entry: &Entry) -> Value {
     })
 }
 
-/// Prints backups with the reasons to keep them. `expired` stands for no reason.
-fn print_plan(backups: &Backups<'_>, plan: &[(&Entry, Vec<Reason>)], expired: &str) {
+/// Prints backups with the reasons to keep them. `expired` stands for no reason. `log` has JSON and sentences
+/// about the log archive.
+fn print_plan(backups: &Backups<'_>, plan: &[(&Entry, Vec<Reason>)], expired: &str, log: &[(Value, String)]) {
     let row = |(entry, reasons): &(&Entry, Vec<Reason>)| {
         let mut value = describe(&backups.archive, entry);
         value["kept_as"] = json!(reasons);
@@ -122,11 +141,21 @@ fn print_plan(backups: &Backups<'_>, plan: &[(&Entry, Vec<Reason>)], expired: &s
         (value, cells)
     };
     let head = ["id", "time", "revision", "size", "state", "name", "kept as"];
-    print_rows(backups.context, &head, plan.iter().rev().map(row).collect());
+    let log_rows = log.iter().map(|(value, _)| (value.clone(), Vec::new()));
+    print_rows(
+        backups.context,
+        &head,
+        plan.iter().rev().map(row).chain(log_rows).collect(),
+    );
+    if backups.context.printer.format != Format::Json {
+        for (_, text) in log {
+            say!("{text}");
+        }
+    }
 }
 
 pub(super) fn list(backups: &Backups<'_>) -> Result<(), Failure> {
-    let catalog = &backups.catalog;
+    let catalog = &backups.inventory.catalog;
     let plan = match catalog.policy() {
         Some(policy) => catalog.plan(policy, backup::now()),
         None => catalog
@@ -135,7 +164,7 @@ pub(super) fn list(backups: &Backups<'_>) -> Result<(), Failure> {
             .map(|entry| (entry, vec!["no-policy"]))
             .collect(),
     };
-    print_plan(backups, &plan, "(expired)");
+    print_plan(backups, &plan, "(expired)", &log_archive::summary(backups));
     for entry in &catalog.entries {
         let (state, problem) = state(entry);
         if !problem.is_empty() {
@@ -146,14 +175,35 @@ pub(super) fn list(backups: &Backups<'_>) -> Result<(), Failure> {
 }
 
 pub(super) fn verify(backups: &Backups<'_>) -> Result<(), Failure> {
-    let (context, identities) = (backups.context, backups.identities()?);
+    let context = backups.context;
+    if let Some(moment) = backups.moment()? {
+        if !context.args().is_empty() {
+            return Err(Failure::bad_args("give either a backup or a moment"));
+        }
+        let restored = backups.restore(&moment)?;
+        print(
+            context,
+            &describe_restored(&restored),
+            &format!("The state of {} can be restored", restored.point()),
+        );
+        return match backups
+            .inventory
+            .catalog
+            .select(&restored.base.to_string())?
+            .warning()
+        {
+            Some(_) => Err(Failure::new(EXIT_UNVERIFIED, "its backup is not verified")),
+            None => Ok(()),
+        };
+    }
     let selected = backups
+        .inventory
         .catalog
         .select(context.args().first().map_or("latest", String::as_str))?;
-    let entries = backups.catalog.entries.iter().rev();
-    let (mut rows, mut states) = (Vec::new(), Vec::new());
+    let entries = backups.inventory.catalog.entries.iter().rev();
+    let mut rows = Vec::new();
     for entry in entries.filter(|entry| context.parsed.is("all") || entry.id == selected.id) {
-        let (state, problem) = match backups.fetch(entry, &identities) {
+        let (state, problem) = match backups.fetch(entry) {
             Ok(_) => state(entry),
             // An upload that is running must not fail a check of all backups.
             Err(_) if matches!(entry.state, State::Unfinished) && entry.id != selected.id => state(entry),
@@ -172,14 +222,22 @@ pub(super) fn verify(backups: &Backups<'_>) -> Result<(), Failure> {
                 problem,
             ],
         ));
-        states.push(state);
     }
-    print_rows(context, &["id", "time", "state", "problem"], rows);
-    if states.contains(&"damaged") {
+    let has = |rows: &[(Value, _)], state: &str| rows.iter().any(|(value, _)| value["state"] == state);
+    let has_damaged_backup = has(&rows, "damaged");
+    if context.args().is_empty() || context.parsed.is("all") {
+        rows.extend(log_archive::verify(backups, context.parsed.is("all"))?);
+    }
+    print_rows(context, &["id", "time", "state", "problem"], rows.clone());
+    if has_damaged_backup {
         let tip = "make a new one with 'backup now', and then remove the damaged one with 'backup delete ID'";
         return Err(failed("a backup is damaged").with_tip(tip));
     }
-    match states.contains(&"unverified") {
+    if has(&rows, "damaged") {
+        let tip = "save the present data with 'backup now'; the seconds after the next scheduled backup are not affected";
+        return Err(failed("the log archive is damaged").with_tip(tip));
+    }
+    match has(&rows, "unverified") {
         true => Err(Failure::new(EXIT_UNVERIFIED, "a backup is not verified")),
         false => Ok(()),
     }
@@ -190,7 +248,7 @@ pub(super) fn prune(backups: &Backups<'_>) -> Result<(), Failure> {
     let policy = match (
         parsed.text("backup-retention"),
         parsed.text("backup-keep"),
-        backups.catalog.policy(),
+        backups.inventory.catalog.policy(),
     ) {
         ("", "", Some(policy)) => policy.clone(),
         ("", _, _) | (_, "", _) => {
@@ -199,21 +257,33 @@ pub(super) fn prune(backups: &Backups<'_>) -> Result<(), Failure> {
         }
         (retention, keep, _) => Policy::parse(retention, keep)?,
     };
-    let plan = backups.catalog.plan(&policy, backup::now());
-    if parsed.is("dry-run") {
-        print_plan(backups, &plan, "(would be deleted)");
-        return Ok(());
+    let plan = backups.inventory.catalog.plan(&policy, backup::now());
+    let files = backups.inventory.expired_log(&policy, backup::now());
+    let outcome = if parsed.is("dry-run") {
+        "would be deleted"
+    } else {
+        "deleted"
+    };
+    if !parsed.is("dry-run") {
+        for (entry, _) in plan.iter().filter(|(_, reasons)| reasons.is_empty()) {
+            backups.archive.delete(entry)?;
+        }
+        backups.archive.delete_log(&files)?;
     }
-    for (entry, _) in plan.iter().filter(|(_, reasons)| reasons.is_empty()) {
-        backups.archive.delete(entry)?;
-    }
-    print_plan(backups, &plan, "(deleted)");
+    let log = files.last().map(|last| {
+        (
+            json!({"kind": "expired-log", "files": files.len()}),
+            format!("{} log files up to {}: {outcome}", files.len(), last.to),
+        )
+    });
+    print_plan(backups, &plan, &format!("({outcome})"), log.as_slice());
     Ok(())
 }
 
 pub(super) fn delete(backups: &Backups<'_>, wanted: &str) -> Result<(), Failure> {
-    let entry = backups.catalog.select(wanted)?;
+    let entry = backups.inventory.catalog.select(wanted)?;
     let has_other = backups
+        .inventory
         .catalog
         .complete()
         .any(|(other, manifest)| other.id != entry.id && manifest.comparison.verified);
@@ -234,11 +304,21 @@ pub(super) fn delete(backups: &Backups<'_>, wanted: &str) -> Result<(), Failure>
 
 pub(super) fn export(backups: &Backups<'_>, path: &str) -> Result<(), Failure> {
     refuse_existing(path)?;
-    let entry = backups.catalog.select(backups.context.parsed.text(FROM.name))?;
-    create(
-        path,
-        &mut backups.fetch_for_use(entry, &backups.identities()?)?.reader()?,
-    )?;
+    if let Some(moment) = backups.moment_or_latest()? {
+        let restored = backups.restore(&moment)?;
+        create(path, &mut restored.snapshot.reader()?)?;
+        print(
+            backups.context,
+            &describe_restored(&restored),
+            &format!("Wrote {path}: the state of {}", restored.point()),
+        );
+        return Ok(());
+    }
+    let entry = backups
+        .inventory
+        .catalog
+        .select(backups.context.parsed.text(FROM.name))?;
+    create(path, &mut backups.fetch_for_use(entry)?.reader()?)?;
     let text = format!(
         "Wrote {path}: the backup {} of {}, at revision {}",
         entry.id.short(),

@@ -3,12 +3,12 @@
 use api::etcdserverpb as pb;
 use api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use api::mvccpb::KeyValue;
-use backup::{ChangeKind, Entry, History, State, format_time};
+use backup::{Change, ChangeKind, Entry, Moment, Snapshot, format_time};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use client::Client;
 use prost::Message;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use super::{Backups, CLUSTER_ID, FROM, IDENTITY, TARGET, WORK_DIR, failed, print_rows};
@@ -16,15 +16,19 @@ use crate::Failure;
 use crate::ctl::kv::key_range;
 use crate::ctl::{Context, decode};
 use crate::flags::{Command, Flag, Kind, command, flag, switch};
+use crate::moment::{AT, BEFORE, BEFORE_CHANGE, REVISION};
 use crate::progress::Progress;
 use crate::text::quote;
+
+/// The rows of `find` wait in memory, with about a kilobyte each.
+const CHANGES_MAX: usize = 500_000;
 
 const PREFIX: Flag = switch("prefix", "all keys that begin with the given one");
 
 pub(in crate::ctl) const FIND: Command = command(
     &["backup", "find"],
     "[options] <key> [range_end]",
-    "Lists the changes of keys in the backups, each with the revision for 'backup get'",
+    "Lists the changes of keys in the target, each with its time and the revision for 'backup get'",
 )
 .flags(&[
     TARGET,
@@ -37,13 +41,13 @@ pub(in crate::ctl) const FIND: Command = command(
         "since",
         Kind::Text,
         "1d",
-        "read the backups of this time span, and the one before it",
+        "list the changes of this time span, or since a time such as 2026-12-18T09:30:00Z",
     ),
 ]);
 pub(in crate::ctl) const GET: Command = command(
     &["backup", "get"],
     "[options] <key> [range_end]",
-    "Reads keys from a backup, and can write the missing ones to the cluster",
+    "Reads keys from a backup or a past state, and can write the missing ones to the cluster",
 )
 .flags(&[
     TARGET,
@@ -52,11 +56,15 @@ pub(in crate::ctl) const GET: Command = command(
     WORK_DIR,
     PREFIX,
     FROM,
+    AT,
+    REVISION,
+    BEFORE,
+    BEFORE_CHANGE,
     flag(
         "rev",
         Kind::Int,
         "0",
-        "read this revision, from a backup that has it",
+        "as --revision, and can be combined with --from",
     ),
     switch("print-value-only", "print only the values"),
     switch("put", "show which of the keys are missing in the cluster"),
@@ -64,60 +72,32 @@ pub(in crate::ctl) const GET: Command = command(
 ]);
 
 pub(super) fn find(backups: &Backups<'_>, key: &str) -> Result<(), Failure> {
-    let (parsed, identities) = (&backups.context.parsed, backups.identities()?);
+    let parsed = &backups.context.parsed;
     let (start, end) = key_range(parsed, key)?;
-    let span = backup::parse_seconds(parsed.text("since"))
-        .ok_or_else(|| Failure::bad_args("--since is a duration such as 12h or 7d"))?;
-    let entries = backups.catalog.entries.iter();
-    let entries: Vec<&Entry> = entries
-        .filter(|entry| !matches!(entry.state, State::Unfinished))
-        .collect();
-    let first = entries
-        .iter()
-        .rposition(|entry| entry.id.time < backup::now() - span && entry.manifest().is_some());
-    let (mut history, mut rows, mut outcome) = (History::default(), Vec::new(), Ok(()));
-    for entry in &entries[first.unwrap_or(0)..] {
-        // The other backups may still have the key.
-        let snapshot = match backups.fetch_for_use(entry, &identities) {
-            Ok(snapshot) => snapshot,
-            Err(failure) => {
-                outcome = Err(failure.wrapped("the list is incomplete: ", ""));
-                continue;
+    let since = backup::parse_time(parsed.text("since"), backup::now())
+        .map_err(|error| Failure::bad_args(error.to_string()))?;
+    let (only_deleted, mut rows) = (parsed.is("deleted"), Vec::new());
+    let damage = backups.with_restorer(|restorer| {
+        restorer.find((&start, &end), since, &mut |time, change| {
+            if rows.len() <= CHANGES_MAX && (change.kind == ChangeKind::Delete || !only_deleted) {
+                rows.push(change_row(time, &change));
             }
-        };
-        for change in history.advance(&snapshot, (&start, &end)).map_err(failed)? {
-            let kind = match change.kind {
-                ChangeKind::Put if parsed.is("deleted") => continue,
-                ChangeKind::Put => "put",
-                ChangeKind::Delete => "deleted",
-            };
-            let time = format_time(entry.id.time);
-            let value = json!({
-                "before": time,
-                "revision": change.revision,
-                "change": kind,
-                "readable_at": change.readable_at,
-                "key": BASE64.encode(&change.key),
-            });
-            let revision = change
-                .revision
-                .map_or("compacted".to_owned(), |revision| revision.to_string());
-            let flag = change.readable_at.map(|revision| format!("--rev={revision}"));
-            rows.push((
-                value,
-                vec![
-                    time,
-                    revision,
-                    kind.to_owned(),
-                    flag.unwrap_or_default(),
-                    shown(&change.key),
-                ],
-            ));
-        }
+        })
+    })?;
+    if rows.len() > CHANGES_MAX {
+        return Err(failed(format!("there are more than {CHANGES_MAX} changes"))
+            .with_tip("use a longer prefix, --deleted, or a shorter --since"));
     }
-    if rows.is_empty() && outcome.is_ok() {
+    for gap in backups.inventory.gaps().iter().filter(|gap| gap.to.time >= since) {
+        eprintln!("Changes may be missing {gap}.");
+    }
+    if let Some(newest) = backups
+        .inventory
+        .newest()
+        .filter(|_| rows.is_empty() && damage.is_empty())
+    {
         eprintln!(
-            "No change was found. A longer --since reads older backups. For a change after the latest one, run 'backup now' first."
+            "No change was found up to {newest}. For a later one, run 'backup now' first. For an older one, use a longer --since."
         );
     }
     print_rows(
@@ -125,7 +105,41 @@ pub(super) fn find(backups: &Backups<'_>, key: &str) -> Result<(), Failure> {
         &["before", "revision", "change", "get with", "key"],
         rows,
     );
-    outcome
+    match damage.is_empty() {
+        true => Ok(()),
+        false => Err(failed(format!(
+            "the list may be incomplete. {}",
+            damage.join(" ")
+        ))),
+    }
+}
+
+fn change_row(time: i64, change: &Change) -> (Value, Vec<String>) {
+    let kind = match change.kind {
+        ChangeKind::Put => "put",
+        ChangeKind::Delete => "deleted",
+    };
+    let value = json!({
+        "before": format_time(time),
+        "revision": change.revision,
+        "change": kind,
+        "readable_at": change.readable_at,
+        "key": BASE64.encode(&change.key),
+    });
+    let revision = change
+        .revision
+        .map_or("compacted".to_owned(), |revision| revision.to_string());
+    let flag = change.readable_at.map(|revision| format!("--rev={revision}"));
+    (
+        value,
+        vec![
+            format_time(time),
+            revision,
+            kind.to_owned(),
+            flag.unwrap_or_default(),
+            shown(&change.key),
+        ],
+    )
 }
 
 pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result<(), Failure> {
@@ -134,20 +148,8 @@ pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result
         return Err(Failure::bad_args("--yes needs --put"));
     }
     let (start, end) = key_range(parsed, key)?;
-    let wanted = Some(parsed.int("rev")).filter(|revision| *revision > 0);
-    let entry = match wanted {
-        Some(revision) if !parsed.given(FROM.name) => with_revision(backups, revision)?,
-        _ => backups.catalog.select(parsed.text(FROM.name))?,
-    };
-    eprintln!(
-        "Reading the backup {} of {}",
-        entry.id.short(),
-        format_time(entry.id.time)
-    );
-    let snapshot = backups.fetch_for_use(entry, &backups.identities()?)?;
-    let pairs = snapshot
-        .range((&start, &end), wanted.unwrap_or(entry.id.revision))
-        .map_err(failed)?;
+    let (snapshot, revision) = select(backups)?;
+    let pairs = snapshot.range((&start, &end), revision).map_err(failed)?;
     let kvs = pairs
         .into_iter()
         .map(|pair| decode(&pair))
@@ -157,7 +159,7 @@ pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result
     }
     let header = pb::ResponseHeader {
         cluster_id: backups.archive.cluster_id,
-        revision: entry.id.revision,
+        revision: snapshot.content.revision,
         ..Default::default()
     };
     let response = pb::RangeResponse {
@@ -169,30 +171,53 @@ pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result
     context.printer.get(&response.encode_to_vec())
 }
 
-/// The newest backup that has a revision. A verified one is preferred.
-fn with_revision<'a>(backups: &'a Backups<'_>, revision: i64) -> Result<&'a Entry, Failure> {
-    let all = || backups.catalog.complete();
-    let fitting = all().filter(|(entry, manifest)| {
+/// The data that the flags of `get` select, and the revision to read from it.
+fn select(backups: &Backups<'_>) -> Result<(Snapshot, i64), Failure> {
+    let parsed = &backups.context.parsed;
+    let wanted = Some(parsed.int("rev")).filter(|revision| *revision > 0);
+    let moment = wanted.map(Moment::Revision).or(backups.moment_or_latest()?);
+    let read = |entry: &Entry, revision: Option<i64>| {
+        eprintln!(
+            "Reading the backup {} of {}",
+            entry.id.short(),
+            format_time(entry.id.time)
+        );
+        Ok((
+            backups.fetch_for_use(entry)?,
+            revision.unwrap_or(entry.id.revision),
+        ))
+    };
+    let Some(moment) = moment.filter(|_| !parsed.given(FROM.name)) else {
+        return read(backups.inventory.catalog.select(parsed.text(FROM.name))?, wanted);
+    };
+    match (backups.restore(&moment), moment) {
+        (Ok(restored), _) => {
+            let point = restored.point();
+            eprintln!("Reading the state of {point}");
+            Ok((restored.snapshot, point.revision))
+        }
+        (Err(failure), Moment::Revision(revision)) => {
+            read(with_revision(backups, revision).ok_or(failure)?, Some(revision))
+        }
+        (Err(failure), _) => Err(failure),
+    }
+}
+
+/// The newest backup whose history has a revision. A verified one is preferred.
+fn with_revision<'a>(backups: &'a Backups<'_>, revision: i64) -> Option<&'a Entry> {
+    let fitting = backups.inventory.catalog.complete().filter(|(entry, manifest)| {
         (manifest.content.compact_revision..=entry.id.revision).contains(&revision)
     });
-    if let Some((entry, _)) = fitting.max_by_key(|(_, manifest)| manifest.comparison.verified) {
-        return Ok(entry);
-    }
-    let earlier = all()
-        .map(|(entry, _)| entry.id.revision)
-        .filter(|found| *found < revision)
-        .max();
-    Err(
-        failed(format!("no backup has revision {revision}")).with_tip(match earlier {
-            Some(earlier) => format!("the closest earlier one is --rev={earlier}"),
-            None => "'backup list' shows the revisions of the backups".to_owned(),
-        }),
+    Some(
+        fitting
+            .max_by_key(|(_, manifest)| manifest.comparison.verified)?
+            .0,
     )
 }
 
 async fn put_missing(context: &Context, kvs: &[KeyValue]) -> Result<(), Failure> {
     if kvs.is_empty() {
-        return Err(failed("the backup has no such key at this revision")
+        return Err(failed("there was no such key at this revision")
             .with_tip("'backup find KEY --deleted' shows the value for --rev"));
     }
     let (client, writes) = (context.connect().await?, context.parsed.is("yes"));

@@ -4,13 +4,14 @@
 
 mod files;
 mod keys;
+mod log_archive;
 mod now;
 
 use std::cell::RefCell;
 use std::path::PathBuf;
 
 use backup::age::Identity;
-use backup::{Archive, Catalog, Entry, Error, Location, Snapshot};
+use backup::{Archive, Entry, Error, Inventory, Location, Snapshot};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
@@ -40,7 +41,12 @@ const WORK_DIR: Flag = text_flag(
     "backup-work-dir",
     "directory for a temporary copy of the data (default: ETCD_BACKUP_WORK_DIR, or TMPDIR)",
 );
-const FROM: Flag = flag("from", Kind::Text, "latest", "ID or name of the backup");
+const FROM: Flag = flag(
+    "from",
+    Kind::Text,
+    "latest",
+    "read only the backup with this ID or name, without the log archive",
+);
 
 pub(super) fn run(context: &Context, runtime: &Runtime, command: &str) -> Result<(), Failure> {
     if [Format::Fields, Format::Protobuf].contains(&context.printer.format) {
@@ -70,7 +76,8 @@ pub(super) fn run(context: &Context, runtime: &Runtime, command: &str) -> Result
 struct Backups<'a> {
     context: &'a Context,
     archive: Archive,
-    catalog: Catalog,
+    inventory: Inventory,
+    identities: Vec<Identity>,
 }
 
 impl Backups<'_> {
@@ -105,8 +112,9 @@ impl Backups<'_> {
             return Err(failed(text));
         };
         let archive = Archive { location, cluster_id };
-        let catalog = archive.catalog()?;
-        if let Some(entry) = catalog
+        let inventory = archive.inventory()?;
+        if let Some(entry) = inventory
+            .catalog
             .entries
             .last()
             .filter(|entry| entry.id.time > backup::now() + CLOCK_SECONDS_MAX)
@@ -119,33 +127,26 @@ impl Backups<'_> {
         Ok(Backups {
             context,
             archive,
-            catalog,
+            inventory,
+            identities: match context.parsed.text(IDENTITY.name) {
+                "" => Vec::new(),
+                path => Identity::read_file(path)?,
+            },
         })
     }
 
     /// Downloads and checks a backup.
-    fn fetch(&self, entry: &Entry, identities: &[Identity]) -> Result<Snapshot, Error> {
+    fn fetch(&self, entry: &Entry) -> Result<Snapshot, Error> {
         self.archive
-            .fetch(entry, identities, &work_dir(self.context), &progress())
+            .fetch(entry, &self.identities, &work_dir(self.context), &progress())
     }
 
     /// Downloads a backup whose data the command uses, and warns if it is not verified.
-    fn fetch_for_use(&self, entry: &Entry, identities: &[Identity]) -> Result<Snapshot, Failure> {
-        if let Some(manifest) = entry.manifest().filter(|manifest| !manifest.comparison.verified) {
-            eprintln!(
-                "The backup {} is not verified: {}",
-                entry.id.short(),
-                manifest.comparison.problems()
-            );
+    fn fetch_for_use(&self, entry: &Entry) -> Result<Snapshot, Failure> {
+        if let Some(warning) = entry.warning() {
+            eprintln!("{warning}");
         }
-        Ok(self.fetch(entry, identities)?)
-    }
-
-    fn identities(&self) -> Result<Vec<Identity>, Error> {
-        match self.context.parsed.text(IDENTITY.name) {
-            "" => Ok(Vec::new()),
-            path => Identity::read_file(path),
-        }
+        Ok(self.fetch(entry)?)
     }
 }
 
@@ -192,9 +193,10 @@ fn print(context: &Context, value: &Value, text: &str) {
     }
 }
 
-/// Prints rows, each of which has its JSON and its cells.
+/// Prints rows, each of which has its JSON and its cells. A row without cells appears only in JSON.
 fn print_rows(context: &Context, head: &[&str], rows: Vec<(Value, Vec<String>)>) {
     let (values, mut rows): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
+    rows.retain(|cells| !cells.is_empty());
     if context.printer.format == Format::Table {
         return say!("{}", table::render(head, &rows));
     }
@@ -230,7 +232,7 @@ impl From<Error> for Failure {
             _ if error.cause() == "denied" => {
                 "check the credentials and their permissions: see docs/backup.md"
             }
-            Error::WorkDir { .. } => "--backup-work-dir selects another directory",
+            Error::WorkDir { .. } | Error::Store(_) => "--backup-work-dir selects another directory",
             Error::Damaged { .. } => "'backup verify --all' shows which backups are intact",
             _ => "",
         })

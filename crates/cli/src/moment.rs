@@ -1,0 +1,51 @@
+//! The flags that select a past state. All commands that read the log archive share them.
+
+use backup::Moment;
+
+use crate::Failure;
+use crate::flags::{Flag, Parsed, text_flag};
+
+pub(crate) const AT: Flag = text_flag(
+    "at",
+    "the state at this time: 2026-12-18T09:30:00Z, \"10m ago\" or latest",
+);
+pub(crate) const REVISION: Flag = text_flag("revision", "the state at this revision");
+pub(crate) const BEFORE: Flag = text_flag("before", "the state before this revision");
+pub(crate) const BEFORE_CHANGE: Flag =
+    text_flag("before-change", "the state before the last change of this key");
+
+/// A time that is further in the future has a wrong date or zone.
+const FUTURE_SECONDS_MAX: i64 = 60;
+
+/// The moment of the command line, or `None` if it has none of the flags.
+pub(crate) fn parse(parsed: &Parsed) -> Result<Option<Moment>, Failure> {
+    let mut given = [AT, REVISION, BEFORE, BEFORE_CHANGE]
+        .into_iter()
+        .map(|flag| flag.name)
+        .filter(|name| parsed.given(name));
+    let Some(name) = given.next() else {
+        return Ok(None);
+    };
+    if let Some(other) = given.next() {
+        return Err(Failure::bad_args(format!("give either --{name} or --{other}")));
+    }
+    let (text, now) = (parsed.text(name), backup::now());
+    let moment = match (name, text.parse()) {
+        ("at", _) => Moment::parse(text, now).map_err(|error| Failure::bad_args(error.to_string()))?,
+        ("before-change", _) => Moment::BeforeChange(text.into()),
+        ("revision", Ok(revision @ 1..)) => Moment::Revision(revision),
+        ("before", Ok(revision @ 2..)) => Moment::Revision(revision - 1),
+        _ => {
+            return Err(Failure::bad_args(format!(
+                "--{name} needs a revision, as 'backup find' shows it; --at takes a time"
+            )));
+        }
+    };
+    match moment {
+        Moment::Time(time) if time > now + FUTURE_SECONDS_MAX => Err(Failure::bad_args(format!(
+            "{text} is in the future, as it is {} now; check the date and the zone",
+            backup::format_time(now)
+        ))),
+        moment => Ok(Some(moment)),
+    }
+}

@@ -85,9 +85,24 @@ impl Inventory {
     }
 
     fn span<'a>(&'a self, to: Point, files: Vec<&'a LogFile>) -> Option<Span<'a>> {
-        let linked = self
-            .catalog
-            .complete()
+        let (chain, backups) = (files[0].folder.chain, || self.catalog.complete());
+        // The backups of other histories may have the same indexes. They are before the chain, or after the next fork.
+        let root = |chain: Chain| {
+            backups()
+                .map(|(entry, _)| entry.id)
+                .find(|id| id.nonce == chain.root)
+        };
+        let mut chains = self.files.iter().map(|file| file.folder.chain);
+        let (first, fork) = (
+            root(chain),
+            chains
+                .find(|later| later.is_fork && later.number > chain.number)
+                .and_then(root),
+        );
+        let linked = backups()
+            .filter(|(entry, _)| {
+                Some(entry.id) == first || Some(entry.id) > first && fork.is_none_or(|fork| entry.id < fork)
+            })
             .filter_map(|(entry, manifest)| Some((manifest.point?, entry)));
         let mut bases: Vec<_> = linked
             .filter(|(point, entry)| {
@@ -106,7 +121,7 @@ impl Inventory {
         Some(Span {
             from: bases.first()?.0,
             to: to.max(bases.last()?.0),
-            chain: files[0].folder.chain,
+            chain,
             files,
             bases,
         })

@@ -3,6 +3,8 @@
 
 mod find;
 mod replay;
+#[cfg(test)]
+mod tests;
 mod verify;
 
 use std::path::Path;
@@ -183,15 +185,12 @@ impl Restorer<'_> {
 
     /// The highest index that any member had applied before a time.
     fn index_at(&self, span: &Span<'_>, time: i64, notes: &mut Vec<String>) -> Result<u64, Error> {
-        let points = span
+        let ends = span
             .files
             .iter()
             .map(|file| file.to)
-            .chain(span.bases.iter().map(|(point, _)| *point));
-        let known = points
-            .filter(|point| point.time <= time)
-            .max()
-            .unwrap_or(span.from);
+            .filter(|end| end.time <= time);
+        let known = ends.fold(span.from, Point::max);
         let (mut index, mut next_marks, mut damage) = (known.index, Vec::new(), None);
         for file in span
             .files
@@ -288,6 +287,19 @@ impl Restorer<'_> {
                 .is_some_and(|manifest| manifest.comparison.is_contradicted())
         });
         for (point, entry) in bases {
+            // After --force-new-cluster, a chain may continue from an entry before the last backup of the old history.
+            let start = (point.index, Some(point.fingerprint));
+            match Entries::new(self.archive, &span.files, start, |file| self.open(file)).next_entry() {
+                Err(Error::Fork { .. }) => {
+                    notes.push(format!(
+                        "The backup {} has another history than the log files.",
+                        entry.id.short()
+                    ));
+                    continue;
+                }
+                Err(error) if !error.is_damage() => return Err(error),
+                _ => {}
+            }
             let Some(mut restored) = skip_damage(self.of_backup(entry, notes), notes)? else {
                 continue;
             };
@@ -298,11 +310,6 @@ impl Restorer<'_> {
             let mut replay = self.replay(span, *point, restored.snapshot, goal)?;
             match replay.run(goal, &mut |_, _| {}) {
                 Ok(()) => {}
-                // The backup belongs to another history.
-                Err(error @ Error::Fork { index, .. }) if index == point.index => {
-                    notes.push(format!("Skipped: {error}."));
-                    continue;
-                }
                 Err(error @ (Error::Damaged { .. } | Error::Fork { .. })) => {
                     notes.push(format!("The replay has stopped early: {error}."));
                     restored.is_partial = true;

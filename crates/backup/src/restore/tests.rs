@@ -1,0 +1,577 @@
+//! Restores moments of random histories, and compares them with a model that shares no code with the state machine.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
+
+use api::etcdserverpb as pb;
+use api::raftpb::{ConfChange, ConfChangeType};
+use prost::Message;
+use wal::EntryKind;
+
+use crate::age::Identity;
+use crate::schedule::DAY;
+use crate::*;
+
+const RULES: Rules = Rules {
+    min_ttl: 9,
+    checkpoint_persist: false,
+    learners_max: 2,
+};
+const TOKEN: &str = "secret-token";
+
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Model {
+    revision: i64,
+    /// The value, the mod revision and the lease of each key.
+    keys: BTreeMap<Vec<u8>, (Vec<u8>, i64, i64)>,
+    ttls: BTreeMap<i64, i64>,
+    users: BTreeSet<Vec<u8>>,
+    learners: BTreeSet<u64>,
+}
+
+impl Model {
+    /// Makes a random change, and returns its entry.
+    fn step(&mut self, index: u64, random: &mut fastrand::Rng) -> (EntryKind, Vec<u8>) {
+        let header = pb::RequestHeader {
+            id: random.u64(1..),
+            ..Default::default()
+        };
+        let mut request = pb::InternalRaftRequest {
+            header: Some(header),
+            ..Default::default()
+        };
+        let (key, id, keys) = (vec![random.u8(b'a'..b'h')], random.i64(1..4), self.keys.clone());
+        match random.u8(..14) {
+            0 => return (EntryKind::ConfChange, self.change_members(index, id == 1)),
+            1 => {
+                self.keys.remove(&key);
+                request.delete_range = Some(pb::DeleteRangeRequest {
+                    key: key.into(),
+                    ..Default::default()
+                });
+            }
+            2 | 3 => {
+                self.ttls.entry(id).or_insert(RULES.min_ttl.max(id * 5));
+                request.lease_grant = Some(pb::LeaseGrantRequest { id, ttl: id * 5 });
+            }
+            4 => {
+                self.ttls.remove(&id);
+                self.keys.retain(|_, (.., lease)| *lease != id);
+                request.lease_revoke = Some(pb::LeaseRevokeRequest { id });
+            }
+            5 => {
+                self.users.insert(index.to_string().into());
+                request.auth_user_add = Some(pb::AuthUserAddRequest {
+                    name: index.to_string(),
+                    hashed_password: "eA==".into(),
+                    ..Default::default()
+                });
+            }
+            6 => {
+                request.compaction = Some(pb::CompactionRequest {
+                    revision: self.revision,
+                    physical: false,
+                })
+            }
+            7 => {
+                request.authenticate = Some(pb::InternalAuthenticateRequest {
+                    simple_token: TOKEN.into(),
+                    ..Default::default()
+                })
+            }
+            _ => {
+                let (value, lease) = (random.u32(..).to_string().into_bytes(), id - 1);
+                if lease == 0 || self.ttls.contains_key(&lease) {
+                    self.keys
+                        .insert(key.clone(), (value.clone(), self.revision + 1, lease));
+                }
+                request.put = Some(pb::PutRequest {
+                    key: key.into(),
+                    value: value.into(),
+                    lease,
+                    ..Default::default()
+                });
+            }
+        }
+        self.revision += i64::from(keys != self.keys);
+        (EntryKind::Normal, request.encode_to_vec())
+    }
+
+    fn change_members(&mut self, new: u64, removes: bool) -> Vec<u8> {
+        let (kind, id) = match removes {
+            true => (
+                ConfChangeType::ConfChangeRemoveNode,
+                self.learners.pop_first().unwrap_or(new),
+            ),
+            false => (ConfChangeType::ConfChangeAddLearnerNode, new),
+        };
+        self.learners
+            .extend((!removes && self.learners.len() < RULES.learners_max).then_some(id));
+        let member = format!(r#"{{"id":{id},"peerURLs":["http://m{id}:1"],"isLearner":true}}"#);
+        ConfChange {
+            r#type: Some(kind.into()),
+            node_id: Some(id),
+            context: Some(member.into()),
+            id: Some(new),
+        }
+        .encode_to_vec()
+    }
+
+    fn of(snapshot: Snapshot) -> Model {
+        let revision = snapshot.content.revision;
+        let pairs = snapshot.range((&[0], &[0]), revision).unwrap();
+        let pairs = pairs
+            .iter()
+            .map(|pair| api::mvccpb::KeyValue::decode(&pair[..]).unwrap());
+        let mut replayer = snapshot.into_replayer("".as_ref()).unwrap();
+        let machine = replayer.machine();
+        Model {
+            revision,
+            keys: pairs
+                .map(|kv| (kv.key.to_vec(), (kv.value.to_vec(), kv.mod_revision, kv.lease)))
+                .collect(),
+            ttls: machine
+                .leases()
+                .iter()
+                .map(|(id, lease)| (id, lease.ttl))
+                .collect(),
+            users: machine.auth().user_names().map(|name| name.to_vec()).collect(),
+            learners: machine.membership().members.keys().copied().collect(),
+        }
+    }
+}
+
+/// A cluster and its target. Each step has a few entries, and ends with a time mark.
+struct Run {
+    random: fastrand::Rng,
+    member: RefCell<Replayer>,
+    entries: Vec<wal::Entry>,
+    steps: Vec<(Point, Model)>,
+    step_seconds: i64,
+    time: i64,
+    folder: Folder,
+    keys: Vec<Identity>,
+    archive: Archive,
+    dir: tempfile::TempDir,
+}
+
+impl Run {
+    fn new(seed: u64) -> Run {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("db"), "").unwrap();
+        Run {
+            random: fastrand::Rng::with_seed(seed),
+            member: RefCell::new(Replayer::open(&dir.path().join("db"), RULES).unwrap()),
+            entries: Vec::new(),
+            steps: Vec::new(),
+            step_seconds: 2,
+            time: 0,
+            folder: Folder::parse("0001.00000000.000000").unwrap(),
+            keys: (0..seed % 2).map(|_| Identity::generate().unwrap()).collect(),
+            archive: Archive {
+                location: Location::open(dir.path().to_str().unwrap()).unwrap(),
+                cluster_id: 7,
+            },
+            dir,
+        }
+    }
+
+    /// Backups at the steps 0 and 15, and three log files of ten steps.
+    fn standard(seed: u64) -> (Run, [PathBuf; 2], [PathBuf; 3]) {
+        let mut run = Run::new(seed);
+        let backups = [0, 15].map(|step| run.back_up(step, true));
+        let files = [0, 10, 20].map(|from| run.upload(from, from + 10));
+        (run, backups, files)
+    }
+
+    fn advance(&mut self, step: usize) {
+        while self.steps.len() <= step {
+            let mut model = self.steps.last().map_or(
+                Model {
+                    revision: 1,
+                    ..Model::default()
+                },
+                |(_, model)| model.clone(),
+            );
+            for _ in 0..self.random.u8(2..6) {
+                let index = self.entries.len() as u64 + 1;
+                let (kind, data) = model.step(index, &mut self.random);
+                self.entries.push(wal::Entry {
+                    kind,
+                    term: 1,
+                    index,
+                    data: data.into(),
+                });
+            }
+            self.time += self.step_seconds;
+            let last = self.entries.last().unwrap();
+            let point = Point {
+                index: last.index,
+                revision: model.revision,
+                time: self.time,
+                fingerprint: fingerprint(last),
+            };
+            self.steps.push((point, model));
+        }
+    }
+
+    fn recipients(&self) -> Vec<age::Recipient> {
+        self.keys.iter().map(Identity::recipient).collect()
+    }
+
+    fn back_up(&mut self, step: usize, is_scheduled: bool) -> PathBuf {
+        self.advance(step);
+        let point = self.steps[step].0;
+        self.member
+            .get_mut()
+            .apply(&self.entries[..point.index as usize])
+            .unwrap();
+        let mut draft = Draft::take(self, self.dir.path(), &|_, _, _| {}).unwrap();
+        (draft.time, draft.point, draft.comparison.verified) =
+            (point.time, is_scheduled.then_some(point), true);
+        let options = StoreOptions {
+            recipients: self.recipients(),
+            policy: is_scheduled.then(policy),
+            ..Default::default()
+        };
+        let entry = self.archive.store(&draft, &options, &|_, _, _| {}).unwrap();
+        self.archive.url(&entry.files[0])["file://".len()..].into()
+    }
+
+    fn upload(&mut self, from: usize, to: usize) -> PathBuf {
+        self.advance(to);
+        let mark = |&(
+            Point {
+                time,
+                index,
+                revision,
+                ..
+            },
+            _,
+        ): &(Point, Model)| Mark {
+            time,
+            index,
+            revision,
+            term: 1,
+            is_late: false,
+        };
+        let header = Header {
+            from: self.steps[from].0,
+            marks: self.steps[from + 1..=to].iter().map(mark).collect(),
+            rules: RULES,
+        };
+        let mut entries = self.entries[header.from.index as usize..self.steps[to].0.index as usize]
+            .iter()
+            .cloned()
+            .map(Ok);
+        let file = self.archive.store_log(
+            self.folder,
+            &header,
+            &mut entries,
+            &self.recipients(),
+            self.dir.path(),
+        );
+        self.dir.path().join(format!("{:016x}/log/{}", 7, file.unwrap()))
+    }
+
+    fn read<T>(&self, work: impl FnOnce(&Restorer<'_>) -> T) -> T {
+        let inventory = &self.archive.inventory().unwrap();
+        work(&Restorer {
+            archive: &self.archive,
+            inventory,
+            identities: &self.keys,
+            work_dir: self.dir.path(),
+            progress: &|_, _, _| {},
+        })
+    }
+
+    fn at(&self, step: usize) -> Moment {
+        Moment::Time(self.steps[step].0.time)
+    }
+
+    /// Checks that a moment has the state of a step. Returns whether it is partial, and its notes.
+    #[track_caller]
+    fn expect(&self, moment: &Moment, step: usize) -> (bool, String) {
+        let restored = self.read(|restorer| restorer.restore(moment)).unwrap();
+        assert_eq!(
+            restored.point(),
+            Point {
+                fingerprint: 0,
+                ..self.steps[step].0
+            }
+        );
+        assert_eq!(Model::of(restored.snapshot), self.steps[step].1, "{moment:?}");
+        (restored.is_partial, restored.notes.concat())
+    }
+
+    #[track_caller]
+    fn refuses(&self, moment: &Moment, words: &str) {
+        let error = self
+            .read(|restorer| restorer.restore(moment))
+            .err()
+            .unwrap()
+            .to_string();
+        assert!(error.contains(words), "{error}");
+    }
+
+    fn verify(&self) -> Result<usize, Error> {
+        self.read(|restorer| Ok(restorer.verify(&restorer.inventory.spans()[0], true)?.1))
+    }
+
+    fn gaps(&self) -> Vec<&'static str> {
+        self.archive
+            .inventory()
+            .unwrap()
+            .gaps()
+            .iter()
+            .map(|gap| gap.cause)
+            .collect()
+    }
+}
+
+impl Cluster for Run {
+    fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
+        write_snapshot(self.member.borrow_mut().flush().unwrap().stream(), to)
+    }
+
+    fn voters(&self) -> Vec<Voter> {
+        Vec::new()
+    }
+
+    fn hash(&self, _: &Voter, _: i64) -> Result<MemberHash, String> {
+        unreachable!("there are no voters")
+    }
+}
+
+fn policy() -> Policy {
+    Policy::parse("30d", "monthly=3").unwrap()
+}
+
+fn alter(path: &PathBuf) {
+    let mut bytes = fs::read(path).unwrap();
+    bytes[70] ^= 1;
+    fs::write(path, bytes).unwrap();
+}
+
+/// Each seed has 25 times and 25 revisions. `cargo xtask archive` runs 40 seeds.
+#[test]
+fn random_moments_equal_the_model_despite_overlaps_and_failed_uploads() {
+    for seed in 0..std::env::var("MAINSTAY_ARCHIVE_MINUTES").map_or(2, |_| 40) {
+        let (mut run, mut random, mut end) = (Run::new(seed), fastrand::Rng::with_seed(seed), 0usize);
+        for step in [0, 17, 25, 40] {
+            run.back_up(step, step != 25);
+        }
+        while end < 60 {
+            let (from, to) = (end.saturating_sub(random.usize(..4)), end + random.usize(1..9));
+            let file = run.upload(from, to.min(60));
+            match random.u8(..8) {
+                0 => alter(&file),
+                1 => fs::write(file, "cut").unwrap(),
+                _ => end = to.min(60),
+            }
+            let found = run.archive.log_end(None).unwrap();
+            assert_eq!(
+                found.map_or(run.steps[0].0, |(file, _)| file.to),
+                run.steps[end].0
+            );
+        }
+        for _ in 0..25 {
+            let step = random.usize(..=end);
+            let (point, model) = &run.steps[step];
+            run.expect(&Moment::Time(point.time + random.i64(0..2)), step);
+            let restored = run.read(|restorer| restorer.restore(&Moment::Revision(point.revision)));
+            assert_eq!(
+                Model::of(restored.unwrap().snapshot).keys,
+                model.keys,
+                "seed {seed}"
+            );
+        }
+        assert_eq!(run.expect(&Moment::Latest, end), (false, String::new()));
+        assert!(run.verify().is_ok() && run.gaps().is_empty());
+    }
+}
+
+#[test]
+fn damage_is_named_and_never_passes_for_a_complete_restore() {
+    let (mut run, backups, files) = Run::standard(0);
+    run.refuses(&Moment::Time(0), "no state of that time");
+    run.refuses(&Moment::Revision(999), "closest earlier one");
+    alter(&backups[1]);
+    assert!(matches!(run.expect(&Moment::Latest, 30), (false, notes) if notes.contains(".db is damaged")));
+
+    alter(&files[1]);
+    assert!(matches!(run.expect(&Moment::Latest, 10), (true, notes) if notes.contains(".log is damaged")));
+    for step in [12, 25] {
+        run.refuses(&run.at(step), &format!("--revision={}", run.steps[10].0.revision));
+    }
+    run.refuses(&Moment::BeforeChange("a".into()), "may hide");
+    assert!(run.verify().unwrap_err().is_damage());
+
+    fs::remove_file(&files[1]).unwrap();
+    assert_eq!(run.gaps(), ["lost-file"]);
+    assert!(run.expect(&Moment::Latest, 10).0);
+    run.refuses(&run.at(25), "has a gap");
+    run.back_up(25, true);
+    assert!(!run.expect(&Moment::Latest, 30).0);
+
+    alter(&files[2]);
+    run.back_up(27, false);
+    assert!(run.expect(&Moment::Latest, 27).0);
+}
+
+#[test]
+fn two_histories_with_one_cluster_id_are_never_joined() {
+    let (run, ..) = Run::standard(0);
+    let mut fork = Run::new(0);
+    fork.advance(20);
+    fork.random.seed(2);
+    fork.archive.location = run.archive.location.clone();
+    fork.upload(22, 40);
+    assert!(matches!(run.expect(&Moment::Latest, 30), (true, notes) if notes.contains("has forked")));
+
+    // This backup has entries that were never archived, and that the cluster has lost afterwards.
+    let mut run = Run::new(0);
+    run.back_up(0, true);
+    run.upload(0, 40);
+    fork.archive.location = run.archive.location.clone();
+    fork.back_up(25, true);
+    assert!(run.expect(&Moment::Latest, 40).1.contains("another history"));
+    run.expect(&run.at(25), 25);
+
+    // This cluster has started again without its data.
+    let (mut run, ..) = Run::standard(0);
+    run.back_up(32, false);
+    let mut fork = Run::new(2);
+    (fork.archive.location, fork.time) = (run.archive.location.clone(), 100);
+    fork.folder = Folder::parse("0002.00000000.000000.fork").unwrap();
+    fork.back_up(0, true);
+    fork.folder.chain.root = fork.archive.catalog().unwrap().entries[3].id.nonce;
+    fork.upload(0, 25);
+    assert_eq!(run.gaps(), ["fork"]);
+    run.refuses(&Moment::Latest, "the revision went back");
+    run.refuses(&Moment::Time(80), "has forked");
+    for step in [0, 3, 15, 20, 25] {
+        run.expect(&run.at(step), step);
+        fork.expect(&fork.at(step), step);
+    }
+}
+
+#[test]
+fn a_replay_with_another_result_than_the_cluster_is_refused() {
+    assert_eq!(Run::standard(0).0.verify().unwrap(), 1);
+    for (keeps_revisions, words) in [(true, "differs from the backup"), (false, "but the cluster had")] {
+        let mut run = Run::new(0);
+        run.back_up(0, true);
+        run.back_up(15, true);
+        for entry in run
+            .entries
+            .iter_mut()
+            .filter(|entry| entry.kind == EntryKind::Normal)
+        {
+            let mut request = pb::InternalRaftRequest::decode(&entry.data[..]).unwrap();
+            match &mut request.put {
+                Some(put) if keeps_revisions => put.value.clear(),
+                Some(put) => put.lease = 99,
+                None => {}
+            }
+            entry.data = request.encode_to_vec().into();
+        }
+        run.upload(0, 15);
+        assert!(run.verify().unwrap_err().to_string().contains(words));
+    }
+}
+
+#[test]
+fn find_lists_each_revision_with_its_second() {
+    let (mut run, ..) = Run::standard(1);
+    run.back_up(18, false);
+    for first in [1, 15, 20] {
+        let mut found = BTreeSet::new();
+        let mut collect =
+            |time, change: Change| assert!(found.insert((change.revision.unwrap(), time, change.key)));
+        run.read(|restorer| restorer.find((&[0], &[0]), run.steps[first].0.time, &mut collect))
+            .unwrap();
+        let times: BTreeMap<i64, i64> = found
+            .iter()
+            .map(|(revision, time, _)| (*revision, *time))
+            .collect();
+        let expected = run.steps[first - 1..].windows(2).flat_map(|pair| {
+            (pair[0].0.revision + 1..=pair[1].0.revision).map(|revision| (revision, pair[1].0.time))
+        });
+        assert_eq!(times, expected.collect());
+    }
+    for (key, (_, revision, _)) in &run.steps[30].1.keys {
+        let restored = run.read(|restorer| restorer.restore(&Moment::BeforeChange(key.clone())));
+        assert_eq!(restored.unwrap().point().revision, revision - 1);
+    }
+}
+
+#[test]
+fn log_files_have_no_tokens_and_any_bytes_in_them_cause_no_panic() {
+    let (mut run, _, files) = Run::standard(0);
+    let has_token = |bytes: &[u8]| String::from_utf8_lossy(bytes).contains(TOKEN);
+    assert!(run.entries[6..].iter().any(|entry| has_token(&entry.data)));
+    for file in files {
+        let mut plain = Vec::new();
+        flate2::read::GzDecoder::new(fs::File::open(file).unwrap())
+            .read_to_end(&mut plain)
+            .unwrap();
+        assert!(!has_token(&plain));
+        for _ in 0..50 {
+            let mut bytes = plain.clone();
+            bytes[run.random.usize(..plain.len())] = run.random.u8(..);
+            let gzip = flate2::read::GzEncoder::new(io::Cursor::new(bytes), flate2::Compression::none());
+            let mut decoder = log::format::Decoder::new(Box::new(gzip));
+            while let Ok(Ok(Some((entry, _)))) = decoder.as_mut().map(|decoder| decoder.next_entry()) {
+                fingerprint(&entry);
+            }
+        }
+    }
+}
+
+#[test]
+fn pruning_for_a_year_keeps_exactly_the_log_files_that_the_retention_needs() {
+    // A step is three days, so the retention has ten. A log file has two, and every sixth has a scheduled backup.
+    let mut run = Run {
+        step_seconds: 3 * DAY,
+        ..Run::new(0)
+    };
+    run.back_up(0, true);
+    let mut files = vec![(0, run.upload(0, 0))];
+    let foreign = [
+        files[0].1.with_extension("log.bak"),
+        files[0].1.with_file_name("notes"),
+    ];
+    foreign.iter().for_each(|path| fs::write(path, "").unwrap());
+    for step in (2..=122).step_by(2) {
+        run.folder.part = step as u32 / 20;
+        files.push((step, run.upload(step - 2, step)));
+        run.back_up(step, step % 6 == 0);
+        // The time that passes without a backup must not delete anything.
+        let (inventory, now) = (
+            run.archive.inventory().unwrap(),
+            run.time + run.random.i64(0..99) * DAY,
+        );
+        for (entry, _) in inventory
+            .catalog
+            .plan(&policy(), now)
+            .iter()
+            .filter(|(_, reasons)| reasons.is_empty())
+        {
+            run.archive.delete(entry).unwrap();
+        }
+        run.archive
+            .delete_log(&inventory.expired_log(&policy(), now))
+            .unwrap();
+        let oldest = step.saturating_sub(10);
+        for (end, path) in &files {
+            assert_eq!(path.exists(), *end >= oldest / 6 * 6, "{end} at {step}");
+        }
+        run.expect(&run.at(oldest + 1), oldest + 1);
+        assert!(run.gaps().is_empty());
+    }
+    assert!(foreign.iter().all(|path| path.exists()) && !files[15].1.parent().unwrap().exists());
+}

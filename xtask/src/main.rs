@@ -2,6 +2,7 @@
 
 #![allow(clippy::print_stdout)] // A command-line tool prints.
 
+mod archive;
 mod bench;
 mod clients;
 mod history;
@@ -30,6 +31,8 @@ usage: cargo xtask <task>
                    --check: say whether etcd has newer releases, with exit code 1
   interop [--all]  run the black-box tests of the built binary and etcd, and `kubernetes --quick`;
                    --all: the long forms, also with etcd 3.8.0-alpha.0, and `clients`
+  archive [MINUTES]
+                   run the long tests of the log archive: random moments, killed members, outages; default: an hour
   suites [--scope NAME] [--quick] [TEST ...]
                    run etcd's own end-to-end suites against the built binary; `suites --help` lists more options
   kubernetes [--quick] [--etcd PATH] [GO-TEST-ARGUMENT ...]
@@ -59,6 +62,7 @@ fn main() -> ExitCode {
         Some("tidy") => tidy::run(),
         Some("peers") => peers::run_all(rest),
         Some("interop") => interop::run_all(rest),
+        Some("archive") => archive::run_all(rest),
         Some("suites") => suites::run_all(rest),
         Some("kubernetes") => kubernetes::run_all(rest),
         Some("clients") => clients::run_all(&rest.iter().map(PathBuf::from).collect::<Vec<_>>()),

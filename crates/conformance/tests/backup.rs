@@ -8,14 +8,14 @@ use conformance::cluster::Cluster;
 use conformance::{Harness, Member, Program, Stop, eventually, http, run};
 use serde_json::Value;
 
-const OURS: Program = Program::Mainstay("3.7");
+pub(crate) const OURS: Program = Program::Mainstay("3.7");
 const SAVED: &str = "saved a verified backup";
 /// No second period begins during a test.
-const ONCE: &str = "--backup-interval=36500d";
+pub(crate) const ONCE: &str = "--backup-interval=36500d";
 const TOKEN: &str = "secret-token";
 
 /// Programs whose environment has a target and credentials.
-fn with_target(url: &str) -> Harness {
+pub(crate) fn with_target(url: &str) -> Harness {
     let env = [
         ("ETCD_BACKUP_TARGET", url),
         ("AWS_ACCESS_KEY_ID", "id"),
@@ -31,7 +31,7 @@ fn with_target(url: &str) -> Harness {
 /// Runs `mainstay LINE` in the directory of a member, and checks its exit code. Returns its output, and its errors if it
 /// fails.
 #[track_caller]
-fn tool(harness: &Harness, member: &Member, line: &str, code: i32) -> String {
+pub(crate) fn tool(harness: &Harness, member: &Member, line: &str, code: i32) -> String {
     let mut command = Command::new(&harness.mainstay);
     command
         .args(line.split(' '))
@@ -44,11 +44,11 @@ fn tool(harness: &Harness, member: &Member, line: &str, code: i32) -> String {
     if code == 0 { out } else { out + &errors }
 }
 
-fn json(text: &str) -> Value {
+pub(crate) fn json(text: &str) -> Value {
     serde_json::from_str(text).expect("JSON")
 }
 
-fn metrics(member: &Member) -> String {
+pub(crate) fn metrics(member: &Member) -> String {
     http(
         member.client_port(),
         "GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n",
@@ -56,7 +56,7 @@ fn metrics(member: &Member) -> String {
     .expect("the metrics")
 }
 
-fn hash(harness: &Harness, member: &Member) -> Value {
+pub(crate) fn hash(harness: &Harness, member: &Member) -> Value {
     json(&member.ctl(harness, &["endpoint", "hashkv", "-w", "json"]))[0]["HashKV"]["hash"].clone()
 }
 
@@ -79,6 +79,21 @@ fn etcd_restores_the_newest_file_of_a_mixed_cluster() {
     });
 }
 
+/// Creates the data directory of a member with etcd's own tool.
+pub(crate) fn restore_file(harness: &Harness, line: &str, file: &std::path::Path, restored: &Member) {
+    let (peer, data) = (restored.peer(), restored.data());
+    let args = format!(
+        "snapshot restore {} --data-dir={} --initial-cluster=default={peer} --initial-advertise-peer-urls={peer}",
+        file.display(),
+        data.display()
+    );
+    let (done, text) = run(
+        &harness.etcd_program(line, "etcdutl"),
+        &args.split(' ').collect::<Vec<_>>(),
+    );
+    assert!(done, "{text}");
+}
+
 fn restore_with_etcd(line: &'static str) {
     let bucket = Bucket::start();
     let mut harness = with_target(&bucket.url());
@@ -95,17 +110,7 @@ fn restore_with_etcd(line: &'static str) {
     let restored = Member::new(&format!("backup-restored-{line}"));
     let file = restored.dir.join("newest.db");
     fs::write(&file, bucket.objects(".db").pop().expect("a snapshot")).expect("a file");
-    let (peer, data) = (restored.peer(), restored.data());
-    let args = format!(
-        "snapshot restore {} --data-dir={} --initial-cluster=default={peer} --initial-advertise-peer-urls={peer}",
-        file.display(),
-        data.display()
-    );
-    let (done, text) = run(
-        &harness.etcd_program(line, "etcdutl"),
-        &args.split(' ').collect::<Vec<_>>(),
-    );
-    assert!(done, "{text}");
+    restore_file(&harness, line, &file, &restored);
     let _server = restored.start(&harness, Program::Etcd(line), &[]);
     assert_eq!(hash(&harness, &restored), hash(&harness, &cluster.members[0]));
     assert!(tool(&harness, &restored, "backup now", 0).contains("Verified"));
@@ -311,6 +316,8 @@ fn wrong_settings_stop_the_start_and_are_not_logged() {
         ("s3://user:SECRET@bucket", ONCE),
         ("s3://bucket", "--backup-encrypt-to=AGE-SECRET-KEY-1"),
         ("s3://bucket", "--backup-interval=6"),
+        ("s3://bucket", "--backup-log-interval=500ms"),
+        ("s3://bucket", "--backup-log-hold=1G"),
     ] {
         let mut server = member.spawn(&with_target(target), OURS, &[flag]);
         assert_eq!(server.wait().code(), Some(1));

@@ -19,6 +19,7 @@ mod grpc_proxy;
 mod joining;
 mod kill;
 mod locks;
+mod log_archive;
 mod members;
 mod nesting;
 mod observe;

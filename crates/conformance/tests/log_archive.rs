@@ -1,0 +1,455 @@
+//! The log archive of running clusters, with members that are killed and a bucket that fails. `cargo xtask archive` runs
+//! the long forms.
+
+use std::time::{Duration, Instant, SystemTime};
+use std::{fs, thread};
+
+use conformance::bucket::{Bucket, Fault};
+use conformance::cluster::{Cluster, FREQUENT_SNAPSHOTS};
+use conformance::{Harness, Member, Program, Stop, eventually, run};
+use serde_json::Value;
+
+use crate::backup::{ONCE, OURS, hash, json, metrics, tool, with_target};
+
+const EACH_SECOND: [&str; 2] = [ONCE, "--backup-log-interval=1s"];
+const UPLOADS_FAIL: Option<(&str, &str, Fault)> = Some(("PUT", ".log", Fault::Status(403)));
+
+/// The duration of a long form.
+fn long_form() -> Option<Duration> {
+    let minutes: u64 = std::env::var("MAINSTAY_ARCHIVE_MINUTES").ok()?.parse().ok()?;
+    Some(Duration::from_secs(minutes * 60))
+}
+
+/// The numbers of at least this many rounds, and more in the long form.
+fn rounds(count: usize) -> impl Iterator<Item = usize> {
+    let end = Instant::now() + long_form().unwrap_or_default();
+    (0..).take_while(move |round| *round < count || Instant::now() < end)
+}
+
+fn metric(member: &Member, name: &str) -> u64 {
+    let (page, name) = (metrics(member), format!("mainstay_backup_{name} "));
+    page.lines()
+        .find_map(|line| line.strip_prefix(&name)?.parse::<f64>().ok())
+        .unwrap_or(0.0) as u64
+}
+
+/// Runs `mainstay LINE` against the first member.
+#[track_caller]
+fn check(cluster: &Cluster<'_>, line: &str, code: i32) -> String {
+    tool(cluster.harness, &cluster.members[0], line, code)
+}
+
+/// Waits until the first member has found all acknowledged writes in the target. Returns the revision.
+fn wait_for_archive(cluster: &Cluster<'_>) -> u64 {
+    cluster.ctl_until_success(0, &["get", "a"]);
+    let status = &json(&cluster.ctl(0, &["endpoint", "status", "-w", "json"]))[0]["Status"];
+    let index = status["raftIndex"].as_u64().expect("an index");
+    eventually("the entries are archived", || {
+        (metric(&cluster.members[0], "log_index") >= index).then_some(())
+    });
+    status["header"]["revision"].as_u64().expect("a revision")
+}
+
+/// Waits for the beginning of a second, and returns it.
+fn next_second() -> String {
+    let now = || SystemTime::UNIX_EPOCH.elapsed().expect("a clock").as_secs();
+    let second = now() + 1;
+    eventually("the next second", || (now() >= second).then_some(()));
+    run("date".as_ref(), &["-u", "+%FT%TZ", &format!("-d@{second}")])
+        .1
+        .trim()
+        .to_owned()
+}
+
+fn uploader(cluster: &Cluster<'_>) -> usize {
+    (0..3)
+        .max_by_key(|at| metric(&cluster.members[*at], "log_uploaded_bytes_total"))
+        .expect("a member")
+}
+
+fn gaps(cluster: &Cluster<'_>) -> Vec<Value> {
+    let list = json(&check(cluster, "backup list -w json", 0));
+    list.as_array()
+        .expect("a list")
+        .iter()
+        .filter_map(|item| item.get("cause").cloned())
+        .collect()
+}
+
+/// The hash of the keys in a snapshot, and its revisions, leases, users and members. Deletes the file.
+fn content(cluster: &Cluster<'_>, file: &str) -> [String; 2] {
+    let rows = ["key", "lease", "authUsers", "members", "members_removed"]
+        .map(|bucket| check(cluster, &format!("utl bbolt keys {file} {bucket}"), 0));
+    let hash = check(cluster, &format!("utl hashkv {file}"), 0);
+    fs::remove_file(cluster.members[0].dir.join(file)).expect("the file");
+    [hash, rows.join("-")]
+}
+
+fn expect_present_state(cluster: &Cluster<'_>) {
+    wait_for_archive(cluster);
+    let restored = json(&check(cluster, "backup verify --at=latest -w json", 0));
+    assert_eq!(restored["hash"], hash(cluster.harness, &cluster.members[0]));
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn each_second_of_a_run_with_faults_has_the_state_that_the_cluster_had() {
+    let bucket = Bucket::start();
+    let harness = with_target(&bucket.url());
+    let flags = [
+        EACH_SECOND[1],
+        "--backup-interval=60s",
+        "--strict-reconfig-check=false",
+    ];
+    let mut cluster = Cluster::start(&harness, "archive-moments", &[OURS; 3], &flags);
+    let (mut revision, mut moments, mut learner) = (wait_for_archive(&cluster), Vec::new(), None);
+    for round in rounds(4) {
+        let fault = [
+            Fault::Alter,
+            Fault::Discard,
+            Fault::Status(403),
+            Fault::Shorten,
+            Fault::Cut,
+        ][round % 5];
+        let failures = || {
+            cluster
+                .members
+                .iter()
+                .map(|member| metric(member, "failures_total"))
+                .sum::<u64>()
+        };
+        let before = failures();
+        bucket.fail(Some(("PUT", ".log", fault)));
+        let ctl = |line: &str| cluster.ctl_until_success(0, &line.split(' ').collect::<Vec<_>>());
+        let lease = ctl("lease grant 999999");
+        let lease = lease.split(' ').nth(1).expect("an ID");
+        ctl(&format!("put k{} {round} --lease={lease}", round % 3));
+        ctl(&format!("user add u{round} --no-password"));
+        ctl(&format!("compaction {revision} --physical"));
+        if let Some(id) = learner.take() {
+            ctl(&format!("member remove {id:x}"));
+            ctl(&format!("lease revoke {lease}"));
+        } else {
+            learner = json(&ctl(
+                "member add l --learner --peer-urls=http://127.0.0.1:1 -w json",
+            ))["member"]["ID"]
+                .as_u64();
+        }
+        eventually("an upload fails", || (failures() > before).then_some(()));
+        bucket.fail(None);
+        cluster.restart(
+            if round % 4 == 3 {
+                cluster.leader()
+            } else {
+                uploader(&cluster)
+            },
+            Stop::Kill,
+        );
+        revision = wait_for_archive(&cluster);
+        check(&cluster, "ctl snapshot save live.db", 0);
+        moments.push((content(&cluster, "live.db"), next_second()));
+    }
+    for (expected, time) in moments {
+        check(&cluster, &format!("backup export past.db --at={time}"), 0);
+        assert_eq!(content(&cluster, "past.db"), expected, "{time}");
+    }
+    assert!(gaps(&cluster).is_empty());
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn the_archive_has_no_gap_while_its_uploader_is_killed_under_load() {
+    let bucket = Bucket::start();
+    let harness = with_target(&bucket.url());
+    let flags: &[&str] = long_form().map_or(&[EACH_SECOND[1], "--backup-interval=3s"], |_| {
+        &["--backup-interval=10m"]
+    });
+    let mut cluster = Cluster::start(&harness, "archive-kills", &[OURS; 3], flags);
+    wait_for_archive(&cluster);
+    for round in rounds(3) {
+        let (victim, start) = (uploader(&cluster), Instant::now());
+        let journal = cluster.members[0].dir.join(format!("journal-{round}"));
+        let mut load = harness.start_load(
+            &cluster.endpoint((victim + 1) % 3),
+            &journal,
+            &["-seed", &round.to_string()],
+        );
+        load.wait_for_lines(&journal, 200);
+        cluster.restart(victim, Stop::Kill);
+        load.end();
+        if long_form().is_some() {
+            thread::sleep(Duration::from_secs(10).saturating_sub(start.elapsed()));
+            assert!(
+                cluster
+                    .members
+                    .iter()
+                    .all(|member| metric(member, "log_lag_seconds") <= 60)
+            );
+        }
+    }
+    let revision = wait_for_archive(&cluster);
+    let at = format!("--rev={revision}");
+    let keys = |command| json(&check(&cluster, &format!("{command} get a z {at} -w json"), 0))["kvs"].take();
+    assert_eq!(keys("backup"), keys("ctl"));
+    assert!(gaps(&cluster).is_empty());
+    // A backup may be unverified, because the load compacts often.
+    let mut verify = std::process::Command::new(&harness.mainstay);
+    let output = verify
+        .args(["backup", "verify", "--all"])
+        .envs(harness.env.clone())
+        .output()
+        .expect("it runs");
+    let rows = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        rows.contains("replayed") && !rows.contains("damaged"),
+        "{output:?}"
+    );
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn keys_that_no_backup_has_come_back_from_an_encrypted_archive() {
+    let (bucket, keys) = (Bucket::start(), Member::new("archive-key"));
+    let harness = with_target(&bucket.url());
+    let encrypt = format!(
+        "--backup-encrypt-to={}",
+        tool(&harness, &keys, "backup keygen key", 0).trim()
+    );
+    let key = format!("--identity={}", keys.dir.join("key").display());
+    let mut cluster = Cluster::start(
+        &harness,
+        "archive-keys",
+        &[OURS],
+        &[ONCE, EACH_SECOND[1], &encrypt],
+    );
+    wait_for_archive(&cluster);
+    for line in [
+        "put app/a 1",
+        "put app/b 1",
+        "put apq 1",
+        "del ap --prefix",
+        "put app/b 2",
+        "compaction 6 --physical",
+    ] {
+        check(&cluster, &format!("ctl {line}"), 0);
+    }
+    wait_for_archive(&cluster);
+    for line in [
+        "get app/a --revision=2",
+        "find app/a",
+        "export plain.db --at=latest",
+    ] {
+        assert!(check(&cluster, &format!("backup {line}"), 1).contains("is encrypted"));
+    }
+    assert!(check(&cluster, "backup verify", 4).contains("checksums are right"));
+    assert!(check(&cluster, &format!("backup verify {key}"), 0).contains("replayed"));
+    let found = json(&check(
+        &cluster,
+        &format!("backup find app/ --prefix --deleted --since=1h {key} -w json"),
+        0,
+    ));
+    let get = |flags: &str| check(&cluster, &format!("backup get app/ --prefix {key} {flags}"), 0);
+    assert_eq!(get("--before-change=apq"), "app/a\n1\napp/b\n1\n");
+    get(&format!("--before={} --put --yes", found[0]["revision"]));
+    assert_eq!(check(&cluster, "ctl get a --from-key", 0), "app/a\n1\napp/b\n2\n");
+
+    // A member that has lost the setting saves neither a backup nor a log file.
+    cluster.flags = vec![EACH_SECOND[1].to_owned(), "--backup-interval=1s".to_owned()];
+    cluster.restart(0, Stop::Term);
+    for is_of_archive in [false, true] {
+        let is_refusal = |line: &str| {
+            line.contains("this one would not be") && line.contains("log archive") == is_of_archive
+        };
+        eventually("the refusal", || {
+            cluster.server(0).log().lines().any(is_refusal).then_some(())
+        });
+    }
+    assert!(metrics(&cluster.members[0]).contains("mainstay_backup_failing{cause=\"settings\"}"));
+    assert!(bucket.objects(".db").is_empty() && bucket.objects(".log").is_empty());
+    assert!(
+        bucket
+            .objects(".age")
+            .iter()
+            .all(|bytes| bytes.starts_with(b"age-encryption.org"))
+    );
+    cluster.flags.push("--backup-encrypt-to=none".to_owned());
+    cluster.restart(0, Stop::Term);
+    eventually("both continue", || {
+        bucket.objects(".db").pop().and(bucket.objects(".log").pop())
+    });
+}
+
+/// Fills more than one WAL segment while uploads fail. The restart at the end purges the segments that are not held.
+fn write_during_outage<'a>(harness: &'a Harness, bucket: &Bucket, hold: &str) -> Cluster<'a> {
+    let flags = [
+        ONCE,
+        EACH_SECOND[1],
+        "--max-wals=1",
+        "--snapshot-count=3",
+        "--max-request-bytes=9000000",
+        &format!("--backup-log-hold={hold}"),
+    ];
+    let mut cluster = Cluster::start(harness, &format!("archive-hold-{hold}"), &[OURS], &flags);
+    wait_for_archive(&cluster);
+    bucket.fail(UPLOADS_FAIL);
+    // The lease does not exist, so these entries do not make the data file larger.
+    for _ in 0..33 {
+        assert!(
+            cluster
+                .try_ctl(
+                    0,
+                    &["put", "a", "--lease=1", "--command-timeout=60s"],
+                    &"x".repeat(2_000_000)
+                )
+                .1
+                .contains("lease not found")
+        );
+    }
+    for round in rounds(10) {
+        cluster.ctl(0, &["put", "a", &round.to_string()]);
+        thread::sleep(long_form().map_or(Duration::ZERO, |_| Duration::from_secs(1)));
+    }
+    cluster.restart(0, Stop::Term);
+    cluster
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn an_outage_loses_no_entry_that_fits_into_the_held_segments() {
+    let bucket = Bucket::start();
+    let harness = with_target(&bucket.url());
+    let cluster = write_during_outage(&harness, &bucket, "128MB");
+    eventually("a segment is held", || {
+        (metric(&cluster.members[0], "log_held_bytes") > 0).then_some(())
+    });
+    bucket.fail(None);
+    expect_present_state(&cluster);
+    assert_eq!(bucket.objects(".db").len(), 1);
+    eventually("it is released", || {
+        (metric(&cluster.members[0], "log_held_bytes") == 0).then_some(())
+    });
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_backup_follows_a_gap() {
+    let bucket = Bucket::start();
+    let harness = with_target(&bucket.url());
+    let cluster = write_during_outage(&harness, &bucket, "0");
+    eventually("a second backup", || {
+        (bucket.objects(".json").len() > 1).then_some(())
+    });
+    bucket.fail(None);
+    cluster.put(0, "b");
+    expect_present_state(&cluster);
+    assert_eq!(gaps(&cluster), ["not-archived"]);
+    assert!(check(&cluster, "backup export a.db --revision=3", 1).contains("--revision=1"));
+    assert!(metric(&cluster.members[0], "log_gap_timestamp_seconds") > 0);
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_stalled_target_delays_no_write_and_loses_no_second() {
+    let bucket = Bucket::start();
+    let harness = with_target(&bucket.url());
+    let cluster = Cluster::start(&harness, "archive-stall", &[OURS], &EACH_SECOND);
+    wait_for_archive(&cluster);
+    bucket.fail(Some(("PUT", ".log", Fault::Stall)));
+    cluster.put(0, "a");
+    eventually("the upload stalls", || bucket.is_stalled().then_some(()));
+    // The first second may end before the member has sampled the write.
+    let write = |round: usize| {
+        (
+            cluster.ctl(0, &["put", "a", &round.to_string()]),
+            next_second(),
+            next_second(),
+        )
+            .2
+    };
+    let times: Vec<String> = rounds(2).map(write).collect();
+    assert!(metric(&cluster.members[0], "log_lag_seconds") > 0);
+    bucket.fail(None);
+    wait_for_archive(&cluster);
+    for (round, time) in times.iter().enumerate() {
+        assert_eq!(
+            check(&cluster, &format!("backup get a --at={time}"), 0),
+            format!("a\n{round}\n")
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_cluster_that_goes_back_to_old_files_begins_another_chain() {
+    let bucket = Bucket::start();
+    let harness = with_target(&bucket.url());
+    let mut cluster = Cluster::start(&harness, "archive-fork", &[OURS], &EACH_SECOND);
+    wait_for_archive(&cluster);
+    let (data, old) = (cluster.members[0].data(), cluster.members[0].dir.join("old"));
+    cluster.stop(0, Stop::Term);
+    conformance::copy(&data, &old);
+    // The second history has the indexes, terms and revisions of the first one. The third one is shorter.
+    let times = [("one", 2), ("two", 2), ("three", 1)].map(|(value, puts)| {
+        fs::remove_dir_all(&data).expect("the data");
+        conformance::copy(&old, &data);
+        bucket.fail(Some(("GET", "bucket", Fault::Status(403))));
+        cluster.start_all();
+        for _ in 0..puts {
+            cluster.ctl(0, &["put", "a", value]);
+        }
+        bucket.fail(None);
+        wait_for_archive(&cluster);
+        cluster.stop(0, Stop::Kill);
+        (
+            value,
+            json(&check(&cluster, "backup verify --at=latest -w json", 0))["time"].take(),
+            next_second(),
+        )
+    });
+    assert_eq!(gaps(&cluster), ["fork"; 2]);
+    for (value, time, _) in times {
+        let get = format!(
+            "backup get a --print-value-only --at={}",
+            time.as_str().expect("a time")
+        );
+        assert_eq!(check(&cluster, &get, 0).trim(), value);
+    }
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn one_member_archives_a_cluster_of_etcd_and_etcd_restores_the_result() {
+    let bucket = Bucket::start();
+    let mut harness = with_target(&bucket.url());
+    harness.env.extend([
+        ("ETCD_BACKUP_INTERVAL", "4s".to_owned()),
+        ("ETCD_BACKUP_LOG_INTERVAL", "1s".to_owned()),
+    ]);
+    let mut cluster = Cluster::new(
+        &harness,
+        "archive-mixed",
+        &[Program::Mainstay("3.5"), Program::Etcd("3.5")],
+        &[],
+    );
+    cluster.snapshots = Some(FREQUENT_SNAPSHOTS);
+    cluster.start_all();
+    wait_for_archive(&cluster);
+    cluster.restart(1, Stop::Term);
+    for key in ["a", "b"] {
+        cluster.put(1, key);
+    }
+    let revision = wait_for_archive(&cluster);
+    check(&cluster, &format!("backup export past.db --before={revision}"), 0);
+    let restored = Member::new("archive-restored");
+    crate::backup::restore_file(
+        &harness,
+        "3.5",
+        &cluster.members[0].dir.join("past.db"),
+        &restored,
+    );
+    let _server = restored.start(&harness, Program::Etcd("3.5"), &[]);
+    assert_eq!(
+        restored.ctl(&harness, &["get", "a", "z"]),
+        cluster.ctl(1, &["get", "a", "z", &format!("--rev={}", revision - 1)])
+    );
+}

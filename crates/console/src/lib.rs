@@ -9,6 +9,7 @@ mod assets;
 mod context;
 mod error;
 mod events;
+mod figures;
 mod guard;
 mod keys;
 mod peers;

@@ -2,9 +2,12 @@
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::json;
+use usage::Window;
 
 use crate::context::{Context, Right};
 use crate::error::{Error, Kind};
+use crate::figures::{space, traffic};
 use crate::keys;
 use crate::sign_in;
 use crate::source::Member;
@@ -48,10 +51,28 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("save", Right::Editing, keys::edit::save),
     route!("delete", Right::Editing, keys::edit::delete),
     route!("put-back", Right::Editing, keys::edit::put_back),
+    route!("space", Right::SignedIn, space::space),
+    route!("traffic", Right::Root, traffic::traffic),
 ];
 
 /// The reports for other members. The member that asks checks the rights of its user.
-pub(crate) const PEER_ROUTES: &[(&str, PeerHandler)] = &[(status::REPORT, status::report)];
+pub(crate) const PEER_ROUTES: &[(&str, PeerHandler)] = &[
+    (status::REPORT, status::report),
+    ("traffic-10s", |_, member| {
+        json!(member.usage().traffic(Window::Seconds))
+    }),
+    ("traffic-1m", |_, member| {
+        json!(member.usage().traffic(Window::Minute))
+    }),
+    ("traffic-1h", |_, member| {
+        json!(member.usage().traffic(Window::Hour))
+    }),
+    ("traffic-1d", |_, member| {
+        json!(member.usage().traffic(Window::Day))
+    }),
+    ("slow", |_, member| json!(member.usage().slow_requests())),
+    ("watchers", |_, member| json!(member.usage().watchers(None))),
+];
 
 type PeerHandler = fn(&State, &dyn Member) -> serde_json::Value;
 

@@ -1,0 +1,8 @@
+//! The calls `space` and `traffic`, which show the figures of the crate `usage`.
+
+mod cache;
+mod names;
+pub(crate) mod space;
+pub(crate) mod traffic;
+
+pub(crate) use cache::Cache;

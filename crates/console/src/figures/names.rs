@@ -1,0 +1,61 @@
+//! Keys, ranges and clients for display: escaped, and without key names that are secrets.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use serde_json::{Value, json};
+use usage::{Client, KeyRange};
+
+use crate::wire::{Id, Key, escape};
+
+pub(super) fn key_text(key: &[u8]) -> String {
+    match values::has_secret_name(key) {
+        true => escape(usage::prefix::of(key)) + "‹masked›",
+        false => escape(key),
+    }
+}
+
+/// A key or a prefix with its exact bytes, unless they are secret.
+pub(super) fn key(key: &[u8]) -> Value {
+    match values::has_secret_name(key) {
+        true => json!({"text": key_text(key), "b64": null}),
+        false => json!(Key(key.to_vec().into())),
+    }
+}
+
+pub(super) fn prefix_name(prefix: &[u8]) -> String {
+    match prefix {
+        [] => "(no prefix)".to_owned(),
+        _ => key_text(prefix),
+    }
+}
+
+pub(super) fn range(range: &KeyRange) -> String {
+    match range {
+        KeyRange::Key(key) => key_text(key),
+        KeyRange::Prefix(prefix) if prefix.is_empty() => "all keys".to_owned(),
+        KeyRange::Prefix(prefix) => format!("all of {}", key_text(prefix)),
+        KeyRange::From(key) => format!("all from {}", key_text(key)),
+        KeyRange::Between(key, end) => format!("from {} to {}", key_text(key), key_text(end)),
+    }
+}
+
+pub(super) fn client_id(client: &Client) -> Id {
+    let mut hasher = DefaultHasher::new();
+    client.hash(&mut hasher);
+    Id(hasher.finish())
+}
+
+/// `None` for an empty text.
+pub(super) fn text(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| escape(text.as_bytes()))
+}
+
+pub(super) fn client(client: &Client) -> Value {
+    json!({
+        "id": client_id(client),
+        "label": text(&client.to_string()),
+        "user": text(&client.user),
+        "address": client.address,
+        "agent": text(&client.agent),
+    })
+}

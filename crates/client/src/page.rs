@@ -16,9 +16,9 @@ const PAGE_BYTES_MAX: u64 = 16 << 20;
 /// The reason why there is no connection, or the status line of a response other than 200.
 pub async fn get(config: &Config, path: &str) -> Result<String, Error> {
     let page = fetch(config, path).await?;
-    match page.status_line.split(' ').nth(1) {
-        Some("200") => Ok(page.body),
-        _ => Err(Error::Failed(page.status_line)),
+    match page.is_ok() {
+        true => Ok(page.body),
+        false => Err(Error::Failed(page.status_line)),
     }
 }
 
@@ -30,6 +30,15 @@ pub struct Page {
     pub date: Option<SystemTime>,
     /// The body.
     pub body: String,
+    /// The name and the value in the `Set-Cookie` header.
+    pub cookie: Option<String>,
+}
+
+impl Page {
+    /// Whether the status is 200.
+    pub fn is_ok(&self) -> bool {
+        self.status_line.split(' ').nth(1) == Some("200")
+    }
 }
 
 /// The response of the first endpoint.
@@ -37,17 +46,35 @@ pub struct Page {
 /// # Errors
 /// The reason why there is no connection or no response.
 pub async fn fetch(config: &Config, path: &str) -> Result<Page, Error> {
+    send(config, &format!("GET {path}"), "\r\n").await
+}
+
+/// Sends a body to the first endpoint.
+///
+/// # Errors
+/// The reason why there is no connection or no response.
+pub async fn post(config: &Config, path: &str, headers: &[(&str, &str)], body: &str) -> Result<Page, Error> {
+    let headers: String = headers
+        .iter()
+        .flat_map(|(name, value)| [*name, ": ", value, "\r\n"])
+        .collect();
+    let rest = format!("{headers}Content-Length: {}\r\n\r\n{body}", body.len());
+    send(config, &format!("POST {path}"), &rest).await
+}
+
+/// `rest` is the request after its `Host` header.
+async fn send(config: &Config, target: &str, rest: &str) -> Result<Page, Error> {
     let mut stream = open(config).await?;
-    let page = request(&mut stream.io, &stream.authority, path).await;
+    // HTTP/1.0 has no chunked encoding.
+    let text = format!("{target} HTTP/1.0\r\nHost: {}\r\n{rest}", stream.authority);
+    let page = request(&mut stream.io, &text).await;
     page.map_err(|error| Error::Failed(error.to_string()))
 }
 
-async fn request<S>(stream: &mut S, host: &str, path: &str) -> io::Result<Page>
+async fn request<S>(stream: &mut S, request: &str) -> io::Result<Page>
 where
     S: AsyncRead + AsyncWrite + Unpin + ?Sized,
 {
-    // HTTP/1.0 has no chunked encoding.
-    let request = format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut response = BufReader::new(stream.take(PAGE_BYTES_MAX));
     let (mut head, mut body) = (Vec::new(), Vec::new());
@@ -70,6 +97,9 @@ where
     Ok(Page {
         status_line: head.lines().next().unwrap_or_default().to_owned(),
         date: header("date").and_then(|date| httpdate::parse_http_date(date).ok()),
+        cookie: header("set-cookie")
+            .and_then(|cookie| cookie.split(';').next())
+            .map(str::to_owned),
         body: String::from_utf8_lossy(&body).into_owned(),
     })
 }

@@ -94,6 +94,13 @@ The variables have quotes around their values: \"PUT\" or \"DELETE\".",
   etcdctl console --port=8379                # for ssh -L 8379:127.0.0.1:8379",
     ),
     (
+        "top",
+        "  etcdctl top --interval=2s
+  etcdctl top clients --window=1h --sort=bytes_out
+  etcdctl top slow
+  etcdctl top space --by=namespace",
+    ),
+    (
         "doctor",
         "  etcdctl doctor
   etcdctl doctor --explain=disk-sync

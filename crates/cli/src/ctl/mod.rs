@@ -18,6 +18,7 @@ mod print;
 mod queue;
 mod replace;
 mod snapshot;
+mod top;
 mod txn;
 mod watch;
 
@@ -201,6 +202,7 @@ pub(crate) static TOOL: Tool = Tool {
         check::DATASCALE,
         console::CONSOLE,
         doctor::DOCTOR,
+        top::TOP,
         COMPLETION,
         OPTIONS,
         VERSION,
@@ -310,6 +312,7 @@ async fn dispatch(context: &Context) -> Result<(), Failure> {
         ["check", "datascale"] => check::datascale(context).await,
         ["console"] => console::console(context).await,
         ["doctor"] => doctor::doctor(context).await,
+        ["top"] => top::top(context).await,
         path => Err(Failure::new(EXIT_ERROR, format!("no command {path:?}"))),
     }
 }

@@ -108,6 +108,8 @@ fn all_series_of_etcd_exist_from_the_start() {
             assert!(ours.kinds.remove(own).is_some(), "{own}");
             ours.series.retain(|name, _| !name.starts_with(own));
         }
+        ours.kinds.retain(|name, _| !name.starts_with("mainstay_usage_"));
+        ours.series.retain(|name, _| !name.starts_with("mainstay_usage_"));
         assert_eq!(theirs.kinds, ours.kinds, "{flag}");
         let (theirs, ours) = (theirs.shape(), ours.shape());
         let missing: Vec<&String> = theirs.difference(&ours).collect();

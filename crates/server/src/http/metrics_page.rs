@@ -11,12 +11,12 @@ use serving::sync::lock;
 use serving::text::{Text, label};
 
 use crate::front::Common;
-use crate::metrics::Metrics;
 use crate::metrics::calls::{
     CODES, FrontMetrics, MethodCalls, NOT_PROMOTED, REQUESTS, ROUTES, ROUTES_SHOWN, RequestKind,
     VERSIONS_MAX, labels, route_of,
 };
 use crate::metrics::histogram::{Histogram, write_member, write_member_always};
+use crate::metrics::{Metrics, figures};
 
 pub fn page(common: &Common) -> String {
     let mut text = Text::default();
@@ -35,6 +35,9 @@ pub fn page(common: &Common) -> String {
     metrics.findings.write(&mut text);
     if let Some(backups) = &common.backups {
         lock(backups).write(&mut text);
+    }
+    if let Some(usage) = &common.usage {
+        figures::write(&mut text, &usage.metrics(), common.config.console.metrics);
     }
     write_gates(&mut text, &common.config.gates);
     write_absent(&mut text, common.config.emulated);

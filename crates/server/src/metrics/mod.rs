@@ -4,6 +4,7 @@
 pub mod backups;
 pub mod calls;
 mod disk;
+pub mod figures;
 mod findings;
 pub mod histogram;
 mod network;

@@ -1,6 +1,7 @@
 //! Compares Mainstay with etcd: CPU per operation, memory, and the time of a restart. Both run on the same machine one
 //! after the other, so the ratios are comparable between machines.
 
+mod console;
 mod disturbance;
 
 use std::collections::BTreeSet;
@@ -78,6 +79,8 @@ const MEMBERS_MAX: usize = 7;
 
 struct Options {
     against: PathBuf,
+    /// Compare the settings of the console instead of Mainstay and etcd.
+    console: bool,
     scale: String,
     protection: Protection,
 }
@@ -95,6 +98,7 @@ pub struct Protection {
 fn parse(args: &[String]) -> Result<(Options, Vec<(usize, String)>), String> {
     let mut options = Options {
         against: PathBuf::new(),
+        console: false,
         scale: "1".to_string(),
         protection: Protection::default(),
     };
@@ -106,6 +110,7 @@ fn parse(args: &[String]) -> Result<(Options, Vec<(usize, String)>), String> {
             "--against" => options.against = PathBuf::from(value()?),
             "--scale" => options.scale = value()?,
             "--members" => size = Some(members(&value()?)?),
+            "--console" => options.console = true,
             "--tls" => options.protection.tls = true,
             "--auth" => options.protection.auth = true,
             name if ROWS.iter().any(|row| row.1 == name) => names.push(name.to_string()),
@@ -120,10 +125,14 @@ fn parse(args: &[String]) -> Result<(Options, Vec<(usize, String)>), String> {
         options.against = peers::build()?.join("3.7/etcd");
     }
     let protected = options.protection.tls || options.protection.auth;
-    let is_possible = |(members, name): &(usize, String)| {
-        let is_plain = name.starts_with("memory") || name.starts_with("put-during");
-        !is_plain || (*members == 1 && !protected)
-    };
+    let is_plain = |name: &String| name.starts_with("memory") || name.starts_with("put-during");
+    if options.console && (protected || names.iter().any(is_plain)) {
+        return Err("--console measures requests, without --tls and --auth".to_string());
+    }
+    if options.console && names.is_empty() {
+        names.push("put-512".to_string());
+    }
+    let is_possible = |(members, name): &(usize, String)| !is_plain(name) || (*members == 1 && !protected);
     if names.is_empty() {
         // Any larger cluster is measured like one of three.
         let rows = ROWS
@@ -158,6 +167,9 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
         .args(["build", "--release", "--package", "mainstay"])
         .current_dir(root()))?;
     let ours = target().join("release/mainstay");
+    if options.console {
+        return console::compare(&ours, &tool, &rows, &options);
+    }
     println!("| members | work | etcd | Mainstay | ratio | etcd: rate; p99 | Mainstay: rate; p99 |");
     println!("|---|---|---|---|---|---|---|");
     for (members, name) in &rows {
@@ -232,7 +244,7 @@ fn requests(
     options: &Options,
 ) -> Result<Figure, String> {
     let dir = Scratch::new()?;
-    let servers = start_cluster(binary, &dir.0, members, options.protection)?;
+    let servers = start_cluster(binary, &[], &dir.0, members, options.protection)?;
     let text = load(&servers, tool, scenario, &options.scale, options.protection)?;
     let rate = field(&text, "ops")? / field(&text, "seconds")?;
     Ok(Figure {
@@ -440,6 +452,7 @@ impl Drop for Server {
 /// Starts the members of a cluster and waits until all of them are ready.
 fn start_cluster(
     binary: &Path,
+    flags: &[&str],
     dir: &Path,
     members: usize,
     protection: Protection,
@@ -454,14 +467,9 @@ fn start_cluster(
     for (name, peer) in &peers {
         let dir = dir.join(name);
         fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-        servers.push(Server::spawn(
-            Command::new(binary),
-            &dir,
-            name,
-            peer,
-            &cluster,
-            protection,
-        )?);
+        let mut command = Command::new(binary);
+        command.args(flags);
+        servers.push(Server::spawn(command, &dir, name, peer, &cluster, protection)?);
     }
     for server in &mut servers {
         server.wait_until_ready()?;

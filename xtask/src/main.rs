@@ -46,7 +46,7 @@ usage: cargo xtask <task>
                    `sim`, must find it; WORD selects mutants by name
   sim [--minutes N] [--seed N [--count N]] [--span SECONDS] [--shrink] [--until-violation]
                    simulate whole clusters with faults; default: a minute of seeds; a failure prints its timeline
-  bench [--against PATH_TO_ETCD] [--members N] [--tls] [--auth] [--scale F] [SCENARIO ...]
+  bench [--against PATH_TO_ETCD | --console] [--members N] [--tls] [--auth] [--scale F] [SCENARIO ...]
                    compare CPU per operation, memory and restart time with etcd 3.7, for one member and for three
   soak [--minutes N] [--against PATH_TO_ETCD]
                    run a member under puts, compactions, watchers, snapshots and defragmentations, and print its

@@ -36,5 +36,6 @@ mod srv;
 mod swap;
 mod tls;
 mod tools;
+mod usage;
 mod users;
 mod walk;

@@ -54,7 +54,8 @@ impl Scan {
         }
         (census.revision, census.compacted, census.at) = (view.revision, view.compact_revision, now);
         let mut initial = if last.is_counted { 0 } else { last.revision };
-        if !last.is_counted && view.compact_revision > last.revision {
+        // A store at revision 1 is empty.
+        if initial > 1 && view.compact_revision > initial {
             // The sizes at the start are lost, so growth is measured from now on.
             census = Census::new(view.revision, now);
             (census.compacted, initial) = (view.compact_revision, view.revision);

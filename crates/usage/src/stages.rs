@@ -64,6 +64,11 @@ impl Stages {
         all.filter(|(_, took)| !took.is_zero())
     }
 
+    /// The time of one stage.
+    pub fn get(&self, stage: Stage) -> Duration {
+        self.0[stage as usize]
+    }
+
     /// The sum of all stages.
     pub fn total(&self) -> Duration {
         self.0.into_iter().fold(Duration::ZERO, Duration::saturating_add)

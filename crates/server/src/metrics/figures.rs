@@ -5,10 +5,22 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use serving::text::{Text, label};
-use usage::{Census, Counts, Metrics, Traffic};
+use usage::{Census, Counts, Metrics, Stage, Traffic};
 
 /// A family has at most this many prefixes or users.
 const NAMES_MAX: usize = 20;
+
+/// The stages of writes and of reads.
+const STAGES: [&[Stage]; 2] = [
+    &[
+        Stage::Wal,
+        Stage::Replication,
+        Stage::Apply,
+        Stage::Respond,
+        Stage::Waiting,
+    ],
+    &[Stage::ReadIndex, Stage::Read],
+];
 
 /// `with_names` is `--console-metrics`.
 #[rustfmt::skip]
@@ -20,16 +32,13 @@ pub fn write(text: &mut Text, metrics: &Metrics, with_names: bool) {
     kinds().for_each(|(kind, latency)| text.labelled(name, &format!("kind=\"{kind}\""), latency.requests));
     let name = "mainstay_usage_stage_seconds_total";
     text.head(name, "counter", "The time that successful requests spent in each stage, estimated from samples.");
-    for (kind, latency) in kinds() {
-        for (stage, sum) in latency.sum.iter() {
-            text.labelled(name, &format!("kind=\"{kind}\",stage=\"{}\"", stage.name()), sum.as_secs_f64());
+    for ((kind, latency), stages) in kinds().zip(STAGES) {
+        for stage in stages {
+            text.labelled(name, &format!("kind=\"{kind}\",stage=\"{}\"", stage.name()), latency.sum.get(*stage).as_secs_f64());
         }
     }
-    if let Some(census) = &metrics.census {
-        let total = census.total();
-        text.gauge("mainstay_usage_live_bytes", "The size of the newest revisions of all keys.", total.bytes);
-        text.gauge("mainstay_usage_old_bytes", "The size of the revisions that a compaction can remove.", total.old_bytes);
-    }
+    let old_bytes = metrics.census.as_ref().map_or(f64::NAN, |census| census.total().old_bytes as f64);
+    text.gauge("mainstay_usage_old_bytes", "The size of the revisions that a compaction can remove. NaN before the first count.", old_bytes);
     if with_names {
         metrics.census.iter().for_each(|census| write_space(text, census));
         metrics.traffic.iter().for_each(|traffic| write_traffic(text, traffic));

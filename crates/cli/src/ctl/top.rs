@@ -188,6 +188,8 @@ impl Session<'_> {
         if !page.is_ok() {
             let error = &response["error"];
             let text = format!("{} {}", plain(&error["message"]), plain(&error["detail"]));
+            // The user has given flags, so a position in the JSON of the request does not help.
+            let text = text.split(" at line ").next().unwrap_or_default();
             return Err(Failure::new(EXIT_ERROR, text.trim_end()));
         }
         if let Some(cookie) = page.cookie {

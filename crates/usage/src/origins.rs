@@ -124,11 +124,11 @@ impl Origins {
         let (user, cause) = self.users.get(revision).unwrap_or(&(None, Cause::Request));
         Origin {
             time: seconds.map(|seconds| unix_ms(Instant::from_start(Duration::from_secs(*seconds)))),
-            by: self
-                .writers
-                .get(revision)
-                .or(user.as_ref())
-                .map(|client| Client::clone(client)),
+            by: self.writers.get(revision).or(user.as_ref()).map(|client| Client {
+                // The front thread does not know the user of a request that has waited for its token.
+                user: user.as_ref().unwrap_or(client).user.clone(),
+                ..Client::clone(client)
+            }),
             cause: match cause {
                 Cause::Request => None,
                 Cause::LeaseExpired => Some("lease expired"),

@@ -156,6 +156,8 @@ impl Frontend {
         let id = self.wait(token, WaitFor::Grant(Box::new(postponed)), Some(until));
         self.wait_for_grant(id, index);
         self.resume();
+        // The resumed requests may be those of other clients.
+        self.last_user.clear();
     }
 
     /// Continues the requests whose entry is applied, or whose time is over.

@@ -58,3 +58,48 @@ fn content_type(path: &str) -> Option<&'static str> {
         _ => return None,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use aws_lc_rs::digest::{SHA256, digest};
+
+    use super::*;
+
+    /// The path and the text of each script.
+    fn scripts() -> impl Iterator<Item = (&'static str, String)> {
+        let scripts = FILES.iter().filter(|(path, ..)| path.ends_with(".js"));
+        scripts.map(|&(path, _, gzip)| {
+            (
+                path,
+                std::io::read_to_string(GzDecoder::new(gzip)).expect("UTF-8"),
+            )
+        })
+    }
+
+    #[test]
+    fn the_libraries_match_their_checksums() {
+        let lines = scripts().filter_map(|(path, text)| {
+            let sum = digest(&SHA256, text.as_bytes());
+            let hex: String = sum.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+            Some(format!("{hex}  {}\n", path.strip_prefix("vendor/")?))
+        });
+        assert_eq!(
+            lines.collect::<String>(),
+            include_str!("../web/vendor/SHA256SUMS")
+        );
+    }
+
+    #[test]
+    fn our_scripts_never_insert_markup() {
+        for (path, text) in scripts().filter(|(path, _)| !path.starts_with("vendor/")) {
+            for word in [
+                "dangerouslySetInnerHTML",
+                "innerHTML",
+                "outerHTML",
+                "insertAdjacentHTML",
+            ] {
+                assert!(!text.contains(word), "{path} uses {word}");
+            }
+        }
+    }
+}

@@ -1,0 +1,13 @@
+/** @file The pages of the menu, in its order. `g` and the first letter of a title open the page. */
+import { Cluster } from "../pages/cluster.js";
+import { Keys } from "../pages/keys.js";
+import { Leases } from "../pages/leases.js";
+import { Overview } from "../pages/overview.js";
+import { Space } from "../pages/space.js";
+import { Traffic } from "../pages/traffic.js";
+import { Watch } from "../pages/watch.js";
+
+export const MENU = Object.entries({ Overview, Cluster, Keys, Space, Traffic, Watch, Leases }).map(([title, View]) => {
+  const name = title.toLowerCase();
+  return { name, title, View, href: View === Overview ? "#/" : `#/${name}` };
+});

@@ -1,0 +1,158 @@
+/** @file Cluster: the members, their latency, the recent past and the settings. */
+import { LIVE_MS, useQuery } from "../lib/api.js";
+import * as format from "../lib/format.js";
+import { html } from "../lib/html.js";
+import { choice, go, here, numberFrom, webLink } from "../lib/route.js";
+import { app } from "../lib/state.js";
+import { Chart, SERIES, Stages } from "../parts/charts.js";
+import { Events, Members, MemberState, reportNote } from "../parts/members.js";
+import { Card, Choices, Empty, Facts, Fold, Heading, Loaded, Select, Status, Table } from "../parts/ui.js";
+
+const PERIODS = { "1h": "1 hour", "1d": "1 day", "14d": "14 days" };
+const CHARTS = ["writes", "reads", "used_bytes", "write_p99_ms", "wal_sync_p99_ms", "memory_bytes"];
+const KINDS = [
+  "election",
+  "connection",
+  "membership",
+  "alarm",
+  "compaction",
+  "snapshot",
+  "version",
+  "start",
+  "console",
+];
+const EVENTS_PER_PAGE = 15;
+const TABLE_ROWS_MAX = 60;
+
+/** The page `#/cluster`, and `#/cluster/ID` for one member. */
+export function Cluster({ item, params }) {
+  const period = choice(params.period, PERIODS);
+  const query = useQuery("cluster", { period }, { everyMs: LIVE_MS, keep: true });
+  if (item) {
+    return html`
+      <nav class="path" aria-label="Back"><a href="#/cluster" data-key="Escape">All members</a></nav>
+      <${Loaded} query=${query}>${({ members }) => html`<${Member} member=${members.find(({ id }) => id === item)} />`}<//>`;
+  }
+  const backup = (ms) => (ms ? `Last backup ${format.age(ms)} ago` : "No backup recorded");
+  return html`
+    <${Heading} title="Cluster" text="The state of each member, and the events that led to it." />
+    <${Loaded} query=${query}>
+      ${(data) => html`
+        <${Card} title="Members" hint=${data.verdict.detail}
+          foot="Cluster ${app.session.cluster_id} · Term ${data.term} · ${backup(data.last_backup_ms)}">
+          <${Members} members=${data.members} />
+        <//>
+        <${Latency} members=${data.members} verdict=${data.latency_verdict} />
+        ${data.series && html`<${Charts} series=${data.series} period=${period} markMs=${numberFrom(params.at)} />`}
+        <${Timeline} params=${params} />
+        ${data.settings.length > 0 && html`<${Settings} settings=${data.settings} />`}`}
+    <//>`;
+}
+
+function Latency({ members, verdict }) {
+  const measured = members.filter(({ stages }) => stages?.some(({ ms }) => ms > 0));
+  const rows = measured.map(({ name, stages }) => ({ name, parts: stages.map(({ name, ms }) => [name, ms]) }));
+  if (!rows.length) return null;
+  return html`<${Card} title="Mean write latency by stage" hint=${verdict}><${Stages} rows=${rows} /><//>`;
+}
+
+function Charts({ series, period, markMs }) {
+  const stride = Math.ceil(series.at_ms.length / TABLE_ROWS_MAX);
+  const rows = [...series.at_ms.keys()].reverse().filter((_, at) => at % stride === 0);
+  const columns = [
+    { title: "Time", look: "wide", cell: (at) => format.clock(series.at_ms[at]) },
+    ...Object.entries(SERIES).map(([name, { title, show }]) => ({
+      title,
+      look: "number",
+      cell: (at) => show(series[name][at]),
+    })),
+  ];
+  const waiting = html`
+    <${Empty} title="Too early for charts"><p>The member adds a point every ${format.seconds(series.step_ms / 1000)}.</p><//>`;
+  return html`
+    <${Card} title="Load on ${app.session.member.name}"
+      tools=${html`<${Choices} label="Period" name="period" value=${period} options=${PERIODS} />`}>
+      ${
+        rows.length < 2
+          ? waiting
+          : html`
+        <div class="charts">${CHARTS.map((name) => html`<${Chart} series=${series} name=${name} markMs=${markMs} />`)}</div>
+        <${Fold} summary="Show as a table"><${Table} columns=${columns} rows=${rows} /><//>`
+      }
+    <//>`;
+}
+
+function Timeline({ params: { kind, before } }) {
+  const request = { kind, before: numberFrom(before), limit: EVENTS_PER_PAGE };
+  const query = useQuery("events", request, { everyMs: LIVE_MS, keep: true });
+  const options = [["", "All kinds"], ...KINDS.map((name) => [name, format.capital(name)])];
+  const tools = html`
+    ${before && html`<a class="button" href=${here({ before: null })}>Newest</a>`}
+    ${query.data?.more && html`<a class="button" href=${here({ before: query.data.events.at(-1).id })}>Older</a>`}
+    <${Select} label="Kind of event" value=${kind ?? ""} options=${options}
+      onChange=${(kind) => go(here({ kind: kind || null, before: null }))} />`;
+  const foot =
+    query.data && `Recorded since ${format.clock(query.data.since_ms)}. Choose a time to mark it in the charts.`;
+  return html`
+    <${Card} title="Events" tools=${tools} foot=${foot}>
+      <${Loaded} query=${query}>
+        ${({ events }) => html`<${Events} events=${events} href=${(event) => here({ at: event.at_ms })} />`}
+      <//>
+    <//>`;
+}
+
+function Settings({ settings }) {
+  const differing = settings.filter(({ differs }) => differs);
+  const equal = settings.filter(({ differs }) => !differs);
+  const each = ({ member, value }) => html`<div><span class="muted">${member}</span> <code>${value}</code></div>`;
+  const name = ({ name, differs }) =>
+    html`<div class="row"><code>${name}</code>${differs && html`<${Status} tone="warning">Differs<//>`}</div>`;
+  const columns = [
+    { title: "Setting", look: "half", cell: name },
+    {
+      title: "Value",
+      cell: ({ differs, values }) => (differs ? values.map(each) : html`<code>${values[0]?.value}</code>`),
+    },
+  ];
+  return html`
+    <${Card} title="Settings">
+      ${differing.length > 0 && html`<${Table} columns=${columns} rows=${differing} />`}
+      <${Fold} summary="${format.plural(equal.length, "setting")} without differences">
+        <${Table} columns=${columns} rows=${equal} />
+      <//>
+    <//>`;
+}
+
+function Member({ member }) {
+  if (!member) return html`<${Heading} title="No such member" text="It may have been removed from the cluster." />`;
+  const urls = (list) => list.map((url) => html`<div><code>${url}</code></div>`);
+  const address = !member.is_self && webLink(member.console_url);
+  const identity = {
+    State: html`<${MemberState} member=${member} />`,
+    Role: format.capital(member.role),
+    ID: html`<code>${member.id}</code>`,
+    "etcd version": member.version,
+    "Mainstay version": member.mainstay_version,
+    Started: member.started_ms && `${format.age(member.started_ms)} ago`,
+    "Client URLs": urls(member.client_urls),
+    "Peer URLs": urls(member.peer_urls),
+    "Certificate expires": member.certificate_expires_ms && format.date(member.certificate_expires_ms),
+  };
+  const figures = {
+    "Entries behind the leader": format.count(member.behind),
+    "Round trip": format.latency(member.round_trip_ms),
+    "WAL sync, p99": format.latency(member.wal_sync_p99_ms),
+    "Data file commit, p99": format.latency(member.commit_p99_ms),
+    "Space in use": format.bytes(member.used_bytes),
+    "Data file": format.bytes(member.file_bytes),
+    Quota: format.bytes(member.quota_bytes),
+    Memory: format.bytes(member.memory_bytes),
+  };
+  return html`
+    <${Heading} title=${member.name || member.id}>${address && html`<a class="button" href=${address}>Open its console</a>`}<//>
+    <div class="halves">
+      <${Card} title="Member"><${Facts} facts=${identity} /><//>
+      <${Card} title="Figures" hint=${reportNote(member)}><${Facts} facts=${figures} /><//>
+    </div>
+    <${Latency} members=${[member]} />`;
+}

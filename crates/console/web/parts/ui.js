@@ -1,0 +1,212 @@
+/** @file The small components that all pages use. */
+import { copy } from "../lib/export.js";
+import * as format from "../lib/format.js";
+import { html, useLayoutEffect, useRef, useState } from "../lib/html.js";
+import { here } from "../lib/route.js";
+import { app, refresh, update } from "../lib/state.js";
+import { Icon } from "./icon.js";
+
+/** The heading of a page. The children are its controls. */
+export const Heading = ({ title, text, children }) => html`
+  <div class="heading">
+    <div><h1>${title}</h1>${text && html`<p class="muted">${text}</p>`}</div>
+    ${children && html`<div class="row">${children}</div>`}
+  </div>`;
+
+/** A panel. `hint` stands next to the title, `tools` opposite it, and `foot` below the children. */
+export const Card = ({ title, hint, tools, foot, children }) => html`
+  <section class="card">
+    ${
+      title &&
+      html`
+      <header>
+        <h2>${title}</h2>
+        ${hint && html`<span class="muted">${hint}</span>`}
+        ${tools && html`<div class="row end">${tools}</div>`}
+      </header>`
+    }
+    ${children}
+    ${foot && html`<footer>${foot}</footer>`}
+  </section>`;
+
+const TONES = { ok: "Good", warning: "Warning", critical: "Critical", error: "Critical", note: "Note" };
+
+/** The shape and the colour of a state, for places where no word names it. */
+export const Mark = ({ tone }) => html`<span class="mark ${tone}" role="img" aria-label=${TONES[tone] ?? "Note"} />`;
+
+/** A state with its shape, colour and word. */
+export const Status = ({ tone, children }) =>
+  html`<span class="status"><span class="mark ${tone}" />${children}</span>`;
+
+/** A sentence on a tinted ground. */
+export const Notice = ({ tone = "note", children }) => html`
+  <div class="notice ${tone}"><${Mark} tone=${tone} /><div>${children}</div></div>`;
+
+/** Says why there is nothing to show. The children say what to do next. */
+export const Empty = ({ icon, title, children }) => html`
+  <div class="empty">${icon && html`<${Icon} name=${icon} />`}<strong>${title}</strong>${children}</div>`;
+
+/** A link, or plain text if there is no address. */
+export const Link = ({ href, children, ...rest }) =>
+  html`<${href ? "a" : "span"} href=${href} ...${rest}>${children}<//>`;
+
+/** A button that shows only an icon. */
+export const IconButton = ({ icon, label, ...rest }) => html`
+  <button type="button" class="quiet square" aria-label=${label} title=${label} ...${rest}><${Icon} name=${icon} /></button>`;
+
+/** A command for a terminal. */
+export const Command = ({ text }) => html`
+  <div class="command">
+    <code>${text}</code>
+    <${IconButton} icon="copy" label="Copy the command" onClick=${() => copy(text)} />
+  </div>`;
+
+/** A moment in Unix milliseconds, as local time or with `ago` as an age. Its tooltip has the time in UTC. */
+export function Time({ ms, ago }) {
+  const exact = ms != null && new Date(ms).toJSON();
+  if (!exact) return format.UNKNOWN;
+  return html`<time datetime=${exact} title=${exact}>${ago ? `${format.age(ms)} ago` : format.clock(ms)}</time>`;
+}
+
+/** Names with their values. Entries without a value are left out. */
+export const Facts = ({ facts }) => html`
+  <dl class="facts">
+    ${Object.entries(facts).map(([name, value]) => (value ? html`<div><dt>${name}</dt><dd>${value}</dd></div>` : null))}
+  </dl>`;
+
+/** Links that set the parameter `name` of the address, and the parameters in `reset`. `look` may be `tabs`. */
+export const Choices = ({ label, name, value, options, reset, look = "segments" }) => html`
+  <nav class=${look} aria-label=${label}>
+    ${Object.entries(options).map(
+      ([option, text]) => html`
+      <a href=${here({ ...reset, [name]: option })} aria-current=${option === value}>${text}</a>`,
+    )}
+  </nav>`;
+
+/** A labelled menu. `options` is a list of pairs of a value and its text. */
+export const Select = ({ label, value, options, onChange }) => html`
+  <span class="select">
+    <select aria-label=${label} value=${value} onChange=${(event) => onChange(event.target.value)}>
+      ${options.map(([option, text]) => html`<option value=${option}>${text}</option>`)}
+    </select>
+    <${Icon} name="down" />
+  </span>`;
+
+/** A field of a `Form`. It starts with `value`, and follows it when it changes. */
+export function Field({ label, value = "", ...rest }) {
+  const input = useRef();
+  useLayoutEffect(() => void (input.current.value = value), [value]);
+  return html`<input ref=${input} aria-label=${label} placeholder=${label} autocomplete="off" autocapitalize="off"
+    spellcheck=${false} ...${rest} />`;
+}
+
+/** A form that passes its fields to `onSubmit` as an object. */
+export function Form({ onSubmit, children, ...rest }) {
+  function submit(event) {
+    event.preventDefault();
+    onSubmit(Object.fromEntries(new FormData(event.target)));
+  }
+  return html`<form method="post" onSubmit=${submit} ...${rest}>${children}</form>`;
+}
+
+/** Content that is drawn only while it is unfolded. */
+export function Fold({ summary, children }) {
+  const [isOpen, setOpen] = useState(false);
+  return html`
+    <details onToggle=${(event) => setOpen(event.target.open)}>
+      <summary><${Icon} name="right" />${summary}</summary>
+      ${isOpen && children}
+    </details>`;
+}
+
+/** A modal dialog. With `guarded`, the first Escape does not close it. */
+export function Dialog({ title, look, guarded, onClose, children }) {
+  const dialog = useRef();
+  useLayoutEffect(() => {
+    const opener = document.activeElement;
+    dialog.current.showModal();
+    return () => queueMicrotask(() => document.activeElement === document.body && opener.focus());
+  }, []);
+  return html`
+    <dialog ref=${dialog} class=${look} aria-label=${title} onClose=${onClose}
+      onCancel=${(event) => guarded && event.preventDefault()}>
+      <div class="title"><h2>${title}</h2><${IconButton} icon="close" label="Close" onClick=${onClose} /></div>
+      ${children}
+    </dialog>`;
+}
+
+/** Stops and resumes live data. */
+export const PauseButton = () => html`
+  <button type="button" onClick=${() => update({ paused: !app.paused })}>
+    <${Icon} name=${app.paused ? "play" : "pause"} />${app.paused ? "Resume" : "Pause"}
+  </button>`;
+
+/** A failed call: the sentence, and the exact message of the server. */
+export const Problem = ({ error, children }) => html`
+  <div class="problem" role="alert">
+    <${Notice} tone="warning"><p>${error.message}</p>${error.detail && html`<code>${error.detail}</code>`}${children}<//>
+  </div>`;
+
+/**
+ * Shows the state of a query. After an error, the last good data stay visible, grey and dated.
+ * @param {{query: import("../lib/api.js").Query, children: (data: any) => any}} props
+ */
+export function Loaded({ query: { data, error, at }, children }) {
+  if (error?.kind === "denied") return html`<${Empty} icon="lock" title="Not permitted"><p>${error.message}</p><//>`;
+  if (!data && !error) return html`<div class="loading"><i /><i /><i /><p>Waiting for the member to answer…</p></div>`;
+  return html`
+    ${
+      error &&
+      html`
+      <${Problem} error=${error}>
+        ${data && html`<p>The data below are from <${Time} ms=${at} />.</p>`}
+        <button type="button" onClick=${refresh}>Try again</button>
+      <//>`
+    }
+    ${data && html`<div class="stack ${error ? "stale" : ""}">${children(data)}</div>`}`;
+}
+
+/**
+ * @typedef {object} Column
+ * @property {string} title
+ * @property {(row: any) => any} cell
+ * @property {string} [look] Classes: `number` aligns right, `tight` is as narrow as its text, `wide` has a line of its
+ *   own on a phone, and `minor` is hidden there.
+ * @property {string} [sort] The value of the parameter `sort` that orders by this column, largest first.
+ */
+
+/**
+ * A table. With more than two columns it becomes a list on small screens. `id` identifies a row, so that the focus
+ * stays on it when live data change the order. `empty` replaces a table without rows.
+ * @param {{columns: (Column | false)[], rows: any[], id?: (row: any) => any, sort?: string, empty?: any}} props
+ */
+export function Table({ columns, rows, id, sort, empty }) {
+  if (!rows.length) return empty;
+  const shown = columns.filter(Boolean);
+  const head = (column) => {
+    const isSorted = column.sort && column.sort === sort;
+    return html`
+      <th scope="col" class=${column.look} aria-sort=${isSorted ? "descending" : null}>
+        <${Link} href=${column.sort && here({ sort: column.sort })}>${isSorted && html`<${Icon} name="down" />`}${column.title}<//>
+      </th>`;
+  };
+  const cells = (row) =>
+    shown.map(({ look, title, cell }) => html`<td class=${look} data-title=${title}>${cell(row)}</td>`);
+  return html`
+    <table class=${shown.length > 2 ? "folding" : null}>
+      <thead><tr>${shown.map(head)}</tr></thead>
+      <tbody>${rows.map((row) => html`<tr key=${id?.(row)}>${cells(row)}</tr>`)}</tbody>
+    </table>`;
+}
+
+/** A column that shows one field of each row as a number. */
+export const numeric = (title, field, show, more) => ({
+  title,
+  look: "number",
+  cell: (row) => show(row[field]),
+  ...more,
+});
+
+/** The button that loads the next rows of `usePages`, if there are any. */
+export const More = ({ pages, text = "Show more" }) =>
+  pages.data.cursor && html`<button class="end" aria-disabled=${!pages.more} onClick=${pages.more}>${text}</button>`;

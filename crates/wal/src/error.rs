@@ -26,6 +26,12 @@ pub enum Error {
         /// The error of that sync.
         reason: String,
     },
+    /// The directory has [`crate::EXCHANGE_MARKER`].
+    #[error("{}: 'mainstay recover' has not finished; run it again", .0.display())]
+    Exchanging(PathBuf),
+    /// The directory has [`crate::JOIN_MARKER`].
+    #[error("{}: 'mainstay recover --join' has moved the data away; start the member with --join or ETCD_JOIN", .0.display())]
+    MustJoin(PathBuf),
     /// `create` found an existing WAL.
     #[error("{}: a WAL exists already; remove the directory to create a new one", dir.display())]
     Exists {

@@ -5,7 +5,7 @@ use std::path::Path;
 use bytes::Bytes;
 use disk::Disk;
 
-use crate::open::Replay;
+use crate::open::{Recovered, Replay};
 use crate::scan::{Records, Tail};
 use crate::wire;
 use crate::{Error, HardState, Record, SnapshotRecord};
@@ -66,6 +66,16 @@ pub fn snapshot_record_before(
         }
     }
     Ok(Some(from.clone()))
+}
+
+/// The entries and the hard state that [`crate::Wal::open`] would return. Takes no lock and changes nothing.
+pub fn read(disk: &dyn Disk, dir: &Path, from: &SnapshotRecord) -> Result<Recovered, Error> {
+    let mut records = Records::open_from(disk, dir, from.index)?;
+    let mut replay = Replay::new(from);
+    while let Some(located) = records.next()? {
+        replay.apply(&located)?;
+    }
+    Ok(replay.recovered)
 }
 
 /// The content of a WAL, as [`check`] reports it.

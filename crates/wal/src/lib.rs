@@ -58,12 +58,12 @@ mod wire;
 
 pub use committed::CommittedReader;
 pub use error::Error;
-pub use inspect::{Summary, check, snapshot_record_before, valid_snapshot_records};
+pub use inspect::{Summary, check, read, snapshot_record_before, valid_snapshot_records};
 pub use open::Recovered;
 pub use purge::{purge, segments_since};
 pub use record::{ConfState, Entry, EntryKind, HardState, Record, SnapshotRecord};
 pub use scan::{Located, Records, Tail};
-pub use segment_name::exists;
+pub use segment_name::{EXCHANGE_MARKER, JOIN_MARKER, exists};
 pub use spare::{Spare, SpareJob};
 pub use wal::{Saved, Wal};
 

@@ -226,7 +226,7 @@ pub(crate) struct Replay {
     from: (u64, u64),
     /// The term of the entry at that index, if the WAL has one.
     term_at_from: Option<u64>,
-    recovered: Recovered,
+    pub(crate) recovered: Recovered,
     metadata: Bytes,
     /// The last segment that has a metadata record.
     metadata_in: Option<Arc<Path>>,

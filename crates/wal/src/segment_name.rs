@@ -8,6 +8,13 @@ use disk::Disk;
 use crate::Error;
 use crate::error::At;
 
+/// A directory in the WAL directory that keeps a member from starting while `recover` exchanges its files. etcd takes it
+/// for the newest segment, so it neither creates a WAL nor can read one.
+pub const EXCHANGE_MARKER: &str = "ffffffffffffffff-0000000000000000.wal";
+
+/// Like [`EXCHANGE_MARKER`], for a member whose data `recover --join` has moved away. A server with `--join` removes it.
+pub const JOIN_MARKER: &str = "fffffffffffffffe-0000000000000000.wal";
+
 /// The name of a segment: `<sequence>-<index>.wal`, 16 hexadecimal digits each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentName {
@@ -49,6 +56,13 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, Error> {
 /// The segments in a directory, in order. Other files are ignored.
 pub(crate) fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, Error> {
     let entries = disk.list(dir).at("list", dir)?;
+    let has = |marker: &str| entries.iter().any(|entry| entry.is_dir && entry.name == marker);
+    if has(EXCHANGE_MARKER) {
+        return Err(Error::Exchanging(dir.to_path_buf()));
+    }
+    if has(JOIN_MARKER) {
+        return Err(Error::MustJoin(dir.to_path_buf()));
+    }
     let mut names: Vec<SegmentName> = entries
         .iter()
         .filter(|entry| !entry.is_dir)

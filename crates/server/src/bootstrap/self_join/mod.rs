@@ -49,6 +49,10 @@ impl SelfJoin<'_> {
             // The member refuses this flag without a WAL.
             return Ok(());
         }
+        let marker = config.wal_dir().join(wal::JOIN_MARKER);
+        self.disk
+            .remove_dir_all(&marker)
+            .map_err(|error| StartError::Settings(format!("cannot remove {}: {error}", marker.display())))?;
         // Damage is reported later, when the member is opened.
         if !wal::exists(&**self.disk, &config.wal_dir()).unwrap_or(true) {
             return self.join(config);

@@ -25,6 +25,32 @@ impl Join {
         !self.endpoints.is_empty()
     }
 
+    /// The TLS settings for client URLs of other members. The arguments are those of this member's listeners.
+    pub fn tls(&self, client_tls: &tls::Info, peer_tls: &tls::Info) -> tls::Info {
+        let (cert, key) = match self.cert.as_str() {
+            "" => peer_tls.client_files(),
+            cert => (cert, self.key.as_str()),
+        };
+        let authorities = [
+            &self.cacert,
+            &client_tls.trusted_ca_file,
+            &peer_tls.trusted_ca_file,
+        ];
+        tls::Info {
+            cert_file: cert.to_owned(),
+            key_file: key.to_owned(),
+            trusted_ca_file: authorities
+                .into_iter()
+                .find(|file| !file.is_empty())
+                .cloned()
+                .unwrap_or_default(),
+            cipher_suites: peer_tls.cipher_suites.clone(),
+            min_version: peer_tls.min_version,
+            max_version: peer_tls.max_version,
+            ..tls::Info::default()
+        }
+    }
+
     /// Refuses flags that lack their counterpart.
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
         let text = if !self.replaces.is_empty() && !self.is_asked_for() {

@@ -41,7 +41,10 @@ impl Session {
                 timeout: Duration::ZERO,
                 without_calls: false,
             },
-            security: security(config),
+            security: Security {
+                info: config.join.tls(&config.client_tls, &config.peer_tls),
+                insecure_transport: true,
+            },
             identity: identity(&config.join)?,
             receive_bytes_max: RESPONSE_BYTES_MAX,
         };
@@ -94,35 +97,6 @@ pub fn explain(error: &Error) -> String {
             "{text}; name a user with the root role by --join-user and --join-password-file, or by --join-cert and --join-key"
         ),
         _ => error.to_string(),
-    }
-}
-
-fn security(config: &Config) -> Security {
-    let join = &config.join;
-    let (cert, key) = match join.cert.as_str() {
-        "" => config.peer_tls.client_files(),
-        cert => (cert, join.key.as_str()),
-    };
-    let authorities = [
-        &join.cacert,
-        &config.client_tls.trusted_ca_file,
-        &config.peer_tls.trusted_ca_file,
-    ];
-    Security {
-        info: tls::Info {
-            cert_file: cert.to_owned(),
-            key_file: key.to_owned(),
-            trusted_ca_file: authorities
-                .into_iter()
-                .find(|file| !file.is_empty())
-                .cloned()
-                .unwrap_or_default(),
-            cipher_suites: config.peer_tls.cipher_suites.clone(),
-            min_version: config.peer_tls.min_version,
-            max_version: config.peer_tls.max_version,
-            ..tls::Info::default()
-        },
-        insecure_transport: true,
     }
 }
 

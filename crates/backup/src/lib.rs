@@ -34,6 +34,7 @@ mod restore;
 mod retention;
 mod schedule;
 mod snapshot;
+mod successor;
 mod target;
 #[cfg(test)]
 mod tests;
@@ -56,4 +57,5 @@ pub use restore::{Restored, Restorer};
 pub use retention::{Policy, Reason};
 pub use schedule::{Schedule, parse_seconds};
 pub use snapshot::{KeyRange, Snapshot};
+pub use successor::Successor;
 pub use target::{Listing, Target};

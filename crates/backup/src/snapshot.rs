@@ -109,6 +109,11 @@ impl Snapshot {
         file.sync_all()
     }
 
+    /// The buckets of the data file.
+    pub fn rows(&self) -> bbolt::Snapshot {
+        self.db.snapshot()
+    }
+
     /// The bytes from the start, as `etcdctl snapshot save` writes them.
     pub fn reader(&self) -> io::Result<&File> {
         (&self.file).rewind()?;

@@ -1,0 +1,71 @@
+//! The records of recoveries, in `<cluster ID>/successors/` of a target. Each recovery writes a file of its own, and then
+//! lists the folder. So at least one of two concurrent recoveries notices the other.
+
+use std::io::Read;
+
+use serde::{Deserialize, Serialize};
+
+use crate::archive::Archive;
+use crate::error::Error;
+
+const RECORD_BYTES_MAX: u64 = 16 << 10;
+
+/// A cluster that `recover` has made from another one.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Successor {
+    /// The ID of the new cluster. It is the name of the file.
+    #[serde(skip)]
+    pub cluster_id: u64,
+    /// The peer URLs of its first member.
+    pub peer_urls: Vec<String>,
+    /// Its first revision.
+    pub revision: i64,
+}
+
+impl Archive {
+    /// The successors of this cluster. A record with invalid content counts, and has only its cluster ID.
+    pub fn successors(&self) -> Result<Vec<Successor>, Error> {
+        let (location, folder) = (&self.location, format!("{:016x}/successors/", self.cluster_id));
+        let listing = location
+            .target
+            .list(&folder)
+            .map_err(location.failed("list", &folder))?;
+        let id = |(name, _): &(String, u64)| u64::from_str_radix(name.strip_suffix(".json")?, 16).ok();
+        let read = |cluster_id| {
+            let path = self.successor_path(cluster_id);
+            let file = location
+                .target
+                .read(&path)
+                .map_err(location.failed("read", &path))?;
+            let content = serde_json::from_reader(file.take(RECORD_BYTES_MAX)).unwrap_or_default();
+            Ok(Successor {
+                cluster_id,
+                ..content
+            })
+        };
+        listing.files.iter().filter_map(id).map(read).collect()
+    }
+
+    /// Records a successor.
+    pub fn add_successor(&self, successor: &Successor) -> Result<(), Error> {
+        let path = self.successor_path(successor.cluster_id);
+        let text = serde_json::json!(successor).to_string();
+        self.location
+            .target
+            .write(&path, &mut text.as_bytes())
+            .map_err(self.location.failed("write", &path))
+    }
+
+    /// Deletes the record of a recovery that was given up.
+    pub fn remove_successor(&self, cluster_id: u64) -> Result<(), Error> {
+        let path = self.successor_path(cluster_id);
+        self.location
+            .target
+            .delete(&path)
+            .map_err(self.location.failed("delete", &path))
+    }
+
+    fn successor_path(&self, cluster_id: u64) -> String {
+        format!("{:016x}/successors/{cluster_id:016x}.json", self.cluster_id)
+    }
+}

@@ -48,7 +48,8 @@ impl Member {
         }
     }
 
-    pub(crate) fn from_row(row: schema::Member) -> Member {
+    /// The member in a row of the data file.
+    pub fn from_row(row: schema::Member) -> Member {
         Member {
             id: row.id,
             peer_urls: row.peer_urls.unwrap_or_default(),

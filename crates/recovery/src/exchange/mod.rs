@@ -1,0 +1,201 @@
+//! Exchanges the files of a member for new ones. Never deletes old data, and never renames the data directory, which may
+//! be a mount point.
+//!
+//! No single rename replaces both the data file and a WAL on another disk. A member that starts between two renames would
+//! mix old and new files, or begin an empty cluster. So the exchange has three steps:
+//!
+//! 1. The caller writes the new files to the staging directories. A member still starts with the old files.
+//! 2. [`Directories::commit`] renames [`wal::EXCHANGE_MARKER`] into the WAL directory. No member starts from now on.
+//! 3. [`Directories::finish`] moves the files, and then removes the marker. It can be repeated after an interruption.
+
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use disk::{Disk, Lock, Open};
+use wal::EXCHANGE_MARKER;
+
+use crate::error::Error;
+
+const STAGING: &str = "recovery.tmp";
+
+/// The directories of a member. Only one process at a time may change them.
+pub struct Directories {
+    /// The file system.
+    pub disk: Arc<dyn Disk>,
+    /// `--data-dir`.
+    pub data: PathBuf,
+    /// `--wal-dir`.
+    pub wal: Option<PathBuf>,
+}
+
+impl Directories {
+    /// The directory of the WAL.
+    pub fn wal_dir(&self) -> PathBuf {
+        self.wal.clone().unwrap_or_else(|| self.data.join("member/wal"))
+    }
+
+    /// The data file.
+    pub fn data_file(&self) -> PathBuf {
+        self.data.join("member/snap/db")
+    }
+
+    /// The directory for the new data file and snapshot file.
+    pub fn staged_snap_dir(&self) -> PathBuf {
+        self.data.join(STAGING).join("snap")
+    }
+
+    /// The directory for the new WAL. The caller creates it.
+    pub fn staged_wal_dir(&self) -> PathBuf {
+        self.wal_staging().join("wal")
+    }
+
+    /// Creates the staging directories and the missing directories of the member. Removes the files of an earlier attempt.
+    pub fn prepare(&self) -> Result<(), Error> {
+        self.discard()?;
+        let all = [
+            self.staged_snap_dir(),
+            self.wal_staging(),
+            self.data.join("member"),
+            self.wal_dir(),
+        ];
+        all.iter().try_for_each(|dir| self.create(dir))
+    }
+
+    /// Stages a member without data that starts only with `--join`.
+    pub fn stage_join(&self) -> Result<(), Error> {
+        self.create(&self.staged_wal_dir().join(wal::JOIN_MARKER))
+    }
+
+    /// Removes the staging directories, unless the exchange is committed.
+    pub fn discard(&self) -> Result<(), Error> {
+        if self.is_committed()? {
+            return Ok(());
+        }
+        for dir in [self.data.join(STAGING), self.wal_staging()] {
+            self.disk.remove_dir_all(&dir).map_err(Error::at(&dir))?;
+        }
+        Ok(())
+    }
+
+    /// Whether an exchange has begun and is not finished.
+    pub fn is_committed(&self) -> Result<bool, Error> {
+        self.exists(&self.wal_dir().join(EXCHANGE_MARKER))
+    }
+
+    /// Begins the exchange. The staged files must be durable. The old files will be in a directory with the name `old`.
+    ///
+    /// # Errors
+    /// Also if the WAL directory is a mount point. Nothing has changed in that case.
+    pub fn commit(&self, old: &str) -> Result<(), Error> {
+        let marker = self.wal_staging().join(EXCHANGE_MARKER);
+        // The only entry of the marker has the name for the old files.
+        self.create(&marker.join(self.unused_name(&self.data, old)?))?;
+        self.rename(&marker, &self.wal_dir().join(EXCHANGE_MARKER))
+    }
+
+    /// Finishes a committed exchange, and returns the directories with the old files. The first one is a data directory.
+    ///
+    /// # Errors
+    /// The exchange stays committed after an error, and this function can be called again.
+    pub fn finish(&self) -> Result<Vec<PathBuf>, Error> {
+        let (wal_dir, snap_dir) = (self.wal_dir(), self.data.join("member/snap"));
+        let marker = wal_dir.join(EXCHANGE_MARKER);
+        let name = self.names(&marker)?.pop();
+        let is_staged = self.exists(&self.data.join(STAGING))? && self.exists(&self.staged_wal_dir())?;
+        let Some(name) = name.filter(|_| is_staged) else {
+            return Err(Error::Damaged(format!(
+                "the files of an interrupted recovery were deleted; move the old files back from the directories named \
+                 before-*, remove {}, and run the command again",
+                marker.display()
+            )));
+        };
+        let old = self.data.join(&name);
+        let (old_member, old_wal) = (old.join("member"), self.next_to_wal(&name));
+        if self.exists(&self.staged_snap_dir())? {
+            self.check_unused(&self.data_file())?;
+            self.move_content(&wal_dir, old_wal.as_ref().unwrap_or(&old_member.join("wal")))?;
+            // Each refused start of a member creates this directory again.
+            if self.exists(&snap_dir)? {
+                self.create(&old_member)?;
+                self.rename(
+                    &snap_dir,
+                    &old_member.join(self.unused_name(&old_member, "snap")?),
+                )?;
+            }
+            self.rename(&self.staged_snap_dir(), &snap_dir)?;
+        }
+        self.move_content(&self.staged_wal_dir(), &wal_dir)?;
+        // A member that has just opened the old data file must not find the new WAL.
+        self.check_unused(&old_member.join("snap/db"))?;
+        // A killed process may not have synced its last rename.
+        for dir in [&self.data.join("member"), &wal_dir] {
+            self.disk.sync_dir(dir).map_err(Error::at(dir))?;
+        }
+        self.rename(&marker, &self.wal_staging().join(EXCHANGE_MARKER))?;
+        self.discard()?;
+        let all = [old].into_iter().chain(old_wal);
+        Ok(all.filter(|dir| self.exists(dir).unwrap_or(true)).collect())
+    }
+
+    /// A sibling of `--wal-dir`. etcd deletes the content of that directory when it creates a WAL.
+    fn next_to_wal(&self, suffix: &str) -> Option<PathBuf> {
+        let wal = self.wal.as_ref()?;
+        Some(wal.with_file_name(format!("{}.{suffix}", wal.file_name()?.display())))
+    }
+
+    fn wal_staging(&self) -> PathBuf {
+        self.next_to_wal(STAGING)
+            .unwrap_or_else(|| self.data.join(STAGING))
+    }
+
+    fn check_unused(&self, data_file: &Path) -> Result<(), Error> {
+        let lock = || self.disk.open(data_file, Open::Write)?.try_lock(Lock::Exclusive);
+        match !self.exists(data_file)? || lock().map_err(Error::at(data_file))? {
+            true => Ok(()),
+            false => Err(Error::InUse(data_file.to_owned())),
+        }
+    }
+
+    /// Moves all entries of a directory except for the marker.
+    fn move_content(&self, from: &Path, to: &Path) -> Result<(), Error> {
+        for name in self.names(from)?.iter().filter(|name| *name != EXCHANGE_MARKER) {
+            self.create(to)?;
+            self.rename(&from.join(name), &to.join(name))?;
+        }
+        Ok(())
+    }
+
+    fn unused_name(&self, dir: &Path, wanted: &str) -> Result<String, Error> {
+        let used = self.names(dir)?;
+        let numbered = (2..).map(|number| format!("{wanted}.{number}"));
+        let free = [wanted.to_owned()]
+            .into_iter()
+            .chain(numbered)
+            .find(|name| !used.contains(name));
+        Ok(free.expect("a directory has a finite number of entries"))
+    }
+
+    fn names(&self, dir: &Path) -> Result<Vec<String>, Error> {
+        let entries = self.disk.list(dir).map_err(Error::at(dir))?;
+        Ok(entries.into_iter().map(|entry| entry.name).collect())
+    }
+
+    pub(crate) fn exists(&self, path: &Path) -> Result<bool, Error> {
+        Ok(self.disk.metadata(path).map_err(Error::at(path))?.is_some())
+    }
+
+    fn create(&self, dir: &Path) -> Result<(), Error> {
+        disk::create_dir_synced(&*self.disk, dir).map_err(Error::at(dir))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> Result<(), Error> {
+        self.disk
+            .rename(from, to)
+            .and_then(|()| disk::sync_parent(&*self.disk, to))
+            .and_then(|()| disk::sync_parent(&*self.disk, from))
+            .map_err(Error::at(to))
+    }
+}

@@ -28,6 +28,8 @@ pub struct Page {
     status_line: String,
     /// The `Date` header: the time of the server, rounded down to a second.
     pub date: Option<SystemTime>,
+    /// The cluster ID, which some pages of a peer URL have in a header.
+    pub cluster_id: Option<u64>,
     /// The body.
     pub body: String,
     /// The name and the value in the `Set-Cookie` header.
@@ -100,6 +102,7 @@ where
         cookie: header("set-cookie")
             .and_then(|cookie| cookie.split(';').next())
             .map(str::to_owned),
+        cluster_id: header("x-etcd-cluster-id").and_then(|id| u64::from_str_radix(id, 16).ok()),
         body: String::from_utf8_lossy(&body).into_owned(),
     })
 }

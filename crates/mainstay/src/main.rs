@@ -19,9 +19,10 @@ const EXAMPLES: &str = "  mainstay                          Serve localhost:2379
 Under the names etcd, etcdctl and etcdutl, as links, the program is the tool of that name.";
 
 /// The commands of `ctl` that also work without that word, with their descriptions.
-const SHORTCUTS: [(&str, &str); 3] = [
+const SHORTCUTS: [(&str, &str); 4] = [
     ("doctor", "Finds problems of a cluster, and says what to do"),
     ("backup", "Makes, checks and reads backups"),
+    ("recover", "Makes a new cluster after the loss of the quorum"),
     ("member", "Lists, adds and replaces members"),
 ];
 

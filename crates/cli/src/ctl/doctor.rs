@@ -3,7 +3,7 @@
 mod bundle;
 mod collect;
 mod pages;
-mod preflight;
+pub(super) mod preflight;
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -109,6 +109,13 @@ The variables have quotes around their values: \"PUT\" or \"DELETE\".",
   etcdctl doctor --preflight -- --config-file=/etc/etcd/etcd.yaml",
     ),
     (
+        "recover",
+        "  etcdctl recover --plan -- --config-file=/etc/etcd/etcd.yaml
+  etcdctl recover --gone=m2,m3 --confirm=4f1c2a9be07d3311
+  etcdctl recover --before=4021190 --identity=backup.key
+  etcdctl recover --join=https://10.0.0.1:2379",
+    ),
+    (
         "backup now",
         "  etcdctl backup now --backup-target=file:///var/backups/etcd
   etcdctl backup now --backup-target=s3://bucket/prod --name=before-upgrade",

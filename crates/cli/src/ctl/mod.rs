@@ -16,6 +16,7 @@ mod mirror;
 mod password;
 mod print;
 mod queue;
+mod recover;
 mod replace;
 mod snapshot;
 mod top;
@@ -203,6 +204,7 @@ pub(crate) static TOOL: Tool = Tool {
         console::CONSOLE,
         doctor::DOCTOR,
         top::TOP,
+        recover::RECOVER,
         COMPLETION,
         OPTIONS,
         VERSION,
@@ -242,6 +244,7 @@ pub(crate) fn run(program: &str, args: &[String]) -> Result<(), Failure> {
     };
     let done = match context.parsed.command.path {
         ["backup", command] => backup::run(&context, &runtime, command),
+        ["recover"] => recover::run(&context, &runtime),
         _ => runtime.block_on(dispatch(&context)),
     };
     done.map_err(|failure| {

@@ -3,7 +3,7 @@
 pub(crate) mod check;
 mod data_file;
 mod migrate;
-mod restore;
+pub(crate) mod restore;
 
 use std::path::Path;
 use std::sync::Arc;

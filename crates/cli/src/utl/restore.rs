@@ -8,16 +8,13 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use api::raftpb::{ConfChange, ConfState};
-use bbolt::{Batch, Db, Options, Wait};
-use bytes::Bytes;
+use bbolt::{Batch, Db, Options};
 use disk::{Disk, RealDisk};
 use mvcc::schema;
-use prost::Message;
+use recovery::new_cluster;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use state::{Member, Membership};
-use wal::{Entry, EntryKind, HardState, SnapshotRecord, Wal};
 
 use super::failed;
 use crate::flags::{Command, Kind, Parsed, command, flag, switch, text_flag};
@@ -86,7 +83,6 @@ pub(super) const RESTORE: Command = command(
 const DIGEST_BYTES: u64 = 32;
 const SECTOR_BYTES: u64 = 512;
 const COPY_BYTES: usize = 1 << 20;
-const TERM: u64 = 1;
 const USE_ANOTHER: &str = "the file is damaged or incomplete; use another backup";
 
 pub(super) fn restore(parsed: &Parsed) -> Result<(), Failure> {
@@ -132,8 +128,7 @@ fn write_member(
     let db = Db::open(disk, &db_path, Options::default())
         .map_err(|error| failed(format!("{source} is not a snapshot, or it is damaged: {error}")))?;
     log::info("Trimming membership information from the backend...", &[]);
-    forget_members(&db)?;
-    let commit = plan.member_ids().len() as u64;
+    new_cluster::clear(&db, &[schema::MEMBERS, schema::MEMBERS_REMOVED]).map_err(failed)?;
     let mut batch = Batch::new();
     if bump > 0 {
         bump_revision(&db, &mut batch, bump)?;
@@ -149,19 +144,11 @@ fn write_member(
                 ("added-peer-is-learner", json!(false)),
             ],
         );
-        let key = Bytes::from(schema::member_id_text(member.id));
-        batch.put(schema::MEMBERS.as_bytes(), key, Bytes::from(member.to_json()));
     }
-    write_log(disk, plan, &snap_dir)?;
+    new_cluster::write_wal(disk, &plan.membership, plan.own_id, &plan.wal_dir, &snap_dir).map_err(failed)?;
     // These keys are written last. If the restore is interrupted, the directory has no consistent index and is not
     // mistaken for a complete one.
-    for (key, value) in [("consistent_index", commit), ("term", TERM)] {
-        batch.put(
-            schema::META.as_bytes(),
-            Bytes::from(key),
-            Bytes::copy_from_slice(&value.to_be_bytes()),
-        );
-    }
+    new_cluster::put_members(&mut batch, &plan.membership);
     db.commit(&batch).map_err(failed)?;
     Ok(())
 }
@@ -286,10 +273,6 @@ impl Plan {
     fn snap_dir(&self) -> PathBuf {
         self.data_dir.join("member").join("snap")
     }
-
-    fn member_ids(&self) -> Vec<u64> {
-        self.membership.members.keys().copied().collect()
-    }
 }
 
 /// Why a directory cannot take a member, and the next step; `None` if it is empty. A new ext4 file system has the
@@ -323,8 +306,13 @@ fn check_url(url: &str) -> Result<(), Failure> {
     }
 }
 
+/// Whether a file of this size ends with a digest. The size of a data file is a multiple of a sector.
+pub(crate) fn has_digest(bytes: u64) -> bool {
+    bytes % SECTOR_BYTES == DIGEST_BYTES
+}
+
 /// Copies the file and checks the digest at its end. The copy does not have the digest.
-fn copy_verified(source: &Path, target: &Path, skip_check: bool) -> Result<(), Failure> {
+pub(crate) fn copy_verified(source: &Path, target: &Path, skip_check: bool) -> Result<(), Failure> {
     let mut from = File::open(source)
         .map_err(|error| failed(format!("open {}: {}", source.display(), of_system(&error))))?;
     let of_source = |error| Failure::of_file(source, &error);
@@ -333,7 +321,7 @@ fn copy_verified(source: &Path, target: &Path, skip_check: bool) -> Result<(), F
     if size == 0 {
         return Err(failed(format!("{} is empty", source.display())));
     }
-    let has_digest = size % SECTOR_BYTES == DIGEST_BYTES;
+    let has_digest = has_digest(size);
     if !has_digest && !skip_check {
         let mut start = [0; 20];
         let is_data_file = from.read_exact(&mut start).is_ok() && bbolt::is_meta_page(&start);
@@ -365,7 +353,9 @@ fn copy_verified(source: &Path, target: &Path, skip_check: bool) -> Result<(), F
         let want = usize::try_from(left).unwrap_or(COPY_BYTES).min(COPY_BYTES);
         from.read_exact(&mut buffer[..want]).map_err(of_source)?;
         to.write_all(&buffer[..want]).map_err(of_target)?;
-        digest.update(&buffer[..want]);
+        if !skip_check {
+            digest.update(&buffer[..want]);
+        }
         left -= want as u64;
         progress.add(want as u64);
     }
@@ -388,46 +378,9 @@ fn go_bytes(bytes: &[u8]) -> String {
     format!("{bytes:?}").replace(',', "")
 }
 
-/// Deletes the members of the old cluster.
-fn forget_members(db: &Db) -> Result<(), Failure> {
-    let snapshot = db.snapshot();
-    let mut batch = Batch::new();
-    for bucket in [schema::MEMBERS, schema::MEMBERS_REMOVED] {
-        let bucket = bucket.as_bytes();
-        if !snapshot
-            .buckets(Wait::Block)
-            .map_err(failed)?
-            .iter()
-            .any(|name| name == bucket)
-        {
-            batch.create_bucket(bucket);
-            continue;
-        }
-        let mut cursor = snapshot.cursor(bucket, Wait::Block).map_err(failed)?;
-        let mut next = cursor.first().map_err(failed)?;
-        while let Some((key, _)) = next {
-            batch.delete(bucket, key);
-            next = cursor.next().map_err(failed)?;
-        }
-    }
-    db.commit(&batch).map_err(failed)?;
-    Ok(())
-}
-
-/// Raises the revision of the store, and marks all earlier revisions as compacted. Clients that saw revisions after the
-/// snapshot never see the same revision twice.
+/// Raises the revision of the store by `bump`, and marks all earlier revisions as compacted.
 fn bump_revision(db: &Db, batch: &mut Batch, bump: i64) -> Result<(), Failure> {
-    let key = schema::KEY.as_bytes();
-    let snapshot = db.snapshot();
-    let last = snapshot
-        .cursor(key, Wait::Block)
-        .map_err(failed)?
-        .last()
-        .map_err(failed)?;
-    let latest = match &last {
-        Some((row, _)) => mvcc::RevKey::decode(row).map_err(failed)?.rev.main,
-        None => 0,
-    };
+    let latest = new_cluster::revision_of(&db.snapshot()).map_err(failed)?;
     let room = mvcc::REVISION_MAX.saturating_sub(latest);
     if bump > room {
         return Err(Failure::bad_args(format!(
@@ -438,13 +391,7 @@ fn bump_revision(db: &Db, batch: &mut Batch, bump: i64) -> Result<(), Failure> {
         )));
     }
     let main = latest + bump;
-    let row = [&main.to_be_bytes()[..], b"_", &[0; 8]].concat();
-    batch.put(key, Bytes::from(row.clone()), Bytes::new());
-    batch.put(
-        schema::META.as_bytes(),
-        Bytes::from("scheduledCompactRev"),
-        Bytes::from(row),
-    );
+    new_cluster::raise_revision(batch, main);
     log::info(
         "bumping latest revision",
         &[
@@ -455,65 +402,6 @@ fn bump_revision(db: &Db, batch: &mut Batch, bump: i64) -> Result<(), Failure> {
     );
     log::info("marking revision compacted", &[("revision", json!(main))]);
     Ok(())
-}
-
-/// Writes the WAL of a new cluster: a committed entry for each member, and a snapshot record at the last one.
-fn write_log(disk: &Arc<dyn Disk>, plan: &Plan, snap_dir: &Path) -> Result<(), Failure> {
-    let metadata = api::etcdserverpb::Metadata {
-        node_id: Some(plan.own_id),
-        cluster_id: Some(plan.cluster_id),
-    };
-    let mut log = Wal::create(disk, &plan.wal_dir, &metadata.encode_to_vec()).map_err(failed)?;
-    let entries: Vec<Entry> = plan
-        .membership
-        .members
-        .values()
-        .zip(1..)
-        .map(|(member, index)| {
-            let change = ConfChange {
-                id: None,
-                r#type: Some(api::raftpb::ConfChangeType::ConfChangeAddNode.into()),
-                node_id: Some(member.id),
-                context: Some(member.to_json().into()),
-            };
-            Entry {
-                kind: EntryKind::ConfChange,
-                term: TERM,
-                index,
-                data: change.encode_to_vec().into(),
-            }
-        })
-        .collect();
-    let commit = entries.len() as u64;
-    let vote = plan.member_ids().first().copied().unwrap_or(0);
-    log.save(
-        Some(&HardState {
-            term: TERM,
-            vote,
-            commit,
-        }),
-        &entries,
-    )
-    .map_err(failed)?;
-    let conf_state = ConfState {
-        voters: plan.member_ids(),
-        auto_leave: Some(false),
-        ..ConfState::default()
-    };
-    let snapshot = wal::snapfile::Snapshot {
-        index: commit,
-        term: TERM,
-        conf_state: conf_state.clone(),
-        data: state::v2store::document(&plan.membership).into(),
-    };
-    wal::snapfile::write(disk.as_ref(), snap_dir, &snapshot).map_err(failed)?;
-    log.save_snapshot_record(&SnapshotRecord {
-        index: commit,
-        term: TERM,
-        conf_state: Some(conf_state),
-    })
-    .map_err(failed)?;
-    log.close().map_err(failed)
 }
 
 #[cfg(test)]

@@ -31,12 +31,13 @@ const EXIT_UNVERIFIED: u8 = 4;
 /// A larger difference between the clocks of two machines causes a warning.
 const CLOCK_SECONDS_MAX: i64 = 300;
 
-const TARGET: Flag = text_flag(
+pub(super) const TARGET: Flag = text_flag(
     "backup-target",
     "URL of the directory or bucket (default: ETCD_BACKUP_TARGET)",
 );
-const CLUSTER_ID: Flag = text_flag("cluster-id", "the cluster, if the target has backups of several");
-const IDENTITY: Flag = text_flag("identity", "file with the private key of encrypted backups");
+pub(super) const CLUSTER_ID: Flag =
+    text_flag("cluster-id", "the cluster, if the target has backups of several");
+pub(super) const IDENTITY: Flag = text_flag("identity", "file with the private key of encrypted backups");
 const WORK_DIR: Flag = text_flag(
     "backup-work-dir",
     "directory for a temporary copy of the data (default: ETCD_BACKUP_WORK_DIR, or TMPDIR)",
@@ -83,34 +84,7 @@ struct Backups<'a> {
 impl Backups<'_> {
     fn open(context: &Context) -> Result<Backups<'_>, Failure> {
         let location = location(context)?;
-        let all = location.clusters()?;
-        let cluster_id = match (context.parsed.text(CLUSTER_ID.name), all.as_slice()) {
-            (_, []) => {
-                let text = format!("{} has no backups", location.url);
-                return Err(failed(text).with_tip("check the URL, or make one with 'backup now'"));
-            }
-            ("", [only]) => Some(*only),
-            (given, _) => u64::from_str_radix(given, 16).ok().filter(|id| all.contains(id)),
-        };
-        let Some(cluster_id) = cluster_id else {
-            let mut text = format!("choose one of the clusters in {}:", location.url);
-            for cluster_id in all {
-                let catalog = Archive {
-                    location: location.clone(),
-                    cluster_id,
-                }
-                .catalog()?;
-                let newest = catalog
-                    .complete()
-                    .next_back()
-                    .map(|(entry, _)| backup::format_time(entry.id.time));
-                text += &format!(
-                    "\n  --cluster-id={cluster_id:016x}   newest backup: {}",
-                    newest.as_deref().unwrap_or("none")
-                );
-            }
-            return Err(failed(text));
-        };
+        let cluster_id = choose_cluster(context, &location)?;
         let archive = Archive { location, cluster_id };
         let inventory = archive.inventory()?;
         if let Some(entry) = inventory
@@ -150,8 +124,41 @@ impl Backups<'_> {
     }
 }
 
+/// The cluster in `--cluster-id`, or else the only one in the target.
+pub(super) fn choose_cluster(context: &Context, location: &Location) -> Result<u64, Failure> {
+    let all = location.clusters()?;
+    let cluster_id = match (context.parsed.text(CLUSTER_ID.name), all.as_slice()) {
+        (_, []) => {
+            let text = format!("{} has no backups", location.url);
+            return Err(failed(text).with_tip("check the URL, or make one with 'backup now'"));
+        }
+        ("", [only]) => Some(*only),
+        (given, _) => u64::from_str_radix(given, 16).ok().filter(|id| all.contains(id)),
+    };
+    let Some(cluster_id) = cluster_id else {
+        let mut text = format!("choose one of the clusters in {}:", location.url);
+        for cluster_id in all {
+            let catalog = Archive {
+                location: location.clone(),
+                cluster_id,
+            }
+            .catalog()?;
+            let newest = catalog
+                .complete()
+                .next_back()
+                .map(|(entry, _)| backup::format_time(entry.id.time));
+            text += &format!(
+                "\n  --cluster-id={cluster_id:016x}   newest backup: {}",
+                newest.as_deref().unwrap_or("none")
+            );
+        }
+        return Err(failed(text));
+    };
+    Ok(cluster_id)
+}
+
 /// The value of a flag that the server has as well, or else of the server's variable.
-fn setting(context: &Context, flag: &str) -> String {
+pub(super) fn setting(context: &Context, flag: &str) -> String {
     match context.parsed.text(flag) {
         "" => std::env::var(format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))).unwrap_or_default(),
         given => given.to_owned(),
@@ -174,7 +181,7 @@ fn work_dir(context: &Context) -> PathBuf {
 }
 
 /// Shows the progress of one step after another.
-fn progress() -> impl Fn(&'static str, u64, u64) {
+pub(super) fn progress() -> impl Fn(&'static str, u64, u64) {
     let current = RefCell::new(("", Progress::of_bytes("", 0)));
     move |step, bytes, total| {
         let mut current = current.borrow_mut();
@@ -222,7 +229,7 @@ fn print_rows(context: &Context, head: &[&str], rows: Vec<(Value, Vec<String>)>)
     );
 }
 
-fn failed(text: impl ToString) -> Failure {
+pub(super) fn failed(text: impl ToString) -> Failure {
     Failure::new(EXIT_ERROR, text.to_string())
 }
 

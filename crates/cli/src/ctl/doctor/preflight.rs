@@ -80,7 +80,7 @@ pub(super) async fn collect(context: &Context) -> Result<Cluster, Failure> {
 }
 
 /// Reads the settings as the server does.
-fn load(args: &[String]) -> Result<Config, Failure> {
+pub(in crate::ctl) fn load(args: &[String]) -> Result<Config, Failure> {
     let env =
         std::env::vars_os().map(|(name, value)| (name.display().to_string(), value.display().to_string()));
     let sources = Sources {
@@ -106,7 +106,7 @@ fn refused(reason: String) -> Failure {
     )
 }
 
-fn initial_cluster(text: &str) -> Result<Vec<(String, Url)>, Failure> {
+pub(in crate::ctl) fn initial_cluster(text: &str) -> Result<Vec<(String, Url)>, Failure> {
     let mut listed = Vec::new();
     for item in text.split(',').filter(|item| !item.is_empty()) {
         let (name, url) = item.split_once('=').unwrap_or((item, ""));
@@ -239,8 +239,13 @@ fn time_syncs(path: &Path) -> io::Result<Duration> {
 
 /// Connects as the member would, and reads the clock of the peer.
 async fn try_peer(context: &Context, config: &Config, url: &Url) -> Result<Option<ClockOffset>, Failure> {
+    pages::clock(context, &as_peer(context, config, &url.to_string())).await
+}
+
+/// The settings with which the member connects to a peer URL.
+pub(in crate::ctl) fn as_peer(context: &Context, config: &Config, url: &str) -> client::Config {
     let mut peer = context.config(vec![url.to_string()]);
     peer.security.info = config.peer_tls.clone();
     peer.security.info.insecure_skip_verify = config.peer_auto_tls && config.peer_tls.is_empty();
-    pages::clock(context, &peer).await
+    peer
 }

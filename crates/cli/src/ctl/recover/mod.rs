@@ -1,0 +1,301 @@
+//! The command `recover`: observes the old cluster, asks the operator, and replaces the files of the member on this
+//! machine. The decision and the exchange of the files are in the crate `recovery`.
+//!
+//! Calls of a target block, so the command runs outside of the runtime and enters it for requests to members.
+
+mod dialog;
+mod probe;
+mod sources;
+mod staging;
+
+use std::fs::{File, TryLockError};
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use backup::Successor;
+use config::Config;
+use recovery::{Directories, Files, Local, Plan, Refusal, Response, Situation};
+use serde_json::json;
+use tokio::runtime::Runtime;
+
+use super::Context;
+use super::backup::{CLUSTER_ID, IDENTITY, TARGET, failed};
+use super::doctor::preflight;
+use super::print::Format;
+use crate::flags::{Command, Kind, command, flag, switch, text_flag};
+use crate::progress::Progress;
+use crate::{Failure, moment};
+use sources::Sources;
+
+pub(super) const RECOVER: Command = command(
+    &["recover"],
+    "[options] [-- server flags]",
+    "Makes a new cluster after the loss of the quorum. Needs the ETCD_ variables or the flags of this machine's member",
+)
+.flags(&[
+    switch("plan", "only show what would be done"),
+    flag("gone", Kind::List, "", "all other members; you promise that their data is never started or recovered"),
+    text_flag("confirm", "the ID of the old cluster; with it, no question is asked"),
+    text_flag("join", "prepare this machine to join the recovered cluster with this client URL"),
+    moment::AT,
+    moment::REVISION,
+    moment::BEFORE,
+    moment::BEFORE_CHANGE,
+    text_flag("from", "use the backup with this ID or name, without later changes"),
+    text_flag("snapshot", "use this snapshot or data file"),
+    switch("no-backup", "do without the backup target, which may have newer data"),
+    flag("unrelated", Kind::List, "", "URLs of old members that now lead to another program, such as a load balancer"),
+    TARGET,
+    CLUSTER_ID,
+    IDENTITY,
+]);
+
+/// One run of the command.
+struct Recovery<'a> {
+    context: &'a Context,
+    runtime: &'a Runtime,
+    /// The settings of the member.
+    config: Config,
+    dirs: Directories,
+    /// The locked data directory, once it exists. The lock keeps out other runs of this command.
+    lock: Option<File>,
+    seen: Situation,
+    sources: Sources,
+}
+
+pub(super) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
+    if ![Format::Simple, Format::Json].contains(&context.printer.format) {
+        return Err(context.printer.unsupported());
+    }
+    let config = preflight::load(context.args())?;
+    let mut recovery = Recovery {
+        context,
+        runtime,
+        dirs: Directories {
+            disk: disk::RealDisk::shared(),
+            data: config.data_dir.clone(),
+            wal: config.wal_dir.clone(),
+        },
+        lock: None,
+        seen: Situation {
+            peer_urls: config
+                .initial_advertise_peer_urls
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+            unrelated_urls: context.parsed.list("unrelated"),
+            backup_is_selected: sources::is_selected(&context.parsed)?,
+            ..Situation::default()
+        },
+        sources: Sources::default(),
+        config,
+    };
+    recovery.lock()?;
+    if recovery.dirs.is_committed()? {
+        return recovery.resume();
+    }
+    recovery.read_local()?;
+    match context.parsed.given("join") {
+        true => recovery.join(context.parsed.text("join")),
+        false => recovery.recover(),
+    }
+}
+
+impl Recovery<'_> {
+    fn recover(&mut self) -> Result<(), Failure> {
+        let planned = self.plan();
+        self.show_observations();
+        let plan = planned?;
+        self.check_settings()?;
+        let mut report = self.show_plan(&plan);
+        if !self.context.parsed.is("plan") {
+            let answers = self.ask(&plan)?;
+            plan.accept(&answers).map_err(|refusal| self.refuse(refusal))?;
+            let (successor, advice) = self.with_staging(|this| {
+                let (successor, advice) = this.stage(plan.source)?;
+                this.commit_as(&successor, &plan)?;
+                Ok((successor, advice))
+            })?;
+            report["old_directories"] = json!(self.finish()?);
+            report["new_cluster_id"] = json!(format!("{:x}", successor.cluster_id));
+            report["revision"] = json!(successor.revision);
+            self.show_next_steps(successor.cluster_id, &advice);
+        }
+        self.report(&report);
+        Ok(())
+    }
+
+    fn plan(&mut self) -> Result<Plan, Failure> {
+        // A running cluster is noticed before any download.
+        self.probe();
+        self.seen
+            .check_stopped()
+            .map_err(|refusal| self.refuse(refusal))?;
+        self.read_sources()?;
+        self.probe();
+        self.seen.plan().map_err(|refusal| self.refuse(refusal))
+    }
+
+    /// Records the new cluster in the target, and commits the exchange if the plan still holds.
+    fn commit_as(&mut self, successor: &Successor, plan: &Plan) -> Result<(), Failure> {
+        if let Some(archive) = &self.sources.archive
+            && let Err(error) = archive.add_successor(successor)
+        {
+            eprintln!("A second recovery from this target will not be noticed: {error}");
+        }
+        let committed = self
+            .check_again(successor.cluster_id, plan)
+            .and_then(|()| self.commit());
+        if let (Some(archive), Ok(false)) = (&self.sources.archive, self.dirs.is_committed()) {
+            let _ = archive.remove_successor(successor.cluster_id);
+        }
+        committed
+    }
+
+    /// Repeats the observations. Members may have returned during the question or the copy.
+    fn check_again(&mut self, new_id: u64, plan: &Plan) -> Result<(), Failure> {
+        self.check_target_again(new_id)?;
+        self.seen.probes.clear();
+        self.probe();
+        let was_empty = self.seen.local.files == Files::Empty;
+        if was_empty {
+            self.read_local()?;
+        }
+        let now = self.seen.plan().map_err(|refusal| self.refuse(refusal))?;
+        match now == *plan && was_empty == (self.seen.local.files == Files::Empty) {
+            true => Ok(()),
+            false => Err(failed(
+                "another recovery or a member has run since the question; nothing was changed",
+            )
+            .with_tip("run the command again, on one machine only")),
+        }
+    }
+
+    /// `--join`: moves the old files away, if the URL leads to another cluster than theirs.
+    fn join(&mut self, url: &str) -> Result<(), Failure> {
+        if self.seen.local.files == Files::InUse {
+            return Err(self.refuse(Refusal::InUse));
+        }
+        self.check_settings()?;
+        let response = self.runtime.block_on(self.ask_client(url));
+        if !response.has_leader() {
+            return Err(failed(format!(
+                "{url} {}; nothing was changed",
+                dialog::describe(&response)
+            ))
+            .with_tip("start the recovered member first, and give its client URL"));
+        }
+        self.probe();
+        let old_has_leader = |found: &Response| self.seen.is_old_member(found) && found.has_leader();
+        if old_has_leader(&response)
+            || self
+                .seen
+                .probes
+                .iter()
+                .any(|probe| old_has_leader(&probe.response))
+        {
+            self.show_observations();
+            return Err(self.refuse(Refusal::HasLeader));
+        }
+        if self.context.parsed.is("plan") {
+            self.show(format!(
+                "The files in {} would be moved aside.",
+                self.dirs.data.display()
+            ));
+            self.report(&json!({}));
+            return Ok(());
+        }
+        self.with_staging(|this| {
+            this.dirs.stage_join()?;
+            this.commit()
+        })?;
+        let old = self.finish()?;
+        self.show_join_steps(url);
+        self.report(&json!({"old_directories": old}));
+        Ok(())
+    }
+
+    /// Finishes an exchange that an earlier run has committed.
+    fn resume(&mut self) -> Result<(), Failure> {
+        if self.context.parsed.is("plan") {
+            return Err(failed("an earlier recovery was interrupted")
+                .with_tip("run the command without --plan to finish it"));
+        }
+        self.show("Finishing an interrupted recovery, with the options that it had.");
+        let old = self.finish()?;
+        self.read_local()?;
+        match (self.seen.local.cluster_id, &self.seen.local.db) {
+            (Some(id), Some(db)) => self.show_next_steps(id, &dialog::advice_for_clients(db)?),
+            _ => self.show_join_steps("<client URL of the new cluster>"),
+        }
+        self.report(&json!({"old_directories": old}));
+        Ok(())
+    }
+
+    fn finish(&self) -> Result<Vec<PathBuf>, Failure> {
+        let old = self.dirs.finish().map_err(|error| {
+            failed(error).with_tip("the member does not start until this command has succeeded")
+        })?;
+        for dir in &old {
+            self.show(format!(
+                "The old files are in {}. Delete them when the new cluster works.",
+                dir.display()
+            ));
+        }
+        Ok(old)
+    }
+
+    fn lock(&mut self) -> Result<(), Failure> {
+        let path = &self.dirs.data;
+        let dir = match File::open(path) {
+            _ if self.lock.is_some() => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            opened => {
+                opened.map_err(|error| Failure::of_file(path, &error).with_tip("run the command as root"))?
+            }
+        };
+        // Some network file systems cannot lock a directory. That must not prevent a recovery.
+        if let Err(TryLockError::WouldBlock) = dir.try_lock() {
+            return Err(failed(format!("another recovery runs on {}", path.display()))
+                .with_tip("wait for it, or end it"));
+        }
+        self.lock = Some(dir);
+        Ok(())
+    }
+
+    fn read_local(&mut self) -> Result<(), Failure> {
+        let bytes = self.dirs.data_file().metadata().map_or(0, |file| file.len());
+        let mut progress = Progress::of_bytes("checking", bytes);
+        self.seen.local = Local::read(&self.dirs, &mut self.seen.members, &mut |bytes| {
+            progress.add(bytes)
+        })?;
+        self.seen.cluster_id = self.seen.cluster_id.or(self.seen.local.cluster_id);
+        Ok(())
+    }
+
+    /// Notices a command without the settings of the member. It would use a wrong directory, or store a wrong peer URL.
+    fn check_settings(&self) -> Result<(), Failure> {
+        let urls = &self.seen.peer_urls;
+        if self.config.force_new_cluster {
+            return Err(
+                failed("--force-new-cluster would remove the other members at each start")
+                    .with_tip("remove it from the settings"),
+            );
+        }
+        if urls == &["http://localhost:2380"]
+            && !self.seen.members.iter().any(|member| member.peer_urls == *urls)
+        {
+            return Err(
+                failed("--initial-advertise-peer-urls is not set; nothing was changed")
+                    .with_tip(dialog::GIVE_SETTINGS),
+            );
+        }
+        Ok(())
+    }
+}
+
+impl From<recovery::Error> for Failure {
+    fn from(error: recovery::Error) -> Failure {
+        failed(error)
+    }
+}

@@ -25,6 +25,7 @@ mod nesting;
 mod observe;
 mod peer_tls;
 mod permissions;
+mod recovery;
 mod refusals;
 mod replacement;
 mod resume;

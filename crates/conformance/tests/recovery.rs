@@ -1,0 +1,555 @@
+//! `mainstay recover` after the loss of members, and on clusters that only look lost.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Instant;
+use std::{fs, thread};
+
+use conformance::cluster::{Cluster, FREQUENT_SNAPSHOTS};
+use conformance::{Harness, Member, Program, Stop, copy, differences, eventually, free_port, run};
+use serde_json::Value;
+
+const OURS: Program = Program::Mainstay("3.7");
+const READY: &str = "is ready";
+const HAS_LEADER: &str = "the cluster has a leader; nothing was changed";
+const UNCLEAR: &str = "may be a member; nothing was changed";
+const UNCONFIRMED: &str = "must name exactly";
+
+/// Starts the command with the settings of a member. `line` has its own flags.
+fn spawn(cluster: &Cluster, at: usize, line: &str) -> Child {
+    Command::new(&cluster.harness.mainstay)
+        .arg("recover")
+        .args(line.split_whitespace())
+        .args(["--", &format!("--name=m{at}"), &cluster.initial(&cluster.all())])
+        .args(&cluster.flags)
+        .env("ETCD_DATA_DIR", cluster.members[at].data())
+        .env("ETCD_INITIAL_ADVERTISE_PEER_URLS", cluster.peer(at))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("it runs")
+}
+
+/// Starts the command, and waits for its question.
+fn until_question(cluster: &Cluster, at: usize, line: &str) -> Child {
+    let mut child = spawn(cluster, at, line);
+    let mut lines = BufReader::new(child.stdout.as_mut().expect("a pipe")).lines();
+    assert!(
+        lines.any(|line| line.expect("text").starts_with("To confirm")),
+        "{:?}",
+        child.wait_with_output()
+    );
+    child
+}
+
+/// Types an answer. The output must contain `expected`.
+#[track_caller]
+fn answer(mut child: Child, typed: &str, expected: &str) -> String {
+    // A command that refuses does not read its input.
+    let _ = writeln!(child.stdin.take().expect("a pipe"), "{typed}");
+    let output = child.wait_with_output().expect("it ends");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(text.contains(expected), "{expected}: {text}");
+    assert_eq!(output.status.success(), !text.contains("Error: "), "{text}");
+    text
+}
+
+/// Runs the command, and names all other members as gone.
+#[track_caller]
+fn recover(cluster: &Cluster, at: usize, line: &str, expected: &str) -> String {
+    let others = cluster.all().into_iter().filter(|other| *other != at);
+    answer(
+        spawn(cluster, at, line),
+        &others.map(|at| format!("m{at}")).collect::<Vec<_>>().join(" "),
+        expected,
+    )
+}
+
+/// Like [`recover`]. The directory must stay as it is; that of a running member must keep its entries.
+#[track_caller]
+fn refuses(cluster: &Cluster, at: usize, line: &str, expected: &str) {
+    let (data, before) = (cluster.members[at].data(), cluster.members[at].dir.join("before"));
+    let names = || run(Path::new("ls"), &[&data.display().to_string()]).1;
+    let (old_names, is_stopped) = (names(), cluster.servers[at].is_none() && data.exists());
+    if is_stopped {
+        copy(&data, &before);
+    }
+    recover(cluster, at, line, expected);
+    assert_eq!(names(), old_names);
+    if is_stopped {
+        assert_eq!(differences(&data, &before), "");
+        fs::remove_dir_all(before).expect("removed");
+    }
+}
+
+fn kill(cluster: &mut Cluster, members: &[usize]) {
+    members.iter().for_each(|at| cluster.stop(*at, Stop::Kill));
+}
+
+fn start(cluster: &mut Cluster, at: usize) {
+    cluster.spawn(at, &[]);
+    cluster.wait(at);
+}
+
+fn all_keys(cluster: &Cluster, at: usize) -> Value {
+    serde_json::from_str(&cluster.ctl_until_success(at, &["get", "", "--prefix", "-w=json"])).expect("JSON")
+}
+
+fn revision(response: &Value) -> i64 {
+    response["header"]["revision"].as_i64().expect("a revision")
+}
+
+fn cluster_id(response: &Value) -> String {
+    format!("{:x}", response["header"]["cluster_id"].as_u64().expect("an ID"))
+}
+
+#[track_caller]
+fn does_not_start(cluster: &mut Cluster, at: usize, program: Program, expected: &str) {
+    let usual = std::mem::replace(&mut cluster.programs[at], program);
+    cluster.spawn(at, &[]);
+    cluster.programs[at] = usual;
+    let mut server = cluster.servers[at].take().expect("it was started");
+    assert!(
+        !server.wait().success() && server.log().contains(expected),
+        "{}",
+        server.log()
+    );
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn one_survivor_of_each_release_begins_a_new_cluster_and_old_watches_end() {
+    thread::scope(|scope| {
+        for program in [
+            OURS,
+            Program::Etcd("3.5"),
+            Program::Etcd("3.6"),
+            Program::Etcd("3.7"),
+        ] {
+            scope.spawn(move || lose_two(program));
+        }
+    });
+}
+
+fn lose_two(program: Program) {
+    let (harness, ours) = (Harness::find(), Program::Mainstay(program.line()));
+    let name = format!("recover-two-{}-{}", program.line(), program == ours);
+    let mut cluster = Cluster::new(&harness, &name, &[program, ours, program], &[]);
+    cluster.snapshots = Some(FREQUENT_SNAPSHOTS);
+    cluster.start_all();
+    cluster.put(0, "/registry/a");
+    let granted = cluster.ctl(0, &["lease", "grant", "3600"]);
+    let lease = granted.split(' ').nth(1).expect("an ID");
+    cluster.ctl(0, &["put", "leased", "1", "--lease", lease]);
+    let old = all_keys(&cluster, 0);
+    kill(&mut cluster, &[0]);
+
+    // The official client sees a revision that the survivor lacks, and keeps its watch through the recovery.
+    cluster.put(1, "lost");
+    let mut watch = Command::new(harness.etcd_program("3.7", "etcdctl"))
+        .args([
+            "watch",
+            "lost",
+            "--rev=1",
+            &format!("--endpoints={},{}", cluster.endpoint(0), cluster.endpoint(1)),
+        ])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("etcdctl runs");
+    watch
+        .stdout
+        .as_mut()
+        .expect("a pipe")
+        .read_exact(&mut [0])
+        .expect("an event");
+    let seen = revision(&all_keys(&cluster, 1));
+    refuses(&cluster, 0, "", HAS_LEADER);
+    kill(&mut cluster, &[1, 2]);
+
+    assert!(recover(&cluster, 0, "", READY).contains("restart kube-apiserver"));
+    refuses(&cluster, 0, "", "the only voter");
+    start(&mut cluster, 0);
+    let new = all_keys(&cluster, 0);
+    assert_eq!(new["kvs"], old["kvs"]);
+    assert!(revision(&new) > seen && cluster_id(&new) != cluster_id(&old));
+    assert!(cluster.ctl(0, &["lease", "list"]).contains(lease));
+    eventually("the watch ends", || watch.try_wait().expect("a status"));
+    let errors = watch.wait_with_output().expect("it has ended").stderr;
+    assert!(String::from_utf8_lossy(&errors).contains("has been compacted"));
+
+    // The other disks turn up again.
+    let join = format!("--join={}", cluster.endpoint(0));
+    refuses(&cluster, 1, "", "another cluster responds");
+    recover(&cluster, 1, &join, "ETCD_JOIN");
+    does_not_start(
+        &mut cluster,
+        1,
+        program,
+        if program == ours {
+            "ETCD_JOIN"
+        } else {
+            "is a directory"
+        },
+    );
+    cluster.spawn(1, &[&join]);
+    eventually("the member has the keys", || {
+        cluster
+            .try_ctl(1, &["get", "leased", "--consistency=s"], "")
+            .1
+            .starts_with("leased")
+            .then_some(())
+    });
+    kill(&mut cluster, &[0, 1]);
+    cluster.members[0].check_file(&harness);
+}
+
+/// `MAINSTAY_RECOVERY_MEGABYTES` sets the amount of data.
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_survivor_keeps_its_wal_tail_and_its_users_and_loses_its_alarms() {
+    let harness = Harness::find();
+    let usual = if harness.is_long { 1000 } else { 2 };
+    let megabytes =
+        std::env::var("MAINSTAY_RECOVERY_MEGABYTES").map_or(usual, |text| text.parse().expect("a number"));
+    // The last changes are only in the WAL.
+    let flags = [
+        "--backend-batch-interval=5s",
+        "--auto-disarm=false",
+        "--bcrypt-cost=4",
+    ];
+    let mut cluster = Cluster::start(&harness, "recover-tail", &[OURS; 3], &flags);
+    for number in 0..megabytes {
+        assert!(
+            cluster
+                .try_ctl(0, &["put", &format!("big{number}")], &"x".repeat(1 << 20))
+                .0
+        );
+    }
+    cluster.ctl(0, &["put", "doomed", "1"]);
+    let alarm = "action: ACTIVATE memberID: 7 alarm: NOSPACE";
+    cluster
+        .ask(0, "etcdserverpb.Maintenance/Alarm", alarm)
+        .expect("an alarm");
+    assert!(!cluster.try_ctl(0, &["put", "refused", "1"], "").0);
+    cluster.make_leader(0);
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        cluster.ctl(0, &line.split(' ').collect::<Vec<_>>());
+    }
+    cluster.client_flags.push("--user=root:secret".to_owned());
+    cluster.ctl(0, &["del", "doomed"]);
+    kill(&mut cluster, &[0, 1, 2]);
+    // Only root can give files away.
+    let _ = std::os::unix::fs::chown(cluster.members[0].db(), Some(4242), None);
+    let owner = |cluster: &Cluster| fs::metadata(cluster.members[0].db()).expect("a file").uid();
+    let (old_owner, began) = (owner(&cluster), Instant::now());
+
+    recover(&cluster, 0, "", "ETCD_JOIN_USER");
+    start(&mut cluster, 0);
+    cluster.put(0, "new");
+    eprintln!(
+        "a cluster with {megabytes} MB takes writes after {:?}",
+        began.elapsed()
+    );
+    assert_eq!(
+        cluster
+            .ctl(0, &["get", "", "--prefix", "--keys-only"])
+            .split_whitespace()
+            .count(),
+        megabytes + 1
+    );
+    assert_eq!(owner(&cluster), old_owner);
+    cluster.client_flags.clear();
+    assert!(!cluster.try_ctl(0, &["get", "new"], "").0);
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_corrupt_survivor_is_refused_and_another_one_is_taken() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::start(&harness, "recover-corrupt", &[OURS; 2], &[]);
+    let alarm = format!("action: ACTIVATE memberID: 0x{} alarm: CORRUPT", cluster.id(0));
+    cluster
+        .ask(0, "etcdserverpb.Maintenance/Alarm", &alarm)
+        .expect("an alarm");
+    kill(&mut cluster, &[0, 1]);
+    refuses(&cluster, 0, "", "has the alarm CORRUPT");
+    recover(&cluster, 1, "", READY);
+    start(&mut cluster, 1);
+    cluster.put(1, "a");
+}
+
+fn contains(dir: &Path, text: &str) -> bool {
+    run(Path::new("grep"), &["-rqF", text, &dir.display().to_string()]).0
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn an_encrypted_target_continues_a_survivor_replaces_all_members_and_goes_back_in_time() {
+    let (harness, outside) = (Harness::find(), Member::new("recover-target"));
+    let (key, dir) = (
+        outside.dir.join("key").display().to_string(),
+        outside.dir.join("target"),
+    );
+    let made = run(&harness.mainstay, &["backup", "keygen", &key]).1;
+    let public = made
+        .split([' ', '\n', '='])
+        .find(|word| word.starts_with("age1"))
+        .expect("a public key");
+    let (target, encrypt) = (
+        format!("--backup-target={}", dir.display()),
+        format!("--backup-encrypt-to={public}"),
+    );
+    let identity = format!("--identity={key}");
+    let mut cluster = Cluster::start(
+        &harness,
+        "recover-target",
+        &[OURS; 3],
+        &[&target, &encrypt, "--backup-log-interval=1s"],
+    );
+    let archived = |cluster: &Cluster, at, key| {
+        cluster.put(at, key);
+        let state = all_keys(cluster, at);
+        let (id, wanted) = (
+            format!("--cluster-id={}", cluster_id(&state)),
+            format!("--revision={}", revision(&state)),
+        );
+        eventually("the target has the key", || {
+            run(
+                &harness.mainstay,
+                &["backup", "get", key, &target, &identity, &id, &wanted],
+            )
+            .0
+            .then_some(())
+        });
+        state
+    };
+    let first = archived(&cluster, 0, "secret-first");
+    let now = [
+        "backup",
+        "now",
+        "--name=named",
+        &target,
+        &encrypt,
+        "--endpoints",
+        &cluster.endpoint(0),
+    ];
+    assert!(run(&harness.mainstay, &now).0);
+    kill(&mut cluster, &[0]);
+    let second = archived(&cluster, 1, "secret-second");
+    let third = archived(&cluster, 1, "secret-third");
+    kill(&mut cluster, &[1, 2]);
+    assert!(!contains(&dir, "secret-") && !contains(&cluster.members[0].dir, "AGE-SECRET"));
+    refuses(&cluster, 0, "", "the backup is encrypted");
+    refuses(&cluster, 0, "--no-backup --plan", "all entries of this member");
+    refuses(&cluster, 1, "--plan", "all entries of this member");
+
+    // Uploads during the question come from members that this machine cannot reach.
+    let away = outside.dir.join("away");
+    fs::rename(&dir, &away).expect("renamed");
+    let asking = until_question(&cluster, 1, "");
+    fs::rename(&away, &dir).expect("renamed");
+    answer(asking, "m0 m2", "still writes to the target");
+
+    // Two survivors run the command at the same time.
+    let [one, other] = [0, 1].map(|at| until_question(&cluster, at, &identity));
+    answer(one, "m1,m2", READY);
+    answer(other, "m0,m2", "another recovery");
+    refuses(&cluster, 2, &identity, "an earlier recovery has made");
+    start(&mut cluster, 0);
+    assert_eq!(all_keys(&cluster, 0)["kvs"], third["kvs"]);
+
+    let fourth = archived(&cluster, 0, "secret-fourth");
+    lose_all_and_go_back(cluster, &identity, [first, second, fourth]);
+}
+
+/// The first two states are those of the original cluster, and the last is that of its successor.
+fn lose_all_and_go_back(mut cluster: Cluster, identity: &str, [first, second, fourth]: [Value; 3]) {
+    kill(&mut cluster, &[0]);
+    fs::remove_dir_all(cluster.members[0].data()).expect("removed");
+    refuses(&cluster, 0, identity, "choose one of the clusters");
+    let (old_id, mut gone, mut last) = (cluster_id(&first), cluster_id(&fourth), fourth.clone());
+    for (flags, expected) in [
+        (format!("--cluster-id={gone}"), &fourth),
+        (
+            format!("--cluster-id={old_id} --before-change=secret-third"),
+            &second,
+        ),
+        (format!("--cluster-id={old_id} --from=named"), &first),
+    ] {
+        answer(spawn(&cluster, 0, &format!("{identity} {flags}")), &gone, READY);
+        start(&mut cluster, 0);
+        let now = all_keys(&cluster, 0);
+        assert!(
+            now["kvs"] == expected["kvs"] && revision(&now) > revision(&last),
+            "{flags}: {now}"
+        );
+        kill(&mut cluster, &[0]);
+        (gone, last) = (format!("m1 m2 {}", cluster_id(&fourth)), now);
+    }
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_cluster_with_stopped_members_is_left_alone() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::start(
+        &harness,
+        "recover-stopped",
+        &[OURS, OURS, Program::Etcd("3.7")],
+        &[],
+    );
+    cluster.put(0, "a");
+    let old = all_keys(&cluster, 0);
+    let (id, join) = (cluster_id(&old), format!("--join={}", cluster.endpoint(1)));
+    refuses(&cluster, 0, "", HAS_LEADER);
+    refuses(&cluster, 0, &join, "a member runs on");
+    cluster.make_leader(2);
+    kill(&mut cluster, &[0]);
+    for line in [
+        "",
+        "--revision=2",
+        &join,
+        &format!(
+            "--gone=m1,m2 --confirm={id} --unrelated={},{}",
+            cluster.peer(1),
+            cluster.peer(2)
+        ),
+    ] {
+        refuses(&cluster, 0, line, HAS_LEADER);
+    }
+    // The data disk is not mounted.
+    let (data, away) = (cluster.members[0].data(), cluster.members[0].dir.join("away"));
+    fs::rename(&data, &away).expect("renamed");
+    refuses(&cluster, 0, "", HAS_LEADER);
+    fs::rename(&away, &data).expect("renamed");
+    // The processes hang, as with a stuck disk.
+    for at in [1, 2] {
+        assert!(
+            run(
+                Path::new("kill"),
+                &["-STOP", &cluster.server(at).id().to_string()]
+            )
+            .0
+        );
+    }
+    refuses(&cluster, 0, "--command-timeout=300ms", UNCLEAR);
+    kill(&mut cluster, &[1, 2]);
+    // All members are stopped, as after a power failure or with full disks.
+    answer(spawn(&cluster, 0, ""), "", UNCONFIRMED);
+    for line in [
+        "--gone=m1,m2",
+        "--gone=m1,m2 --confirm=1",
+        &format!("--gone=m1 --confirm={id}"),
+        &format!("--gone=m0,m1,m2 --confirm={id}"),
+    ] {
+        refuses(&cluster, 0, line, UNCONFIRMED);
+    }
+    refuses(&cluster, 0, &join, "does not respond");
+    let balancer = TcpListener::bind(("127.0.0.1", cluster.members[1].client_port())).expect("a free port");
+    refuses(
+        &cluster,
+        0,
+        &format!(
+            "--plan -w=json --command-timeout=300ms --unrelated={}",
+            cluster.endpoint(1)
+        ),
+        r#""gone":["m1","m2"]"#,
+    );
+    drop(balancer);
+    // A member returns while the question is open.
+    let asking = until_question(&cluster, 0, "");
+    refuses(&cluster, 0, "", "another recovery runs");
+    cluster.spawn(2, &[]);
+    cluster.spawn(1, &[]);
+    cluster.wait(1);
+    answer(asking, "m1 m2", HAS_LEADER);
+    start(&mut cluster, 0);
+    assert_eq!(cluster_id(&all_keys(&cluster, 0)), id);
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_cluster_with_bad_certificates_or_closed_ports_is_left_alone() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::new(&harness, "recover-tls", &[OURS; 3], &[]);
+    let keys = cluster.enable_tls(&[]);
+    let ca = keys.authority("ca");
+    keys.pair("member", &ca, "");
+    keys.pair("client", &ca, "");
+    cluster.start_all();
+    cluster.make_leader(1);
+    kill(&mut cluster, &[0]);
+    // A wrong clock has the same effect as the wrong dates.
+    keys.pair_with("expired", &ca, |params| {
+        params.not_after = rcgen::date_time_ymd(2001, 1, 1)
+    });
+    keys.pair_with("early", &ca, |params| {
+        params.not_before = rcgen::date_time_ymd(2999, 1, 1)
+    });
+    keys.pair("foreign", &keys.authority("other"), "");
+    let usual = cluster.flags.clone();
+    for pair in ["expired", "early", "foreign", "missing"] {
+        cluster.flags = [usual.clone(), keys.server("peer-", "ca", pair)].concat();
+        refuses(&cluster, 0, "", UNCLEAR);
+    }
+    cluster.flags = usual;
+    kill(&mut cluster, &[1, 2]);
+    let closed = || vec![format!("--listen-peer-urls=https://127.0.0.1:{}", free_port())];
+    let expired = || keys.server("peer-", "ca", "expired");
+    for others in [vec![closed(), closed()], vec![expired(), expired()], vec![vec![]]] {
+        for (flags, at) in others.iter().zip(1..) {
+            cluster.spawn(at, &flags.iter().map(String::as_str).collect::<Vec<_>>());
+            eventually("it listens", || {
+                std::net::TcpStream::connect(("127.0.0.1", cluster.members[at].client_port())).ok()
+            });
+        }
+        refuses(
+            &cluster,
+            0,
+            "--command-timeout=1s --dial-timeout=1s",
+            "nothing was changed",
+        );
+        kill(&mut cluster, &[1, 2][..others.len()]);
+    }
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn damaged_files_need_a_choice_and_no_server_starts_during_an_exchange() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::new(&harness, "recover-interrupted", &[Program::Mainstay("3.5")], &[]);
+    let (wal, file) = (
+        cluster.members[0].dir.join("wal"),
+        cluster.members[0].dir.join("saved.db"),
+    );
+    cluster.flags.push(format!("--wal-dir={}", wal.display()));
+    cluster.start_all();
+    cluster.put(0, "a");
+    cluster.ctl(0, &["snapshot", "save", &file.display().to_string()]);
+    let old = all_keys(&cluster, 0);
+    cluster.put(0, "b");
+    cluster.stop(0, Stop::Term);
+    let flags = std::mem::take(&mut cluster.flags);
+    refuses(&cluster, 0, "", "the files of this member are damaged");
+    cluster.flags = flags;
+
+    // A reader of the old data file stops the exchange after its commit.
+    let reader = fs::File::open(cluster.members[0].db()).expect("a file");
+    reader.lock_shared().expect("a lock");
+    let line = format!("--snapshot={} --confirm={}", file.display(), cluster_id(&old));
+    recover(&cluster, 0, &line, "does not start until");
+    drop(reader);
+    does_not_start(&mut cluster, 0, Program::Mainstay("3.5"), "has not finished");
+    for line in ["3.5", "3.6", "3.7"] {
+        does_not_start(&mut cluster, 0, Program::Etcd(line), "is a directory");
+    }
+    recover(&cluster, 0, "", READY);
+    refuses(&cluster, 0, &line, UNCONFIRMED);
+    start(&mut cluster, 0);
+    assert_eq!(all_keys(&cluster, 0)["kvs"], old["kvs"]);
+}

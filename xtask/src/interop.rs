@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::{clients, kubernetes, peers, root, run, target};
+use crate::{clients, console, kubernetes, peers, root, run, target};
 
 /// Builds etcd and the release binary. Runs the tests of the crate `conformance`, and the storage tests of Kubernetes.
 /// `--all` runs their long forms, which need etcd's next release, the tests of the file formats, and the client libraries
@@ -27,6 +27,7 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
     tests
         .args(["test", "--workspace", "--test", "conformance"])
         .args(["--", "--include-ignored", "--test-threads=4"])
+        .args(["--skip", console::TESTS])
         .env("MAINSTAY_BIN", target().join("release/mainstay"))
         .env("MAINSTAY_PEERS", &peers)
         .current_dir(root());

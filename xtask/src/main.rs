@@ -5,6 +5,7 @@
 mod archive;
 mod bench;
 mod clients;
+mod console;
 mod history;
 mod interop;
 mod kubernetes;
@@ -33,6 +34,7 @@ usage: cargo xtask <task>
                    --all: the long forms, also with etcd 3.8.0-alpha.0, and `clients`
   archive [MINUTES]
                    run the long tests of the log archive: random moments, killed members, outages; default: an hour
+  console [TEST]   test the console in Chromium or Chrome, found on PATH or in MAINSTAY_BROWSER (needs npm)
   suites [--scope NAME] [--quick] [TEST ...]
                    run etcd's own end-to-end suites against the built binary; `suites --help` lists more options
   kubernetes [--quick] [--etcd PATH] [GO-TEST-ARGUMENT ...]
@@ -63,6 +65,7 @@ fn main() -> ExitCode {
         Some("peers") => peers::run_all(rest),
         Some("interop") => interop::run_all(rest),
         Some("archive") => archive::run_all(rest),
+        Some("console") => console::run_all(rest),
         Some("suites") => suites::run_all(rest),
         Some("kubernetes") => kubernetes::run_all(rest),
         Some("clients") => clients::run_all(&rest.iter().map(PathBuf::from).collect::<Vec<_>>()),

@@ -1,6 +1,7 @@
 //! The harness of the black-box tests. It starts the built binary and etcd on the same data directories, stops them in
 //! different ways, and sends requests with the interop tool. Tests see only what clients and operators see.
 
+pub mod browser;
 pub mod bucket;
 pub mod checking_client;
 pub mod cluster;

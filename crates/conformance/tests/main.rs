@@ -2,6 +2,7 @@
 
 mod attacks;
 mod backup;
+mod browser;
 mod catch_up;
 mod cluster;
 mod console_access;

@@ -30,7 +30,7 @@ export function Cluster({ item, params }) {
   const query = useQuery("cluster", { period }, { everyMs: LIVE_MS, keep: true });
   if (item) {
     return html`
-      <nav class="path" aria-label="Back"><a href="#/cluster" data-key="Escape">All members</a></nav>
+      <nav class="path" aria-label="Back"><a href="#/cluster" data-key="Escape">← All members</a></nav>
       <${Loaded} query=${query}>${({ members }) => html`<${Member} member=${members.find(({ id }) => id === item)} />`}<//>`;
   }
   const backup = (ms) => (ms ? `Last backup ${format.age(ms)} ago` : "No backup recorded");

@@ -32,7 +32,7 @@ const COLUMNS = [
     look: "tight",
     cell: ({ role }) => (role === "leader" ? html`<strong>Leader</strong>` : format.capital(role)),
   },
-  { title: "Version", look: "tight", cell: (member) => member.version ?? format.UNKNOWN },
+  { title: "Version", look: "tight minor", cell: (member) => member.version ?? format.UNKNOWN },
   numeric("Entries behind", "behind", format.count),
   numeric("WAL sync, p99", "wal_sync_p99_ms", format.latency),
   numeric("Round trip", "round_trip_ms", format.latency),

@@ -176,13 +176,14 @@ export function Loaded({ query: { data, error, at }, children }) {
  */
 
 /**
- * A table. With more than two columns it becomes a list on small screens. `id` identifies a row, so that the focus
- * stays on it when live data change the order. `empty` replaces a table without rows.
+ * A table. On small screens it becomes a list if more than two columns remain. `id` identifies a row, so that the
+ * focus stays on it when live data change the order. `empty` replaces a table without rows.
  * @param {{columns: (Column | false)[], rows: any[], id?: (row: any) => any, sort?: string, empty?: any}} props
  */
 export function Table({ columns, rows, id, sort, empty }) {
   if (!rows.length) return empty;
   const shown = columns.filter(Boolean);
+  const essential = shown.filter(({ look }) => !look?.includes("minor"));
   const head = (column) => {
     const isSorted = column.sort && column.sort === sort;
     return html`
@@ -193,7 +194,7 @@ export function Table({ columns, rows, id, sort, empty }) {
   const cells = (row) =>
     shown.map(({ look, title, cell }) => html`<td class=${look} data-title=${title}>${cell(row)}</td>`);
   return html`
-    <table class=${shown.length > 2 ? "folding" : null}>
+    <table class=${essential.length > 2 ? "folding" : null}>
       <thead><tr>${shown.map(head)}</tr></thead>
       <tbody>${rows.map((row) => html`<tr key=${id?.(row)}>${cells(row)}</tr>`)}</tbody>
     </table>`;

@@ -10,7 +10,7 @@ const DECORATED_LINES_MAX = 3000;
 const STRUCTURED = ["kubernetes", "json", "yaml", "certificate"];
 const FIELD_NAME = /^[ -]{0,200}(?:"[^"]{0,200}"|[^\s"-]\S{0,200}):(?= |$)/;
 /** A field of a Kubernetes object that would push the others off the screen. */
-const BOOKKEEPING = /^( {2}managedFields:| {4}kubectl\.kubernetes\.io\/last-applied-configuration: \|-?)$/;
+const BOOKKEEPING = /^ {4}kubectl\.kubernetes\.io\/last-applied-configuration: \|-?$/;
 const HANGING_COLUMNS_MAX = 16;
 
 /** The column at which the content of a line begins, after spaces and the dashes of lists. */
@@ -46,14 +46,13 @@ function Lines({ lines, value, original }) {
 
 /** The text of a value. Lines that do not occur in the value `original` are marked. */
 export function Value({ value, original }) {
-  const isBinary = value.format === "binary";
   const content = useMemo(() => {
     const lines = value.text.replace(/\n$/, "").split("\n");
-    if (isBinary || lines.length > DECORATED_LINES_MAX) return value.text;
+    if (value.format === "binary" || lines.length > DECORATED_LINES_MAX) return value.text;
     return html`<${Lines} lines=${lines} value=${value} original=${original} />`;
   }, [value.text, original]);
   if (value.format === "empty") return html`<${Empty} title="The value is empty" />`;
-  return html`<pre class="code ${value.format}" tabindex=${isBinary ? 0 : null}>${content}</pre>`;
+  return html`<pre class="code ${value.format}" tabindex="0">${content}</pre>`;
 }
 
 const side = (tag, text) => (text == null ? html`<span class="muted">Not set</span>` : html`<${tag}>${text}<//>`);

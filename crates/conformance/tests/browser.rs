@@ -203,7 +203,8 @@ fn a_member_without_a_quorum_accepts_a_password_and_names_the_missing_members() 
     visit(3, &[], |visit| {
         // A member knows since when a peer is down only if it has seen that peer.
         visit.open("cluster");
-        visit.tab.see("main", &["3 of 3"]);
+        visit.tab.see("tr", &["m1", "Up", "3.7."]);
+        visit.tab.see("tr", &["m2", "Up", "3.7."]);
         visit.enable_auth();
         visit.cluster.stop(1, Stop::Kill);
         visit.cluster.stop(2, Stop::Kill);

@@ -39,8 +39,9 @@ impl Metrics {
             let value = value
                 .split_whitespace()
                 .next()
-                .and_then(|value| value.parse().ok());
-            if let Some(value) = value {
+                .and_then(|value| value.parse::<f64>().ok());
+            // Members exchange their metrics as JSON, which has no NaN and no infinity.
+            if let Some(value) = value.filter(|value| value.is_finite()) {
                 let samples = metrics.samples.entry(name.to_owned()).or_default();
                 samples.push((labels.trim_end_matches('}').to_owned(), value));
             }
@@ -258,6 +259,11 @@ mod tests {
     const PAGE: &str = "# HELP a_total text\n\
         a_total{x=\"1\",y=\"a b\"} 2\na_total{x=\"2\"} 3 1700000000\nb 1.5e+01\nbroken\n\
         d_bucket{le=\"0.1\"} 900\nd_bucket{le=\"0.2\"} 1000\nd_bucket{le=\"+Inf\"} 1000\n";
+
+    #[test]
+    fn samples_that_are_not_finite_are_left_out() {
+        assert_eq!(Metrics::parse("a NaN\nb +Inf\nc 1\n").lines(), ["c 1"]);
+    }
 
     #[test]
     fn metrics_are_read() {

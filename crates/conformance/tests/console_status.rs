@@ -154,7 +154,7 @@ fn the_steps_for_a_full_store_make_it_writable() {
     });
     wait_for_event(&root, "NOSPACE of m0 was raised", "quota");
     let page = page_with(&root, "overview", "the alarm, with its prefix", |page| {
-        finding(page, "alarm", "m0").is_some()
+        finding(page, "alarm", "m0").is_some_and(|alarm| alarm["growth"]["prefix"]["text"] == "/hidden/logs/")
     });
     assert_eq!(page["verdict"]["word"], "Writes stopped");
     for name in ["health", "overview", "cluster", "events"] {

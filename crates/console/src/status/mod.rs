@@ -59,6 +59,9 @@ pub(crate) fn health(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Erro
 
 pub(crate) fn overview(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Error> {
     let mut page = surveyed(context, &["findings", "passed", "endpoints", "space", "members"]);
+    if context.is_root() {
+        add_growth(&mut page["findings"], &surveyed(context, &["growth"])["growth"]);
+    }
     page["is_empty"] = json!(context.is_root() && context.view.keys() == 0);
     let (figures, series) = {
         let series = lock(&context.state.series);
@@ -76,6 +79,17 @@ pub(crate) fn overview(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Er
     newest.truncate(OVERVIEW_EVENTS);
     page["events"] = json!(newest);
     Ok(page)
+}
+
+/// Adds the growth to the worst finding about space.
+fn add_growth(findings: &mut Value, growth: &Value) -> Option<()> {
+    let finding = findings
+        .as_array_mut()?
+        .iter_mut()
+        .find(|finding| finding["page"] == "space")?;
+    finding["growth"] = growth.get("evidence")?.clone();
+    finding["steps"].as_array_mut()?.insert(0, growth["step"].clone());
+    Some(())
 }
 
 pub(crate) fn cluster(context: &Context<'_>, request: ClusterRequest) -> Result<Value, Error> {

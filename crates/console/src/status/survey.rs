@@ -1,4 +1,4 @@
-//! Collects the reports of all members, and runs the checks of `doctor` on them. The result does not depend on the user.
+//! Collects the reports of all members, and runs the checks of `doctor` on them. All users share the result.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::verdict::verdict;
 use crate::peers::PeerReport;
 use crate::source::{Examined, Member, PeerState};
 use crate::state::State;
-use crate::wire::Id;
+use crate::wire::{Id, Key, escape};
 
 /// The name of [`report`] for other members.
 pub(crate) const REPORT: &str = "status";
@@ -56,6 +56,7 @@ pub(crate) fn report(_: &State, member: &dyn Member) -> Value {
 
 fn own_report(member: &dyn Member) -> Report {
     let (config, shared, view) = (member.config(), member.shared(), member.view());
+    let [writes, _] = member.usage().latency(usage::Window::Minute);
     // With separate HTTP URLs, the advertised URLs serve only gRPC.
     let url = config
         .advertise_client_urls
@@ -74,7 +75,13 @@ fn own_report(member: &dyn Member) -> Report {
             0 => Some(::state::QUOTA_DEFAULT_BYTES),
             given => u64::try_from(given).ok(),
         },
-        stages: Vec::new(),
+        stages: writes
+            .iter()
+            .map(|(stage, took)| Stage {
+                name: stage.label().to_owned(),
+                ms: took.as_secs_f64() * 1e3,
+            })
+            .collect(),
         examined: member.examined(),
     }
 }
@@ -115,6 +122,7 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
         "term": shared.raft_status.term(),
         "finding": checked.findings.first().filter(|finding| finding.severity > Severity::Note).map(describe),
         "findings": checked.findings.iter().map(describe).collect::<Value>(),
+        "growth": growth(member, &checked.findings),
         "passed": checked.passed,
         "members": members.collect::<Value>(),
         "consoles": consoles.collect::<Value>(),
@@ -283,13 +291,38 @@ impl Row<'_> {
 fn describe(finding: &Finding) -> Value {
     let mut described = json!(finding);
     described["growth"] = Value::Null;
-    described["page"] = json!(match finding.check {
+    described["page"] = json!(page(finding));
+    described
+}
+
+fn page(finding: &Finding) -> &'static str {
+    match finding.check {
         "alarm" if finding.text.contains("NOSPACE") => "space",
         "quota" | "quota-forecast" | "compaction" | "fragmented" => "space",
         "failed-calls" | "slow-calls" | "watchers" | "one-sided" => "traffic",
         _ => "cluster",
+    }
+}
+
+/// The prefix that grew most and the step that stops it, if a finding is about space. Only root may see this.
+fn growth(member: &dyn Member, findings: &[Finding]) -> Option<Value> {
+    findings.iter().find(|finding| page(finding) == "space")?;
+    let growth = member.usage().grew_most()?;
+    let writer = growth.by.map(|client| {
+        format!(
+            " The last write came from {}.",
+            escape(client.to_string().as_bytes())
+        )
     });
-    described
+    let text = format!(
+        "Stop the clients that write to {}, and delete the keys there that you do not need.{}",
+        escape(&growth.prefix),
+        writer.unwrap_or_default()
+    );
+    Some(json!({
+        "evidence": {"prefix": Key(growth.prefix.into()), "bytes": growth.bytes, "since_ms": growth.since},
+        "step": {"command": "", "text": text},
+    }))
 }
 
 /// The worst finding about a disk or the network. Without one, the longest stage of the slowest member.

@@ -194,6 +194,49 @@ fn a_session_follows_the_changes_of_its_user() {
     assert_eq!(attempt("root", "pw").0, 401);
 }
 
+#[test]
+#[ignore = "needs the binary: run `cargo xtask interop`"]
+fn a_change_needs_the_flag_the_switch_and_the_permission() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::start(&harness, "console-editing", &[OURS], &["--bcrypt-cost=4"]);
+    let is_read_only = |tab: &Console| {
+        ["save", "delete", "put-back"]
+            .iter()
+            .all(|name| tab.call(name, json!({})).1["error"]["kind"] == "read-only")
+    };
+    let mut root = console(&cluster, 0);
+    assert!(is_read_only(&with(&root, "X-Mainstay-Editing", "1")));
+    cluster.flags.push("--console=read-write".to_owned());
+    cluster.restart(0, Stop::Term);
+    assert!(is_read_only(&root));
+    root.start_editing();
+    add_users(&mut cluster);
+    root.sign_in("root", "pw");
+    assert!(is_read_only(&root), "the token is older than the session");
+    root.start_editing();
+    let mut alice = with(&root, "Cookie", "");
+    alice.sign_in("alice", "pw");
+    assert!(is_read_only(&alice), "the token belongs to root");
+
+    let save = |tab: &Console, key: &str| {
+        tab.call("save", json!({"key": key, "text": "SECRET", "expected": 0}))
+            .0
+    };
+    assert_eq!(save(&root, "/hidden"), 200);
+    ctl(&cluster, &["role grant-permission app read /shared"]);
+    alice.start_editing();
+    assert_eq!([save(&alice, "/app/a"), save(&alice, "/shared")], [200, 403]);
+    alice.ok("editing", json!({"on": false}));
+    assert!(is_read_only(&alice));
+    for name in ["events", "overview"] {
+        let [of_root, of_alice] = [&root, &alice].map(|tab| tab.ok(name, json!({})).to_string());
+        assert!(
+            of_root.contains("/hidden") && !of_root.contains("SECRET") && !of_alice.contains("/hidden"),
+            "{name}"
+        );
+    }
+}
+
 /// A running `ctl console`.
 struct Proxy(Child);
 

@@ -126,11 +126,7 @@ pub(crate) fn editing(context: &Context<'_>, request: Editing) -> Result<Value, 
 }
 
 fn is_password_allowed(context: &Context<'_>) -> bool {
-    let is_local = context
-        .connection
-        .address
-        .is_none_or(|address| address.to_canonical().is_loopback());
-    context.connection.tls || is_local || context.settings.insecure_sign_in
+    context.connection.is_private() || context.settings.insecure_sign_in
 }
 
 /// An empty token deletes the cookie.

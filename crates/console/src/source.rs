@@ -103,6 +103,16 @@ pub struct Connection {
     pub common_name: Option<Arc<str>>,
 }
 
+impl Connection {
+    /// Whether a password on this connection is hidden from the network.
+    pub(crate) fn is_private(&self) -> bool {
+        self.tls
+            || self
+                .address
+                .is_none_or(|address| address.to_canonical().is_loopback())
+    }
+}
+
 /// The outcome of the last request to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -113,4 +123,25 @@ pub enum PeerState {
     NotReported,
     /// It did not respond.
     Unreachable,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_remote_connection_is_private_only_with_tls() {
+        for (address, tls, is_private) in [
+            ("10.0.0.1", false, false),
+            ("10.0.0.1", true, true),
+            ("::ffff:127.0.0.1", false, true),
+        ] {
+            let connection = Connection {
+                tls,
+                address: Some(address.parse().unwrap()),
+                common_name: None,
+            };
+            assert_eq!(connection.is_private(), is_private, "{address}");
+        }
+    }
 }

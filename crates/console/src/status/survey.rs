@@ -307,18 +307,25 @@ fn page(finding: &Finding) -> &'static str {
 /// The prefix that grew most and the step that stops it, if a finding is about space. Only root may see this.
 fn growth(member: &dyn Member, findings: &[Finding]) -> Option<Value> {
     findings.iter().find(|finding| page(finding) == "space")?;
-    let growth = member.usage().grew_most()?;
+    let growth = member
+        .usage()
+        .grew_most()
+        .filter(|growth| !growth.prefix.is_empty())?;
     let writer = growth.by.map(|client| {
         format!(
             " The last write came from {}.",
             escape(client.to_string().as_bytes())
         )
     });
-    let text = format!(
-        "Stop the clients that write to {}, and delete the keys there that you do not need.{}",
-        escape(&growth.prefix),
-        writer.unwrap_or_default()
-    );
+    // A deletion that bypasses the API server skips finalizers.
+    let tool = if usage::prefix::kubernetes(&growth.prefix).is_some() {
+        " with kubectl"
+    } else {
+        ""
+    };
+    let (prefix, writer) = (escape(&growth.prefix), writer.unwrap_or_default());
+    let text =
+        format!("Stop the clients that write to {prefix}, and delete unneeded data there{tool}.{writer}");
     Some(json!({
         "evidence": {"prefix": Key(growth.prefix.into()), "bytes": growth.bytes, "since_ms": growth.since},
         "step": {"command": "", "text": text},

@@ -298,6 +298,11 @@ mod tests {
         );
         assert_eq!(
             quantile("d_bucket{le=\"0.1\"} 900\nd_bucket{le=\"0.2\"} 950\nd_bucket{le=\"+Inf\"} 950\n"),
+            Some((199.0, true)),
+            "50 samples suffice if most of them are slow"
+        );
+        assert_eq!(
+            quantile("d_bucket{le=\"0.1\"} 860\nd_bucket{le=\"0.2\"} 950\nd_bucket{le=\"+Inf\"} 950\n"),
             Some((190.0, false))
         );
         assert_eq!(Window::default().p99("d", ""), None);

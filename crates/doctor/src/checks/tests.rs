@@ -242,7 +242,10 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         with_backups(
             c,
             [0.0; 2],
-            &format!("mainstay_backup_log_gap_timestamp_seconds {}", now() - 10_800.0),
+            &format!(
+                "mainstay_backup_log_gap_timestamp_seconds {}",
+                super::now() - 10_800.0
+            ),
         )
     }),
     ("log-late", Severity::Warning, "last 10 min", |c| {

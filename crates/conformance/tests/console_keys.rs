@@ -1,5 +1,7 @@
 //! The console's calls for keys, history, watch, leases and editing, over HTTP on real members.
 
+#![allow(clippy::unwrap_used)]
+
 use std::collections::BTreeSet;
 use std::path::Path;
 

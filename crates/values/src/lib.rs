@@ -30,5 +30,5 @@ mod yaml;
 pub use compare::{Difference, FieldChange, Line, LineOp, compare, summary};
 pub use key::{KUBERNETES_ROOTS, SECRET_NAME_PREFIXES, has_secret_name, title};
 pub use mask::Mask;
-pub use text::{is_deceptive, shorten};
+pub use text::shorten;
 pub use value::{Format, Value};

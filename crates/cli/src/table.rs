@@ -13,6 +13,21 @@ pub(crate) fn render(head: &[&str], rows: &[Vec<String>]) -> String {
     }
 }
 
+/// Columns without borders.
+pub(crate) fn aligned(head: &[&str], mut rows: Vec<Vec<String>>) -> String {
+    rows.insert(0, head.iter().map(|title| title.to_uppercase()).collect());
+    let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..head.len()).map(width).collect();
+    let line = |row: &Vec<String>| {
+        let cells = row
+            .iter()
+            .zip(&widths)
+            .map(|(cell, width)| cell.clone() + &" ".repeat(width + 2 - cell.chars().count()));
+        cells.collect::<String>().trim_end().to_owned()
+    };
+    rows.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
 /// The rows as columns if `width` is enough for them. Otherwise each row is a list, with an empty line in between.
 fn narrow(head: &[&str], rows: &[Vec<String>], width: usize) -> String {
     let turned = columns(head, rows);

@@ -223,7 +223,7 @@ fn print(context: &Context, response: &Value, columns: &[Column]) {
     match context.printer.format {
         _ if cells.is_empty() => say!("\nThe list is empty."),
         Format::Table => say!("{}", table::render(&head, &cells)),
-        _ => say!("\n{}", aligned(&head, cells)),
+        _ => say!("\n{}", table::aligned(&head, cells)),
     }
     if hidden > 0 {
         say!("\n--limit=0 shows {hidden} more.");
@@ -276,21 +276,6 @@ fn summary(response: &Value) -> Vec<String> {
     }
     lines.extend(list(&response["advice"]).iter().map(plain));
     lines
-}
-
-/// Columns without borders.
-fn aligned(head: &[&str], mut rows: Vec<Vec<String>>) -> String {
-    rows.insert(0, head.iter().map(|title| title.to_string()).collect());
-    let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..head.len()).map(width).collect();
-    let line = |row: &Vec<String>| {
-        let cells = row
-            .iter()
-            .zip(&widths)
-            .map(|(cell, width)| cell.clone() + &" ".repeat(width + 2 - cell.chars().count()));
-        cells.collect::<String>().trim_end().to_owned()
-    };
-    rows.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
 fn list(value: &Value) -> &[Value] {

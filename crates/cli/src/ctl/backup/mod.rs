@@ -207,26 +207,7 @@ fn print_rows(context: &Context, head: &[&str], rows: Vec<(Value, Vec<String>)>)
     if context.printer.format == Format::Table {
         return say!("{}", table::render(head, &rows));
     }
-    rows.insert(0, head.iter().map(|name| name.to_uppercase()).collect());
-    let width = |column: usize| {
-        rows.iter()
-            .map(|row| row[column].chars().count())
-            .max()
-            .unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..head.len()).map(width).collect();
-    let line = |row: &Vec<String>| {
-        let cells = row
-            .iter()
-            .zip(&widths)
-            .map(|(cell, width)| cell.clone() + &" ".repeat(width + 2 - cell.chars().count()));
-        cells.collect::<String>().trim_end().to_owned()
-    };
-    print(
-        context,
-        &Value::Array(values),
-        &rows.iter().map(line).collect::<Vec<_>>().join("\n"),
-    );
+    print(context, &Value::Array(values), &table::aligned(head, rows));
 }
 
 pub(super) fn failed(text: impl ToString) -> Failure {

@@ -19,5 +19,5 @@ pub(crate) struct State {
     pub survey: Mutex<Option<(Instant, serde_json::Value)>>,
     pub events: Mutex<Events>,
     pub peers: Peers,
-    pub figures: crate::figures::Cache,
+    pub figures: crate::cache::Cache,
 }

@@ -1,8 +1,5 @@
 //! The calls `space` and `traffic`, which show the figures of the crate `usage`.
 
-mod cache;
 mod names;
 pub(crate) mod space;
 pub(crate) mod traffic;
-
-pub(crate) use cache::Cache;

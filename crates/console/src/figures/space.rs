@@ -11,8 +11,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use usage::{Census, Period, RankedKey, Tally, prefix};
 
-use super::cache::Cached;
 use super::names;
+use crate::cache::Cached;
 use crate::context::Context;
 use crate::error::{Error, Kind};
 

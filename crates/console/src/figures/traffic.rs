@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use usage::{Client, Counts, SlowRequest, Stages, Traffic, Watchers, Window};
 
-use super::cache::Cached;
 use super::names;
+use crate::cache::Cached;
 use crate::context::Context;
 use crate::error::{Error, Kind};
 use crate::source::PeerState;

@@ -28,7 +28,7 @@ impl Serialize for Cached {
 
 impl Cache {
     /// The response to a request. A caller includes the auth revision, so a change of permissions counts at once.
-    pub(super) fn get(&self, caller: &Caller, request: &dyn Debug, make: impl FnOnce() -> Value) -> Cached {
+    pub(crate) fn get(&self, caller: &Caller, request: &dyn Debug, make: impl FnOnce() -> Value) -> Cached {
         let name = format!("{:?} {} {request:?}", caller.user, caller.revision);
         let mut responses = lock(&self.0);
         responses.retain(|(_, at, _)| at.elapsed() < CACHE_AGE_MAX);

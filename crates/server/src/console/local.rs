@@ -13,7 +13,6 @@ use serving::sync::lock;
 use state::OpKind;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::bootstrap;
 use crate::clock::unix_ms;
 use crate::front::Common;
 use crate::metrics::calls::{RequestKind, number_of};
@@ -153,7 +152,8 @@ impl Member for Local {
                 "x-etcd-cluster-id".to_owned(),
                 format!("{:x}", self.shared().cluster_id),
             ));
-            bootstrap::send(&self.common.dialer, url, call).ok()
+            let url = api::url::parse_all([url.as_str()]).ok()?.pop()?;
+            transport::call_and_wait(&self.common.dialer, &url, call).ok()
         });
         match response {
             Some(response) if response.status == 200 => Ok(response.body),

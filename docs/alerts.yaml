@@ -151,6 +151,16 @@ groups:
           summary: The cluster has saved no verified backup for two intervals.
           action: Run "etcdctl doctor" and "mainstay backup list".
 
+      - alert: EtcdLogArchiveLate
+        expr: >
+          min by (job) (mainstay_backup_log_lag_seconds{job="etcd"})
+          > 3 * max by (job) (mainstay_backup_log_interval_seconds{job="etcd"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Changes do not reach the log archive.
+          action: Run "etcdctl doctor" and "mainstay backup list".
+
       - alert: EtcdBackupFailing
         expr: mainstay_backup_failing{job="etcd"} == 1
         for: 30m

@@ -165,7 +165,7 @@ fn the_archive_has_no_gap_while_its_uploader_is_killed_under_load() {
         &["--backup-interval=10m"]
     });
     let mut cluster = Cluster::start(&harness, "archive-kills", &[OURS; 3], flags);
-    wait_for_archive(&cluster);
+    eventually("the first log file", || bucket.objects(".log").pop());
     for round in rounds(3) {
         let (victim, start) = (uploader(&cluster), Instant::now());
         let journal = cluster.members[0].dir.join(format!("journal-{round}"));
@@ -187,6 +187,8 @@ fn the_archive_has_no_gap_while_its_uploader_is_killed_under_load() {
             );
         }
     }
+    // The default interval is as long as the limit of the next wait.
+    thread::sleep(long_form().map_or(Duration::ZERO, |_| Duration::from_secs(30)));
     let revision = wait_for_archive(&cluster);
     let at = format!("--rev={revision}");
     let keys = |command| json(&check(&cluster, &format!("{command} get a z {at} -w json"), 0))["kvs"].take();

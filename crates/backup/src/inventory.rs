@@ -68,7 +68,7 @@ impl Inventory {
     }
 
     /// The series of files without a gap, each with its end.
-    pub(crate) fn runs(&self) -> Vec<(Point, Vec<&LogFile>)> {
+    fn runs(&self) -> Vec<(Point, Vec<&LogFile>)> {
         let mut runs: Vec<(Point, Vec<&LogFile>)> = Vec::new();
         for file in self.files.iter().filter(|file| file.is_complete()) {
             match runs.last_mut() {

@@ -138,13 +138,13 @@ impl Replayer {
     }
 
     /// The index and the term of the last applied entry, and the revision.
-    pub fn position(&mut self) -> (u64, u64, i64) {
+    pub(crate) fn position(&mut self) -> (u64, u64, i64) {
         let store = self.machine.store();
         (store.consistent().0, store.consistent().1, store.revision())
     }
 
     /// The state after the last applied entry.
-    pub fn machine(&mut self) -> &mut Machine {
+    pub(crate) fn machine(&mut self) -> &mut Machine {
         &mut self.machine
     }
 

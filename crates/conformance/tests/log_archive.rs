@@ -430,12 +430,23 @@ fn one_member_archives_a_cluster_of_etcd_and_etcd_restores_the_result() {
     let mut cluster = Cluster::new(
         &harness,
         "archive-mixed",
-        &[Program::Mainstay("3.5"), Program::Etcd("3.5")],
+        &[
+            Program::Mainstay("3.5"),
+            Program::Etcd("3.5"),
+            Program::Etcd("3.5"),
+        ],
         &[],
     );
     cluster.snapshots = Some(FREQUENT_SNAPSHOTS);
     cluster.start_all();
     wait_for_archive(&cluster);
+    // The member receives a snapshot in place of these entries.
+    cluster.stop(0, Stop::Term);
+    (0..30).for_each(|_| cluster.put(1, "c"));
+    cluster.spawn(0, &[]);
+    cluster.wait(0);
+    wait_for_archive(&cluster);
+    assert_eq!(gaps(&cluster), ["not-archived"]);
     cluster.restart(1, Stop::Term);
     for key in ["a", "b"] {
         cluster.put(1, key);

@@ -24,8 +24,8 @@ pub(crate) struct Entries<'a, Open> {
     files: Vec<&'a LogFile>,
     current: Option<(&'a LogFile, Decoder)>,
     index: u64,
-    /// The fingerprint that the next file must have at `index`.
-    fingerprint: Option<u64>,
+    /// The fingerprint that the next file must have where the current one ends.
+    fingerprint: u64,
 }
 
 impl<'a, Open: Fn(&LogFile) -> Result<Decoder, Error>> Entries<'a, Open> {
@@ -33,7 +33,7 @@ impl<'a, Open: Fn(&LogFile) -> Result<Decoder, Error>> Entries<'a, Open> {
     pub(crate) fn new(
         archive: &'a Archive,
         files: &[&'a LogFile],
-        (index, fingerprint): (u64, Option<u64>),
+        (index, fingerprint): (u64, u64),
         open: Open,
     ) -> Self {
         let files = files.iter().rev().copied().collect();
@@ -63,7 +63,9 @@ impl<'a, Open: Fn(&LogFile) -> Result<Decoder, Error>> Entries<'a, Open> {
             .map_err(|error| self.archive.damaged_log(file, error))?;
         self.index = decoder.index;
         Ok(next.map(|(entry, mark)| {
-            self.fingerprint = (entry.index == file.to.index).then(|| fingerprint(&entry));
+            if entry.index == file.to.index {
+                self.fingerprint = fingerprint(&entry);
+            }
             Archived {
                 entry,
                 mark,
@@ -99,7 +101,7 @@ impl<'a, Open: Fn(&LogFile) -> Result<Decoder, Error>> Entries<'a, Open> {
                 .map_err(|error| self.archive.damaged_log(file, error))?;
         }
         let found = last.map_or(file.from.fingerprint, |(entry, _)| fingerprint(&entry));
-        match self.fingerprint.is_none_or(|expected| expected == found) {
+        match found == self.fingerprint {
             true => Ok(decoder),
             false => Err(Error::Fork {
                 index: self.index,

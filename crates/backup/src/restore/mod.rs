@@ -83,23 +83,27 @@ impl Restorer<'_> {
         }
     }
 
-    /// The archived entries after an index, from the newest files that have the next one. Ends at a gap, and after an
-    /// error. The caller must compare a [`crate::fingerprint`] to know that they belong to its history.
-    pub fn entries_after(&self, index: u64) -> impl Iterator<Item = Result<wal::Entry, Error>> {
-        let mut runs = self.inventory.runs().into_iter();
-        let run = runs.rfind(|(end, files)| (files[0].from.index..end.index).contains(&index));
-        let mut entries =
-            run.map(|(_, files)| Entries::new(self.archive, &files, (index, None), |file| self.open(file)));
-        std::iter::from_fn(move || {
-            let next = entries.as_mut()?.next_entry().transpose()?;
-            entries.take_if(|_| next.is_err());
-            Some(next.map(|archived| archived.entry))
-        })
-    }
-
     fn latest(&self, spans: &[Span<'_>], notes: &mut Vec<String>) -> Result<Restored, Error> {
         let (inventory, mut spans) = (self.inventory, spans);
         let newest = inventory.catalog.select("latest")?;
+        // The backups alone do not show the loss of data that only log files have.
+        for gap in inventory
+            .gaps()
+            .iter()
+            .filter(|gap| gap.to.revision < gap.from.revision)
+        {
+            let text = format!(
+                "revision went back after {}; --at={} selects that state",
+                gap.from,
+                format_time(gap.from.time)
+            );
+            if gap.to.revision <= gap.from.revision / 2 {
+                return Err(Error::Settings(format!(
+                    "the {text}, and --at=\"0s ago\" the present one"
+                )));
+            }
+            notes.push(format!("The {text}."));
+        }
         if let State::Damaged(reason) = &newest.state {
             notes.push(format!("The backup {} is damaged: {reason}.", newest.id.short()));
         }
@@ -288,7 +292,7 @@ impl Restorer<'_> {
         });
         for (point, entry) in bases {
             // After --force-new-cluster, a chain may continue from an entry before the last backup of the old history.
-            let start = (point.index, Some(point.fingerprint));
+            let start = (point.index, point.fingerprint);
             match Entries::new(self.archive, &span.files, start, |file| self.open(file)).next_entry() {
                 Err(Error::Fork { .. }) => {
                     notes.push(format!(

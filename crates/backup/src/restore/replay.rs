@@ -67,12 +67,7 @@ impl Restorer<'_> {
                 fingerprint: 0,
                 ..base
             },
-            entries: Entries::new(
-                self.archive,
-                &span.files,
-                (base.index, Some(base.fingerprint)),
-                open,
-            ),
+            entries: Entries::new(self.archive, &span.files, (base.index, base.fingerprint), open),
         })
     }
 }

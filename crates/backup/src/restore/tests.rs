@@ -457,6 +457,10 @@ fn two_histories_with_one_cluster_id_are_never_joined() {
         run.expect(&run.at(step), step);
         fork.expect(&fork.at(step), step);
     }
+    for entry in &run.archive.catalog().unwrap().entries[1..3] {
+        run.archive.delete(entry).unwrap();
+    }
+    run.refuses(&Moment::Latest, "the revision went back");
 }
 
 #[test]

@@ -130,12 +130,7 @@ impl Archive {
 
     /// Lists the backups and reads their manifests. Does not read snapshots.
     pub fn catalog(&self) -> Result<Catalog, Error> {
-        let folder = self.path("");
-        let listing = self
-            .location
-            .target
-            .list(&folder)
-            .map_err(self.location.failed("list", &folder))?;
+        let listing = self.location.list(&self.path(""))?;
         let mut groups: BTreeMap<BackupId, BTreeMap<String, u64>> = BTreeMap::new();
         for (name, bytes) in listing.files {
             if let Some(id) = BackupId::of_file(&name) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::directory::Directory;
 use crate::error::Error;
-use crate::target::Target;
+use crate::target::{Listing, Target};
 
 const FORMS: &str =
     "use file:///absolute/path, s3://bucket/prefix, gs://bucket/prefix or az://account/container/prefix";
@@ -53,7 +53,7 @@ impl Location {
 
     /// The IDs of the clusters that have a folder in the target, ascending.
     pub fn clusters(&self) -> Result<Vec<u64>, Error> {
-        let listing = self.target.list("").map_err(self.failed("list", ""))?;
+        let listing = self.list("")?;
         let id = |name: &String| {
             u64::from_str_radix(name, 16)
                 .ok()
@@ -62,6 +62,10 @@ impl Location {
         let mut ids: Vec<u64> = listing.folders.iter().filter_map(id).collect();
         ids.sort_unstable();
         Ok(ids)
+    }
+
+    pub(crate) fn list(&self, folder: &str) -> Result<Listing, Error> {
+        self.target.list(folder).map_err(self.failed("list", folder))
     }
 
     pub(crate) fn failed(&self, action: &'static str, path: &str) -> impl FnOnce(std::io::Error) -> Error {

@@ -94,12 +94,7 @@ impl Archive {
     }
 
     pub(crate) fn log_folders(&self) -> Result<BTreeSet<Folder>, Error> {
-        let path = self.log_path("");
-        let listing = self
-            .location
-            .target
-            .list(&path)
-            .map_err(self.location.failed("list", &path))?;
+        let listing = self.location.list(&self.log_path(""))?;
         Ok(listing
             .folders
             .iter()
@@ -108,12 +103,7 @@ impl Archive {
     }
 
     pub(crate) fn log_files_in(&self, folder: Folder) -> Result<BTreeSet<LogFile>, Error> {
-        let path = self.log_path(folder);
-        let listing = self
-            .location
-            .target
-            .list(&path)
-            .map_err(self.location.failed("list", &path))?;
+        let listing = self.location.list(&self.log_path(folder))?;
         Ok(listing
             .files
             .iter()

@@ -1,9 +1,9 @@
 //! The list of a cluster's backups, as it was read from the target. Does no I/O.
 
 use crate::error::Error;
-use crate::log::name::Point;
 use crate::manifest::Manifest;
 use crate::name::BackupId;
+use crate::point::Point;
 use crate::retention::{Candidate, Policy, Reason};
 use crate::schedule::DAY;
 

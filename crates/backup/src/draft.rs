@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use crate::checksum::{Hashing, OnProgress, copy_snapshot};
 use crate::error::Error;
-use crate::log::name::Point;
 use crate::manifest::{Comparison, Content};
 use crate::paced_file::PacedFile;
+use crate::point::Point;
 use crate::snapshot::Snapshot;
 
 /// A compaction between the copy and the comparison makes another copy necessary.

@@ -5,7 +5,8 @@ use std::fmt;
 use crate::archive::Archive;
 use crate::catalog::{Catalog, Entry, OVERLAP_SECONDS_MAX};
 use crate::error::Error;
-use crate::log::name::{Chain, LogFile, Point};
+use crate::log::name::{Chain, LogFile};
+use crate::point::Point;
 use crate::retention::Policy;
 
 /// The backups and the log files of one cluster.

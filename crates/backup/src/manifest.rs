@@ -4,8 +4,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::checksum::sha256;
-use crate::log::name::Point;
 use crate::name::{ENCRYPTED, PLAIN};
+use crate::point::Point;
 use crate::retention::Policy;
 
 /// A reader refuses other formats. It ignores fields that it does not know.

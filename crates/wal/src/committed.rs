@@ -117,8 +117,9 @@ fn term_of(terms: &Terms, index: u64) -> Option<u64> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
     use super::*;
     use crate::{EntryKind, SnapshotRecord, Wal};
 

@@ -13,7 +13,7 @@ use flate2::read::GzDecoder;
 use serde::{Deserialize, Serialize};
 use wal::{Entry, EntryKind};
 
-use super::name::Point;
+use crate::point::Point;
 use crate::replayer::Rules;
 
 const MAGIC: &[u8; 8] = b"MSTYLOG1";

@@ -2,22 +2,8 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
-
-use crate::name::{PART, compact_time, parse_compact_time};
-
-/// The state of a cluster after one entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Point {
-    /// The index of the entry.
-    pub index: u64,
-    /// The revision after the entry.
-    pub revision: i64,
-    /// The entry was committed before this time.
-    pub time: i64,
-    /// The [`crate::fingerprint`] of the entry, or 0 if it is unknown.
-    pub fingerprint: u64,
-}
+use crate::name::PART;
+use crate::point::Point;
 
 /// The identity of a chain. Members continue the highest one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -96,37 +82,6 @@ impl fmt::Display for LogFile {
         let age = if self.is_encrypted { ".age" } else { "" };
         let part = if self.is_unfinished { PART } else { "" };
         write!(f, "{folder}/{from}_{to}_{bytes}_{checksum}.log{age}{part}")
-    }
-}
-
-impl Point {
-    fn parse(text: &str) -> Option<Point> {
-        let mut parts = text.split('.');
-        Some(Point {
-            time: parse_compact_time(parts.next()?)?,
-            index: parts.next()?.strip_prefix('i')?.parse().ok()?,
-            revision: parts.next()?.strip_prefix('r')?.parse().ok()?,
-            fingerprint: u64::from_str_radix(parts.next()?, 16).ok()?,
-        })
-    }
-
-    fn name(&self) -> String {
-        let time = compact_time(self.time);
-        format!(
-            "{time}.i{}.r{}.{:012x}",
-            self.index, self.revision, self.fingerprint
-        )
-    }
-}
-
-impl fmt::Display for Point {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} (revision {})",
-            crate::name::format_time(self.time),
-            self.revision
-        )
     }
 }
 

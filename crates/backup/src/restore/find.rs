@@ -100,7 +100,7 @@ impl Restorer<'_> {
 }
 
 /// The newest span whose replay can begin at a backup.
-fn base_of<'a, 'b>(spans: &'a [Span<'b>], entry: &Entry) -> Option<(&'a Span<'b>, crate::log::name::Point)> {
+fn base_of<'a, 'b>(spans: &'a [Span<'b>], entry: &Entry) -> Option<(&'a Span<'b>, crate::point::Point)> {
     let span = spans
         .iter()
         .rfind(|span| span.bases.iter().any(|(_, base)| base.id == entry.id))?;

@@ -17,9 +17,10 @@ use crate::error::Error;
 use crate::inventory::{Inventory, Span};
 use crate::log::entries::Entries;
 use crate::log::format::Decoder;
-use crate::log::name::{LogFile, Point};
+use crate::log::name::LogFile;
 use crate::moment::Moment;
 use crate::name::{BackupId, format_time};
+use crate::point::Point;
 use crate::snapshot::Snapshot;
 use replay::Goal;
 

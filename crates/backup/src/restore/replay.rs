@@ -7,7 +7,8 @@ use crate::error::Error;
 use crate::inventory::Span;
 use crate::log::entries::Entries;
 use crate::log::format::{Decoder, Mark};
-use crate::log::name::{LogFile, Point};
+use crate::log::name::LogFile;
+use crate::point::Point;
 use crate::replayer::Replayer;
 use crate::snapshot::Snapshot;
 

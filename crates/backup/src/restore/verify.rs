@@ -5,7 +5,7 @@ use super::Restorer;
 use super::replay::Goal;
 use crate::error::Error;
 use crate::inventory::Span;
-use crate::log::name::Point;
+use crate::point::Point;
 
 impl Restorer<'_> {
     /// Replays a span to its end: from its first backup if `is_whole`, and otherwise from the one before its last.

@@ -1,0 +1,46 @@
+//! A place in the raft log. Backups and log files are connected where they have the same one.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::name::{compact_time, format_time, parse_compact_time};
+
+/// The state of a cluster after one entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Point {
+    /// The index of the entry.
+    pub index: u64,
+    /// The revision after the entry.
+    pub revision: i64,
+    /// The entry was committed before this time.
+    pub time: i64,
+    /// The [`crate::fingerprint`] of the entry, or 0 if it is unknown.
+    pub fingerprint: u64,
+}
+
+impl Point {
+    pub(crate) fn parse(text: &str) -> Option<Point> {
+        let mut parts = text.split('.');
+        Some(Point {
+            time: parse_compact_time(parts.next()?)?,
+            index: parts.next()?.strip_prefix('i')?.parse().ok()?,
+            revision: parts.next()?.strip_prefix('r')?.parse().ok()?,
+            fingerprint: u64::from_str_radix(parts.next()?, 16).ok()?,
+        })
+    }
+
+    pub(crate) fn name(&self) -> String {
+        let time = compact_time(self.time);
+        format!(
+            "{time}.i{}.r{}.{:012x}",
+            self.index, self.revision, self.fingerprint
+        )
+    }
+}
+
+impl fmt::Display for Point {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (revision {})", format_time(self.time), self.revision)
+    }
+}

@@ -33,7 +33,8 @@ function lifetime({ remaining, ttl }) {
 }
 
 const party = ({ key, who, lease }) =>
-  html`<${Link} class="entry name" href=${keyLink(key)}>${who ?? (lease ? `Lease ${lease}` : "No holder")}<//>`;
+  html`<${Link} class="name clamped" title=${who}
+    href=${keyLink(key)}>${who ?? (lease ? `Lease ${lease}` : "No holder")}<//>`;
 const rest = (count, shown) =>
   count > shown.length && html`<small>and ${format.count(count - shown.length)} more</small>`;
 
@@ -49,7 +50,7 @@ function Locks({ rows, cut }) {
       look: "wide third",
       cell: ({ name, kind }) => html`<code>${name}</code><small>${KINDS[kind]}</small>`,
     },
-    { title: "Holder", look: "wide", cell: ({ holder }) => party(holder) },
+    { title: "Holder", cell: ({ holder }) => party(holder) },
     { title: "Since", look: "tight", cell: ({ holder }) => html`<${Time} ms=${holder.since} />` },
     { title: "Waiting", look: "author", cell: queue },
     { title: "Remaining", look: "gauge", cell: ({ holder }) => lifetime(holder) },

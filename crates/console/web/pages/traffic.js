@@ -43,8 +43,8 @@ export function Traffic({ params }) {
   const members = [["", "All members"], ...(query.data?.members ?? []).map(({ id, name }) => [id, name])];
   return html`
     <${Heading} title="Traffic" text="The clients of the cluster, and the time that their requests take.">
-      <${Select} label="Member" value=${member ?? ""} options=${members} onChange=${(id) => go(here({ member: id || null }))} />
       <${Choices} label="Period" name="window" value=${period} options=${WINDOWS} />
+      <${Select} label="Member" value=${member ?? ""} options=${members} onChange=${(id) => go(here({ member: id || null }))} />
       <${PauseButton} />
     <//>
     <${Loaded} query=${query}>

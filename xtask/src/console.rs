@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use crate::{root, run, target};
+use crate::{cargo, root, run, target};
 
 /// The filter that selects these tests in the crate `conformance`.
 pub const TESTS: &str = "browser::";
@@ -35,6 +35,7 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
         return Ok(());
     };
     // `--workspace` chooses the features of `cargo test`, so that nothing is built twice.
+    cargo(&["build", "--workspace", "--bin=mainstay", "--test=conformance"])?;
     run(Command::new("cargo")
         .args(["test", "--workspace", "--test", "conformance"])
         .arg(format!("{TESTS}{}", args.first().map_or("", String::as_str)))

@@ -76,7 +76,9 @@ const FirstSteps = ({ endpoints }) => html`
     <div class="padded"><${Command} text="mainstay ctl --endpoints=${endpoints.join(",")} put greeting hello" /></div>
   <//>`;
 
-function Figures({ figures, series, space }) {
+function Figures({ figures: sampled, members, series, space }) {
+  // The sample is older than the table of members below, and the two sizes should agree.
+  const figures = { ...sampled, used_bytes: members.find((member) => member.is_self)?.used_bytes };
   const share = space?.quota_bytes ? `${format.percent(space.used_bytes / space.quota_bytes)} of quota` : null;
   const forecast = space?.full_in_ms ? `full in ${format.seconds(space.full_in_ms / 1000)}` : null;
   const tile = ([name, { title, show, href }]) =>

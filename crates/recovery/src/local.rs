@@ -101,8 +101,12 @@ impl Local {
         local.files = match local.examine(dirs, members, progress) {
             Ok(files) => files,
             Err(Error::Pages(bbolt::Error::Locked { .. })) => Files::InUse,
-            // The second part of these texts is advice for a cluster with a quorum.
-            Err(error) => Files::Damaged(error.to_string().split("; ").take(1).collect()),
+            Err(error) => {
+                // The last part of such a text is advice for a cluster with a quorum.
+                let mut text = error.to_string();
+                text.truncate(text.rfind("; ").unwrap_or(text.len()));
+                Files::Damaged(text)
+            }
         };
         Ok(local)
     }

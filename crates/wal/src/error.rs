@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+const REPAIR: &str = "replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot";
+
 /// An error of the WAL or of a snapshot file.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -39,7 +41,7 @@ pub enum Error {
         dir: PathBuf,
     },
     /// The segments with the first needed entries are missing: they were removed, or this is the wrong directory.
-    #[error("{}: no WAL segment covers index {index}; restore the missing segments, or the member from a snapshot", dir.display())]
+    #[error("{}: no WAL segment covers index {index}; restore the missing segments, or {REPAIR}", dir.display())]
     NoSegment {
         /// The directory of the WAL.
         dir: PathBuf,
@@ -47,7 +49,7 @@ pub enum Error {
         index: u64,
     },
     /// A segment is missing between two others.
-    #[error("{}: WAL segment {expected:016x} is missing before {found}; restore it, or the member from a snapshot", dir.display())]
+    #[error("{}: WAL segment {expected:016x} is missing before {found}; restore it, or {REPAIR}", dir.display())]
     MissingSegment {
         /// The directory of the WAL.
         dir: PathBuf,
@@ -63,7 +65,7 @@ pub enum Error {
         path: PathBuf,
     },
     /// The checksum of a record is wrong, and an interrupted write cannot be the reason: the file is damaged.
-    #[error("{} at byte {offset}: checksum mismatch (stored {stored:08x}, computed {computed:08x}); the file is damaged, replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot", path.display())]
+    #[error("{} at byte {offset}: checksum mismatch (stored {stored:08x}, computed {computed:08x}); the file is damaged, {REPAIR}", path.display())]
     Checksum {
         /// The damaged segment.
         path: PathBuf,
@@ -76,7 +78,7 @@ pub enum Error {
     },
     /// A segment ends within a record, and an interrupted write cannot be the reason: another segment follows, or the
     /// first records are incomplete.
-    #[error("{} at byte {offset}: the file is cut short; replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot", path.display())]
+    #[error("{} at byte {offset}: the file is cut short; {REPAIR}", path.display())]
     Truncated {
         /// The segment.
         path: PathBuf,
@@ -84,7 +86,7 @@ pub enum Error {
         offset: u64,
     },
     /// A record cannot be decoded, and an interrupted write cannot be the reason.
-    #[error("{} at byte {offset}: {what} cannot be decoded; the file is damaged or from a newer version", path.display())]
+    #[error("{} at byte {offset}: {what} cannot be decoded; the file is damaged or from a newer version; run that version, or {REPAIR}", path.display())]
     Undecodable {
         /// The file.
         path: PathBuf,
@@ -94,7 +96,7 @@ pub enum Error {
         what: &'static str,
     },
     /// A record has an unknown type.
-    #[error("{} at byte {offset}: unexpected record type {kind}; the file is damaged or from a newer version", path.display())]
+    #[error("{} at byte {offset}: unexpected record type {kind}; the file is damaged or from a newer version; run that version, or {REPAIR}", path.display())]
     UnknownRecord {
         /// The segment.
         path: PathBuf,
@@ -104,7 +106,7 @@ pub enum Error {
         kind: i64,
     },
     /// The directory holds segments of different members or clusters.
-    #[error("{} at byte {offset}: the segment belongs to another member or cluster than those before it", path.display())]
+    #[error("{} at byte {offset}: the segment belongs to another member or cluster than those before it; {REPAIR}", path.display())]
     MetadataConflict {
         /// The first segment that differs.
         path: PathBuf,
@@ -112,7 +114,7 @@ pub enum Error {
         offset: u64,
     },
     /// The WAL has a snapshot record at the index from which to read, but in another term.
-    #[error("{} at byte {offset}: the WAL has a snapshot at index {index} of term {found}, not {wanted}: WAL and data file do not belong together", path.display())]
+    #[error("{} at byte {offset}: the WAL has a snapshot at index {index} of term {found}, not {wanted}: WAL and data file do not belong together; {REPAIR}", path.display())]
     SnapshotRecordMismatch {
         /// The segment.
         path: PathBuf,
@@ -126,7 +128,7 @@ pub enum Error {
         found: u64,
     },
     /// Entries are missing between two others.
-    #[error("{} at byte {offset}: entry {found} follows entry {last}: entries are missing; replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot", path.display())]
+    #[error("{} at byte {offset}: entry {found} follows entry {last}: entries are missing; {REPAIR}", path.display())]
     Gap {
         /// The segment.
         path: PathBuf,
@@ -144,7 +146,7 @@ pub enum Error {
         index: u64,
     },
     /// A snapshot file is damaged.
-    #[error("{}: not a valid snapshot file: {what}", path.display())]
+    #[error("{}: not a valid snapshot file: {what}; {REPAIR}", path.display())]
     BadSnapshot {
         /// The file.
         path: PathBuf,

@@ -55,7 +55,7 @@ impl Located {
         })
     }
 
-    fn undecodable(&self, what: &'static str) -> Error {
+    pub(crate) fn undecodable(&self, what: &'static str) -> Error {
         Error::Undecodable {
             path: self.path.to_path_buf(),
             offset: self.offset,
@@ -251,6 +251,33 @@ fn is_torn(mut record: &[u8], mut offset: u64) -> bool {
         offset += in_sector;
     }
     false
+}
+
+/// Whether the last segment only seems to end at `offset`, because the length of a frame is damaged. etcd takes that for
+/// an interrupted write, and drops all later records. `crc` is the checksum before `offset`. The file must be locked.
+pub(crate) fn has_damaged_length(file: &dyn File, offset: u64, crc: u32) -> std::io::Result<bool> {
+    if !offset.is_multiple_of(LENGTH_BYTES) {
+        return Ok(true);
+    }
+    let start = offset + LENGTH_BYTES;
+    // A crash can separate a length from its record only at the end of a sector.
+    if start.is_multiple_of(SECTOR_BYTES) {
+        return Ok(false);
+    }
+    let (mut field, mut head) = ([0; LENGTH_BYTES as usize], [0; 16]);
+    file.read_at(&mut field, offset)?;
+    file.read_at(&mut head, start)?;
+    let Some(record) = wire::decode_record_head(&head) else {
+        return Ok(false);
+    };
+    let len = record.data.end as u64;
+    let size = (len, len.next_multiple_of(LENGTH_BYTES) - len);
+    if wire::frame_size(u64::from_le_bytes(field)) == size || start + len > file.len()? {
+        return Ok(false);
+    }
+    let mut data = vec![0; record.data.len()];
+    file.read_at(&mut data, start + record.data.start as u64)?;
+    Ok(crc32c::crc32c_append(crc, &data) == record.crc)
 }
 
 struct RawFrame {

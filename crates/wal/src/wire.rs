@@ -56,6 +56,24 @@ pub(crate) fn decode_record(bytes: &[u8]) -> Result<RawRecord, Malformed> {
     Ok(record)
 }
 
+/// Decodes a record of unknown length from its first bytes. The data may lie beyond them.
+pub(crate) fn decode_record_head(bytes: &[u8]) -> Option<RawRecord> {
+    let mut fields = Fields::new(bytes);
+    let mut field = |key| {
+        fields
+            .varint()
+            .ok()
+            .filter(|found| *found == key)
+            .and(fields.varint().ok())
+    };
+    let (kind, crc, len) = (field(1 << 3)?, field(2 << 3)?, field(3 << 3 | 2)?);
+    Some(RawRecord {
+        kind: kind as i64,
+        crc: crc as u32,
+        data: fields.at..fields.at + u32::try_from(len).ok()? as usize,
+    })
+}
+
 pub(crate) fn decode_entry(bytes: &Bytes) -> Result<Entry, Malformed> {
     let (mut kind, mut term, mut index, mut data) = (0, 0, 0, 0..0);
     let mut fields = Fields::new(bytes);
@@ -91,7 +109,8 @@ pub(crate) fn decode_state(bytes: &[u8]) -> Result<HardState, Malformed> {
             (1, Value::Varint(value)) => state.term = value,
             (2, Value::Varint(value)) => state.vote = value,
             (3, Value::Varint(value)) => state.commit = value,
-            (1..=3, _) => return Err(Malformed),
+            // Field 4 is the data of an entry whose record type is damaged. No checksum covers the type.
+            (1..=3, _) | (4, Value::Bytes(_)) => return Err(Malformed),
             _ => {}
         }
     }

@@ -283,6 +283,11 @@ fn check_same_outcome(
                 assert!(same(last) && same(&broken), "seed {seed}");
             }
         }
+        // etcd drops or misreads such records: docs/differences.md.
+        Err(wal::Error::Undecodable {
+            what: "the length of the record" | "the type of the record" | "the hard state",
+            ..
+        }) => {}
         Err(error) => assert!(
             !succeeded,
             "seed {seed}: etcd opens the WAL, and Mainstay returns {error}\n{go}"

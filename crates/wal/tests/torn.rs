@@ -113,10 +113,35 @@ fn an_interrupted_write_is_removed_from_the_end() {
     check("truncated in the record", mid, Repaired(2));
     let in_length = |memory: &MemDisk, start: u64, _| truncate(memory, start + 3);
     check("truncated in the length", in_length, Repaired(2));
+}
+
+#[test]
+fn a_wrong_length_before_an_intact_record_is_damage() {
+    use Outcome::Refused;
+    let zero = |memory: &MemDisk, start: u64, _| write(memory, start, &[0; 8]);
+    check("a length of zero", zero, Refused("undecodable"));
+    let padding = |memory: &MemDisk, start: u64, _| memory.flip(&segment(FIRST), start + 7, 1).unwrap();
+    check("another padding", padding, Refused("undecodable"));
     let too_long = |memory: &MemDisk, start: u64, _| write(memory, start + 4, &[1]);
-    check("a length beyond the file", too_long, Repaired(2));
+    check("a length beyond the file", too_long, Refused("undecodable"));
     let huge = |memory: &MemDisk, start: u64, _| write(memory, start, &[0xff; 8]);
-    check("the largest length", huge, Repaired(2));
+    check("the largest length", huge, Refused("undecodable"));
+}
+
+#[test]
+fn an_entry_and_a_hard_state_are_never_read_as_each_other() {
+    for (hard_state, entries) in [
+        (None, vec![entry(1, 4, "d")]),
+        (None, vec![entry(1, 4, "")]),
+        (Some(state(2, 1, 2)), vec![]),
+    ] {
+        let flip_type = |memory: &MemDisk, _, end: u64| {
+            let (mut wal, _) = open(&memory.shared()).unwrap();
+            wal.save(hard_state.as_ref(), &entries).unwrap();
+            memory.flip(&segment(FIRST), end + 9, 1).unwrap();
+        };
+        check("a flipped type", flip_type, Outcome::Refused("undecodable"));
+    }
 }
 
 #[test]
@@ -154,8 +179,8 @@ fn a_complete_last_record_needs_no_repair() {
 #[test]
 fn bytes_after_the_last_record_are_copied_before_they_are_erased() {
     use Outcome::Erased;
-    let zero_length = |memory: &MemDisk, start: u64, _| write(memory, start, &[0; 8]);
-    check("only the length is lost", zero_length, Erased(2));
+    let zero_length = |memory: &MemDisk, start: u64, _| write(memory, start, &[0; 16]);
+    check("the beginning of a record is lost", zero_length, Erased(2));
     let garbage = |memory: &MemDisk, _, end: u64| write(memory, end + 8, &[7; 3000]);
     check("other bytes after a length of zero", garbage, Erased(3));
     let far = |memory: &MemDisk, _, end: u64| write(memory, end + 80_000, b"far");
@@ -165,7 +190,7 @@ fn bytes_after_the_last_record_are_copied_before_they_are_erased() {
 #[test]
 fn on_a_full_disk_bytes_after_the_last_record_are_erased_without_a_copy() {
     let (memory, start, _) = sample();
-    write(&memory, start, &[0; 8]);
+    write(&memory, start, &[0; 16]);
     memory.settle();
     memory.set_space(Some(memory.used_bytes()));
     let (wal, recovered) = open(&memory.shared()).unwrap();

@@ -84,11 +84,15 @@ impl Error {
         }
     }
 
-    /// An error of a file's reader, with the name of the file in front of it.
+    /// An error of a file's reader, with the name of the file in front of it and the repair after it.
     pub(crate) fn damaged(path: &std::path::Path, error: impl std::fmt::Display) -> Error {
+        let mut reason = without_name(&path.display().to_string(), &error);
+        if !reason.contains(bbolt::REPAIR) {
+            reason = format!("{reason}; if the file is damaged, {}", bbolt::REPAIR);
+        }
         Error::Damaged {
             path: path.to_path_buf(),
-            reason: without_name(&path.display().to_string(), &error),
+            reason,
         }
     }
 }

@@ -286,7 +286,8 @@ impl KnownMembers {
         if !(known || joins) {
             return Err(Error::Refused(format!(
                 "{}: member {member_id:x} of the WAL is not a member of the cluster in {}: \
-                 it was removed, or the files belong to different members",
+                 it was removed, or the files belong to different members; \
+                 to add it again, move its data away and start it with --join",
                 config.wal_dir().display(),
                 config.db_path().display()
             )));

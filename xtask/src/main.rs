@@ -6,6 +6,7 @@ mod archive;
 mod bench;
 mod clients;
 mod console;
+mod fuzz;
 mod history;
 mod interop;
 mod kubernetes;
@@ -41,6 +42,9 @@ usage: cargo xtask <task>
                    run the storage tests of Kubernetes' API server against the built binary
   clients PATH...  run the client libraries of Python, Node, Java and Rust against each of these programs; languages
                    whose tools are not installed are skipped
+  fuzz [--seconds N] [--save] [TARGET ...]
+                   fuzz the parsers (needs a C++ compiler); default: a minute each; --save: update the kept inputs
+  damage           start a member on small data directories with each byte flipped, and each file cut or missing
   oracle [STEPS [SEED]]
                    compare our raft core with those of etcd 3.6 and 3.7 (needs Go); default: ten million random steps
   mutants PACKAGE [WORD ...]
@@ -70,6 +74,8 @@ fn main() -> ExitCode {
         Some("kubernetes") => kubernetes::run_all(rest),
         Some("clients") => clients::run_all(&rest.iter().map(PathBuf::from).collect::<Vec<_>>()),
         Some("oracle") => oracle::run_all(rest),
+        Some("fuzz") => fuzz::run_all(rest),
+        Some("damage") => fuzz::damage(),
         Some("sim") => sim::run_all(rest),
         Some("mutants") => mutants::run_all(rest),
         Some("bench") => bench::run_all(rest),

@@ -48,7 +48,7 @@ pub use error::Error;
 pub use history::{Change, ChangeKind, History};
 pub use inventory::{Gap, Inventory, Span};
 pub use location::Location;
-pub use log::format::{FILE_MARKS_MAX, Header, Mark, fingerprint};
+pub use log::format::{Decoder, FILE_MARKS_MAX, Header, Mark, fingerprint};
 pub use log::name::{Chain, Folder, LogFile};
 pub use manifest::{Comparison, Content, Manifest};
 pub use moment::{Moment, parse_time};

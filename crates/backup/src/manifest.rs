@@ -117,7 +117,8 @@ impl Manifest {
         )
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Manifest, String> {
+    /// Parses the content of a manifest file, and verifies its checksum. The error says what is wrong.
+    pub fn decode(bytes: &[u8]) -> Result<Manifest, String> {
         let invalid = |error| format!("the manifest is invalid: {error}");
         let value: serde_json::Value = serde_json::from_slice(bytes).map_err(invalid)?;
         if let Some(format) = value["format"].as_u64().filter(|format| *format != FORMAT) {

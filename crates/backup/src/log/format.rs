@@ -98,7 +98,7 @@ pub(crate) fn write_entry(entry: &Entry, to: &mut impl Write) -> io::Result<()> 
 }
 
 /// Decodes a log file, with one entry in memory at a time.
-pub(crate) struct Decoder {
+pub struct Decoder {
     input: BufReader<GzDecoder<Box<dyn Read>>>,
     pub(crate) header: Header,
     /// The index of the last entry that was read.
@@ -106,7 +106,8 @@ pub(crate) struct Decoder {
 }
 
 impl Decoder {
-    pub(crate) fn new(compressed: Box<dyn Read>) -> io::Result<Decoder> {
+    /// Reads the header. Fails if it is damaged or has an unknown format.
+    pub fn new(compressed: Box<dyn Read>) -> io::Result<Decoder> {
         let mut input = BufReader::new(GzDecoder::new(compressed));
         if read_array(&mut input)? != *MAGIC {
             return Err(invalid("its format is unknown, and may need a newer Mainstay"));
@@ -123,7 +124,7 @@ impl Decoder {
     }
 
     /// The next entry, and the first mark at or after it.
-    pub(crate) fn next_entry(&mut self) -> io::Result<Option<(Entry, Mark)>> {
+    pub fn next_entry(&mut self) -> io::Result<Option<(Entry, Mark)>> {
         let marks = &self.header.marks;
         let Some(mark) = marks.get(marks.partition_point(|mark| mark.index <= self.index)) else {
             return Ok(None);

@@ -234,6 +234,11 @@ impl RaftStage {
         self.finish_stop(router);
     }
 
+    /// Whether proposals wait for the commit of earlier entries. The simulation counts this.
+    pub fn is_gathering(&self) -> bool {
+        self.gathering.has_proposals()
+    }
+
     fn take(&mut self, input: ToRaft, proposals: &mut Vec<Proposal>, now: Instant, router: &dyn Router) {
         if !matches!(input, ToRaft::Requests(_)) {
             self.propose(proposals, now, router);

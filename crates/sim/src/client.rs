@@ -21,7 +21,7 @@ use crate::state_checker::{StateChecker, text};
 /// The number of keys that clients use.
 const KEYS: u8 = 12;
 
-/// More than the number of clients.
+/// More than the number of clients that use leases.
 const CLIENTS_MAX: i64 = 8;
 
 /// The prefix of keys whose histories are checked for linearizability.
@@ -33,6 +33,8 @@ pub struct Client {
     pub front: usize,
     pub pending: Option<PendingRequest>,
     pub account: Account,
+    /// Whether the client is only active around faults. It then only reads and writes keys.
+    pub sends_bursts: bool,
     name: usize,
     values: u64,
     leases: Vec<i64>,
@@ -193,6 +195,7 @@ impl Client {
             front,
             pending: None,
             account: Account::new(name, plan),
+            sends_bursts: false,
             name,
             values: 0,
             leases: Vec::new(),
@@ -205,13 +208,16 @@ impl Client {
         if self.account.is_administrator {
             return self.account.pause();
         }
+        if self.sends_bursts {
+            return Duration::from_micros(self.rng.u64(50..600));
+        }
         Duration::from_millis(self.rng.u64(1..80))
     }
 
     fn value(&mut self, rng: &mut fastrand::Rng) -> Bytes {
         self.values += 1;
         let mut value = format!("c{}-{}", self.name, self.values);
-        if rng.u8(0..5) == 0 {
+        if rng.u8(0..5) == 0 && !self.sends_bursts {
             value.push_str(&"x".repeat(rng.usize(0..6000)));
         }
         value.into_bytes().into()
@@ -231,7 +237,7 @@ impl Client {
         }
         let mut rng = self.rng.clone();
         let op = match rng.u8(0..10) {
-            0 => self.draw_register(now, &mut rng),
+            0 if !self.sends_bursts => self.draw_register(now, &mut rng),
             _ => self.draw(state_checker, &mut rng),
         };
         self.rng = rng;
@@ -264,7 +270,7 @@ impl Client {
         if !cluster.alarms.is_empty() && rng.u8(0..8) == 0 {
             return disarm(state_checker, rng);
         }
-        match rng.u8(0..104) {
+        match rng.u8(0..if self.sends_bursts { 90 } else { 104 }) {
             0..40 => {
                 let lease = match self.leases.is_empty() || rng.u8(0..4) > 0 {
                     true => 0,

@@ -16,6 +16,8 @@ use crate::simulation::{Event, Simulation};
 
 /// One in this many acknowledged writes is checked on the disks.
 const DURABILITY_CHECK_ONE_IN: u8 = 16;
+/// The writes of bursts are checked this many times less often, because a check reads every WAL.
+const BURST_SAMPLE_ONE_IN: u8 = 64;
 /// The largest distance between a membership change and a later entry that was committed together with it.
 const COMMITTED_TOGETHER_MAX: usize = 16;
 
@@ -56,7 +58,13 @@ impl Simulation {
     }
 
     pub(crate) fn client_acts(&mut self, client: usize) {
-        let again = self.clients[client].next_delay();
+        let mut again = self.clients[client].next_delay();
+        if self.clients[client].sends_bursts {
+            if self.settling {
+                return self.give_up(client);
+            }
+            again += self.bursts.pause(self.now);
+        }
         self.after(again, Event::Act(Actor::Client(client)));
         if self.settling {
             return self.operator_disarms(client);
@@ -132,6 +140,11 @@ impl Simulation {
             _ => self.clients[client].account.identity(),
         };
         let origin = self.origin(node_index, identity);
+        let line = self.nodes[node_index].config.line;
+        let is_mixed = self
+            .nodes
+            .iter()
+            .any(|node| node.is_up() && node.config.line != line);
         let node = &mut self.nodes[node_index];
         let local = node.local(self.now);
         let incarnation = node.incarnation;
@@ -143,6 +156,8 @@ impl Simulation {
         let front = running.front(front);
         self.clients[client].front = front;
         self.trace.count(Counter::Requests);
+        self.trace
+            .count_many(Counter::MixedReleaseRequests, is_mixed.into());
         if let Op::Revoke(revoke) = &op {
             self.requested_revocations.insert(revoke.id);
         }
@@ -232,6 +247,8 @@ impl Simulation {
                             _ => {}
                         }
                         if let Some(revision) = written
+                            && (!self.clients[client].sends_bursts
+                                || self.rng.u8(0..BURST_SAMPLE_ONE_IN) == 0)
                             && let Err(violation) = self.check_durable(revision)
                         {
                             self.fail(violation);

@@ -39,6 +39,7 @@ goals {
     VotesRejected => "votes rejected",
     AppendsRejected => "append messages rejected",
     EntriesReplaced => "uncommitted entries replaced by a later leader",
+    ProposalsGathered => "turns after which a leader had gathered proposals",
     SnapshotsInstalled => "snapshots installed",
     SnapshotTransfersCut => "snapshot transfers cut off",
     SlowInstalls => "snapshot installations that were slow",
@@ -94,6 +95,8 @@ goals {
 others {
     SnapshotsSuperseded => "snapshots superseded while they were being opened",
     SnapshotsOverMembershipChanges => "snapshots received while a membership change was not applied",
+    FaultsWhileGathering => "faults while a leader had gathered proposals",
+    MixedReleaseRequests => "requests to clusters of mixed release lines",
     StoppedForDamage => "members that stopped because of a damaged disk",
     CorruptRaised => "CORRUPT alarms raised",
     DurabilityChecks => "acknowledged writes checked on the disks of a quorum",

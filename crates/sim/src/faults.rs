@@ -217,7 +217,7 @@ pub(crate) fn next(sim: &mut Simulation) {
     if sim.settling {
         return;
     }
-    sim.after(pause, Event::NextFault);
+    sim.schedule_fault(pause);
     let Some(kind) = sim.rng.choice(sim.faults.kinds.clone()) else {
         return;
     };

@@ -8,6 +8,8 @@
 mod actor;
 mod auth_checker;
 mod auth_model;
+mod bursts;
+mod campaign;
 mod client;
 mod client_io;
 mod corruption_scenario;
@@ -48,6 +50,7 @@ mod wal_checker;
 mod wall_clock;
 mod watcher;
 
+pub use campaign::Campaign;
 pub use coverage::{Counter, missing};
 pub use plan::Plan;
 pub use shrink::{Shrunk, shrink};

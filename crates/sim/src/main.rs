@@ -1,17 +1,23 @@
 //! Runs seeds for some minutes on all processors, or one seed with its timeline. Shrinks failing runs on request.
+//! With `--record`, it continues a campaign.
 
 #![allow(clippy::print_stdout)] // A command-line tool prints.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use sim::{Counter, Plan};
+use sim::{Campaign, Counter, Plan, Report};
 
 const USAGE: &str =
-    "usage: sim [--minutes N] [--seed N [--count N]] [--span SECONDS] [--shrink] [--until-violation]";
+    "usage: sim [--minutes N] [--seed N [--count N]] [--span SECONDS] [--shrink] [--until-violation]
+       sim --record FILE [--minutes N]";
+
+/// A campaign saves its record after this many seeds per processor.
+const SEEDS_PER_SAVE: u64 = 25;
 
 /// The command line.
 struct Options {
@@ -19,6 +25,7 @@ struct Options {
     seed: Option<u64>,
     count: Option<u64>,
     span_seconds: u64,
+    record: Option<PathBuf>,
     shrink: bool,
     until_violation: bool,
 }
@@ -50,6 +57,7 @@ fn options() -> Result<Options, String> {
         seed: None,
         count: None,
         span_seconds: 30,
+        record: None,
         shrink: false,
         until_violation: false,
     };
@@ -65,6 +73,7 @@ fn options() -> Result<Options, String> {
             "--seed" => options.seed = Some(number()?),
             "--count" => options.count = Some(number()?),
             "--span" => options.span_seconds = number()?,
+            "--record" => options.record = Some(args.next().ok_or("--record needs a file")?.into()),
             "--shrink" => options.shrink = true,
             "--until-violation" => options.until_violation = true,
             _ => return Err(format!("unknown argument {arg}")),
@@ -75,6 +84,9 @@ fn options() -> Result<Options, String> {
 
 /// Returns whether no seed showed a violation.
 fn run(options: &Options) -> Result<bool, String> {
+    if let Some(path) = &options.record {
+        return run_campaign(path, options).map_err(|error| format!("{}: {error}", path.display()));
+    }
     let begin = Instant::now();
     let first = options.seed.unwrap_or(1);
     let count = match (options.minutes, options.count) {
@@ -93,25 +105,89 @@ fn run(options: &Options) -> Result<bool, String> {
         }
         run_seed(seed, options, count == 1, &totals);
     };
-    std::thread::scope(|scope| {
-        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
-            scope.spawn(run_seeds);
-        }
-    });
+    on_all_processors(run_seeds);
     let mut totals = lock(&totals);
     totals.failed.sort_unstable();
     totals.print(first, begin.elapsed());
     Ok(totals.failed.is_empty())
 }
 
-/// The lock is only poisoned if another seed has panicked, which ends the program anyway.
-fn lock(totals: &Mutex<Totals>) -> MutexGuard<'_, Totals> {
-    totals.lock().unwrap_or_else(PoisonError::into_inner)
+/// Continues the campaign of a record. Its failed seeds run again first. Returns whether all seeds have passed.
+fn run_campaign(path: &Path, options: &Options) -> std::io::Result<bool> {
+    let begin = Instant::now();
+    let mut campaign: Campaign = match path.try_exists()? {
+        true => std::fs::read_to_string(path)?
+            .parse()
+            .map_err(std::io::Error::other)?,
+        false => Campaign::default(),
+    };
+    let run_seed = |seed| {
+        let report = run_catching(&Plan::new(seed, Duration::from_secs(options.span_seconds)));
+        if let Some(violation) = &report.violation {
+            println!("seed {seed}: {violation}");
+        }
+        report
+    };
+    campaign.failed.retain(|seed| run_seed(*seed).violation.is_some());
+    loop {
+        let temporary = path.with_extension("tmp");
+        std::fs::write(&temporary, campaign.to_string())?;
+        std::fs::File::open(&temporary)?.sync_all()?;
+        std::fs::rename(&temporary, path)?;
+        println!("{}", campaign.summary());
+        let is_late = options
+            .minutes
+            .is_some_and(|minutes| begin.elapsed().as_secs() >= 60 * minutes);
+        if is_late || campaign.is_complete() {
+            return Ok(campaign.failed.is_empty());
+        }
+        let first = campaign.next_seed();
+        let seeds = Mutex::new(first..first + SEEDS_PER_SAVE * processors() as u64);
+        let shared = Mutex::new(&mut campaign);
+        on_all_processors(|| {
+            for report in std::iter::from_fn(|| lock(&seeds).next()).map(run_seed) {
+                lock(&shared).add_run(&report);
+            }
+            lock(&shared).add_cpu_time(thread_cpu_time().unwrap_or_default());
+        });
+    }
+}
+
+/// Runs a plan. A panic counts as a violation.
+fn run_catching(plan: &Plan) -> Report {
+    std::panic::catch_unwind(|| sim::run_plan(plan)).unwrap_or_else(|_| Report {
+        seed: plan.seed,
+        violation: Some("a panic".to_owned()),
+        ..Report::default()
+    })
+}
+
+/// The CPU time of this thread, on Linux.
+fn thread_cpu_time() -> Option<Duration> {
+    let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
+    text.split(' ').next()?.parse().ok().map(Duration::from_nanos)
+}
+
+fn processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+fn on_all_processors(work: impl Fn() + Sync) {
+    std::thread::scope(|scope| {
+        for _ in 0..processors() {
+            scope.spawn(&work);
+        }
+    });
+}
+
+/// The lock is only poisoned if another thread has panicked, which ends the program anyway.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn run_seed(seed: u64, options: &Options, is_only_seed: bool, totals: &Mutex<Totals>) {
     let plan = Plan::new(seed, Duration::from_secs(options.span_seconds));
-    let report = sim::run_plan(&plan);
+    let report = run_catching(&plan);
     let mut totals = lock(totals);
     totals.seeds += 1;
     totals.virtual_time += report.time;

@@ -256,6 +256,9 @@ impl Running {
                     |input: &&ToRaft| matches!(input, ToRaft::CatchUpEntries(found) if !found.is_empty());
                 self.catch_up_reads += inputs.iter().filter(catch_up_reads).count() as u64;
                 self.member.raft.handle(&mut inputs, now, queues);
+                if self.member.raft.is_gathering() {
+                    queues.counted.borrow_mut().push(Counter::ProposalsGathered);
+                }
             }
             Stage::Wal => {
                 let mut inputs = queues.wal.take();

@@ -10,6 +10,7 @@ use member::frontend::Token;
 use member::{Join, Router, ToApply, ToPeer, ToRaft};
 
 use crate::actor::Actor;
+use crate::bursts::Bursts;
 use crate::client::{Client, PendingRequest};
 use crate::corruption_scenario::DiskHealth;
 use crate::coverage::Counter;
@@ -115,6 +116,7 @@ pub struct Simulation {
     /// The ID of the last known leader.
     pub(crate) last_leader: u64,
     pub(crate) clients: Vec<Client>,
+    pub(crate) bursts: Bursts,
     pub(crate) watchers: Vec<Watcher>,
     /// Calls of other members without a response so far, by node, process and token.
     pub(crate) peer_calls: BTreeMap<(usize, u64, Token), LeaderCall>,
@@ -149,7 +151,7 @@ pub struct Simulation {
 }
 
 /// The result of a run.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Report {
     /// The seed.
     pub seed: u64,
@@ -269,6 +271,12 @@ impl Simulation {
             administrator.account = Account::of_administrator(&plan);
             clients.push(administrator);
         }
+        let bursts = Bursts::draw(plan.seed, plan.rng("bursts"));
+        for name in clients.len()..clients.len() + bursts.clients {
+            let mut client = Client::new(name, (name % size, name % FRONTS), &plan);
+            client.sends_bursts = true;
+            clients.push(client);
+        }
         let front_delay_us_max = if chance.u8(0..4) == 0 { 20_000 } else { 60 };
         crate::secrets::set_up(&mut nodes, &plan);
         let watchers = (0..rng.usize(1..6))
@@ -306,6 +314,7 @@ impl Simulation {
             lease_grant_terms: BTreeMap::new(),
             last_leader: 0,
             clients,
+            bursts,
             watchers,
             peer_calls: BTreeMap::new(),
             lease_clients,
@@ -349,7 +358,7 @@ impl Simulation {
         }
         sim.after(Duration::from_secs(1), Event::ExchangeVersions);
         let first = sim.faults.pause(&mut sim.rng);
-        sim.after(Duration::from_secs(2) + first, Event::NextFault);
+        sim.schedule_fault(Duration::from_secs(2) + first);
         sim
     }
 
@@ -361,12 +370,21 @@ impl Simulation {
         }
     }
 
+    pub(crate) fn schedule_fault(&mut self, delay: Duration) {
+        self.bursts.fault_scheduled(self.now + delay);
+        self.after(delay, Event::NextFault);
+    }
+
     /// Whether the plan contains the next fault. If so, the fault is recorded.
     pub(crate) fn allows_fault(&mut self, kind: &dyn std::fmt::Debug) -> bool {
         let kind = format!("{kind:?}");
         let comes = self.plan.allows_fault(self.faults_drawn, &kind);
         if comes {
             self.faults_seen.push((self.faults_drawn, kind));
+            let mut running = self.nodes.iter().filter_map(|node| node.running.as_ref());
+            if running.any(|running| running.member.raft.is_gathering()) {
+                self.trace.count(Counter::FaultsWhileGathering);
+            }
         }
         comes
     }
@@ -723,7 +741,7 @@ impl Simulation {
         self.start_jobs(node_index);
         let now = self.now;
         let node = &mut self.nodes[node_index];
-        let (incarnation, sync_time) = (node.incarnation, node.sync_time);
+        let (incarnation, sync_time) = (node.incarnation, self.bursts.latency(node.sync_time));
         let mut planned = Vec::new();
         for stage in Stage::ALL {
             let Some(running) = &node.running else { return };

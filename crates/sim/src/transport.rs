@@ -70,7 +70,7 @@ impl Simulation {
                     }
                     let to = to.expect("a message only arrives at a known member");
                     let message = message.clone();
-                    self.after(*delay, Event::Deliver { to, message });
+                    self.after(self.bursts.latency(*delay), Event::Deliver { to, message });
                 }
             }
             ToPeer::Snapshot(transfer) => self.send_snapshot(from, incarnation, to, *transfer),

@@ -62,6 +62,10 @@ impl Gathering {
         }
     }
 
+    pub(super) fn has_proposals(&self) -> bool {
+        !self.proposals.is_empty()
+    }
+
     /// Ends the measurement of a commit time if its entry is committed.
     fn measure(&mut self, log: Option<LeaderLog>, now: Instant) {
         let Some(log) = log else {

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-const PAGE: &str = "docs/bug-history.md";
+pub const PAGE: &str = "docs/bug-history.md";
 
 /// The mistakes in the page, one line each.
 pub fn violations(root: &Path) -> Result<Vec<String>, String> {

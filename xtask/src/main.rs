@@ -47,11 +47,12 @@ usage: cargo xtask <task>
   damage           start a member on small data directories with each byte flipped, and each file cut or missing
   oracle [STEPS [SEED]]
                    compare our raft core with those of etcd 3.6 and 3.7 (needs Go); default: ten million random steps
-  mutants PACKAGE [WORD ...]
-                   put one defect at a time into a copy of the sources: the tests of the package, or the seeds of
-                   `sim`, must find it; WORD selects mutants by name
+  mutants [GROUP | PART-OF-A-NAME ...]
+                   switch on one defect at a time in a copy of the sources, and print the test or seed that finds it
   sim [--minutes N] [--seed N [--count N]] [--span SECONDS] [--shrink] [--until-violation]
                    simulate whole clusters with faults; default: a minute of seeds; a failure prints its timeline
+  sim --campaign [--minutes N] [--record FILE]
+                   continue an optimized simulation up to 100 million requests; default record: target/campaign.txt
   bench [--against PATH_TO_ETCD | --console] [--members N] [--tls] [--auth] [--scale F] [SCENARIO ...]
                    compare CPU per operation, memory and restart time with etcd 3.7, for one member and for three
   soak [--minutes N] [--against PATH_TO_ETCD]

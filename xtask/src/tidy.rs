@@ -171,6 +171,7 @@ fn violations(root: &Path) -> Result<Vec<String>, String> {
         of_crate.or_else(|_| fs::read_to_string(root.join(path))).ok()
     });
     found.extend(history::violations(root)?);
+    found.extend(crate::mutants::violations(root));
     found.sort();
     Ok(found)
 }

@@ -3,15 +3,7 @@
 use super::Mutant;
 
 /// These tests do not need Go. `interactions` compares more if Go is installed.
-pub const TESTS: &[&str] = &[
-    "--lib",
-    "--test=garbage",
-    "--test=interactions",
-    "--test=one_voter",
-    "--test=safety",
-    "--test=slow_disk",
-    "--test=transcripts",
-];
+const JUDGES: &str = "raft/lib, raft/one_voter, raft/slow_disk, raft/transcripts, raft/interactions, raft/safety, raft/garbage";
 
 const CORE: &str = "crates/raft/src/core.rs";
 const ELECTION: &str = "crates/raft/src/election.rs";
@@ -22,7 +14,7 @@ const REPLICATION: &str = "crates/raft/src/replication.rs";
 const STEP: &str = "crates/raft/src/step.rs";
 
 const fn mutant(name: &'static str, file: &'static str, from: &'static str, to: &'static str) -> Mutant {
-    Mutant { name, file, from, to }
+    super::mutant(name, file, from, to, JUDGES)
 }
 
 pub const MUTANTS: &[Mutant] = &[

@@ -3,30 +3,30 @@
 use super::Mutant;
 
 const fn mutant(name: &'static str, file: &'static str, from: &'static str, to: &'static str) -> Mutant {
-    Mutant { name, file, from, to }
+    super::mutant(name, file, from, to, super::judge::SIMULATION)
 }
 
 pub const MUTANTS: &[Mutant] = &[
     mutant(
-        "acknowledge before sync",
+        "never sync the WAL (14370)",
         "crates/member/src/wal_stage.rs",
         "match wal.sync() {",
         "match (|_: &Wal| Ok::<(), wal::Error>(()))(wal) {",
     ),
     mutant(
-        "forget the vote on restart",
+        "a member forgets its vote on restart",
         "crates/raft/src/core.rs",
         "(hard_state.term, hard_state.vote)\n        };",
         "(hard_state.term, NONE)\n        };",
     ),
     mutant(
-        "read without a quorum check",
+        "a member reads without a quorum check",
         "crates/raft/src/read_index.rs",
         "if self.is_lone_voter() {\n            self.answer_read",
         "if true {\n            self.answer_read",
     ),
     mutant(
-        "reuse a read context: an old confirmation counts for a new read",
+        "reuse a read context (20418)",
         "crates/raft/src/read_queue.rs",
         "if self.confirmed >= number {",
         "if number == 0 {",
@@ -62,10 +62,10 @@ pub const MUTANTS: &[Mutant] = &[
         "    for op in ops.iter().take(ops.len().max(2) - 1) {\n        let response = match",
     ),
     mutant(
-        "compact the latest tombstone (etcd 17780)",
+        "compact the latest tombstone (17780, 18089)",
         "crates/mvcc/src/index/history.rs",
-        "!self.is_tombstone() || self.main == at\n    }",
-        "!self.is_tombstone() || self.main == at && false\n    }",
+        "!self.is_tombstone() || self.main == at",
+        "!self.is_tombstone() || self.main == at && false",
     ),
     mutant(
         "send messages before the WAL has what they promise",
@@ -80,10 +80,10 @@ pub const MUTANTS: &[Mutant] = &[
         "shared.ask_durable(index) || true",
     ),
     mutant(
-        "watchers ignore the installation of a snapshot",
+        "watchers ignore the installation of a snapshot (8411, 9281)",
         "crates/member/src/frontend/watch/mod.rs",
-        "        self.demote_all(view.revision);\n    }\n\n    fn publish_revision",
-        "        self.revision = self.revision.max(view.revision);\n    }\n\n    fn publish_revision",
+        "\n        self.demote_all(view.revision);",
+        "self.revision = self.revision.max(view.revision);",
     ),
     mutant(
         "a snapshot has a higher index than its content",
@@ -98,13 +98,13 @@ pub const MUTANTS: &[Mutant] = &[
         "",
     ),
     mutant(
-        "renew leases without checking that the member still leads",
+        "renew leases without checking that the member still leads (20615)",
         "crates/member/src/apply/leader_requests.rs",
         "self.replica.lessor.is_primary() && self.shared.raft_status.read_index().is_some()",
         "self.replica.lessor.is_primary()",
     ),
     mutant(
-        "propose the decisions of a leader in a later term",
+        "propose the decisions of a leader in a later term (15247)",
         "crates/member/src/raft_stage.rs",
         "if !self.leads() || self.raft.term() != term {",
         "if term == 0 {",

@@ -1,0 +1,55 @@
+//! Defects of online defragmentation.
+
+use super::{Mutant, mutant};
+
+pub const MUTANTS: &[Mutant] = &[
+    mutant(
+        "install a snapshot during a step (20271)",
+        "crates/member/src/apply/snapshot_install.rs",
+        "|| self.defrag.is_stepping()",
+        "",
+        "member/faults, member/snapshot_install, member/history",
+    ),
+    mutant(
+        "move all pages in one step, which blocks commits (9222, 22425)",
+        "crates/bbolt/src/shrink.rs",
+        "Step::new(&snapshot, space, pages_max)",
+        "Step::new(&snapshot, space, u64::MAX)",
+        "bbolt/lib, bbolt/reads, bbolt/model, bbolt/crash",
+    ),
+    mutant(
+        "cut off pages that the previous meta page needs (14685)",
+        "crates/bbolt/src/db.rs",
+        ".high_water.max(previous.high_water);",
+        ".high_water;",
+        "bbolt/lib, bbolt/reads, bbolt/model, bbolt/crash",
+    ),
+    mutant(
+        "cut off pages that a reader needs",
+        "crates/bbolt/src/db.rs",
+        "*txid < previous.txid",
+        "false",
+        "bbolt/lib, bbolt/reads, bbolt/model, bbolt/crash",
+    ),
+    mutant(
+        "keep the old root of a bucket whose pages have moved",
+        "crates/bbolt/src/shrink.rs",
+        "headers.push((name, Some(header)));",
+        "",
+        "bbolt/lib, bbolt/reads, bbolt/model, bbolt/crash",
+    ),
+    mutant(
+        "keep the view that holds the moved pages",
+        "crates/member/src/apply/defrag.rs",
+        "self.replica.machine.store().renew_snapshot();",
+        "",
+        "member/faults, member/snapshot_install, member/history",
+    ),
+    mutant(
+        "a full disk during a step stops the member",
+        "crates/member/src/apply/defrag.rs",
+        "Err(error) if error.is_out_of_space() => {\n                let reason",
+        "Err(error) if false => {\n                let reason",
+        "member/faults, member/snapshot_install, member/history",
+    ),
+];

@@ -1,0 +1,122 @@
+//! Builds and runs the programs that must find mutants.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use super::switch;
+use crate::target;
+
+/// The judge that runs seeds of the simulation. All other judges are tests: `PACKAGE/TARGET [FILTER]`.
+pub const SIMULATION: &str = "sim/sim";
+
+/// The number of seeds that must find a defect.
+const SEEDS_MAX: &str = "600";
+/// The number of seeds that must pass without a defect.
+const SOUND_SEEDS: &str = "20";
+/// A judge that runs for longer than this has no result.
+const TIME_MAX: &str = "30m";
+/// The exit code of `timeout` in that case.
+const TIMED_OUT: i32 = 124;
+
+/// The built judges: their directory and their program, by `PACKAGE/TARGET`.
+pub struct Judges(BTreeMap<String, (PathBuf, PathBuf)>);
+
+impl Judges {
+    /// Builds all judges with one call of cargo, so that they share their dependencies.
+    pub fn build(tree: &Path, judges: &BTreeSet<&str>) -> Result<Judges, String> {
+        let mut cargo = Command::new("cargo");
+        cargo.args(["test", "--no-run", "--message-format=json-render-diagnostics"]);
+        let mut args = BTreeSet::new();
+        for judge in judges {
+            let mut parts = judge.split(['/', ' ']);
+            args.extend(parts.next().map(|package| format!("--package={package}")));
+            args.extend(parts.next().map(|target| match target {
+                "lib" => "--lib".to_owned(),
+                // Cargo builds the programs of a package together with its tests.
+                "sim" => "--test=seeds".to_owned(),
+                test => format!("--test={test}"),
+            }));
+        }
+        cargo
+            .args(args)
+            .env("CARGO_TARGET_DIR", target().join("mutants/build"));
+        let output = cargo
+            .current_dir(tree)
+            .stderr(Stdio::inherit())
+            .output()
+            .map_err(|error| format!("cargo: {error}"))?;
+        if !output.status.success() {
+            return Err("the mutants do not build".to_owned());
+        }
+        Ok(Judges(
+            String::from_utf8_lossy(&output.stdout)
+                .lines()
+                .filter_map(artifact)
+                .collect(),
+        ))
+    }
+
+    /// Runs a judge with or without a mutant. Returns its first failure.
+    pub fn run(&self, judge: &str, mutant: Option<&str>) -> Result<Option<String>, String> {
+        let (name, filter) = judge.split_once(' ').unwrap_or((judge, ""));
+        let (dir, program) = self
+            .0
+            .get(name)
+            .ok_or_else(|| format!("there is no judge {name}"))?;
+        let mut command = Command::new("timeout");
+        command
+            .args(["--foreground", TIME_MAX])
+            .arg(program)
+            .current_dir(dir);
+        match judge {
+            SIMULATION => command.args([
+                "--until-violation",
+                "--count",
+                mutant.map_or(SOUND_SEEDS, |_| SEEDS_MAX),
+            ]),
+            _ => command.arg(filter),
+        };
+        command
+            .env("RUST_BACKTRACE", "0")
+            .env(switch::VARIABLE, mutant.unwrap_or_default());
+        let output = command.output().map_err(|error| format!("timeout: {error}"))?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let failure = text.lines().find_map(|line| match line.strip_prefix("test ") {
+            Some(test) => test.strip_suffix(" ... FAILED"),
+            None => line.starts_with("seed ").then_some(line),
+        });
+        match (output.status.code(), failure) {
+            (Some(0), _) => Ok(None),
+            (_, Some(failure)) => Ok(Some(failure.to_owned())),
+            (Some(TIMED_OUT), None) => Err(format!(
+                "{judge} has no result after {TIME_MAX}, with the mutant {mutant:?}"
+            )),
+            (_, None) => Ok(Some(output.status.to_string())),
+        }
+    }
+}
+
+/// The judge that a message of cargo announces.
+fn artifact(message: &str) -> Option<(String, (PathBuf, PathBuf))> {
+    let field = |name: &str| message.split_once(&format!("\"{name}\":\""))?.1.split('"').next();
+    let dir = Path::new(field("manifest_path")?).parent()?;
+    let target = if field("src_path")?.ends_with("src/lib.rs") {
+        "lib"
+    } else {
+        field("name")?
+    };
+    let name = format!("{}/{target}", dir.file_name()?.display());
+    Some((name, (dir.into(), field("executable")?.into())))
+}
+
+/// The CPU seconds of all child processes that have ended, on Linux (proc_pid_stat(5): cutime and cstime).
+pub fn cpu_seconds() -> f64 {
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let ticks = stat
+        .split(' ')
+        .skip(15)
+        .take(2)
+        .filter_map(|ticks| ticks.parse::<f64>().ok());
+    ticks.sum::<f64>() / 100.0
+}

@@ -313,7 +313,11 @@ impl Simulation {
         let memberships = [before, then, Some(&model.cluster.membership)];
         let survives = memberships.into_iter().flatten().any(|membership| {
             let voters: Vec<u64> = membership.voters().collect();
-            voters.iter().filter(|id| holders(id)).count() > voters.len() / 2
+            voters
+                .iter()
+                .filter(|id| holders(id))
+                .nth(voters.len() / 2)
+                .is_some()
         });
         match survives {
             true => Ok(()),

@@ -7,8 +7,11 @@ use std::time::Duration;
 use api::version::{ReleaseLine, Version};
 use member::{Config, Router, ToApply, ToRaft};
 
+use crate::bursts::CAMPAIGN_SEED_MIN;
 use crate::coverage::Counter;
 use crate::faults;
+use crate::node::Node;
+use crate::plan::Plan;
 use crate::simulation::{Event, Simulation};
 
 const LINES: [ReleaseLine; 3] = [ReleaseLine::V3_5, ReleaseLine::V3_6, ReleaseLine::V3_7];
@@ -40,6 +43,18 @@ pub fn draw(config: &mut Config, rng: &mut fastrand::Rng) {
     // A member has one front thread per processor.
     let fronts_max = 1 << rng.u32(0..9);
     config.fronts = rng.usize(1..=fronts_max);
+}
+
+/// Lets every third run of a campaign begin with members of two neighbouring release lines.
+pub fn mix_releases(nodes: &mut [Node], plan: &Plan) {
+    if plan.seed < CAMPAIGN_SEED_MIN || !plan.seed.is_multiple_of(3) {
+        return;
+    }
+    let mut rng = plan.rng("releases");
+    let (older, shift) = (rng.usize(0..LINES.len() - 1), rng.usize(0..2));
+    for (node_index, node) in nodes.iter_mut().enumerate() {
+        node.config.line = LINES[older + (node_index + shift) % 2];
+    }
 }
 
 pub(crate) fn change_settings(sim: &mut Simulation, node_index: usize) {

@@ -278,6 +278,7 @@ impl Simulation {
             clients.push(client);
         }
         let front_delay_us_max = if chance.u8(0..4) == 0 { 20_000 } else { 60 };
+        crate::restart::mix_releases(&mut nodes, &plan);
         crate::secrets::set_up(&mut nodes, &plan);
         let watchers = (0..rng.usize(1..6))
             .map(|_| Watcher::new(&mut rng))

@@ -47,11 +47,12 @@ impl Pool {
                     // priority.
                     let _ = rustix::process::nice(niceness);
                 }
+                let has_work = || !lock(&shared.queue).is_empty();
                 loop {
                     let work = lock(&shared.queue).pop_front();
                     if let Some(work) = work {
                         work();
-                    } else if !shared.parker.park_unless(|| !lock(&shared.queue).is_empty()) {
+                    } else if !shared.parker.park_unless(has_work) && !has_work() {
                         return;
                     }
                 }

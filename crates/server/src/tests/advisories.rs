@@ -19,6 +19,18 @@ fn cve_2020_15113_new_directories_belong_to_their_owner_alone() {
     running.server.stop(TIMEOUT).unwrap();
 }
 
+/// CVE-2018-1099. After DNS rebinding, a browser sends the name of the attacker's site to the member.
+#[test]
+fn cve_2018_1099_an_unknown_host_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &["--host-whitelist=known"]);
+    for (host, status) in [("known", 200), ("attacker", 421)] {
+        let request = format!("GET /version HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
+        assert_eq!(http(&running.client, &request).0, status, "{host}");
+    }
+    running.server.stop(TIMEOUT).unwrap();
+}
+
 /// GHSA-vjg6-93fv-qv64. A user without a password authenticates by certificate only.
 #[test]
 fn ghsa_vjg6_93fv_qv64_a_user_without_a_password_gets_no_token() {

@@ -53,6 +53,7 @@ usage: cargo xtask <task>
                    simulate whole clusters with faults; default: a minute of seeds; a failure prints its timeline
   sim --campaign [--minutes N] [--record FILE]
                    continue an optimized simulation up to 100 million requests; default record: target/campaign.txt
+  threads [SEED]   run the structures that threads share under many schedules
   bench [--against PATH_TO_ETCD | --console] [--members N] [--tls] [--auth] [--scale F] [SCENARIO ...]
                    compare CPU per operation, memory and restart time with etcd 3.7, for one member and for three
   soak [--minutes N] [--against PATH_TO_ETCD]
@@ -79,6 +80,7 @@ fn main() -> ExitCode {
         Some("damage") => fuzz::damage(),
         Some("sim") => sim::run_all(rest),
         Some("mutants") => mutants::run_all(rest),
+        Some("threads") => threads(rest),
         Some("bench") => bench::run_all(rest),
         Some("soak") => soak::run_all(rest),
         _ => Err(USAGE.to_string()),
@@ -90,6 +92,14 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn threads(args: &[String]) -> Result<(), String> {
+    run(Command::new("cargo")
+        .args(["run", "--quiet", "--"])
+        .args(args)
+        .env("CARGO_TARGET_DIR", target().join("threads"))
+        .current_dir(root().join("xtask/threads")))
 }
 
 fn check() -> Result<(), String> {

@@ -376,15 +376,6 @@ impl Driver {
         })
     }
 
-    /// Wakes the timer thread if it would sleep beyond `at`.
-    fn wake_timer_before(&self, at: u64) {
-        if at < self.timer_wake.load(Ordering::SeqCst)
-            && let Some(timer) = self.timer.get()
-        {
-            timer.unpark();
-        }
-    }
-
     /// A front thread found that the member cannot continue.
     pub fn fail(&self, fatal: Fatal) {
         let _ = self.options.events.send(Event::Fatal(fatal));

@@ -41,6 +41,17 @@ impl Alarm {
     }
 }
 
+impl Driver {
+    /// Wakes the timer thread if it would sleep beyond `at`.
+    pub(super) fn wake_timer_before(&self, at: u64) {
+        if at < self.timer_wake.load(Ordering::SeqCst)
+            && let Some(timer) = self.timer.get()
+        {
+            timer.unpark();
+        }
+    }
+}
+
 /// Starts the timer thread.
 pub(super) fn start(driver: Arc<Driver>) -> std::io::Result<()> {
     let timer = driver.clone();

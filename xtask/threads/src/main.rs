@@ -1,0 +1,57 @@
+//! Runs structures that threads share under many schedules. The source files are those of the product, unchanged: only
+//! `std` is replaced. A lost wake-up shows as a deadlock.
+
+#![allow(dead_code)] // The scenarios use only a part of each file.
+
+// The files under test import a few names from these crates.
+extern crate self as api;
+extern crate self as member;
+extern crate self as serving;
+
+#[path = "../../../crates/member/src/ids.rs"]
+mod ids;
+#[path = "../../../crates/server/src/driver/mailbox.rs"]
+mod mailbox;
+#[path = "../../../crates/server/src/driver/pool.rs"]
+mod pool;
+#[path = "../../../crates/server/src/driver/stage.rs"]
+mod stage;
+#[path = "../../../crates/serving/src/sync.rs"]
+mod sync;
+#[path = "../../../crates/server/src/driver/timer.rs"]
+mod timer;
+#[path = "../../../crates/server/src/driver/worker_parker.rs"]
+mod worker_parker;
+
+mod scenarios;
+mod surroundings;
+
+use shuttle::scheduler::{PctScheduler, RandomScheduler};
+use shuttle::{Config, Runner};
+use surroundings::{Driver, ToFront, ToRaft, clock, frontend};
+
+/// A schedule with priorities changes them fewer than this many times.
+const DEPTH: usize = 4;
+
+fn main() {
+    let seed = std::env::args()
+        .nth(1)
+        .map_or(1, |seed| seed.parse().expect("the seed is a number"));
+    let mut config = Config::new();
+    config.stack_size = 1 << 20;
+    config.silence_warnings = true;
+    for &(name, schedules, scenario) in scenarios::ALL {
+        println!("{name}: {schedules} schedules");
+        Runner::new(
+            RandomScheduler::new_from_seed(seed, schedules / 2),
+            config.clone(),
+        )
+        .run(scenario);
+        Runner::new(
+            PctScheduler::new_from_seed(seed, DEPTH, schedules / 2),
+            config.clone(),
+        )
+        .run(scenario);
+    }
+    println!("no violation");
+}

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raft::{EntryKind, Message, MessageKind};
 
 use crate::coverage::Counter;
-use crate::state_checker::StateChecker;
+use crate::state_checker::{StateChecker, comparable_data};
 
 /// An entry as it was sent: the term of the previous entry, the kind and the data.
 type Sent = (u64, EntryKind, Bytes);
@@ -83,7 +83,7 @@ impl RaftChecker {
         let (member_id, term) = (message.from, message.term);
         let mut before = message.log_term;
         for entry in &message.entries {
-            let (index, data) = (entry.index, entry.data.clone());
+            let (index, data) = (entry.index, comparable_data(entry));
             let sent = (before, entry.kind, data);
             let is_new = !self.entries.contains_key(&(index, entry.term));
             let known = self

@@ -73,7 +73,7 @@ impl StateChecker {
             }
             if position <= known {
                 let (term, kind, data) = &self.entries[position - 1];
-                if (*term, *kind, data) != (entry.term, entry.kind, &entry.data) {
+                if (*term, *kind, data) != (entry.term, entry.kind, &comparable_data(entry)) {
                     return Err(format!(
                         "member {member_id:x} commits entry {position} of term {}, which was committed with term {term}",
                         entry.term
@@ -82,7 +82,8 @@ impl StateChecker {
                 continue;
             }
             self.check_unique(entry)?;
-            self.entries.push((entry.term, entry.kind, entry.data.clone()));
+            self.entries
+                .push((entry.term, entry.kind, comparable_data(entry)));
             self.committed_in.push(term.max(entry.term));
             effects.push((entry.term, self.model.apply(entry.kind, &entry.data)));
         }
@@ -293,4 +294,13 @@ fn compare_cluster_state(
 
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// The data of an entry as all members must have it. Each first member writes the entries of term 1 itself, and release
+/// lines differ in whether they encode an ID of 0.
+pub fn comparable_data(entry: &raft::Entry) -> Bytes {
+    match entry.data[..] {
+        [0x08, 0, ..] if entry.term == 1 && entry.kind != raft::EntryKind::Normal => entry.data.slice(2..),
+        _ => entry.data.clone(),
+    }
 }

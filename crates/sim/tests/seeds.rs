@@ -74,6 +74,10 @@ fn seeds_that_once_failed_pass() {
             5598,
             "the end of the WAL was taken for durable after a failed sync if it was a snapshot record",
         ),
+        (
+            1_000_029,
+            "the checker compared the bytes of the first entries of 3.6 and 3.7",
+        ),
     ] {
         let report = sim::run(seed, SPAN);
         let timeline = report.timeline.join("\n");

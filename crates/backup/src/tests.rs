@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use mvcc::{CompactionNext, Store, Wait};
 
@@ -346,4 +347,50 @@ fn each_change_names_a_revision_with_its_value_also_after_compactions() {
         }
     }
     assert_eq!(found.join(" "), "a=1 b=2 c=3 d=4 -a=1 d=5 -b=2 c=6 -c=6");
+}
+
+/// A target that changes the files with this ending while it stores them, and cannot delete them.
+struct Faulty(Arc<dyn Target>, &'static str);
+
+impl Target for Faulty {
+    fn write(&self, path: &str, content: &mut dyn io::Read) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        content.read_to_end(&mut bytes)?;
+        bytes[40] ^= u8::from(path.ends_with(self.1));
+        self.0.write(path, &mut &bytes[..])
+    }
+    fn read(&self, path: &str) -> io::Result<Box<dyn io::Read + '_>> {
+        self.0.read(path)
+    }
+    fn list(&self, folder: &str) -> io::Result<Listing> {
+        self.0.list(folder)
+    }
+    fn delete(&self, path: &str) -> io::Result<()> {
+        match path.ends_with(self.1) {
+            true => Err(io::ErrorKind::TimedOut.into()),
+            false => self.0.delete(path),
+        }
+    }
+}
+
+#[test]
+fn a_backup_fails_if_the_target_changes_one_of_its_files() {
+    for ending in [".db", name::MANIFEST] {
+        let mut fixture = Fixture::new(&["a=1"]);
+        fixture.archive.location.target = Arc::new(Faulty(fixture.archive.location.target, ending));
+        let stored = fixture
+            .archive
+            .store(&fixture.draft(), &StoreOptions::default(), &QUIET);
+        assert!(matches!(stored, Err(Error::Damaged { .. })), "{ending}");
+    }
+}
+
+#[test]
+fn an_interrupted_deletion_leaves_no_manifest_without_its_snapshot() {
+    let mut fixture = Fixture::new(&["a=1"]);
+    fixture.back_up(0, &[]);
+    let archive = &mut fixture.archive;
+    archive.location.target = Arc::new(Faulty(archive.location.target.clone(), name::MANIFEST));
+    assert!(archive.delete(&archive.catalog().unwrap().entries[0]).is_err());
+    assert!(fixture.fetch(&[]).is_ok());
 }

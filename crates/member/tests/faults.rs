@@ -554,6 +554,21 @@ fn defragmentation_shrinks_the_file_while_writes_continue() {
     assert_eq!(revision(&driver), revision_before);
 }
 
+#[test]
+fn a_defragmentation_without_space_fails_and_the_member_continues() {
+    let disk = MemDisk::new();
+    let mut driver = ready(&disk, &config());
+    driver.advance(Duration::from_secs(1));
+    driver.jobs_are_frozen = true;
+    let id = driver.ask(|id| ApplyRequest::Defragment { id });
+    assert!(driver.advance_until(|driver| driver.has_job(member::JobKind::Defragment)));
+    disk.lack_room_from(disk.steps());
+    driver.jobs_are_frozen = false;
+    assert!(driver.advance_until(|driver| driver.answers.contains_key(&id)));
+    assert!(driver.answers[&id].is_err());
+    driver.call(put("after", 10)).unwrap().unwrap();
+}
+
 /// Neither a client nor a restart asks for it.
 #[test]
 fn a_data_file_that_is_mostly_free_shrinks_in_the_background() {

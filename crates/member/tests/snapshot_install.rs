@@ -257,6 +257,10 @@ fn check_waits(begin: fn(&mut Trio, usize, usize), end: fn(&mut Trio, usize)) {
         });
         trio.pass(SECOND);
         assert_eq!(trio.logged(behind, "applied snapshot"), 0, "seed {seed}");
+        assert!(
+            !trio.members[behind].has_job(member::JobKind::Install),
+            "seed {seed}"
+        );
         end(&mut trio, behind);
         trio.until("it catches up", |trio| {
             let applied = |at: usize| trio.members[at].member.shared.applied();

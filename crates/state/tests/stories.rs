@@ -780,6 +780,23 @@ fn etcd_14239_a_lease_may_have_a_negative_id() {
     );
 }
 
+/// etcd issue 19557.
+#[test]
+fn etcd_19557_a_promotion_survives_a_restart() {
+    check(
+        v3_7(),
+        r"add 8e9e05c52164694d http://localhost:2380
+         learn a http://a:2380
+         promote a
+         restart
+         add b http://b:2380",
+        r"8e9e05c52164694d; raft ConfChangeAddNode 8e9e05c52164694d; membership
+         aL 8e9e05c52164694d; raft ConfChangeAddLearnerNode a; membership
+         a 8e9e05c52164694d; raft ConfChangeAddNode a; membership
+         a b 8e9e05c52164694d; raft ConfChangeAddNode b; membership",
+    );
+}
+
 /// etcd issue 21694: an update of the URLs does not turn a learner into a voter, in memory and in the data file.
 #[test]
 fn etcd_21694_an_update_leaves_a_learner_a_learner() {

@@ -379,3 +379,40 @@ fn txns_are_atomic_and_do_what_the_model_does() {
         run(seed, txns);
     }
 }
+
+/// A client takes a lock in this way. Without the order, two clients would both see themselves as its owner.
+#[test]
+fn a_txn_that_writes_sorts_its_ranges() {
+    use api::etcdserverpb::range_request::{SortOrder, SortTarget};
+    let mut rig = Rig::new(ReleaseLine::V3_7);
+    for key in ["b", "a"] {
+        let put = Request::RequestPut(PutRequest {
+            key: key.into(),
+            ..Default::default()
+        });
+        let oldest = Request::RequestRange(RangeRequest {
+            key: "a".into(),
+            range_end: "z".into(),
+            limit: 1,
+            sort_order: SortOrder::Ascend.into(),
+            sort_target: SortTarget::Create.into(),
+            ..Default::default()
+        });
+        let txn = Some(TxnRequest {
+            success: [put, oldest].map(|op| RequestOp { request: Some(op) }).into(),
+            ..Default::default()
+        });
+        let applied = rig.apply(
+            InternalRaftRequest {
+                txn,
+                ..Default::default()
+            },
+            true,
+        );
+        let response = TxnResponse::decode(applied.unwrap().reply.unwrap().result.unwrap()).unwrap();
+        let Some(Response::ResponseRange(range)) = &response.responses[1].response else {
+            panic!("{response:?}")
+        };
+        assert_eq!(range.kvs[0].key, "b");
+    }
+}

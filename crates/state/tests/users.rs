@@ -103,6 +103,16 @@ fn request(words: &[&str]) -> Request {
                 ..Default::default()
             });
         }
+        "compare" => {
+            let compare = vec![pb::Compare {
+                key: word(1).into(),
+                ..Default::default()
+            }];
+            request.txn = Some(pb::TxnRequest {
+                compare,
+                ..Default::default()
+            });
+        }
         "lease" => request.lease_grant = Some(pb::LeaseGrantRequest { id: 7, ttl: 100 }),
         "revoke" => request.lease_revoke = Some(pb::LeaseRevokeRequest { id: 7 }),
         "login" => {
@@ -315,6 +325,8 @@ fn permissions_are_checked_when_an_entry_is_applied() {
          a: txn put ab prev
          a: txn put e prev => permission denied
          a: txn put ab leased => permission denied
+         a: compare d
+         a: compare e => permission denied
          a: txn nested e
          a: txn nested d => permission denied
          a: revoke => permission denied
@@ -553,4 +565,33 @@ fn tokens_are_revoked_with_their_user_or_password() {
         assert_eq!(effects[0], Effect::AuthChanged, "{command}");
         assert_eq!(effects.get(1), expected.as_ref(), "{command}");
     }
+}
+
+/// etcd issue 11651. After a restart, a member gets entries again that its data file already has.
+#[test]
+fn etcd_11651_a_change_of_users_is_not_applied_twice() {
+    let mut rig = run("role r", false);
+    let data = rig.encode(request(&["allow", "r", "read", "a"]));
+    let entry = rig.entry(EntryKind::Normal, data);
+    rig.machine.apply(&entry, |_| false).unwrap();
+    let revision = rig.machine.auth().revision();
+    let mut rig = rig.restart(options(ReleaseLine::V3_7)).unwrap();
+    rig.machine.apply(&entry, |_| false).unwrap();
+    assert_eq!(rig.machine.auth().revision(), revision);
+}
+
+/// etcd issue 14571.
+#[test]
+fn etcd_14571_the_first_view_of_a_data_file_has_its_permissions() {
+    let view = run(SETTLED, false)
+        .restart(options(ReleaseLine::V3_7))
+        .unwrap()
+        .view();
+    let auth = &state::Shared::of(&view).unwrap().auth;
+    let caller = state::Caller {
+        user: "a".into(),
+        revision: auth.revision(),
+    };
+    let read = |key: &'static str| auth.check_read(&caller, &key.into(), &Bytes::new());
+    assert_eq!((read("d"), read("e")), (Ok(()), Err(error::PERMISSION_DENIED)));
 }

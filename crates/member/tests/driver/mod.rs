@@ -303,6 +303,11 @@ impl Driver {
         !self.queues.backend.borrow().is_empty()
     }
 
+    /// Whether a job of this kind waits for a thread.
+    pub fn has_job(&self, kind: member::JobKind) -> bool {
+        self.queues.jobs.borrow().iter().any(|job| job.kind == kind)
+    }
+
     /// The number of jobs that wait for a thread.
     pub fn jobs(&self) -> usize {
         self.queues.jobs.borrow().len()

@@ -1,6 +1,8 @@
 //! Requests while authentication is on: the rule of each method, permissions on keys, tokens, passwords, and requests
 //! that are pending when users and roles change.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use api::authpb::Permission;
 use api::error;
 use api::etcdserverpb::{self as pb, InternalRaftRequest, WatchCreateRequest, WatchResponse};
@@ -11,9 +13,10 @@ use super::*;
 use crate::secrets::Claims;
 
 /// Hashes and signs in a form that a test can read.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Readable {
     signs: bool,
+    has_expired: AtomicBool,
 }
 
 impl Secrets for Readable {
@@ -30,6 +33,9 @@ impl Secrets for Readable {
         Ok(format!("signed {} {}", claims.user, claims.revision))
     }
     fn verify(&self, token: &str) -> Option<Claims> {
+        if self.has_expired.load(Ordering::SeqCst) {
+            return None;
+        }
         let (user, revision) = token.strip_prefix("signed ")?.split_once(' ')?;
         Some(Claims {
             user: user.to_owned(),
@@ -136,7 +142,13 @@ impl Users {
 }
 
 fn rig(signs: bool) -> Rig {
-    Rig::with_secrets(config(ReleaseLine::V3_7), Arc::new(Readable { signs }))
+    Rig::with_secrets(
+        config(ReleaseLine::V3_7),
+        Arc::new(Readable {
+            signs,
+            ..Readable::default()
+        }),
+    )
 }
 
 /// A member with authentication. The token `x.0` belongs to the user `a`, and `y.0` to root.
@@ -492,6 +504,26 @@ fn a_signed_token_is_valid_until_users_change() {
     assert_eq!(
         read(&mut rig, with_token(&token), "a", ""),
         Err(error::AUTH_OLD_REVISION)
+    );
+}
+
+#[test]
+fn a_signed_token_is_verified_again_after_a_second() {
+    let secrets = Arc::new(Readable {
+        signs: true,
+        ..Readable::default()
+    });
+    let mut rig = Rig::with_secrets(config(ReleaseLine::V3_7), secrets.clone());
+    let mut users = Users::new();
+    users.enable();
+    rig.set_auth(&users);
+    let token = format!("signed a {}", users.auth().revision());
+    assert_eq!(read(&mut rig, with_token(&token), "a", ""), Ok(()));
+    secrets.has_expired.store(true, Ordering::SeqCst);
+    rig.pass(Duration::from_secs(1));
+    assert_eq!(
+        read(&mut rig, with_token(&token), "a", ""),
+        Err(error::INVALID_AUTH_TOKEN)
     );
 }
 

@@ -736,3 +736,19 @@ fn closing_a_stream_removes_its_watchers() {
             .all(|output| matches!(output, Output::Wake(Token(1))))
     );
 }
+
+#[test]
+fn a_watch_id_that_is_in_use_is_refused() {
+    let mut rig = Rig::new();
+    rig.open(1, Method::Watch);
+    for expected in [(7, false), (-1, true)] {
+        let create = pb::WatchCreateRequest {
+            key: "a".into(),
+            watch_id: 7,
+            ..Default::default()
+        };
+        rig.watch(1, create);
+        let response = rig.responses(1).remove(0);
+        assert_eq!((response.watch_id, response.canceled), expected);
+    }
+}

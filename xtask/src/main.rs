@@ -53,7 +53,8 @@ usage: cargo xtask <task>
                    simulate whole clusters with faults; default: a minute of seeds; a failure prints its timeline
   sim --campaign [--minutes N] [--record FILE]
                    continue an optimized simulation up to 100 million requests; default record: target/campaign.txt
-  threads [SEED]   run the structures that threads share under many schedules
+  threads [SEED [WORD]]
+                   run the structures that threads share under many schedules; WORD selects scenarios
   bench [--against PATH_TO_ETCD | --console] [--members N] [--tls] [--auth] [--scale F] [SCENARIO ...]
                    compare CPU per operation, memory and restart time with etcd 3.7, for one member and for three
   soak [--minutes N] [--against PATH_TO_ETCD]

@@ -7,6 +7,7 @@ mod defrag;
 mod history;
 mod judge;
 mod raft;
+mod recovery;
 mod sim;
 mod switch;
 
@@ -53,6 +54,7 @@ const GROUPS: &[(&str, &[Mutant])] = &[
     ("auth", auth::MUTANTS),
     ("defrag", defrag::MUTANTS),
     ("backup", backup::MUTANTS),
+    ("recovery", recovery::MUTANTS),
     ("raft", raft::MUTANTS),
     ("sim", sim::MUTANTS),
 ];
@@ -103,8 +105,9 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
             continue;
         };
         let seconds = judge::cpu_seconds() - before;
-        if sound.insert(judge)
-            && let Some(failure) = judges.run(judge, None)?
+        let finder = judge::narrowed(judge, &failure);
+        if sound.insert(finder.clone())
+            && let Some(failure) = judges.run(&finder, None)?
         {
             return Err(format!("{judge} fails without a defect: {failure}"));
         }

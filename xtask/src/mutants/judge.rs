@@ -1,6 +1,7 @@
 //! Builds and runs the programs that must find mutants.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -80,20 +81,33 @@ impl Judges {
         command
             .env("RUST_BACKTRACE", "0")
             .env(switch::VARIABLE, mutant.unwrap_or_default());
-        let output = command.output().map_err(|error| format!("timeout: {error}"))?;
-        let text = String::from_utf8_lossy(&output.stdout);
-        let failure = text.lines().find_map(|line| match line.strip_prefix("test ") {
-            Some(test) => test.strip_suffix(" ... FAILED"),
-            None => line.starts_with("seed ").then_some(line),
-        });
-        match (output.status.code(), failure) {
+        command.stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut child = command.spawn().map_err(|error| format!("timeout: {error}"))?;
+        // The pipe closes after the first failure, which ends the judge at its next output.
+        let failure = BufReader::new(child.stdout.take().expect("it is piped"))
+            .lines()
+            .map_while(Result::ok)
+            .find_map(|line| match line.strip_prefix("test ") {
+                Some(test) => test.strip_suffix(" ... FAILED").map(str::to_owned),
+                None => line.starts_with("seed ").then_some(line),
+            });
+        let status = child.wait().map_err(|error| format!("{judge}: {error}"))?;
+        match (status.code(), failure) {
             (Some(0), _) => Ok(None),
-            (_, Some(failure)) => Ok(Some(failure.to_owned())),
+            (_, Some(failure)) => Ok(Some(failure)),
             (Some(TIMED_OUT), None) => Err(format!(
                 "{judge} has no result after {TIME_MAX}, with the mutant {mutant:?}"
             )),
-            (_, None) => Ok(Some(output.status.to_string())),
+            (_, None) => Ok(Some(status.to_string())),
         }
+    }
+}
+
+/// The part of a judge that has reported a failure: one test, or the whole judge after a crash or a failed seed.
+pub fn narrowed(judge: &str, failure: &str) -> String {
+    match judge.split(' ').next() {
+        Some(name) if !failure.contains(' ') => format!("{name} {failure}"),
+        _ => judge.to_owned(),
     }
 }
 

@@ -7,6 +7,7 @@
 extern crate self as api;
 extern crate self as member;
 extern crate self as serving;
+extern crate self as usage;
 
 #[path = "../../../crates/member/src/ids.rs"]
 mod ids;
@@ -28,7 +29,7 @@ mod surroundings;
 
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, Runner};
-use surroundings::{Driver, ToFront, ToRaft, clock, frontend};
+use surroundings::{Batch, Driver, ToFront, ToRaft, Watchers, clock, frontend};
 
 /// A schedule with priorities changes them fewer than this many times.
 const DEPTH: usize = 4;
@@ -40,7 +41,8 @@ fn main() {
     let mut config = Config::new();
     config.stack_size = 1 << 20;
     config.silence_warnings = true;
-    for &(name, schedules, scenario) in scenarios::ALL {
+    let word = std::env::args().nth(2).unwrap_or_default();
+    for &(name, schedules, scenario) in scenarios::ALL.iter().filter(|(name, ..)| name.contains(&word)) {
         println!("{name}: {schedules} schedules");
         Runner::new(
             RandomScheduler::new_from_seed(seed, schedules / 2),

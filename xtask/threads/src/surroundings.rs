@@ -10,6 +10,8 @@ use crate::stage::Stage;
 use crate::timer::Alarm;
 
 pub type ToFront = u8;
+pub struct Batch;
+pub struct Watchers;
 
 pub enum ToRaft {
     Tick,

@@ -1,0 +1,55 @@
+//! Defects of `mainstay recover`.
+
+use super::{Mutant, mutant};
+
+pub const MUTANTS: &[Mutant] = &[
+    mutant(
+        "recover while old members still run",
+        "crates/recovery/src/decision/mod.rs",
+        "!running.is_empty()",
+        "false",
+        "recovery/lib decision",
+    ),
+    mutant(
+        "take an unclear response for a stopped member",
+        "crates/recovery/src/decision/mod.rs",
+        "unclear = Some(probe.url.clone())",
+        "{}",
+        "recovery/lib decision",
+    ),
+    mutant(
+        "prefer a survivor to a newer backup",
+        "crates/recovery/src/decision/mod.rs",
+        "survivor.has(last)",
+        "true",
+        "recovery/lib decision",
+    ),
+    mutant(
+        "accept the confirmation of another cluster ID",
+        "crates/recovery/src/decision/mod.rs",
+        "answers.cluster_id == Some(self.cluster_id)",
+        "true",
+        "recovery/lib decision",
+    ),
+    mutant(
+        "exchange the files of a running member",
+        "crates/recovery/src/exchange/mod.rs",
+        "self.check_unused(&self.data_file())?;",
+        "",
+        "recovery/lib exchange",
+    ),
+    mutant(
+        "discard the staged files of a committed recovery",
+        "crates/recovery/src/exchange/mod.rs",
+        "if self.is_committed()? {",
+        "if false {",
+        "recovery/lib exchange",
+    ),
+    mutant(
+        "do not sync the target directory of a rename",
+        "crates/recovery/src/exchange/mod.rs",
+        ".and_then(|()| disk::sync_parent(&*self.disk, to))",
+        "",
+        "recovery/lib exchange",
+    ),
+];

@@ -334,3 +334,20 @@ fn only_running_voters_make_a_quorum() {
         assert_eq!(seen.check_stopped(), Err(expected));
     }
 }
+
+#[test]
+fn a_confirmation_must_name_the_id_of_the_cluster() {
+    let plan = Plan {
+        cluster_id: OLD,
+        source: Source::Backup,
+        others: BTreeSet::new(),
+        successors: BTreeSet::new(),
+    };
+    for cluster_id in [None, Some(OLD + 1), Some(OLD)] {
+        let answers = Answers {
+            cluster_id,
+            ..Answers::default()
+        };
+        assert_eq!(plan.accept(&answers).is_ok(), cluster_id == Some(OLD));
+    }
+}

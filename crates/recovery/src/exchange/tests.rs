@@ -128,6 +128,11 @@ fn an_exchange_waits_for_a_running_member_and_needs_its_staged_files() {
     let running = Db::open(&dirs.disk, &dirs.data_file(), bbolt::Options::default()).unwrap();
     assert!(matches!(recover(&dirs, Start::Member(NEW)), Err(Error::InUse(_))));
     drop(running);
+    dirs.discard().unwrap();
+    assert!(
+        dirs.exists(&dirs.staged_snap_dir()).unwrap(),
+        "no file was moved or deleted"
+    );
     dirs.disk.remove_dir_all(&dirs.data.join(STAGING)).unwrap();
     assert!(matches!(dirs.finish(), Err(Error::Damaged(_))));
     assert_eq!(start(&dirs), Start::Refused);

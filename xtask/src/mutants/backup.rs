@@ -92,6 +92,6 @@ pub const MUTANTS: &[Mutant] = &[
         "crates/backup/src/restore/replay.rs",
         "apply_until(&batch, goal.revision)",
         "apply_until(&batch, i64::MAX)",
-        "backup/lib random_moments",
+        "backup/lib a_replay",
     ),
 ];

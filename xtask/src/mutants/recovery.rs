@@ -46,9 +46,9 @@ pub const MUTANTS: &[Mutant] = &[
         "recovery/lib exchange",
     ),
     mutant(
-        "do not sync the target directory of a rename",
+        "do not sync the directories of a rename",
         "crates/recovery/src/exchange/mod.rs",
-        ".and_then(|()| disk::sync_parent(&*self.disk, to))",
+        ".and_then(|()| disk::sync_parent(&*self.disk, to))\n            .and_then(|()| disk::sync_parent(&*self.disk, from))",
         "",
         "recovery/lib exchange",
     ),

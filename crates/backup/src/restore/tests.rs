@@ -423,6 +423,15 @@ fn damage_is_named_and_never_passes_for_a_complete_restore() {
 }
 
 #[test]
+fn a_replay_ends_at_a_revision_between_two_time_marks() {
+    let (run, ..) = Run::standard(0);
+    for revision in run.steps[1].0.revision..run.steps[12].0.revision {
+        let restored = run.read(|restorer| restorer.restore(&Moment::Revision(revision)));
+        assert_eq!(restored.unwrap().snapshot.content.revision, revision);
+    }
+}
+
+#[test]
 fn two_histories_with_one_cluster_id_are_never_joined() {
     let (run, ..) = Run::standard(0);
     let mut fork = Run::new(0);

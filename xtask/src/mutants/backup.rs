@@ -76,7 +76,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "join the log files of two histories",
         "crates/backup/src/log/entries.rs",
-        "expected == found",
+        "found == self.fingerprint",
         "true",
         "backup/lib two_histories",
     ),

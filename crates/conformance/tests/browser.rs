@@ -158,7 +158,7 @@ fn all_pages_show_their_data_and_pass_the_audit() {
             let views: [(&str, &str, &[&str]); 15] = [
                 ("", "tr", &["m0", "Up", "Leader"]),
                 ("keys", "tr", &["app/", "2 keys"]),
-                ("keys?q=longlong", "tr", &["/app/shop/long", "20\u{a0}kB"]),
+                ("keys?q=longlong", "tr", &["/app/shop/long", "19.5\u{a0}KiB"]),
                 ("key?k=/app/shop/config", "pre", &[r#""replicas": 5"#]),
                 (
                     "key?k=/app/shop/config&tab=history",
@@ -175,7 +175,7 @@ fn all_pages_show_their_data_and_pass_the_audit() {
                 ("leases?view=all", "tr", &["/jobs/nightly/", "of 60"]),
                 ("traffic?window=1h", "tr", &["/app/shop/", "127.0.0.1", "B/s"]),
                 ("traffic?view=watchers", "tr", &["of /app/", "127.0.0.1", "m0"]),
-                ("space", "tr:has(.bar)", &["/app/", "kB"]),
+                ("space", "tr:has(.bar)", &["/app/", "KiB"]),
                 (&member, ".facts", &[&peer]),
                 ("cluster", "main:has(.chart)", &["the leader in term"]),
                 ("no-such-page", "h1", &["does not exist"]),

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use member::human_bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use usage::{Census, Period, RankedKey, Tally, prefix};
@@ -223,17 +222,18 @@ fn file(context: &Context<'_>, census: &Census) -> (Value, Vec<String>) {
     let old = total.old_bytes.min(db.size_in_use() - live);
     let free = db.size().saturating_sub(db.size_in_use());
     let is_worth = |bytes: u64| bytes >= ADVICE_BYTES_MIN.max(db.size() / 10);
+    let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     let mut advice = Vec::new();
     if is_worth(old) {
         advice.push(format!(
-            "A compaction frees about {} for new data.",
-            human_bytes(old)
+            "A compaction frees about {:.1} MiB for new data.",
+            mebibytes(old)
         ));
     }
     if is_worth(free) {
         advice.push(format!(
-            "A defragmentation returns about {} to the file system.",
-            human_bytes(free)
+            "A defragmentation returns about {:.1} MiB to the file system.",
+            mebibytes(free)
         ));
     }
     let parts = json!({

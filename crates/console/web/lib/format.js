@@ -25,13 +25,13 @@ export const rate = known((n) => `${decimal(n)}/s`);
 /** `96 %` for 0.96 */
 export const percent = known((share) => `${share > 0 && share < 0.01 ? "<1" : count(share * 100)}\u00a0%`);
 
-/** `2.1 GB`, in powers of 1,000 as in the findings and in etcdctl. */
+/** `2.1 GiB`, in powers of 1,024 as in the findings. */
 export const bytes = known((n) => {
-  const power = Math.min(4, Math.floor(Math.log10(Math.max(1, n)) / 3));
-  return `${power ? decimal(n / 1000 ** power) : count(n)}\u00a0${["B", "kB", "MB", "GB", "TB"][power]}`;
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(1, n)) / 10));
+  return `${power ? decimal(n / 1024 ** power) : count(n)}\u00a0${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
 });
 
-/** `+1.1 MB` */
+/** `+1.1 MiB` */
 export const growth = known((n) => (n === 0 ? "0" : (n > 0 ? "+" : "−") + bytes(Math.abs(n))));
 
 /** `6.4 ms` or `1.2 s`, from milliseconds. */

@@ -31,7 +31,9 @@ export function Overview() {
 }
 
 function Findings({ findings, passed }) {
-  const urgent = findings.filter(({ severity }) => severity !== "note").slice(0, FINDINGS_MAX);
+  // A problem that all members share must not push the other problems out of sight.
+  const firsts = findings.filter((finding) => finding === findings.find(({ check }) => check === finding.check));
+  const urgent = firsts.filter(({ severity }) => severity !== "note").slice(0, FINDINGS_MAX);
   const rest = findings.filter((finding) => !urgent.includes(finding));
   const noun = rest.every(({ severity }) => severity === "note") ? "note" : "more finding";
   const list = (some) => html`

@@ -49,7 +49,7 @@ export function Traffic({ params }) {
     <//>
     <${Loaded} query=${query}>
       ${(data) => html`
-        ${data.members.map(({ error }) => error && html`<${Notice}>${error}<//>`)}
+        ${data.members.map(({ name, error }) => error && html`<${Notice}>The figures of ${name} are missing. ${error}<//>`)}
         <div class="card tiles">
           ${RATES.map(
             ({ field, title, show }) => html`

@@ -95,11 +95,27 @@ function Buttons({ change, verb, danger, disabled, onClose, children }) {
     </div>`;
 }
 
+/** Unsaved texts by user and key. They stay in memory if the Back button or the end of a session closes the dialog. */
+const drafts = new Map();
+addEventListener("beforeunload", (event) => drafts.size > 0 && event.preventDefault());
+
 /** Edits `entry`, a response of `key`. Without one, it creates a key whose name starts as `prefix`. */
-export function EditDialog({ entry, prefix = "", onClose }) {
+export function EditDialog({ entry: current, prefix = "", onClose: close }) {
+  const id = JSON.stringify([app.session.user, current?.key.b64, prefix]);
+  const [draft] = useState(drafts.get(id));
+  // A draft keeps its own entry, so that a change since then is a conflict.
+  const entry = draft?.entry ?? current;
   const original = entry?.source ?? "";
-  const [name, setName] = useState(prefix);
-  const [text, setText] = useState(original);
+  const [name, setName] = useState(draft?.name ?? prefix);
+  const [text, setText] = useState(draft?.text ?? original);
+  useLayoutEffect(() => {
+    if (text === original) drafts.delete(id);
+    else drafts.set(id, { entry, name, text });
+  }, [name, text]);
+  function onClose() {
+    drafts.delete(id);
+    close();
+  }
   const [diff, setDiff] = useState(null);
   const change = useWrite("save", entry?.latest ?? 0, onClose);
   const key = entry?.key ?? { text: name };
@@ -135,6 +151,7 @@ export function EditDialog({ entry, prefix = "", onClose }) {
             <textarea rows="14" autofocus spellcheck=${false} value=${text} onInput=${(e) => setText(e.target.value)} />
           </label>`
         }
+        ${draft && !result && html`<${Notice}>This is the text that you did not save earlier. Cancel discards it.<//>`}
         ${entry?.lease && html`<p class="muted">The key keeps its lease.</p>`}
         <${Buttons} change=${change} verb=${needsReview ? "Review changes" : "Save"} disabled=${entry && text === original}
           onClose=${onClose}>

@@ -42,7 +42,7 @@ export function Key({ params }) {
         <${Path} path=${entry.path.filter(({ key }) => key.b64 !== entry.key.b64)} up=${-1} />
         <${Title} entry=${entry} open=${open} />
         <${Choices} look="tabs" label="Views of the key" name="tab" value=${tab} options=${TABS} />
-        ${tab === "value" && html`<${Revision} entry=${entry} isPinned=${Boolean(revision)} open=${open} />`}
+        ${tab === "value" && html`<${Revision} entry=${entry} isPinned=${Boolean(query.body.revision)} open=${open} />`}
         ${tab === "history" && html`<${History} entry=${entry} open=${open} />`}
         ${tab === "compare" && html`<${Compare} entry=${entry} params=${params} />`}
         ${tab === "live" && html`<${Feed} range=${{ key: entry.key }} params=${params} />`}`}
@@ -118,7 +118,7 @@ function Content({ entry: { key, revision, value: usual } }) {
   const toggle = () => run(async () => setRevealed(revealed ? null : (await call("reveal", { key, revision })).value));
   const tools = html`
     ${usual.masked > 0 && app.session.reveal && html`<button onClick=${toggle}>${revealed ? "Hide" : "Reveal for 30 s"}</button>`}
-    ${value.cut && !whole && html`<button onClick=${loadAll}>Load all</button>`}
+    ${value.cut && value === usual && html`<button onClick=${loadAll}>Load all</button>`}
     ${!value.cut && html`<${IconButton} icon="copy" label="Copy the text" onClick=${() => copy(value.text)} />`}`;
   const hints = [
     format.bytes(value.bytes),

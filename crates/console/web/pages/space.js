@@ -23,7 +23,7 @@ export function Space({ params }) {
   const counted = (data) => html`
     ${data.restricted && html`<${Notice}>This page counts only the keys that you may read.<//>`}
     ${data.file && html`<${DataFile} ...${data} />`}
-    <${Groups} data=${data} ...${request} />
+    <${Groups} data=${data} ...${query.body} />
     <div class="halves">
       <${Ranking} title="Largest keys" rows=${data.largest} column=${numeric("Size", "bytes", format.bytes)} />
       <${Ranking} title="Keys with the most revisions" rows=${data.most_revised}

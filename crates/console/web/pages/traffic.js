@@ -1,7 +1,7 @@
 /** @file Traffic: the busiest prefixes and clients, slow requests, and watchers. */
 import { LIVE_MS, useQuery } from "../lib/api.js";
 import * as format from "../lib/format.js";
-import { html } from "../lib/html.js";
+import { html, useMemo } from "../lib/html.js";
 import { choice, go, here, keyFrom, keyParam } from "../lib/route.js";
 import { Breakdown, Stages } from "../parts/charts.js";
 import {
@@ -40,6 +40,8 @@ export function Traffic({ params }) {
   const period = choice(params.window, WINDOWS);
   const request = { view, window: period, member, sort, client, prefix: keyFrom(params, "prefix") };
   const query = useQuery("traffic", request, { everyMs: LIVE_MS, keep: true });
+  // The name changes with the rows, which may be older than the address.
+  const name = useMemo(() => params.name ?? params.prefix ?? "one prefix", [query.body]);
   const members = [["", "All members"], ...(query.data?.members ?? []).map(({ id, name }) => [id, name])];
   return html`
     <${Heading} title="Traffic" text="The clients of the cluster, and the time that their requests take.">
@@ -57,7 +59,7 @@ export function Traffic({ params }) {
           )}
         </div>
         <${Choices} look="tabs" label="Views" name="view" value=${view} options=${VIEWS} reset=${UNFILTERED} />
-        <${Rows} data=${data} request=${query.body} name=${params.name ?? params.prefix ?? "one prefix"} />
+        <${Rows} data=${data} request=${query.body} name=${name} />
         ${["write", "read"].map((kind) => html`<${Latency} kind=${kind} latency=${data.latency} />`)}`}
     <//>`;
 }

@@ -15,6 +15,8 @@ const ROWS_MAX: usize = 2000;
 const BYTES_MAX: usize = 256 << 10;
 /// The most characters of one line or one side of a field.
 const ROW_CHARS_MAX: usize = 4000;
+/// A field with a longer path is compared as a whole, because each of its parts would need a copy of the path.
+const PATH_BYTES_MAX: usize = 1000;
 /// The most lines of each side, from the first change on, that are aligned. The work grows with their square.
 const ALIGNED_LINES_MAX: usize = 3000;
 /// The unchanged lines before and after a change.
@@ -159,16 +161,17 @@ impl Difference {
         if old == new || !self.has_room() {
             return;
         }
+        let is_open = path.len() < PATH_BYTES_MAX;
         let mut pairs: BTreeMap<(usize, &str), [Option<&Node>; 2]> = BTreeMap::new();
         match (old, new) {
-            (Some(Node::Map(a)), Some(Node::Map(b))) => {
+            (Some(Node::Map(a)), Some(Node::Map(b))) if is_open => {
                 for (side, fields) in [a, b].into_iter().enumerate() {
                     for (name, node) in fields {
                         pairs.entry((0, name)).or_default()[side] = Some(node);
                     }
                 }
             }
-            (Some(Node::List(a)), Some(Node::List(b))) => {
+            (Some(Node::List(a)), Some(Node::List(b))) if is_open => {
                 // Without the common end, an insertion would appear as a change of all later items.
                 let same = a
                     .iter()

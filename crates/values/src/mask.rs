@@ -69,6 +69,9 @@ const PUBLIC_FIELDS: [&str; 14] = [
     "ownerReferences",
 ];
 
+/// The characters that may stand between a name and the punctuation around it.
+const PADDING: [char; 7] = ['"', '\'', '\\', ' ', '\t', '\r', '\n'];
+
 /// The built-in rules for secrets, and those that the operator adds.
 #[derive(Clone, Debug, Default)]
 pub struct Mask {
@@ -146,13 +149,9 @@ impl Rules<'_> {
             .filter(|_| self.is_kubernetes)
             .unwrap_or(name);
         let plain = letters(short);
-        let last_word = short.rsplit(['_', '-', '.']).next().unwrap_or(short);
         SECRET_WORDS.iter().any(|word| plain.contains(word))
             && !HARMLESS_ENDINGS.iter().any(|ending| plain.ends_with(ending))
-            || ["pass", "pwd"]
-                .iter()
-                .any(|word| last_word.eq_ignore_ascii_case(word))
-                && plain != "proxypass"
+            || ends_with_pass(short) && !matches!(plain.as_str(), "proxypass" | "bypass")
             || self.is_apisix && matches!(plain.as_str(), "key" | "keys")
             || self
                 .mask
@@ -234,20 +233,10 @@ impl Rules<'_> {
         if may_be_object && words(text).any(|(word, _)| matches!(word, "Secret" | "SecretList")) {
             return Some(0);
         }
-        let mut follows_name = false;
-        let assignment = words(text).find_map(|(word, end)| {
-            let rest = text[end..].trim_start_matches(['"', '\'', '\\', ' ', '\t', '\r', '\n']);
-            let is_name = self.is_secret_name(word);
-            let is_secret = is_name
-                || follows_name && word.eq_ignore_ascii_case("value")
-                || may_be_object && matches!(word, "data" | "stringData");
-            follows_name = is_name;
-            let is_flag = word.starts_with("--") && word.len() < text.len();
-            let value = rest
-                .strip_prefix([':', '=', '>', ']'])
-                .or(is_flag.then_some(rest));
-            Some(text.len() - value.filter(|_| is_secret)?.trim_start_matches(' ').len())
-        });
+        let assignment = [self.assignment(text, may_be_object), self.pair(text)]
+            .into_iter()
+            .flatten()
+            .min();
         // An alias of YAML takes its content from an earlier anchor.
         let anchor = assignment
             .filter(|start| text[*start..].contains('*'))
@@ -263,6 +252,51 @@ impl Rules<'_> {
             .flatten()
             .min()
             .filter(|start| *start < text.len())
+    }
+
+    /// The offset of the first value that follows a secret name.
+    fn assignment(self, text: &str, may_be_object: bool) -> Option<usize> {
+        let mut last = "";
+        words(text).find_map(|(word, end)| {
+            let previous = std::mem::replace(&mut last, word);
+            let (before, after) = (&text[..end - word.len()], &text[end..]);
+            let is_name = self.is_secret_name(word)
+                || word.eq_ignore_ascii_case("key")
+                    && before
+                        .strip_suffix(' ')
+                        .is_some_and(|before| before.ends_with(previous))
+                    && self.is_secret_name(&format!("{previous}{word}"));
+            let value = if is_name {
+                assigned(after).or_else(|| argument(before, word, after))
+            } else {
+                assigned(after).filter(|_| {
+                    word.eq_ignore_ascii_case("value") && self.is_secret_name(previous)
+                        || may_be_object && matches!(word, "data" | "stringData")
+                })
+            };
+            Some(text.len() - value?.len())
+        })
+    }
+
+    /// The offset of the first field `value` that belongs to a field `name` or `key` with a secret name, in any order.
+    fn pair(self, text: &str) -> Option<usize> {
+        let (mut value, mut expects_name, mut is_secret) = (None, false, false);
+        words(text).find_map(|(word, end)| {
+            is_secret |= std::mem::take(&mut expects_name) && self.is_secret_name(word);
+            if let Some(rest) = assigned(&text[end..]) {
+                if word.eq_ignore_ascii_case("value") {
+                    value = Some(text.len() - rest.len());
+                } else if word.eq_ignore_ascii_case("name") || word.eq_ignore_ascii_case("key") {
+                    expects_name = true;
+                    let before = &text[..end - word.len()];
+                    // The fields before the start of an item belong to another one.
+                    if before.ends_with("- ") || before.trim_end_matches(PADDING).ends_with('{') {
+                        (value, is_secret) = (None, false);
+                    }
+                }
+            }
+            value.filter(|_| is_secret)
+        })
     }
 
     /// Whether bytes of an unknown format show any sign of a secret.
@@ -300,11 +334,63 @@ fn words(text: &str) -> impl Iterator<Item = (&str, usize)> {
     })
 }
 
-/// The offset of the password in the first `scheme://user:password@host`.
+/// Whether the last word of a name is pass or pwd, as in `DB_PASS` and `dbPass`. Redis has `requirepass`.
+fn ends_with_pass(name: &str) -> bool {
+    ["pass", "pwd", "requirepass"].iter().any(|word| {
+        let parts = name.split_at_checked(name.len().saturating_sub(word.len()));
+        parts.is_some_and(|(before, last)| {
+            let continues_word = match last.starts_with(char::is_uppercase) {
+                true => before.ends_with(char::is_uppercase) && last.ends_with(char::is_uppercase),
+                false => before.ends_with(char::is_alphabetic),
+            };
+            last.eq_ignore_ascii_case(word) && !continues_word
+        })
+    })
+}
+
+/// The text from the value on, if the text after a name begins with an assignment.
+fn assigned(after: &str) -> Option<&str> {
+    let value = after
+        .trim_start_matches(PADDING)
+        .strip_prefix([':', '=', '>', ']'])?;
+    Some(value.trim_start_matches(' '))
+}
+
+/// The text from the value on, in `-name X`, `<name a="b">X`, `f('name', X)`, and a line `password X`.
+fn argument<'a>(before: &str, name: &str, after: &'a str) -> Option<&'a str> {
+    let rest = after.trim_start_matches(PADDING);
+    let is_flag =
+        name.starts_with("--") || name.starts_with('-') && (before.is_empty() || before.ends_with(PADDING));
+    let is_call = before.trim_end_matches(PADDING).ends_with('(')
+        && after.starts_with(PADDING)
+        && rest.starts_with(',');
+    // Many messages begin with other secret names, such as "secret not found".
+    let is_directive = matches!(
+        before.trim_end_matches([' ', '\t']).chars().next_back(),
+        None | Some('\n')
+    ) && after.starts_with([' ', '\t'])
+        && (ends_with_pass(name) || letters(name).contains("passw"));
+    (is_flag || is_call || is_directive || before.ends_with('<')).then_some(rest)
+}
+
+/// The offset of the password in the first `scheme://user:password@host`. JSON may have `\/` for a slash.
 fn url_password(text: &str) -> Option<usize> {
-    text.match_indices("://").find_map(|(at, _)| {
-        let authority = text[at + 3..].split(['/', ' ', '\n', '"']).next()?;
-        Some(at + 4 + authority.rsplit_once('@')?.0.find(':')?)
+    let mut end = 0;
+    text.split_inclusive([' ', '\n', '"']).find_map(|piece| {
+        end += piece.len();
+        let (head, _) = piece.rsplit_once('@')?;
+        let head_end = end - piece.len() + head.len();
+        head.match_indices(':').find_map(|(at, _)| {
+            let rest = head[at + 1..].trim_start_matches('\\').strip_prefix('/')?;
+            let rest = rest.trim_start_matches('\\').strip_prefix('/')?;
+            let authority = rest.split('/').next()?;
+            let (user, password) = authority.split_once(':')?;
+            // A password may have a slash, but `host:5000/image@digest` has no password.
+            let is_host = authority.len() < rest.len()
+                && !password.contains('@')
+                && (user.starts_with('[') || password.trim_end_matches('\\').parse::<u16>().is_ok());
+            (!is_host).then_some(head_end - rest.len() + user.len() + 1)
+        })
     })
 }
 

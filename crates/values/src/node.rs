@@ -5,6 +5,8 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde::{Serialize, Serializer};
 
+use crate::text;
+
 /// The most nodes in one document.
 pub(crate) const NODES_MAX: usize = 100_000;
 /// The deepest nesting in YAML and protobuf. The JSON parser has its own limit of 128.
@@ -90,6 +92,25 @@ impl Node {
 
     pub(crate) fn masked_count(&self) -> usize {
         self.count(|node| matches!(node, Node::Masked(_)))
+    }
+
+    /// An estimate of the size of this tree in JSON or YAML, if its lines begin with `indent` spaces.
+    pub(crate) fn rendered_bytes(&self, indent: usize) -> usize {
+        let inner = |node: &Node| node.rendered_bytes(indent + 2);
+        let content = match self {
+            Node::List(items) => indent + items.iter().map(inner).sum::<usize>(),
+            Node::Map(fields) => {
+                let sizes = fields
+                    .iter()
+                    .map(|(name, node)| text::escaped_bytes(name) + inner(node));
+                indent + sizes.sum::<usize>()
+            }
+            Node::Text(text) | Node::Masked(Masked { shown: text, .. }) => {
+                text::escaped_bytes(text) + (text.matches('\n').count() * indent).min(4 * text.len())
+            }
+            _ => 0,
+        };
+        indent + content + r#""": "","#.len()
     }
 
     /// Sorts all maps by name, as kubectl does.

@@ -187,6 +187,17 @@ fn secrets_are_masked_by_key_and_by_content() {
         "a: &x hunter2\npassword: *x\n",
         "A=1\nAPI_TOKEN = hunter2",
         "DB_PASS=hunter2",
+        r#"{"dbPass":"hunter2","adminPwd":"hunter2"}"#,
+        "API Key: hunter2",
+        "env:\n- value: hunter2\n  name: DB_PASSWORD\n---\na: b",
+        r#"<property name="password" type="s" value="hunter2"/>"#,
+        r#"<password enc="no">hunter2</password>"#,
+        "define('DB_PASSWORD','hunter2')",
+        "app -password hunter2",
+        "postgres://u:hunter2/hunter2@db/x",
+        r#"{"url":"postgres:\/\/u:hunter2@db"#,
+        "port 1\nrequirepass hunter2",
+        "password hunter2",
         "run --password hunter2",
         "<password>hunter2</password>",
         "-----BEGIN EC PRIVATE KEY-----\nhunter2",
@@ -360,5 +371,46 @@ fn random_input_never_panics() {
         compare(&whole, &value("/a", damaged));
         let noise: Vec<u8> = (0..random.usize(..30)).map(|_| random.u8(..40)).collect();
         compare(&value("/a", unknown_kind(&noise)), &value("/a", text));
+    }
+}
+
+#[test]
+fn text_that_only_resembles_a_secret_is_shown() {
+    for text in [
+        "compass=1 BYPASS=2 proxyPass=3",
+        "oci://host:5000/image@sha256:1 http://[::1]:80/@a",
+        "secret \"db\" not found",
+        "- name: A\n  value: b\n- name: TOKEN\n- name: C\n  value: d\n",
+    ] {
+        assert_eq!(value("/a", text).text(), text);
+    }
+}
+
+#[test]
+fn size_of_the_text_is_charged_and_limited() {
+    let nested = |count| format!("{}{}1{}", "[".repeat(120), "[1],".repeat(count), "]".repeat(120));
+    for bytes in [nested(100), "\x7f".repeat(1000), "\0".repeat(1000)] {
+        let shown = value("/a", bytes);
+        assert!((4000..=shown.cost()).contains(&shown.text().len()));
+    }
+    let deep = (0..60).fold(b"\x08\x01".repeat(90_000), |inner, _| field(1, &inner));
+    for bytes in [nested(20_000).into_bytes(), unknown_kind(&deep)] {
+        assert_eq!(value("/a", &bytes).format(), Format::Hidden);
+        assert_eq!(Value::revealed(b"/a", &bytes).format(), Format::Hidden);
+    }
+    let open = format!("{{\"{}\":", "a".repeat(99)).repeat(100);
+    let [old, new] = [1, 2].map(|n| value("/a", format!("{open}{n}{}", "}".repeat(100))));
+    assert!(compare(&old, &new).fields[0].path.len() < 1200);
+}
+
+#[test]
+fn objects_name_their_writer() {
+    for (name, expected) in [
+        ("event.bin", Some("replicaset-controller")),
+        ("lease.bin", Some("control-1")),
+        ("pod.bin", Some("kube-controller-manager")),
+        ("secret.bin", None),
+    ] {
+        assert_eq!(value("/a", golden(name)).writer().as_deref(), expected);
     }
 }

@@ -39,6 +39,11 @@ pub(crate) fn visible(text: &str) -> String {
     out
 }
 
+/// The most bytes that a text has after its deceptive characters are escaped.
+pub(crate) fn escaped_bytes(text: &str) -> usize {
+    text.len() + 9 * text.matches(needs_escape).count()
+}
+
 /// The bytes as text, unless they look binary.
 pub(crate) fn as_text(bytes: &[u8]) -> Option<&str> {
     let is_binary = bytes

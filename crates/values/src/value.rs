@@ -11,6 +11,9 @@ use crate::{key, protobuf, text, yaml};
 
 /// The largest value that is shown, also after decompression. Requests have at most 1.5 MiB by default.
 const DECODED_BYTES_MAX: usize = 2 << 20;
+/// The largest estimated text of a value. Indentation and escapes multiply the size. The hex dump of any value fits.
+const RENDERED_BYTES_MAX: usize = HEX_DUMP_FACTOR * DECODED_BYTES_MAX;
+const HEX_DUMP_FACTOR: usize = 5;
 /// The most certificates of one value that are described.
 const CERTIFICATES_MAX: usize = 200;
 
@@ -60,6 +63,7 @@ impl Value {
         if let Err(why) = value.apply(mask, key) {
             value.hide(bytes, why);
         }
+        value.limit_text(bytes);
         value.detach_managed_fields();
         value
     }
@@ -67,6 +71,7 @@ impl Value {
     /// Decodes a value without any mask. The caller must have checked that the user may see secrets.
     pub fn revealed(key: &[u8], bytes: &[u8]) -> Value {
         let mut value = Value::recognize(key, bytes);
+        value.limit_text(bytes);
         value.detach_managed_fields();
         value
     }
@@ -121,7 +126,7 @@ impl Value {
         self.is_kubernetes
     }
 
-    /// The bytes that were read and decompressed, for the caller's budget.
+    /// The bytes that were read and decompressed, or those of the text if they are more, for the caller's budget.
     pub fn cost(&self) -> usize {
         self.cost
     }
@@ -165,6 +170,29 @@ impl Value {
             Node::Number(number) => Some(number.to_string()),
             _ => None,
         }
+    }
+
+    /// The program that has probably written a Kubernetes object: the reporter of an Event, the holder of a Lease, or
+    /// the newest manager in `managedFields`. `None` if the object names none, or if the name is masked.
+    pub fn writer(&self) -> Option<String> {
+        let object = self.tree.as_ref().filter(|_| self.format == Format::Kubernetes)?;
+        let paths: &[&[&str]] = match object.text_of("kind")? {
+            "Event" => &[
+                &["reportingComponent"],
+                &["reportingController"],
+                &["source", "component"],
+            ],
+            "Lease" => &[&["spec", "holderIdentity"]],
+            _ => &[],
+        };
+        let manager = match &self.managed_fields {
+            // The times are in UTC, so their texts have the same order.
+            Some(Node::List(entries)) => entries.iter().max_by_key(|entry| entry.text_of("time")),
+            _ => None,
+        };
+        let manager = manager.and_then(|entry| Some(text::shorten(entry.text_of("manager")?, 200)));
+        let named = paths.iter().filter_map(|path| self.field(path));
+        named.chain(manager).find(|name| !name.is_empty())
     }
 
     /// The exact stored text for an editor, or a sentence on why the value cannot be edited.
@@ -255,6 +283,24 @@ impl Value {
         }
         self.source = (self.masked_count() == 0).then_some(source);
         Ok(())
+    }
+
+    /// Charges the size of the text to the cost, and hides a value whose text would be too large.
+    fn limit_text(&mut self, stored: &[u8]) {
+        let source = self.source.as_deref().unwrap_or_default();
+        let of_source = match self.format {
+            Format::Binary => HEX_DUMP_FACTOR * source.len(),
+            Format::Kubernetes | Format::Encrypted => 0,
+            _ => text::escaped_bytes(&String::from_utf8_lossy(source)),
+        };
+        let rendered = of_source.max(self.tree.as_ref().map_or(0, |tree| tree.rendered_bytes(0)));
+        self.cost = self.cost.max(rendered);
+        if rendered > RENDERED_BYTES_MAX {
+            self.hide(
+                stored,
+                "The text of this value is too large for the console. Use etcdctl get.",
+            );
+        }
     }
 
     fn hide(&mut self, bytes: &[u8], why: &'static str) {

@@ -554,3 +554,38 @@ fn locks_show_their_queues_and_changes_keep_the_lease() {
     );
     assert_eq!((put_back(), stored(tab, "/job/b")), (404, Value::Null));
 }
+
+#[test]
+#[ignore = "needs the binary: run `cargo xtask interop`"]
+fn long_keys_do_not_break_paging_and_long_texts_are_cut() {
+    let setup = Setup::new("long", &[]);
+    let (tab, long) = (&setup.tab, "x".repeat(50_000));
+    put_all(tab, (0..8).map(|n| format!("{n}{long}{}", ["", "/a"][n % 2])));
+    for (name, request) in [("keys", json!({"limit": 1})), ("search", json!({"query": "x"}))] {
+        assert_eq!(all_rows(tab, name, request).as_array().unwrap().len(), 8);
+    }
+    put(
+        tab,
+        "a",
+        format!("{}{}1{}", "[".repeat(120), "1,".repeat(20_000), "]".repeat(120)),
+    );
+    let whole = tab.ok("key", json!({"key": "a", "all": true}));
+    assert_eq!(whole["value"]["text"].as_str().unwrap().len(), 4 << 20);
+}
+
+#[test]
+#[ignore = "needs the binary: run `cargo xtask interop`"]
+fn traffic_names_the_main_writer_of_kubernetes_objects() {
+    let setup = Setup::new("writers", &[]);
+    for manager in ["kyverno", "kyverno", "kyverno", "kubectl"] {
+        let entries = [(1, "helm"), (3, manager), (2, "flux")]
+            .map(|(day, name)| json!({"manager": name, "time": format!("2026-01-0{day}T00:00:00Z")}));
+        let object =
+            json!({"apiVersion": "a.io/v1", "kind": "Report", "metadata": {"managedFields": entries}});
+        put(&setup.tab, "/registry/a.io/reports/shop/1", object.to_string());
+    }
+    eventually("the writer is named", || {
+        let traffic = setup.tab.ok("traffic", json!({"window": "1h"}));
+        (traffic["rows"][0]["writer"] == json!({"name": "kyverno", "writes": 3, "sampled": 4})).then_some(())
+    });
+}

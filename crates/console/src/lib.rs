@@ -22,6 +22,7 @@ mod sign_in;
 mod source;
 mod state;
 mod status;
+mod unsent;
 mod wire;
 
 pub use error::{Error, Kind};

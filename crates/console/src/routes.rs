@@ -70,8 +70,8 @@ pub(crate) const PEER_ROUTES: &[(&str, PeerHandler)] = &[
     ("traffic-1d", |_, member| {
         json!(member.usage().traffic(Window::Day))
     }),
-    ("slow", |_, member| json!(member.usage().slow_requests())),
-    ("watchers", |_, member| json!(member.usage().watchers(None))),
+    ("slow", |_, member| traffic::slow_report(member)),
+    ("watchers", |_, member| traffic::watchers_report(member)),
 ];
 
 type PeerHandler = fn(&State, &dyn Member) -> serde_json::Value;

@@ -8,7 +8,7 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode};
 use serving::sync::lock;
 
-use crate::context::{Context, EDITING_HEADER};
+use crate::context::{Context, EDITING_HEADER, Right};
 use crate::error::{Error, Kind};
 use crate::routes::{Lane, PEER_ROUTES, ROUTES, Route};
 use crate::source::{Connection, Member};
@@ -71,7 +71,12 @@ impl Console {
             };
             guard::check_origin(request, connection.tls)?;
             let context = Context::authorize(&self.state, member, connection, &request.headers, route.right)?;
-            let mut response = guard::json((route.run)(&context, body)?);
+            let body = (route.run)(&context, body)?;
+            // Overview has to work under any load, and a change that was made must not look refused.
+            let mut response = match route.lane == Lane::Data && route.right != Right::Editing {
+                true => guard::json(self.state.unsent.admit(body)?),
+                false => guard::json(body),
+            };
             if let Some(Ok(cookie)) = context.new_cookie.get().map(HeaderValue::try_from) {
                 response.headers_mut().insert(SET_COOKIE, cookie);
             }

@@ -8,6 +8,7 @@ use crate::events::Events;
 use crate::peers::Peers;
 use crate::series::Series;
 use crate::sessions::Sessions;
+use crate::unsent::Unsent;
 
 #[derive(Default)]
 pub(crate) struct State {
@@ -19,5 +20,6 @@ pub(crate) struct State {
     pub survey: Mutex<Option<(Instant, serde_json::Value)>>,
     pub events: Mutex<Events>,
     pub peers: Peers,
+    pub unsent: Unsent,
     pub figures: crate::cache::Cache,
 }

@@ -39,6 +39,18 @@ pub(super) fn range(range: &KeyRange) -> String {
     }
 }
 
+/// Replaces secret key names by their prefix and a `*`, so that [`range`] still shows them as masked.
+pub(super) fn remove_secrets(range: &mut KeyRange) {
+    let keys = match range {
+        KeyRange::Key(key) | KeyRange::Prefix(key) | KeyRange::From(key) => vec![key],
+        KeyRange::Between(key, end) => vec![key, end],
+    };
+    for key in keys.into_iter().filter(|key| values::has_secret_name(key)) {
+        key.truncate(usage::prefix::of(key).len());
+        key.push(b'*');
+    }
+}
+
 pub(super) fn client_id(client: &Client) -> Id {
     let mut hasher = DefaultHasher::new();
     client.hash(&mut hasher);
@@ -58,4 +70,22 @@ pub(super) fn client(client: &Client) -> Value {
         "address": client.address,
         "agent": text(&client.agent),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_for_another_member_has_no_token_and_looks_the_same() {
+        let between = |name| {
+            let [key, end] =
+                values::SECRET_NAME_PREFIXES.map(|prefix| format!("{prefix}{name}").into_bytes());
+            KeyRange::Between(key, end)
+        };
+        let mut sent = between("to/ken");
+        remove_secrets(&mut sent);
+        assert_eq!(sent, between("*"));
+        assert_eq!(range(&sent), range(&between("to/ken")));
+    }
 }

@@ -13,7 +13,8 @@ use super::names;
 use crate::cache::Cached;
 use crate::context::Context;
 use crate::error::{Error, Kind};
-use crate::source::PeerState;
+use crate::keys::writers;
+use crate::source::{Member, PeerState};
 use crate::wire::{Id, Key, escape};
 
 const ROWS_MAX: usize = 100;
@@ -117,6 +118,25 @@ pub(crate) fn traffic(context: &Context<'_>, request: TrafficRequest) -> Result<
         .get(&context.caller, &request, || respond(context, &request)))
 }
 
+/// The slow requests, for another member.
+pub(crate) fn slow_report(member: &dyn Member) -> Value {
+    let mut requests = member.usage().slow_requests();
+    requests
+        .iter_mut()
+        .filter_map(|request| request.range.as_mut())
+        .for_each(names::remove_secrets);
+    json!(requests)
+}
+
+/// The watchers, for another member.
+pub(crate) fn watchers_report(member: &dyn Member) -> Value {
+    let mut watchers = member.usage().watchers(None);
+    for group in &mut watchers.groups {
+        names::remove_secrets(&mut group.range);
+    }
+    json!(watchers)
+}
+
 fn respond(context: &Context<'_>, request: &TrafficRequest) -> Value {
     let (usage, window) = (context.member.usage(), request.window.unwrap_or_default());
     let name = ["traffic-10s", "traffic-1m", "traffic-1h", "traffic-1d"][window as usize];
@@ -124,7 +144,7 @@ fn respond(context: &Context<'_>, request: &TrafficRequest) -> Value {
     let reports = gather(context, request, name, usage.traffic(window), &mut members);
     let sums = Sums::of(&reports);
     let table = match request.view.unwrap_or(View::Prefixes) {
-        View::Prefixes => sums.by_prefix(request),
+        View::Prefixes => sums.by_prefix(context, request),
         View::Clients => sums.by_client(request),
         View::Slow => slow(&gather(
             context,
@@ -224,7 +244,7 @@ impl<'a> Sums<'a> {
         sums
     }
 
-    fn by_prefix(&self, request: &TrafficRequest) -> Table {
+    fn by_prefix(&self, context: &Context<'_>, request: &TrafficRequest) -> Table {
         let is_selected = |client: &Client| request.client.is_none_or(|id| id == names::client_id(client));
         let pairs = self.pairs.iter().filter(|((client, _), _)| is_selected(client));
         let pairs = pairs.map(|(&(client, prefix), load)| (prefix, client, *load));
@@ -232,7 +252,18 @@ impl<'a> Sums<'a> {
             let found = self.clients.iter().find(|(client, _)| is_selected(client));
             found.map_or_else(Load::default, |(_, load)| *load)
         });
-        let row = |prefix, client, load| row(Some(prefix), client, load);
+        // A sample has the writes of all clients and members, so it does not explain a selection.
+        let is_whole = request.client.is_none() && request.member.is_none();
+        let writes = self
+            .prefixes
+            .iter()
+            .map(|(prefix, load)| (*prefix, load.count.writes));
+        let writers = writers::of_busiest(context, writes.filter(|_| is_whole));
+        let row = |prefix, client, load| {
+            let mut row = row(Some(prefix), client, load);
+            row["writer"] = json!(writers.get(prefix));
+            row
+        };
         let mut table = self.table(
             &self.prefixes,
             &pairs.collect::<Vec<_>>(),

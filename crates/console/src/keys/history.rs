@@ -113,7 +113,7 @@ pub(crate) fn watch(context: &Context<'_>, request: WatchRequest) -> Result<Json
         .unwrap_or(store.revision() + 1);
     let from = asked.max(store.compact_revision());
     let (mut listed, mut key_bytes, mut omitted) = (0, 0, BTreeMap::new());
-    let (changes, next) = store.changes(from, |key| {
+    let (changes, next) = store.changes(from, i64::MAX, |key| {
         if !key.starts_with(&prefix) || is_single && key != prefix {
             return false;
         }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
 use super::parts;
-use super::store::{Change, SENT_BYTE_COST, Span, Store};
+use super::store::{Change, SENT_BYTE_COST, Span, Store, shortest_after};
 use crate::context::Context;
 use crate::error::{Error, Kind};
 use crate::wire::{Key, escape};
@@ -99,7 +99,13 @@ pub(crate) fn list(context: &Context<'_>, request: ListRequest) -> Result<Json, 
                 count: Some(store.count(&folder, at)),
                 ..Row::named(&store, &folder.start, prefix.len())
             });
-            next = folder.end;
+            next = None;
+            if let Some(end) = folder.end {
+                store.visit(&Span::of(&prefix).starting_at(end), at, |entry| {
+                    next = Some(shortest_after(&folder.start, entry.key));
+                    Ok(false)
+                })?;
+            }
         }
     }
     let whole = Span::of(&prefix);

@@ -10,3 +10,4 @@ pub(crate) mod list;
 pub(crate) mod one;
 mod parts;
 mod store;
+pub(crate) mod writers;

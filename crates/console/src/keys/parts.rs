@@ -9,6 +9,9 @@ use crate::wire::{Key, escape};
 
 /// The text of a value ends here, unless the user asks for all of it.
 pub(super) const SHOWN_BYTES_MAX: usize = 64 << 10;
+/// The text of a value always ends here.
+const WHOLE_BYTES_MAX: usize = 4 << 20;
+const CUT_NOTE: &str = "The console shows only the first 4 MiB of the text. Use etcdctl get.";
 /// The most prefixes in a path, and the length of the longest one.
 const PATH_STEPS_MAX: usize = 32;
 const PATH_BYTES_MAX: usize = 4096;
@@ -20,7 +23,12 @@ pub(super) fn key(bytes: &[u8]) -> Key {
 /// A value of `bytes` stored bytes.
 pub(super) fn value(value: &Value, bytes: Option<usize>, is_whole: bool) -> Json {
     let mut text = value.text();
-    let end = (SHOWN_BYTES_MAX..text.len()).find(|end| !is_whole && text.is_char_boundary(*end));
+    let bytes_max = if is_whole {
+        WHOLE_BYTES_MAX
+    } else {
+        SHOWN_BYTES_MAX
+    };
+    let end = (bytes_max..text.len()).find(|end| text.is_char_boundary(*end));
     text.truncate(end.unwrap_or(text.len()));
     json!({
         "format": value.format(),
@@ -29,7 +37,7 @@ pub(super) fn value(value: &Value, bytes: Option<usize>, is_whole: bool) -> Json
         "bytes": bytes,
         "cut": end.is_some(),
         "masked": value.masked_count(),
-        "note": value.note(),
+        "note": if is_whole && end.is_some() { Some(CUT_NOTE) } else { value.note() },
     })
 }
 

@@ -164,7 +164,7 @@ impl<'a> Store<'a> {
     }
 
     /// Calls `found` with each readable key at revision `at`, until it returns `false` or the budget is spent. Returns
-    /// the first key that `found` did not get.
+    /// the start of the keys that `found` did not get. It is as short as possible, because a request has to carry it.
     pub fn visit(
         &self,
         span: &Span,
@@ -172,6 +172,7 @@ impl<'a> Store<'a> {
         mut found: impl FnMut(&Entry<'_>) -> Result<bool, Error>,
     ) -> Result<Option<Vec<u8>>, Error> {
         let (mut wants_more, mut next) = (Ok(true), None);
+        let mut last = Vec::new();
         for part in self.readable_parts(span) {
             self.reader.visit(&part.start, part.range_end(), at, |key, info| {
                 if matches!(wants_more, Ok(true)) {
@@ -182,8 +183,11 @@ impl<'a> Store<'a> {
                         store: self,
                     })
                     .map(|more| more && !self.is_exhausted());
+                    if matches!(wants_more, Ok(false)) {
+                        last = key.to_vec();
+                    }
                 } else {
-                    next = Some(key.to_vec());
+                    next = Some(shortest_after(&last, key));
                 }
                 next.is_none()
             });
@@ -253,17 +257,18 @@ impl<'a> Store<'a> {
         Some(high)
     }
 
-    /// The changes of the readable keys that are `wanted` from a revision on, and the first revision that was not read.
+    /// The changes of the readable keys that are `wanted` in `from..=to`, and the first revision that was not read.
     pub fn changes(
         &self,
         from: i64,
+        to: i64,
         mut wanted: impl FnMut(&[u8]) -> bool,
     ) -> Result<(Vec<Change>, i64), Error> {
         let mut wanted = |key: &[u8]| self.may_read(key) && wanted(key);
         let history = self
             .context
             .view
-            .history(from, i64::MAX, HISTORY_LIMITS, &mut wanted, Wait::Block)?;
+            .history(from, to, HISTORY_LIMITS, &mut wanted, Wait::Block)?;
         let changes = history.events.iter().map(|event| Change::decode(event.kv()));
         Ok((changes.collect::<Result<_, _>>()?, history.next))
     }
@@ -341,6 +346,12 @@ impl<'a> Store<'a> {
             None => self.change(key, None)?.filter(|change| !change.is_put()),
         }))
     }
+}
+
+/// The shortest prefix of `next` that is greater than `last`, which must be less than `next`.
+pub(super) fn shortest_after(last: &[u8], next: &[u8]) -> Vec<u8> {
+    let common = last.iter().zip(next).take_while(|(a, b)| a == b).count();
+    next.iter().take(common + 1).copied().collect()
 }
 
 /// A transaction that runs `operation` if the key has the expected mod revision, and reads the key otherwise.

@@ -79,6 +79,13 @@ function clientCell({ client }) {
   return html`<a class="name" href=${href}>${client.label}</a><small>${client.agent}</small>`;
 }
 
+function topClientCell(row) {
+  if (!row.writer) return clientCell(row);
+  const { name, writes, sampled } = row.writer;
+  const share = `${name}: ${Math.round((100 * writes) / sampled)} % of ${format.plural(sampled, "sampled write")}`;
+  return html`${clientCell(row)}<p>${share}</p>`;
+}
+
 function prefixCell({ name, prefix }) {
   const href = prefix?.b64 ? here({ ...UNFILTERED, view: "clients", ...keyParam("prefix", prefix) }) : null;
   return name ? html`<${Link} class="mono name" href=${href}>${name}<//>` : format.UNKNOWN;
@@ -97,7 +104,7 @@ const RATE_COLUMNS = RATES.map(({ field, title, show, look }) => {
 const COLUMNS = {
   prefixes: [
     { title: "Prefix", look: "wide", cell: prefixCell },
-    { title: "Top client", look: "wide", cell: clientCell },
+    { title: "Top client", look: "wide", cell: topClientCell },
     ...RATE_COLUMNS,
   ],
   clients: [

@@ -19,7 +19,7 @@ pub struct Inventory {
 }
 
 /// Log files without a gap, and the backups from which a replay of them can begin.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Span<'a> {
     /// The oldest state that can be restored.
     pub from: Point,
@@ -156,10 +156,25 @@ impl Inventory {
         gaps
     }
 
-    /// The end of the newest log files, if no backup leads to them. The cluster then needs a new backup.
+    /// The end of the newest log files, if they are cut or no backup leads to them. The cluster then needs a new backup.
     pub fn stranded(&self) -> Option<Point> {
-        let (end, files) = self.runs().pop()?;
-        self.span(end, files).is_none().then_some(end)
+        let last = self.runs().pop();
+        // A failed upload does not count once another file has its entries.
+        let is_later = |file: &LogFile| match &last {
+            Some((end, run)) => {
+                let (own, chain) = (file.folder.chain, run[0].folder.chain);
+                own >= chain && file.to.index > end.index || own.is_fork && own.number > chain.number
+            }
+            None => file.to.index > file.from.index,
+        };
+        let cut = self
+            .files
+            .iter()
+            .filter(|file| !file.is_unfinished && !file.is_complete() && is_later(file));
+        cut.map(|file| file.to).max().or_else(|| {
+            let (end, files) = last?;
+            self.span(end, files).is_none().then_some(end)
+        })
     }
 
     /// The newest state in the target.

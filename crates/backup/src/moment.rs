@@ -15,7 +15,9 @@ pub enum Moment {
     Time(i64),
     /// A state with this revision. Leases, users and members can change without a new revision.
     Revision(i64),
-    /// The revision before the last change of this key in the target.
+    /// The state right before the entry that has created this revision.
+    Before(i64),
+    /// The state right before the last change of this key in the target.
     BeforeChange(Vec<u8>),
 }
 

@@ -9,6 +9,7 @@ use crate::archive::Archive;
 use crate::error::Error;
 
 const RECORD_BYTES_MAX: u64 = 16 << 10;
+const SUCCESSORS_MAX: usize = 1000;
 
 /// A cluster that `recover` has made from another one.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -23,8 +24,33 @@ pub struct Successor {
 }
 
 impl Archive {
-    /// The successors of this cluster. A record with invalid content counts, and has only its cluster ID.
+    /// The successors of this cluster, their successors, and so on. A record with invalid content counts, and has only
+    /// its cluster ID.
     pub fn successors(&self) -> Result<Vec<Successor>, Error> {
+        let (mut all, mut pending) = (Vec::<Successor>::new(), vec![self.cluster_id]);
+        while let Some(cluster_id) = pending.pop() {
+            let archive = Archive {
+                location: self.location.clone(),
+                cluster_id,
+            };
+            for found in archive.direct_successors()? {
+                let id = found.cluster_id;
+                if id == self.cluster_id || all.iter().any(|known| known.cluster_id == id) {
+                    continue;
+                }
+                if all.len() == SUCCESSORS_MAX {
+                    return Err(Error::Settings(format!(
+                        "the target records more than {SUCCESSORS_MAX} recoveries; delete old files in its folders 'successors'"
+                    )));
+                }
+                pending.push(id);
+                all.push(found);
+            }
+        }
+        Ok(all)
+    }
+
+    fn direct_successors(&self) -> Result<Vec<Successor>, Error> {
         let (location, folder) = (&self.location, format!("{:016x}/successors/", self.cluster_id));
         let listing = location
             .target

@@ -34,7 +34,7 @@ pub(crate) fn parse(parsed: &Parsed) -> Result<Option<Moment>, Failure> {
         ("at", _) => Moment::parse(text, now).map_err(|error| Failure::bad_args(error.to_string()))?,
         ("before-change", _) => Moment::BeforeChange(text.into()),
         ("revision", Ok(revision @ 1..)) => Moment::Revision(revision),
-        ("before", Ok(revision @ 2..)) => Moment::Revision(revision - 1),
+        ("before", Ok(revision @ 2..)) => Moment::Before(revision),
         _ => {
             return Err(Failure::bad_args(format!(
                 "--{name} needs a revision, as 'backup find' shows it; --at takes a time"

@@ -52,6 +52,13 @@ pub struct Restored {
     pub is_partial: bool,
 }
 
+/// Selects one of the states with the same revision. They may differ in leases, users and members.
+#[derive(Clone, Copy)]
+enum Stop {
+    First,
+    Last,
+}
+
 impl Restorer<'_> {
     /// Restores a moment. If a backup is damaged, the replay begins at an older one.
     ///
@@ -62,7 +69,10 @@ impl Restorer<'_> {
         let mut restored = match moment {
             Moment::Latest => self.latest(&spans, &mut notes),
             Moment::Time(time) => self.at_time(&spans, *time, &mut notes),
-            Moment::Revision(revision) => self.at_revision(&spans, *revision, &mut notes),
+            Moment::Revision(revision) => self.at_revision(&spans, *revision, Stop::First, &mut notes),
+            Moment::Before(revision) => {
+                self.at_revision(&spans, revision.saturating_sub(1), Stop::Last, &mut notes)
+            }
             Moment::BeforeChange(key) => {
                 let (time, revision) = self.last_change(key)?;
                 notes.push(format!(
@@ -74,7 +84,12 @@ impl Restorer<'_> {
                     .iter()
                     .rposition(|span| span.from.time <= time)
                     .map_or(0, |at| at + 1);
-                self.at_revision(&spans[..earlier], revision.saturating_sub(1), &mut notes)
+                self.at_revision(
+                    &spans[..earlier],
+                    revision.saturating_sub(1),
+                    Stop::Last,
+                    &mut notes,
+                )
             }
         }?;
         restored.notes = notes;
@@ -136,9 +151,7 @@ impl Restorer<'_> {
         }
         let index = best.snapshot.content.index;
         let stranded = inventory.stranded().filter(|end| end.index > index);
-        notes.extend(
-            stranded.map(|end| format!("The log files up to {end} follow a file that is missing or cut.")),
-        );
+        notes.extend(stranded.map(|end| format!("A log file before {end} is missing or cut.")));
         best.is_partial |= stranded.is_some()
             || has_failed && inventory.newest().is_some_and(|newest| newest.index != index)
             || newest.manifest().is_none() && newest.id.index > index;
@@ -233,6 +246,7 @@ impl Restorer<'_> {
         &self,
         spans: &[Span<'_>],
         revision: i64,
+        stop: Stop,
         notes: &mut Vec<String>,
     ) -> Result<Restored, Error> {
         let mut fitting = spans
@@ -248,14 +262,17 @@ impl Restorer<'_> {
                     other.to
                 )
             }));
-            let replayed = self.of_span(
-                span,
-                Goal {
-                    index: span.to.index,
-                    revision,
-                },
-                notes,
-            );
+            let replayed = match stop {
+                Stop::First => self.of_span(
+                    span,
+                    Goal {
+                        index: span.to.index,
+                        revision,
+                    },
+                    notes,
+                ),
+                Stop::Last => self.last_of_revision(span, revision, notes),
+            };
             let is_damaged = replayed
                 .as_ref()
                 .map_or_else(Error::is_damage, |restored| restored.is_partial);
@@ -276,6 +293,30 @@ impl Restorer<'_> {
         Err(Error::Unreachable(format!(
             "the target does not have revision {revision}; {next}"
         )))
+    }
+
+    /// Only applying an entry shows whether it creates a revision. So one replay finds the entry of the next revision,
+    /// and a second one stops before it.
+    fn last_of_revision(
+        &self,
+        span: &Span<'_>,
+        revision: i64,
+        notes: &mut Vec<String>,
+    ) -> Result<Restored, Error> {
+        let (mut span, known_notes) = (span.clone(), notes.len());
+        span.bases.retain(|(point, _)| point.revision <= revision);
+        let next = Goal {
+            index: span.to.index,
+            revision: revision.saturating_add(1),
+        };
+        let found = self.of_span(&span, next, notes)?;
+        let point = found.point();
+        if point.revision <= revision {
+            return Ok(found);
+        }
+        drop(found);
+        notes.truncate(known_notes);
+        self.of_span(&span, Goal::index(point.index - 1), notes)
     }
 
     fn of_span(&self, span: &Span<'_>, goal: Goal, notes: &mut Vec<String>) -> Result<Restored, Error> {

@@ -588,3 +588,30 @@ fn pruning_for_a_year_keeps_exactly_the_log_files_that_the_retention_needs() {
     }
     assert!(foreign.iter().all(|path| path.exists()) && !files[15].1.parent().unwrap().exists());
 }
+
+#[test]
+fn a_cut_last_file_is_damage_until_it_is_uploaded_again() {
+    let (mut run, _, files) = Run::standard(0);
+    fs::write(&files[2], "cut").unwrap();
+    assert_eq!(run.gaps(), ["lost-file"]);
+    assert!(run.expect(&Moment::Latest, 20).0);
+    run.upload(20, 30);
+    let unfinished = run.upload(30, 35);
+    fs::rename(&unfinished, unfinished.with_extension("log.part")).unwrap();
+    assert!(run.gaps().is_empty() && !run.expect(&Moment::Latest, 30).0);
+}
+
+#[test]
+fn the_state_before_a_revision_has_all_earlier_entries() {
+    let (run, ..) = Run::standard(0);
+    let (other, mut last_indexes) = (Run::new(0), BTreeMap::new());
+    for entry in run.entries.chunks(1) {
+        other.member.borrow_mut().apply(entry).unwrap();
+        let (index, _, revision) = other.member.borrow_mut().position();
+        last_indexes.insert(revision, index);
+    }
+    for (revision, index) in last_indexes.range(run.steps[0].0.revision..) {
+        let restored = run.read(|restorer| restorer.restore(&Moment::Before(revision + 1)));
+        assert_eq!(restored.unwrap().point().index, *index);
+    }
+}

@@ -148,6 +148,9 @@ pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result
         return Err(Failure::bad_args("--yes needs --put"));
     }
     let (start, end) = key_range(parsed, key)?;
+    if let (true, Some(Moment::BeforeChange(changed))) = (parsed.is("put"), backups.moment()?) {
+        check_archived(backups, runtime, &changed)?;
+    }
     let (snapshot, revision) = select(backups)?;
     let pairs = snapshot.range((&start, &end), revision).map_err(failed)?;
     let kvs = pairs
@@ -169,6 +172,42 @@ pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result
         more: false,
     };
     context.printer.get(&response.encode_to_vec())
+}
+
+/// Refuses if a key differs between the cluster and the end of the target. `--before-change` would take an older change.
+fn check_archived(backups: &Backups<'_>, runtime: &Runtime, key: &[u8]) -> Result<(), Failure> {
+    let (context, request) = (
+        backups.context,
+        pb::RangeRequest {
+            key: key.to_vec().into(),
+            ..Default::default()
+        },
+    );
+    let response = runtime.block_on(async {
+        context
+            .call(&context.connect().await?, "KV/Range", &request)
+            .await
+    })?;
+    let present: pb::RangeResponse = decode(&response)?;
+    let archived_revision = backups.inventory.newest().map_or(0, |newest| newest.revision);
+    if present.header.is_none_or(|header| {
+        header.cluster_id != backups.archive.cluster_id || header.revision <= archived_revision
+    }) {
+        return Ok(());
+    }
+    let latest = backups.restore(&Moment::Latest)?.snapshot;
+    let pairs = latest
+        .range((key, &[]), latest.content.revision)
+        .map_err(failed)?;
+    let archived = pairs
+        .into_iter()
+        .map(|pair| decode(&pair))
+        .collect::<Result<Vec<KeyValue>, _>>()?;
+    match archived == present.kvs {
+        true => Ok(()),
+        false => Err(failed("the target does not have the last change of the key yet")
+            .with_tip("wait until 'backup find KEY' shows it, or give --revision")),
+    }
 }
 
 /// The data that the flags of `get` select, and the revision to read from it.
@@ -198,6 +237,9 @@ fn select(backups: &Backups<'_>) -> Result<(Snapshot, i64), Failure> {
         }
         (Err(failure), Moment::Revision(revision)) => {
             read(with_revision(backups, revision).ok_or(failure)?, Some(revision))
+        }
+        (Err(failure), Moment::Before(next)) => {
+            read(with_revision(backups, next - 1).ok_or(failure)?, Some(next - 1))
         }
         (Err(failure), _) => Err(failure),
     }

@@ -367,6 +367,54 @@ fn an_encrypted_target_continues_a_survivor_replaces_all_members_and_goes_back_i
     lose_all_and_go_back(cluster, &identity, [first, second, fourth]);
 }
 
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_moment_among_unarchived_changes_is_refused() {
+    let (harness, outside) = (Harness::find(), Member::new("recover-unarchived"));
+    let target = format!("--backup-target={}", outside.dir.join("target").display());
+    // The member has no target, so it uploads nothing.
+    let flags = ["--backend-batch-interval=5s", "--bcrypt-cost=4"];
+    let mut cluster = Cluster::start(&harness, "recover-unarchived", &[OURS], &flags);
+    let endpoints = format!("--endpoints={}", cluster.endpoint(0));
+    let backup = |args: &[&str]| {
+        run(
+            &harness.mainstay,
+            &[&["backup"], args, &[&target, &endpoints]].concat(),
+        )
+        .0
+    };
+    for _ in 0..2 {
+        cluster.put(0, "a");
+        assert!(backup(&["now"]));
+    }
+    let get = ["get", "a", "--before-change=a", "--put"];
+    cluster.put(0, "b");
+    assert!(backup(&get));
+    cluster.ctl(0, &["del", "a"]);
+    assert!(!backup(&get));
+    kill(&mut cluster, &[0]);
+    refuses(
+        &cluster,
+        0,
+        &format!("{target} --before-change=a"),
+        "has later writes",
+    );
+
+    start(&mut cluster, 0);
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        cluster.ctl(0, &line.split(' ').collect::<Vec<_>>());
+    }
+    cluster.stop(0, Stop::Term);
+    for (line, expected) in [
+        ("--before=4", "has later writes"),
+        ("--revision=3 --plan", "OFF in that data"),
+        ("--revision=1", "--cluster-id selects"),
+        ("--at=latest --no-backup", "cannot be combined"),
+    ] {
+        refuses(&cluster, 0, &format!("{target} {line}"), expected);
+    }
+}
+
 /// The first two states are those of the original cluster, and the last is that of its successor.
 fn lose_all_and_go_back(mut cluster: Cluster, identity: &str, [first, second, fourth]: [Value; 3]) {
     kill(&mut cluster, &[0]);
@@ -389,7 +437,8 @@ fn lose_all_and_go_back(mut cluster: Cluster, identity: &str, [first, second, fo
             "{flags}: {now}"
         );
         kill(&mut cluster, &[0]);
-        (gone, last) = (format!("m1 m2 {}", cluster_id(&fourth)), now);
+        // The successors of a successor must be named, too.
+        (gone, last) = (format!("m1 m2 {gone} {}", cluster_id(&last)), now);
     }
 }
 
@@ -422,10 +471,17 @@ fn a_cluster_with_stopped_members_is_left_alone() {
     ] {
         refuses(&cluster, 0, line, HAS_LEADER);
     }
+    refuses(&cluster, 0, &join, "stop all old members");
     // The data disk is not mounted.
     let (data, away) = (cluster.members[0].data(), cluster.members[0].dir.join("away"));
     fs::rename(&data, &away).expect("renamed");
     refuses(&cluster, 0, "", HAS_LEADER);
+    // The settings name the parent of the data directory.
+    fs::create_dir_all(data.join("default/member")).expect("created");
+    for line in ["", &join] {
+        refuses(&cluster, 0, line, "the data of a member is in");
+    }
+    fs::remove_dir_all(&data).expect("removed");
     fs::rename(&away, &data).expect("renamed");
     // The processes hang, as with a stuck disk.
     for at in [1, 2] {

@@ -3,11 +3,11 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use api::etcdserverpb::Metadata;
+use api::etcdserverpb::{InternalRaftRequest, Metadata};
 use bbolt::Db;
 use mvcc::schema;
 use prost::Message;
-use wal::{Entry, Record, Records, snapfile};
+use wal::{Entry, EntryKind, Record, Records, snapfile};
 
 use crate::error::Error;
 use crate::exchange::Directories;
@@ -109,6 +109,28 @@ impl Local {
             }
         };
         Ok(local)
+    }
+
+    /// Whether the member may have changes of keys after the state with this index and revision. A write that is only in
+    /// the WAL counts, although it may change nothing.
+    pub fn has_writes_after(&self, index: u64, revision: i64) -> bool {
+        let is_write = |request: InternalRaftRequest| {
+            request.put.is_some()
+                || request.delete_range.is_some()
+                || request.txn.is_some()
+                || request.lease_revoke.is_some()
+        };
+        let is_later_write = |entry: &Entry| {
+            entry.index > index
+                && entry.kind == EntryKind::Normal
+                && InternalRaftRequest::decode(entry.data.clone()).is_ok_and(is_write)
+        };
+        let stored = self
+            .db
+            .as_ref()
+            .and_then(|db| crate::new_cluster::revision_of(&db.snapshot()).ok());
+        stored > Some(revision)
+            || matches!(&self.files, Files::Intact(survivor) if survivor.entries.iter().any(is_later_write))
     }
 
     fn examine(

@@ -47,12 +47,12 @@ impl Recovery<'_> {
         }
     }
 
-    fn show_row(&self, name: &str, text: impl Display) {
+    pub(super) fn show_row(&self, name: &str, text: impl Display) {
         self.show(format!("{name:<11} {text}"));
     }
 
-    pub(super) fn show_observations(&self) {
-        let (seen, sources) = (&self.seen, &self.sources);
+    pub(super) fn show_local(&self) {
+        let seen = &self.seen;
         let files = match &seen.local.files {
             Files::Empty => "has no data".to_owned(),
             Files::InUse => format!(
@@ -75,6 +75,10 @@ impl Recovery<'_> {
                 "This member was REMOVED from its cluster, so its data and its member list may be old.",
             );
         }
+    }
+
+    pub(super) fn show_observations(&self) {
+        let (seen, sources) = (&self.seen, &self.sources);
         // An expired certificate or a full disk here is often the reason why the other members have stopped, too.
         let host = Some(host::of_settings(&self.config));
         let members = vec![doctor::Member {
@@ -155,6 +159,9 @@ impl Recovery<'_> {
         );
         self.show_row("  Data", data);
         self.show_row("  Lost", lost);
+        if plan.source == Source::Backup && self.sources.loses_authentication {
+            self.show_row("  Warning", "Authentication is on in this member, and OFF in that data. Run 'etcdctl auth enable' afterwards.");
+        }
         self.show("\nTwo clusters would accept writes unless all of this is true:");
         self.show("  - The recovery is made on this machine only.");
         if others.is_empty() {
@@ -168,8 +175,9 @@ impl Recovery<'_> {
                 "  - The same holds for all members of the cluster {successor}."
             ));
         }
+        let gone = Vec::from_iter(&plan.others | &plan.successors).join(",");
         self.show(format!(
-            "A script confirms this by --gone={others} --confirm={old}\n"
+            "A script confirms this by --gone={gone} --confirm={old}\n"
         ));
         json!({"cluster_id": old, "source": source, "gone": plan.others, "successors": plan.successors})
     }
@@ -183,7 +191,10 @@ impl Recovery<'_> {
                 self.show("To confirm, type the ID of the old cluster:");
                 stdin().read_line(&mut cluster_id)?;
             } else {
-                self.show("To confirm, type the names of the other members:");
+                self.show(match plan.successors.is_empty() {
+                    true => "To confirm, type the names of the other members:",
+                    false => "To confirm, type the names of the other members and the IDs of those clusters:",
+                });
                 stdin().read_line(&mut gone)?;
                 cluster_id = format!("{:x}", plan.cluster_id);
             }
@@ -201,9 +212,11 @@ impl Recovery<'_> {
     pub(super) fn refuse(&self, refusal: Refusal) -> Failure {
         const STOP: &str = "'systemctl stop etcd', or move the manifest of a static pod away";
         let tip = match &refusal {
-            Refusal::HasLeader | Refusal::HasQuorum
-                if self.seen.backup_is_selected && !self.context.parsed.given("join") =>
-            {
+            Refusal::HasLeader if self.context.parsed.given("join") => format!(
+                "the OLD cluster runs. If --join names the recovered one, both accept writes: stop all old members now ({STOP}), \
+                 and run this command on each. Without a recovery, this command is not needed"
+            ),
+            Refusal::HasLeader | Refusal::HasQuorum if self.seen.backup_is_selected => {
                 format!("stop all members first: {STOP}. 'backup get --put' brings keys back without that")
             }
             Refusal::HasLeader => {
@@ -275,8 +288,19 @@ impl Recovery<'_> {
     }
 
     pub(super) fn show_join_steps(&self, url: &str) {
+        // A member with a configuration file ignores variables.
+        let has_file = std::env::var_os("ETCD_CONFIG_FILE").is_some_and(|path| !path.is_empty())
+            || self
+                .context
+                .args()
+                .iter()
+                .any(|arg| arg.starts_with("--config-file") || arg.starts_with("-config-file"));
+        let setting = match has_file {
+            true => format!("'join: {url}' to the configuration file"),
+            false => format!("ETCD_JOIN={url} to the settings"),
+        };
         self.show(format!(
-            "Add ETCD_JOIN={url} to the settings of this member, and start it: systemctl start etcd"
+            "Add {setting} of this member, and start it: systemctl start etcd"
         ));
     }
 }
@@ -295,7 +319,7 @@ pub(super) fn advice_for_clients(db: &Db) -> Result<Vec<&'static str>, Failure> 
     if mvcc::schema::auth_enabled(&db.snapshot()).map_err(failed)? {
         advice.push(
             "Authentication: users and passwords are as old as the data. Other members need a user with the root role to join: \
-             ETCD_JOIN_USER and ETCD_JOIN_PASSWORD_FILE.",
+             ETCD_JOIN_USER and ETCD_JOIN_PASSWORD_FILE, or join-user and join-password-file in a configuration file.",
         );
     }
     Ok(advice)

@@ -95,6 +95,8 @@ pub(super) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         return recovery.resume();
     }
     recovery.read_local()?;
+    recovery.show_local();
+    recovery.check_data_dir()?;
     match context.parsed.given("join") {
         true => recovery.join(context.parsed.text("join")),
         false => recovery.recover(),
@@ -175,6 +177,9 @@ impl Recovery<'_> {
     fn join(&mut self, url: &str) -> Result<(), Failure> {
         if self.seen.local.files == Files::InUse {
             return Err(self.refuse(Refusal::InUse));
+        }
+        if self.seen.local.files == Files::Empty {
+            self.show_row("Warning", "If this machine still has the data of an old member, --data-dir is wrong. Do not start that member: it would return to the old cluster.");
         }
         self.check_settings()?;
         let response = self.runtime.block_on(self.ask_client(url));
@@ -270,6 +275,24 @@ impl Recovery<'_> {
             progress.add(bytes)
         })?;
         self.seen.cluster_id = self.seen.cluster_id.or(self.seen.local.cluster_id);
+        Ok(())
+    }
+
+    /// Notices the parent of the data directory. The old member would keep its data, and could be part of an old quorum.
+    fn check_data_dir(&self) -> Result<(), Failure> {
+        if self.seen.local.files != Files::Empty {
+            return Ok(());
+        }
+        for entry in self.dirs.data.read_dir().into_iter().flatten().flatten() {
+            let path = entry.path();
+            let is_own = entry.file_name().to_string_lossy().starts_with("before-")
+                || self.dirs.staged_snap_dir().starts_with(&path);
+            if !is_own && path.join("member").exists() {
+                let path = path.display();
+                return Err(failed(format!("the data of a member is in {path}; nothing was changed"))
+                    .with_tip(format!("set the data directory to {path}, or move that directory away if no member uses it")));
+            }
+        }
         Ok(())
     }
 

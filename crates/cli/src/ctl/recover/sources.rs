@@ -14,6 +14,9 @@ use crate::ctl::backup::{CLUSTER_ID, IDENTITY, TARGET, choose_cluster, failed, p
 use crate::flags::Parsed;
 use crate::{Failure, moment};
 
+const OTHER_CLUSTER: &str =
+    "--cluster-id selects the cluster from before an earlier recovery; 'backup list' shows it";
+
 /// The findings in the target or the snapshot file.
 #[derive(Default)]
 pub(super) struct Sources {
@@ -25,6 +28,8 @@ pub(super) struct Sources {
     pub snapshot: Option<Snapshot>,
     /// The backup or the snapshot file, for the plan.
     pub description: String,
+    /// Whether authentication is on in the local data file, and off in that data.
+    pub loses_authentication: bool,
 }
 
 /// Whether the flags select a source. Refuses flags that exclude each other.
@@ -35,6 +40,11 @@ pub(super) fn is_selected(parsed: &Parsed) -> Result<bool, Failure> {
         parsed.given("snapshot"),
         parsed.given("join"),
     ];
+    if parsed.is("no-backup") && (flags[0] || flags[1]) {
+        return Err(Failure::bad_args(
+            "a moment or --from needs the backup target, so it cannot be combined with --no-backup",
+        ));
+    }
     match flags.iter().filter(|given| **given).count() {
         count @ (0 | 1) => Ok(count == 1),
         _ => Err(Failure::bad_args(
@@ -102,6 +112,16 @@ impl Recovery<'_> {
                 "The old cluster has reached {end}, but the target lacks files to restore that. 'backup list' shows the gap."
             );
         }
+        for gap in inventory
+            .gaps()
+            .iter()
+            .filter(|gap| gap.to.revision < gap.from.revision)
+        {
+            self.show_row(
+                "Warning",
+                format!("The cluster has lost data after {}.", gap.from),
+            );
+        }
         self.sources.successors = archive.successors()?;
         self.sources
             .successors
@@ -119,10 +139,50 @@ impl Recovery<'_> {
             .is_some_and(|newest| self.seen.needs_backup(newest.index) && !self.has_entry(newest));
         let mut restored = Ok(());
         if (may_be_ahead || self.seen.backup_is_selected) && !self.context.parsed.given("snapshot") {
-            restored = self.restore(&archive, &inventory, may_be_ahead);
+            restored = self
+                .check_archived(archive.cluster_id)
+                .and_then(|()| self.restore(&archive, &inventory, may_be_ahead));
         }
         self.sources.archive = Some(archive);
         restored
+    }
+
+    /// Refuses a moment that may be among the changes which the members had not uploaded when they stopped.
+    fn check_archived(&self, cluster_id: u64) -> Result<(), Failure> {
+        let local = &self.seen.local;
+        let Some(end) = self
+            .sources
+            .newest
+            .filter(|_| local.cluster_id == Some(cluster_id))
+        else {
+            return Ok(());
+        };
+        let may_be_later = match moment::parse(&self.context.parsed)? {
+            None | Some(Moment::Latest) => false,
+            Some(Moment::Time(time)) => time > end.time,
+            Some(Moment::Revision(revision) | Moment::Before(revision)) => revision > end.revision,
+            Some(Moment::BeforeChange(_)) => true,
+        };
+        if !may_be_later || !local.has_writes_after(end.index, end.revision) {
+            return Ok(());
+        }
+        Err(failed(format!(
+            "the target ends at {end}, and this member has later writes; nothing was changed"
+        ))
+        .with_tip(format!(
+            "start the members without clients, and wait until 'backup list' shows their revision. \
+             Or give --revision={} or an earlier one; 'backup find KEY' shows the archived changes",
+            end.revision
+        )))
+    }
+
+    /// The target of a recovered cluster lacks the moments before the recovery.
+    fn not_restored(&self, error: backup::Error) -> Failure {
+        let may_be_older = self.seen.backup_is_selected && !self.context.parsed.given(CLUSTER_ID.name);
+        match error {
+            backup::Error::Unreachable(_) if may_be_older => failed(error).with_tip(OTHER_CLUSTER),
+            _ => error.into(),
+        }
     }
 
     /// Whether the local WAL has an archived entry. The commit index in the WAL often lags behind.
@@ -145,9 +205,7 @@ impl Recovery<'_> {
                 "the target has no backup of the cluster {:x}",
                 archive.cluster_id
             ))
-            .with_tip(
-                "--cluster-id selects the cluster from before an earlier recovery; 'backup list' shows it",
-            ));
+            .with_tip(OTHER_CLUSTER));
         }
         let identities = match parsed.text(IDENTITY.name) {
             "" => Vec::new(),
@@ -167,14 +225,19 @@ impl Recovery<'_> {
         };
         let moment = moment::parse(parsed)?.unwrap_or(Moment::Latest);
         let (snapshot, time) = if parsed.given("from") {
-            let entry = inventory.catalog.select(parsed.text("from"))?;
+            let entry = inventory
+                .catalog
+                .select(parsed.text("from"))
+                .map_err(|error| failed(error).with_tip(OTHER_CLUSTER))?;
             entry.warning().inspect(|warning| eprintln!("{warning}"));
             (
                 archive.fetch(entry, &identities, &work_dir, &progress)?,
                 entry.id.time,
             )
         } else {
-            let restored = restorer.restore(&moment)?;
+            let restored = restorer
+                .restore(&moment)
+                .map_err(|error| self.not_restored(error))?;
             restored.notes.iter().for_each(|note| eprintln!("{note}"));
             if restored.is_partial && !self.seen.backup_is_selected {
                 return Err(failed(format!(
@@ -184,20 +247,12 @@ impl Recovery<'_> {
             }
             (restored.snapshot, restored.time)
         };
-        // Members may have been added after the selected moment.
         if may_be_ahead
             && inventory
                 .newest()
                 .is_some_and(|newest| newest.index > snapshot.content.index)
         {
-            match restorer.restore(&Moment::Latest) {
-                Ok(latest) => self
-                    .seen
-                    .members
-                    .add_file(&latest.snapshot.rows())
-                    .map_err(failed)?,
-                Err(error) => eprintln!("The newest member list cannot be read: {error}"),
-            }
+            self.add_newest_members(&restorer)?;
         }
         self.note_backup(
             &snapshot.rows(),
@@ -207,9 +262,30 @@ impl Recovery<'_> {
         Ok(())
     }
 
+    /// Members may have been added after the selected moment.
+    fn add_newest_members(&mut self, restorer: &Restorer<'_>) -> Result<(), Failure> {
+        match restorer.restore(&Moment::Latest) {
+            Ok(latest) => self
+                .seen
+                .members
+                .add_file(&latest.snapshot.rows())
+                .map_err(failed)?,
+            Err(error) => eprintln!("The newest member list cannot be read: {error}"),
+        }
+        Ok(())
+    }
+
     fn note_backup(&mut self, rows: &bbolt::Snapshot, name: &str) -> Result<(), Failure> {
         self.seen.members.add_file(rows).map_err(failed)?;
         self.seen.backup = Some(schema::consistent_index(rows).map_err(failed)?);
+        let is_on = |rows: &bbolt::Snapshot| schema::auth_enabled(rows).unwrap_or(false);
+        self.sources.loses_authentication = !is_on(rows)
+            && self
+                .seen
+                .local
+                .db
+                .as_ref()
+                .is_some_and(|db| is_on(&db.snapshot()));
         self.sources.description = format!("{name}, revision {}", new_cluster::revision_of(rows)?);
         Ok(())
     }

@@ -32,11 +32,12 @@ var commands = map[string]func(args []string) error{
 	"overwrite": overwrite,
 	"steady":    steady,
 	"attack":    attack,
+	"storm":     storm,
 }
 
 func main() {
 	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: tool load|verify|state|bench|check|call|edges|crowd|endurance|overwrite|steady|attack [flags]")
+		fmt.Fprintln(os.Stderr, "usage: tool load|verify|state|bench|check|call|edges|crowd|endurance|overwrite|steady|attack|storm [flags]")
 		os.Exit(2)
 	}
 	if err := commands[os.Args[1]](os.Args[2:]); err != nil {

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use crate::{peers, root, run, target};
 
 /// The rows of the table: how many members, the name of the scenario, and what it measures.
-const ROWS: [(usize, &str, &str); 25] = [
+const ROWS: &[(usize, &str, &str)] = &[
     (3, "put-64", "put, 64 clients"),
     (3, "put-512", "put, 512 clients"),
     (3, "get-linearizable-256", "linearizable get, 256 clients"),
@@ -66,6 +66,24 @@ const ROWS: [(usize, &str, &str); 25] = [
     (1, "put-during-snapshot", "put during a snapshot of 1 GB"),
     (1, "put-during-catch-up", "put while a learner receives 1 GB"),
     (1, "put-during-list", "put during a list of 1 GB"),
+    (1, "put-during-backup", "put during a backup of 1 GB"),
+    (1, "put-during-storm-lists", "put while 16 clients list 50 MB"),
+    (1, "put-during-storm-puts", "put while 10,000 clients put"),
+    (
+        1,
+        "put-during-storm-transactions",
+        "put while 1,000 clients send transactions of 100 puts",
+    ),
+    (
+        1,
+        "put-during-storm-watches",
+        "put while 1,000 clients watch 1 MB of history",
+    ),
+    (
+        1,
+        "put-during-storm-leases",
+        "put while 5,000 clients grant short leases",
+    ),
 ];
 
 /// CPU times are measured this often, with the servers in turn. The table has the round with the median ratio.
@@ -310,6 +328,13 @@ fn memory(binary: &Path, tool: &Path, data: &str, options: &Options) -> Result<V
     ])
 }
 
+/// The size of the data file of the server in `dir`.
+pub fn file_megabytes(dir: &Path) -> Result<f64, String> {
+    let path = dir.join("data/member/snap/db");
+    let file = fs::metadata(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+    Ok(file.len() as f64 / f64::from(1 << 20))
+}
+
 /// A directory that is removed when the value is dropped.
 pub struct Scratch(pub PathBuf);
 
@@ -418,16 +443,20 @@ impl Server {
 
     /// The memory that belongs to no file.
     pub fn anonymous_megabytes(&self) -> Result<f64, String> {
+        self.status_megabytes("RssAnon:")
+    }
+
+    fn status_megabytes(&self, name: &str) -> Result<f64, String> {
         let path = format!("/proc/{}/status", self.child.id());
         let text = fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))?;
         let line = text
             .lines()
-            .find(|line| line.starts_with("RssAnon:"))
+            .find(|line| line.starts_with(name))
             .unwrap_or_default();
         let kilobytes = line.split_whitespace().nth(1).and_then(|n| n.parse::<f64>().ok());
         kilobytes
             .map(|kilobytes| kilobytes / 1024.0)
-            .ok_or_else(|| format!("{path}: no RssAnon"))
+            .ok_or_else(|| format!("{path}: no {name}"))
     }
 
     /// The number of open file descriptors.

@@ -1,13 +1,12 @@
 //! Runs a member for a long time under everything that could make it grow: puts, compactions, watchers that come and go,
 //! snapshots and defragmentations. Prints its memory, descriptors, file size and latencies every minute.
 
-use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::bench::{Protection, Scratch, Server, field};
+use crate::bench::{Protection, Scratch, Server, field, file_megabytes};
 use crate::{peers, root, run, target};
 
 /// Puts per minute, each of 1 KiB.
@@ -32,21 +31,22 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
     let dir = Scratch::new()?;
     let server = Server::start(&server, &dir.0, Protection::default())?;
     let mut client = SteadyClient::start(&peers.join("tool"), &server.url)?;
-    println!("| minute | memory | file | descriptors | p50 | p99 | slowest request |");
-    println!("|---|---|---|---|---|---|---|");
+    println!("| minute | memory | file | descriptors | p50 | p99 | slowest request | findings of doctor |");
+    println!("|---|---|---|---|---|---|---|---|");
     for minute in 1..=minutes {
         let next = Instant::now() + Duration::from_secs(60);
         one_minute(&peers, &server)?;
         std::thread::sleep(next.saturating_duration_since(Instant::now()));
         let latencies = client.report()?;
         println!(
-            "| {minute} | {:.0} MB | {:.0} MB | {} | {:.1} ms | {:.1} ms | {:.0} ms |",
+            "| {minute} | {:.0} MB | {:.0} MB | {} | {:.1} ms | {:.1} ms | {:.0} ms | {} |",
             server.anonymous_megabytes()?,
             file_megabytes(&dir.0)?,
             server.descriptors()?,
             field(&latencies, "p50_ms")?,
             field(&latencies, "p99_ms")?,
             field(&latencies, "max_ms")?,
+            findings(&server)?,
         );
     }
     client.end()
@@ -73,10 +73,18 @@ fn one_minute(peers: &Path, server: &Server) -> Result<(), String> {
     ctl(&["defrag"])
 }
 
-fn file_megabytes(dir: &Path) -> Result<f64, String> {
-    let path = dir.join("data/member/snap/db");
-    let file = fs::metadata(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-    Ok(file.len() as f64 / f64::from(1 << 20))
+/// The names of the checks that have findings. A single member without backups always has `member-single` and `backup`.
+fn findings(server: &Server) -> Result<String, String> {
+    let output = Command::new(target().join("release/mainstay"))
+        .args(["doctor", "-w", "json", "--endpoints", &server.url])
+        .output()
+        .map_err(|error| format!("doctor: {error}"))?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let names = text
+        .split("\"check\":\"")
+        .skip(1)
+        .filter_map(|rest| rest.split('"').next());
+    Ok(names.collect::<Vec<_>>().join(", "))
 }
 
 /// A client that writes, reads and watches one key. It fails if a read is stale, or an event is missing or repeated.

@@ -9,15 +9,18 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
-use super::{Figure, Protection, Scratch, Server, field, free_port, load, url};
+use super::{Figure, Protection, Scratch, Server, field, file_megabytes, free_port, load, url};
 
 /// How long the undisturbed puts are measured.
 const UNDISTURBED: Duration = Duration::from_secs(5);
-/// How long a learner may take to catch up.
-const CATCH_UP_SECONDS_MAX: u32 = 300;
+/// How long a learner or a backup may take.
+const WORK_SECONDS_MAX: u32 = 300;
 
 /// Returns the 99th percentile and the maximum of the puts during `work`. `peers` is the directory of etcd's programs.
 pub fn measure(binary: &Path, peers: &Path, work: &str) -> Result<Vec<Figure>, String> {
+    if let Some(kind) = work.strip_prefix("storm-") {
+        return storm(binary, &peers.join("tool"), kind);
+    }
     let (dir, elsewhere) = (Scratch::new()?, Scratch::in_memory()?);
     let servers = [Server::start(binary, &dir.0, Protection::default())?];
     let (tool, endpoint) = (peers.join("tool"), &servers[0].url);
@@ -29,10 +32,11 @@ pub fn measure(binary: &Path, peers: &Path, work: &str) -> Result<Vec<Figure>, S
     // Each operation of these scenarios creates one revision.
     let revision = field(&load(&servers, &tool, data, "1", Protection::default())?, "ops")?.to_string();
     let compact = || etcdctl(peers, endpoint, &["compact", "--physical", &revision]);
-    let undisturbed = puts_during(&tool, endpoint, || {
-        sleep(UNDISTURBED);
-        Ok(())
-    })?;
+    let undisturbed = undisturbed_puts(&tool, endpoint)?;
+    if work == "backup" {
+        drop(servers);
+        return backup(binary, &tool, &dir.0, &elsewhere.0, &undisturbed);
+    }
     if work == "defragmentation" {
         compact()?;
     }
@@ -44,10 +48,96 @@ pub fn measure(binary: &Path, peers: &Path, work: &str) -> Result<Vec<Figure>, S
         "list" => etcdctl(peers, endpoint, &["get", "--prefix", "fill/"]),
         _ => add_learner(binary, peers, &servers[0], &elsewhere.0),
     })?;
+    latencies(&undisturbed, &disturbed)
+}
+
+/// Overloads a member. Also returns its highest memory, and the latency afterwards.
+fn storm(binary: &Path, tool: &Path, kind: &str) -> Result<Vec<Figure>, String> {
+    let dir = Scratch::new()?;
+    let server = Server::start(binary, &dir.0, Protection::default())?;
+    let send = |kind| output(in_background(tool).args(["storm", "-endpoint", &server.url, "-kind", kind]));
+    send("fill")?;
+    let before = undisturbed_puts(tool, &server.url)?;
+    let mut counts = String::new();
+    let during = puts_during(tool, &server.url, || send(kind).map(|text| counts = text))?;
+    let mut figures = latencies(&before, &during)?;
+    figures.push(Figure {
+        note: format!(
+            "{} served, {} refused",
+            field(&counts, "served")?,
+            field(&counts, "refused")?
+        ),
+        ..Figure::new(": highest memory", server.status_megabytes("VmHWM:")?, "MB")
+    });
+    let after = undisturbed_puts(tool, &server.url)?;
+    figures.push(Figure::new(
+        ": p99 afterwards",
+        field(&after, "p99_us")? / 1000.0,
+        "ms",
+    ));
+    Ok(figures)
+}
+
+/// Starts the member in `dir` with a backup target. etcd has no such setting, so `backup now` saves its backup.
+fn backup(
+    binary: &Path,
+    tool: &Path,
+    dir: &Path,
+    bucket: &Path,
+    undisturbed: &str,
+) -> Result<Vec<Figure>, String> {
+    let (ours, bucket_url) = (
+        crate::target().join("release/mainstay"),
+        format!("file://{}", bucket.display()),
+    );
+    let mut command = Command::new(binary);
+    command.env("ETCD_BACKUP_TARGET", &bucket_url);
+    let peer = url(free_port()?, Protection::default());
+    let mut server = Server::spawn(
+        command,
+        dir,
+        "default",
+        &peer,
+        &format!("default={peer}"),
+        Protection::default(),
+    )?;
+    server.wait_until_ready()?;
+    let size_before = file_megabytes(dir)?;
+    let ctl = |name| {
+        output(
+            in_background(&ours)
+                .args(["backup", name, "-w", "json", "--command-timeout=5m"])
+                .args(["--endpoints", &server.url, "--backup-target", &bucket_url]),
+        )
+    };
+    let disturbed = puts_during(tool, &server.url, || {
+        if binary != ours {
+            return ctl("now").map(drop);
+        }
+        wait_for("the backup", || {
+            ctl("list").is_ok_and(|list| list.contains("sha256"))
+        })
+    })?;
+    let mut figures = latencies(undisturbed, &disturbed)?;
+    figures.push(Figure {
+        note: format!("before: {size_before:.0} MB"),
+        ..Figure::new(": data file", file_megabytes(dir)?, "MB")
+    });
+    Ok(figures)
+}
+
+fn undisturbed_puts(tool: &Path, endpoint: &str) -> Result<String, String> {
+    puts_during(tool, endpoint, || {
+        sleep(UNDISTURBED);
+        Ok(())
+    })
+}
+
+fn latencies(undisturbed: &str, disturbed: &str) -> Result<Vec<Figure>, String> {
     let figure = |detail, name| {
         Ok::<Figure, String>(Figure {
-            note: format!("undisturbed: {:.1} ms", field(&undisturbed, name)? / 1000.0),
-            ..Figure::new(detail, field(&disturbed, name)? / 1000.0, "ms")
+            note: format!("undisturbed: {:.1} ms", field(undisturbed, name)? / 1000.0),
+            ..Figure::new(detail, field(disturbed, name)? / 1000.0, "ms")
         })
     };
     Ok(vec![figure(": p99", "p99_us")?, figure(": slowest", "max_us")?])
@@ -88,36 +178,35 @@ fn add_learner(binary: &Path, peers: &Path, leader: &Server, dir: &Path) -> Resu
     command.arg("--initial-cluster-state=existing");
     let cluster = format!("default={},learner={peer}", leader.peer_url);
     let learner = Server::spawn(command, dir, "learner", &peer, &cluster, Protection::default())?;
-    for _ in 0..CATCH_UP_SECONDS_MAX {
+    // The read fails until the learner has the last revision of the data set.
+    let read = ["get", "--consistency=s", "--rev=11000", "fill/"];
+    wait_for("the learner", || etcdctl(peers, &learner.url, &read).is_ok())
+}
+
+fn wait_for(subject: &str, is_done: impl Fn() -> bool) -> Result<(), String> {
+    for _ in 0..WORK_SECONDS_MAX {
         sleep(Duration::from_secs(1));
-        // The read fails until the learner has the last revision of the data set.
-        if etcdctl(
-            peers,
-            &learner.url,
-            &["get", "--consistency=s", "--rev=11000", "fill/"],
-        )
-        .is_ok()
-        {
+        if is_done() {
             return Ok(());
         }
     }
-    Err(format!(
-        "the learner did not catch up in {CATCH_UP_SECONDS_MAX} s"
-    ))
+    Err(format!("{subject} did not finish in {WORK_SECONDS_MAX} s"))
 }
 
 fn etcdctl(peers: &Path, endpoint: &str, args: &[&str]) -> Result<(), String> {
-    let output = in_background(&peers.join("3.7/etcdctl"))
-        .args(["--endpoints", endpoint, "--command-timeout=5m"])
-        .args(args)
-        .stdout(Stdio::null())
+    let mut command = in_background(&peers.join("3.7/etcdctl"));
+    command.args(["--endpoints", endpoint, "--command-timeout=5m"]);
+    output(command.args(args).stdout(Stdio::null())).map(drop)
+}
+
+fn output(command: &mut Command) -> Result<String, String> {
+    let output = command
         .output()
-        .map_err(|error| format!("etcdctl: {error}"))?;
+        .map_err(|error| format!("{command:?}: {error}"))?;
     match output.status.success() {
-        true => Ok(()),
+        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         false => Err(format!(
-            "etcdctl {}: {}",
-            args[0],
+            "{command:?}: {}",
             String::from_utf8_lossy(&output.stderr)
         )),
     }

@@ -155,7 +155,10 @@ fn reads(db: &Db, revision: u64) -> Result<(), bbolt::Error> {
         let mut bytes = 0;
         let start = Watch::start();
         for _ in 0..rounds {
-            snapshot.get_many(b"key", &keys, Wait::Block, |_, value| bytes += value.len())?;
+            snapshot.get_many(b"key", &keys, Wait::Block, |_, value| {
+                bytes += value.len();
+                true
+            })?;
         }
         start.report(what, rounds);
         assert!(bytes > 0);

@@ -45,14 +45,14 @@ impl Snapshot {
     }
 
     /// Looks up many keys, which should be ascending, in one pass. Calls `found` with the index and the value
-    /// of each existing key, in the order of `keys`. Before an error, `found` may already have been called
-    /// for some keys.
+    /// of each existing key, in the order of `keys`, until it returns false. Before an error, `found` may already
+    /// have been called for some keys.
     pub fn get_many<K: AsRef<[u8]>>(
         &self,
         bucket: &[u8],
         keys: &[K],
         wait: Wait,
-        mut found: impl FnMut(usize, Bytes),
+        mut found: impl FnMut(usize, Bytes) -> bool,
     ) -> Result<(), Error> {
         let Some((root, _)) = self.bucket(bucket, wait)? else {
             return Ok(());
@@ -80,8 +80,8 @@ impl Snapshot {
             match path.leaf.search(path.at, key) {
                 Ok(at) => {
                     path.at = at;
-                    if !path.leaf.is_bucket(at) {
-                        found(index, path.leaf.value_shared(at));
+                    if !path.leaf.is_bucket(at) && !found(index, path.leaf.value_shared(at)) {
+                        break;
                     }
                 }
                 Err(at) => path.at = at,

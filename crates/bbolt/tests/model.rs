@@ -147,7 +147,8 @@ fn look_up(random: &mut fastrand::Rng, snapshot: &Snapshot, model: &Model, shape
         let mut found = Vec::new();
         snapshot
             .get_many(name, &keys, Wait::Block, |at, value| {
-                found.push((at, value.to_vec()))
+                found.push((at, value.to_vec()));
+                true
             })
             .unwrap();
         let want: Vec<(usize, Vec<u8>)> = keys

@@ -109,7 +109,7 @@ fn a_refused_read_can_be_repeated_with_waiting() {
     disk.set_cold(true);
     let refused = |result: Result<(), Error>| assert!(matches!(result, Err(Error::WouldBlock)));
     refused(snapshot.get(b"key", &key, Wait::Refuse).map(drop));
-    refused(snapshot.get_many(b"key", &[&key], Wait::Refuse, |_, _| ()));
+    refused(snapshot.get_many(b"key", &[&key], Wait::Refuse, |_, _| true));
     refused(snapshot.cursor(b"key", Wait::Refuse).map(drop));
     assert!(snapshot.get(b"key", &key, Wait::Block).unwrap().is_some());
     // The cache now has the page of this key and the pages above it, but no page of other keys.

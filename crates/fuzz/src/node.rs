@@ -110,7 +110,7 @@ impl Node {
         if let Some(output) = frontend.poll() {
             match output {
                 Output::Reply { result, .. } => self.reply = Some(result),
-                Output::Wake(_) => {}
+                Output::Wake(_) | Output::LargeReply { .. } => {}
                 Output::Raft(requests) => queue.to_raft(ToRaft::Requests(requests)),
                 Output::Apply(requests) => queue.to_apply(ToApply::Requests(requests)),
                 Output::Job(job) => frontend.job_done(job.run(), now),

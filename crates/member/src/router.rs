@@ -46,6 +46,8 @@ pub(crate) fn fail(shared: &Shared, router: &dyn Router, fatal: Fatal) {
 pub enum JobKind {
     /// A read that needs pages from the disk. A client waits for it.
     Read,
+    /// A read of many keys or bytes, or a piece of its response. It must not delay small reads.
+    LargeRead,
     /// A batch of a compaction.
     Compact,
     /// A hash of the store.

@@ -64,6 +64,9 @@ pub struct RangeOptions<'a> {
     pub count_only: bool,
     /// Stops at the limit instead of counting all keys. The chunks of a range stream do this.
     pub skip_total: bool,
+    /// Pairs that are estimated to have more bytes together are left in [`RangeResult::unread`]. A single pair is read
+    /// unless this is 0.
+    pub bytes_max: Option<usize>,
 }
 
 impl RangeOptions<'_> {
@@ -111,6 +114,8 @@ impl RangeOptions<'_> {
 pub struct RangeResult {
     /// The encoded `mvccpb.KeyValue` messages. A response can embed them.
     pub kvs: Vec<Bytes>,
+    /// The revisions of the pairs, if these exceed [`RangeOptions::bytes_max`]. `kvs` is empty then.
+    pub unread: Vec<Rev>,
     /// The number of keys in the range, regardless of filters and limit.
     pub count: i64,
     /// Whether the limit has left out some pairs.
@@ -177,52 +182,50 @@ pub(crate) fn execute(
     let limit = usize::try_from(options.limit).ok().filter(|&limit| limit > 0);
     result.more = limit.is_some_and(|limit| found.len() > limit);
     let limit = limit.unwrap_or(usize::MAX);
-    let mut kvs = None;
     match (options.order(), options.sort_target) {
         (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key) => {}
-        (order, SortTarget::Value) => {
-            let mut records = read(reader, &found, wait)?;
-            sort_by_value(&mut records, order)?;
-            kvs = Some(records);
-        }
+        (order, SortTarget::Value) => found = sort_by_value(reader, found, order, wait)?,
         (order, target) => sort(&mut found, &keys, order, target),
     }
     found.truncate(limit);
-    result.kvs = match kvs {
-        Some(mut kvs) => {
-            kvs.truncate(limit);
-            match options.keys_only {
-                true => without_values(kvs)?,
-                false => kvs,
-            }
-        }
-        None if options.keys_only => read_without_values(reader, &found, wait)?,
-        None => read(reader, &found, wait)?,
-    };
+    match read(reader, &found, options, wait)? {
+        Some(kvs) => result.kvs = kvs,
+        None => result.unread = revisions(&found),
+    }
     Ok(result)
 }
 
-/// Reads the pairs in groups, so that only the values of one group are in memory.
-fn read_without_values(reader: &Reader<'_>, found: &[Found], wait: Wait) -> Result<Vec<Bytes>, Error> {
-    const GROUP: usize = 1000;
-    let mut kvs = Vec::with_capacity(found.len());
-    for group in found.chunks(GROUP) {
-        kvs.extend(without_values(read(reader, group, wait)?)?);
+/// Reads the pairs. Returns `None` if they are too large.
+fn read(
+    reader: &Reader<'_>,
+    found: &[Found],
+    options: &RangeOptions<'_>,
+    wait: Wait,
+) -> Result<Option<Vec<Bytes>>, Error> {
+    /// The size of all pairs is estimated after this fraction of the limit. An early estimate wastes few reads.
+    const SAMPLE_DIVISOR: usize = 16;
+    let bytes_max = options.bytes_max.unwrap_or(usize::MAX);
+    if let ([one], false, 1..) = (found, options.keys_only, bytes_max) {
+        return Ok(Some(vec![reader.record(one.info.modified, wait)?]));
     }
-    Ok(kvs)
+    let mut kvs = vec![Bytes::new(); found.len()];
+    let (mut count, mut bytes) = (0, 0);
+    let fits = reader.visit_records(&revisions(found), options.keys_only, wait, |position, kv| {
+        count += 1;
+        bytes += kv.len();
+        kvs[position] = kv;
+        bytes <= bytes_max / SAMPLE_DIVISOR
+            || bytes.saturating_mul(found.len()) <= bytes_max.saturating_mul(count)
+    })?;
+    Ok(fits.then_some(kvs))
 }
 
-fn without_values(kvs: Vec<Bytes>) -> Result<Vec<Bytes>, Error> {
-    let strip = |kv: Bytes| strip_value(&kv).ok_or_else(|| undecodable(&kv));
-    kvs.into_iter().map(strip).collect()
+fn revisions(found: &[Found]) -> Vec<Rev> {
+    found.iter().map(|found| found.info.modified).collect()
 }
 
-fn read(reader: &Reader<'_>, found: &[Found], wait: Wait) -> Result<Vec<Bytes>, Error> {
-    if let [one] = found {
-        return Ok(vec![reader.record(one.info.modified, wait)?]);
-    }
-    let revs: Vec<Rev> = found.iter().map(|found| found.info.modified).collect();
-    reader.records(&revs, wait)
+pub(crate) fn without_value(kv: &Bytes) -> Result<Bytes, Error> {
+    strip_value(kv).ok_or_else(|| undecodable(kv))
 }
 
 /// Sorts the found keys. Equal ones stay in the order of their keys, even in descending order. etcd's sort is not
@@ -243,24 +246,25 @@ fn sort(found: &mut [Found], keys: &[u8], order: SortOrder, target: SortTarget) 
     }
 }
 
-fn sort_by_value(records: &mut Vec<Bytes>, order: SortOrder) -> Result<(), Error> {
+fn sort_by_value(
+    reader: &Reader<'_>,
+    found: Vec<Found>,
+    order: SortOrder,
+    wait: Wait,
+) -> Result<Vec<Found>, Error> {
+    let records = reader.records(&revisions(&found), wait)?;
     let mut pairs = Vec::with_capacity(records.len());
-    for (position, record) in records.iter().enumerate() {
+    for (record, found) in records.iter().zip(found) {
         pairs.push((
             Record::decode(record).ok_or_else(|| undecodable(record))?.value,
-            position,
+            found,
         ));
     }
     match order {
         SortOrder::Descend => pairs.sort_by(|a, b| b.0.cmp(a.0)),
         _ => pairs.sort_by(|a, b| a.0.cmp(b.0)),
     }
-    let sorted = pairs
-        .iter()
-        .map(|&(_, position)| records[position].clone())
-        .collect();
-    *records = sorted;
-    Ok(())
+    Ok(pairs.into_iter().map(|(_, found)| found).collect())
 }
 
 fn undecodable(record: &[u8]) -> Error {

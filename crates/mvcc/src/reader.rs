@@ -93,34 +93,51 @@ impl Reader<'_> {
 
     /// The encoded pairs of many revisions, in the order of `revs`. Each page of the data file is read once.
     pub fn records(&self, revs: &[Rev], wait: Wait) -> Result<Vec<Bytes>, Error> {
-        let oldest = self.recent.oldest().unwrap_or(Rev::new(i64::MAX, 0));
         let mut records = vec![Bytes::new(); revs.len()];
+        self.visit_records(revs, false, wait, |position, record| {
+            records[position] = record;
+            true
+        })?;
+        Ok(records)
+    }
+
+    /// Calls `visit` with the position in `revs` and the encoded pair of each revision, in any order, until it returns false.
+    /// Returns false in that case. The revisions must be distinct. With `keys_only`, the pairs have no values.
+    pub fn visit_records(
+        &self,
+        revs: &[Rev],
+        keys_only: bool,
+        wait: Wait,
+        mut visit: impl FnMut(usize, Bytes) -> bool,
+    ) -> Result<bool, Error> {
+        let mut visit = |position, record| match keys_only {
+            true => Ok(visit(position, range::without_value(&record)?)),
+            false => Ok(visit(position, record)),
+        };
+        let oldest = self.recent.oldest().unwrap_or(Rev::new(i64::MAX, 0));
         let mut in_file: Vec<(Rev, usize)> = Vec::new();
         for (position, &rev) in revs.iter().enumerate() {
             let in_memory = if rev < oldest { None } else { self.recent.get(rev) };
             match in_memory {
-                Some(record) => records[position] = record.clone(),
+                Some(record) if visit(position, record.clone())? => {}
+                Some(_) => return Ok(false),
                 None => in_file.push((rev, position)),
             }
         }
         in_file.sort_unstable();
-        in_file.dedup_by_key(|(rev, _)| *rev);
         let rows: Vec<[u8; 17]> = in_file.iter().map(|(rev, _)| rev.to_bytes()).collect();
-        let mut found = 0;
-        let mut skipped = None;
+        let (mut found, mut continues) = (0, Ok::<bool, Error>(true));
         self.db.get_many(KEY.as_bytes(), &rows, wait, |at, record| {
             if at != found {
-                skipped.get_or_insert(found);
+                return false;
             }
-            found = at + 1;
-            records[in_file[at].1] = record;
+            found += 1;
+            continues = visit(in_file[at].1, record);
+            matches!(continues, Ok(true))
         })?;
-        if found < rows.len() {
-            skipped.get_or_insert(found);
-        }
-        match skipped {
-            Some(at) => Err(missing(in_file[at].0)),
-            None => Ok(records),
+        match (continues?, in_file.get(found)) {
+            (true, Some(&(rev, _))) => Err(missing(rev)),
+            (continues, _) => Ok(continues),
         }
     }
 

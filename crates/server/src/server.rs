@@ -162,6 +162,7 @@ impl Server {
                 request_timeout: member_config.request_timeout(),
                 tick: Duration::from_millis(config.heartbeat_ms),
                 reads: Pool::start("read", READ_THREADS)?,
+                large_reads: Pool::start_in_background("large-read", fronts.div_ceil(2).max(2))?,
                 long: Pool::start("long", LONG_THREADS)?,
                 passwords: Pool::start_in_background("password", fronts.div_ceil(2))?,
             },
@@ -191,6 +192,7 @@ impl Server {
         });
         let common = Arc::new(Common {
             usage: usage.transpose()?,
+            unsent_bytes: Arc::default(),
             gateway_calls: Semaphore::new(calls_max.min(Semaphore::MAX_PERMITS)),
             console: Default::default(),
             console_pools: Default::default(),

@@ -177,7 +177,12 @@ impl Piece {
         }
     }
 
-    /// Bytes of an HTTP response, without a prefix.
+    /// The prefix of a message of `length` bytes. Its bytes follow in [`Piece::raw`].
+    pub fn only_prefix(length: usize) -> Piece {
+        Piece::raw(Bytes::copy_from_slice(&prefix(length)))
+    }
+
+    /// Bytes without a prefix, such as those of an HTTP response.
     pub fn raw(bytes: Bytes) -> Piece {
         Piece {
             prefix: [0; PREFIX_LEN],

@@ -318,6 +318,7 @@ impl Running {
                 Output::Wake(token) => self.replies.push((front, token, FromFront::Wake)),
                 Output::Raft(asks) => self.queues.to_raft(ToRaft::Requests(asks)),
                 Output::Apply(asks) => self.queues.to_apply(ToApply::Requests(asks)),
+                Output::LargeReply { .. } => unreachable!("simulated clients set no `Context::unsent`"),
                 Output::Job(job) => self.front_jobs[front].push_back(job),
                 Output::Fatal(fatal) => self.queues.fatal(fatal),
             }

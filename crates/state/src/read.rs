@@ -46,6 +46,7 @@ pub fn range_options(range: &RangeRequest) -> RangeOptions<'_> {
         keys_only: range.keys_only,
         count_only: range.count_only,
         skip_total: false,
+        bytes_max: None,
     }
 }
 

@@ -148,10 +148,17 @@ pub(super) fn range_stream_response(kvs: &[Bytes], tail: &RangeTail) -> Bytes {
     out.into()
 }
 
+const RESPONSES: u32 = 3;
+const RESPONSE_RANGE: u32 = 1;
+
+/// Writes the bytes of a `TxnResponse` that precede a `RangeResponse` of `len` bytes.
+pub(super) fn put_range_op_prefix(out: &mut Vec<u8>, len: usize) {
+    put_prefix(out, RESPONSES, message_len(RESPONSE_RANGE, len));
+    put_prefix(out, RESPONSE_RANGE, len);
+}
+
 /// A `TxnResponse` of ranges. As in etcd, their own headers only contain the revision.
 pub(super) fn read_txn_response(header: Header, succeeded: bool, results: &[RangeResult]) -> Bytes {
-    const RESPONSES: u32 = 3;
-    const RESPONSE_RANGE: u32 = 1;
     let parts: Vec<(RangeTail, usize)> = results
         .iter()
         .map(|result| {
@@ -171,8 +178,7 @@ pub(super) fn read_txn_response(header: Header, succeeded: bool, results: &[Rang
     header.put_field(&mut out);
     put_u64(&mut out, 2, u64::from(succeeded));
     for (result, (tail, len)) in results.iter().zip(&parts) {
-        put_prefix(&mut out, RESPONSES, op_len(*len));
-        put_prefix(&mut out, RESPONSE_RANGE, *len);
+        put_range_op_prefix(&mut out, *len);
         put_range_response(&mut out, &result.kvs, tail);
     }
     out.into()

@@ -17,8 +17,12 @@ use mvcc::{View, Wait};
 use state::Caller;
 
 use super::identity::auth_of;
-use super::read::Failure;
-use super::{Context, Frontend, FrontendJob, Outcome, Output, RaftRequest, Token, WaitFor, Waiting, read};
+use super::read::{Failure, Response};
+use super::unsent::{COUNTED_BYTES_MIN, SMALL_BYTES_MAX};
+use super::{
+    Context, Frontend, FrontendJob, Outcome, Output, Pieces, RaftRequest, Token, Unsent, WaitFor, Waiting,
+    read,
+};
 use crate::ids::IdMap;
 use crate::router::JobKind;
 
@@ -26,7 +30,7 @@ use crate::router::JobKind;
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// A read that visits more keys than this runs on a pool thread, so that it does not delay other requests.
-const INLINE_KEYS_MAX: usize = 10_000;
+const INLINE_KEYS_MAX: usize = 2_000;
 
 /// A pending read.
 #[derive(Debug)]
@@ -114,19 +118,18 @@ impl Frontend {
         if let Err(status) = read.check(&context.caller, &view) {
             return Outcome::Done(Err(status));
         }
-        match self.inline(&read, &view) {
-            Some(result) => Outcome::Done(result),
-            None => {
-                let what = WaitFor::Read(read, context.caller.clone());
-                let id = self.wait(token, what, Frontend::client_deadline(context));
-                match self.serve(id, &view) {
-                    Served::Done(result) => {
-                        self.forget(id);
-                        Outcome::Done(result)
-                    }
-                    Served::Later => Outcome::Pending,
-                }
+        let job = match self.inline(&read, &view, context.unsent.as_ref()) {
+            Ok(result) => return Outcome::Done(result),
+            Err(job) => job,
+        };
+        let what = WaitFor::Read(read, context.caller.clone(), context.unsent.clone());
+        let id = self.wait(token, what, Frontend::client_deadline(context));
+        match self.serve(id, &view, Some(job)) {
+            Served::Done(result) => {
+                self.forget(id);
+                Outcome::Done(result)
             }
+            Served::Later => Outcome::Pending,
         }
     }
 
@@ -143,7 +146,7 @@ impl Frontend {
             Some(at) if at <= self.now + self.config.request_timeout => Frontend::client_deadline(context),
             _ => Some((self.now + self.config.request_timeout, error::TIMEOUT)),
         };
-        let what = WaitFor::Read(read, context.caller.clone());
+        let what = WaitFor::Read(read, context.caller.clone(), context.unsent.clone());
         let id = self.wait(token, what, deadline);
         match index {
             Some(index) => self.wait_for_index(BTreeSet::from([id]), index),
@@ -159,7 +162,7 @@ impl Frontend {
     /// (etcd: v3_server.go, doSerialize).
     fn check_unchanged(&self, id: u64) -> Result<(), Status> {
         let checked_at = match self.waiting.get(&id).map(|waiting| &waiting.what) {
-            Some(WaitFor::Read(_, caller)) if caller.revision != 0 => caller.revision,
+            Some(WaitFor::Read(_, caller, _)) if caller.revision != 0 => caller.revision,
             _ => return Ok(()),
         };
         match auth_of(&self.views.peek())?.revision() == checked_at {
@@ -168,24 +171,30 @@ impl Frontend {
         }
     }
 
-    /// Serves a read at once if it is small and its pages are in memory.
-    fn inline(&mut self, read: &Read, view: &Arc<View>) -> Option<Result<Bytes, Status>> {
-        let header = self.header();
+    /// Serves a read at once if it is small and its pages are in memory. Otherwise returns the kind of job that it needs.
+    fn inline(
+        &mut self,
+        read: &Read,
+        view: &Arc<View>,
+        unsent: Option<&Arc<Unsent>>,
+    ) -> Result<Result<Bytes, Status>, JobKind> {
         if is_large(view, read) {
-            return None;
+            return Err(JobKind::LargeRead);
         }
+        let (header, bytes_max) = (self.header(), Some(SMALL_BYTES_MAX));
         let result = match read {
-            Read::Range(request) => read::range(view, request, header, Wait::Refuse),
-            Read::Txn(request) => read::txn(view, request, header, Wait::Refuse),
-            _ => return None,
+            Read::Range(request) => read::range(view, request, header, Wait::Refuse, bytes_max),
+            Read::Txn(request) => read::txn(view, request, header, Wait::Refuse, bytes_max),
+            _ => return Err(JobKind::Read),
         };
-        match result {
-            Err(Failure::Store(mvcc::Error::WouldBlock)) => None,
-            result => {
-                self.count_read(read);
-                Some(self.client_result(result))
-            }
-        }
+        let result = match result {
+            Ok(Response::Whole(response)) => admit(response, unsent),
+            Ok(Response::Incomplete(_)) => return Err(JobKind::LargeRead),
+            Err(Failure::Store(mvcc::Error::WouldBlock)) => return Err(JobKind::Read),
+            Err(failure) => Err(failure),
+        };
+        self.count_read(read);
+        Ok(self.client_result(result))
     }
 
     /// Counts as etcd does: each comparison of a transaction is a range.
@@ -234,23 +243,23 @@ impl Frontend {
                 self.granted.push(id);
                 continue;
             }
-            if let Served::Done(result) = self.serve(id, view) {
+            if let Served::Done(result) = self.serve(id, view, None) {
                 self.finish(id, result);
             }
         }
     }
 
-    /// Serves a pending read.
-    fn serve(&mut self, id: u64, view: &Arc<View>) -> Served {
+    /// Serves a pending read. `job` is the result of [`Frontend::inline`], if that was tried already.
+    fn serve(&mut self, id: u64, view: &Arc<View>, job: Option<JobKind>) -> Served {
         let Some(Waiting {
-            what: WaitFor::Read(read, user),
+            what: WaitFor::Read(read, user, unsent),
             caller,
             ..
         }) = self.waiting.get_mut(&id)
         else {
             return Served::Later;
         };
-        let token = *caller;
+        let (token, unsent) = (*caller, unsent.take());
         if let Err(status) = read.check(user, view) {
             return Served::Done(Err(status));
         }
@@ -259,18 +268,19 @@ impl Frontend {
             Read::DowngradeForPeer => Read::DowngradeForPeer,
             read => std::mem::replace(read, Read::Members),
         };
-        if let Some(result) = self.inline(&read, view) {
-            return Served::Done(result);
-        }
+        let job = match job.map_or_else(|| self.inline(&read, view, unsent.as_ref()), Err) {
+            Ok(result) => return Served::Done(result),
+            Err(job) => job,
+        };
         self.count_read(&read);
         let (header, view) = (self.header(), Arc::clone(view));
         match read {
-            Read::Range(request) => {
-                self.read_in_job(id, move || read::range(&view, &request, header, Wait::Block))
-            }
-            Read::Txn(request) => {
-                self.read_in_job(id, move || read::txn(&view, &request, header, Wait::Block))
-            }
+            Read::Range(request) => self.read_in_job(id, job, view, unsent, move |view, bytes_max| {
+                read::range(view, &request, header, Wait::Block, bytes_max)
+            }),
+            Read::Txn(request) => self.read_in_job(id, job, view, unsent, move |view, bytes_max| {
+                read::txn(view, &request, header, Wait::Block, bytes_max)
+            }),
             Read::Members => Served::Done(Ok(self.members())),
             Read::Alarms(kind) => Served::Done(Ok(self.alarms(kind, view.revision))),
             Read::Downgrade(request) => self.downgrade_now(id, &request, &view),
@@ -290,19 +300,32 @@ impl Frontend {
     fn read_in_job(
         &mut self,
         id: u64,
-        read: impl FnOnce() -> Result<Bytes, Failure> + Send + 'static,
+        kind: JobKind,
+        view: Arc<View>,
+        unsent: Option<Arc<Unsent>>,
+        read: impl FnOnce(&View, Option<usize>) -> Result<Response, Failure> + Send + 'static,
     ) -> Served {
         let Some(waiting) = self.waiting.get_mut(&id) else {
             return Served::Later;
         };
         let alive = Arc::downgrade(waiting.alive.get_or_insert_default());
-        let mut job = FrontendJob::new(JobKind::Read, move || {
-            let result = (alive.strong_count() > 0).then(read);
+        let mut job = FrontendJob::new(kind, move || {
+            let result = (alive.strong_count() > 0).then(|| read_within_memory(view, unsent.as_ref(), read));
             move |frontend: &mut Frontend| {
                 let Some(result) = result else { return };
                 let result = frontend.client_result(result);
                 let result = result.and_then(|answer| frontend.check_unchanged(id).map(|()| answer));
-                frontend.finish(id, result);
+                match result {
+                    Ok((outline, Some(pieces))) => {
+                        let token = frontend.forget(id).map(|waiting| waiting.caller);
+                        frontend.outputs.extend(token.map(|token| Output::LargeReply {
+                            token,
+                            outline,
+                            pieces,
+                        }));
+                    }
+                    result => frontend.finish(id, result.map(|(response, _)| response)),
+                }
             }
         });
         job.reads_for = Some(waiting.caller);
@@ -390,6 +413,33 @@ impl Frontend {
             self.wait_for_index(in_flight.reads, index);
         }
         self.request_read_index();
+    }
+}
+
+/// Counts a response as unsent, or refuses it.
+fn admit(response: Bytes, unsent: Option<&Arc<Unsent>>) -> Result<Bytes, Failure> {
+    match unsent.filter(|_| response.len() >= COUNTED_BYTES_MIN) {
+        Some(unsent) if unsent.is_full() => Err(Failure::Overloaded),
+        Some(unsent) => Ok(unsent.count(response)),
+        None => Ok(response),
+    }
+}
+
+/// Returns the response if the member has memory for it, and otherwise its outline and its pieces.
+fn read_within_memory(
+    view: Arc<View>,
+    unsent: Option<&Arc<Unsent>>,
+    read: impl FnOnce(&View, Option<usize>) -> Result<Response, Failure>,
+) -> Result<(Bytes, Option<Box<Pieces>>), Failure> {
+    match read(&view, unsent.map(|unsent| unsent.whole_bytes_max()))? {
+        Response::Whole(response) => Ok((admit(response, unsent)?, None)),
+        Response::Incomplete(results) => {
+            let unsent = unsent
+                .filter(|unsent| !unsent.is_full())
+                .ok_or(Failure::Overloaded)?;
+            let pieces = Pieces::measure(view, &results, unsent)?;
+            Ok((results.into_outline(), Some(Box::new(pieces))))
+        }
     }
 }
 

@@ -16,11 +16,13 @@ mod member_calls;
 mod method;
 mod password_queue;
 mod peer_calls;
+mod pieces;
 mod read;
 mod snapshot;
 mod streams;
 #[cfg(test)]
 mod tests;
+mod unsent;
 mod validate;
 mod watch;
 
@@ -52,6 +54,8 @@ pub use identity::Credentials;
 pub use jobs::{FrontendJob, FrontendJobDone};
 pub use method::{Method, Shape};
 pub use peer_calls::PeerRequest;
+pub use pieces::Pieces;
+pub use unsent::Unsent;
 pub use validate::is_read_only;
 pub use watch::WatcherInfo;
 
@@ -66,6 +70,8 @@ pub struct Context {
     pub deadline: Option<Instant>,
     /// Metadata `hasleader: true`: refuse requests and end streams while there is no leader.
     pub require_leader: bool,
+    /// The unsent responses of the connection. Only a call with this value can end with [`Output::LargeReply`].
+    pub unsent: Option<Arc<Unsent>>,
     /// A health check of the member itself. Learners answer it too, because etcd's checks bypass the interceptors of
     /// the server.
     pub is_health_check: bool,
@@ -112,6 +118,15 @@ pub enum Output {
         result: Result<Bytes, Status>,
         /// How the call has ended.
         ending: Ending,
+    },
+    /// A read has ended with a response that must be sent in pieces. Its token is free again.
+    LargeReply {
+        /// The token of the call.
+        token: Token,
+        /// The response with an empty message in the place of each pair, for statistics. It must not reach the client.
+        outline: Bytes,
+        /// The response.
+        pieces: Box<Pieces>,
     },
     /// A stream has messages for `stream_poll`, or accepts further messages of its client.
     Wake(Token),
@@ -242,7 +257,7 @@ enum WaitFor {
     /// The NOSPACE alarm. The request is refused when it is raised.
     NoSpaceAlarm,
     /// An index to be applied, or a page of the data file.
-    Read(linearizable::Read, Caller),
+    Read(linearizable::Read, Caller, Option<Arc<Unsent>>),
     /// A [`FrontendEvent::Lease`]. If the client requests the keys, `keys_for` is the user, who must be allowed to read
     /// them.
     Lease { lease: i64, keys_for: Option<Caller> },
@@ -570,6 +585,7 @@ impl Frontend {
                 self.fail(&error);
                 Status::with(Code::Internal, format!("mainstay: {error}"))
             }
+            Failure::Overloaded => error::REQUEST_TOO_MANY_REQUESTS,
             Failure::TooLarge(len) => Status::with(
                 Code::ResourceExhausted,
                 // The text of grpc-go.
@@ -581,7 +597,8 @@ impl Frontend {
         })
     }
 
-    fn fail(&mut self, error: &mvcc::Error) {
+    /// Stops the member by [`Output::Fatal`], because the data file cannot be read.
+    pub fn fail(&mut self, error: &mvcc::Error) {
         self.has_failed = true;
         let fatal = Fatal::new(&self.shared.data_file, error);
         self.outputs.push_back(Output::Fatal(fatal));

@@ -20,6 +20,8 @@ pub(super) enum Failure {
     Store(mvcc::Error),
     /// The response would be longer than a message may be.
     TooLarge(usize),
+    /// The client has not received many earlier responses.
+    Overloaded,
 }
 
 impl From<mvcc::Error> for Failure {
@@ -38,23 +40,74 @@ fn check_len(results: &[RangeResult], len_max: usize) -> Result<(), Failure> {
     }
 }
 
+/// The result of a read with a limit on its bytes.
+pub(super) enum Response {
+    Whole(Bytes),
+    Incomplete(Box<Incomplete>),
+}
+
+/// The results of a read that has left pairs unread.
+pub(super) struct Incomplete {
+    pub(super) header: Header,
+    /// The result of the comparisons of a transaction. `None` for a range request, which has one result.
+    pub(super) succeeded: Option<bool>,
+    pub(super) results: Vec<RangeResult>,
+    /// For each result, whether its request leaves out the values.
+    pub(super) keys_only: Vec<bool>,
+    /// The oldest revision at which a range was read.
+    pub(super) oldest_revision: i64,
+}
+
+impl Incomplete {
+    /// The response with an empty message in the place of each pair.
+    pub(super) fn into_outline(mut self) -> Bytes {
+        for result in &mut self.results {
+            result.kvs = vec![Bytes::new(); result.kvs.len() + result.unread.len()];
+        }
+        match (self.succeeded, &self.results[..]) {
+            (None, [result]) => encode::range_response(&result.kvs, &RangeTail::of(self.header, result)),
+            (succeeded, results) => encode::read_txn_response(self.header, succeeded == Some(true), results),
+        }
+    }
+}
+
 /// The response to a range request.
 pub(super) fn range(
     view: &View,
     request: &RangeRequest,
     header: Header,
     wait: Wait,
-) -> Result<Bytes, Failure> {
-    let result = view.range(&range_options(request), wait)?;
+    bytes_max: Option<usize>,
+) -> Result<Response, Failure> {
+    let result = view.range(
+        &RangeOptions {
+            bytes_max,
+            ..range_options(request)
+        },
+        wait,
+    )?;
+    if !result.unread.is_empty() {
+        return Ok(Response::Incomplete(Box::new(Incomplete {
+            header,
+            succeeded: None,
+            results: vec![result],
+            keys_only: vec![request.keys_only],
+            oldest_revision: view.reader().check_revision(request.revision)?,
+        })));
+    }
     check_len(std::slice::from_ref(&result), ANSWER_BYTES_MAX)?;
-    Ok(encode::range_response(
-        &result.kvs,
-        &RangeTail::of(header, &result),
-    ))
+    let tail = RangeTail::of(header, &result);
+    Ok(Response::Whole(encode::range_response(&result.kvs, &tail)))
 }
 
-/// The response to a read-only transaction.
-pub(super) fn txn(view: &View, request: &TxnRequest, header: Header, wait: Wait) -> Result<Bytes, Failure> {
+/// The response to a read-only transaction. All its ranges share `bytes_max`.
+pub(super) fn txn(
+    view: &View,
+    request: &TxnRequest,
+    header: Header,
+    wait: Wait,
+    mut bytes_max: Option<usize>,
+) -> Result<Response, Failure> {
     let succeeded = compare(&view.reader(), request, wait)?;
     let ops = match succeeded {
         true => &request.success,
@@ -66,11 +119,31 @@ pub(super) fn txn(view: &View, request: &TxnRequest, header: Header, wait: Wait)
     }
     let mut results = Vec::with_capacity(ops.len());
     for range in ranges(ops) {
-        results.push(view.range(&range_options(range), wait)?);
+        let result = view.range(
+            &RangeOptions {
+                bytes_max,
+                ..range_options(range)
+            },
+            wait,
+        )?;
+        bytes_max = bytes_max.map(|max| max.saturating_sub(result.kvs.iter().map(Bytes::len).sum()));
+        results.push(result);
     }
     check_len(&results, ANSWER_BYTES_MAX)?;
     let header = header.with_revision(view.revision);
-    Ok(encode::read_txn_response(header, succeeded, &results))
+    if results.iter().all(|result| result.unread.is_empty()) {
+        return Ok(Response::Whole(encode::read_txn_response(
+            header, succeeded, &results,
+        )));
+    }
+    let revisions = ranges(ops).map(|range| range.revision).filter(|&at| at > 0);
+    Ok(Response::Incomplete(Box::new(Incomplete {
+        header,
+        succeeded: Some(succeeded),
+        results,
+        keys_only: ranges(ops).map(|range| range.keys_only).collect(),
+        oldest_revision: revisions.min().unwrap_or(view.revision),
+    })))
 }
 
 /// The range requests among the operations.

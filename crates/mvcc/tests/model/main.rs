@@ -568,6 +568,7 @@ fn check_ranges(random: &mut fastrand::Rng, reader: &Reader<'_>, model: &Model) 
             keys_only: random.u8(0..4) == 0,
             count_only: random.u8(0..8) == 0,
             skip_total: random.u8(0..4) == 0,
+            bytes_max: None,
         };
         match (reader.range(&ask, Wait::Block), model.range(&ask)) {
             (Ok(result), Ok((kvs, count, more))) => {

@@ -115,6 +115,8 @@ pub struct DriverOptions {
     pub request_timeout: Duration,
     /// Threads for reads from disk.
     pub reads: Pool,
+    /// Threads for large reads, at a low priority.
+    pub large_reads: Pool,
     /// Threads for long jobs.
     pub long: Pool,
     /// Threads for password hashes, at a low priority: a hash uses a processor for a long time.
@@ -224,6 +226,7 @@ impl Driver {
         }
         self.workers.close();
         self.options.reads.close();
+        self.options.large_reads.close();
         self.options.long.close();
         self.options.passwords.close();
         if let Some(timer) = self.timer.get() {
@@ -249,6 +252,7 @@ impl Driver {
     /// Runs a job of a front thread on a pool thread.
     pub fn front_job(&self, kind: JobKind, work: impl FnOnce() + Send + 'static) {
         let pool = match kind {
+            JobKind::LargeRead => &self.options.large_reads,
             JobKind::Password => &self.options.passwords,
             _ => &self.options.reads,
         };

@@ -98,6 +98,7 @@ impl Router for Driver {
     fn job(&self, job: Job) {
         let pool = match job.kind {
             JobKind::Read | JobKind::CatchUpRead | JobKind::Spare => &self.options.reads,
+            JobKind::LargeRead => &self.options.large_reads,
             JobKind::Password => &self.options.passwords,
             JobKind::Compact
             | JobKind::Hash

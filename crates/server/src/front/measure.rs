@@ -28,7 +28,7 @@ impl Front {
         let reads = matches!(measured.method, Method::Range | Method::Txn);
         if reads && result.as_ref().err().is_none_or(refused_by_store) {
             let took = self.now() - measured.at;
-            self.read(measured, result, took, took);
+            self.read(measured, result, 0, took, took);
             return Some(measured.at + took);
         }
         None
@@ -39,13 +39,16 @@ impl Front {
         &self,
         measured: &MeasuredCall,
         result: &Result<Bytes, Status>,
+        omitted_bytes: usize,
         ending: Ending,
         round: Instant,
         now: Instant,
     ) {
         let took = now - measured.at;
         match (ending, measured.method) {
-            (Ending::Read, Method::Range | Method::Txn) => self.read(measured, result, took, now - round),
+            (Ending::Read, Method::Range | Method::Txn) => {
+                self.read(measured, result, omitted_bytes, took, now - round)
+            }
             (Ending::Other, Method::Hash) => self.metrics().hashes.observe_alone(took),
             (Ending::Other, Method::HashKv) => self.metrics().hashes_of_revisions.observe_alone(took),
             (Ending::Applied | Ending::Unanswered, method) => {
@@ -62,6 +65,7 @@ impl Front {
         &self,
         measured: &MeasuredCall,
         result: &Result<Bytes, Status>,
+        omitted_bytes: usize,
         took: Duration,
         reading: Duration,
     ) {
@@ -76,7 +80,7 @@ impl Front {
             metrics.slow_reads.add(1);
             let measured = measured.clone();
             self.inspect_response(result, move |common, result| {
-                warn_of_slow_read(common, &measured, result, took)
+                warn_of_slow_read(common, &measured, result, omitted_bytes, took)
             });
         }
     }
@@ -105,6 +109,7 @@ fn warn_of_slow_read(
     common: &Common,
     measured: &MeasuredCall,
     result: &Result<Bytes, Status>,
+    omitted_bytes: usize,
     took: Duration,
 ) {
     if !common.log.is_on(Level::Warn) {
@@ -122,7 +127,7 @@ fn warn_of_slow_read(
     };
     let response = result
         .as_ref()
-        .map(|message| response_text(measured.method, message))
+        .map(|message| response_text(measured.method, message, message.len() + omitted_bytes))
         .unwrap_or_default();
     let line = common
         .log
@@ -138,8 +143,7 @@ fn warn_of_slow_read(
     }
 }
 
-fn response_text(method: Method, response: &Bytes) -> String {
-    let size = response.len();
+fn response_text(method: Method, response: &Bytes, size: usize) -> String {
     if method != Method::Txn {
         let count = RangeSummary::decode(&response[..]).map_or(0, |response| response.kvs.len());
         return format!("range_response_count:{count} size:{size}");

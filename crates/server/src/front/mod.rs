@@ -10,13 +10,14 @@ mod rounds;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use api::error::Status;
 use bytes::Bytes;
 use config::Config;
 use logging::Log;
 use member::Shared;
-use member::frontend::{Context, Frontend, Method, Outcome, PeerRequest, StreamPoll, Token};
+use member::frontend::{Context, Frontend, Method, Outcome, PeerRequest, Pieces, StreamPoll, Token};
 use slab::Slab;
 use telemetry::Tracer;
 use tokio::sync::Semaphore;
@@ -34,6 +35,10 @@ const STREAM_BATCH: usize = 64 << 10;
 pub trait Owner {
     /// The call in `slot` has ended. Its token is free.
     fn reply(&self, slot: usize, token: Token, result: Result<Bytes, Status>);
+    /// Like `reply`, for [`member::frontend::Output::LargeReply`]. An owner that sets [`Context::unsent`] must implement it.
+    fn reply_in_pieces(&self, slot: usize, token: Token, _outline: Bytes, _pieces: Pieces) {
+        self.reply(slot, token, Err(api::error::REQUEST_TOO_MANY_REQUESTS));
+    }
     /// The stream in `slot` may have new responses.
     fn wake(&self, slot: usize);
     /// The connection under which the calls are counted. Without one, [`Context::agent`] decides.
@@ -61,6 +66,8 @@ pub struct Common {
     /// The permits for calls of the JSON gateway. etcd's gateway uses one connection to its own server, so that
     /// `--max-concurrent-streams` limits all its calls together.
     pub gateway_calls: Semaphore,
+    /// The memory of the read responses that clients have not received yet.
+    pub unsent_bytes: Arc<AtomicUsize>,
     pub console: ::console::Console,
     /// One pool for each `console::Lane`.
     pub console_pools: [LazyPool; 4],
@@ -364,6 +371,12 @@ impl Front {
     pub fn stream_close(&self, token: Token) {
         self.frontend.borrow_mut().stream_close(token);
         self.count_and_release(token, None);
+        self.mailbox.notify();
+    }
+
+    /// Stops the member, because its data file cannot be read.
+    pub fn fail(&self, error: &mvcc::Error) {
+        self.frontend.borrow_mut().fail(error);
         self.mailbox.notify();
     }
 

@@ -5,12 +5,15 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use api::clock::Instant;
+use api::error::Status;
+use bytes::Bytes;
 use member::ToFront;
-use member::frontend::{Ending, Frontend, Method, Output};
+use member::frontend::{Ending, Frontend, Method, Output, Token};
 use usage::Path;
 
-use super::Front;
 use super::large_responses::freed_in_background;
+use super::{Front, Waiting};
 use crate::driver::{FromMember, Mailbox};
 
 impl Front {
@@ -36,7 +39,7 @@ impl Front {
         }
     }
 
-    fn deliver(&self, frontend: &mut Frontend, message: FromMember, now: api::clock::Instant) {
+    fn deliver(&self, frontend: &mut Frontend, message: FromMember, now: Instant) {
         match message {
             FromMember::Stage(ToFront::Published { view, events }) => {
                 frontend.published(&view, events.as_ref(), now);
@@ -59,8 +62,38 @@ impl Front {
         }
     }
 
+    /// Frees the token of a call and records the call. The response has `omitted_bytes` more than `result`.
+    fn end_call(
+        &self,
+        token: Token,
+        result: &Result<Bytes, Status>,
+        omitted_bytes: usize,
+        ending: Ending,
+        (round, end): (Instant, Instant),
+    ) -> Option<Waiting> {
+        let waiting = self.waiting.borrow_mut().remove(token)?;
+        if let Some(measured) = &waiting.call {
+            self.record_response(measured, result, omitted_bytes, ending, round, end);
+            let path = match ending {
+                Ending::Applied => Path::Applied,
+                Ending::Read if measured.method != Method::Authenticate => {
+                    Path::Read(waiting.read_at.unwrap_or(round))
+                }
+                _ => Path::Other,
+            };
+            self.count(
+                waiting.sender.as_deref(),
+                measured,
+                result,
+                (path, end),
+                omitted_bytes,
+            );
+        }
+        Some(waiting)
+    }
+
     /// Delivers all messages, and returns when the frontend next needs a tick.
-    fn round(&self, messages: &mut Vec<FromMember>) -> Option<api::clock::Instant> {
+    fn round(&self, messages: &mut Vec<FromMember>) -> Option<Instant> {
         let (mut raft, mut apply) = (Vec::new(), Vec::new());
         let mut frontend = self.frontend.borrow_mut();
         self.mailbox.take(messages);
@@ -79,23 +112,26 @@ impl Front {
                     result,
                     ending,
                 } => {
-                    let waiting = self.waiting.borrow_mut().remove(token);
-                    if let Some(waiting) = waiting {
-                        if let Some(measured) = &waiting.call {
-                            // Read the clock once for all responses of a round.
-                            let end = *answered_at.get_or_insert_with(|| self.now());
-                            self.record_response(measured, &result, ending, now, end);
-                            let path = match ending {
-                                Ending::Applied => Path::Applied,
-                                Ending::Read if measured.method != Method::Authenticate => {
-                                    Path::Read(waiting.read_at.unwrap_or(now))
-                                }
-                                _ => Path::Other,
-                            };
-                            self.count(waiting.sender.as_deref(), measured, &result, (path, end), 0);
-                        }
-                        let result = result.map(freed_in_background);
-                        waiting.owner.reply(waiting.slot, token, result);
+                    // Read the clock once for all responses of a round.
+                    let end = *answered_at.get_or_insert_with(|| self.now());
+                    if let Some(waiting) = self.end_call(token, &result, 0, ending, (now, end)) {
+                        waiting
+                            .owner
+                            .reply(waiting.slot, token, result.map(freed_in_background));
+                    }
+                }
+                Output::LargeReply {
+                    token,
+                    outline,
+                    pieces,
+                } => {
+                    let (result, omitted) = (Ok(outline.clone()), pieces.total_bytes() - outline.len());
+                    if let Some(waiting) =
+                        self.end_call(token, &result, omitted, Ending::Read, (now, self.now()))
+                    {
+                        waiting
+                            .owner
+                            .reply_in_pieces(waiting.slot, token, outline, *pieces);
                     }
                 }
                 Output::Wake(token) => {

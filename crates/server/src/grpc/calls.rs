@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use api::error::{Code, Status};
 use bytes::Bytes;
 use http2::{Head, Reason, Reset, Stream};
-use member::frontend::{self, Method, Shape, Token};
+use member::frontend::{self, Method, Pieces, Shape, Token, Unsent};
 use member::human_bytes;
 use serving::framing::{Joiner, PREFIX_LEN, Piece, check_encoding};
 use serving::route::Route;
@@ -22,7 +22,7 @@ use super::admit::{ConnectionPolicy, admit};
 use super::health_watch::HealthWatch;
 use super::sender::Sender;
 use super::trace::CallTrace;
-use super::{http_calls, stats};
+use super::{http_calls, pieces, stats};
 use crate::front::{Front, Owner, counting};
 use crate::http::HttpRoutes;
 use crate::metrics::UNKNOWN_VERSION;
@@ -49,6 +49,7 @@ struct CallEvents {
 
 enum CallEvent {
     Reply(usize, Token, Result<Bytes, Status>),
+    ReplyInPieces(usize, Token, Bytes, Box<Pieces>),
     Wake(usize),
 }
 
@@ -65,6 +66,10 @@ impl CallEvents {
 impl Owner for CallEvents {
     fn reply(&self, slot: usize, token: Token, result: Result<Bytes, Status>) {
         self.push(CallEvent::Reply(slot, token, result));
+    }
+
+    fn reply_in_pieces(&self, slot: usize, token: Token, outline: Bytes, pieces: Pieces) {
+        self.push(CallEvent::ReplyInPieces(slot, token, outline, Box::new(pieces)));
     }
 
     fn wake(&self, slot: usize) {
@@ -156,6 +161,7 @@ pub(super) struct Calls {
     reading: usize,
     /// The used part of [`HTTP_BYTES_MAX`].
     http_bytes: Rc<Cell<usize>>,
+    unsent: Arc<Unsent>,
     events: Rc<CallEvents>,
     ready: Arc<Ready>,
 }
@@ -164,6 +170,7 @@ impl Calls {
     pub(super) fn new(front: Rc<Front>, policy: ConnectionPolicy) -> Calls {
         Calls {
             message_bytes_max: front.message_bytes_max(),
+            unsent: Unsent::new(front.common.unsent_bytes.clone()),
             version: (None, UNKNOWN_VERSION),
             front,
             policy,
@@ -326,8 +333,9 @@ impl Calls {
             Route::Health(method) => Ok(health::respond(method, message, self.front.is_serving())),
             Route::Member(method) => {
                 let owner: Rc<dyn Owner> = self.events.clone();
-                self.front
-                    .call(&owner, slot, method, message, call.context.clone())
+                let mut context = call.context.clone();
+                context.unsent = matches!(method, Method::Range | Method::Txn).then(|| self.unsent.clone());
+                self.front.call(&owner, slot, method, message, context)
             }
             Route::Recipe(recipe) => {
                 let recipe = RunningRecipe::start(&self.front, recipe, message, call.context.clone());
@@ -361,9 +369,24 @@ impl Calls {
         self.front
             .metrics()
             .response(call.route, &result, call.message.is_some());
-        self.log_stats(&call, &result);
+        self.log_stats(&call, &result, 0);
         let result = result.map(|message| call.sender.send(Piece::new(message)));
         call.sender.end(&result);
+    }
+
+    fn finish_in_pieces(&mut self, slot: usize, outline: Bytes, pieces: Box<Pieces>) {
+        let call = self.slots.remove(slot);
+        self.ended(&call, None);
+        self.front.metrics().sent(call.route, pieces.total_bytes());
+        let omitted_bytes = pieces.total_bytes() - outline.len();
+        self.log_stats(&call, &Ok(outline), omitted_bytes);
+        tokio::task::spawn_local(pieces::send(self.front.clone(), call.sender, pieces));
+    }
+
+    /// Whether a call still waits for its response. It may have been cancelled, and its slot reused.
+    fn waits(&self, slot: usize, token: Token) -> bool {
+        let state = self.slots.get(slot).map(|call| &call.state);
+        matches!(state, Some(CallState::Waiting(waiting)) if *waiting == token)
     }
 
     /// Records the end of a call in the metrics and its trace.
@@ -439,14 +462,22 @@ impl Calls {
         self.version.1
     }
 
-    fn log_stats(&self, call: &Call, result: &Result<Bytes, Status>) {
+    fn log_stats(&self, call: &Call, result: &Result<Bytes, Status>, omitted_bytes: usize) {
         let common = &self.front.common;
         let took = self.front.now() - call.started;
         let level = stats::level(&common.log, took > common.config.warning_unary_request_duration);
         if let (Some(level), Route::Member(method), Some(message)) = (level, call.route, &call.message) {
             let (message, remote) = (message.clone(), self.policy.remote);
             self.front.inspect_response(result, move |common, result| {
-                stats::log_call(&common.log, level, method, &message, result, took, remote);
+                stats::log_call(
+                    &common.log,
+                    level,
+                    method,
+                    &message,
+                    (result, omitted_bytes),
+                    took,
+                    remote,
+                );
             });
         }
     }
@@ -682,13 +713,13 @@ impl Calls {
         let events = std::mem::take(&mut *self.events.queue.borrow_mut());
         for event in events {
             match event {
-                CallEvent::Reply(slot, token, result) => {
-                    // The call may have been cancelled in the meantime, and its slot reused.
-                    let state = self.slots.get(slot).map(|call| &call.state);
-                    if matches!(state, Some(CallState::Waiting(waiting)) if *waiting == token) {
-                        self.finish_unary(slot, result);
-                    }
+                CallEvent::Reply(slot, token, result) if self.waits(slot, token) => {
+                    self.finish_unary(slot, result)
                 }
+                CallEvent::ReplyInPieces(slot, token, outline, pieces) if self.waits(slot, token) => {
+                    self.finish_in_pieces(slot, outline, pieces)
+                }
+                CallEvent::Reply(..) | CallEvent::ReplyInPieces(..) => {}
                 CallEvent::Wake(slot) => self.send_stream(slot),
             }
         }

@@ -7,6 +7,7 @@ mod conn;
 mod debug;
 mod health_watch;
 mod http_calls;
+mod pieces;
 mod pongs;
 mod sender;
 mod stats;

@@ -30,13 +30,13 @@ pub(super) fn level(log: &Log, is_slow: bool) -> Option<Level> {
     }
 }
 
-/// Logs a call that took `took`.
+/// Logs a call that took `took`. Its response has `omitted_bytes` more than `result`.
 pub(super) fn log_call(
     log: &Log,
     level: Level,
     method: Method,
     message: &Bytes,
-    result: &Result<Bytes, Status>,
+    (result, omitted_bytes): (&Result<Bytes, Status>, usize),
     took: Duration,
     remote: Option<SocketAddr>,
 ) {
@@ -51,7 +51,7 @@ pub(super) fn log_call(
         .num("request count", stats.request_count)
         .num("request size", stats.request_size)
         .num("response count", stats.response_count)
-        .num("response size", stats.response_size)
+        .num("response size", stats.response_size + omitted_bytes as i64)
         .text("request content", stats.content)
         .emit();
 }

@@ -390,7 +390,7 @@ fn a_large_range_is_read_in_a_job() {
 fn a_large_txn_is_read_in_a_job() {
     let mut rig = Rig::new();
     rig.apply(|txn| {
-        for i in 0..4000 {
+        for i in 0..800 {
             txn.put(format!("k{i}").as_bytes(), b"v", 0);
         }
     });
@@ -415,7 +415,7 @@ fn a_large_txn_is_read_in_a_job() {
         keys_only: true,
         ..all()
     };
-    let limited = pb::RangeRequest { limit: 50, ..all() };
+    let limited = pb::RangeRequest { limit: 10, ..all() };
     let counted = pb::RangeRequest {
         count_only: true,
         ..all()
@@ -466,7 +466,7 @@ fn a_large_txn_is_read_in_a_job() {
     }
     // Changed keys must be visited one by one.
     rig.apply(|txn| {
-        for i in 0..4000 {
+        for i in 0..800 {
             txn.put(format!("k{i}").as_bytes(), b"w", 0);
         }
     });

@@ -3,6 +3,7 @@
 mod auth;
 mod calls;
 mod golden;
+mod large_reads;
 mod streams;
 mod watch_model;
 

@@ -1,0 +1,156 @@
+//! Responses in pieces, and the memory of responses that clients do not read.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use api::etcdserverpb::{self as pb, request_op::Request};
+
+use super::*;
+
+/// 1.5 MB of keys and values. The order of their revisions is not that of their names, and some are not in the file yet.
+fn filled() -> Rig {
+    let (mut rig, mut rng) = (Rig::new(), fastrand::Rng::with_seed(1));
+    for number in 0..300 {
+        let key = format!("{:03}{}", rng.u32(..1000), "k".repeat(2000));
+        rig.put(&key, &rng.alphanumeric().to_string().repeat(rng.usize(..6000)));
+        if number == 250 {
+            rig.commit();
+        }
+    }
+    rig
+}
+
+fn all() -> pb::RangeRequest {
+    pb::RangeRequest {
+        key: "0".into(),
+        range_end: "a".into(),
+        ..Default::default()
+    }
+}
+
+fn read(
+    rig: &mut Rig,
+    method: Method,
+    request: &impl Message,
+    unsent: Option<&Arc<Unsent>>,
+) -> (Result<Bytes, Status>, Option<Pieces>) {
+    let context = Context {
+        unsent: unsent.cloned(),
+        ..Context::default()
+    };
+    if let Outcome::Done(result) = rig.call_with(1, method, request, context) {
+        return (result, None);
+    }
+    rig.settle();
+    match rig.outputs.pop() {
+        Some(Output::Reply { result, .. }) => (result, None),
+        Some(Output::LargeReply { outline, pieces, .. }) => (Ok(outline), Some(*pieces)),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn join(mut pieces: Pieces) -> Bytes {
+    let mut joined = Vec::new();
+    while let Some(piece) = pieces.read_next().unwrap() {
+        assert!(piece.len() < 300 << 10);
+        joined.extend(piece);
+    }
+    assert_eq!(joined.len(), pieces.total_bytes());
+    joined.into()
+}
+
+/// A connection of a member that has no memory for large responses.
+fn short_of_memory() -> Arc<Unsent> {
+    Unsent::new(Arc::new(AtomicUsize::new(100 << 20)))
+}
+
+#[test]
+fn the_pieces_equal_the_whole_response() {
+    fn compare(rig: &mut Rig, method: Method, request: &(impl Message + std::fmt::Debug)) -> usize {
+        let (whole, _) = read(rig, method, request, None);
+        let (result, pieces) = read(rig, method, request, Some(&short_of_memory()));
+        let count = usize::from(pieces.is_some());
+        assert!(
+            whole == pieces.map_or(result, |pieces| Ok(join(pieces))),
+            "{request:?}"
+        );
+        count
+    }
+    let (mut rig, mut rng) = (filled(), fastrand::Rng::with_seed(2));
+    let mut range = || pb::RangeRequest {
+        key: rng.u32(..5).to_string().into(),
+        limit: rng.choice([0, 0, 1, 5, 150]).unwrap(),
+        revision: rng.choice([0, 0, 1, 280]).unwrap(),
+        sort_order: rng.i32(0..3),
+        sort_target: rng.i32(0..5),
+        min_mod_revision: rng.choice([0, 40]).unwrap(),
+        keys_only: rng.bool(),
+        count_only: rng.u32(..10) == 0,
+        ..all()
+    };
+    let (mut ranges, mut txns) = (0, 0);
+    for _ in 0..100 {
+        ranges += compare(&mut rig, Method::Range, &range());
+        let success = (0..3)
+            .map(|_| pb::RequestOp {
+                request: Some(Request::RequestRange(range())),
+            })
+            .collect();
+        txns += compare(
+            &mut rig,
+            Method::Txn,
+            &pb::TxnRequest {
+                success,
+                ..Default::default()
+            },
+        );
+    }
+    assert!(ranges > 20 && txns > 20, "{ranges} {txns}");
+}
+
+#[test]
+fn writes_and_a_compaction_do_not_change_a_response_in_pieces() {
+    let mut rig = filled();
+    let whole = read(&mut rig, Method::Range, &all(), None).0.unwrap();
+    let (outline, pieces) = read(&mut rig, Method::Range, &all(), Some(&short_of_memory()));
+    let (kvs, mut pieces) = (
+        pb::RangeResponse::decode(&whole[..]).unwrap().kvs,
+        pieces.unwrap(),
+    );
+    assert_eq!(
+        pb::RangeResponse::decode(outline.unwrap()).unwrap().kvs.len(),
+        kvs.len()
+    );
+    let revision = rig.views.load().revision;
+    for kv in kvs {
+        rig.put(std::str::from_utf8(&kv.key).unwrap(), "new");
+    }
+    rig.compact(revision);
+    assert!(pieces.move_to(rig.views.load()));
+    rig.compact(revision + 100);
+    assert!(!pieces.move_to(rig.views.load()));
+    assert!(join(pieces) == whole);
+}
+
+#[test]
+fn only_a_connection_that_does_not_read_is_refused() {
+    let mut rig = filled();
+    rig.put("small", "v");
+    let before = 510 << 20;
+    let member = Arc::new(AtomicUsize::new(before));
+    let (stalled, other) = (Unsent::new(member.clone()), Unsent::new(member.clone()));
+    for request in [all(), pb::RangeRequest { limit: 20, ..all() }] {
+        let held: Vec<_> = (0..50)
+            .map(|_| read(&mut rig, Method::Range, &request, Some(&stalled)))
+            .collect();
+        assert!(held[0].0.is_ok() && held[49].0 == Err(error::REQUEST_TOO_MANY_REQUESTS));
+        assert!(member.load(Ordering::Relaxed) < 513 << 20);
+        let small = pb::RangeRequest {
+            key: "small".into(),
+            ..Default::default()
+        };
+        assert!(read(&mut rig, Method::Range, &small, Some(&stalled)).0.is_ok());
+        assert!(read(&mut rig, Method::Range, &request, Some(&other)).0.is_ok());
+        drop(held);
+        assert_eq!(member.load(Ordering::Relaxed), before);
+    }
+}

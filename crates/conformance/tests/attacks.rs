@@ -89,6 +89,39 @@ fn a_member_under_attack_serves_other_clients() {
     server.stop(Stop::Term);
 }
 
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn large_and_unread_responses_need_bounded_memory() {
+    let (harness, member) = (Harness::find(), Member::new("large-reads"));
+    let server = member.start(&harness, Program::Mainstay("3.7"), &[]);
+    let endpoint = member.endpoint();
+    let mut steady = CheckingClient::start(&harness, "steady", std::slice::from_ref(&endpoint), &[]);
+    let send = |command, kind, span| {
+        let report = harness.tool(&[command, "-kind", kind, span, "-endpoint", &endpoint]);
+        serde_json::from_str::<Value>(&report).expect("the tool prints JSON")
+    };
+    let highest_megabytes = || {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", server.id())).expect("it runs");
+        let kilobytes = status
+            .split_whitespace()
+            .skip_while(|word| *word != "VmHWM:")
+            .nth(1);
+        kilobytes
+            .and_then(|text| text.parse::<u64>().ok())
+            .expect("a number")
+            >> 10
+    };
+    send("storm", "fill", "-for=0s");
+    // The tool compares each pair of the 16 lists, which have 800 MB together.
+    assert_eq!(send("storm", "lists", "-for=0s")["served"], 16);
+    assert!(highest_megabytes() < 400, "{}", highest_megabytes());
+    assert_eq!(send("attack", "unread", "-seconds=0")["sent"], 1);
+    assert!(highest_megabytes() < 800, "{}", highest_megabytes());
+    steady.check();
+    steady.end();
+    server.stop(Stop::Term);
+}
+
 /// With failpoints, any local process could end the server.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]

@@ -335,9 +335,10 @@ impl Driver {
 
     /// After a batch, runs the raft stage and wakes workers. If the current stage has more work, this thread
     /// continues with it; otherwise it takes one of the other stages.
-    fn follow_up(&self, has_more: bool) {
+    fn follow_up(&self, has_more: impl FnOnce() -> bool) {
         self.run_raft();
-        self.wake_workers(usize::from(!has_more));
+        // The raft stage may just have queued the next WAL write. Committed entries must not wait for its sync.
+        self.wake_workers(usize::from(!has_more()));
     }
 
     fn run_wal(&self) -> bool {
@@ -354,7 +355,7 @@ impl Driver {
             }
             wal.handle(batch, now, self);
             self.wake_timer_before(self.wal_wake.set(wal.next_wake()));
-            self.follow_up(self.wal.has_more());
+            self.follow_up(|| self.wal.has_more());
         })
     }
 
@@ -369,14 +370,14 @@ impl Driver {
             if self.shared.is_readable() && !self.announced_readable.swap(true, Ordering::SeqCst) {
                 let _ = self.options.events.send(Event::Readable);
             }
-            self.follow_up(self.apply.has_more());
+            self.follow_up(|| self.apply.has_more());
         })
     }
 
     fn run_backend(&self) -> bool {
         self.backend.run_ready(|backend, batch| {
             backend.handle(batch, self);
-            self.follow_up(self.backend.has_more());
+            self.follow_up(|| self.backend.has_more());
         })
     }
 

@@ -107,6 +107,26 @@ fn cluster_id(response: &Value) -> String {
     format!("{:x}", response["header"]["cluster_id"].as_u64().expect("an ID"))
 }
 
+/// Starts a member with an empty disk and the password of root, and prints the time until it votes.
+fn join_without_data(cluster: &mut Cluster, at: usize) {
+    fs::remove_dir_all(cluster.members[at].data()).expect("its data is removed");
+    let password = cluster.members[at].dir.join("password");
+    fs::write(&password, "secret").expect("a file");
+    let password = format!("--join-password-file={}", password.display());
+    let began = Instant::now();
+    cluster.spawn(
+        at,
+        &[
+            &format!("--join={}", cluster.endpoint(0)),
+            "--join-user=root",
+            &password,
+        ],
+    );
+    // A learner refuses this request.
+    cluster.ctl_until_success(at, &["member", "list"]);
+    eprintln!("an empty member votes after {:?}", began.elapsed());
+}
+
 #[track_caller]
 fn does_not_start(cluster: &mut Cluster, at: usize, program: Program, expected: &str) {
     let usual = std::mem::replace(&mut cluster.programs[at], program);
@@ -263,6 +283,7 @@ fn a_survivor_keeps_its_wal_tail_and_its_users_and_loses_its_alarms() {
         megabytes + 1
     );
     assert_eq!(owner(&cluster), old_owner);
+    join_without_data(&mut cluster, 1);
     cluster.client_flags.clear();
     assert!(!cluster.try_ctl(0, &["get", "new"], "").0);
 }

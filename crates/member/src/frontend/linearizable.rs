@@ -438,7 +438,7 @@ fn read_within_memory(
                 .filter(|unsent| !unsent.is_full())
                 .ok_or(Failure::Overloaded)?;
             let pieces = Pieces::measure(view, &results, unsent)?;
-            Ok((results.into_outline(), Some(Box::new(pieces))))
+            Ok((results.outline(), Some(Box::new(pieces))))
         }
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use mvcc::{Rev, View, Wait};
 use state::wire::message_len;
 
-use super::encode::{self, Header, RangeTail};
+use super::encode::{self, RangeTail};
 use super::read::{ANSWER_BYTES_MAX, Failure, Incomplete};
 use super::unsent::{Reservation, Unsent};
 
@@ -52,8 +52,7 @@ impl Pieces {
             )));
         }
         for (result, &keys_only) in read.results.iter().zip(&read.keys_only) {
-            let header = read.succeeded.map_or(read.header, |_| Header::default());
-            let mut tail = RangeTail::of(header, result);
+            let mut tail = read.tail_of(result);
             let head = RangeTail {
                 header: tail.header.take(),
                 ..RangeTail::default()

@@ -13,6 +13,9 @@ use super::encode::{self, Header, RangeTail};
 /// The longest message that gRPC can send (etcd: v3rpc/grpc.go, maxSendBytes).
 pub(super) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
 
+/// The ranges of a transaction may have this many more pairs than the store has keys. Each needs memory until it is sent.
+const REPEATED_PAIRS_MAX: u64 = 1 << 20;
+
 /// Why a read has no response.
 #[derive(Debug)]
 pub(super) enum Failure {
@@ -20,7 +23,7 @@ pub(super) enum Failure {
     Store(mvcc::Error),
     /// The response would be longer than a message may be.
     TooLarge(usize),
-    /// The client has not received many earlier responses.
+    /// The response needs too much memory, alone or with earlier ones that the client has not received.
     Overloaded,
 }
 
@@ -60,14 +63,27 @@ pub(super) struct Incomplete {
 
 impl Incomplete {
     /// The response with an empty message in the place of each pair.
-    pub(super) fn into_outline(mut self) -> Bytes {
-        for result in &mut self.results {
-            result.kvs = vec![Bytes::new(); result.kvs.len() + result.unread.len()];
+    pub(super) fn outline(&self) -> Bytes {
+        let empty_pair = encode::range_response(&[Bytes::new()], &RangeTail::default());
+        let txn = self
+            .succeeded
+            .map(|succeeded| encode::read_txn_response(self.header, succeeded, &[]));
+        let mut out = Vec::from(txn.unwrap_or_default());
+        for result in &self.results {
+            let fields = encode::range_response(&[], &self.tail_of(result));
+            let pairs = empty_pair.repeat(result.kvs.len() + result.unread.len());
+            if self.succeeded.is_some() {
+                encode::put_range_op_prefix(&mut out, fields.len() + pairs.len());
+            }
+            out.extend_from_slice(&fields);
+            out.extend_from_slice(&pairs);
         }
-        match (self.succeeded, &self.results[..]) {
-            (None, [result]) => encode::range_response(&result.kvs, &RangeTail::of(self.header, result)),
-            (succeeded, results) => encode::read_txn_response(self.header, succeeded == Some(true), results),
-        }
+        out.into()
+    }
+
+    /// The other fields of the response to one range. In a transaction, its header has only the revision.
+    pub(super) fn tail_of(&self, result: &RangeResult) -> RangeTail {
+        RangeTail::of(self.succeeded.map_or(self.header, |_| Header::default()), result)
     }
 }
 
@@ -117,7 +133,7 @@ pub(super) fn txn(
     for range in ranges(ops) {
         check_range(&view.reader(), range)?;
     }
-    let mut results = Vec::with_capacity(ops.len());
+    let (mut results, mut unread) = (Vec::with_capacity(ops.len()), 0);
     for range in ranges(ops) {
         let result = view.range(
             &RangeOptions {
@@ -127,11 +143,15 @@ pub(super) fn txn(
             wait,
         )?;
         bytes_max = bytes_max.map(|max| max.saturating_sub(result.kvs.iter().map(Bytes::len).sum()));
+        unread += result.unread.len() as u64;
+        if unread > view.keys() + REPEATED_PAIRS_MAX && !results.is_empty() {
+            return Err(Failure::Overloaded);
+        }
         results.push(result);
     }
     check_len(&results, ANSWER_BYTES_MAX)?;
     let header = header.with_revision(view.revision);
-    if results.iter().all(|result| result.unread.is_empty()) {
+    if unread == 0 {
         return Ok(Response::Whole(encode::read_txn_response(
             header, succeeded, &results,
         )));

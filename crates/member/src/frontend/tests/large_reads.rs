@@ -154,3 +154,26 @@ fn only_a_connection_that_does_not_read_is_refused() {
         assert_eq!(member.load(Ordering::Relaxed), before);
     }
 }
+
+#[test]
+fn a_transaction_cannot_multiply_the_store_without_a_limit() {
+    let mut rig = Rig::new();
+    rig.apply(|txn| {
+        for number in 0..10_000 {
+            txn.put(number.to_string().as_bytes(), &[0; 100], 0);
+        }
+    });
+    let op = pb::RequestOp {
+        request: Some(Request::RequestRange(all())),
+    };
+    let mut repeat = |count| {
+        let txn = pb::TxnRequest {
+            success: vec![op.clone(); count],
+            ..Default::default()
+        };
+        let (outline, _) = read(&mut rig, Method::Txn, &txn, Some(&short_of_memory()));
+        outline.map(|outline| pb::TxnResponse::decode(outline).unwrap().responses.len())
+    };
+    assert_eq!(repeat(3), Ok(3));
+    assert_eq!(repeat(128), Err(error::REQUEST_TOO_MANY_REQUESTS));
+}

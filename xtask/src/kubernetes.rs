@@ -1,6 +1,6 @@
 //! Runs the storage tests of Kubernetes' API server against the built binary. These tests normally run etcd in their
 //! own process. In a copy of the module, `interop/kubernetes/testserver` replaces that package and starts a program.
-//! Everything else stays as it is.
+//! One test of a recovery is added, and everything else stays as it is.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -101,7 +101,14 @@ fn copy_module() -> Result<PathBuf, String> {
     if !server.exists() {
         return Err(format!("{MODULE} no longer has the file {}", server.display()));
     }
-    let replacement = ours.join("testserver/testserver.go");
-    fs::copy(&replacement, &server).map_err(|error| format!("{}: {error}", replacement.display()))?;
+    for (name, to) in [
+        ("testserver/testserver.go", server),
+        (
+            "testdata/recovery_test.go",
+            copy.join("pkg/storage/etcd3/recovery_test.go"),
+        ),
+    ] {
+        fs::copy(ours.join(name), to).map_err(|error| format!("{name}: {error}"))?;
+    }
     Ok(copy)
 }

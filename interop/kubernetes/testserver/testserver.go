@@ -57,6 +57,39 @@ func RunEtcd(t testing.TB, cfg *embed.Config) *kubernetes.Client {
 	if cfg == nil {
 		cfg = NewTestConfig(t)
 	}
+	client, _ := run(t, cfg)
+	return client
+}
+
+// RunRecoverable is like RunEtcd, but skips the test unless the program is Mainstay. save takes a snapshot, and goBack
+// recovers the cluster from it.
+func RunRecoverable(t testing.TB) (client *kubernetes.Client, save func() (goBack func())) {
+	program := os.Getenv("ETCD_PROGRAM")
+	if exec.Command(program, "recover", "--help").Run() != nil {
+		t.Skip("the program has no command recover")
+	}
+	command := func(args ...string) {
+		if output, err := exec.Command(program, args...).CombinedOutput(); err != nil {
+			t.Fatalf("%v: %v: %s", args, err, output)
+		}
+	}
+	cfg, snapshot := NewTestConfig(t), t.TempDir()+"/snapshot"
+	client, whileStopped := run(t, cfg)
+	return client, func() func() {
+		command("ctl", "--endpoints="+client.Endpoints()[0], "snapshot", "save", snapshot)
+		members, err := client.MemberList(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		args := []string{"recover", "--snapshot=" + snapshot, fmt.Sprintf("--confirm=%x", members.Header.ClusterId), "--"}
+		return func() {
+			whileStopped(func() { command(append(args, arguments(cfg)...)...) })
+		}
+	}
+}
+
+// run also returns a function that stops the server, does some work, and starts it again.
+func run(t testing.TB, cfg *embed.Config) (*kubernetes.Client, func(work func())) {
 	server, err := start(cfg)
 	for attempt := 1; errors.Is(err, errPortTaken) && attempt < startsMax; attempt++ {
 		if err = choosePorts(cfg); err == nil {
@@ -88,7 +121,17 @@ func RunEtcd(t testing.TB, cfg *embed.Config) *kubernetes.Client {
 	recorder := storagetesting.NewKubernetesRecorder(client.Kubernetes)
 	client.KV = storagetesting.NewKVRecorder(client.KV, recorder)
 	client.Kubernetes = recorder
-	return client
+	return client, func(work func()) {
+		if err := server.stop(); err != nil {
+			t.Fatal(err)
+		}
+		work()
+		restarted, err := start(cfg)
+		if err != nil {
+			t.Fatal(err)
+		}
+		server = restarted
+	}
 }
 
 func choosePorts(cfg *embed.Config) error {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api::error;
 use api::etcdserverpb::{
-    CompactionRequest, DowngradeVersionTestRequest, InternalRaftRequest, PutRequest, RequestHeader,
+    CompactionRequest, DowngradeVersionTestRequest, InternalRaftRequest, PutRequest, RangeRequest, RequestHeader,
 };
 use api::membershippb::DowngradeInfoSetRequest;
 use api::version::ReleaseLine;
@@ -17,7 +17,7 @@ use disk::mem::MemDisk;
 use disk::{Disk, Open};
 use driver::Driver;
 use driver::trio::Trio;
-use member::frontend::{ApplyRequest, FrontendEvent};
+use member::frontend::{ApplyRequest, Context, Frontend, FrontendEvent, Method, Output, Token};
 use member::{Config, Error, InitialMember};
 use prost::Message;
 
@@ -424,6 +424,39 @@ fn a_read_error_of_the_data_file_does_not_panic() {
     }
     disk.heal_reads();
     assert_eq!(revision(&ready(&disk, &small)), 51);
+}
+
+#[test]
+fn a_read_that_misses_a_row_ends_the_member_and_names_the_data_file() {
+    let disk = MemDisk::new();
+    let uncached = Config {
+        page_cache_bytes_max: 0,
+        ..config()
+    };
+    let mut driver = ready(&disk, &uncached);
+    driver.call(put("key", 3000)).unwrap().unwrap();
+    driver.stop();
+    let mut driver = ready(&disk, &uncached);
+    let path = uncached.db_path();
+    let mut bytes = vec![0; 64 << 10];
+    disk.open(&path, Open::Read).unwrap().read_at(&mut bytes, 0).unwrap();
+    let revision = b"\0\0\0\0\0\0\0\x02_";
+    for at in (0..bytes.len()).filter(|&at| bytes[at..].starts_with(revision)) {
+        disk.flip(&path, at as u64, 1).unwrap();
+    }
+    let parts = driver.member.fronts.remove(0);
+    let mut front = Frontend::new(parts.config, parts.shared, parts.views);
+    let range = RangeRequest {
+        key: "key".into(),
+        ..RangeRequest::default()
+    };
+    let _ = front.call(Token(1), Method::Range, range.encode_to_vec().into(), Context::default(), driver.now);
+    let Some(Output::Fatal(fatal)) = front.poll() else {
+        panic!("the member continues");
+    };
+    for part in ["/data/member/snap/db: ", "its row is missing", "--join"] {
+        assert!(fatal.to_string().contains(part), "{fatal}");
+    }
 }
 
 #[test]

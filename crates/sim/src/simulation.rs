@@ -942,10 +942,11 @@ impl Simulation {
     }
 
     /// Handles a failed check of a store. If the store could not be read, the member would exit, so this is not a wrong
-    /// answer.
+    /// answer. The store does not know its file: the reader adds the name, as in `Frontend::fail`.
     fn check_failed(&mut self, node_index: usize, violation: String) {
+        let file = self.nodes[node_index].config.db_path();
         match violation.contains("cannot read") {
-            true => self.member_failed(node_index, &violation),
+            true => self.member_failed(node_index, &format!("{}: {violation}", file.display())),
             false => self.fail(violation),
         }
     }

@@ -78,6 +78,14 @@ fn seeds_that_once_failed_pass() {
             1_000_029,
             "the checker compared the bytes of the first entries of 3.6 and 3.7",
         ),
+        (
+            1_005_550,
+            "two processes began their request IDs at the same distance from a lease ID",
+        ),
+        (
+            1_012_507,
+            "the checker found a missing row, and its own error did not name the data file",
+        ),
     ] {
         let report = sim::run(seed, SPAN);
         let timeline = report.timeline.join("\n");

@@ -41,6 +41,8 @@ pub struct IdSource {
     prefix: u64,
     /// The number of the first ID.
     first: u64,
+    /// The random distance from the newest known ID, if the clock cannot be trusted.
+    distance: u64,
     /// The number of reserved blocks.
     blocks: AtomicU64,
     /// For each of the newest blocks: its number in that count, and the thread that reserved it.
@@ -61,22 +63,25 @@ impl IdSource {
     /// the source of randomness.
     pub fn new(member_id: u64, unix_ms: u64, newest: Option<u64>, seed: u64) -> IdSource {
         let by_clock = IdSource::number_at(unix_ms);
+        let distance = UNSEEN_MAX + scatter(seed) % STARTS * BLOCK;
         let first = match newest {
             Some(newest) if by_clock.wrapping_sub(newest + 1) & NUMBER > AHEAD_MAX => {
-                (newest & NUMBER) + UNSEEN_MAX + scatter(seed) % STARTS * BLOCK
+                (newest & NUMBER) + distance
             }
             _ => by_clock,
         };
         IdSource {
             prefix: member_id << 48,
             first: first & NUMBER,
+            distance,
             blocks: AtomicU64::new(0),
             takers: (0..TAKERS).map(|_| AtomicU64::new(u64::MAX)).collect(),
         }
     }
 
     /// Starts above the newest lease ID that this member has chosen: the low 63 bits of a request ID. A lease may
-    /// outlive the entries in the WAL, and the clock may have been set back since.
+    /// outlive the entries in the WAL, and the clock may have been set back since. The distance is random here too,
+    /// because the previous process may have started above the same lease.
     ///
     /// A client may choose an ID that looks the same. An ID that is far ahead is ignored, because [`later`] could not
     /// compare it with the IDs of the next process.
@@ -89,7 +94,7 @@ impl IdSource {
             .filter(|&ahead| ahead <= AHEAD_MAX)
             .max();
         if let Some(ahead) = newest {
-            self.first = (self.first + ahead + UNSEEN_MAX) & NUMBER;
+            self.first = (self.first + ahead + self.distance) & NUMBER;
         }
         self
     }

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use api::error;
 use api::etcdserverpb::{
-    CompactionRequest, DowngradeVersionTestRequest, InternalRaftRequest, PutRequest, RangeRequest, RequestHeader,
+    CompactionRequest, DowngradeVersionTestRequest, InternalRaftRequest, PutRequest, RangeRequest,
+    RequestHeader,
 };
 use api::membershippb::DowngradeInfoSetRequest;
 use api::version::ReleaseLine;
@@ -439,7 +440,10 @@ fn a_read_that_misses_a_row_ends_the_member_and_names_the_data_file() {
     let mut driver = ready(&disk, &uncached);
     let path = uncached.db_path();
     let mut bytes = vec![0; 64 << 10];
-    disk.open(&path, Open::Read).unwrap().read_at(&mut bytes, 0).unwrap();
+    disk.open(&path, Open::Read)
+        .unwrap()
+        .read_at(&mut bytes, 0)
+        .unwrap();
     let revision = b"\0\0\0\0\0\0\0\x02_";
     for at in (0..bytes.len()).filter(|&at| bytes[at..].starts_with(revision)) {
         disk.flip(&path, at as u64, 1).unwrap();
@@ -450,7 +454,13 @@ fn a_read_that_misses_a_row_ends_the_member_and_names_the_data_file() {
         key: "key".into(),
         ..RangeRequest::default()
     };
-    let _ = front.call(Token(1), Method::Range, range.encode_to_vec().into(), Context::default(), driver.now);
+    let _ = front.call(
+        Token(1),
+        Method::Range,
+        range.encode_to_vec().into(),
+        Context::default(),
+        driver.now,
+    );
     let Some(Output::Fatal(fatal)) = front.poll() else {
         panic!("the member continues");
     };

@@ -224,14 +224,15 @@ fn acknowledged_writes_survive_a_kill() {
     assert_eq!(revision(driver.call(put("b", "x"))), 52);
 }
 
-/// The WAL no longer has the request that granted the lease.
+/// The WAL no longer has the request that granted the lease, and the processes end before it has one of theirs. With
+/// equal IDs, a client could get the response to a request that the previous process had forwarded.
 #[test]
-fn ids_start_above_existing_leases_after_the_clock_was_set_back() {
+fn each_process_has_its_own_ids_above_existing_leases_after_the_clock_was_set_back() {
     let disk = MemDisk::new().shared();
     let mut driver = Driver::open(&disk, &config(), 1).unwrap();
     assert!(driver.until_ready());
     let of_lease = |id: u64| (id & i64::MAX as u64) as i64;
-    let id = of_lease(driver.next_id() + (1 << 30));
+    let id = of_lease(driver.next_id() + (1 << 40));
     let grant = InternalRaftRequest {
         lease_grant: Some(LeaseGrantRequest { id, ttl: 1000 }),
         ..InternalRaftRequest::default()
@@ -239,8 +240,10 @@ fn ids_start_above_existing_leases_after_the_clock_was_set_back() {
     driver.call(grant).unwrap().unwrap();
     driver.advance(Duration::from_secs(1));
     drop(driver);
-    let mut driver = Driver::open(&disk, &config(), 1).unwrap();
-    assert!(of_lease(driver.next_id()) > id);
+    let [first, second] =
+        [1, 2].map(|seed| of_lease(Driver::open(&disk, &config(), seed).unwrap().next_id()));
+    assert!(first.min(second) > id);
+    assert!(first.abs_diff(second) > 1 << 16, "{first:x} and {second:x}");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Starts and stops a server: the member with its driver, front threads and listeners.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -392,7 +393,8 @@ fn open_member(
 ) -> Result<member::Member, StartError> {
     // Each attempt repeats its log lines; show them only once.
     let once = Once::new(log);
-    let seed = u64::from(std::process::id()) ^ unix_ms().rotate_left(20);
+    // Request IDs rely on the seed if the clock is wrong, so it must not come from the clock.
+    let seed = RandomState::new().hash_one(());
     loop {
         let open = || member::open(disk, member, clock.now(), unix_ms(), seed, &once);
         match wait_for_directory(log, open) {

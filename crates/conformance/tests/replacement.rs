@@ -276,7 +276,7 @@ fn the_leader_is_moved_with_tls_and_authentication() {
         // Each run observes the new member for five seconds.
         if harness.is_long {
             kill_after(&mut command, "promoted");
-            kill_after(&mut command, "transferred leadership");
+            kill_after(command.arg("--resume"), "transferred leadership");
         }
         expect_exit(&mut command, 0, "the voters are m1, m2, m3");
         expect_exit(&mut command, 0, "the voters are m1, m2, m3");

@@ -28,7 +28,7 @@ pub(super) const REPLACE: Command = command(
     ),
     switch(
         "resume",
-        "continue an interrupted run in a cluster that had an even number of voters",
+        "confirm that the new member votes already, or that an earlier run has removed the old one",
     ),
 ]);
 

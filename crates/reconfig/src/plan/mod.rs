@@ -172,8 +172,9 @@ pub struct Replacement {
 impl Replacement {
     /// Finds the old member by its name or ID, in the first observation.
     ///
-    /// Two states of an interrupted replacement look like typing errors: neither member is listed, or both vote. They
-    /// are accepted if the number of voters is even, so that it ends odd, or if the operator `resumes` explicitly.
+    /// Two states of an interrupted replacement look like typing errors. If both members vote, the next step removes a
+    /// voter, so the operator has to confirm by `resumes`. If neither is listed, the next step adds a member, which is also
+    /// accepted if the number of voters is even.
     ///
     /// # Errors
     /// The reason for a refusal, with the operator's next step.
@@ -196,15 +197,13 @@ impl Replacement {
             old: found.map(|member| member.id),
             peer_urls,
         };
-        // A typing error must not leave a single voter.
-        let may_remove = resumes || cluster.voters().count() > 2;
-        let resumes = resumes || cluster.voters().count().is_multiple_of(2);
+        let may_add = resumes || cluster.voters().count().is_multiple_of(2);
         match (found, replacement.successor(cluster)) {
-            (None, None) if !resumes => Err(format!(
+            (None, None) if !may_add => Err(format!(
                 "no member has the name or ID {old:?}; see 'etcdctl member list', or add --resume if an earlier run has removed it"
             )),
-            (Some(_), Some(new)) if !(new.is_learner || resumes && may_remove) => Err(format!(
-                "{new} has these peer URLs and votes already; correct --peer-urls, or add --resume if an earlier run has added it"
+            (Some(_), Some(new)) if !(new.is_learner || resumes) => Err(format!(
+                "{new} has these peer URLs and votes already; correct --peer-urls, or add --resume if it is the new member"
             )),
             _ => Ok(replacement),
         }

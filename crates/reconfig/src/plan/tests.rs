@@ -149,12 +149,6 @@ fn a_replacement_continues_from_each_state() {
         ("p q r:u", "x", "Add"),
         ("p q:d r", "x", "Wait that member first"),
         ("p q r x:l", "x", "Promote(4)"),
-        ("p q r x:d", "x", "Wait does not respond"),
-        ("p q:b r x", "x", "Wait that member first"),
-        ("p q r x", "x", "Remove(3)"),
-        ("p q r@x r", "x", "Remove(4)"),
-        ("r x p q", "x", "TransferLeadership(3)"),
-        ("r x", "x", "Refuse --resume"),
         // The old member stops during the move.
         ("p q r:d @x:ln", "x", "Wait has not started"),
         ("p q r:d x:l", "x", "Remove(3)"),
@@ -171,11 +165,23 @@ fn a_replacement_continues_from_each_state() {
             expected,
         );
     }
-    check(
-        "r x",
-        &first_step(&cluster("r x"), "r", "x", true),
-        "TransferLeadership(2)",
-    );
+}
+
+#[test]
+fn a_voter_is_the_successor_only_if_the_operator_confirms_it() {
+    for (members, expected) in [
+        ("p q r x:d", "Wait does not respond"),
+        ("p q:b r x", "Wait that member first"),
+        ("p q r x", "Remove(3)"),
+        ("p q r@x r", "Remove(4)"),
+        ("r x p q", "TransferLeadership(3)"),
+        ("r x", "TransferLeadership(2)"),
+        ("p q r:d x", "Remove(3)"),
+    ] {
+        let step = |resumes| first_step(&cluster(members), "r", "x", resumes);
+        check(members, &step(false), "Refuse --resume");
+        check(members, &step(true), expected);
+    }
 }
 
 #[test]
@@ -203,7 +209,12 @@ fn replace_safely(members: &str, old: &str) -> bool {
     let mut now = cluster(members);
     let voters = now.voters().count();
     for _ in 0..5 {
-        match first_step(&now, old, "x", voters == 1 || voters.is_multiple_of(2)) {
+        match first_step(
+            &now,
+            old,
+            "x",
+            now.voters().count() > voters || voters.is_multiple_of(2),
+        ) {
             Step::Change(Change::Add(_)) => now.members.push(Member {
                 id: 9,
                 ..cluster("x:l").members.remove(0)

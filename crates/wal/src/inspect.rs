@@ -75,6 +75,7 @@ pub fn read(disk: &dyn Disk, dir: &Path, from: &SnapshotRecord) -> Result<Recove
     while let Some(located) = records.next()? {
         replay.apply(&located)?;
     }
+    records.check_tail()?;
     Ok(replay.recovered)
 }
 
@@ -112,7 +113,7 @@ pub fn check(disk: &dyn Disk, dir: &Path) -> Result<Summary, Error> {
     let mut metadata: Option<Bytes> = None;
     while let Some(located) = records.next()? {
         summary.records += 1;
-        match located.record()? {
+        match located.record_after(summary.last_index)? {
             Record::Entry(entry) => {
                 summary.entries += 1;
                 summary.last_index = entry.index;
@@ -130,6 +131,7 @@ pub fn check(disk: &dyn Disk, dir: &Path) -> Result<Summary, Error> {
             Record::Crc(_) => {}
         }
     }
+    records.check_tail()?;
     summary.metadata = metadata.unwrap_or_default();
     summary.tail = records.tail().unwrap_or(summary.tail);
     Ok(summary)

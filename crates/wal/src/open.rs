@@ -10,11 +10,11 @@ use bytes::Bytes;
 use disk::{Disk, File, Lock, Open};
 
 use crate::error::{At, poisoned};
-use crate::scan::{Located, Records, Tail, has_damaged_length};
+use crate::scan::{Located, Records, Tail};
 use crate::segment_name::segments_from;
 use crate::wal::Segment;
 use crate::wire::LENGTH_BYTES;
-use crate::{Entry, EntryKind, Error, HardState, Record, SnapshotRecord, Wal};
+use crate::{Entry, Error, HardState, Record, SnapshotRecord, Wal};
 
 /// The size of the buffer with which a segment is copied or searched.
 const COPY_BYTES: usize = 1024 * 1024;
@@ -78,13 +78,7 @@ impl Wal {
                 offset,
             });
         }
-        if has_damaged_length(&*wal.tail().file, offset, records.crc()).at("read", &tail_path)? {
-            return Err(Error::Undecodable {
-                path: tail_path,
-                offset,
-                what: "the length of the record",
-            });
-        }
+        records.check_tail()?;
         let mut recovered = replay.recovered;
         recovered.metadata = wal.metadata.clone();
         wal.offset = offset;
@@ -259,11 +253,7 @@ impl Replay {
     }
 
     pub(crate) fn apply(&mut self, located: &Located) -> Result<(), Error> {
-        let record = located.record()?;
-        if self.has_damaged_type(&record) {
-            return Err(located.undecodable("the type of the record"));
-        }
-        match record {
+        match located.record_after(self.last_index)? {
             Record::Metadata(metadata) => {
                 if self.metadata_in.is_some() && self.metadata != metadata {
                     return Err(Error::MetadataConflict {
@@ -300,18 +290,6 @@ impl Replay {
             Record::Crc(_) => {}
         }
         Ok(())
-    }
-
-    /// No checksum covers the type of a record, and those of an entry and a hard state differ in one bit. An empty entry
-    /// then reads as a vote in term 0, and a hard state as an empty membership change that replaces entries.
-    fn has_damaged_type(&self, record: &Record) -> bool {
-        match record {
-            Record::State(state) => state.term == 0 && state.vote != 0,
-            Record::Entry(entry) => {
-                entry.kind != EntryKind::Normal && entry.data.is_empty() && entry.index <= self.last_index
-            }
-            _ => false,
-        }
     }
 
     fn apply_entry(&mut self, entry: Entry, located: &Located) -> Result<(), Error> {

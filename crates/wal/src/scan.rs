@@ -11,7 +11,7 @@ use disk::{Disk, File, Open};
 use crate::error::At;
 use crate::segment_name::{SegmentName, check_sequence, segments, segments_from};
 use crate::wire::{self, LENGTH_BYTES, RawRecord};
-use crate::{Error, Record};
+use crate::{EntryKind, Error, Record};
 
 /// How many bytes are read at a time. Payloads are slices of such a chunk, so one small entry can keep a whole chunk
 /// in memory.
@@ -55,6 +55,25 @@ impl Located {
         })
     }
 
+    /// Decodes a record that follows the entry `last_index`, and refuses a damaged type.
+    ///
+    /// No checksum covers the type of a record, and those of an entry and a hard state differ in one bit. An empty entry
+    /// then reads as a vote in term 0, and a hard state as an empty membership change that replaces entries.
+    pub(crate) fn record_after(&self, last_index: u64) -> Result<Record, Error> {
+        let record = self.record()?;
+        let is_damaged = match &record {
+            Record::State(state) => state.term == 0 && state.vote != 0,
+            Record::Entry(entry) => {
+                entry.kind != EntryKind::Normal && entry.data.is_empty() && entry.index <= last_index
+            }
+            _ => false,
+        };
+        match is_damaged {
+            true => Err(self.undecodable("the type of the record")),
+            false => Ok(record),
+        }
+    }
+
     pub(crate) fn undecodable(&self, what: &'static str) -> Error {
         Error::Undecodable {
             path: self.path.to_path_buf(),
@@ -84,6 +103,7 @@ pub(crate) struct Position {
 pub struct Records {
     waiting: VecDeque<Segment>,
     current: Option<Segment>,
+    last: Option<(PathBuf, Arc<dyn File>)>,
     crc: u32,
     tail: Option<Tail>,
 }
@@ -135,13 +155,14 @@ impl Records {
     }
 
     pub(crate) fn from_files(files: Vec<(PathBuf, Arc<dyn File>)>) -> Result<Records, Error> {
-        let mut waiting = VecDeque::new();
+        let (mut waiting, last) = (VecDeque::new(), files.last().cloned());
         for (path, file) in files {
             waiting.push_back(Segment::new(path, file)?);
         }
         Ok(Records {
             current: waiting.pop_front(),
             waiting,
+            last,
             crc: 0,
             tail: None,
         })
@@ -175,6 +196,20 @@ impl Records {
     /// How the last segment ends. `None` until `next` has returned `None`.
     pub fn tail(&self) -> Option<Tail> {
         self.tail
+    }
+
+    /// Fails if the records have ended at a damaged length. Call it after `next` has returned `None`.
+    pub(crate) fn check_tail(&self) -> Result<(), Error> {
+        if let (Some((path, file)), Some(Tail::Clean(offset) | Tail::Torn(offset))) = (&self.last, self.tail)
+            && has_damaged_length(&**file, offset, self.crc).at("read", path)?
+        {
+            return Err(Error::Undecodable {
+                path: path.clone(),
+                offset,
+                what: "the length of the record",
+            });
+        }
+        Ok(())
     }
 
     /// The checksum after the last record.
@@ -254,8 +289,8 @@ fn is_torn(mut record: &[u8], mut offset: u64) -> bool {
 }
 
 /// Whether the last segment only seems to end at `offset`, because the length of a frame is damaged. etcd takes that for
-/// an interrupted write, and drops all later records. `crc` is the checksum before `offset`. The file must be locked.
-pub(crate) fn has_damaged_length(file: &dyn File, offset: u64, crc: u32) -> std::io::Result<bool> {
+/// an interrupted write, and drops all later records. `crc` is the checksum before `offset`.
+fn has_damaged_length(file: &dyn File, offset: u64, crc: u32) -> std::io::Result<bool> {
     if !offset.is_multiple_of(LENGTH_BYTES) {
         return Ok(true);
     }
@@ -265,8 +300,9 @@ pub(crate) fn has_damaged_length(file: &dyn File, offset: u64, crc: u32) -> std:
         return Ok(false);
     }
     let (mut field, mut head) = ([0; LENGTH_BYTES as usize], [0; 16]);
-    file.read_at(&mut field, offset)?;
+    // In the other order, a record that a member appends between the two reads would seem to have no length.
     file.read_at(&mut head, start)?;
+    file.read_at(&mut field, offset)?;
     let Some(record) = wire::decode_record_head(&head) else {
         return Ok(false);
     };

@@ -40,6 +40,16 @@ fn check(what: &str, damage: impl Fn(&MemDisk, u64, u64), want: Outcome) {
     let (memory, start, end) = sample();
     damage(&memory, start, end);
     let before = read(&memory, &segment(FIRST));
+    // These two accept a WAL without its first records.
+    if want != Outcome::Refused("truncated") {
+        let checked = wal::check(&memory, dir());
+        let entries = wal::read(&memory, dir(), &Default::default());
+        assert_eq!(
+            [checked.is_err(), entries.is_err()],
+            [matches!(want, Outcome::Refused(_)); 2],
+            "{what}"
+        );
+    }
     let outcome = match open(&memory.shared()) {
         Ok((wal, recovered)) => {
             drop(wal);

@@ -31,7 +31,9 @@ pub struct Recovered {
     pub entries: Vec<Entry>,
     /// Whether the WAL has the snapshot record from which it was opened. etcd opens it without the record, too.
     pub snapshot_record_found: bool,
-    /// The copy of the original last segment, if an incomplete record was removed from its end.
+    /// Whether an incomplete record was removed from the end.
+    pub torn: bool,
+    /// The copy of the last segment as it was before that. `None` if the disk was too full.
     pub repaired: Option<PathBuf>,
     /// Whether bytes after the last record were erased: they were not zero.
     pub erased: bool,
@@ -94,6 +96,7 @@ impl Wal {
             result => result?,
         }
         if end == Tail::Torn(offset) {
+            recovered.torn = true;
             recovered.repaired = wal.cut_torn_end()?;
         } else {
             // A write may have lost its beginning and kept complete records after it. New records must not make them

@@ -162,6 +162,7 @@ fn on_a_full_disk_an_interrupted_write_is_removed_without_a_copy() {
     memory.set_space(Some(memory.used_bytes()));
     let (wal, recovered) = open(&memory.shared()).unwrap();
     assert_eq!((recovered.entries.len(), recovered.repaired), (2, None));
+    assert!(recovered.torn);
     assert_eq!(names(&memory, dir()), [FIRST]);
     drop(wal);
     memory.set_space(None);

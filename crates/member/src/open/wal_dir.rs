@@ -280,18 +280,17 @@ pub(super) fn open(
     }
     let (mut wal, recovered) = Wal::open(disk, &dir, &start)?;
     set_up(&mut wal, config);
-    if let Some(copy) = &recovered.repaired {
+    let copy = recovered.repaired.or(recovered.erased_copy);
+    let copy = copy.map_or("none: the disk is full".to_owned(), |copy| {
+        copy.display().to_string()
+    });
+    if recovered.torn {
         log.log(
             LogLine::warn("repaired WAL: its end was never written completely")
                 .with("path", dir.display().to_string())
-                .with("copy", copy.display().to_string()),
+                .with("copy", copy),
         );
-    }
-    if recovered.erased {
-        let copy = recovered.erased_copy.as_ref();
-        let copy = copy.map_or("none: the disk is full".to_owned(), |copy| {
-            copy.display().to_string()
-        });
+    } else if recovered.erased {
         log.log(
             LogLine::warn(
                 "erased bytes behind the end of the WAL: a write that was never synced, or a damaged disk",

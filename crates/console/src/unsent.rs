@@ -1,44 +1,58 @@
 //! Limits the memory of the responses that clients have not read yet.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use serving::sync::lock;
 
 use crate::error::{Error, Kind};
 
-const BYTES_MAX: usize = 32 << 20;
+const BYTES_MAX: usize = 64 << 20;
+/// A client that stops reading must leave room for the others.
+const CLIENT_BYTES_MAX: usize = 8 << 20;
 /// A response up to this size is not counted, as it is no larger than the buffers of its connection.
 const SMALL_BYTES_MAX: usize = 16 << 10;
 
-/// The bytes of all large responses of a member.
-#[derive(Default)]
-pub(crate) struct Unsent(Arc<AtomicUsize>);
+/// An address and a user. Connections do not count separately, because a client can open many.
+type Client = (Option<IpAddr>, Option<Arc<str>>);
+
+/// The bytes of the large responses for each client that has any.
+#[derive(Clone, Default)]
+pub(crate) struct Unsent(Arc<Mutex<BTreeMap<Client, usize>>>);
 
 impl Unsent {
-    /// Counts a body until it is dropped. Fails with [`Kind::Busy`] if it is large and the limit is reached.
-    pub fn admit(&self, body: Vec<u8>) -> Result<Bytes, Error> {
+    /// Counts a body until it is dropped. Fails with [`Kind::Busy`] if it is large and a limit is reached.
+    pub fn admit(&self, client: Client, body: Vec<u8>) -> Result<Bytes, Error> {
         if body.len() <= SMALL_BYTES_MAX {
             return Ok(body.into());
         }
-        let before = self.0.fetch_add(body.len(), Ordering::Relaxed);
-        let counted = Counted {
-            body: body.into(),
-            total: self.0.clone(),
-        };
-        match before < BYTES_MAX {
-            true => Ok(Bytes::from_owner(counted)),
-            false => Err(Error::new(
+        let body = body.into_boxed_slice();
+        let mut clients = lock(&self.0);
+        if clients
+            .get(&client)
+            .is_some_and(|bytes| *bytes >= CLIENT_BYTES_MAX)
+            || clients.values().sum::<usize>() >= BYTES_MAX
+        {
+            return Err(Error::new(
                 Kind::Busy,
                 "The console is still sending other large responses. Try again later.",
-            )),
+            ));
         }
+        *clients.entry(client.clone()).or_default() += body.len();
+        Ok(Bytes::from_owner(Counted {
+            body,
+            client,
+            unsent: self.clone(),
+        }))
     }
 }
 
 struct Counted {
     body: Box<[u8]>,
-    total: Arc<AtomicUsize>,
+    client: Client,
+    unsent: Unsent,
 }
 
 impl AsRef<[u8]> for Counted {
@@ -49,7 +63,13 @@ impl AsRef<[u8]> for Counted {
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        self.total.fetch_sub(self.body.len(), Ordering::Relaxed);
+        let mut clients = lock(&self.unsent.0);
+        match clients.get_mut(&self.client) {
+            Some(bytes) if *bytes > self.body.len() => *bytes -= self.body.len(),
+            _ => {
+                clients.remove(&self.client);
+            }
+        }
     }
 }
 
@@ -60,11 +80,15 @@ mod tests {
     #[test]
     fn large_responses_are_refused_until_others_are_sent() {
         let unsent = Unsent::default();
-        let admit = |bytes| unsent.admit(vec![0; bytes]).map_err(|error| error.kind);
-        let held = admit(BYTES_MAX);
-        assert_eq!(admit(BYTES_MAX).err(), Some(Kind::Busy));
-        assert!(admit(SMALL_BYTES_MAX).is_ok());
-        drop(held);
-        assert!(admit(BYTES_MAX).is_ok());
+        let admit = |user: &str, bytes| unsent.admit((None, Some(user.into())), vec![0; bytes]).ok();
+        let half = CLIENT_BYTES_MAX / 2;
+        let mut held = Vec::from_iter((0..20).map_while(|_| admit("stalled", half)));
+        assert_eq!(held.len(), 2);
+        held.push(admit("other", BYTES_MAX).unwrap());
+        assert!(admit("third", half).is_none() && admit("stalled", SMALL_BYTES_MAX).is_some());
+        held.truncate(1);
+        assert!(admit("stalled", half).is_some());
+        held.clear();
+        assert!(lock(&unsent.0).is_empty());
     }
 }

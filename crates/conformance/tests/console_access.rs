@@ -325,3 +325,28 @@ fn a_certificate_signs_in_and_the_proxy_lends_it_to_one_browser() {
     );
     assert!(!done && text.contains("--cert"), "{text}");
 }
+
+#[test]
+#[ignore = "needs the binary: run `cargo xtask interop`"]
+fn an_open_peer_url_has_no_names_while_clients_need_a_login() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::start(&harness, "console-peer", &[OURS], &["--bcrypt-cost=4"]);
+    let port = cluster
+        .peer(0)
+        .rsplit(':')
+        .next()
+        .and_then(|port| port.parse().ok());
+    let stranger = Console::new(port.expect("a port"));
+    let members = stranger.send("GET", "/members", "");
+    let id = members.header("x-etcd-cluster-id").expect("an ID");
+    let stranger = with(&stranger, "X-Etcd-Cluster-ID", id);
+    let ask = |name| {
+        stranger
+            .send("GET", &format!("/mainstay/report/{name}"), "")
+            .status
+    };
+    let names = ["status", "traffic-1m", "slow", "watchers"];
+    assert_eq!(names.map(ask), [200; 4]);
+    add_users(&mut cluster);
+    assert_eq!(names.map(ask), [200, 403, 403, 403]);
+}

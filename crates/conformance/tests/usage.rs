@@ -5,6 +5,7 @@ use std::net::TcpStream;
 
 use conformance::cluster::Cluster;
 use conformance::console::Console;
+use conformance::keys::Keys;
 use conformance::{Harness, Member, Program, Question, Stop, eventually, run};
 use serde_json::{Value, json};
 
@@ -72,12 +73,17 @@ fn metrics(member: &Member) -> String {
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn traffic_adds_up_the_clients_of_all_members() {
     let harness = Harness::find();
-    let mut cluster = Cluster::start(
+    let mut cluster = Cluster::new(
         &harness,
         "usage-traffic",
         &[OURS, OURS, Program::Etcd("3.7")],
         &["--bcrypt-cost=4"],
     );
+    let keys = Keys::new(&cluster.members[0].dir);
+    keys.pair("member", &keys.authority("ca"), "");
+    cluster.flags.extend(keys.server("peer-", "ca", "member"));
+    cluster.scheme = "https";
+    cluster.start_all();
     enable_auth(&cluster);
     let alice = ["--user=alice:pw".to_owned()];
     fill(&cluster, 0, &alice, "/app/orders/", 60, 10);

@@ -11,9 +11,9 @@ use serving::sync::lock;
 use crate::context::{Context, EDITING_HEADER, Right};
 use crate::error::{Error, Kind};
 use crate::routes::{Lane, PEER_ROUTES, ROUTES, Route};
-use crate::source::{Connection, Member};
+use crate::source::{Connection, Member, PeerState};
 use crate::state::State;
-use crate::status::Observer;
+use crate::status::{self, Observer};
 use crate::{assets, guard};
 
 const BODY_BYTES_MAX: usize = 64 << 10;
@@ -99,11 +99,30 @@ impl Console {
         lock(&self.state.series).growth_bytes_per_second()
     }
 
-    /// A report in JSON for the console of another member. `None` if the name is not known.
-    pub fn report(&self, member: &dyn Member, name: &str) -> Option<Bytes> {
-        let (_, handler) = PEER_ROUTES.iter().find(|(known, _)| *known == name)?;
-        Some(handler(&self.state, member).to_string().into())
+    /// A report in JSON for the console of another member.
+    ///
+    /// # Errors
+    /// [`PeerState::NotReported`] if the name is not known, or [`PeerState::Refused`].
+    pub fn report(&self, member: &dyn Member, name: &str) -> Result<Bytes, PeerState> {
+        let found = PEER_ROUTES.iter().find(|(known, _)| *known == name);
+        let (_, handler) = found.ok_or(PeerState::NotReported)?;
+        if name != status::REPORT && !may_send_names(member) {
+            return Err(PeerState::Refused);
+        }
+        Ok(handler(&self.state, member).to_string().into())
     }
+}
+
+/// Whether the peer URLs may carry names of keys and users: either peers need a certificate, or clients need no credentials.
+fn may_send_names(member: &dyn Member) -> bool {
+    let config = member.config();
+    let has_tls = config
+        .listen_peer_urls
+        .iter()
+        .all(|url| url.scheme() == config::Scheme::Https);
+    let needs_login = ::state::Shared::of(&member.view()).is_none_or(|shared| shared.auth.is_enabled());
+    (has_tls && config.peer_tls.demands_certificates())
+        || !(needs_login || config.client_tls.demands_certificates())
 }
 
 fn file(request: &Parts) -> Option<Response<Bytes>> {

@@ -53,7 +53,7 @@ pub trait Member: Sync {
     /// Asks another member for the result of its [`crate::Console::report`].
     ///
     /// # Errors
-    /// If it has no console, or does not respond in time.
+    /// If it has no console, refuses, or does not respond in time.
     fn ask_peer(&self, peer: &MemberInfo, name: &str) -> Result<Bytes, PeerState>;
 }
 
@@ -121,6 +121,8 @@ pub enum PeerState {
     Reported,
     /// It runs etcd, or its console is off.
     NotReported,
+    /// It keeps names of keys and users from peer URLs that need no certificate.
+    Refused,
     /// It did not respond.
     Unreachable,
 }

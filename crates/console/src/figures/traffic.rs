@@ -199,6 +199,9 @@ fn gather<R: DeserializeOwned>(
         let report = match (peer.state, peer.value) {
             (PeerState::Reported, Some(report)) => Ok(report),
             (PeerState::Unreachable, _) => Err("It does not respond."),
+            (PeerState::Refused, _) => {
+                Err("Its peer URLs need no certificate, so only its own console shows its traffic.")
+            }
             _ => Err("It runs etcd, or its console is off."),
         };
         (peer.name, peer.id, report)

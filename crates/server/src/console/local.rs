@@ -157,6 +157,7 @@ impl Member for Local {
         });
         match response {
             Some(response) if response.status == 200 => Ok(response.body),
+            Some(response) if response.status == 403 => Err(PeerState::Refused),
             Some(response) if response.status == 404 => Err(PeerState::NotReported),
             _ => Err(PeerState::Unreachable),
         }

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ::console::{Connection, Console, Error, Kind, Lane, refusal};
+use ::console::{Connection, Console, Error, Kind, Lane, PeerState, refusal};
 use config::ConsoleMode;
 use http::{Request, Response};
 use transport::{HttpRequest, HttpResponse};
@@ -83,10 +83,11 @@ pub async fn report(front: &Rc<Front>, request: &HttpRequest) -> Option<HttpResp
         local.common.console.report(local, &name)
     });
     Some(match report.await {
+        Some(Err(PeerState::Refused)) => HttpResponse::error(403, "this report needs peer certificates"),
         Some(body) => HttpResponse {
             status: 200,
             headers: Vec::new(),
-            body: body?,
+            body: body.ok()?,
         }
         .with("Content-Type", "application/json"),
         None => HttpResponse::error(503, "too many requests"),

@@ -630,3 +630,23 @@ fn damaged_files_need_a_choice_and_no_server_starts_during_an_exchange() {
     start(&mut cluster, 0);
     assert_eq!(all_keys(&cluster, 0)["kvs"], old["kvs"]);
 }
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_successor_with_an_impossible_revision_is_refused() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::start(&harness, "recover-forged", &[OURS], &[]);
+    let dir = cluster.members[0].dir.join("target");
+    let target = format!("--backup-target={}", dir.display());
+    cluster.put(0, "a");
+    crate::backup::tool(&harness, &cluster.members[0], &format!("backup now {target}"), 0);
+    let before = all_keys(&cluster, 0);
+    cluster.stop(0, Stop::Term);
+    let folder = dir.join(format!("{:0>16}/successors", cluster_id(&before)));
+    fs::create_dir(&folder).expect("a folder");
+    let record = format!(r#"{{"peer_urls":[],"revision":{}}}"#, i64::MAX);
+    fs::write(folder.join("00000000000000ab.json"), record).expect("a file");
+    answer(spawn(&cluster, 0, &target), "ab", "no cluster can reach");
+    start(&mut cluster, 0);
+    assert_eq!(revision(&all_keys(&cluster, 0)), revision(&before));
+}

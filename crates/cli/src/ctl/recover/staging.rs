@@ -142,10 +142,18 @@ impl Recovery<'_> {
                 .with_tip("select the backup by --at=latest or --from, or this member by --no-backup"));
         }
         let successors = self.sources.successors.iter().map(|successor| successor.revision);
-        Ok(new_cluster::first_revision(
-            successors.fold(highest.max(staged), i64::max),
-            backup::now(),
-        ))
+        let known = successors.fold(highest.max(staged), i64::max);
+        // A cluster that begins close to the maximum would soon refuse its own data file.
+        if known > staged.max(mvcc::REVISION_MAX / 2) {
+            let text = format!(
+                "a file claims the revision {known}, which no cluster can reach; nothing was changed"
+            );
+            return Err(failed(text).with_tip(
+                "search the file names of the target and the records in its folders 'successors' for this number, and move that \
+                 file away; if there is none, move the local data file away",
+            ));
+        }
+        Ok(new_cluster::first_revision(known, backup::now()))
     }
 
     /// Gives the new files to the owner of the old ones, and commits the exchange.

@@ -345,3 +345,25 @@ fn a_malformed_credential_url_fails_the_backup_and_not_the_member() {
     assert!(metrics(&member).contains("mainstay_backup_failing{"));
     member.ctl(&harness, &["put", "a", "b"]);
 }
+
+#[test]
+#[ignore = "needs the binary: run `cargo xtask interop`"]
+fn the_preflight_tries_the_settings_and_the_target() {
+    let (bucket, member) = (Bucket::start(), Member::new("backup-preflight"));
+    let harness = with_target(&bucket.url());
+    // A WAL directory that cannot be used saves the time of the disk test.
+    let line = format!(
+        "doctor --preflight -- --wal-dir=/proc/wal {}",
+        crate::doctor::listeners(&member).join(" ")
+    );
+    let preflight = |flag: &str, code| tool(&harness, &member, &format!("{line} {flag}"), code);
+    assert!(preflight("--backup-interval=6", 1).contains("invalid --backup-interval"));
+    assert!(preflight("--backup-work-dir=missing", 7).contains("cannot write to missing"));
+    assert!(!preflight(ONCE, 7).contains("Backups would fail"));
+    bucket.fail(Some(("GET", "bucket", Fault::Status(403))));
+    let report = preflight(ONCE, 7);
+    assert!(
+        report.contains("Backups would fail") && !report.contains(TOKEN),
+        "{report}"
+    );
+}

@@ -284,7 +284,7 @@ fn the_preflight_reaches_peers_only_with_their_authority() {
 }
 
 /// The flags for the directory and the ports of a member.
-fn listeners(member: &Member) -> [String; 5] {
+pub(crate) fn listeners(member: &Member) -> [String; 5] {
     [
         format!("--data-dir={}", member.data().display()),
         format!("--listen-client-urls={}", member.endpoint()),

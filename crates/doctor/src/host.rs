@@ -84,7 +84,7 @@ pub struct CertificateFile {
 /// The results of trying out the settings of a member before its start. Each pair is a subject and its error.
 #[derive(Debug, Clone, Default)]
 pub struct Preflight {
-    /// Settings that contradict each other, each as a sentence.
+    /// Settings that contradict each other or cannot work, each as a sentence.
     pub contradictions: Vec<String>,
     /// The URLs on which the member cannot listen.
     pub unusable_urls: Vec<(String, String)>,

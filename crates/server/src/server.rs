@@ -65,7 +65,7 @@ impl Server {
     ) -> Result<Server, StartError> {
         let fronts = thread::available_parallelism().map_or(1, usize::from);
         check_directory(&config, &*disk)?;
-        let backups = backups::Settings::of(&config)?;
+        let backups = backup::Settings::of(&config)?;
         let is_initialized = announce_directory(&config, &log, &*disk);
         log.info("configuring peer listeners")
             .list("listen-peer-urls", texts(&config.listen_peer_urls))
@@ -144,7 +144,8 @@ impl Server {
         let mailboxes: Vec<Arc<Mailbox>> = front_parts.iter().map(|_| Arc::new(Mailbox::default())).collect();
         // The log archive must hold its WAL segments before the first purge.
         let backups = backups.map(|settings| {
-            settings.start(
+            backups::start(
+                settings,
                 backups::Source::new(&shared, &views, &dialer, &disk, &member_config),
                 &log,
             )

@@ -5,7 +5,7 @@ use crate::finding::{Finding, Severity};
 
 pub(super) const SETTINGS: Check = Check {
     name: "start-settings",
-    about: "Whether --initial-cluster has this member with its peer URLs, and whether each listener with TLS has a certificate. An error.",
+    about: "Whether --initial-cluster has this member with its peer URLs, each listener with TLS has a certificate, and the backup target can be used. An error.",
     run: |cluster| {
         let findings = cluster.preflight.as_ref()?.contradictions.iter().map(|text| {
             Finding::new(Severity::Error, "", text)

@@ -6,15 +6,12 @@ mod marks;
 mod source;
 
 use std::ops::Range;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use backup::age::Recipient;
-use backup::{Archive, Draft, Error, Inventory, Location, Policy, Schedule, State, StoreOptions};
-use config::Config;
+use backup::{Archive, Draft, Error, Inventory, Settings, State};
 use logging::Log;
 use serving::sync::lock;
 
@@ -34,111 +31,47 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(900);
 /// the page cache for long.
 const NICENESS: i32 = 10;
 
-/// The checked settings.
-pub struct Settings {
-    location: Location,
-    schedule: Schedule,
-    log_schedule: Option<Schedule>,
-    log_hold_bytes: u64,
-    options: StoreOptions,
-    encrypt_to: String,
-    prunes: bool,
-    work_dir: PathBuf,
-}
-
-impl Settings {
-    /// `None` without `--backup-target`. A target that cannot be reached is no error.
-    pub fn of(config: &Config) -> Result<Option<Settings>, Error> {
-        let Some(given) = &config.backup else {
-            return Ok(None);
-        };
-        let invalid = |flag: &str, text: &str, form: &str| {
-            Error::Settings(format!("invalid --backup-{flag} {text:?}: use {form}"))
-        };
-        Ok(Some(Settings {
-            location: Location::open(&given.target)?,
-            schedule: Schedule::parse(&given.interval)
-                .ok_or_else(|| invalid("interval", &given.interval, "a duration such as 6h or 1d"))?,
-            log_schedule: match given.log_interval.as_str() {
-                "0" | "0s" => None,
-                text => Some(
-                    Schedule::parse(text)
-                        .ok_or_else(|| invalid("log-interval", text, "0, or a duration of at least 1s"))?,
-                ),
-            },
-            log_hold_bytes: parse_size(&given.log_hold)
-                .ok_or_else(|| invalid("log-hold", &given.log_hold, "a size such as 512MiB or 4GiB"))?,
-            options: StoreOptions {
-                member: config.name.clone(),
-                name: None,
-                recipients: Recipient::parse_list(&given.encrypt_to)?,
-                policy: Some(Policy::parse(&given.retention, &given.keep)?),
-            },
-            encrypt_to: given.encrypt_to.clone(),
-            prunes: given.prune,
-            work_dir: match given.work_dir.as_str() {
-                "" => config.data_dir.join("member"),
-                dir => dir.into(),
-            },
-        }))
+/// Starts the threads, which end after the member.
+pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<Arc<Mutex<Status>>> {
+    let is_encrypted = !settings.options.recipients.is_empty();
+    log.info("scheduled backups are enabled")
+        .text("target", &settings.location.url)
+        .span("interval", settings.schedule.interval())
+        .flag("encrypted", is_encrypted)
+        .emit();
+    let status = Arc::new(Mutex::new(Status {
+        interval: settings.schedule.interval(),
+        is_bucket: settings.location.is_bucket(),
+        is_encrypted,
+        log: LogStatus {
+            interval: settings.log_schedule.map(|schedule| schedule.interval()),
+            hold_bytes: settings.log_hold_bytes,
+            ..LogStatus::default()
+        },
+        ..Status::default()
+    }));
+    if settings.location.is_bucket() {
+        survive_panics_of_object_store(log.clone(), status.clone());
     }
-
-    /// Starts the threads, which end after the member.
-    pub fn start(self, source: Source, log: &Log) -> std::io::Result<Arc<Mutex<Status>>> {
-        let is_encrypted = !self.options.recipients.is_empty();
-        log.info("scheduled backups are enabled")
-            .text("target", &self.location.url)
-            .span("interval", self.schedule.interval())
-            .flag("encrypted", is_encrypted)
-            .emit();
-        let status = Arc::new(Mutex::new(Status {
-            interval: self.schedule.interval(),
-            is_bucket: self.location.is_bucket(),
-            is_encrypted,
-            log: LogStatus {
-                interval: self.log_schedule.map(|schedule| schedule.interval()),
-                hold_bytes: self.log_hold_bytes,
-                ..LogStatus::default()
-            },
-            ..Status::default()
-        }));
-        if self.location.is_bucket() {
-            survive_panics_of_object_store(log.clone(), status.clone());
-        }
-        let common = Arc::new(Common {
-            archive: Archive {
-                location: self.location.clone(),
-                cluster_id: source.shared.cluster_id,
-            },
-            settings: self,
-            source,
-            log: log.clone(),
-            status: status.clone(),
-            wants_backup: AtomicBool::new(false),
-            marks: Mutex::default(),
-        });
-        if let Some(schedule) = common.settings.log_schedule {
-            log_archive::start(&common, schedule)?;
-        }
-        // A fingerprint may have to decode a nested txn.
-        let thread = thread::Builder::new().stack_size(state::APPLY_STACK_BYTES);
-        thread.name(THREAD_NAME.to_owned()).spawn(move || common.run())?;
-        Ok(status)
+    let common = Arc::new(Common {
+        archive: Archive {
+            location: settings.location.clone(),
+            cluster_id: source.shared.cluster_id,
+        },
+        settings,
+        source,
+        log: log.clone(),
+        status: status.clone(),
+        wants_backup: AtomicBool::new(false),
+        marks: Mutex::default(),
+    });
+    if let Some(schedule) = common.settings.log_schedule {
+        log_archive::start(&common, schedule)?;
     }
-}
-
-/// Parses a number of bytes, with or without a unit.
-fn parse_size(text: &str) -> Option<u64> {
-    let units = [
-        ("MiB", 1 << 20),
-        ("GiB", 1 << 30),
-        ("MB", 1_000_000),
-        ("GB", 1_000_000_000),
-        ("", 1),
-    ];
-    units
-        .into_iter()
-        .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes))
+    // A fingerprint may have to decode a nested txn.
+    let thread = thread::Builder::new().stack_size(state::APPLY_STACK_BYTES);
+    thread.name(THREAD_NAME.to_owned()).spawn(move || common.run())?;
+    Ok(status)
 }
 
 /// `object_store` panics on a malformed token or URL, also on one that a credential service has sent. A panic ends the

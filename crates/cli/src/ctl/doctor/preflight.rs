@@ -51,6 +51,12 @@ pub(super) async fn collect(context: &Context) -> Result<Cluster, Failure> {
     let urls = advertised.chain(listed.iter().map(|(_, url)| url)).filter(is_tcp);
     let unresolved = urls.filter_map(|url| Some((url.to_string(), addresses(url).err()?.to_string())));
     found.unresolved_urls = BTreeSet::from_iter(unresolved).into_iter().collect();
+    // A bucket has a runtime of its own, which cannot run on this thread.
+    let backups = std::thread::scope(|scope| scope.spawn(|| try_backups(&config)).join());
+    let backups = backups.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    found
+        .contradictions
+        .extend(backups.map_err(|error| refused(error.to_string()))?);
     try_directories(&config, &mut found);
     let mut members = vec![Member {
         name: config.name.clone(),
@@ -187,6 +193,30 @@ fn try_listeners(config: &Config) -> Vec<(String, String)> {
         }
     }
     failed
+}
+
+/// Returns the reasons why backups would fail. A bucket is only listed, because the member may lack the permission to delete.
+fn try_backups(config: &Config) -> Result<Vec<String>, backup::Error> {
+    let Some(settings) = backup::Settings::of(config)? else {
+        return Ok(Vec::new());
+    };
+    let mut reasons = Vec::from_iter(settings.location.clusters().err().map(|error| error.to_string()));
+    let target = settings.location.url.strip_prefix("file://").map(Path::new);
+    // The member creates its target and its data directory, but no other work directory.
+    let work_dir = Some(settings.work_dir).filter(|dir| *dir != config.data_dir.join("member"));
+    for dir in target.map(host::existing_ancestor).into_iter().chain(work_dir) {
+        if let Err(error) = rustix::fs::access(&dir, Access::WRITE_OK) {
+            reasons.push(format!(
+                "cannot write to {}: {}",
+                dir.display(),
+                of_system(&error.into())
+            ));
+        }
+    }
+    Ok(reasons
+        .iter()
+        .map(|reason| format!("Backups would fail: {reason}."))
+        .collect())
 }
 
 /// Checks the permissions, and then tests the WAL disk. The test would slow down a running member, so it is left out in that case.

@@ -466,3 +466,26 @@ fn one_member_archives_a_cluster_of_etcd_and_etcd_restores_the_result() {
         cluster.ctl(1, &["get", "a", "z", &format!("--rev={}", revision - 1)])
     );
 }
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_member_that_stops_uploads_its_last_changes_or_warns() {
+    let bucket = Bucket::start();
+    let harness = with_target(&bucket.url());
+    let member = Member::new("archive-stop");
+    let stop_warns = |value: &str, fault| {
+        let mut server = member.start(&harness, OURS, &[ONCE, "--backup-log-interval=1h"]);
+        eventually("the log archive runs", || {
+            (metric(&member, "log_index") > 0).then_some(())
+        });
+        bucket.fail(fault);
+        member.ctl(&harness, &["put", "a", value]);
+        run("sh".as_ref(), &["-c", &format!("kill {}", server.id())]);
+        server.wait();
+        server.log().contains("may lack the last changes")
+    };
+    // An overloaded machine may need longer for an upload than the member waits.
+    assert!((0..5).any(|_| !stop_warns("1", None)));
+    assert_eq!(tool(&harness, &member, "backup get a", 0), "a\n1\n");
+    assert!(stop_warns("2", Some(("PUT", ".log", Fault::Stall))));
+}

@@ -49,6 +49,7 @@ pub struct Server {
     _sender: Sender<Event>,
     log: Log,
     traces: Option<Exporter>,
+    backups: Option<backups::Backups>,
     /// The address of each listener, with the port that the kernel has chosen.
     #[cfg(test)]
     pub addresses: Vec<(ListenerKind, String)>,
@@ -207,7 +208,7 @@ impl Server {
             log: log.clone(),
             metrics,
             tracer,
-            backups,
+            backups: backups.as_ref().map(|backups| backups.status.clone()),
         });
         crate::console::start_observer(&common)?;
         let mut commands = Vec::new();
@@ -228,6 +229,7 @@ impl Server {
             _sender: sender,
             log,
             traces,
+            backups,
             #[cfg(test)]
             addresses,
         };
@@ -315,7 +317,7 @@ impl Server {
     }
 
     /// Stops in order: the server accepts no new clients, in-flight requests finish within `timeout`, and the
-    /// member writes its queues to disk. The remaining traces are sent last.
+    /// member writes its queues to disk. The rest of the log archive and the remaining traces are sent last.
     pub fn stop(&self, timeout: Duration) -> Result<(), Fatal> {
         for front in self.fronts.iter() {
             let _ = front.send(FrontCommand::Stop);
@@ -326,6 +328,9 @@ impl Server {
             until_stopped(&self.events, Instant::now() + STOP_MAX)?;
         }
         self.driver.close();
+        if let Some(backups) = &self.backups {
+            backups.stop(&self.log);
+        }
         if let Some(traces) = &self.traces {
             traces.stop(LAST_TRACES_MAX);
         }

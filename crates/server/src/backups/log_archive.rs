@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::mpsc::RecvTimeoutError;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -46,6 +47,7 @@ pub(super) fn start(common: &Arc<Common>, schedule: Schedule) -> std::io::Result
             failed_at: 0,
             end: None,
             blocked: None,
+            is_stopping: false,
         };
         uploader.run();
     })?;
@@ -77,6 +79,7 @@ struct Uploader<'a> {
     /// The last log file that is known to be intact, and to have the history of this member.
     end: Option<LogFile>,
     blocked: Option<Blocked>,
+    is_stopping: bool,
 }
 
 /// An end of the log archive that this member cannot continue.
@@ -106,8 +109,14 @@ impl Uploader<'_> {
         } = self.common;
         let pause_max = PAUSE_MAX.min(self.schedule.interval() / 2);
         let (mut next, mut retry_pause, mut backups) = (Instant::now(), RETRY_PAUSE_MIN, 0);
-        while !source.shared.raft_status.is_stopped() {
-            thread::sleep(SAMPLE_INTERVAL);
+        loop {
+            let request = lock(&self.common.stop_requests).recv_timeout(SAMPLE_INTERVAL);
+            match request {
+                Ok(reply) => return drop(reply.send(self.finish())),
+                Err(RecvTimeoutError::Disconnected) => return,
+                Err(RecvTimeoutError::Timeout) if source.shared.raft_status.is_stopped() => continue,
+                Err(RecvTimeoutError::Timeout) => {}
+            }
             let saved = lock(status).saved;
             if Instant::now() < next && saved == backups || !self.is_due(self.end.as_ref()) {
                 continue;
@@ -136,6 +145,23 @@ impl Uploader<'_> {
         }
     }
 
+    /// Uploads all applied entries without waiting for a turn, because the other members may be stopping as well.
+    fn finish(&mut self) -> Result<(), String> {
+        self.is_stopping = true;
+        sample(self.common);
+        // An upload to a directory fails while another member writes the same file.
+        let mut may_repeat = self.common.source.has_peers();
+        while self.is_due(None) {
+            match self.attempt() {
+                Ok(true) => {}
+                Ok(false) => return Err("this member cannot continue the log archive".to_owned()),
+                Err(_) if std::mem::take(&mut may_repeat) => thread::sleep(RETRY_PAUSE_MIN),
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        Ok(())
+    }
+
     /// Whether it is the turn of this member. All turns are in the last quarter of the interval of the oldest change.
     fn is_due(&self, end: Option<&LogFile>) -> bool {
         let (source, interval) = (&self.common.source, self.schedule.interval());
@@ -143,6 +169,7 @@ impl Uploader<'_> {
             return false;
         };
         let (since, wait) = match (end, source.delay(&self.schedule)) {
+            _ if self.is_stopping => return true,
             (None, _) => return source.shared.is_ready() || source.shared.is_readable(),
             // Another member may know the times of these entries.
             (Some(end), _) if oldest.is_late => (
@@ -175,6 +202,11 @@ impl Uploader<'_> {
         match relation {
             Relation::Same => self.continue_chain(end, folder),
             Relation::Missing => self.begin_chain(Some(end), false),
+            // The other members have continued without this one.
+            Relation::Ahead if self.is_stopping => {
+                lock(&self.common.marks).set_archived(u64::MAX);
+                Ok(self.common.source.has_peers())
+            }
             Relation::Ahead if !must_have_it || end.to.index <= shared.raft_status.committed() => Ok(false),
             Relation::Ahead | Relation::Forked => self.begin_chain(Some(end), true),
         }
@@ -235,7 +267,7 @@ impl Uploader<'_> {
             settings,
             ..
         } = self.common;
-        if source.delay(&self.schedule).is_none() {
+        if self.is_stopping || source.delay(&self.schedule).is_none() {
             return Ok(false);
         }
         self.blocked.take_if(|blocked| blocked.end != end);

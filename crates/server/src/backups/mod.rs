@@ -7,6 +7,7 @@ mod source;
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -30,9 +31,36 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(900);
 /// The thread gets a tenth of the processor time of another one. With less, it could hold a lock of the allocator or of
 /// the page cache for long.
 const NICENESS: i32 = 10;
+/// Docker kills a container ten seconds after SIGTERM.
+const LAST_UPLOAD_MAX: Duration = Duration::from_secs(5);
+
+/// The running threads.
+pub struct Backups {
+    pub status: Arc<Mutex<Status>>,
+    /// `None` without a log archive.
+    stop: Option<Sender<StopRequest>>,
+}
+
+/// Asks for the last upload, and receives its result.
+type StopRequest = Sender<Result<(), String>>;
+
+impl Backups {
+    /// Uploads the rest of the log archive after the member has stopped. Waits for at most [`LAST_UPLOAD_MAX`].
+    pub fn stop(&self, log: &Log) {
+        let Some(stop) = &self.stop else { return };
+        let (request, result) = mpsc::channel();
+        let _ = stop.send(request);
+        let result = result.recv_timeout(LAST_UPLOAD_MAX);
+        if let Err(reason) = result.unwrap_or_else(|_| Err("the upload took too long".to_owned())) {
+            log.warn("the log archive may lack the last changes until a member runs")
+                .error(reason)
+                .emit();
+        }
+    }
+}
 
 /// Starts the threads, which end after the member.
-pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<Arc<Mutex<Status>>> {
+pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<Backups> {
     let is_encrypted = !settings.options.recipients.is_empty();
     log.info("scheduled backups are enabled")
         .text("target", &settings.location.url)
@@ -53,6 +81,8 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<A
     if settings.location.is_bucket() {
         survive_panics_of_object_store(log.clone(), status.clone());
     }
+    let (stop, stop_requests) = mpsc::channel();
+    let stop = settings.log_schedule.map(|_| stop);
     let common = Arc::new(Common {
         archive: Archive {
             location: settings.location.clone(),
@@ -64,6 +94,7 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<A
         status: status.clone(),
         wants_backup: AtomicBool::new(false),
         marks: Mutex::default(),
+        stop_requests: Mutex::new(stop_requests),
     });
     if let Some(schedule) = common.settings.log_schedule {
         log_archive::start(&common, schedule)?;
@@ -71,7 +102,7 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<A
     // A fingerprint may have to decode a nested txn.
     let thread = thread::Builder::new().stack_size(state::APPLY_STACK_BYTES);
     thread.name(THREAD_NAME.to_owned()).spawn(move || common.run())?;
-    Ok(status)
+    Ok(Backups { status, stop })
 }
 
 /// `object_store` panics on a malformed token or URL, also on one that a credential service has sent. A panic ends the
@@ -111,6 +142,7 @@ struct Common {
     /// Whether a new chain waits for its backup.
     wants_backup: AtomicBool,
     marks: Mutex<Marks>,
+    stop_requests: Mutex<Receiver<StopRequest>>,
 }
 
 impl Common {

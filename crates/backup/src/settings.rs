@@ -15,6 +15,8 @@ use crate::schedule::Schedule;
 pub struct Settings {
     /// The target.
     pub location: Location,
+    /// Its URL with all options, for another [`Location::open`].
+    pub target: String,
     /// The periods of backups.
     pub schedule: Schedule,
     /// `None` without a log archive.
@@ -45,6 +47,7 @@ impl Settings {
         };
         Ok(Some(Settings {
             location: Location::open(&given.target)?,
+            target: given.target.clone(),
             schedule: Schedule::parse(&given.interval)
                 .ok_or_else(|| invalid("interval", &given.interval, "a duration such as 6h or 1d"))?,
             log_schedule: match given.log_interval.as_str() {

@@ -339,8 +339,8 @@ fn a_malformed_credential_url_fails_the_backup_and_not_the_member() {
         .env
         .push(("AWS_METADATA_ENDPOINT", "127.0.0.1:1".to_owned()));
     let server = member.start(&harness, OURS, &[ONCE]);
-    eventually("the failure", || {
-        server.log().contains("backup failed").then_some(())
+    eventually("both threads have tried again", || {
+        (server.log().matches("is malformed").count() >= 4).then_some(())
     });
     assert!(metrics(&member).contains("mainstay_backup_failing{"));
     member.ctl(&harness, &["put", "a", "b"]);

@@ -7,11 +7,12 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use backup::{Chain, Error, Folder, Header, LogFile, Mark, Point, Schedule};
+use backup::{Archive, Chain, Error, Folder, Header, LogFile, Mark, Point, Schedule};
 use serving::sync::lock;
 use wal::CommittedReader;
 
-use super::{Common, NICENESS, RETRY_PAUSE_MIN, THREAD_NAME};
+use super::target_thread::{self, LOG_THREAD};
+use super::{Common, NICENESS, RETRY_PAUSE_MIN};
 
 /// A change in the last part of a second, of this length, may get the mark of the next second.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,11 +37,10 @@ pub(super) fn start(common: &Arc<Common>, schedule: Schedule) -> std::io::Result
                 thread::sleep(SAMPLE_INTERVAL);
             }
         })?;
-    let common = common.clone();
-    let thread = thread::Builder::new().name(format!("{THREAD_NAME}-log"));
-    thread.stack_size(state::APPLY_STACK_BYTES).spawn(move || {
+    target_thread::start(common.clone(), LOG_THREAD, move |common, archive| {
         let uploader = Uploader {
-            common: &common,
+            common,
+            archive,
             schedule,
             wal: common.source.wal(),
             started_at: backup::now(),
@@ -50,8 +50,7 @@ pub(super) fn start(common: &Arc<Common>, schedule: Schedule) -> std::io::Result
             is_stopping: false,
         };
         uploader.run();
-    })?;
-    Ok(())
+    })
 }
 
 fn sample(common: &Common) {
@@ -72,6 +71,7 @@ fn sample(common: &Common) {
 
 struct Uploader<'a> {
     common: &'a Common,
+    archive: &'a Archive,
     schedule: Schedule,
     wal: CommittedReader,
     started_at: i64,
@@ -125,14 +125,13 @@ impl Uploader<'_> {
             let outcome = self.attempt();
             let held_bytes = source.held_bytes();
             let mut status = lock(status);
-            (status.log.held_bytes, status.log.failing) =
-                (held_bytes, outcome.as_ref().err().map(Error::cause));
+            (status.log.held_bytes, status.log.failing) = (held_bytes, None);
             match outcome {
                 Ok(goes_on) => {
                     (next, retry_pause) = (Instant::now() + pause_max * u32::from(!goes_on), RETRY_PAUSE_MIN)
                 }
                 Err(error) => {
-                    status.failures += 1;
+                    status.log_failed(&error);
                     log.error("backup failed")
                         .text("part", "log archive")
                         .error(error)
@@ -187,7 +186,7 @@ impl Uploader<'_> {
 
     /// Finds the end of the log archive, and continues it. Returns false if this member has to wait.
     fn attempt(&mut self) -> Result<bool, Error> {
-        let Some((end, folder)) = self.common.archive.log_end(self.end.as_ref())? else {
+        let Some((end, folder)) = self.archive.log_end(self.end.as_ref())? else {
             return self.begin_chain(None, false);
         };
         let shared = &self.common.source.shared;
@@ -261,12 +260,7 @@ impl Uploader<'_> {
 
     /// Begins a chain at the newest scheduled backup. Asks for another backup if that one does not fit.
     fn begin_chain(&mut self, end: Option<LogFile>, is_fork: bool) -> Result<bool, Error> {
-        let Common {
-            archive,
-            source,
-            settings,
-            ..
-        } = self.common;
+        let Common { source, settings, .. } = self.common;
         if self.is_stopping || source.delay(&self.schedule).is_none() {
             return Ok(false);
         }
@@ -282,7 +276,7 @@ impl Uploader<'_> {
         if end.is_some() && is_patient {
             return Ok(false);
         }
-        let (catalog, time) = (archive.catalog()?, blocked.time);
+        let (catalog, time) = (self.archive.catalog()?, blocked.time);
         let time_max = backup::now() + FUTURE_SECONDS_MAX;
         let newest = catalog
             .complete()
@@ -345,7 +339,6 @@ impl Uploader<'_> {
         entries: &mut dyn Iterator<Item = Result<wal::Entry, wal::Error>>,
     ) -> Result<(), Error> {
         let Common {
-            archive,
             source,
             settings,
             status,
@@ -356,7 +349,7 @@ impl Uploader<'_> {
             marks,
             rules: source.rules,
         };
-        let file = archive.store_log(
+        let file = self.archive.store_log(
             folder,
             &header,
             entries,

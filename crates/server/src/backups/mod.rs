@@ -4,6 +4,7 @@
 mod log_archive;
 mod marks;
 mod source;
+mod target_thread;
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +21,6 @@ use crate::metrics::backups::{LogStatus, Status};
 use marks::Marks;
 pub use source::Source;
 
-const THREAD_NAME: &str = "backup";
 /// How often the thread looks at the clock and at the cluster.
 const TICK: Duration = Duration::from_millis(250);
 /// How often it lists the target between backups, to find lost files.
@@ -78,16 +78,9 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
         },
         ..Status::default()
     }));
-    if settings.location.is_bucket() {
-        survive_panics_of_object_store(log.clone(), status.clone());
-    }
     let (stop, stop_requests) = mpsc::channel();
     let stop = settings.log_schedule.map(|_| stop);
     let common = Arc::new(Common {
-        archive: Archive {
-            location: settings.location.clone(),
-            cluster_id: source.shared.cluster_id,
-        },
         settings,
         source,
         log: log.clone(),
@@ -99,43 +92,13 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
     if let Some(schedule) = common.settings.log_schedule {
         log_archive::start(&common, schedule)?;
     }
-    // A fingerprint may have to decode a nested txn.
-    let thread = thread::Builder::new().stack_size(state::APPLY_STACK_BYTES);
-    thread.name(THREAD_NAME.to_owned()).spawn(move || common.run())?;
+    target_thread::start(common, "backup", Common::run)?;
     Ok(Backups { status, stop })
-}
-
-/// `object_store` panics on a malformed token or URL, also on one that a credential service has sent. A panic ends the
-/// process, and the same cause would end all members. So the backup thread reports the failure and stops forever, before
-/// the panic takes effect. It holds no lock or page of the member while it uses the target.
-fn survive_panics_of_object_store(log: Log, status: Arc<Mutex<Status>>) {
-    let previous = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        let is_of_library = panic
-            .location()
-            .is_some_and(|at| at.file().contains("object_store"));
-        if !is_of_library
-            || !thread::current()
-                .name()
-                .is_some_and(|name| name.starts_with(THREAD_NAME))
-        {
-            return previous(panic);
-        }
-        let text = "a token or URL for the bucket is malformed; check the variables and token files of the cloud for line \
-                    breaks and missing schemes, and restart this member";
-        let error = Error::Settings(text.to_owned());
-        lock(&status).failed(&error);
-        log.error("backup failed").error(error).emit();
-        loop {
-            thread::park();
-        }
-    }));
 }
 
 /// The data that the threads of backups share.
 struct Common {
     settings: Settings,
-    archive: Archive,
     source: Source,
     log: Log,
     status: Arc<Mutex<Status>>,
@@ -146,7 +109,7 @@ struct Common {
 }
 
 impl Common {
-    fn run(&self) {
+    fn run(&self, archive: &Archive) {
         let _ = rustix::process::nice(NICENESS);
         let (schedule, shared) = (self.settings.schedule, self.source.shared.clone());
         // The turns count from `since`, so they also keep their order when all members start within a period.
@@ -171,7 +134,7 @@ impl Common {
                 continue;
             }
             let start = Instant::now();
-            match self.attempt(&period, has_turn, &mut must_prune) {
+            match self.attempt(archive, &period, has_turn, &mut must_prune) {
                 Ok(is_done) => {
                     (is_due, list_at) = (!is_done, Instant::now() + LIST_INTERVAL);
                     if is_done {
@@ -196,8 +159,14 @@ impl Common {
 
     /// Makes the backup of a period if it is missing and this member has its turn. Returns whether it exists now.
     /// `must_prune` says whether this member has made a backup and has not pruned since.
-    fn attempt(&self, period: &Range<i64>, has_turn: bool, must_prune: &mut bool) -> Result<bool, Error> {
-        let mut inventory = self.list()?;
+    fn attempt(
+        &self,
+        archive: &Archive,
+        period: &Range<i64>,
+        has_turn: bool,
+        must_prune: &mut bool,
+    ) -> Result<bool, Error> {
+        let mut inventory = self.list(archive)?;
         let catalog = &inventory.catalog;
         // After an unverified backup, each other member tries as well, because the first one may have corrupt data.
         let exists = catalog.complete().any(|(entry, manifest)| {
@@ -218,30 +187,30 @@ impl Common {
                 return Ok(false);
             }
             catalog.check_encryption(&self.settings.encrypt_to)?;
-            self.back_up()?;
+            // A thread that is given up keeps its copy of the data file, and more copies could fill the disk.
+            target_thread::without_restart(|| self.back_up(archive))?;
             *must_prune = self.settings.prunes;
             self.wants_backup.store(false, Ordering::Relaxed);
             lock(&self.status).saved += 1;
-            inventory = self.list()?;
+            inventory = self.list(archive)?;
         }
         if let Some(policy) = self.settings.options.policy.as_ref().filter(|_| *must_prune) {
             let plan = inventory.catalog.plan(policy, backup::now());
             for (entry, _) in plan.iter().filter(|(_, reasons)| reasons.is_empty()) {
-                self.archive.delete(entry)?;
+                archive.delete(entry)?;
                 self.log
                     .info("deleted an expired backup")
                     .show("backup", entry.id)
                     .emit();
             }
-            self.archive
-                .delete_log(&inventory.expired_log(policy, backup::now()))?;
+            archive.delete_log(&inventory.expired_log(policy, backup::now()))?;
             *must_prune = false;
         }
         Ok(true)
     }
 
-    fn list(&self) -> Result<Inventory, Error> {
-        let inventory = self.archive.inventory()?;
+    fn list(&self, archive: &Archive) -> Result<Inventory, Error> {
+        let inventory = archive.inventory()?;
         if let Some(gap) = inventory.gaps().pop() {
             self.report_gap(gap);
         }
@@ -265,12 +234,10 @@ impl Common {
         }
     }
 
-    fn back_up(&self) -> Result<(), Error> {
+    fn back_up(&self, archive: &Archive) -> Result<(), Error> {
         let start = Instant::now();
         let draft = Draft::take(&self.source, &self.settings.work_dir, &|_, _, _| {})?;
-        let entry = self
-            .archive
-            .store(&draft, &self.settings.options, &|_, _, _| {})?;
+        let entry = archive.store(&draft, &self.settings.options, &|_, _, _| {})?;
         let comparison = &draft.comparison;
         let line = match comparison.verified {
             true => self.log.info("saved a verified backup"),

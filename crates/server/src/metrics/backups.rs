@@ -61,6 +61,11 @@ impl Status {
         self.failing = Some(error.cause());
     }
 
+    pub fn log_failed(&mut self, error: &Error) {
+        self.failures += 1;
+        self.log.failing = Some(error.cause());
+    }
+
     /// Takes the facts of a listing. Returns whether the number of damaged backups has changed.
     pub fn listed(&mut self, catalog: &Catalog) -> bool {
         // A backup with a time far in the future would hide that later ones fail.

@@ -44,14 +44,6 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
     if chosen.is_empty() {
         chosen = files_in(&corpus).map_err(|error| format!("{}: {error}", corpus.display()))?;
     }
-    run(Command::new("cargo")
-        .args(["build", "--package", "fuzz", "--features", "libfuzzer"])
-        .env("CARGO_TARGET_DIR", target().join("fuzz"))
-        .env(
-            "RUSTC_WORKSPACE_WRAPPER",
-            root().join("crates/fuzz/instrument.sh"),
-        )
-        .current_dir(root()))?;
     println!(
         "{:12} {:>12} {:>12} {:>8}",
         "target", "inputs", "in all runs", "edges"
@@ -59,6 +51,7 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
     let mut failures = Vec::new();
     for packed in chosen {
         let name = packed.file_name().unwrap_or_default().display().to_string();
+        build(&name)?;
         let work = target().join("fuzz/work").join(&name);
         let fuzzer = Fuzzer { name, packed, work };
         let result = fuzzer
@@ -71,6 +64,19 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
     } else {
         Err(failures.join("\n"))
     }
+}
+
+/// Only the first target needs a whole build. Each further one is linked.
+fn build(name: &str) -> Result<(), String> {
+    run(Command::new("cargo")
+        .args(["build", "--package", "fuzz", "--features", "libfuzzer"])
+        .env("FUZZ_TARGET", name)
+        .env("CARGO_TARGET_DIR", target().join("fuzz"))
+        .env(
+            "RUSTC_WORKSPACE_WRAPPER",
+            root().join("crates/fuzz/instrument.sh"),
+        )
+        .current_dir(root()))
 }
 
 struct Fuzzer {
@@ -159,7 +165,6 @@ impl Fuzzer {
                 self.name
             ))
             .args(args)
-            .env("FUZZ_TARGET", &self.name)
             .current_dir(&self.work)
             .stderr(File::create(&output)?)
             .status()?;

@@ -560,7 +560,9 @@ fn a_cluster_with_bad_certificates_or_closed_ports_is_left_alone() {
     keys.pair("client", &ca, "");
     cluster.start_all();
     cluster.make_leader(1);
-    kill(&mut cluster, &[0]);
+    // The first member must have the client URLs of the others on its disk.
+    cluster.ctl_until_success(0, &["get", "a"]);
+    cluster.stop(0, Stop::Term);
     // A wrong clock has the same effect as the wrong dates.
     keys.pair_with("expired", &ca, |params| {
         params.not_after = rcgen::date_time_ymd(2001, 1, 1)

@@ -53,10 +53,14 @@ impl Members {
         Ok(())
     }
 
-    /// Adds the membership changes among `entries`. The outcome of those after the index `commit` is unknown, so their
-    /// additions count and their removals do not.
+    /// Adds the membership changes and the client URLs among `entries`. The outcome of those after the index `commit` is
+    /// unknown, so their additions count and their removals do not.
     pub(crate) fn add_entries(&mut self, entries: &[Entry], commit: u64) {
-        for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
+        for entry in entries {
+            if entry.kind != EntryKind::ConfChange {
+                self.add_attributes(entry);
+                continue;
+            }
             let Ok(change) = ConfChange::decode(entry.data.clone()) else {
                 continue;
             };
@@ -73,6 +77,18 @@ impl Members {
             });
         }
     }
+
+    fn add_attributes(&mut self, entry: &Entry) {
+        if let Some((id, attributes)) = state::published_attributes(&entry.data)
+            && let Some(known) = self.named.get(&id)
+        {
+            self.add(Member {
+                name: attributes.name,
+                client_urls: attributes.client_urls,
+                ..known.clone()
+            });
+        }
+    }
 }
 
 /// The word for a member in questions and answers: its name, or its ID if it has no name that can be typed in a list.
@@ -80,5 +96,41 @@ pub fn label(member: &Member) -> String {
     match member.name.is_empty() || member.name.contains([',', ' ']) {
         true => format!("{:x}", member.id),
         false => member.name.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::etcdserverpb::InternalRaftRequest;
+    use api::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+
+    use super::*;
+
+    #[test]
+    fn a_client_url_that_is_only_in_the_wal_is_known() {
+        let client_urls = vec!["http://m2:2379".to_owned()];
+        let request = InternalRaftRequest {
+            cluster_member_attr_set: Some(ClusterMemberAttrSetRequest {
+                member_id: 2,
+                member_attributes: Some(Attributes {
+                    name: "m2".to_owned(),
+                    client_urls: client_urls.clone(),
+                }),
+            }),
+            ..InternalRaftRequest::default()
+        };
+        let entry = Entry {
+            index: 5,
+            term: 1,
+            kind: EntryKind::Normal,
+            data: request.encode_to_vec().into(),
+        };
+        let mut members = Members::default();
+        members.add(Member {
+            id: 2,
+            ..Member::default()
+        });
+        members.add_entries(&[entry], 4);
+        assert_eq!(members.named[&2].client_urls, client_urls);
     }
 }

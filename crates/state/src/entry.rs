@@ -45,6 +45,14 @@ pub fn request_id(data: &Bytes) -> Option<u64> {
     request_id_fast(data).or_else(|| id_of(&go_protobuf::decode(data).ok()?))
 }
 
+/// The member ID, name and client URLs that an entry publishes, if it publishes any.
+pub fn published_attributes(data: &Bytes) -> Option<(u64, membershippb::Attributes)> {
+    match decode(0, data).ok()?.request {
+        Request::ClusterMemberAttrSet(set) => Some((set.member_id, set.member_attributes?)),
+        _ => None,
+    }
+}
+
 /// The cluster version that an entry sets, if it sets one.
 pub fn cluster_version(data: &Bytes) -> Option<Version> {
     for field in Fields::of(data.clone()) {

@@ -68,7 +68,9 @@ pub mod wire;
 pub use alarms::Alarms;
 pub use auth::Auth;
 pub use effect::{Applied, Effect, Reply, ReplyAfter};
-pub use entry::{Caller, Committed, EntryKind, cluster_version, request_id, without_token};
+pub use entry::{
+    Caller, Committed, EntryKind, cluster_version, published_attributes, request_id, without_token,
+};
 pub use error::Error;
 pub use go_protobuf::APPLY_STACK_BYTES;
 pub use ids::{cluster_id, member_id};

@@ -71,7 +71,7 @@ func (o *watcher) follow(ctx context.Context) error {
 	if err := stream.Send(request); err != nil {
 		return err
 	}
-	go func() {
+	askForProgress := func() {
 		ask := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}
 		for stream.Send(ask) == nil {
 			select {
@@ -80,11 +80,15 @@ func (o *watcher) follow(ctx context.Context) error {
 			case <-time.After(progressInterval):
 			}
 		}
-	}()
+	}
 	for {
 		answer, err := stream.Recv()
 		if err != nil {
 			return streamError(err)
+		}
+		// etcd holds events back until it has confirmed the watcher, and an earlier progress request can overtake them.
+		if answer.Created {
+			go askForProgress()
 		}
 		if err := o.take(answer); err != nil {
 			return err

@@ -386,6 +386,10 @@ fn a_cluster_that_goes_back_to_old_files_begins_another_chain() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
     let mut cluster = Cluster::start(&harness, "archive-fork", &[OURS], &EACH_SECOND);
+    // `--at=latest` refuses a history that has lost half of its revisions.
+    for _ in 0..4 {
+        cluster.ctl(0, &["put", "a", "zero"]);
+    }
     wait_for_archive(&cluster);
     let (data, old) = (cluster.members[0].data(), cluster.members[0].dir.join("old"));
     cluster.stop(0, Stop::Term);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use std::time::Duration;
 
 use api::clock::Instant;
@@ -72,6 +72,8 @@ pub struct Shared {
     pub counters: StageCounters,
     /// The counters of each front thread.
     pub front_counters: Vec<FrontCounters>,
+    /// The memory of the writes that the front threads have not proposed yet.
+    pub(crate) queued_write_bytes: Arc<AtomicUsize>,
     /// The number of front threads.
     pub fronts: usize,
     /// The simple tokens that were granted.
@@ -128,6 +130,7 @@ impl Shared {
             member_id,
             raft_status: Arc::new(RaftStatus::default()),
             counters: StageCounters::default(),
+            queued_write_bytes: Arc::default(),
             front_counters: (0..fronts).map(|_| FrontCounters::default()).collect(),
             fronts,
             ids: Arc::new(ids),

@@ -16,6 +16,7 @@ use state::Caller;
 
 use super::identity::{Identity, auth_of};
 use super::linearizable::Read;
+use super::write_queue::Write;
 use super::{
     ApplyRequest, Context, Frontend, LeaderRequest, LeaseInfo, Method, Origin, Outcome, RaftRequest, Shape,
     Token, WaitFor, encode, member_calls, validate,
@@ -152,14 +153,14 @@ impl Frontend {
             Method::DeleteRange => {
                 let request: DeleteRangeRequest = decode(raw)?;
                 validate::check_delete(&request)?;
-                self.propose(token, field::DELETE_RANGE, &request, context)
+                self.write(token, field::DELETE_RANGE, &request, 1, context)
             }
             Method::Txn => self.txn(token, raw, context),
             Method::Compact => self.compact(token, raw, context),
             Method::LeaseGrant => self.lease_grant(token, raw, context),
             Method::LeaseRevoke => {
                 let request: LeaseRevokeRequest = decode(raw)?;
-                self.propose(token, field::LEASE_REVOKE, &request, context)
+                self.write(token, field::LEASE_REVOKE, &request, 1, context)
             }
             Method::LeaseTimeToLive => self.lease_time_to_live(token, raw, context),
             Method::LeaseLeases => {
@@ -229,7 +230,7 @@ impl Frontend {
             return self.raise_no_space(token, context);
         }
         validate::check_put(&request)?;
-        self.propose(token, field::PUT, &request, context)
+        self.write(token, field::PUT, &request, 1, context)
     }
 
     fn txn(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
@@ -239,7 +240,8 @@ impl Frontend {
         }
         validate::check_txn(&request, self.config.txn_ops_max)?;
         if !validate::is_read_only(&request) {
-            return self.propose(token, field::TXN, &request, context);
+            let operations = request.success.len().max(request.failure.len());
+            return self.write(token, field::TXN, &request, operations, context);
         }
         let serializable = validate::is_serializable(&request);
         let read = Read::Txn(Box::new(request));
@@ -285,7 +287,7 @@ impl Frontend {
         while request.id == 0 {
             request.id = (self.ids.next_id() & i64::MAX as u64) as i64;
         }
-        self.propose(token, field::LEASE_GRANT, &request, context)
+        self.write(token, field::LEASE_GRANT, &request, 1, context)
     }
 
     fn lease_time_to_live(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
@@ -378,6 +380,29 @@ impl Frontend {
         };
         self.propose_for(token, field::ALARM, &alarm, WaitFor::NoSpaceAlarm, context)
             .map_err(|_| error::NO_SPACE)
+    }
+
+    /// Proposes a change of keys or leases. Under overload, it waits in the write queue first.
+    fn write(
+        &mut self,
+        token: Token,
+        field: u32,
+        request: &impl Message,
+        operations: usize,
+        context: &Context,
+    ) -> Answer {
+        let id = self.ids.next_id();
+        let write = Write {
+            id,
+            connection: context.connection,
+            operations,
+            entry: self.proposal(field, request, id, &context.caller)?,
+        };
+        let admission = self.writes.push(write, self.now, &mut self.to_raft)?;
+        let waiting = self.wait_as(id, token, WaitFor::Done, self.consensus_deadline(context));
+        waiting.admission = Some(admission);
+        self.note_proposed(id);
+        Ok(Outcome::Pending)
     }
 
     pub(super) fn propose(

@@ -25,6 +25,7 @@ mod tests;
 mod unsent;
 mod validate;
 mod watch;
+mod write_queue;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -70,6 +71,9 @@ pub struct Context {
     pub deadline: Option<Instant>,
     /// Metadata `hasleader: true`: refuse requests and end streams while there is no leader.
     pub require_leader: bool,
+    /// The number of the gRPC connection on this front thread, or 0 without one. Under overload, the writes of each
+    /// number get an equal share.
+    pub connection: u64,
     /// The unsent responses of the connection. Only a call with this value can end with [`Output::LargeReply`].
     pub unsent: Option<Arc<Unsent>>,
     /// A health check of the member itself. Learners answer it too, because etcd's checks bypass the interceptors of
@@ -243,6 +247,7 @@ struct Waiting {
     deadline: Option<(Instant, Status)>,
     /// Whether the request was proposed, so that the reply comes from consensus.
     proposed: bool,
+    admission: Option<write_queue::Admission>,
     /// A queued read holds a weak reference to this, and is skipped if its request has ended.
     alive: Option<Arc<()>>,
 }
@@ -307,6 +312,7 @@ pub struct Frontend {
     calls: IdMap<Token, u64>,
     deadlines: BTreeSet<(Instant, u64)>,
     reads: PendingReads,
+    writes: write_queue::WriteQueue,
     streams: IdMap<Token, Stream>,
     streams_opened: u64,
     /// The last request that had to wait.
@@ -354,6 +360,7 @@ impl Frontend {
         });
         Frontend {
             ids: shared.ids(config.slot),
+            writes: write_queue::WriteQueue::new(shared.queued_write_bytes.clone()),
             quota: state::Quota::from_config(config.quota_bytes),
             config,
             now: Instant::default(),
@@ -477,6 +484,7 @@ impl Frontend {
         [
             self.deadlines.first().map(|(at, _)| *at),
             self.reads.next_retry(),
+            self.writes.next_release(),
             self.hub.next_tick(),
             leader_check,
         ]
@@ -507,6 +515,10 @@ impl Frontend {
 
     /// The next thing to do; `None` if there is nothing before the next input.
     pub fn poll(&mut self) -> Option<Output> {
+        if self.writes.next_release().is_some() {
+            let is_idle = self.shared.raft_status.committed() <= self.shared.applied();
+            self.writes.release(self.now, is_idle, &mut self.to_raft);
+        }
         if !self.to_raft.is_empty() {
             return Some(Output::Raft(std::mem::take(&mut self.to_raft)));
         }
@@ -611,7 +623,13 @@ impl Frontend {
         id
     }
 
-    fn wait_as(&mut self, id: u64, caller: Token, what: WaitFor, deadline: Option<(Instant, Status)>) {
+    fn wait_as(
+        &mut self,
+        id: u64,
+        caller: Token,
+        what: WaitFor,
+        deadline: Option<(Instant, Status)>,
+    ) -> &mut Waiting {
         self.last_wait = id;
         if let Some((at, _)) = &deadline {
             self.deadlines.insert((*at, id));
@@ -619,17 +637,16 @@ impl Frontend {
         if !self.streams.contains_key(&caller) {
             self.calls.insert(caller, id);
         }
-        self.waiting.insert(
-            id,
-            Waiting {
-                caller,
-                what,
-                started: self.now,
-                deadline,
-                proposed: false,
-                alive: None,
-            },
-        );
+        let waiting = Waiting {
+            caller,
+            what,
+            started: self.now,
+            deadline,
+            proposed: false,
+            admission: None,
+            alive: None,
+        };
+        self.waiting.entry(id).insert_entry(waiting).into_mut()
     }
 
     /// Marks a pending request as proposed.
@@ -669,6 +686,9 @@ impl Frontend {
             self.calls.remove(&waiting.caller);
         }
         self.reads.forget(id);
+        if let Some(admission) = waiting.admission {
+            self.writes.remove(id, admission);
+        }
         self.leader.transfers.remove(&id);
         if waiting.proposed {
             self.counters().proposals_pending.sub(1);

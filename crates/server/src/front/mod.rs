@@ -155,6 +155,7 @@ pub struct Front {
     /// The server is stopping: connections finish their in-flight requests and end.
     stopping: Cell<bool>,
     connections: Cell<usize>,
+    last_connection_number: Cell<u64>,
     stop_notify: tokio::sync::Notify,
     empty_notify: tokio::sync::Notify,
 }
@@ -185,6 +186,7 @@ impl Front {
             mailbox,
             stopping: Cell::new(false),
             connections: Cell::new(0),
+            last_connection_number: Cell::new(0),
             stop_notify: tokio::sync::Notify::new(),
             empty_notify: tokio::sync::Notify::new(),
         })
@@ -194,6 +196,12 @@ impl Front {
     pub fn open_connection(self: &Rc<Front>) -> OpenConnection {
         self.connections.set(self.connections.get() + 1);
         OpenConnection(self.clone())
+    }
+
+    /// A new value for [`Context::connection`].
+    pub fn next_connection_number(&self) -> u64 {
+        self.last_connection_number.update(|number| number + 1);
+        self.last_connection_number.get()
     }
 
     /// Waits until all connections have ended.

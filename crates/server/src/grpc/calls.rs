@@ -152,6 +152,7 @@ struct Streaming {
 /// The gRPC calls of one connection.
 pub(super) struct Calls {
     front: Rc<Front>,
+    connection_number: u64,
     policy: ConnectionPolicy,
     /// The client version of the last call, and its index in the metrics.
     version: (Option<String>, usize),
@@ -169,6 +170,7 @@ pub(super) struct Calls {
 impl Calls {
     pub(super) fn new(front: Rc<Front>, policy: ConnectionPolicy) -> Calls {
         Calls {
+            connection_number: front.next_connection_number(),
             message_bytes_max: front.message_bytes_max(),
             unsent: Unsent::new(front.common.unsent_bytes.clone()),
             version: (None, UNKNOWN_VERSION),
@@ -204,6 +206,7 @@ impl Calls {
             Err(refusal) => return sender.end(&Err(refusal)),
         };
         self.front.metrics().started(route);
+        admitted.context.connection = self.connection_number;
         self.note_agent(&head, route, &mut admitted.context);
         let version = self.version_of(head.get("client-api-version"));
         self.front.metrics().by_version(version, route.shape());

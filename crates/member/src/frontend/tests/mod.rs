@@ -4,6 +4,7 @@ mod auth;
 mod calls;
 mod golden;
 mod large_reads;
+mod overload;
 mod streams;
 mod watch_model;
 

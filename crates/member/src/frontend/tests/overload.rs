@@ -1,0 +1,123 @@
+//! Writes while clients send more than the member can apply.
+
+use api::error;
+use api::etcdserverpb as pb;
+
+use super::*;
+
+const WINDOW: usize = 512;
+const ALLOWANCE: usize = 4;
+const REFUSED: Outcome = Outcome::Done(Err(error::REQUEST_TOO_MANY_REQUESTS));
+
+/// A frontend whose apply stage has work.
+fn busy() -> Rig {
+    let rig = Rig::new();
+    rig.shared.raft_status.set_committed(rig.index + 1);
+    rig
+}
+
+/// The key is the number of the connection.
+fn put(rig: &mut Rig, token: u64, connection: u8, value_bytes: usize) -> Outcome {
+    let request = pb::PutRequest {
+        key: vec![connection].into(),
+        value: vec![0; value_bytes].into(),
+        ..pb::PutRequest::default()
+    };
+    let context = Context {
+        connection: connection.into(),
+        ..Context::default()
+    };
+    rig.call_with(token, Method::Put, &request, context)
+}
+
+fn put_many(rig: &mut Rig, tokens: std::ops::Range<u64>, connection: u8) {
+    for token in tokens {
+        assert_eq!(put(rig, token, connection, 0), Outcome::Pending);
+    }
+}
+
+/// The ID and the connection of each new proposal.
+fn proposed(rig: &mut Rig) -> Vec<(u64, u8)> {
+    rig.drain();
+    let describe = |request| match request {
+        RaftRequest::Propose { id, data } => (
+            id,
+            pb::InternalRaftRequest::decode(data).unwrap().put.unwrap().key[0],
+        ),
+        other => panic!("{other:?}"),
+    };
+    rig.decided().into_iter().map(describe).collect()
+}
+
+/// Returns the proposals that follow.
+fn acknowledge(rig: &mut Rig, proposals: &[(u64, u8)]) -> Vec<(u64, u8)> {
+    for (id, _) in proposals {
+        rig.front
+            .handle(FrontendEvent::Done(*id, Ok(Bytes::new())), rig.now);
+    }
+    proposed(rig)
+}
+
+#[test]
+fn connections_get_equal_shares_and_each_write_is_proposed_once() {
+    let mut rig = busy();
+    put_many(&mut rig, 0..3_000, 1);
+    put_many(&mut rig, 3_000..3_500, 2);
+    put_many(&mut rig, 3_500..3_501, 3);
+    let mut all = proposed(&mut rig);
+    let counts = |batch: &[(u64, u8)]| {
+        [1, 2, 3].map(|connection| batch.iter().filter(|write| write.1 == connection).count())
+    };
+    assert_eq!(counts(&all), [WINDOW + ALLOWANCE, ALLOWANCE, 1]);
+    let mut batch = acknowledge(&mut rig, &all);
+    assert_eq!(counts(&batch), [WINDOW / 2, WINDOW / 2, 0]);
+    while !batch.is_empty() {
+        all.extend(&batch);
+        batch = acknowledge(&mut rig, &batch);
+    }
+    assert_eq!(counts(&all), [3_000, 500, 1]);
+    assert_eq!(rig.front.next_tick(), None);
+}
+
+#[test]
+fn the_window_grows_only_while_the_apply_stage_is_idle() {
+    let mut rig = busy();
+    put_many(&mut rig, 0..3_000, 1);
+    rig.pass(Duration::from_millis(100));
+    assert_eq!(proposed(&mut rig).len(), WINDOW + ALLOWANCE);
+    rig.shared.raft_status.set_committed(rig.shared.applied());
+    rig.pass(Duration::from_millis(5));
+    assert_eq!(proposed(&mut rig).len(), 2 * WINDOW);
+}
+
+#[test]
+fn a_full_queue_refuses_only_heavy_writes_and_ended_calls_free_it() {
+    let mut rig = busy();
+    for is_cancelled in [true, false, true] {
+        let accepted = (0..200).find(|token| put(&mut rig, *token, 1, 1 << 20) == REFUSED);
+        assert_eq!(accepted, Some(130));
+        assert_eq!(put(&mut rig, 130, 2, 0), Outcome::Pending);
+        assert_eq!(proposed(&mut rig).len(), 3);
+        match is_cancelled {
+            true => (0..=130).for_each(|token| rig.front.cancel(Token(token))),
+            false => rig.pass(rig.front.config().request_timeout),
+        }
+        assert_eq!(proposed(&mut rig), []);
+    }
+}
+
+#[test]
+fn a_long_backlog_is_refused_before_it_times_out() {
+    let mut rig = busy();
+    put_many(&mut rig, 0..3_000, 1);
+    let first = proposed(&mut rig);
+    let second = acknowledge(&mut rig, &first);
+    rig.pass(Duration::from_secs(2));
+    let mut batch = acknowledge(&mut rig, &second);
+    assert_eq!(put(&mut rig, 3_000, 1, 0), REFUSED);
+    put_many(&mut rig, 3_000..3_100, 2);
+    while !batch.is_empty() {
+        batch = acknowledge(&mut rig, &batch);
+    }
+    put_many(&mut rig, 4_000..7_000, 1);
+}

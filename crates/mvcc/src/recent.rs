@@ -11,8 +11,11 @@ use bytes::Bytes;
 
 use crate::{Rev, RevKey};
 
-/// The number of revisions in a block.
+/// The most revisions in a block.
 const BLOCK_LEN: usize = 256;
+
+/// A block of this size gets no more revisions, because the last block stays in memory.
+const BLOCK_BYTES_MAX: usize = 2 << 20;
 /// The lowest number of blocks for which a directory has space.
 const DIRECTORY_LEN_MIN: usize = 128;
 
@@ -108,11 +111,14 @@ impl RecentRevisions {
         let after = blocks.partition_point(|block| block.get().is_some_and(|block| block.first <= from));
         let start = after.saturating_sub(1);
         let skipped = blocks[start].get().map_or(0, |block| block.count_below(from));
-        let slots = blocks[start..]
+        blocks[start..]
             .iter()
             .map_while(OnceLock::get)
-            .flat_map(|block| block.slots.iter());
-        slots.skip(skipped).map_while(OnceLock::get)
+            .enumerate()
+            .flat_map(move |(at, block)| {
+                let slots = &block.slots[if at == 0 { skipped } else { 0 }..];
+                slots.iter().map_while(OnceLock::get)
+            })
     }
 }
 
@@ -153,7 +159,7 @@ impl RecentWriter {
             min.sub
         );
         self.next_min = Rev::new(main, sub + 1);
-        if self.filled == BLOCK_LEN {
+        if self.filled == BLOCK_LEN || self.blocks.back().is_some_and(|last| last.1 >= BLOCK_BYTES_MAX) {
             if self.blocks.len() == self.shared.directory.blocks.len() {
                 self.shared.directory = Directory::new(self.kept_blocks(0));
             }
@@ -228,6 +234,21 @@ mod tests {
             }
         }
         writer
+    }
+
+    #[test]
+    fn large_records_are_found_and_do_not_stay_in_memory() {
+        let (mut writer, record) = (RecentWriter::new(0), Bytes::from(vec![0; 1 << 20]));
+        for main in 1..=200 {
+            writer.push(key(main, 0), record.clone());
+        }
+        for main in 1..=200 {
+            let later = writer.reader().iter_from(Rev::new(main, 1));
+            assert!(later.map(|recent| recent.key.rev.main).eq(main + 1..=200));
+            assert_eq!(writer.reader().get(Rev::new(main, 0)).is_some(), main % 7 != 0);
+        }
+        writer.trim(200, 0);
+        assert_eq!(writer.reader().oldest(), Some(Rev::new(199, 0)));
     }
 
     #[test]

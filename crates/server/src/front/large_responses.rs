@@ -13,6 +13,18 @@ use super::{Common, Front};
 const LARGE_BYTES_MIN: usize = 32 << 20;
 
 impl Front {
+    /// Runs `work` on a thread for large reads. Returns `None` if the member stops first.
+    pub async fn in_background<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let (done, result) = tokio::sync::oneshot::channel();
+        self.common
+            .driver
+            .front_job(member::JobKind::LargeRead, move || drop(done.send(work())));
+        result.await.ok()
+    }
+
     /// Runs `inspect` at once, or on another thread if the response is large.
     pub fn inspect_response(
         &self,

@@ -152,6 +152,8 @@ pub struct Front {
     /// `None` with `--console=off`.
     recorder: Option<RefCell<usage::Recorder>>,
     mailbox: Arc<Mailbox>,
+    /// Held while a page of metrics is made.
+    pub metrics_turn: tokio::sync::Mutex<()>,
     /// The server is stopping: connections finish their in-flight requests and end.
     stopping: Cell<bool>,
     connections: Cell<usize>,
@@ -184,6 +186,7 @@ impl Front {
             frontend: RefCell::new(frontend),
             waiting: RefCell::default(),
             mailbox,
+            metrics_turn: tokio::sync::Mutex::default(),
             stopping: Cell::new(false),
             connections: Cell::new(0),
             last_connection_number: Cell::new(0),

@@ -4,11 +4,8 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use member::JobKind;
 use member::frontend::Pieces;
 use serving::framing::Piece;
-use tokio::sync::oneshot;
 
 use super::sender::Sender;
 use crate::front::Front;
@@ -36,7 +33,7 @@ pub(super) async fn send(front: Rc<Front>, mut sender: Sender, mut pieces: Box<P
         if tokio::time::timeout(MOVE_INTERVAL, capacity).await.is_err() {
             continue;
         }
-        let Ok((rest, piece)) = read_next(&front, pieces).await else {
+        let Some((piece, rest)) = front.in_background(move || (pieces.read_next(), pieces)).await else {
             return;
         };
         pieces = rest;
@@ -46,15 +43,4 @@ pub(super) async fn send(front: Rc<Front>, mut sender: Sender, mut pieces: Box<P
             Err(error) => return front.fail(&error),
         }
     }
-}
-
-type NextPiece = Result<Option<Bytes>, mvcc::Error>;
-
-fn read_next(front: &Front, mut pieces: Box<Pieces>) -> oneshot::Receiver<(Box<Pieces>, NextPiece)> {
-    let (done, result) = oneshot::channel();
-    front.common.driver.front_job(JobKind::LargeRead, move || {
-        let piece = pieces.read_next();
-        let _ = done.send((pieces, piece));
-    });
-    result
 }

@@ -26,6 +26,9 @@ use crate::services::recipes::RunningRecipe;
 /// How many times longer than its message the JSON of a request may be. Base64 takes a third more than the bytes.
 const JSON_FACTOR: usize = 2;
 
+/// A longer response is converted to JSON on another thread, so that it does not delay other clients.
+const INLINE_BYTES_MAX: usize = 64 << 10;
+
 /// Responds to a request for `/v3/{path}`.
 pub async fn respond(front: Rc<Front>, path: &str, request: Request<Inbound>) -> Response<Body> {
     let line = front.common.config.emulated;
@@ -194,7 +197,12 @@ impl Exchange {
         metrics.handled(route, code);
         metrics.response(route, &result, true);
         let result = result?;
-        let response = protojson::response(route, result)?;
+        let is_large = result.len() > INLINE_BYTES_MAX;
+        let convert = move || protojson::response(route, result);
+        let response = match is_large {
+            true => self.front.in_background(convert).await.ok_or(error::STOPPED)?,
+            false => convert(),
+        }?;
         Ok(from_grpc(json_response(StatusCode::OK, response)))
     }
 

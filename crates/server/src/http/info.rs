@@ -48,7 +48,10 @@ pub async fn doctor(front: &Front) -> Response<Body> {
 }
 
 /// Responds to `/metrics`. Like Go's handler, it accepts every method.
-pub fn metrics(front: &Front, request: &Request<Inbound>) -> Response<Body> {
+pub async fn metrics(front: &Front, request: &Request<Inbound>) -> Response<Body> {
+    // A page costs as much as a hundred gets, so the other connections have a turn between two pages.
+    let _turn = front.metrics_turn.lock().await;
+    tokio::task::yield_now().await;
     let common = &front.common;
     let page = common.metrics.making_page(|| metrics_page::page(common));
     doctor_page::refresh_metric(common);

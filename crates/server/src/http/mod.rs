@@ -269,7 +269,7 @@ async fn route(front: Rc<Front>, request: Request<Inbound>) -> Response<Body> {
 /// The endpoints that client and metrics listeners share.
 async fn endpoint(front: &Rc<Front>, request: &Request<Inbound>) -> Result<Response<Body>, ()> {
     match request.uri().path() {
-        "/metrics" => Ok(info::metrics(front, request)),
+        "/metrics" => Ok(info::metrics(front, request).await),
         "/doctor" if request.method() != Method::GET => Ok(method_not_allowed()),
         "/doctor" => Ok(info::doctor(front).await),
         "/health" => Ok(health::health(front, request).await),

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use crate::{cargo, root, run, target};
+use crate::{build_binary, root, run, target};
 
 /// The filter that selects these tests in the crate `conformance`.
 pub const TESTS: &str = "browser::";
@@ -34,13 +34,11 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
         println!("The browser tests are IGNORED: npm is not installed, or it could not fetch axe-core.");
         return Ok(());
     };
-    // `--workspace` chooses the features of `cargo test`, so that nothing is built twice.
-    cargo(&["build", "--workspace", "--bin=mainstay", "--test=conformance"])?;
     run(Command::new("cargo")
         .args(["test", "--workspace", "--test", "conformance"])
         .arg(format!("{TESTS}{}", args.first().map_or("", String::as_str)))
         .args(["--", "--ignored"])
-        .env("MAINSTAY_BIN", target().join("debug/mainstay"))
+        .env("MAINSTAY_BIN", build_binary(true)?)
         .env("MAINSTAY_PEERS", target().join("peers"))
         .env("MAINSTAY_BROWSER", browser)
         .env("MAINSTAY_AXE", axe)

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::{clients, console, kubernetes, peers, root, run, target};
+use crate::{build_binary, clients, console, kubernetes, peers, root, run};
 
-/// Builds etcd and the release binary. Runs the tests of the crate `conformance`, and the storage tests of Kubernetes.
+/// Builds etcd and our binary. Runs the tests of the crate `conformance`, and the storage tests of Kubernetes.
 /// `--all` runs their long forms, which need etcd's next release, the tests of the file formats, and the client libraries
 /// of other languages.
 pub fn run_all(args: &[String]) -> Result<(), String> {
@@ -18,9 +18,7 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
         true => peers::build_with_next()?,
         false => peers::build()?,
     };
-    run(Command::new("cargo")
-        .args(["build", "--release", "--package", "mainstay"])
-        .current_dir(root()))?;
+    let ours = build_binary(!all)?;
     // `--workspace` chooses the features of `cargo test`, so that nothing is built twice.
     let mut tests = Command::new("cargo");
     // Members wait for each other and for the disk most of the time, so more tests than processors run at once.
@@ -28,14 +26,13 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
         .args(["test", "--workspace", "--test", "conformance"])
         .args(["--", "--include-ignored", "--test-threads=4"])
         .args(["--skip", console::TESTS])
-        .env("MAINSTAY_BIN", target().join("release/mainstay"))
+        .env("MAINSTAY_BIN", &ours)
         .env("MAINSTAY_PEERS", &peers)
         .current_dir(root());
     if all {
         tests.env("MAINSTAY_INTEROP", "all");
     }
     run(&mut tests)?;
-    let ours = target().join("release/mainstay");
     kubernetes::run_tests(&ours, !all, &[])?;
     if all {
         formats(&peers)?;

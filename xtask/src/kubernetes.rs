@@ -40,12 +40,7 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
     }
     let etcd = match etcd {
         Some(path) => fs::canonicalize(path).map_err(|error| format!("{path}: {error}"))?,
-        None => {
-            run(Command::new("cargo")
-                .args(["build", "--release", "--package", "mainstay"])
-                .current_dir(root()))?;
-            target().join("release/mainstay")
-        }
+        None => crate::build_binary(quick)?,
     };
     run_tests(&etcd, quick, &rest)?;
     if quick { Ok(()) } else { test_decoder() }

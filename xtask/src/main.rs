@@ -134,6 +134,18 @@ fn cargo(args: &[&str]) -> Result<(), String> {
     run(Command::new("cargo").args(args).current_dir(root()))
 }
 
+/// Builds the binary for black-box tests. Their quick forms use the build of `cargo test`, which exists already and has
+/// debug assertions. The long forms use a release build.
+fn build_binary(is_quick: bool) -> Result<PathBuf, String> {
+    if is_quick {
+        // These targets choose the features of `cargo test`, so that nothing is built twice.
+        cargo(&["build", "--workspace", "--bin=mainstay", "--test=conformance"])?;
+        return Ok(target().join("debug/mainstay"));
+    }
+    cargo(&["build", "--release", "--package", "mainstay"])?;
+    Ok(target().join("release/mainstay"))
+}
+
 /// Runs a command. The error contains the command.
 fn run(command: &mut Command) -> Result<(), String> {
     let status = command

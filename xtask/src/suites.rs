@@ -34,7 +34,7 @@ usage: cargo xtask suites [--scope NAME] [--quick] [--etcd PATH] [--jobs N] [--o
 
   --scope NAME  the tests listed in interop/suites/NAME.txt (default: member)
   --quick       skip the tests that the list marks as long
-  --etcd PATH   test this program (default: our release build; for the scope gofail, a debug build with failpoints);
+  --etcd PATH   test this program (default: our release build; with --quick or the scope gofail, a debug build);
                 etcd 3.7 must pass all listed tests
   --jobs N      run this many tests at the same time, if the system permits network namespaces
                 (default: the number of processors)
@@ -243,17 +243,11 @@ fn prepare(options: &Options, tests: &[Test]) -> Result<Site, String> {
     let peers = peers::build()?;
     let etcd = match &options.etcd {
         Some(path) => fs::canonicalize(path).map_err(|error| format!("{}: {error}", path.display()))?,
-        None => {
-            let (flags, program): (&[&str], _) = match options.scope == FAILPOINTS_SCOPE {
-                true => (&["--features", "failpoints"], "debug/mainstay"),
-                false => (&["--release"], "release/mainstay"),
-            };
-            run(Command::new("cargo")
-                .args(["build", "--package", "mainstay"])
-                .args(flags)
-                .current_dir(root()))?;
-            target().join(program)
+        None if options.scope == FAILPOINTS_SCOPE => {
+            crate::cargo(&["build", "--package", "mainstay", "--features", "failpoints"])?;
+            target().join("debug/mainstay")
         }
+        None => crate::build_binary(options.quick)?,
     };
     let work = target().join("suites");
     let bin = work.join("bin");

@@ -11,8 +11,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
 )
 
 const (
@@ -34,6 +37,19 @@ func stormValue(n int64) string {
 	return strings.Repeat(fmt.Sprintf("%05d", n%stormKeys), stormValueBytes/5)
 }
 
+// stormTransactions returns 1,000 encoded transactions of 100 puts.
+var stormTransactions = sync.OnceValue(func() (encoded [1000][]byte) {
+	for n := range encoded {
+		var txn pb.TxnRequest
+		for i := range 100 {
+			put := &pb.PutRequest{Key: fmt.Appendf(nil, "txn/%d/%d", n, i), Value: []byte(value256)}
+			txn.Success = append(txn.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
+		}
+		encoded[n], _ = proto.Marshal(&txn)
+	}
+	return encoded
+})
+
 var stormKinds = map[string]stormKind{
 	"lists": {16, func(ctx context.Context, c *clientv3.Client, _ int64) error {
 		list, err := c.Get(ctx, "storm/", clientv3.WithPrefix())
@@ -51,12 +67,10 @@ var stormKinds = map[string]stormKind{
 		return putOne(nil, ctx, c, n)
 	}},
 	"transactions": {1000, func(ctx context.Context, c *clientv3.Client, n int64) error {
-		ops := make([]clientv3.Op, 100)
-		for i := range ops {
-			ops[i] = clientv3.OpPut(fmt.Sprintf("txn/%d/%d", n%1000, i), value256)
-		}
-		_, err := c.Txn(ctx).Then(ops...).Commit()
-		return err
+		// Unknown fields are copied without encoding, so the client is much faster than the member.
+		var request, response emptypb.Empty
+		request.ProtoReflect().SetUnknown(stormTransactions()[n%1000])
+		return rpctypes.Error(c.ActiveConnection().Invoke(ctx, "/etcdserverpb.KV/Txn", &request, &response))
 	}},
 	"watches": {1000, func(ctx context.Context, c *clientv3.Client, _ int64) error {
 		ctx, cancel := context.WithCancel(ctx)

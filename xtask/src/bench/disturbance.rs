@@ -75,6 +75,11 @@ fn storm(binary: &Path, tool: &Path, kind: &str) -> Result<Vec<Figure>, String> 
         field(&after, "p99_us")? / 1000.0,
         "ms",
     ));
+    figures.push(Figure::new(
+        ": memory afterwards",
+        server.anonymous_megabytes()?,
+        "MB",
+    ));
     Ok(figures)
 }
 

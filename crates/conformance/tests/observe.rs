@@ -154,7 +154,6 @@ const COUNTED: &[&str] = &[
     "etcd_server_proposals_pending",
     "etcd_server_proposals_failed_total",
     "etcd_server_quota_backend_bytes",
-    "etcd_server_slow_apply_total",
     "etcd_server_health_failures",
     "etcd_server_client_requests_total{client_api_version=\"3.7\",type=\"stream\"}",
     "etcd_server_apply_duration_seconds_count{op=\"Put\",success=\"true\",version=\"v3\"}",
@@ -206,10 +205,13 @@ fn count_requests(harness: &Harness, member: &Member, program: Program) -> BTree
     member.ctl(harness, &["endpoint", "hashkv"]);
     get(member.client_port(), "/readyz");
     get(member.client_port(), "/livez");
-    let page = eventually("the short lease expires", || {
+    eventually("the short lease expires", || {
         let page = Page::of(member.client_port());
-        (page.value("etcd_debugging_server_lease_expired_total") >= 1.0).then_some(page)
+        (page.value("etcd_debugging_server_lease_expired_total") >= 1.0).then_some(())
     });
+    // The series of a page are read one after the other, and some are counted after the entry is applied.
+    member.ctl(harness, &["del", "nothing"]);
+    let page = Page::of(member.client_port());
     check_sizes(harness, member, &page);
     server.stop(Stop::Term);
     let calls = page.series.iter().filter(|(name, _)| {

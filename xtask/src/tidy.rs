@@ -117,9 +117,12 @@ const ABSENCES: &[Absence] = &[
             "crates/transport/src",
             "crates/wal/src",
         ],
-        except: &["crates/mainstay/src/allocator.rs"],
+        except: &[
+            "crates/mainstay/src/allocator.rs",
+            "crates/mainstay/src/name_service.rs",
+        ],
         words: &["unsafe {", "unsafe fn", "unsafe impl"],
-        reason: "only `disk` and the settings of the allocator have `unsafe`",
+        reason: "only `disk` and the settings of the C library have `unsafe`",
     },
 ];
 

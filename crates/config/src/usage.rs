@@ -39,14 +39,19 @@ pub fn flags() -> String {
     out
 }
 
-/// The server as a sub-command, for shell completion.
+/// The server as a sub-command, for shell completion and its man page.
 pub fn command() -> clap::Command {
     let flags = FLAGS.iter().filter(|flag| !flag.section.is_empty()).map(|flag| {
         let action = match flag.kind.is_bare() {
             true => ArgAction::SetTrue,
             false => ArgAction::Set,
         };
-        Arg::new(flag.name).long(flag.name).help(flag.help).action(action)
+        let default = Some(flag.default).filter(|default| !default.is_empty() && !flag.kind.is_bare());
+        Arg::new(flag.name)
+            .long(flag.name)
+            .help(flag.help)
+            .action(action)
+            .default_value(default)
     });
     clap::Command::new("server")
         .about("Runs a member, with the flags and variables of etcd")

@@ -3,7 +3,10 @@
 
 mod allocator;
 mod dev;
+mod man;
+mod name_service;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::builder::{StyledStr, Styles};
@@ -27,6 +30,7 @@ const SHORTCUTS: [(&str, &str); 4] = [
 ];
 
 fn main() -> ExitCode {
+    name_service::configure();
     // Invalid Unicode is replaced by U+FFFD.
     let args: Vec<String> = std::env::args_os()
         .map(|arg| arg.to_string_lossy().into_owned())
@@ -99,6 +103,7 @@ fn parts() -> Command {
                     "zsh",
                 ])),
         )
+        .subcommand(man::command())
         .subcommand(Command::new("version").about("Prints the version"))
         .subcommand_required(true)
         .max_term_width(100)
@@ -134,6 +139,10 @@ fn explain(args: &[String]) -> ExitCode {
         }
         Ok(matches) => match matches.subcommand() {
             Some(("dev", options)) => dev::run(options.get_one("members").copied().unwrap_or(1)),
+            Some(("man", options)) => {
+                let directory: &PathBuf = options.get_one("directory").expect("the argument is required");
+                man::run(parts, directory)
+            }
             // All other parts were run before.
             _ => ExitCode::SUCCESS,
         },

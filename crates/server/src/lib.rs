@@ -9,6 +9,7 @@ mod bootstrap;
 mod clock;
 mod console;
 mod driver;
+mod embedded;
 mod front;
 mod grpc;
 mod http;
@@ -23,5 +24,6 @@ mod services;
 mod tests;
 mod usage_host;
 
+pub use embedded::Embedded;
 pub use process_lookup::listener_on;
 pub use run::run;

@@ -117,7 +117,7 @@ fn greeting(program: &str, config: &Config, line: ReleaseLine) -> String {
 }
 
 /// Logs the notices that were collected while the settings were read.
-fn write_notices(log: &Log, notices: &[Notice]) {
+pub fn write_notices(log: &Log, notices: &[Notice]) {
     for notice in notices {
         let mut line = log.line(notice.level, &notice.text);
         for (key, value) in &notice.fields {

@@ -2,7 +2,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::mpsc::{Receiver, Sender};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -335,6 +335,17 @@ impl Server {
             traces.stop(LAST_TRACES_MAX);
         }
         Ok(())
+    }
+
+    /// Lets all threads end, also after a failure, for a process that continues. The driver is freed when the stages
+    /// and the front threads have ended.
+    pub fn close(self) -> Weak<Driver> {
+        for front in self.fronts.iter() {
+            let _ = front.send(FrontCommand::Stop);
+        }
+        self.driver.shared().raft_status.set_stopped();
+        self.driver.close();
+        Arc::downgrade(&self.driver)
     }
 }
 

@@ -78,6 +78,12 @@ impl Exporter {
     }
 }
 
+impl Drop for Exporter {
+    fn drop(&mut self) {
+        self.stop.notify_one();
+    }
+}
+
 async fn run(mut queue: Receiver<Span>, tracer: &Tracer, stop: &Notify, mut collector: Collector) {
     let (mut batch, mut is_open) = (Vec::new(), true);
     while is_open {

@@ -87,8 +87,10 @@ async fn run(front: Rc<Front>, mut queue: UnboundedReceiver<FrontCommand>, event
         acceptor.abort();
     }
     front.stop();
-    front.wait_until_empty().await;
-    let _ = events.send(Event::Drained);
+    spawn_local(async move {
+        front.wait_until_empty().await;
+        let _ = events.send(Event::Drained);
+    });
     // Keep the runtime alive until the server is dropped: the member may still deliver messages.
     while queue.recv().await.is_some() {}
 }

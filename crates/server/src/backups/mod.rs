@@ -150,7 +150,10 @@ impl Common {
                         .error(error)
                         .span("retry-in", pause)
                         .emit();
-                    thread::sleep(pause);
+                    let retry_at = Instant::now() + pause;
+                    while Instant::now() < retry_at && !shared.raft_status.is_stopped() {
+                        thread::sleep(TICK);
+                    }
                     pause = (pause * 2).min(RETRY_PAUSE_MAX).min(schedule.interval());
                 }
             }

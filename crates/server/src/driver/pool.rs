@@ -90,6 +90,14 @@ impl LazyPool {
     }
 }
 
+impl Drop for LazyPool {
+    fn drop(&mut self) {
+        if let Some(pool) = &*lock(&self.0) {
+            pool.close();
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

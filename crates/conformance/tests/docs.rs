@@ -6,7 +6,8 @@
 //! - None: the commands must succeed. If a ```` ```text ```` block follows, their output must contain it.
 //! - `server`: the commands occupy a terminal of their own, and the next block runs when the server is ready.
 //! - `background`: the commands occupy a terminal of their own.
-//! - `elsewhere`: the commands need something that the test lacks, so only their syntax is checked.
+//! - `packaged`: the commands need machines of their own. packaging/try-containers runs them.
+//! - `elsewhere`: only the syntax is checked. docs/testing.md lists these blocks with their reasons.
 //!
 //! The other blocks before the first server share one terminal, and those after it share another one. A variable that is
 //! set in one terminal does not exist in the others. Code blocks in HTML comments run as well: they replace steps that
@@ -65,7 +66,7 @@ fn fences(text: &str) -> Result<Vec<Fence>, String> {
             "sh" => Way::Through,
             "sh server" => Way::Server,
             "sh background" => Way::Background,
-            "sh elsewhere" => Way::Elsewhere,
+            "sh elsewhere" | "sh packaged" => Way::Elsewhere,
             info if info.starts_with("sh") || info.starts_with("bash") || info.starts_with("console") => {
                 return Err(format!("line {}: no test knows how to run `{info}`", number + 1));
             }
@@ -358,6 +359,19 @@ fn links_in_the_documents_lead_to_files() {
             .is_some_and(|line| line.starts_with("Next: ["));
         let is_exempt = document == root().join("README.md") || document.ends_with("flags.md");
         assert!(leads_on || is_exempt, "{}: no next page", document.display());
+    }
+}
+
+#[test]
+fn blocks_that_no_test_runs_are_listed_with_a_reason() {
+    let list = read(&root().join("docs/testing.md"));
+    for document in documents() {
+        let count = read(&document).matches("```sh elsewhere\n").count();
+        let name = document.file_name().expect("a name").display();
+        assert!(
+            count == 0 || list.contains(&format!("{name}) | {count} |")),
+            "docs/testing.md must explain {count} blocks of {name}"
+        );
     }
 }
 

@@ -72,7 +72,7 @@ END
             | select($used | contains("\n\($name)")) | [$name, .license, .manifest_path] | @tsv' |
         while IFS=$'\t' read -r name licence manifest; do
             printf '\n======== %s: %s\n\n' "$name" "$licence"
-            find "${manifest%/*}" -type f -regextype egrep -iregex '.*/(licen[cs]e|copying|copyright|notice)[^/]*' |
+            find "${manifest%/*}" -type f -regextype egrep -iregex '.*/([a-z]+-)?(licen[cs]e|copying|copyright|notice)[^/]*' |
                 sort | while read -r file; do cat "$file"; done
         done
 }

@@ -11,6 +11,7 @@
 //! wakes another worker for them. A single write therefore costs two wake-ups. Under load every stage has its own
 //! thread, and each hand-over carries a batch.
 
+mod hand_over;
 mod mailbox;
 mod peer_queue_budget;
 mod peer_requests;
@@ -259,26 +260,12 @@ impl Driver {
         pool.run(Box::new(work));
     }
 
-    /// Runs the raft stage on this thread and wakes workers for the other stages. Every thread that is not a worker
-    /// must call this after it has queued messages.
-    pub fn run_stages(&self) {
-        self.run_raft();
-        self.wake_workers(0);
-    }
-
-    fn run_raft(&self) {
-        match failpoint::ENABLED {
-            // A failpoint may stop the raft stage, but not the clients or the stage that this thread serves.
-            true => self.workers.wake_one(),
-            false => self.run_raft_here(),
-        }
-    }
-
-    fn run_raft_here(&self) {
+    /// Returns whether this thread ran the stage.
+    fn run_raft_here(&self) -> bool {
         self.raft.run_ready(|raft, batch| {
             self.peer_queue_budget.release(batch);
             raft.handle(batch, self.options.clock.now(), self);
-        });
+        })
     }
 
     /// Queues the message of a snapshot whose data file has arrived.
@@ -297,48 +284,6 @@ impl Driver {
             }
         }
         self.run_stages();
-    }
-
-    /// Wakes one worker for each stage with work, except for the `kept` stages that the caller runs itself.
-    fn wake_workers(&self, kept: usize) {
-        let runnable = [
-            self.wal.is_runnable(),
-            self.apply.is_runnable(),
-            self.backend.is_runnable(),
-        ];
-        let count = runnable.into_iter().filter(|runnable| *runnable).count();
-        for _ in kept..count {
-            self.workers.wake_one();
-        }
-    }
-
-    fn has_work(&self) -> bool {
-        self.wal.is_runnable()
-            || self.apply.is_runnable()
-            || self.backend.is_runnable()
-            || self.raft.is_runnable()
-    }
-
-    fn work(&self) {
-        loop {
-            self.run_raft_here();
-            if failpoint::ENABLED {
-                self.wake_workers(1);
-            }
-            // Clients wait for the WAL and then for apply, but never for the backend.
-            let ran = self.run_wal() || self.run_apply() || self.run_backend();
-            if !ran && !self.workers.park_unless(|| self.has_work()) {
-                return;
-            }
-        }
-    }
-
-    /// After a batch, runs the raft stage and wakes workers. If the current stage has more work, this thread
-    /// continues with it; otherwise it takes one of the other stages.
-    fn follow_up(&self, has_more: impl FnOnce() -> bool) {
-        self.run_raft();
-        // The raft stage may just have queued the next WAL write. Committed entries must not wait for its sync.
-        self.wake_workers(usize::from(!has_more()));
     }
 
     fn run_wal(&self) -> bool {

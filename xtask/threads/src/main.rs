@@ -4,32 +4,37 @@
 #![allow(dead_code)] // The scenarios use only a part of each file.
 
 // The files under test import a few names from these crates.
-extern crate self as api;
-extern crate self as member;
 extern crate self as serving;
 extern crate self as usage;
 
-#[path = "../../../crates/member/src/ids.rs"]
-mod ids;
+#[path = "../../../crates/server/src/driver/hand_over.rs"]
+mod hand_over;
 #[path = "../../../crates/server/src/driver/mailbox.rs"]
 mod mailbox;
+#[path = "../../../crates/server/src/driver/peer_queue_budget.rs"]
+mod peer_queue_budget;
 #[path = "../../../crates/server/src/driver/pool.rs"]
 mod pool;
+#[path = "../../../crates/transport/src/send_queue.rs"]
+mod send_queue;
 #[path = "../../../crates/server/src/driver/stage.rs"]
 mod stage;
 #[path = "../../../crates/serving/src/sync.rs"]
 mod sync;
 #[path = "../../../crates/server/src/driver/timer.rs"]
 mod timer;
+#[path = "../../../crates/member/src/tokens.rs"]
+mod tokens;
 #[path = "../../../crates/server/src/driver/worker_parker.rs"]
 mod worker_parker;
 
+mod real_member;
 mod scenarios;
 mod surroundings;
 
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, Runner};
-use surroundings::{Batch, Driver, ToFront, ToRaft, Watchers, clock, frontend};
+use surroundings::{Batch, Driver, Watchers, clock};
 
 /// A schedule with priorities changes them fewer than this many times.
 const DEPTH: usize = 4;

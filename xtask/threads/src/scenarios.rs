@@ -1,23 +1,53 @@
 //! The scenarios. Each runs a few threads on one shared structure.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
+use std::task::Poll;
 use std::thread;
+use std::time::Duration;
 
 use bbolt::{Batch, Db, Shrink, Wait};
+use member::{IdOrigin, IdSource, RequestIds, ToFront, ToRaft};
+use raft::{Message, MessageKind};
+use shuttle::future::block_on;
 
-use crate::ids::{IdOrigin, IdSource, RequestIds};
 use crate::mailbox::{FromMember, Mailbox};
+use crate::peer_queue_budget::PeerQueueBudget;
 use crate::pool::Pool;
+use crate::send_queue::{PipelineQueue, Pushed, StreamQueue, Taken};
 use crate::stage::Stage;
 use crate::surroundings::Driver;
-use crate::timer;
+use crate::tokens::Tokens;
 use crate::worker_parker::WorkerParker;
+use crate::{real_member, timer};
 
 /// The rule of each scenario, and its number of schedules.
 pub const ALL: &[(&str, usize, fn())] = &[
     ("a stage handles each message once and in order", 10_000, stage),
     ("parked workers wake up for each message", 10_000, workers),
+    ("a blocked stage delays no other stage", 50_000, hand_over),
+    ("reads and watchers miss no write", 2000, real_member::views),
+    (
+        "the data file follows the WAL of a follower",
+        400,
+        real_member::durable_index,
+    ),
+    (
+        "a new stream continues the messages of the old one",
+        2000,
+        stream_queue,
+    ),
+    (
+        "a pipeline sends each accepted message and ends",
+        2000,
+        pipeline_queue,
+    ),
+    (
+        "the budget of peer messages holds and is freed",
+        1000,
+        peer_budget,
+    ),
+    ("a revoked token stays invalid", 1000, tokens),
     ("a pool runs jobs at the same time", 10_000, pool),
     ("a front thread wakes up for each message", 10_000, mailbox),
     ("the timer wakes up for each alarm", 10_000, alarms),
@@ -30,7 +60,7 @@ pub const ALL: &[(&str, usize, fn())] = &[
 ];
 
 /// Runs `work` on several threads with the number of the thread, and returns the results.
-fn in_parallel<T: Send + 'static>(threads: u8, work: impl Fn(u8) -> T + Send + Sync + 'static) -> Vec<T> {
+pub fn in_parallel<T: Send + 'static>(threads: u8, work: impl Fn(u8) -> T + Send + Sync + 'static) -> Vec<T> {
     let work = Arc::new(work);
     let spawn = |number| {
         let work = work.clone();
@@ -103,11 +133,11 @@ fn mailbox() {
     let mailbox = Mailbox::default();
     in_parallel(4, move |number| {
         if number > 0 {
-            return mailbox.put(FromMember::Stage(number));
+            return mailbox.put(FromMember::Stage(ToFront::Events(Vec::new())));
         }
         let mut missing = 3usize;
         while missing > 0 {
-            shuttle::future::block_on(mailbox.notified());
+            block_on(mailbox.notified());
             let mut messages = Vec::new();
             mailbox.take(&mut messages);
             missing -= messages.len();
@@ -115,24 +145,154 @@ fn mailbox() {
     });
 }
 
+/// After the requests of two clients, the raft stage has work for the three other stages. Each of them then blocks,
+/// as on a frozen disk, until all three run.
+fn hand_over() {
+    let (driver, (done, wait)) = (Driver::new(), mpsc::channel());
+    let (all_run, mut requests) = (Arc::new(shuttle::sync::Barrier::new(3)), 0);
+    let has_work = Arc::new(AtomicBool::new(false));
+    let is_passed_on = has_work.clone();
+    driver.raft.install(Box::new(move |batch, driver| {
+        requests += batch.len();
+        if requests == 2 && !is_passed_on.swap(true, Ordering::SeqCst) {
+            driver.wal.make_ready();
+            driver.apply.make_ready();
+            driver.backend.make_ready();
+        }
+    }));
+    let mut done = Some(done);
+    let mut wal = move || {
+        if let Some(done) = done.take_if(|_| has_work.load(Ordering::SeqCst)) {
+            all_run.wait();
+            done.send(()).unwrap();
+        }
+    };
+    let (mut apply, mut backend) = (wal.clone(), wal.clone());
+    driver.wal.install(Box::new(move |_, _| wal()));
+    driver.apply.install(Box::new(move |_, _| apply()));
+    driver.backend.install(Box::new(move |_, _| backend()));
+    driver.start_workers();
+    let shared = driver.clone();
+    in_parallel(2, move |number| {
+        // Earlier work keeps workers awake.
+        match number {
+            0 => shared.wal.make_ready(),
+            _ => shared.backend.make_ready(),
+        }
+        shared.run_stages();
+        shared.raft.push(ToRaft::Tick, true);
+        shared.run_stages();
+    });
+    (0..3).for_each(|_| wait.recv().unwrap());
+    driver.workers.close();
+}
+
 fn alarms() {
-    let driver = Arc::new(Driver::new());
+    let driver = Driver::new();
+    driver.start_workers();
     timer::start(driver.clone()).unwrap();
     let shared = driver.clone();
     in_parallel(2, move |number| {
-        let (stage, alarm) = [
-            (&shared.wal, &shared.wal_wake),
-            (&shared.apply, &shared.apply_wake),
-        ][usize::from(number)];
         let (ran, wait) = mpsc::channel();
-        stage.install(ran);
+        match number {
+            0 => shared.wal.install(Box::new(move |_, _| _ = ran.send(()))),
+            _ => shared.apply.install(Box::new(move |_, _| _ = ran.send(()))),
+        }
+        let alarm = [&shared.wal_wake, &shared.apply_wake][usize::from(number)];
         for _ in 0..2 {
             shared.wake_timer_before(alarm.set(Some(shared.options.clock.now())));
             wait.recv().unwrap();
         }
     });
     driver.closed.store(true, Ordering::SeqCst);
+    driver.workers.close();
     driver.timer.get().unwrap().unpark();
+}
+
+/// The term identifies the message.
+fn message(term: u64) -> Box<Message> {
+    Box::new(Message::new(MessageKind::Propose, 1, 2, term))
+}
+
+/// Stream 2 replaces stream 1 while messages arrive.
+fn stream_queue() {
+    let queue = Arc::new(StreamQueue::new(3));
+    let (sent, wait) = mpsc::channel();
+    let stream = |id| {
+        let (queue, sent) = (queue.clone(), sent.clone());
+        queue.attach(id);
+        shuttle::future::spawn(std::future::poll_fn(move |context| {
+            loop {
+                match queue.poll_take(id, 0, context) {
+                    Taken::Messages(taken) => sent.send((id, taken[0].term)).unwrap(),
+                    Taken::Empty => return Poll::Pending,
+                    Taken::Replaced => return Poll::Ready(queue.detach(id)),
+                }
+            }
+        }))
+    };
+    let (old, shared) = (stream(1), queue.clone());
+    thread::spawn(move || (1..=3).for_each(|term| _ = shared.push(message(term))));
+    let new = stream(2);
+    assert!(block_on(old).unwrap().is_none());
+    let mut taken = [(); 3].map(|()| wait.recv().unwrap());
+    taken.sort_by_key(|(id, _)| *id);
+    assert_eq!(taken.map(|(_, term)| term), [1, 2, 3]);
+    queue.close();
+    block_on(new).unwrap();
+}
+
+/// Three connections empty the queue while one thread fills it and another one closes it.
+fn pipeline_queue() {
+    let queue = PipelineQueue::new(2);
+    let terms: Vec<Vec<u64>> = in_parallel(5, move |number| match number {
+        0 => (1..=3)
+            .filter(|&term| matches!(queue.push(message(term)), Pushed::Queued))
+            .collect(),
+        1 => {
+            queue.close();
+            Vec::new()
+        }
+        _ => std::iter::from_fn(|| Some(block_on(queue.next())?.term)).collect(),
+    });
+    let mut sent = terms[1..].concat();
+    sent.sort_unstable();
+    assert_eq!(sent, terms[0]);
+}
+
+/// Only one of these messages fits into the budget.
+fn peer_budget() {
+    let mut large = message(1);
+    large.context = vec![0; 100 << 20].into();
+    let shared = Arc::new((PeerQueueBudget::default(), AtomicBool::new(false), large));
+    let of_peers = shared.clone();
+    in_parallel(3, move |_| {
+        let (budget, is_queued, large) = &*of_peers;
+        if budget.try_reserve(large) {
+            assert!(!is_queued.swap(true, Ordering::SeqCst));
+            is_queued.store(false, Ordering::SeqCst);
+            budget.release(&[ToRaft::Peer(large.clone())]);
+        }
+    });
+    assert!(shared.0.try_reserve(&shared.2));
+}
+
+/// Each use extends the life of a token, which must not bring it back.
+fn tokens() {
+    let (tokens, now) = (Tokens::new(Duration::from_secs(1)), crate::clock::Clock.now());
+    let is_revoked = AtomicBool::new(false);
+    for user in ["revoked", "other"] {
+        tokens.grant(user.into(), user.into(), now);
+    }
+    in_parallel(3, move |number| {
+        if number == 0 {
+            tokens.revoke(Some(&"revoked".into()));
+            is_revoked.store(true, Ordering::SeqCst);
+        }
+        let was_revoked = is_revoked.load(Ordering::SeqCst);
+        assert!(tokens.use_token("revoked", now).is_none() || !was_revoked);
+        assert_eq!(tokens.use_token("other", now), Some("other".into()));
+    });
 }
 
 fn request_ids() {

@@ -1,28 +1,22 @@
 //! Minimal forms of the types that the files under test import.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::mpsc::Sender;
-use std::thread::Thread;
+use std::sync::{Arc, OnceLock};
+use std::thread::{self, Thread};
 use std::time::Duration;
 
+use member::{ToApply, ToBackend, ToRaft, ToWal};
+
+use crate::mailbox::Mailbox;
 use crate::stage::Stage;
 use crate::timer::Alarm;
+use crate::worker_parker::WorkerParker;
 
-pub type ToFront = u8;
 pub struct Batch;
 pub struct Watchers;
 
-pub enum ToRaft {
-    Tick,
-}
-
-pub mod frontend {
-    pub struct FrontendJobDone;
-}
-
 pub mod clock {
-    pub type Instant = std::time::Duration;
+    use api::clock::Instant;
 
     /// A clock that stands still, so no tick can make up for a lost wake-up.
     #[derive(Clone, Copy)]
@@ -30,12 +24,12 @@ pub mod clock {
 
     impl Clock {
         pub fn now(self) -> Instant {
-            Instant::from_secs(1)
+            Instant::from_start(std::time::Duration::from_secs(1))
         }
     }
 
     pub fn nanos(at: Instant) -> u64 {
-        at.as_nanos() as u64
+        at.since_start().as_nanos() as u64
     }
 }
 
@@ -44,11 +38,17 @@ pub struct Options {
     pub tick: Duration,
 }
 
-/// The fields that the timer thread uses. Its stages only report that they have run.
+/// A stage whose work the scenario chooses.
+type AnyStage<M> = Stage<Box<dyn FnMut(&mut Vec<M>, &Driver) + Send>, M>;
+
+/// The parts of the server's driver that the timer and the hand-over use.
 pub struct Driver {
-    pub raft: Stage<(), ToRaft>,
-    pub wal: Stage<Sender<()>, ()>,
-    pub apply: Stage<Sender<()>, ()>,
+    pub raft: AnyStage<ToRaft>,
+    pub wal: AnyStage<ToWal>,
+    pub apply: AnyStage<ToApply>,
+    pub backend: AnyStage<ToBackend>,
+    pub workers: WorkerParker,
+    pub fronts: [Mailbox; 3],
     pub wal_wake: Alarm,
     pub apply_wake: Alarm,
     pub timer_wake: AtomicU64,
@@ -58,11 +58,14 @@ pub struct Driver {
 }
 
 impl Driver {
-    pub fn new() -> Driver {
-        Driver {
+    pub fn new() -> Arc<Driver> {
+        Arc::new(Driver {
             raft: Stage::empty(),
             wal: Stage::empty(),
             apply: Stage::empty(),
+            backend: Stage::empty(),
+            workers: WorkerParker::default(),
+            fronts: Default::default(),
             wal_wake: Alarm::off(),
             apply_wake: Alarm::off(),
             timer_wake: AtomicU64::new(0),
@@ -72,12 +75,35 @@ impl Driver {
                 clock: clock::Clock,
                 tick: Duration::from_secs(1),
             },
+        })
+    }
+
+    pub fn start_workers(self: &Arc<Driver>) {
+        for driver in std::iter::repeat_n(self.clone(), 3) {
+            thread::spawn(move || driver.work());
         }
     }
 
-    pub fn run_stages(&self) {
-        for stage in [&self.wal, &self.apply] {
-            stage.run_ready(|ran, _| _ = ran.send(()));
-        }
+    pub fn run_raft_here(&self) -> bool {
+        self.raft.run_ready(|handle, batch| handle(batch, self))
+    }
+
+    pub fn run_wal(&self) -> bool {
+        self.run(&self.wal)
+    }
+
+    pub fn run_apply(&self) -> bool {
+        self.run(&self.apply)
+    }
+
+    pub fn run_backend(&self) -> bool {
+        self.run(&self.backend)
+    }
+
+    fn run<M>(&self, stage: &AnyStage<M>) -> bool {
+        stage.run_ready(|handle, batch| {
+            handle(batch, self);
+            self.follow_up(|| stage.has_more());
+        })
     }
 }

@@ -254,6 +254,8 @@ pub(crate) fn before_crash(sim: &mut Simulation, node_index: usize, mode: Option
 pub(crate) fn may_run(sim: &mut Simulation, node_index: usize) -> bool {
     let node = &mut sim.nodes[node_index];
     if matches!(node.health, DiskHealth::Failing(_)) {
+        // The previous process may have ended before the write that was to fail.
+        node.disk.heal();
         node.health = DiskHealth::Healthy;
     }
     let DiskHealth::Damaged(damage) = &node.health else {
@@ -442,5 +444,21 @@ pub(crate) fn repair_all(sim: &mut Simulation) {
         sim.fail(format!(
             "m{node_index} is damaged and {problem} 60 s after all faults ended"
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_that_counts_as_healthy_after_a_start_has_no_pending_failure() {
+        let mut sim = Simulation::new(crate::Plan::new(1, Duration::ZERO));
+        let disk = sim.nodes[0].disk.clone();
+        disk.fail_at(disk.steps(), 5);
+        disk.fail_at(disk.steps() + 1, 5);
+        sim.nodes[0].health = DiskHealth::Failing(1);
+        assert!(may_run(&mut sim, 0) && sim.nodes[0].health.is_healthy());
+        disk.shared().create_dir_all("/new".as_ref()).unwrap();
     }
 }

@@ -86,6 +86,10 @@ fn seeds_that_once_failed_pass() {
             1_012_507,
             "the checker found a missing row, and its own error did not name the data file",
         ),
+        (
+            1_013_439,
+            "the simulation let a write fail on a disk that it counted as healthy",
+        ),
     ] {
         let report = sim::run(seed, SPAN);
         let timeline = report.timeline.join("\n");

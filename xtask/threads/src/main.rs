@@ -28,10 +28,12 @@ mod tokens;
 #[path = "../../../crates/server/src/driver/worker_parker.rs"]
 mod worker_parker;
 
+mod long_turns;
 mod real_member;
 mod scenarios;
 mod surroundings;
 
+use long_turns::LongTurns;
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, Runner};
 use surroundings::{Batch, Driver, Watchers, clock};
@@ -49,16 +51,11 @@ fn main() {
     let word = std::env::args().nth(2).unwrap_or_default();
     for &(name, schedules, scenario) in scenarios::ALL.iter().filter(|(name, ..)| name.contains(&word)) {
         println!("{name}: {schedules} schedules");
-        Runner::new(
-            RandomScheduler::new_from_seed(seed, schedules / 2),
-            config.clone(),
-        )
-        .run(scenario);
-        Runner::new(
-            PctScheduler::new_from_seed(seed, DEPTH, schedules / 2),
-            config.clone(),
-        )
-        .run(scenario);
+        let random = |count| RandomScheduler::new_from_seed(seed, count);
+        let priorities = PctScheduler::new_from_seed(seed, DEPTH, schedules / 4);
+        Runner::new(LongTurns(random(schedules / 2)), config.clone()).run(scenario);
+        Runner::new(random(schedules / 4), config.clone()).run(scenario);
+        Runner::new(priorities, config.clone()).run(scenario);
     }
     println!("no violation");
 }

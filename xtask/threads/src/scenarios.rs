@@ -26,20 +26,20 @@ pub const ALL: &[(&str, usize, fn())] = &[
     ("a stage handles each message once and in order", 10_000, stage),
     ("parked workers wake up for each message", 10_000, workers),
     ("a blocked stage delays no other stage", 50_000, hand_over),
-    ("reads and watchers miss no write", 2000, real_member::views),
+    ("reads and watchers miss no write", 10_000, real_member::views),
     (
         "the data file follows the WAL of a follower",
-        400,
+        1000,
         real_member::durable_index,
     ),
     (
         "a new stream continues the messages of the old one",
-        2000,
+        10_000,
         stream_queue,
     ),
     (
         "a pipeline sends each accepted message and ends",
-        2000,
+        10_000,
         pipeline_queue,
     ),
     (

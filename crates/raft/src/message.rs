@@ -325,3 +325,16 @@ impl Message {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_kinds_have_the_numbers_of_etcd() {
+        let kinds = [EntryKind::Normal, EntryKind::ConfChange, EntryKind::ConfChangeV2];
+        assert_eq!(kinds.map(EntryKind::wire), [0, 1, 2]);
+        assert_eq!([0, 1, 2].map(EntryKind::from_wire), kinds.map(Some));
+        assert_eq!(EntryKind::from_wire(3), None);
+    }
+}

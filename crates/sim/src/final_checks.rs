@@ -15,6 +15,10 @@ use crate::simulation::Simulation;
 /// restarts the TTL.
 const LEASE_GRACE: Duration = Duration::from_secs(9);
 
+/// Without faults, a committed revision reaches all members and watchers within this time.
+const QUIET: Duration = Duration::from_millis(100);
+const QUIET_ATTEMPTS_MAX: usize = 20;
+
 impl Simulation {
     /// Ends all faults, waits until the cluster has recovered, and runs the final checks.
     pub(crate) fn settle_and_check(&mut self) {
@@ -36,8 +40,9 @@ impl Simulation {
         if self.violation.is_none() {
             self.check_liveness();
         }
-        let rest = self.now + Duration::from_secs(5);
+        let rest = self.now + (Duration::from_secs(5) - QUIET);
         self.run_until(rest);
+        self.run_until_quiet();
         if self.violation.is_none() {
             self.check_agreement();
         }
@@ -53,6 +58,17 @@ impl Simulation {
         }
         if self.violation.is_none() {
             self.check_flip();
+        }
+    }
+
+    /// Runs until the newest revision is older than [`QUIET`]. The clients have stopped, but leases still expire.
+    fn run_until_quiet(&mut self) {
+        for _ in 0..QUIET_ATTEMPTS_MAX {
+            let revision = self.state_checker.model.revision;
+            self.run_until(self.now + QUIET);
+            if self.state_checker.model.revision == revision {
+                return;
+            }
         }
     }
 

@@ -90,6 +90,10 @@ fn seeds_that_once_failed_pass() {
             1_013_439,
             "the simulation let a write fail on a disk that it counted as healthy",
         ),
+        (
+            1_015_517,
+            "the final check compared the members while the newest revision was in flight",
+        ),
     ] {
         let report = sim::run(seed, SPAN);
         let timeline = report.timeline.join("\n");

@@ -14,8 +14,7 @@ use prost::Message;
 
 use crate::clock::Clock;
 use crate::mailbox::FromMember;
-use crate::scenarios::in_parallel;
-use crate::surroundings::Driver;
+use crate::surroundings::{Driver, in_parallel};
 
 /// The revision after the two puts of [`views`].
 const LAST_REVISION: i64 = 3;

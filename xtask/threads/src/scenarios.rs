@@ -16,7 +16,7 @@ use crate::peer_queue_budget::PeerQueueBudget;
 use crate::pool::Pool;
 use crate::send_queue::{PipelineQueue, Pushed, StreamQueue, Taken};
 use crate::stage::Stage;
-use crate::surroundings::Driver;
+use crate::surroundings::{Driver, in_parallel};
 use crate::tokens::Tokens;
 use crate::worker_parker::WorkerParker;
 use crate::{real_member, timer};
@@ -58,17 +58,6 @@ pub const ALL: &[(&str, usize, fn())] = &[
         pins,
     ),
 ];
-
-/// Runs `work` on several threads with the number of the thread, and returns the results.
-pub fn in_parallel<T: Send + 'static>(threads: u8, work: impl Fn(u8) -> T + Send + Sync + 'static) -> Vec<T> {
-    let work = Arc::new(work);
-    let spawn = |number| {
-        let work = work.clone();
-        thread::spawn(move || work(number))
-    };
-    let handles: Vec<_> = (0..threads).map(spawn).collect();
-    handles.into_iter().map(|handle| handle.join().unwrap()).collect()
-}
 
 fn forward<M>(handled: &mut mpsc::Sender<M>, batch: &mut Vec<M>) {
     batch.drain(..).for_each(|message| handled.send(message).unwrap());

@@ -1,4 +1,4 @@
-//! Minimal forms of the types that the files under test import.
+//! Minimal forms of the types that the files under test import, and the threads of a scenario.
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
@@ -106,4 +106,15 @@ impl Driver {
             self.follow_up(|| stage.has_more());
         })
     }
+}
+
+/// Runs `work` on several threads with the number of the thread, and returns the results.
+pub fn in_parallel<T: Send + 'static>(threads: u8, work: impl Fn(u8) -> T + Send + Sync + 'static) -> Vec<T> {
+    let work = Arc::new(work);
+    let spawn = |number| {
+        let work = work.clone();
+        thread::spawn(move || work(number))
+    };
+    let handles: Vec<_> = (0..threads).map(spawn).collect();
+    handles.into_iter().map(|handle| handle.join().unwrap()).collect()
 }

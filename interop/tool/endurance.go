@@ -44,11 +44,13 @@ type checker struct {
 	reads    atomic.Int64
 	failed   chan error
 	watchers []*watcher
+	probes   []map[string]*probe
 }
 
 // endurance runs the load and the watchers of a checker. It reads commands from its input, one a line, and prints a
 // line after each: "wait N" waits for N more acknowledged operations through each member. "check" waits until all
-// members agree, and checks all responses. "end" stops the load, checks again, and exits.
+// members agree, and checks all responses. "end" stops the load, checks again, and exits. The first "probes"
+// starts to measure outages, and later lines have the results.
 func endurance(args []string) error {
 	c := newCommon("endurance")
 	workers := c.flags.Int("workers", 2, "workers on each member")
@@ -126,6 +128,10 @@ func (w *checker) runCommands(ctx context.Context, requesters []*requester, load
 			err = w.wait(requesters, count)
 		case command == "check":
 			err = w.check(ctx)
+		case command == "probes":
+			if w.probes == nil {
+				err = w.startProbes(ctx)
+			}
 		case command == "end":
 			w.halt.Store(true)
 			load.Wait()
@@ -139,6 +145,9 @@ func (w *checker) runCommands(ctx context.Context, requesters []*requester, load
 			return err
 		}
 		report := map[string]any{"revision": w.history.last(), "acknowledged": w.acked.Load(), "reads": w.reads.Load()}
+		if w.probes != nil {
+			report["probes"] = w.probes
+		}
 		if err := json.NewEncoder(os.Stdout).Encode(report); err != nil || command == "end" {
 			return err
 		}

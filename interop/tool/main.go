@@ -25,6 +25,7 @@ var commands = map[string]func(args []string) error{
 	"state":     state,
 	"bench":     bench,
 	"check":     check,
+	"clock":     shiftClock,
 	"call":      call,
 	"edges":     edges,
 	"crowd":     crowd,
@@ -37,7 +38,7 @@ var commands = map[string]func(args []string) error{
 
 func main() {
 	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: tool load|verify|state|bench|check|call|edges|crowd|endurance|overwrite|steady|attack|storm [flags]")
+		fmt.Fprintln(os.Stderr, "usage: tool load|verify|state|bench|check|clock|call|edges|crowd|endurance|overwrite|steady|attack|storm [flags]")
 		os.Exit(2)
 	}
 	if err := commands[os.Args[1]](os.Args[2:]); err != nil {

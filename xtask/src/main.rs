@@ -45,6 +45,8 @@ usage: cargo xtask <task>
   fuzz [--seconds N] [--save] [TARGET ...]
                    fuzz the parsers (needs a C++ compiler); default: a minute each; --save: update the kept inputs
   damage           start a member on small data directories with each byte flipped, and each file cut or missing
+  faults [NAME ...]
+                   compare with etcd 3.7 under faults of the leader's disks, clock and process (needs root and strace)
   oracle [STEPS [SEED]]
                    compare our raft core with those of etcd 3.6 and 3.7 (needs Go); default: ten million random steps
   mutants [GROUP | PART-OF-A-NAME ...]
@@ -79,6 +81,7 @@ fn main() -> ExitCode {
         Some("oracle") => oracle::run_all(rest),
         Some("fuzz") => fuzz::run_all(rest),
         Some("damage") => fuzz::damage(),
+        Some("faults") => faults(rest),
         Some("sim") => sim::run_all(rest),
         Some("mutants") => mutants::run_all(rest),
         Some("threads") => threads(rest),
@@ -101,6 +104,16 @@ fn threads(args: &[String]) -> Result<(), String> {
         .args(args)
         .env("CARGO_TARGET_DIR", target().join("threads"))
         .current_dir(root().join("xtask/threads")))
+}
+
+fn faults(names: &[String]) -> Result<(), String> {
+    cargo(&["build", "--release", "--package", "mainstay"])?;
+    run(Command::new("cargo")
+        .args(["run", "--quiet", "--example", "faults", "--"])
+        .args(names)
+        .env("MAINSTAY_BIN", target().join("release/mainstay"))
+        .env("MAINSTAY_PEERS", peers::build()?)
+        .current_dir(root()))
 }
 
 fn check() -> Result<(), String> {

@@ -39,6 +39,13 @@ impl CheckingClient {
         self.command("check")
     }
 
+    /// The outages, latencies and errors that `endurance` has seen since the first call, by member and kind of request.
+    pub fn probes(&mut self) -> serde_json::Value {
+        let mut report: serde_json::Value =
+            serde_json::from_str(&self.command("probes")).expect("the tool prints JSON");
+        report["probes"].take()
+    }
+
     /// Checks a last time and ends the program.
     pub fn end(mut self) -> String {
         self.command("end")

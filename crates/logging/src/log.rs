@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use gocompat::zap::{self, Style};
 use member::{Level, LogLine, LogValue};
@@ -21,6 +21,7 @@ const LINES_MAX: usize = 8192;
 
 /// How long `Log::flush` waits. An output may be a pipe that no process reads.
 const FLUSH_MAX: Duration = Duration::from_secs(2);
+const FLUSH_RETRY: Duration = Duration::from_millis(5);
 
 /// The name of a level in the server log.
 fn name_of(level: Level) -> &'static str {
@@ -155,9 +156,15 @@ impl Log {
     /// Waits until all queued lines are written, up to a time limit.
     pub fn flush(&self) {
         let (done, wait) = sync_channel(1);
-        if self.shared.queue.send(Message::Flush(done)).is_ok() {
-            let _ = wait.recv_timeout(FLUSH_MAX);
+        let start = Instant::now();
+        // `send` would wait without limit if the queue is full, and the process could not exit.
+        while self.shared.queue.try_send(Message::Flush(done.clone())).is_err() {
+            if start.elapsed() >= FLUSH_MAX {
+                return;
+            }
+            thread::sleep(FLUSH_RETRY);
         }
+        let _ = wait.recv_timeout(FLUSH_MAX.saturating_sub(start.elapsed()));
     }
 }
 
@@ -327,6 +334,23 @@ mod tests {
         let parts: Vec<&str> = text.trim_end().split('\t').collect();
         assert_eq!(parts[1], "warn");
         assert_eq!(&parts[3..], ["hello", "{\"name\": \"x\", \"n\": 1}"]);
+    }
+
+    #[test]
+    fn a_flush_returns_although_the_queue_stays_full() {
+        let (queue, _unread) = sync_channel(0);
+        let shared = Arc::new(Shared {
+            level: Level::Info,
+            style: Style::Json,
+            queue,
+            dropped: Arc::default(),
+        });
+        let (done, wait) = sync_channel(1);
+        thread::spawn(move || {
+            Log { shared }.flush();
+            done.send(())
+        });
+        wait.recv_timeout(FLUSH_MAX * 30).unwrap();
     }
 
     #[test]

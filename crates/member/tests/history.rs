@@ -293,6 +293,48 @@ fn etcd_20615_a_stalled_leader_does_not_renew_a_revoked_lease() {
     );
 }
 
+#[test]
+fn one_round_trip_confirms_all_renewals_that_arrived_before_it() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    trio.call(leader, grant(7, 600));
+    let asked: Vec<u64> = (0..50).map(|_| trio.ask_renewal(leader, 7)).collect();
+    // The first renewal begins a round trip, which says nothing about the later ones.
+    for expected in [0, 1, 50] {
+        for is_leaders_turn in [true, false] {
+            (0..3).for_each(|at| trio.members[at].raft_is_frozen = (at == leader) != is_leaders_turn);
+            trio.settle();
+        }
+        let is_renewed = |id: &&u64| trio.renewal(leader, **id) == Some(Ok(Some(600)));
+        assert_eq!(asked.iter().filter(is_renewed).count(), expected);
+    }
+}
+
+#[test]
+fn a_renewal_does_not_wait_for_entries_that_are_committed_after_it_arrived() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    trio.call(leader, grant(7, 600));
+    let status = trio.members[leader].member.shared.raft_status.clone();
+    let asked = trio.ask_renewal(leader, 7);
+    for _ in 0..3 {
+        // Under load, the commit index is ahead whenever the apply stage runs.
+        status.set_committed(status.committed() + 1);
+        (
+            trio.members[leader].raft_is_frozen,
+            trio.members[leader].apply_is_frozen,
+        ) = (true, false);
+        trio.settle();
+        (
+            trio.members[leader].raft_is_frozen,
+            trio.members[leader].apply_is_frozen,
+        ) = (false, true);
+        trio.members[leader].propose(put("load"));
+        trio.settle();
+    }
+    assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(600))));
+}
+
 /// A leader repeats the request to the quorum every 500 ms. The replies to an earlier attempt must count as well:
 /// otherwise no lease could be renewed if a round trip always takes longer.
 #[test]

@@ -142,10 +142,16 @@ impl ApplyStage {
             let waiting = self.leader_requests.applied.entry(committed);
             return waiting.or_default().push(pending);
         }
-        match self.leads_alone() {
-            true => self.serve_request(pending, router),
-            false => self.confirm_leadership(pending, router),
+        self.serve_when_confirmed(pending, router);
+    }
+
+    /// All entries that were committed when the request arrived must be applied.
+    fn serve_when_confirmed(&mut self, pending: PendingRequest, router: &dyn Router) {
+        if self.leads_alone() {
+            return self.serve_request(pending, router);
         }
+        self.leader_requests.unconfirmed_next.push(pending);
+        self.confirm_leadership(router);
     }
 
     /// Whether no other member can lead, because this one is the only voter. In a larger cluster another member may
@@ -201,12 +207,20 @@ impl ApplyStage {
         });
     }
 
-    fn confirm_leadership(&mut self, pending: PendingRequest, router: &dyn Router) {
-        if self.leader_requests.confirming.is_some() {
-            return self.leader_requests.unconfirmed_next.push(pending);
+    /// Requests one read index for all requests in `unconfirmed_next`, unless another one is in flight.
+    fn confirm_leadership(&mut self, router: &dyn Router) {
+        let requests = &mut self.leader_requests;
+        if requests.confirming.is_some() {
+            return;
         }
-        self.leader_requests.unconfirmed.push(pending);
-        self.leader_requests.confirming = Some(Confirming {
+        requests
+            .unconfirmed_next
+            .retain(|pending| pending.until > self.now);
+        if requests.unconfirmed_next.is_empty() {
+            return;
+        }
+        requests.unconfirmed.append(&mut requests.unconfirmed_next);
+        requests.confirming = Some(Confirming {
             attempts: Vec::new(),
             retry_at: self.now,
             until: self.now + self.config.request_timeout(),
@@ -247,9 +261,7 @@ impl ApplyStage {
                 false => self.route(pending, router),
             }
         }
-        for pending in std::mem::take(&mut self.leader_requests.unconfirmed_next) {
-            self.route(pending, router);
-        }
+        self.confirm_leadership(router);
     }
 
     /// The leader has responded, or could not be reached.
@@ -302,10 +314,10 @@ impl ApplyStage {
                 break;
             }
             for pending in entry.remove() {
-                // Not routed if this member leads alone: the request would wait for the entries committed since, and so
+                // Not routed on the leader: the request would wait for the entries committed since, and under load
                 // forever.
-                match self.leads_alone() {
-                    true => self.serve_request(pending, router),
+                match self.is_leader() && self.replica.lessor.is_primary() {
+                    true => self.serve_when_confirmed(pending, router),
                     false => self.route(pending, router),
                 }
             }
@@ -331,9 +343,7 @@ impl ApplyStage {
             for pending in std::mem::take(&mut self.leader_requests.unconfirmed) {
                 self.refuse(&pending, error::LEADER_CHANGED);
             }
-            for pending in std::mem::take(&mut self.leader_requests.unconfirmed_next) {
-                self.route(pending, router);
-            }
+            self.confirm_leadership(router);
         }
     }
 }

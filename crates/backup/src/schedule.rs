@@ -37,6 +37,19 @@ impl Schedule {
         start..start + self.interval_seconds
     }
 
+    /// The time as of which a member deletes expired backups. `times` are those of the backups, in order; all times are
+    /// in seconds since 1970.
+    ///
+    /// A long gap between two backups may come from a clock that has jumped ahead, and all earlier backups would expire
+    /// at once. So the time stays at the start of such a gap for a day, in which the clock can be corrected.
+    pub fn prune_time(&self, times: &[i64], now: i64) -> i64 {
+        let mut times: Vec<i64> = times.iter().copied().filter(|time| *time <= now).collect();
+        times.push(now);
+        let gap_max = DAY + 2 * self.interval_seconds;
+        let is_new_gap = |pair: &&[i64]| pair[1] - pair[0] > gap_max && now - pair[1] < DAY;
+        times.windows(2).find(is_new_gap).map_or(now, |pair| pair[0])
+    }
+
     /// How long the member `own` waits in each period. `running` are the other members that it is connected to. The
     /// followers are first, by ID, and the leader is last.
     pub fn delay(&self, own: u64, leader: u64, running: &[u64]) -> Duration {
@@ -59,6 +72,22 @@ pub fn parse_seconds(text: &str) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn backups_do_not_expire_in_the_first_day_after_a_jump_of_the_clock() {
+        let (schedule, year) = (Schedule::parse("1d").unwrap(), 365 * DAY);
+        let times = [0, 30 * DAY, 31 * DAY, 33 * DAY, year, year + 60];
+        for (now, expected, case) in [
+            (33 * DAY + 5, 33 * DAY + 5, "the clock is right"),
+            (year - 1, 33 * DAY, "it has jumped after the last backup"),
+            (year, 33 * DAY, "it has jumped before the last backup"),
+            (year + DAY - 1, 33 * DAY, "further backups change nothing"),
+            (year + DAY, year + DAY, "the day is over"),
+            (-year, -year, "the clock is behind"),
+        ] {
+            assert_eq!(schedule.prune_time(&times, now), expected, "{case}");
+        }
+    }
 
     #[test]
     fn periods_begin_at_an_offset_of_their_cluster() {

@@ -198,7 +198,13 @@ impl Common {
             inventory = self.list(archive)?;
         }
         if let Some(policy) = self.settings.options.policy.as_ref().filter(|_| *must_prune) {
-            let plan = inventory.catalog.plan(policy, backup::now());
+            let times: Vec<i64> = inventory
+                .catalog
+                .complete()
+                .map(|(entry, _)| entry.id.time)
+                .collect();
+            let time = self.settings.schedule.prune_time(&times, backup::now());
+            let plan = inventory.catalog.plan(policy, time);
             for (entry, _) in plan.iter().filter(|(_, reasons)| reasons.is_empty()) {
                 archive.delete(entry)?;
                 self.log
@@ -206,7 +212,7 @@ impl Common {
                     .show("backup", entry.id)
                     .emit();
             }
-            archive.delete_log(&inventory.expired_log(policy, backup::now()))?;
+            archive.delete_log(&inventory.expired_log(policy, time))?;
             *must_prune = false;
         }
         Ok(true)

@@ -4,7 +4,8 @@ use std::io;
 use std::path::PathBuf;
 
 /// The advice at the end of errors about a damaged file. It fits the data file of a member, not a backup.
-pub const REPAIR: &str = "replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot";
+pub const REPAIR: &str =
+    "replace the member (mainstay recover --join), or restore the whole cluster from a snapshot";
 
 /// Why a call on a data file failed.
 #[derive(Debug, thiserror::Error)]

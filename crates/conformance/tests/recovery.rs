@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
@@ -651,4 +651,53 @@ fn a_successor_with_an_impossible_revision_is_refused() {
     answer(spawn(&cluster, 0, &target), "ab", "no cluster can reach");
     start(&mut cluster, 0);
     assert_eq!(revision(&all_keys(&cluster, 0)), revision(&before));
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn one_command_repairs_a_damaged_member_from_its_peers() {
+    thread::scope(|scope| {
+        for file in [
+            Some("snap/db"),
+            Some("wal/0000000000000000-0000000000000000.wal"),
+            None,
+        ] {
+            scope.spawn(move || repair(file));
+        }
+    });
+}
+
+fn repair(damaged: Option<&str>) {
+    let harness = Harness::find();
+    let mut cluster = Cluster::start(&harness, "repair", &[OURS; 3], &[]);
+    cluster.put(0, "before");
+    let id = cluster_id(&all_keys(&cluster, 0));
+    cluster.stop(0, Stop::Term);
+    cluster.put(1, "after");
+    // The list may include the damaged member.
+    let mut line = format!("--join={}", [0, 1, 2].map(|at| cluster.endpoint(at)).join(","));
+    cluster.flags.push(line.clone());
+    match damaged {
+        Some(name) => {
+            let path = cluster.members[0].data().join("member").join(name);
+            let file = fs::File::options().write(true).open(path).expect("a file");
+            // Both meta pages, or the records after the IDs of the cluster and the member.
+            let (offset, bytes) = if name == "snap/db" { (0, 8192) } else { (128, 64) };
+            file.write_all_at(&vec![0x55; bytes], offset).expect("written");
+            does_not_start(&mut cluster, 0, OURS, "mainstay recover --join");
+        }
+        None => line = format!("{line} --confirm={id}"),
+    }
+    // The command refuses during an election.
+    eventually("the files are moved aside", || {
+        recover(&cluster, 0, &line, "")
+            .contains("Start this member")
+            .then_some(())
+    });
+    cluster.spawn(0, &[]);
+    // A learner refuses this request.
+    cluster.put(0, "repaired");
+    assert_eq!(cluster.agree(&cluster.all()), 3);
+    let keys = all_keys(&cluster, 0);
+    assert_eq!((cluster_id(&keys), keys["count"].as_u64()), (id, Some(3)));
 }

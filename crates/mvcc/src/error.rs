@@ -15,7 +15,7 @@ pub enum Error {
     WouldBlock,
     /// A row of the data file is damaged. The member must stop.
     #[error(
-        "bucket {bucket:?}, key {key}: {why}; replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot"
+        "bucket {bucket:?}, key {key}: {why}; replace the member (mainstay recover --join), or restore the whole cluster from a snapshot"
     )]
     Corrupt {
         /// The bucket of the row.

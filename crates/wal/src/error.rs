@@ -3,7 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-const REPAIR: &str = "replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot";
+const REPAIR: &str =
+    "replace the member (mainstay recover --join), or restore the whole cluster from a snapshot";
 
 /// An error of the WAL or of a snapshot file.
 #[derive(Debug, thiserror::Error)]

@@ -31,7 +31,7 @@ pub(super) const CHECK: Command = command(
     ),
 ]);
 
-const REPAIR: &str = "replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot \
+const REPAIR: &str = "replace the member (mainstay recover --join), or restore the whole cluster from a snapshot \
                       (etcdutl snapshot restore)";
 
 /// The result of a check. Each text is a sentence for the operator.

@@ -142,7 +142,7 @@ fn from_snapshot(
                 path: config.db_path(),
                 reason: format!(
                     "it names no members, and {} has no readable snapshot file of index {}: \
-                     replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot",
+                     replace the member (mainstay recover --join), or restore the whole cluster from a snapshot",
                     config.snap_dir().display(),
                     start.index
                 ),

@@ -25,7 +25,7 @@ pub(super) fn open_new(disk: &Arc<dyn Disk>, config: &Config) -> Result<Db, Erro
     if index > 0 {
         return Err(Error::Refused(format!(
             "{} holds data up to index {index}, but there is no WAL in {}: set the right --wal-dir, \
-             replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot",
+             replace the member (mainstay recover --join), or restore the whole cluster from a snapshot",
             path.display(),
             config.wal_dir().display()
         )));
@@ -77,7 +77,7 @@ pub(super) fn open_with_log(
                 reason: format!(
                     "failed to find database snapshot file (snap: snapshot file doesn't exist): the data \
                      file is at index {index}, the newest snapshot at {}; replace the member \
-                     (move its data away and start it with --join), or restore the whole cluster from a snapshot",
+                     (mainstay recover --join), or restore the whole cluster from a snapshot",
                     start.index
                 ),
             });
@@ -134,7 +134,7 @@ fn check_received(disk: &Arc<dyn Disk>, received: &Path, start_index: u64) -> Re
             path: received.to_path_buf(),
             reason: format!(
                 "database file ({} index {index}) does not match with snapshot (index {start_index}): the entries \
-                 between them are missing; replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot",
+                 between them are missing; replace the member (mainstay recover --join), or restore the whole cluster from a snapshot",
                 received.display()
             ),
         });

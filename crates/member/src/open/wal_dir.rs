@@ -510,7 +510,7 @@ fn check_data_file(
             reason: format!(
                 "adjusted commit index {} exceeds the last WAL entry index {last}{torn}: {db} has newer data than the \
                  WAL, which was cut short, or belongs to another member. Restore the missing segments. If they are lost, replace the member \
-                 (move its data away and start it with --join). If it is the only member, create a new directory from its data: \
+                 (mainstay recover --join). If it is the only member, create a new directory from its data: \
                  etcdutl snapshot restore {db} --skip-hash-check --data-dir NEW_DIR, with the member's \
                  --name and --initial-* flags",
                 known.applied
@@ -528,7 +528,7 @@ fn check_data_file(
             path: end.segment.clone(),
             reason: format!(
                 "entry {} has term {term} in the WAL and term {} in {}: they belong to different members; \
-                 bring the right files together, or replace the member (move its data away and start it with --join)",
+                 bring the right files together, or replace the member (mainstay recover --join)",
                 known.applied,
                 known.applied_term,
                 config.db_path().display()
@@ -550,7 +550,7 @@ fn identity(disk: &dyn Disk, dir: &Path) -> Result<(u64, u64), Error> {
     let damaged = |reason: &str| Error::Damaged {
         path: dir.to_path_buf(),
         reason: format!(
-            "{reason}; replace the member (move its data away and start it with --join), or restore the whole cluster from a snapshot"
+            "{reason}; replace the member (mainstay recover --join), or restore the whole cluster from a snapshot"
         ),
     };
     let mut records = Records::open(disk, dir)?;

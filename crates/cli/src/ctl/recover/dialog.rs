@@ -288,6 +288,9 @@ impl Recovery<'_> {
     }
 
     pub(super) fn show_join_steps(&self, url: &str) {
+        if self.config.join.endpoints.join(",") == url {
+            return self.show("Start this member: systemctl start etcd");
+        }
         // A member with a configuration file ignores variables.
         let has_file = std::env::var_os("ETCD_CONFIG_FILE").is_some_and(|path| !path.is_empty())
             || self

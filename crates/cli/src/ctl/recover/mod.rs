@@ -14,6 +14,7 @@ use std::path::PathBuf;
 
 use backup::Successor;
 use config::Config;
+use futures_util::future::join_all;
 use recovery::{Directories, Files, Local, Plan, Refusal, Response, Situation};
 use serde_json::json;
 use tokio::runtime::Runtime;
@@ -30,13 +31,13 @@ use sources::Sources;
 pub(super) const RECOVER: Command = command(
     &["recover"],
     "[options] [-- server flags]",
-    "Makes a new cluster after the loss of the quorum. Needs the ETCD_ variables or the flags of this machine's member",
+    "Makes a new cluster after the loss of the quorum, or repairs a member. Needs the ETCD_ variables or the flags of this machine's member",
 )
 .flags(&[
     switch("plan", "only show what would be done"),
     flag("gone", Kind::List, "", "all other members; you promise that their data is never started or recovered"),
     text_flag("confirm", "the ID of the old cluster; with it, no question is asked"),
-    text_flag("join", "prepare this machine to join the recovered cluster with this client URL"),
+    text_flag("join", "move damaged or old files aside, to join the running cluster with these client URLs"),
     moment::AT,
     moment::REVISION,
     moment::BEFORE,
@@ -173,7 +174,7 @@ impl Recovery<'_> {
         }
     }
 
-    /// `--join`: moves the old files away, if the URL leads to another cluster than theirs.
+    /// `--join`: moves the old files away, so that the member receives the data of the cluster at the URL.
     fn join(&mut self, url: &str) -> Result<(), Failure> {
         if self.seen.local.files == Files::InUse {
             return Err(self.refuse(Refusal::InUse));
@@ -182,25 +183,22 @@ impl Recovery<'_> {
             self.show_row("Warning", "If this machine still has the data of an old member, --data-dir is wrong. Do not start that member: it would return to the old cluster.");
         }
         self.check_settings()?;
-        let response = self.runtime.block_on(self.ask_client(url));
+        let asked = join_all(url.split(',').map(|url| self.ask_client(url)));
+        let responses = self.runtime.block_on(asked);
+        let response = responses
+            .iter()
+            .find(|found| found.has_leader())
+            .unwrap_or(&responses[0]);
         if !response.has_leader() {
             return Err(failed(format!(
                 "{url} {}; nothing was changed",
-                dialog::describe(&response)
+                dialog::describe(response)
             ))
-            .with_tip("start the recovered member first, and give its client URL"));
+            .with_tip("give the client URL of a member that has a leader; after a recovery, start the recovered member first"));
         }
         self.probe();
-        let old_has_leader = |found: &Response| self.seen.is_old_member(found) && found.has_leader();
-        if old_has_leader(&response)
-            || self
-                .seen
-                .probes
-                .iter()
-                .any(|probe| old_has_leader(&probe.response))
-        {
-            self.show_observations();
-            return Err(self.refuse(Refusal::HasLeader));
+        for joined in responses.iter().filter(|found| found.has_leader()) {
+            self.check_old_cluster(joined)?;
         }
         if self.context.parsed.is("plan") {
             self.show(format!(
@@ -217,6 +215,30 @@ impl Recovery<'_> {
         let old = self.finish()?;
         self.show_join_steps(url);
         self.report(&json!({"old_directories": old}));
+        Ok(())
+    }
+
+    /// The cluster of the local files may run only if this member is repaired from it. `joined` is the response of the
+    /// URL in `--join`.
+    fn check_old_cluster(&self, joined: &Response) -> Result<(), Failure> {
+        let seen = &self.seen;
+        if !seen.is_old_member(joined) {
+            let mut responses = seen.probes.iter().map(|probe| &probe.response);
+            if responses.any(|found| seen.is_old_member(found) && found.has_leader()) {
+                self.show_observations();
+                return Err(self.refuse(Refusal::HasLeader));
+            }
+            return Ok(());
+        }
+        // Valid files can have wrong rows, as after the alarm CORRUPT.
+        let id = format!("{:x}", seen.cluster_id.unwrap_or_default());
+        if matches!(seen.local.files, Files::Intact(_)) && self.context.parsed.text("confirm") != id {
+            self.show_observations();
+            return Err(self.refuse(Refusal::HasLeader).with_tip(format!(
+                "--join names this member's own cluster, and its files look intact. To replace them nevertheless, add \
+                 --confirm={id}. If you have recovered a new cluster, stop all old members now, because both accept writes"
+            )));
+        }
         Ok(())
     }
 
@@ -243,7 +265,7 @@ impl Recovery<'_> {
         })?;
         for dir in &old {
             self.show(format!(
-                "The old files are in {}. Delete them when the new cluster works.",
+                "The old files are in {}. Delete them when the cluster is healthy.",
                 dir.display()
             ));
         }

@@ -23,6 +23,8 @@ pub struct Host {
     pub growth_bytes_per_second: Option<f64>,
     /// Whether a write or sync of the WAL has not returned for longer than a request may take.
     pub wal_is_stalled: bool,
+    /// The same for a commit of the data file.
+    pub data_file_is_stalled: bool,
     /// The certificate files in the settings.
     pub certificates: Vec<CertificateFile>,
     /// The URLs on which the member accepts clients without a certificate.

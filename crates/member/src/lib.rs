@@ -24,6 +24,7 @@ pub mod frontend;
 mod hash_comparison;
 mod heartbeats;
 mod ids;
+mod inflight_commit;
 mod inflight_writes;
 pub mod lessor;
 mod log;

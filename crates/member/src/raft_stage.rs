@@ -254,7 +254,7 @@ impl RaftStage {
                 self.expire(now, router);
                 self.inflight_writes.tick();
                 self.transfer_from_stalled_disk(router);
-                self.transfer_from_full_disk(router);
+                self.transfer_from_unwritable_data_file(router);
                 self.warn(router);
                 let raft = &self.raft;
                 self.catch_up_reader

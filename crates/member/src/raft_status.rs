@@ -15,6 +15,7 @@ pub struct RaftStatus {
     wal_full: AtomicBool,
     data_file_full: AtomicBool,
     wal_stalled: AtomicBool,
+    data_file_stalled: AtomicBool,
 }
 
 impl RaftStatus {
@@ -64,6 +65,11 @@ impl RaftStatus {
         self.wal_stalled.load(Ordering::Acquire)
     }
 
+    /// Whether a commit of the data file has been in flight for longer than a request may take.
+    pub fn data_file_is_stalled(&self) -> bool {
+        self.data_file_stalled.load(Ordering::Acquire)
+    }
+
     /// Whether the member acknowledges nothing any more, because it stops or has failed.
     pub fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
@@ -105,6 +111,11 @@ impl RaftStatus {
     /// Whether a WAL write or sync is blocked.
     pub fn set_wal_stalled(&self, stuck: bool) {
         self.wal_stalled.store(stuck, Ordering::Release);
+    }
+
+    /// Whether a commit of the data file is blocked.
+    pub fn set_data_file_stalled(&self, stalled: bool) {
+        self.data_file_stalled.store(stalled, Ordering::Release);
     }
 
     /// Nothing is acknowledged from now on.

@@ -17,6 +17,7 @@ pub use state::Member as MemberInfo;
 
 use crate::counters::{FrontCounters, StageCounters};
 use crate::ids::{IdOrigin, IdSource, RequestIds};
+use crate::inflight_commit::InflightCommit;
 use crate::password_sources::PasswordSources;
 use crate::raft_status::RaftStatus;
 use crate::secrets::Secrets;
@@ -62,6 +63,7 @@ pub struct Shared {
     pub line: ReleaseLine,
     /// The path of the data file, for errors.
     pub(crate) data_file: String,
+    pub(crate) inflight_commit: InflightCommit,
     /// The cluster ID.
     pub cluster_id: u64,
     /// The ID of this member.
@@ -126,6 +128,7 @@ impl Shared {
             secrets,
             line,
             data_file: "data file".to_owned(),
+            inflight_commit: InflightCommit::default(),
             cluster_id,
             member_id,
             raft_status: Arc::new(RaftStatus::default()),

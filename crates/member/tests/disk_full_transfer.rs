@@ -1,4 +1,4 @@
-//! A leader whose data file has no space: which member leads then, and which errors clients receive.
+//! A leader whose data file has no space or is stalled: which member leads then, and which errors clients receive.
 #![allow(clippy::unwrap_used)]
 
 mod driver;
@@ -13,6 +13,8 @@ const ELECTION: Duration = Duration::from_secs(1);
 
 const FULL: &str = "no space for the data file; requests are refused until there is";
 const TRANSFERS: &str = "no space for the data file; leadership transfer starting";
+const STALLED: &str = "the disk of the data file does not answer; changes wait in memory";
+const STALLED_TRANSFERS: &str = "the disk of the data file is stuck; leadership transfer starting";
 
 fn put(key: &str, bytes: usize) -> InternalRaftRequest {
     InternalRaftRequest {
@@ -71,9 +73,10 @@ fn a_leader_with_a_full_disk_transfers_leadership_to_a_member_with_space() {
     let full = trio.leader();
     fill(&mut trio, &[full]);
     assert_eq!(write(&mut trio, full), Err(error::NO_SPACE));
-    trio.pass(ELECTION);
+    trio.pass(ELECTION / 2);
     assert_eq!(trio.leader(), full, "there may be space again soon");
-    trio.until("another member leads", |trio| has_led_on(trio, full));
+    trio.pass(ELECTION);
+    assert!(has_led_on(&trio, full));
     for at in others(full) {
         assert_eq!(write(&mut trio, at), Ok(()));
     }
@@ -164,4 +167,50 @@ fn a_failed_transfer_does_no_harm() {
     trio.pass(ELECTION * 200);
     assert_eq!(trio.leader(), leader);
     assert_eq!(transfers(&trio).iter().sum::<usize>(), 2);
+}
+
+#[test]
+fn a_leader_with_a_stalled_data_file_warns_and_transfers_leadership() {
+    let mut trio = start();
+    let leader = trio.leader();
+    for _ in 0..3 {
+        trio.members[leader].file_is_frozen = false;
+        trio.settle();
+        trio.members[leader].file_is_frozen = true;
+        assert_eq!(write(&mut trio, leader), Ok(()));
+        trio.pass(ELECTION * 5);
+    }
+    assert_eq!(trio.logged(leader, STALLED), 0, "slow commits do not add up");
+    trio.until("another member leads", |trio| has_led_on(trio, leader));
+    assert_eq!(write(&mut trio, leader), Ok(()));
+    trio.members[leader].file_is_frozen = false;
+    trio.pass(ELECTION * 20);
+    for text in [
+        STALLED,
+        STALLED_TRANSFERS,
+        "the disk of the data file answers again",
+    ] {
+        assert_eq!(trio.logged(leader, text), 1, "{text}");
+    }
+}
+
+#[test]
+fn a_commit_that_waits_for_the_wal_does_not_count_as_stalled() {
+    let mut trio = start();
+    let leader = trio.leader();
+    trio.members[leader].wal_is_frozen = true;
+    assert_eq!(write(&mut trio, leader), Ok(()));
+    trio.pass(ELECTION * 20);
+    assert_eq!(trio.logged(leader, STALLED), 0);
+}
+
+#[test]
+fn leadership_rarely_moves_if_all_data_files_are_stalled() {
+    let mut trio = start();
+    let leader = trio.leader();
+    (0..3).for_each(|at| trio.members[at].file_is_frozen = true);
+    assert_eq!(write(&mut trio, leader), Ok(()));
+    trio.pass(ELECTION * 90);
+    assert_eq!([0, 1, 2].map(|at| trio.logged(at, STALLED_TRANSFERS)), [1, 1, 1]);
+    assert_eq!(write(&mut trio, leader), Ok(()));
 }

@@ -81,15 +81,19 @@ fn slow<'a>(
 
 pub(super) const STALLED: Check = Check {
     name: "disk-stalled",
-    about: "Whether a write to the WAL does not return. An error. Only members that run Mainstay report it.",
+    about: "Whether a write to the WAL or the data file does not return. An error. Only members that run Mainstay report it.",
     run: |cluster| {
         each(cluster.hosts(), |(member, host)| {
+            let (disk, effect) = match host.wal_is_stalled {
+                true => ("WAL", "confirms no writes"),
+                false => ("data", "keeps new changes in memory"),
+            };
             let text = format!(
-                "The WAL disk of {} does not respond. The member confirms no writes.",
+                "The {disk} disk of {} does not respond. The member {effect}.",
                 member.label()
             );
             let finding = Finding::new(Severity::Error, &member.name, text);
-            host.wal_is_stalled.then(|| {
+            (host.wal_is_stalled || host.data_file_is_stalled).then(|| {
                 finding.run(
                     "dmesg --level=err,warn",
                     "on its machine, shows errors of the disk",

@@ -309,6 +309,9 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
             c.members[1].host.as_mut().unwrap().growth_bytes_per_second = Some(f64::from(1 << 20));
         },
     ),
+    ("disk-stalled", Severity::Error, "data disk of m1", |c| {
+        c.members[0].host.as_mut().unwrap().data_file_is_stalled = true
+    }),
     ("disk-stalled", Severity::Error, "disk of m1", |c| {
         c.members[0].host.as_mut().unwrap().wal_is_stalled = true
     }),

@@ -55,6 +55,7 @@ impl ApplyStage {
     pub(super) fn send_gated_commit(&mut self, router: &dyn Router) {
         let shared = &self.shared;
         if let Some(job) = self.commits.take_gated(|index| shared.ask_durable(index)) {
+            shared.inflight_commit.began();
             router.to_backend(ToBackend::Commit(job));
         }
     }
@@ -85,6 +86,7 @@ impl ApplyStage {
         mut done: mvcc::CommitDone,
         router: &dyn Router,
     ) -> Result<(), ApplyError> {
+        self.shared.inflight_commit.ended();
         let copy = done.take_copy();
         match self.replica.machine.store().committed(done) {
             Ok(()) => {}

@@ -1,4 +1,4 @@
-//! Leadership transfer: a leader asks another member to lead if its WAL disk stalls, if its data file has no space, or
+//! Leadership transfer: a leader asks another member to lead if a disk stalls, if its data file has no space, or
 //! if it stops. Never decides who leads; the election does.
 
 use std::collections::BTreeMap;
@@ -14,8 +14,9 @@ use crate::router::Router;
 /// leader accepts no proposals.
 const ATTEMPT_TIMEOUTS: u64 = 3;
 
-/// How many election timeouts a leader waits for space for its data file before it transfers leadership.
-const FULL_TIMEOUTS: u64 = 3;
+/// How many election timeouts a leader waits for space for its data file before it transfers leadership. The whole
+/// cluster takes no writes in this time, so it is no longer than the election after a crash.
+const FULL_TIMEOUTS: u64 = 1;
 
 /// Minimum time, in election timeouts, before a leader with a full disk may pick the same transferee again. The
 /// previous leader counts as already picked, because it may have transferred leadership for the same reason. If every
@@ -137,10 +138,13 @@ impl RaftStage {
 
     /// Transfers leadership if the data file has no space. This member would accept no proposals as a leader, although
     /// others may have space. As a follower, it keeps the entries that it applies in memory, as a leader does.
-    pub(super) fn transfer_from_full_disk(&mut self, router: &dyn Router) {
+    ///
+    /// A stalled data file counts as full: the leader would refuse all proposals once its changes fill their memory.
+    pub(super) fn transfer_from_unwritable_data_file(&mut self, router: &dyn Router) {
         let soft_state = self.raft.soft_state();
         let leader = Some(soft_state.leader).filter(|id| *id != raft::NONE);
-        self.disk_full_transfer.tick(leader, self.leads(), self.file_full);
+        let is_unwritable = self.file_full || self.shared.raft_status.data_file_is_stalled();
+        self.disk_full_transfer.tick(leader, self.leads(), is_unwritable);
         if self.stop_state != StopState::Running || !self.disk_full_transfer.is_due() {
             return;
         }
@@ -153,8 +157,12 @@ impl RaftStage {
         else {
             return;
         };
+        let text = match self.file_full {
+            true => "no space for the data file; leadership transfer starting",
+            false => "the disk of the data file is stuck; leadership transfer starting",
+        };
         router.log(
-            LogLine::warn("no space for the data file; leadership transfer starting")
+            LogLine::warn(text)
                 .with_id("local-member-id", status.id)
                 .with_id("transferee-member-id", transferee),
         );

@@ -1,4 +1,4 @@
-//! Warnings about a member that makes no progress: its WAL disk does not answer, or there is no leader. Decides
+//! Warnings about a member that makes no progress: one of its disks does not answer, or there is no leader. Decides
 //! nothing.
 
 use std::time::Duration;
@@ -17,6 +17,7 @@ impl RaftStage {
     /// Call this once per tick.
     pub(super) fn warn(&mut self, router: &dyn Router) {
         self.warn_of_stalled_disk(router);
+        self.warn_of_stalled_data_file(router);
         self.warn_of_missing_leader(router);
     }
 
@@ -35,6 +36,22 @@ impl RaftStage {
             true => LogLine::warn("the disk of the log does not answer; writes wait for it")
                 .with("waited", self.span(stalled_ticks)),
             false => LogLine::info("the disk of the log answers again"),
+        });
+    }
+
+    /// Clients do not wait for the data file, so they notice nothing until the memory for new changes is used up.
+    fn warn_of_stalled_data_file(&self, router: &dyn Router) {
+        let ticks = self.shared.inflight_commit.tick();
+        let is_stalled = ticks > self.request_ticks;
+        if is_stalled == self.shared.raft_status.data_file_is_stalled() {
+            return;
+        }
+        self.shared.raft_status.set_data_file_stalled(is_stalled);
+        router.log(match is_stalled {
+            true => LogLine::warn("the disk of the data file does not answer; changes wait in memory")
+                .with("path", self.shared.data_file.clone())
+                .with("waited", self.span(ticks)),
+            false => LogLine::info("the disk of the data file answers again"),
         });
     }
 

@@ -130,6 +130,7 @@ fn facts(common: &Common) -> PageFacts {
     let host = doctor::Host {
         growth_bytes_per_second: common.console.growth_bytes_per_second(),
         wal_is_stalled: common.shared.raft_status.wal_is_stalled(),
+        data_file_is_stalled: common.shared.raft_status.data_file_is_stalled(),
         ..host::of_this_process(&common.config)
     };
     let info = common.shared.cluster_info();

@@ -75,7 +75,7 @@ fn step(session: &mut Session, shared: &Shared) -> Result<(), Error> {
         ..StatusResponse::default()
     };
     let cluster = session.observe(Some(own))?;
-    if raft.a_disk_is_full() || raft.wal_is_stalled() {
+    if raft.a_disk_is_full() || raft.wal_is_stalled() || raft.data_file_is_stalled() {
         return Err(Error::Temporary("its disk is full or stuck".to_owned()));
     }
     match plan::promote(&cluster, shared.member_id) {

@@ -206,6 +206,12 @@ fn lose_two(program: Program) {
     let join = format!("--join={}", cluster.endpoint(0));
     refuses(&cluster, 1, "", "another cluster responds");
     recover(&cluster, 1, &join, "ETCD_JOIN");
+    cluster.spawn(1, &[&format!("--join={}", cluster.endpoint(2))]);
+    eventually("a join by a wrong URL fails", || {
+        let server = cluster.servers[1].as_ref().expect("it was started");
+        server.log().contains("waiting to join").then_some(())
+    });
+    kill(&mut cluster, &[1]);
     does_not_start(
         &mut cluster,
         1,

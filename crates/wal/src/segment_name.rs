@@ -12,7 +12,7 @@ use crate::error::At;
 /// for the newest segment, so it neither creates a WAL nor can read one.
 pub const EXCHANGE_MARKER: &str = "ffffffffffffffff-0000000000000000.wal";
 
-/// Like [`EXCHANGE_MARKER`], for a member whose data `recover --join` has moved away. A server with `--join` removes it.
+/// Like [`EXCHANGE_MARKER`], for a member whose data `recover --join` has moved away. A successful join removes it.
 pub const JOIN_MARKER: &str = "fffffffffffffffe-0000000000000000.wal";
 
 /// The name of a segment: `<sequence>-<index>.wal`, 16 hexadecimal digits each.

@@ -50,12 +50,14 @@ impl SelfJoin<'_> {
             return Ok(());
         }
         let marker = config.wal_dir().join(wal::JOIN_MARKER);
-        self.disk
-            .remove_dir_all(&marker)
-            .map_err(|error| StartError::Settings(format!("cannot remove {}: {error}", marker.display())))?;
+        let has_marker = matches!(self.disk.metadata(&marker), Ok(Some(_)));
         // Damage is reported later, when the member is opened.
-        if !wal::exists(&**self.disk, &config.wal_dir()).unwrap_or(true) {
-            return self.join(config);
+        if has_marker || !wal::exists(&**self.disk, &config.wal_dir()).unwrap_or(true) {
+            self.join(config)?;
+            // The marker stays after a failed join. Otherwise a start without --join would begin an empty cluster.
+            return self.disk.remove_dir_all(&marker).map_err(|error| {
+                StartError::Settings(format!("cannot remove {}: {error}", marker.display()))
+            });
         }
         if !self.given.emulated_is_given
             && matches!(member::release_line(self.disk, &config.data_dir), Ok(None))

@@ -707,3 +707,24 @@ fn repair(damaged: Option<&str>) {
     let keys = all_keys(&cluster, 0);
     assert_eq!((cluster_id(&keys), keys["count"].as_u64()), (id, Some(3)));
 }
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn intact_files_are_not_given_up_for_a_stale_leader_or_an_unrelated_cluster() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::start(&harness, "last-copy", &[OURS; 2], &[]);
+    let unrelated = Cluster::start(&harness, "unrelated", &[OURS], &[]);
+    cluster.put(0, "a");
+    let confirm = format!("--confirm={}", cluster_id(&all_keys(&cluster, 0)));
+    cluster.make_leader(1);
+    kill(&mut cluster, &[0]);
+    let stale = format!(
+        "--join={} {confirm} --dial-timeout=1s --command-timeout=1s",
+        cluster.endpoint(1)
+    );
+    refuses(&cluster, 0, &stale, "nothing was changed");
+    kill(&mut cluster, &[1]);
+    let foreign = format!("--join={}", unrelated.endpoint(0));
+    refuses(&cluster, 0, &foreign, "the last intact files");
+    recover(&cluster, 0, &format!("{foreign} {confirm}"), "ETCD_JOIN");
+}

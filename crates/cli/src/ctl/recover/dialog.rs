@@ -213,8 +213,9 @@ impl Recovery<'_> {
         const STOP: &str = "'systemctl stop etcd', or move the manifest of a static pod away";
         let tip = match &refusal {
             Refusal::HasLeader if self.context.parsed.given("join") => format!(
-                "the OLD cluster runs. If --join names the recovered one, both accept writes: stop all old members now ({STOP}), \
-                 and run this command on each. Without a recovery, this command is not needed"
+                "this member's cluster runs, and --join names another one. To repair this member, give the client URLs of its own \
+                 cluster. Only if you have recovered that other cluster from this one: both accept writes, so stop all old members \
+                 now ({STOP}), and run this command on each"
             ),
             Refusal::HasLeader | Refusal::HasQuorum if self.seen.backup_is_selected => {
                 format!("stop all members first: {STOP}. 'backup get --put' brings keys back without that")

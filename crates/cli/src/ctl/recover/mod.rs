@@ -28,6 +28,9 @@ use crate::progress::Progress;
 use crate::{Failure, moment};
 use sources::Sources;
 
+const NO_LEADER_TIP: &str = "give the client URL of a member that has a leader. If half or more of the members are lost, first run \
+    'mainstay recover' without --join on an intact one, and start it";
+
 pub(super) const RECOVER: Command = command(
     &["recover"],
     "[options] [-- server flags]",
@@ -194,11 +197,18 @@ impl Recovery<'_> {
                 "{url} {}; nothing was changed",
                 dialog::describe(response)
             ))
-            .with_tip("give the client URL of a member that has a leader; after a recovery, start the recovered member first"));
+            .with_tip(NO_LEADER_TIP));
         }
         self.probe();
         for joined in responses.iter().filter(|found| found.has_leader()) {
             self.check_old_cluster(joined)?;
+        }
+        if !url
+            .split(',')
+            .any(|url| self.runtime.block_on(self.has_quorum(url)))
+        {
+            let text = format!("{url} has no quorum without this member; nothing was changed");
+            return Err(failed(text).with_tip(NO_LEADER_TIP));
         }
         if self.context.parsed.is("plan") {
             self.show(format!(
@@ -222,17 +232,28 @@ impl Recovery<'_> {
     /// URL in `--join`.
     fn check_old_cluster(&self, joined: &Response) -> Result<(), Failure> {
         let seen = &self.seen;
+        let id = format!("{:x}", seen.cluster_id.unwrap_or_default());
+        let needs_confirmation =
+            matches!(seen.local.files, Files::Intact(_)) && self.context.parsed.text("confirm") != id;
         if !seen.is_old_member(joined) {
             let mut responses = seen.probes.iter().map(|probe| &probe.response);
             if responses.any(|found| seen.is_old_member(found) && found.has_leader()) {
                 self.show_observations();
                 return Err(self.refuse(Refusal::HasLeader));
             }
+            if needs_confirmation && !self.has_found_successor() {
+                self.show_observations();
+                let text = format!(
+                    "--join names another cluster, and these may be the last intact files of {id}; nothing was changed"
+                );
+                return Err(failed(text).with_tip(format!(
+                    "check the URL. If that cluster was recovered from this one, add --confirm={id}"
+                )));
+            }
             return Ok(());
         }
         // Valid files can have wrong rows, as after the alarm CORRUPT.
-        let id = format!("{:x}", seen.cluster_id.unwrap_or_default());
-        if matches!(seen.local.files, Files::Intact(_)) && self.context.parsed.text("confirm") != id {
+        if needs_confirmation {
             self.show_observations();
             return Err(self.refuse(Refusal::HasLeader).with_tip(format!(
                 "--join names this member's own cluster, and its files look intact. To replace them nevertheless, add \

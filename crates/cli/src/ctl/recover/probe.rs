@@ -20,6 +20,9 @@ use crate::text::of_system;
 const MEMBERS_MAX: usize = 64;
 /// The second round is for the members that the responses of the first one name.
 const ROUNDS: usize = 2;
+/// The origins of URLs that the operator has typed.
+const JOIN: &str = "--join";
+const ENDPOINTS: &str = "--endpoints";
 
 #[derive(Clone, Copy)]
 enum Port {
@@ -80,9 +83,9 @@ impl Recovery<'_> {
         for (name, url) in initial.iter().filter(|(name, _)| *name != config.name) {
             add(name, &[url.to_string()], Port::Peer);
         }
-        add("--join", &config.join.endpoints, Port::Client);
+        add(JOIN, &config.join.endpoints, Port::Client);
         if self.context.parsed.given("endpoints") {
-            add("--endpoints", &self.context.endpoints, Port::Client);
+            add(ENDPOINTS, &self.context.endpoints, Port::Client);
         }
         for successor in &self.sources.successors {
             add("successor", &successor.peer_urls, Port::Peer);
@@ -113,7 +116,7 @@ impl Recovery<'_> {
     }
 
     /// Connects with the certificates of `--cert` and `--cacert`, or else as a member with `--join` does.
-    pub(super) async fn ask_client(&self, url: &str) -> Response {
+    fn as_client(&self, url: &str) -> client::Config {
         let mut config = self.context.config(vec![url.to_owned()]);
         if !["cert", "cacert", "insecure-skip-tls-verify"]
             .iter()
@@ -124,7 +127,28 @@ impl Recovery<'_> {
                 .join
                 .tls(&self.config.client_tls, &self.config.peer_tls);
         }
-        let metrics = match self.fetch(&config, "/metrics").await {
+        config
+    }
+
+    /// Whether a linearizable read succeeds. A leader that has lost its quorum still reports itself for a while.
+    pub(super) async fn has_quorum(&self, url: &str) -> bool {
+        let page = self
+            .fetch(&self.as_client(url), "/health?exclude=NOSPACE&exclude=CORRUPT")
+            .await;
+        page.is_ok_and(|page| page.is_ok())
+    }
+
+    /// Whether another cluster responds at a URL of the old one, or of a successor that the target records.
+    pub(super) fn has_found_successor(&self) -> bool {
+        self.seen.probes.iter().any(|probe| {
+            ![JOIN, ENDPOINTS].contains(&probe.member.as_str())
+                && matches!(probe.response, Response::Member { .. })
+                && !self.seen.is_old_member(&probe.response)
+        })
+    }
+
+    pub(super) async fn ask_client(&self, url: &str) -> Response {
+        let metrics = match self.fetch(&self.as_client(url), "/metrics").await {
             Ok(page) => doctor::Metrics::parse(&page.body),
             Err(response) => return response,
         };

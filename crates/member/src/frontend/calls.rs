@@ -16,7 +16,7 @@ use state::Caller;
 
 use super::identity::{Identity, auth_of};
 use super::linearizable::Read;
-use super::write_queue::Write;
+use super::write_queue::{Write, operations_of};
 use super::{
     ApplyRequest, Context, Frontend, LeaderRequest, LeaseInfo, Method, Origin, Outcome, RaftRequest, Shape,
     Token, WaitFor, encode, member_calls, validate,
@@ -240,8 +240,7 @@ impl Frontend {
         }
         validate::check_txn(&request, self.config.txn_ops_max)?;
         if !validate::is_read_only(&request) {
-            let operations = request.success.len().max(request.failure.len());
-            return self.write(token, field::TXN, &request, operations, context);
+            return self.write(token, field::TXN, &request, operations_of(&request), context);
         }
         let serializable = validate::is_serializable(&request);
         let read = Read::Txn(Box::new(request));
@@ -391,6 +390,9 @@ impl Frontend {
         operations: usize,
         context: &Context,
     ) -> Answer {
+        if context.skips_queue {
+            return self.propose(token, field, request, context);
+        }
         let id = self.ids.next_id();
         let write = Write {
             id,

@@ -74,6 +74,8 @@ pub struct Context {
     /// The number of the gRPC connection on this front thread, or 0 without one. Under overload, the writes of each
     /// number get an equal share.
     pub connection: u64,
+    /// The write is proposed at once, also under overload. Later writes of any connection then cannot overtake it.
+    pub skips_queue: bool,
     /// The unsent responses of the connection. Only a call with this value can end with [`Output::LargeReply`].
     pub unsent: Option<Arc<Unsent>>,
     /// A health check of the member itself. Learners answer it too, because etcd's checks bypass the interceptors of
@@ -687,7 +689,7 @@ impl Frontend {
         }
         self.reads.forget(id);
         if let Some(admission) = waiting.admission {
-            self.writes.remove(id, admission);
+            self.writes.remove(admission);
         }
         self.leader.transfers.remove(&id);
         if waiting.proposed {

@@ -1,16 +1,19 @@
 //! Decides which writes go to the raft log first when clients send more than the member can apply.
 //!
 //! An entry waits for all earlier entries, so the backlog must stay here, where the order can still change. A window
-//! limits the in-flight writes, and connections get equal shares of it (self-clocked fair queueing). No write waits
-//! while the window has space. See docs/decisions/overload.md.
+//! limits the in-flight writes, and connections get equal shares of it (start-time fair queueing). The writes of
+//! one connection keep their order, and no write waits while the window has space.
+//! See docs/decisions/overload.md.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use api::clock::Instant;
 use api::error::{self, Status};
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::{RequestOp, TxnRequest};
 use bytes::Bytes;
 
 use crate::message::RaftRequest;
@@ -24,29 +27,32 @@ const ALLOWANCE_COST: u64 = 4;
 /// If no write has left the queue for this long and all committed entries are applied, one more window leaves it. The
 /// in-flight writes then wait for a disk or the network, and a fixed window would only limit the throughput.
 const IDLE_INTERVAL: Duration = Duration::from_millis(2);
-/// The most connections whose position is kept. A forgotten one gets more than its share once.
-const CONNECTIONS_MAX: usize = 1 << 16;
+/// The most connections without queued writes whose position is kept.
+const IDLE_CONNECTIONS_MAX: usize = 1 << 16;
 /// The memory of the queued writes of all front threads.
 const QUEUED_BYTES_MAX: usize = 256 << 20;
+/// A connection with less is not refused for lack of memory.
+const CONNECTION_BYTES_MIN: usize = 256 << 10;
 /// The memory of a queued write without its request and its entry.
 const OVERHEAD_BYTES: usize = 2 << 10;
-/// After a write has waited this long, the queue does not grow. A refusal is better than a timeout, after which the
-/// client cannot know whether its write was applied.
+/// While a write has waited this long, further ones of its connection are refused. After a timeout, the client could not
+/// know whether they were applied.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The writes of one front thread that are not proposed yet.
+#[derive(Default)]
 pub(super) struct WriteQueue {
-    /// By position and request ID.
-    queued: BTreeMap<(u64, u64), Queued>,
-    /// The position of the last write that has received space in the window. Positions have the unit of costs.
+    /// The connections that have written since the window became full, by their numbers.
+    connections: BTreeMap<u64, Connection>,
+    /// The position and the number of each connection with queued writes. The first one is next.
+    turns: BTreeSet<(u64, u64)>,
+    /// The position of the last turn.
     position: u64,
-    /// The position of the last write of each connection, since the window became full.
-    last_positions: BTreeMap<u64, u64>,
+    /// Counts the writes.
+    sequence: u64,
     in_flight_cost: u64,
     /// When [`IDLE_INTERVAL`] ends.
     idle_at: Instant,
-    /// While writes wait too long: the highest distance from `position` that a new one may have.
-    distance_max: Option<u64>,
     member_bytes: Arc<AtomicUsize>,
 }
 
@@ -61,29 +67,26 @@ pub(super) struct Write {
 /// Identifies a queued or in-flight write for [`WriteQueue::remove`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Admission {
-    position: u64,
+    connection: u64,
+    sequence: u64,
     cost: u64,
 }
 
-struct Queued {
-    entry: Bytes,
-    cost: u64,
-    since: Instant,
-    /// Its distance from the position of the queue when it arrived.
-    distance: u64,
+#[derive(Default)]
+struct Connection {
+    /// Grows by the cost of each proposed write.
+    position: u64,
+    /// The writes with their arrival times, by sequence number.
+    queued: BTreeMap<u64, (Write, Instant)>,
+    bytes: usize,
 }
 
 impl WriteQueue {
     /// All front threads count their memory in `member_bytes`.
     pub(super) fn new(member_bytes: Arc<AtomicUsize>) -> WriteQueue {
         WriteQueue {
-            queued: BTreeMap::new(),
-            position: 0,
-            last_positions: BTreeMap::new(),
-            in_flight_cost: 0,
-            idle_at: Instant::default(),
-            distance_max: None,
             member_bytes,
+            ..WriteQueue::default()
         }
     }
 
@@ -94,60 +97,56 @@ impl WriteQueue {
         now: Instant,
         to_raft: &mut Vec<RaftRequest>,
     ) -> Result<Admission, Status> {
-        let Write {
-            id,
-            connection,
-            operations,
-            entry,
-        } = write;
-        let cost = (operations.max(1) + entry.len() / BYTES_PER_COST) as u64;
-        if self.queued.is_empty() {
-            (self.idle_at, self.distance_max) = (now + IDLE_INTERVAL, None);
+        self.sequence += 1;
+        let admission = Admission {
+            connection: write.connection,
+            sequence: self.sequence,
+            cost: write.cost(),
+        };
+        if self.turns.is_empty() {
             if self.in_flight_cost < WINDOW_COST {
-                self.last_positions.clear();
-                return Ok(self.propose(id, entry, cost, to_raft));
+                self.connections.clear();
+                self.propose(write, to_raft);
+                return Ok(admission);
             }
+            self.idle_at = now + IDLE_INTERVAL;
         }
-        let last = self.last_positions.get(&connection).copied().unwrap_or(0);
-        let distance = last.saturating_sub(self.position) + cost;
-        let is_full = self.member_bytes.load(Ordering::Relaxed) >= QUEUED_BYTES_MAX;
-        if distance > ALLOWANCE_COST && (is_full || self.distance_max.is_some_and(|max| distance > max)) {
+        if self.connections.len() >= self.turns.len() + IDLE_CONNECTIONS_MAX {
+            self.connections
+                .retain(|_, connection| !connection.queued.is_empty());
+        }
+        let connection = self.connections.entry(write.connection).or_default();
+        // A connection saves nothing while it has no writes.
+        connection.position = connection.position.max(self.position);
+        let oldest = connection.queued.first_key_value().map(|(_, (_, since))| *since);
+        if oldest.is_none() && connection.position + write.cost() <= self.position + ALLOWANCE_COST {
+            connection.position += write.cost();
+            self.propose(write, to_raft);
+            return Ok(admission);
+        }
+        let bytes = connection.bytes + write.bytes();
+        let is_full =
+            bytes > CONNECTION_BYTES_MIN && self.member_bytes.load(Ordering::Relaxed) >= QUEUED_BYTES_MAX;
+        if is_full || oldest.is_some_and(|since| now >= since + WAIT_MAX) {
             return Err(error::REQUEST_TOO_MANY_REQUESTS);
         }
-        let position = self.position + distance;
-        if self.last_positions.len() >= CONNECTIONS_MAX {
-            self.last_positions.pop_first();
-        }
-        self.last_positions.insert(connection, position);
-        if distance <= ALLOWANCE_COST {
-            return Ok(self.propose(id, entry, cost, to_raft));
-        }
-        self.member_bytes.fetch_add(memory_of(&entry), Ordering::Relaxed);
-        self.queued.insert(
-            (position, id),
-            Queued {
-                entry,
-                cost,
-                since: now,
-                distance,
-            },
-        );
-        Ok(Admission { position, cost })
+        connection.bytes = bytes;
+        self.member_bytes.fetch_add(write.bytes(), Ordering::Relaxed);
+        self.turns.insert((connection.position, write.connection));
+        connection.queued.insert(self.sequence, (write, now));
+        Ok(admission)
     }
 
     /// Forgets a write whose call has ended. If it is still queued, it is never proposed.
-    pub(super) fn remove(&mut self, id: u64, admission: Admission) {
-        if let Some(queued) = self.queued.remove(&(admission.position, id)) {
-            self.member_bytes
-                .fetch_sub(memory_of(&queued.entry), Ordering::Relaxed);
-        } else {
+    pub(super) fn remove(&mut self, admission: Admission) {
+        if self.take(admission.connection, admission.sequence, 0).is_none() {
             self.in_flight_cost -= admission.cost;
         }
     }
 
     /// When to call [`WriteQueue::release`] at the latest. `None` if no write is queued.
     pub(super) fn next_release(&self) -> Option<Instant> {
-        (!self.queued.is_empty()).then_some(self.idle_at)
+        (!self.turns.is_empty()).then_some(self.idle_at)
     }
 
     /// Moves the writes that may be proposed now to `to_raft`. `is_idle` says whether all committed entries are applied.
@@ -160,34 +159,62 @@ impl WriteQueue {
             }
         }
         while self.in_flight_cost < cost_max
-            && let Some(((position, id), queued)) = self.queued.pop_first()
+            && let Some(write) = self.take_next()
         {
-            let Queued {
-                entry,
-                cost,
-                since,
-                distance,
-            } = queued;
-            (self.position, self.idle_at) = (position, now + IDLE_INTERVAL);
-            if now >= since + WAIT_MAX {
-                self.distance_max = Some(self.distance_max.map_or(distance, |max| max.min(distance)));
-            } else if now < since + WAIT_MAX / 2 && self.distance_max.is_some_and(|max| 2 * distance > max) {
-                // The member has become faster, for example after a pause of its disk.
-                self.distance_max = None;
-            }
-            self.member_bytes.fetch_sub(memory_of(&entry), Ordering::Relaxed);
-            self.propose(id, entry, cost, to_raft);
+            self.idle_at = now + IDLE_INTERVAL;
+            self.propose(write, to_raft);
         }
     }
 
-    fn propose(&mut self, id: u64, data: Bytes, cost: u64, to_raft: &mut Vec<RaftRequest>) -> Admission {
-        self.in_flight_cost += cost;
-        to_raft.push(RaftRequest::Propose { id, data });
-        Admission { position: 0, cost }
+    fn take_next(&mut self) -> Option<Write> {
+        let (position, number) = *self.turns.first()?;
+        let (sequence, (write, _)) = self.connections.get(&number)?.queued.first_key_value()?;
+        self.position = position;
+        self.take(number, *sequence, write.cost())
+    }
+
+    /// Takes a write out of the queue, and adds `cost` to the position of its connection.
+    fn take(&mut self, number: u64, sequence: u64, cost: u64) -> Option<Write> {
+        let connection = self.connections.get_mut(&number)?;
+        let (write, _) = connection.queued.remove(&sequence)?;
+        connection.bytes -= write.bytes();
+        self.member_bytes.fetch_sub(write.bytes(), Ordering::Relaxed);
+        self.turns.remove(&(connection.position, number));
+        connection.position += cost;
+        if !connection.queued.is_empty() {
+            self.turns.insert((connection.position, number));
+        }
+        Some(write)
+    }
+
+    fn propose(&mut self, write: Write, to_raft: &mut Vec<RaftRequest>) {
+        self.in_flight_cost += write.cost();
+        to_raft.push(RaftRequest::Propose {
+            id: write.id,
+            data: write.entry,
+        });
     }
 }
 
-/// The server keeps the request for its statistics, so the bytes exist twice.
-fn memory_of(entry: &Bytes) -> usize {
-    OVERHEAD_BYTES + 2 * entry.len()
+impl Write {
+    fn cost(&self) -> u64 {
+        (self.operations.max(1) + self.entry.len() / BYTES_PER_COST) as u64
+    }
+
+    /// The server keeps the request for its statistics, so the bytes of the entry exist twice.
+    fn bytes(&self) -> usize {
+        OVERHEAD_BYTES + 2 * self.entry.len()
+    }
+}
+
+/// The operations of the longer branch of a transaction, with the nested ones.
+pub(super) fn operations_of(txn: &TxnRequest) -> usize {
+    let count = |op: &RequestOp| match &op.request {
+        Some(Request::RequestTxn(nested)) => 1 + operations_of(nested),
+        _ => 1,
+    };
+    usize::max(
+        txn.success.iter().map(count).sum(),
+        txn.failure.iter().map(count).sum(),
+    )
 }

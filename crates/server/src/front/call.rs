@@ -91,8 +91,13 @@ async fn wait_for_response(
 /// Makes a unary call and ignores its response.
 pub fn detached(front: &Front, method: Method, message: Bytes) {
     let owner: Rc<dyn Owner> = Rc::new(Waiter::default());
+    // A cancelled lock deletes its key by this call. A retry that overtook the deletion would hold a lock without a key.
+    let context = Context {
+        skips_queue: true,
+        ..Context::default()
+    };
     // `Waiter` drops the response. The front frees the token in either case.
-    let _ = front.call(&owner, 0, method, message, Context::default());
+    let _ = front.call(&owner, 0, method, message, context);
 }
 
 /// Waits until `at`.

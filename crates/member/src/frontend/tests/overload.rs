@@ -121,3 +121,55 @@ fn a_long_backlog_is_refused_before_it_times_out() {
     }
     put_many(&mut rig, 4_000..7_000, 1);
 }
+
+#[test]
+fn a_connection_keeps_its_order_and_does_not_pay_for_cancelled_writes() {
+    let mut rig = busy();
+    put_many(&mut rig, 0..3_000, 1);
+    put_many(&mut rig, 3_000..5_000, 2);
+    (3_000..5_000).for_each(|token| rig.front.cancel(Token(token)));
+    let first = proposed(&mut rig);
+    put_many(&mut rig, 5_000..5_001, 2);
+    assert_eq!(put(&mut rig, 5_001, 3, 1 << 20), Outcome::Pending);
+    put_many(&mut rig, 5_002..5_003, 3);
+    assert_eq!(
+        proposed(&mut rig),
+        [],
+        "the small write stays behind the large one"
+    );
+    let second = acknowledge(&mut rig, &first);
+    assert_eq!([second[0].1, second[1].1, second[2].1], [3, 1, 2]);
+}
+
+#[test]
+fn nested_operations_count_and_a_cleanup_skips_the_queue() {
+    let op = |request| pb::RequestOp {
+        request: Some(request),
+    };
+    let txn = |success| pb::TxnRequest {
+        success,
+        ..pb::TxnRequest::default()
+    };
+    let delete = pb::DeleteRangeRequest {
+        key: "k".into(),
+        ..pb::DeleteRangeRequest::default()
+    };
+    let inner = txn(vec![
+        op(pb::request_op::Request::RequestDeleteRange(
+            delete.clone()
+        ));
+        100
+    ]);
+    let nested = txn(vec![op(pb::request_op::Request::RequestTxn(inner))]);
+    let mut rig = busy();
+    for token in 0..20 {
+        rig.call(token, Method::Txn, &nested);
+    }
+    assert_eq!(rig.decided().len(), WINDOW.div_ceil(101));
+    let context = Context {
+        skips_queue: true,
+        ..Context::default()
+    };
+    rig.call_with(20, Method::DeleteRange, &delete, context);
+    assert_eq!(rig.decided().len(), 1);
+}

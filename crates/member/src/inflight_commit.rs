@@ -1,16 +1,31 @@
 //! The age of the commit that is on its way to the data file. Never touches the disk.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-/// The apply stage begins and ends commits, and the raft stage counts their ticks. No tick passes while the whole
-/// process is stopped, so the disk is not blamed for that.
+/// A disk that writes this fast is not stalled, however large the commit is.
+const BYTES_PER_SECOND_MIN: u64 = 8 << 20;
+
+/// The apply stage begins a commit, the backend stage ends it, and the raft stage counts its ticks. No tick passes
+/// while the whole process is stopped, so the disk is not blamed for that.
 #[derive(Debug, Default)]
 pub(crate) struct InflightCommit {
     /// The number of the commit's next tick; 0 without a commit.
     next_tick: AtomicU64,
+    bytes: AtomicU64,
 }
 
 impl InflightCommit {
+    /// Notes the size of the next commit.
+    pub(crate) fn set_bytes(&self, bytes: usize) {
+        self.bytes.store(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// The time that a slow disk needs for the bytes of the commit.
+    pub(crate) fn write_time(&self) -> Duration {
+        Duration::from_secs(self.bytes.load(Ordering::Relaxed) / BYTES_PER_SECOND_MIN)
+    }
+
     pub(crate) fn began(&self) {
         self.next_tick.store(1, Ordering::Relaxed);
     }

@@ -63,7 +63,7 @@ pub struct Shared {
     pub line: ReleaseLine,
     /// The path of the data file, for errors.
     pub(crate) data_file: String,
-    pub(crate) inflight_commit: InflightCommit,
+    pub(crate) inflight_commit: Arc<InflightCommit>,
     /// The cluster ID.
     pub cluster_id: u64,
     /// The ID of this member.
@@ -128,7 +128,7 @@ impl Shared {
             secrets,
             line,
             data_file: "data file".to_owned(),
-            inflight_commit: InflightCommit::default(),
+            inflight_commit: Arc::default(),
             cluster_id,
             member_id,
             raft_status: Arc::new(RaftStatus::default()),

@@ -42,6 +42,7 @@ impl ApplyStage {
         self.fill_outgoing_snapshots(applied, term);
         match self.replica.machine.store().take_commit(due.force) {
             Some(job) => {
+                self.shared.inflight_commit.set_bytes(pending.bytes);
                 self.commits.gate(applied, job);
                 self.send_gated_commit(router);
             }
@@ -86,7 +87,6 @@ impl ApplyStage {
         mut done: mvcc::CommitDone,
         router: &dyn Router,
     ) -> Result<(), ApplyError> {
-        self.shared.inflight_commit.ended();
         let copy = done.take_copy();
         match self.replica.machine.store().committed(done) {
             Ok(()) => {}

@@ -199,7 +199,9 @@ fn assemble(
         raft: RaftStage::new(raft, catch_up_reader, shared.clone(), &config, log.applied_bytes),
         wal: WalStage::new(disk.clone(), dirs, shared.clone(), log.wal),
         apply,
-        backend: BackendStage::default(),
+        backend: BackendStage {
+            inflight_commit: shared.inflight_commit.clone(),
+        },
         fronts: fronts.collect(),
         shared,
         views,

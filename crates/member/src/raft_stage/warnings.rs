@@ -42,7 +42,8 @@ impl RaftStage {
     /// Clients do not wait for the data file, so they notice nothing until the memory for new changes is used up.
     fn warn_of_stalled_data_file(&self, router: &dyn Router) {
         let ticks = self.shared.inflight_commit.tick();
-        let is_stalled = ticks > self.request_ticks;
+        let is_stalled =
+            self.span(ticks.saturating_sub(self.request_ticks)) > self.shared.inflight_commit.write_time();
         if is_stalled == self.shared.raft_status.data_file_is_stalled() {
             return;
         }

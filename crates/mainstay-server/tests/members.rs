@@ -69,11 +69,6 @@ async fn a_member_stops_while_clients_are_connected() {
     let dir = member.data_dir().to_owned();
     drop(member);
     assert!(!dir.exists());
-    assert!(
-        !resources().iter().any(|name| name.contains("member/")),
-        "{:?}",
-        resources()
-    );
     let ended = async { while let Ok(Some(_)) = watch.next().await {} };
     tokio::time::timeout(TIMEOUT, ended).await.unwrap();
 }

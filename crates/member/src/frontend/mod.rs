@@ -689,7 +689,7 @@ impl Frontend {
         }
         self.reads.forget(id);
         if let Some(admission) = waiting.admission {
-            self.writes.remove(admission);
+            self.writes.abandon(id, admission, self.now);
         }
         self.leader.transfers.remove(&id);
         if waiting.proposed {
@@ -729,11 +729,13 @@ impl Frontend {
     }
 
     fn done(&mut self, id: u64, result: Result<Bytes, Status>) {
-        let Some(waiting) = self.waiting.get(&id) else {
-            return;
+        let Some(waiting) = self.waiting.get_mut(&id) else {
+            return self.writes.finish(id, None);
         };
+        self.writes.finish(id, waiting.admission.take());
         if let WaitFor::Promoted(promotion) = &waiting.what {
-            return self.promotion_done(id, promotion.clone(), result);
+            let promotion = promotion.clone();
+            return self.promotion_done(id, promotion, result);
         }
         if let WaitFor::Granted(attempt) = &waiting.what {
             let attempt = attempt.clone();

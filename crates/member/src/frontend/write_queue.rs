@@ -24,6 +24,8 @@ const WINDOW_COST: u64 = 512;
 const BYTES_PER_COST: usize = 4 << 10;
 /// Each connection may exceed its share by this cost. A client with few small writes therefore never waits.
 const ALLOWANCE_COST: u64 = 4;
+/// After a large write, its connection waits for at most this many small writes of all others.
+const DELAY_COST_MAX: u64 = 32 << 10;
 /// If no write has left the queue for this long and all committed entries are applied, one more window leaves it. The
 /// in-flight writes then wait for a disk or the network, and a fixed window would only limit the throughput.
 const IDLE_INTERVAL: Duration = Duration::from_millis(2);
@@ -51,6 +53,8 @@ pub(super) struct WriteQueue {
     /// Counts the writes.
     sequence: u64,
     in_flight_cost: u64,
+    /// The in-flight writes whose calls have ended, by request ID: their cost, and the end of the call.
+    abandoned: BTreeMap<u64, (u64, Instant)>,
     /// When [`IDLE_INTERVAL`] ends.
     idle_at: Instant,
     member_bytes: Arc<AtomicUsize>,
@@ -64,7 +68,7 @@ pub(super) struct Write {
     pub entry: Bytes,
 }
 
-/// Identifies a queued or in-flight write for [`WriteQueue::remove`].
+/// Identifies a queued or in-flight write in its [`WriteQueue`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Admission {
     connection: u64,
@@ -137,10 +141,32 @@ impl WriteQueue {
         Ok(admission)
     }
 
-    /// Forgets a write whose call has ended. If it is still queued, it is never proposed.
-    pub(super) fn remove(&mut self, admission: Admission) {
+    /// A proposed write has its result. `admission` is `None` if its call has ended before.
+    pub(super) fn finish(&mut self, id: u64, admission: Option<Admission>) {
+        let cost = match admission {
+            // An entry of another process may have the ID of a queued write.
+            Some(admission) if self.take(admission.connection, admission.sequence, 0).is_some() => 0,
+            Some(admission) => admission.cost,
+            None => self.abandoned.remove(&id).map_or(0, |(cost, _)| cost),
+        };
+        self.in_flight_cost -= cost;
+    }
+
+    /// The call of a write has ended without a result. A queued write is never proposed. An in-flight one keeps its part
+    /// of the window, or clients with short deadlines would move their backlog into the raft log.
+    pub(super) fn abandon(&mut self, id: u64, admission: Admission, now: Instant) {
+        self.forget_lost(now);
         if self.take(admission.connection, admission.sequence, 0).is_none() {
-            self.in_flight_cost -= admission.cost;
+            self.abandoned.insert(id, (admission.cost, now));
+        }
+    }
+
+    /// A proposal that a failed leader has dropped never gets a result.
+    fn forget_lost(&mut self, now: Instant) {
+        while let Some(first) = self.abandoned.first_entry()
+            && now >= first.get().1 + WAIT_MAX
+        {
+            self.in_flight_cost -= first.remove().0;
         }
     }
 
@@ -151,6 +177,7 @@ impl WriteQueue {
 
     /// Moves the writes that may be proposed now to `to_raft`. `is_idle` says whether all committed entries are applied.
     pub(super) fn release(&mut self, now: Instant, is_idle: bool, to_raft: &mut Vec<RaftRequest>) {
+        self.forget_lost(now);
         let mut cost_max = WINDOW_COST;
         if now >= self.idle_at {
             self.idle_at = now + IDLE_INTERVAL;
@@ -170,7 +197,8 @@ impl WriteQueue {
         let (position, number) = *self.turns.first()?;
         let (sequence, (write, _)) = self.connections.get(&number)?.queued.first_key_value()?;
         self.position = position;
-        self.take(number, *sequence, write.cost())
+        let cost_max = (DELAY_COST_MAX / self.turns.len() as u64).max(1);
+        self.take(number, *sequence, write.cost().min(cost_max))
     }
 
     /// Takes a write out of the queue, and adds `cost` to the position of its connection.

@@ -97,12 +97,13 @@ fn a_full_queue_refuses_only_heavy_writes_and_ended_calls_free_it() {
         let accepted = (0..200).find(|token| put(&mut rig, *token, 1, 1 << 20) == REFUSED);
         assert_eq!(accepted, Some(130));
         assert_eq!(put(&mut rig, 130, 2, 0), Outcome::Pending);
-        assert_eq!(proposed(&mut rig).len(), 3);
+        let in_flight = proposed(&mut rig);
+        assert_eq!(in_flight.len(), 3);
         match is_cancelled {
             true => (0..=130).for_each(|token| rig.front.cancel(Token(token))),
             false => rig.pass(rig.front.config().request_timeout),
         }
-        assert_eq!(proposed(&mut rig), []);
+        assert_eq!(acknowledge(&mut rig, &in_flight), []);
     }
 }
 
@@ -172,4 +173,16 @@ fn nested_operations_count_and_a_cleanup_skips_the_queue() {
     };
     rig.call_with(20, Method::DeleteRange, &delete, context);
     assert_eq!(rig.decided().len(), 1);
+}
+
+#[test]
+fn a_cancelled_write_stays_in_the_window_until_it_is_applied_or_lost() {
+    let mut rig = busy();
+    put_many(&mut rig, 0..3_000, 1);
+    let first = proposed(&mut rig);
+    (0..first.len() as u64).for_each(|token| rig.front.cancel(Token(token)));
+    assert_eq!(proposed(&mut rig), []);
+    assert_eq!(acknowledge(&mut rig, &first[..ALLOWANCE + 10]).len(), 10);
+    rig.pass(Duration::from_secs(3));
+    assert_eq!(proposed(&mut rig).len(), WINDOW - 10);
 }

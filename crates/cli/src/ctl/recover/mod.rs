@@ -64,6 +64,8 @@ struct Recovery<'a> {
     /// The locked data directory, once it exists. The lock keeps out other runs of this command.
     lock: Option<File>,
     seen: Situation,
+    /// The member IDs of other clusters that respond at a URL of the old one, or of a successor that the target records.
+    successor_members: Vec<u64>,
     sources: Sources,
 }
 
@@ -81,6 +83,7 @@ pub(super) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
             wal: config.wal_dir.clone(),
         },
         lock: None,
+        successor_members: Vec::new(),
         seen: Situation {
             peer_urls: config
                 .initial_advertise_peer_urls
@@ -241,7 +244,8 @@ impl Recovery<'_> {
                 self.show_observations();
                 return Err(self.refuse(Refusal::HasLeader));
             }
-            if needs_confirmation && !self.has_found_successor() {
+            let is_successor = matches!(joined, Response::Member { member_id: Some(id), .. } if self.successor_members.contains(id));
+            if needs_confirmation && !is_successor {
                 self.show_observations();
                 let text = format!(
                     "--join names another cluster, and these may be the last intact files of {id}; nothing was changed"

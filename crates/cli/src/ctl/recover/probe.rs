@@ -58,6 +58,11 @@ impl Recovery<'_> {
                     members
                         .into_iter()
                         .for_each(|member| self.seen.members.add(member));
+                } else if let Response::Member { member_id, .. } = probe.response
+                    && ![JOIN, ENDPOINTS].contains(&probe.member.as_str())
+                {
+                    self.successor_members
+                        .extend(members.iter().map(|member| member.id).chain(member_id));
                 }
                 self.seen.probes.push(probe);
             }
@@ -136,15 +141,6 @@ impl Recovery<'_> {
             .fetch(&self.as_client(url), "/health?exclude=NOSPACE&exclude=CORRUPT")
             .await;
         page.is_ok_and(|page| page.is_ok())
-    }
-
-    /// Whether another cluster responds at a URL of the old one, or of a successor that the target records.
-    pub(super) fn has_found_successor(&self) -> bool {
-        self.seen.probes.iter().any(|probe| {
-            ![JOIN, ENDPOINTS].contains(&probe.member.as_str())
-                && matches!(probe.response, Response::Member { .. })
-                && !self.seen.is_old_member(&probe.response)
-        })
     }
 
     pub(super) async fn ask_client(&self, url: &str) -> Response {

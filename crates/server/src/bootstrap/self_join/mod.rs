@@ -50,9 +50,10 @@ impl SelfJoin<'_> {
             return Ok(());
         }
         let marker = config.wal_dir().join(wal::JOIN_MARKER);
-        let has_marker = matches!(self.disk.metadata(&marker), Ok(Some(_)));
+        let has = |name| matches!(self.disk.metadata(&config.wal_dir().join(name)), Ok(Some(_)));
+        let must_join = has(wal::JOIN_MARKER) && !has(wal::EXCHANGE_MARKER);
         // Damage is reported later, when the member is opened.
-        if has_marker || !wal::exists(&**self.disk, &config.wal_dir()).unwrap_or(true) {
+        if must_join || !wal::exists(&**self.disk, &config.wal_dir()).unwrap_or(true) {
             self.join(config)?;
             // The marker stays after a failed join. Otherwise a start without --join would begin an empty cluster.
             return self.disk.remove_dir_all(&marker).map_err(|error| {

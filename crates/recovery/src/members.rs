@@ -101,7 +101,7 @@ pub fn label(member: &Member) -> String {
 
 #[cfg(test)]
 mod tests {
-    use api::etcdserverpb::InternalRaftRequest;
+    use api::etcdserverpb::{InternalRaftRequest, RequestHeader};
     use api::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 
     use super::*;
@@ -110,6 +110,10 @@ mod tests {
     fn a_client_url_that_is_only_in_the_wal_is_known() {
         let client_urls = vec!["http://m2:2379".to_owned()];
         let request = InternalRaftRequest {
+            header: Some(RequestHeader {
+                id: 1,
+                ..RequestHeader::default()
+            }),
             cluster_member_attr_set: Some(ClusterMemberAttrSetRequest {
                 member_id: 2,
                 member_attributes: Some(Attributes {

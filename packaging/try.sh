@@ -14,7 +14,7 @@ try_all() { # ARCH...
         # shellcheck disable=SC2016
         mmdebstrap --quiet --variant=apt --include=systemd-sysv,dbus,sudo,adduser,curl,uuid-runtime \
             --customize-hook='chroot "$1" sh -c "cd /srv && apt-get -qq download etcd-server"' \
-            trixie "$out/debian.new" "${DIST_MIRROR:-http://deb.debian.org/debian}"
+            trixie "$out/debian.new" ${DIST_MIRROR:+"$DIST_MIRROR"}
         mv "$out/debian.new" "$out/debian"
     fi
     try_moved_directory "$@"

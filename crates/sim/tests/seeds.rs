@@ -10,11 +10,16 @@ const SPAN: Duration = Duration::from_secs(30);
 
 /// Some coverage goals are reached by one seed in thirty.
 const SEEDS: u64 = 90;
+/// Each change of the product changes the runs, so further seeds run while a goal is missing.
+const SEEDS_MAX: u64 = 400;
 
 #[test]
 fn no_seed_violates_a_rule_and_all_coverage_goals_are_reached() {
     let mut totals: BTreeMap<Counter, u64> = BTreeMap::new();
-    for seed in 1..=SEEDS {
+    for seed in 1..=SEEDS_MAX {
+        if seed > SEEDS && sim::missing(&totals).is_empty() {
+            break;
+        }
         let report = sim::run(seed, SPAN);
         let timeline = report.timeline.join("\n");
         assert_eq!(report.violation, None, "seed {seed}\n{timeline}");

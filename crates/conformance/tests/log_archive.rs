@@ -394,6 +394,8 @@ fn a_cluster_that_goes_back_to_old_files_begins_another_chain() {
     let (data, old) = (cluster.members[0].data(), cluster.members[0].dir.join("old"));
     cluster.stop(0, Stop::Term);
     conformance::copy(&data, &old);
+    // A second selects one history, so the first backup must not share it with later writes.
+    next_second();
     // The second history has the indexes, terms and revisions of the first one. The third one is shorter.
     let times = [("one", 2), ("two", 2), ("three", 1)].map(|(value, puts)| {
         fs::remove_dir_all(&data).expect("the data");

@@ -5,10 +5,9 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
-use std::time::SystemTime;
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, DATE};
+use http::header::CONTENT_LENGTH;
 use http::{HeaderValue, Method, Request, Response, Uri, Version};
 use http2::{Head, HeaderBlock, Reason, Stream};
 use hyper::body::Body as _;
@@ -83,10 +82,7 @@ fn head_and_body(response: Response<Body>) -> (HeaderBlock, Body) {
     if let Some(length) = body.size_hint().exact() {
         parts.headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
     }
-    let now = httpdate::fmt_http_date(SystemTime::now());
-    if let Ok(now) = HeaderValue::from_str(&now) {
-        parts.headers.insert(DATE, now);
-    }
+    crate::http::set_date(&mut parts.headers);
     let status = HeaderBlock::response(parts.status.as_u16());
     (with_headers(status, &parts.headers), body)
 }

@@ -18,10 +18,10 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use http::header::{ALLOW, CONTENT_TYPE, HOST, ORIGIN};
-use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
+use http::header::{ALLOW, CONTENT_TYPE, DATE, HOST, ORIGIN};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -62,6 +62,13 @@ pub enum HttpRoutes {
 #[derive(Clone, Copy, Default)]
 struct ClientAddress(Option<IpAddr>);
 
+/// `doctor` compares clocks by this header. hyper's own one stands still after the clock was set back.
+pub fn set_date(headers: &mut HeaderMap) {
+    if let Ok(now) = HeaderValue::from_str(&httpdate::fmt_http_date(SystemTime::now())) {
+        headers.insert(DATE, now);
+    }
+}
+
 /// Serves one HTTP/1.1 connection until it ends.
 pub async fn serve<S>(front: Rc<Front>, socket: S, routes: HttpRoutes)
 where
@@ -72,12 +79,14 @@ where
         service_fn(move |request: Request<Incoming>| {
             let (front, routes) = (front.clone(), routes.clone());
             async move {
-                Ok::<_, Infallible>(match transport::host_refusal(&request) {
+                let mut response = match transport::host_refusal(&request) {
                     Some(reason) => {
                         text_response(StatusCode::BAD_REQUEST, format!("400 Bad Request{reason}"))
                     }
                     None => respond(front, request.map(Inbound::Http1), routes).await,
-                })
+                };
+                set_date(response.headers_mut());
+                Ok::<_, Infallible>(response)
             }
         })
     };

@@ -88,8 +88,6 @@ try_moved_directory() { # ARCH...
     step "one data directory for all architectures and etcd"
     local arch
     dpkg-deb --extract "$out"/debian/srv/etcd-server_*.deb "$work/etcd"
-    # The release line comes from the data file, which lacks it after a kill right at the first start (docs/limits.md).
-    visit "$work/moved" TERM "$work/etcd/usr/bin/etcd"
     for arch; do
         visit "$work/moved" KILL "$work/etcd/usr/bin/etcd"
         visit "$work/moved" KILL $(emulator "$arch") "$(unpacked "$arch")/etcd"

@@ -56,7 +56,7 @@ pub use message::{
     LeaderResponse, Leadership, LeaseInfo, Origin, RaftRequest, SaveBatch, SnapshotFile, SnapshotTransfer,
     ToApply, ToBackend, ToFront, ToPeer, ToRaft, ToWal,
 };
-pub use open::{FrontendParts, Member, check_empty, open, release_line};
+pub use open::{FrontendParts, Member, check_empty, open, release_line, release_line_in_wal};
 pub use raft_stage::RaftStage;
 pub use raft_status::RaftStatus;
 pub use router::{Job, JobKind, Router};

@@ -90,7 +90,8 @@ impl Server {
         let listeners = listen::open_all(&config, &tls_configs, &limits)?;
         if !config.emulated_is_given && is_initialized {
             let line = wait_for_directory(&log, || member::release_line(&disk, &config.data_dir))?;
-            config.emulated = line.unwrap_or_default();
+            let in_wal = || member::release_line_in_wal(&*disk, &wal_dir(&config));
+            config.emulated = line.or_else(in_wal).unwrap_or_default();
         }
         #[cfg(test)]
         let addresses = listeners
@@ -395,9 +396,12 @@ fn event_until(events: &Receiver<Event>, deadline: Instant) -> Option<Event> {
 
 /// Whether the member has a WAL. Damage is reported later, when the member is opened.
 fn has_log(config: &Config, disk: &dyn Disk) -> bool {
+    wal::exists(disk, &wal_dir(config)).unwrap_or(true)
+}
+
+fn wal_dir(config: &Config) -> std::path::PathBuf {
     let usual = || config.data_dir.join("member/wal");
-    let dir = config.wal_dir.clone().unwrap_or_else(usual);
-    wal::exists(disk, &dir).unwrap_or(true)
+    config.wal_dir.clone().unwrap_or_else(usual)
 }
 
 /// Opens the member. Without `--emulated-version`, it serves as the release of its cluster.

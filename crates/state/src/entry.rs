@@ -66,10 +66,13 @@ pub fn cluster_version(data: &Bytes) -> Option<Version> {
                     .parse()
                     .ok();
             }
-            _ => return None,
+            _ => break,
         }
     }
-    None
+    match v2_request::convert(0, v2_request::find(data)?).ok()?.request {
+        Request::ClusterVersionSet(set) => set.ver.parse().ok(),
+        _ => None,
+    }
 }
 
 /// For the entry of a login, one with the same request ID that has no user and no token. Neither changes the data

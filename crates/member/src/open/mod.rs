@@ -36,6 +36,7 @@ use crate::wal_stage::WalStage;
 
 pub use start_file::release_line;
 use wal_dir::OpenedWal;
+pub use wal_dir::release_line_in_wal;
 
 /// The arguments of a [`crate::frontend::Frontend`].
 pub struct FrontendParts {

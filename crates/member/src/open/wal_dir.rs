@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use api::etcdserverpb::Metadata;
 use api::raftpb;
-use api::version::ReleaseLine;
+use api::version::{MIN_CLUSTER_VERSION, ReleaseLine};
 use bbolt::Db;
 use bytes::Bytes;
 use disk::Disk;
@@ -489,6 +489,22 @@ pub(super) fn read_wal(
         newest_id,
         end: End::of(disk, &config.wal_dir(), records.tail())?,
     })
+}
+
+/// The release line by the last cluster version in the WAL. A member that is killed right after its first start has none in
+/// its data file. Damage ends the search, and [`super::open`] reports it.
+pub fn release_line_in_wal(disk: &dyn Disk, dir: &Path) -> Option<ReleaseLine> {
+    let (mut records, mut version) = (Records::open(disk, dir).ok()?, None);
+    while let Ok(Some(located)) = records.next() {
+        if let Ok(Record::Entry(entry)) = located.record()
+            && entry.kind == wal::EntryKind::Normal
+        {
+            version = state::cluster_version(&entry.data).or(version);
+        }
+    }
+    version
+        .filter(|version| *version > MIN_CLUSTER_VERSION)
+        .map(ReleaseLine::of)
 }
 
 /// Checks that the WAL and the data file belong together, and that the WAL does not end too early.

@@ -63,7 +63,7 @@ pub use open::Recovered;
 pub use purge::{purge, segments_since};
 pub use record::{ConfState, Entry, EntryKind, HardState, Record, SnapshotRecord};
 pub use scan::{Located, Records, Tail};
-pub use segment_name::{EXCHANGE_MARKER, JOIN_MARKER, exists};
+pub use segment_name::{EXCHANGE_MARKER, JOIN_MARKER, awaits_join, exists};
 pub use spare::{Spare, SpareJob};
 pub use wal::{Saved, Wal};
 

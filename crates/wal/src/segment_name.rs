@@ -53,6 +53,12 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, Error> {
     }
 }
 
+/// Whether `dir` has [`JOIN_MARKER`] and no segment. [`crate::Wal::create`] then replaces the marker.
+pub fn awaits_join(disk: &dyn Disk, dir: &Path) -> bool {
+    let names = disk.list(dir).into_iter().flatten().map(|entry| entry.name);
+    names.filter(|name| name.ends_with(".wal")).eq([JOIN_MARKER])
+}
+
 /// The segments in a directory, in order. Other files are ignored.
 pub(crate) fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, Error> {
     let entries = disk.list(dir).at("list", dir)?;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use disk::{Dir, Disk, File, Lock, Open};
 
 use crate::error::{At, is_out_of_space, poisoned};
-use crate::segment_name::{SegmentName, exists};
+use crate::segment_name::{JOIN_MARKER, SegmentName, awaits_join, exists};
 use crate::spare::{Spare, SpareJob};
 use crate::wire::{Encoder, LENGTH_BYTES};
 use crate::{Entry, Error, HardState, SEGMENT_BYTES, SnapshotRecord};
@@ -94,7 +94,7 @@ impl Wal {
         state: Option<&HardState>,
         entries: &[Entry],
     ) -> Result<Wal, Error> {
-        if exists(&**disk, dir)? {
+        if exists(&**disk, dir)? && !awaits_join(&**disk, dir) {
             return Err(Error::Exists {
                 dir: dir.to_path_buf(),
             });
@@ -148,6 +148,10 @@ impl Wal {
         wal.sync()?;
         wal.sync_dir()?;
 
+        let marker = dir.join(JOIN_MARKER);
+        if disk.metadata(&marker).at("look at", &marker)?.is_some() {
+            return wal.replace_marker(dir, &marker);
+        }
         disk.remove_dir_all(dir).at("remove", dir)?;
         disk.rename(tmp, dir).at("rename to", dir)?;
         if let Err(error) = parent_handle.sync() {
@@ -161,6 +165,23 @@ impl Wal {
         wal.dir = dir.to_path_buf();
         wal.segments[0].path = dir.join(name.to_string());
         Ok(wal)
+    }
+
+    /// Moves the first segment to `dir`, and only then removes the marker. With neither of them, the next start could
+    /// begin an empty cluster.
+    fn replace_marker(mut self, dir: &Path, marker: &Path) -> Result<Wal, Error> {
+        let tmp = std::mem::replace(&mut self.dir, dir.to_path_buf());
+        self.dir_handle = self.disk.open_dir(dir).at("open", dir)?;
+        let path = dir.join(self.segments[0].name.to_string());
+        self.disk
+            .rename(&self.segments[0].path, &path)
+            .at("rename to", &path)?;
+        self.segments[0].path = path;
+        self.sync_dir()?;
+        self.disk.remove_dir_all(marker).at("remove", marker)?;
+        self.sync_dir()?;
+        self.disk.remove_dir_all(&tmp).at("remove", &tmp)?;
+        Ok(self)
     }
 
     pub(crate) fn with_segments(

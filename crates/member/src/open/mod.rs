@@ -103,7 +103,8 @@ pub fn open(
     log: &dyn Log,
 ) -> Result<Member, Error> {
     dirs::prepare(&**disk, config, log)?;
-    let have_log = wal::exists(&**disk, &config.wal_dir())?;
+    let has_joined = config.join.is_some() && wal::awaits_join(&**disk, &config.wal_dir());
+    let have_log = !has_joined && wal::exists(&**disk, &config.wal_dir())?;
     let (db, opened_log) = match have_log {
         true => {
             let (db, newest) = start_file::open_with_log(disk, config, log)?;

@@ -55,7 +55,10 @@ impl SelfJoin<'_> {
         // Damage is reported later, when the member is opened.
         if must_join || !wal::exists(&**self.disk, &config.wal_dir()).unwrap_or(true) {
             self.join(config)?;
-            // The marker stays after a failed join. Otherwise a start without --join would begin an empty cluster.
+            // The marker stays until a WAL exists. Otherwise a start without --join would begin an empty cluster.
+            if wal::awaits_join(&**self.disk, &config.wal_dir()) {
+                return Ok(());
+            }
             return self.disk.remove_dir_all(&marker).map_err(|error| {
                 StartError::Settings(format!("cannot remove {}: {error}", marker.display()))
             });

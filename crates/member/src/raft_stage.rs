@@ -325,6 +325,10 @@ impl RaftStage {
         if message.kind == raft::MessageKind::Propose && self.refusal().is_some() {
             return;
         }
+        // Further entries would stay in memory. The leader sends them again, or a snapshot.
+        if message.kind == raft::MessageKind::Append && self.overloaded {
+            return;
+        }
         if let Some(term) = message.transfer_term() {
             self.shared.raft_status.set_transfer_term(term);
         }

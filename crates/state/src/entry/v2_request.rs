@@ -29,6 +29,14 @@ pub(crate) fn convert(index: u64, data: Bytes) -> Result<Decoded, Error> {
     let undecodable = |reason: String| Error::Undecodable { index, reason };
     let legacy = pb::Request::decode(data).map_err(|error| undecodable(error.to_string()))?;
     let id = legacy.id();
+    // With --enable-v2, each health check of etcd 3.5 proposes this read. It changes nothing.
+    if legacy.method() == "QGET" {
+        return Ok(Decoded {
+            id,
+            caller: Caller::default(),
+            request: Request::Range(pb::RangeRequest::default()),
+        });
+    }
     if legacy.method() != "PUT" {
         return Err(refused(index, &legacy));
     }
@@ -155,5 +163,16 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(find(&put.encode_to_vec().into()), None);
+    }
+
+    #[test]
+    fn the_read_of_a_health_check_is_accepted() {
+        let read = pb::Request {
+            id: Some(7),
+            method: Some("QGET".into()),
+            ..pb::Request::default()
+        };
+        let decoded = decode(3, &read.encode_to_vec().into()).unwrap();
+        assert!(matches!(decoded.request, Request::Range(_)));
     }
 }

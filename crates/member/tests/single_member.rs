@@ -143,6 +143,23 @@ fn a_member_removes_its_own_alarm_when_there_is_space() {
     }
 }
 
+#[test]
+fn no_alarm_is_removed_while_a_member_is_corrupt() {
+    let config = Config {
+        auto_disarm: true,
+        ..config()
+    };
+    let mut driver = Driver::open(&MemDisk::new().shared(), &config, 1).unwrap();
+    assert!(driver.until_ready());
+    for kind in [AlarmType::Nospace, AlarmType::Corrupt] {
+        let mut request = no_space(driver.member.shared.member_id, AlarmAction::Activate);
+        request.alarm.as_mut().unwrap().alarm = kind.into();
+        driver.call(request).unwrap().unwrap();
+    }
+    driver.advance(Duration::from_secs(60));
+    assert_eq!(driver.member.shared.cluster_info().alarms.iter().count(), 2);
+}
+
 /// A front thread cannot log, so the apply stage logs the alarm, once until it is disarmed.
 #[test]
 fn an_exhausted_quota_is_logged_once() {

@@ -39,7 +39,9 @@ impl SpaceChecks {
 impl ApplyStage {
     /// Checks whether there is space again, if the alarm is raised and a check is due.
     pub(super) fn check_space(&mut self, router: &dyn Router) {
-        if !self.replica.out_of_space || !self.config.auto_disarm {
+        // etcd 3.5 applies writes again after the removal of any alarm, while this member would still refuse them.
+        let is_corrupt = || self.replica.machine.alarms().any(AlarmType::Corrupt);
+        if !self.replica.out_of_space || !self.config.auto_disarm || is_corrupt() {
             self.space = SpaceChecks::default();
             return;
         }

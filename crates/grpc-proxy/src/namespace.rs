@@ -1,7 +1,7 @@
 //! `--namespace`: adds a prefix to the keys in requests, and removes it from the keys in responses (client/v3/namespace).
 //! Without a prefix, messages pass unchanged.
 
-use api::error::{EMPTY_KEY, Status};
+use api::error::{Code, EMPTY_KEY, Status};
 use api::etcdserverpb as pb;
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
@@ -12,6 +12,12 @@ use member::frontend::Method;
 use prost::Message;
 
 use crate::members::decode;
+
+/// The status of grpc-go.
+const UNDECODABLE: Status = Status::new(
+    Code::Internal,
+    "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data",
+);
 
 /// The prefix of all keys.
 #[derive(Clone, Debug, Default)]
@@ -75,10 +81,8 @@ impl Namespace {
         message: Bytes,
         change: impl FnOnce(&mut M) -> Result<(), Status>,
     ) -> Result<Bytes, Status> {
-        // The member reports why it cannot decode a message.
-        let Ok(mut decoded) = M::decode(message.clone()) else {
-            return Ok(message);
-        };
+        // etcd decodes some messages that fail here, and would apply them without the prefix.
+        let mut decoded = M::decode(message).map_err(|_| UNDECODABLE)?;
         change(&mut decoded)?;
         Ok(decoded.encode_to_vec().into())
     }
@@ -224,6 +228,13 @@ mod tests {
         }
         assert_eq!(add(""), Err(EMPTY_KEY));
         assert_eq!(Namespace::default().add(Method::Txn, "x".into()), Ok("x".into()));
+    }
+
+    /// The limit has the wrong wire type. etcd takes it for an unknown field.
+    #[test]
+    fn a_request_that_cannot_be_decoded_is_not_forwarded() {
+        let range = Bytes::from_static(b"\x0a\x03q/a\x1a\x01x");
+        assert_eq!(Namespace::new("p/").add(Method::Range, range), Err(UNDECODABLE));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! `/debug/vars`: Go's expvar page with etcd's variables (etcdhttp/debug.go).
 
+use std::ffi::OsString;
+
 use http::{HeaderValue, Response};
 use serde_json::{Value, json};
 use serving::process::Process;
@@ -10,7 +12,7 @@ use crate::front::Front;
 pub fn vars(front: &Front) -> Response<Body> {
     let process = Process::now();
     let vars = [
-        ("cmdline", Value::from(std::env::args().collect::<Vec<String>>())),
+        ("cmdline", Value::from(without_password(std::env::args_os()))),
         ("file_descriptor_limit", process.fds_max.into()),
         ("memstats", memory(&process)),
         ("raft.status", raft(front)),
@@ -25,6 +27,21 @@ pub fn vars(front: &Front) -> Response<Body> {
         HeaderValue::from_static("application/json; charset=utf-8"),
     );
     response
+}
+
+/// The page needs no login.
+fn without_password(args: impl Iterator<Item = OsString>) -> Vec<String> {
+    let is_secret = |flag: &str| flag.trim_start_matches('-') == "discovery-password";
+    let mut shown: Vec<String> = Vec::new();
+    for arg in args {
+        let arg = arg.to_string_lossy();
+        shown.push(match arg.split_once('=') {
+            _ if shown.last().is_some_and(|flag| is_secret(flag)) => "***".to_owned(),
+            Some((flag, _)) if is_secret(flag) => format!("{flag}=***"),
+            _ => arg.into_owned(),
+        });
+    }
+    shown
 }
 
 /// The fields of Go's `runtime.MemStats` that have a meaning in this server.
@@ -67,4 +84,21 @@ fn raft(front: &Front) -> Value {
         "progress": progress,
         "leadtransferee": "0",
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::ffi::OsStringExt;
+
+    use super::*;
+
+    #[test]
+    fn any_command_line_is_shown_without_its_password() {
+        let args = b"--discovery-password=a -discovery-password b=c --name=\xff".split(|byte| *byte == b' ');
+        let shown = without_password(args.map(|arg| OsString::from_vec(arg.to_vec())));
+        assert_eq!(
+            shown.join(" "),
+            "--discovery-password=*** -discovery-password *** --name=\u{fffd}"
+        );
+    }
 }

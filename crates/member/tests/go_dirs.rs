@@ -358,3 +358,17 @@ fn damaged_directories_are_refused_and_not_changed() {
         "/data/member/",
     );
 }
+
+#[test]
+fn the_wal_names_the_release_line() {
+    for (name, line) in [
+        ("3.5-kill", ReleaseLine::V3_5),
+        ("3.6-kill", ReleaseLine::V3_6),
+        ("3.7-kill", ReleaseLine::V3_7),
+    ] {
+        assert_eq!(
+            member::release_line_in_wal(&load(name), &config(line).wal_dir()),
+            Some(line)
+        );
+    }
+}

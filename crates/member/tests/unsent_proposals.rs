@@ -1,4 +1,4 @@
-//! Writes through a follower whose leader has died.
+//! Writes through a follower whose leader has died, and entries that a follower has no memory for.
 #![allow(clippy::unwrap_used)]
 
 mod driver;
@@ -8,6 +8,7 @@ use std::time::Duration;
 use api::error;
 use api::etcdserverpb::{InternalRaftRequest, PutRequest};
 use driver::trio::Trio;
+use member::{Router, ToRaft};
 
 fn put() -> InternalRaftRequest {
     InternalRaftRequest {
@@ -56,4 +57,21 @@ fn a_write_that_timed_out_without_being_sent_is_never_stored() {
     trio.paused.clear();
     trio.pass(Duration::from_secs(20));
     assert_eq!(revision(&trio, follower), before);
+}
+
+#[test]
+fn a_follower_without_memory_receives_its_entries_later() {
+    let mut trio = Trio::start(|_| ());
+    let leader = trio.leader();
+    let follower = (leader + 1) % 3;
+    let before = revision(&trio, follower);
+    trio.members[follower].queues.to_raft(ToRaft::Overloaded(true));
+    assert_eq!(write(&mut trio, leader), Ok(()));
+    trio.pass(Duration::from_secs(20));
+    assert_eq!(
+        (revision(&trio, follower), trio.leader_of(follower)),
+        (before, Some(leader))
+    );
+    trio.members[follower].queues.to_raft(ToRaft::Overloaded(false));
+    trio.until("the entry", |trio| revision(trio, follower) == before + 1);
 }

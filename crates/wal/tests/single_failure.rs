@@ -342,3 +342,30 @@ fn opening_any_single_file_may_fail() {
         }
     }
 }
+
+/// A member with neither would begin an empty cluster.
+#[test]
+fn a_crash_leaves_the_join_marker_or_the_new_wal() {
+    let dir = Path::new("/data/wal");
+    for step in 0.. {
+        let disk = MemDisk::new();
+        disk.create_dir_all(&dir.join(wal::JOIN_MARKER)).unwrap();
+        disk.settle();
+        disk.stop_at(disk.steps() + step);
+        let is_created = Wal::create(&disk.shared(), dir, b"member").is_ok();
+        for (seed, mode) in (0..20).zip(CrashMode::ALL.into_iter().cycle()) {
+            match Wal::open(
+                &disk.crash(seed, mode).shared(),
+                dir,
+                &wal::SnapshotRecord::default(),
+            ) {
+                Ok(_) => {}
+                Err(Error::MustJoin(_)) if !is_created => {}
+                Err(error) => panic!("step {step}: {error}"),
+            }
+        }
+        if !disk.stopped() {
+            return assert!(is_created);
+        }
+    }
+}

@@ -88,12 +88,13 @@ async fn wait_for_response(
     result
 }
 
-/// Makes a unary call and ignores its response.
-pub fn detached(front: &Front, method: Method, message: Bytes) {
+/// Makes a unary call as the user of an `ended` one, and ignores its response.
+pub fn detached(front: &Front, method: Method, message: Bytes, ended: &Context) {
     let owner: Rc<dyn Owner> = Rc::new(Waiter::default());
     // A cancelled lock deletes its key by this call. A retry that overtook the deletion would hold a lock without a key.
     let context = Context {
         skips_queue: true,
+        credentials: ended.credentials.clone(),
         ..Context::default()
     };
     // `Waiter` drops the response. The front frees the token in either case.
@@ -124,6 +125,11 @@ impl Stream {
             waiter,
             token: Some(token),
         })
+    }
+
+    /// Whether the stream accepts another request. Check again after each [`Stream::poll_next`].
+    pub fn is_ready(&self) -> bool {
+        self.token.is_some_and(|token| self.front.stream_is_ready(token))
     }
 
     /// Passes a request of the client on.

@@ -31,6 +31,8 @@ use crate::services::recipes::RunningRecipe;
 
 /// How many unary calls of one connection may wait for their request message.
 pub const READING_MAX: usize = 10_000;
+/// The size of their incomplete messages.
+const READING_BYTES_MAX: usize = 256 << 20;
 
 /// The memory of the open HTTP requests of one connection. Each has its own copy of its headers, which a client can
 /// repeat with a few bytes.
@@ -160,6 +162,7 @@ pub(super) struct Calls {
     slots: Slab<Call>,
     /// The number of unary calls whose request message is incomplete.
     reading: usize,
+    reading_bytes: usize,
     /// The used part of [`HTTP_BYTES_MAX`].
     http_bytes: Rc<Cell<usize>>,
     unsent: Arc<Unsent>,
@@ -178,6 +181,7 @@ impl Calls {
             policy,
             slots: Slab::new(),
             reading: 0,
+            reading_bytes: 0,
             http_bytes: Rc::default(),
             events: Rc::new(CallEvents::default()),
             ready: Arc::new(Ready::default()),
@@ -281,6 +285,7 @@ impl Calls {
 
     /// Resets a call with `REFUSED_STREAM`, which lets the client retry it.
     fn refuse(&mut self, slot: usize) {
+        self.reading_bytes -= self.slots[slot].joiner.left();
         self.slots[slot].sender.stream.reset(Reason::RefusedStream);
         self.drop_call(slot);
     }
@@ -291,8 +296,14 @@ impl Calls {
         let Some(call) = self.slots.get_mut(slot) else {
             return true;
         };
+        self.reading_bytes -= call.joiner.left();
         match call.read(self.message_bytes_max, &mut Context::from_waker(Waker::noop())) {
+            Read::Pending if self.reading_bytes > READING_BYTES_MAX => {
+                self.finish_unary(slot, Err(api::error::REQUEST_TOO_MANY_REQUESTS));
+                true
+            }
             Read::Pending => {
+                self.reading_bytes += call.joiner.left();
                 // Most messages arrive with their headers, so the waker is created only now.
                 self.drop_if_reset(slot);
                 false

@@ -29,6 +29,9 @@ const JSON_FACTOR: usize = 2;
 /// A longer response is converted to JSON on another thread, so that it does not delay other clients.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
+/// A stream passes on this many requests before other clients have their turn.
+const REQUESTS_PER_POLL: usize = 64;
+
 /// Responds to a request for `/v3/{path}`.
 pub async fn respond(front: Rc<Front>, path: &str, request: Request<Inbound>) -> Response<Body> {
     let line = front.common.config.emulated;
@@ -108,13 +111,21 @@ fn context(headers: &HeaderMap, now: api::clock::Instant) -> Result<frontend::Co
             }
         },
     };
+    // Each request of a stream has its token checked. HTTP/1.1 would allow a longer one than gRPC.
+    let (token, authorization) = (header("grpc-metadata-token"), header("authorization"));
+    if token
+        .or(authorization)
+        .is_some_and(|token| token.len() > serving::limits::HEADERS_MAX as usize)
+    {
+        return Err(error::INVALID_AUTH_TOKEN);
+    }
     Ok(frontend::Context {
         deadline,
         agent: Some(usage::name(header("user-agent").unwrap_or_default().as_bytes()).into()),
         // Headers with the prefix `Grpc-Metadata-` are metadata of the call.
         require_leader: header("grpc-metadata-hasleader") == Some("true"),
         // Ignore the name in the client's certificate (CVE-2018-16886).
-        credentials: Bearer::default().credentials(header("grpc-metadata-token"), header("authorization")),
+        credentials: Bearer::default().credentials(token, authorization),
         ..frontend::Context::default()
     })
 }
@@ -458,7 +469,10 @@ impl Lines {
         let Some(Source::Member(stream)) = self.source.as_ref().filter(|_| self.duplex) else {
             return Ok(());
         };
-        loop {
+        for _ in 0..REQUESTS_PER_POLL {
+            if !stream.is_ready() {
+                return Ok(());
+            }
             let exchange = &mut self.exchange;
             let read = match exchange.requests.next(false) {
                 Ok(None) => match exchange.body.poll_next(cx) {
@@ -490,6 +504,9 @@ impl Lines {
                 return Ok(());
             }
         }
+        // This wakes the task after the runtime has looked at the other sockets.
+        let _ = std::pin::pin!(tokio::task::yield_now()).poll(cx);
+        Ok(())
     }
 }
 

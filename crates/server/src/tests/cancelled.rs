@@ -47,3 +47,33 @@ fn a_waiting_call_is_dropped_when_its_client_cancels_it() {
     drop(client);
     running.server.stop(TIMEOUT).unwrap();
 }
+
+#[test]
+fn a_cancelled_lock_deletes_its_key_as_its_user() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &["--bcrypt-cost=4"]);
+    let (address, root) = (&running.client[..], r#"{"name":"root","password":"p"}"#);
+    for (path, body) in [
+        ("lease/grant", r#"{"ID":1,"TTL":600}"#),
+        ("lease/grant", r#"{"ID":2,"TTL":600}"#),
+        ("lock/lock", r#"{"name":"bA==","lease":1}"#),
+        ("auth/user/add", root),
+        ("auth/user/grant", r#"{"user":"root","role":"root"}"#),
+        ("auth/enable", "{}"),
+    ] {
+        assert_eq!(post(address, &format!("/v3/{path}"), body).0, 200, "{path}");
+    }
+    let login: serde_json::Value =
+        serde_json::from_str(&post(address, "/v3/auth/authenticate", root).1).unwrap();
+    let (token, body) = (login["token"].as_str().unwrap(), r#"{"name":"bA==","lease":2}"#);
+    let mut waiter = TcpStream::connect(address).unwrap();
+    let head = format!(
+        "host: x\r\nauthorization: {token}\r\ncontent-length: {}",
+        body.len()
+    );
+    write!(waiter, "POST /v3/lock/lock HTTP/1.1\r\n{head}\r\n\r\n{body}").unwrap();
+    eventually(2, || metric(address, "etcd_mvcc_put_total"));
+    drop(waiter);
+    eventually(1, || metric(address, "etcd_mvcc_delete_total"));
+    running.server.stop(TIMEOUT).unwrap();
+}

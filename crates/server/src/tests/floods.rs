@@ -126,3 +126,41 @@ fn a_health_watch_responds_only_to_its_first_message() {
     let frames = [frame(1, 4, 1, head), frame(0, 1, 1, &[0; 5001])].concat();
     assert!(exchange(&frames, b"unexpected EOF").len() < 1000);
 }
+
+#[test]
+fn incomplete_messages_are_refused_beyond_their_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &[]);
+    let mut client = Client::connect(&running.client);
+    let mut requests = client.requests.clone();
+    let incomplete = framed(&vec![0; 2 << 20]).slice(..2 << 20);
+    let flood = async {
+        let mut calls = tokio::task::JoinSet::new();
+        for _ in 0..132 {
+            requests = requests.ready().await.unwrap();
+            let request = Client::request("/etcdserverpb.KV/Put").header("content-type", "application/grpc");
+            let (response, mut send) = requests.send_request(request.body(()).unwrap(), false).unwrap();
+            send.send_data(incomplete.clone(), false).unwrap();
+            calls.spawn(async { (response.await, send) });
+        }
+        end_of(calls.join_next().await.unwrap().unwrap().0.unwrap().headers())
+    };
+    let end = client
+        .runtime
+        .block_on(async { tokio::time::timeout(TIMEOUT, flood).await });
+    assert_eq!(end.unwrap(), (8, "etcdserver: too many requests".to_owned()));
+    client.put("a", &"b".repeat(1 << 20));
+    drop(client);
+    running.server.stop(TIMEOUT).unwrap();
+}
+
+/// The stream accepts fewer renewals at once, so the gateway has to stop reading and to continue.
+#[test]
+fn a_json_stream_responds_to_each_request_of_a_long_body() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &[]);
+    let request = Client::request("/v3/lease/keepalive").body(()).unwrap();
+    let (_, lines) = Client::connect(&running.client).plain(request, &r#"{"ID":1}"#.repeat(3000), usize::MAX);
+    assert_eq!(lines.matches(r#""ID":"1""#).count(), 3000);
+    running.server.stop(TIMEOUT).unwrap();
+}

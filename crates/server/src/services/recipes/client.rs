@@ -188,7 +188,7 @@ impl<'a> QueueKey<'a> {
 impl Drop for QueueKey<'_> {
     fn drop(&mut self) {
         if let Some(request) = self.cleanup.take() {
-            call::detached(&self.client.front, self.method, request);
+            call::detached(&self.client.front, self.method, request, &self.client.context);
         }
     }
 }

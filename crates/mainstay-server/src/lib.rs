@@ -74,7 +74,8 @@ impl Member {
     }
 
     /// Stops the member, if it runs, and keeps its data. In-flight requests may fail. The listeners and the files are
-    /// closed when this returns. A few idle threads end about a second later.
+    /// closed when this returns. A few idle threads end about a second later, and so do those of `--backup-target`,
+    /// which may have files open until then.
     ///
     /// # Errors
     /// [`Error::Member`] if the member has failed since its start, for example because of its disk.

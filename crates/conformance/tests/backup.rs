@@ -114,12 +114,10 @@ fn restore_with_etcd(line: &'static str) {
     let _server = restored.start(&harness, Program::Etcd(line), &[]);
     assert_eq!(hash(&harness, &restored), hash(&harness, &cluster.members[0]));
     assert!(tool(&harness, &restored, "backup now", 0).contains("Verified"));
-    assert_eq!(
-        tool(&harness, &restored, "backup list", 1)
-            .matches("--cluster-id=")
-            .count(),
-        2
-    );
+    let clusters = tool(&harness, &restored, "backup list", 1);
+    for words in ["--cluster-id=", "(revision ", "), member "] {
+        assert_eq!(clusters.matches(words).count(), 2, "{clusters}");
+    }
 }
 
 #[test]

@@ -138,23 +138,24 @@ pub(super) fn choose_cluster(context: &Context, location: &Location) -> Result<u
     let Some(cluster_id) = cluster_id else {
         let mut text = format!("choose one of the clusters in {}:", location.url);
         for cluster_id in all {
-            let catalog = Archive {
+            let archive = Archive {
                 location: location.clone(),
                 cluster_id,
-            }
-            .catalog()?;
-            let newest = catalog
-                .complete()
-                .next_back()
-                .map(|(entry, _)| backup::format_time(entry.id.time));
-            text += &format!(
-                "\n  --cluster-id={cluster_id:016x}   newest backup: {}",
-                newest.as_deref().unwrap_or("none")
-            );
+            };
+            let newest = describe_newest(&archive.inventory()?);
+            text += &format!("\n  --cluster-id={cluster_id:016x}   {newest}");
         }
         return Err(failed(text));
     };
     Ok(cluster_id)
+}
+
+/// The newest state that can be restored, also from the log archive, and the member of the last backup.
+fn describe_newest(inventory: &Inventory) -> String {
+    match (inventory.newest(), inventory.catalog.complete().next_back()) {
+        (Some(point), Some((_, manifest))) => format!("ends at {point}, member {:?}", manifest.member),
+        _ => "has no complete backup".to_owned(),
+    }
 }
 
 /// The value of a flag that the server has as well, or else of the server's variable.

@@ -9,6 +9,7 @@ use std::time::Instant;
 use std::{fs, thread};
 
 use conformance::cluster::{Cluster, FREQUENT_SNAPSHOTS};
+use conformance::keys::Keys;
 use conformance::{Harness, Member, Program, Stop, copy, differences, eventually, free_port, run};
 use serde_json::Value;
 
@@ -727,4 +728,54 @@ fn intact_files_are_not_given_up_for_a_stale_leader_or_an_unrelated_cluster() {
     let foreign = format!("--join={}", unrelated.endpoint(0));
     refuses(&cluster, 0, &foreign, "the last intact files");
     recover(&cluster, 0, &format!("{foreign} {confirm}"), "ETCD_JOIN");
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn the_last_copy_is_kept_after_a_quorum_has_started_without_data() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::new(&harness, "empty-quorum", &[OURS; 3], &[]);
+    let keys = Keys::new(&cluster.members[0].dir);
+    keys.pair("member", &keys.authority("ca"), "");
+    keys.pair("foreign", &keys.authority("other"), "");
+    (cluster.scheme, cluster.flags) = ("https", keys.server("peer-", "ca", "member"));
+    cluster.start_all();
+    // Elections and starts add far fewer entries to the empty cluster.
+    (0..60).for_each(|_| cluster.put(0, "a"));
+    let old = all_keys(&cluster, 0);
+    cluster.stop(0, Stop::Term);
+    kill(&mut cluster, &[1, 2]);
+
+    // The first member also starts once without its data, so that the empty cluster lists its client URL.
+    let (data, away) = (cluster.members[0].data(), cluster.members[0].dir.join("away"));
+    fs::rename(&data, &away).expect("renamed");
+    for at in [1, 2] {
+        fs::remove_dir_all(cluster.members[at].data()).expect("removed");
+    }
+    cluster.start_all();
+    assert_eq!(cluster_id(&all_keys(&cluster, 1)), cluster_id(&old));
+    cluster.stop(0, Stop::Term);
+    fs::remove_dir_all(&data).expect("removed");
+    fs::rename(&away, &data).expect("renamed");
+    for line in [String::new(), format!("--join={}", cluster.endpoint(1))] {
+        // During an election, the command refuses for another reason.
+        eventually("recover reports the loss", || {
+            recover(&cluster, 0, &line, "nothing was changed")
+                .contains("have lost data")
+                .then_some(())
+        });
+    }
+
+    // This certificate cuts the member off. Otherwise the terms would decide whether it follows, leads or exits.
+    cluster.flags = keys.server("peer-", "other", "foreign");
+    cluster.spawn(0, &[]);
+    let endpoints = format!("--endpoints={}", cluster.endpoint(1));
+    eventually("doctor reports the loss", || {
+        let (is_healthy, text) = run(&harness.mainstay, &["ctl", "doctor", &endpoints]);
+        (!is_healthy && text.contains("m0 may have the only copy")).then_some(())
+    });
+    kill(&mut cluster, &[0, 1, 2]);
+    recover(&cluster, 0, "", READY);
+    start(&mut cluster, 0);
+    assert_eq!(all_keys(&cluster, 0)["kvs"][0]["value"], old["kvs"][0]["value"]);
 }

@@ -14,6 +14,9 @@ pub struct Cluster {
     pub members: Vec<Member>,
     /// Whether the list has only the members that run.
     pub may_lack_members: bool,
+    /// The commit index of the leader after a linearizable read that began after all statuses were read. In Raft, no
+    /// status can then have a higher index. `None` if it is not known.
+    pub leader_commit: Option<u64>,
     /// The alarms, with the IDs of the members that have raised them. `None` if they are not known.
     pub alarms: Option<Vec<(u64, AlarmType)>>,
     /// Whether clients must log in. `None` if this is not known.

@@ -94,6 +94,12 @@ impl Metrics {
         })
     }
 
+    /// The commit index. `None` unless the member reports itself as the leader.
+    pub fn leader_commit(&self) -> Option<u64> {
+        let commit = self.sum("etcd_server_proposals_committed_total")?;
+        (self.sum("etcd_server_is_leader")? > 0.0).then_some(commit as u64)
+    }
+
     /// The ID of the member. `None` if these are not the metrics of a member.
     pub fn member_id(&self) -> Option<u64> {
         self.ids("etcd_server_id", "server_id").next()

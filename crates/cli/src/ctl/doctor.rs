@@ -2,7 +2,7 @@
 
 mod bundle;
 mod collect;
-mod pages;
+pub(super) mod pages;
 pub(super) mod preflight;
 
 use std::collections::BTreeSet;

@@ -82,7 +82,7 @@ pub(super) const DOWN: Check = Check {
                         member.id,
                         member.peer_urls.join(",")
                     ),
-                    "if its data is lost. See docs/operations.md",
+                    "if its data is lost. If it has files, first run 'mainstay recover --plan' there. See docs/operations.md",
                 ),
                 false => finding,
             }
@@ -153,6 +153,29 @@ pub(super) const LEARNER_READY: Check = Check {
     },
 };
 
+pub(super) const DATA_LOST: Check = Check {
+    name: "data-lost",
+    about: "Members that have applied more entries than the leader has committed. A quorum has then started without its data, or with older data.",
+    run: |cluster| {
+        let commit = cluster.leader_commit?;
+        each(cluster.running(), |(member, status)| {
+            let (name, applied) = (member.label(), status.raft_applied_index);
+            (applied > commit).then(|| {
+                let text = format!(
+                    "The leader has lost data: it is at entry {commit}, and {name} has applied entry {applied}. {name} may have the only copy."
+                );
+                Finding::new(Severity::Error, &member.name, text)
+                    .run("systemctl stop etcd", "on all machines, and first on that of this member. Do not replace it")
+                    .run("mainstay recover", "on its machine. See \"Lose two members\" in docs/operations.md")
+            })
+        })
+    },
+};
+
+/// The advice for members with different data.
+pub(super) const CHOOSE_DATA: &str = "The majority can be wrong, as after a start with empty disks. Save a snapshot of each side, and check which one \
+    has your keys before you replace a member: see \"Members with different data\" in docs/operations.md.";
+
 /// The name of the check that needs hashes of all keys. They are only collected on request, because members of etcd
 /// accept no writes while they compute them.
 pub const DATA_DIFFERS_NAME: &str = "data-differs";
@@ -188,7 +211,7 @@ pub(super) const DATA_DIFFERS: Check = Check {
                     "etcdctl endpoint hashkv --cluster",
                     "confirms it. Do not restart a member before",
                 )
-                .advise("Save a snapshot of each side. Then replace the members of the smaller side: see docs/operations.md.")
+                .advise(CHOOSE_DATA)
         });
         Some(findings.collect())
     },

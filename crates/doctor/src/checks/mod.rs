@@ -44,6 +44,7 @@ pub const CHECKS: &[Check] = &[
     stopped::DIRECTORY,
     stopped::PEERS,
     members::NO_LEADER,
+    members::DATA_LOST,
     members::DOWN,
     members::DATA_DIFFERS,
     space::ALARM,
@@ -100,6 +101,7 @@ pub const CHECKS: &[Check] = &[
 
 /// The checks that compare members, or need requests to them.
 const ONLY_CLUSTER: &[Check] = &[
+    members::DATA_LOST,
     members::DATA_DIFFERS,
     members::BEHIND,
     members::LEARNER_READY,

@@ -29,7 +29,8 @@ pub(super) const ALARM: Check = Check {
                     &name,
                     format!("{name} has raised the alarm CORRUPT: its data differs from that of the others. The cluster accepts no writes."),
                 )
-                .run("etcdctl endpoint hashkv --cluster", "shows which member differs. Replace it, and then disarm the alarm"),
+                .run("etcdctl endpoint hashkv --cluster", "shows which members differ. Disarm the alarm after the repair")
+                .advise(super::members::CHOOSE_DATA),
                 _ => no_space(cluster, &name, member.and_then(used_share)),
             };
             if *id == 0 {

@@ -82,6 +82,7 @@ fn healthy() -> Cluster {
         needs_login: Some(false),
         leases: Some(10),
         may_lack_members: false,
+        leader_commit: Some(1_000_000),
         ignored: Vec::new(),
         preflight: Some(Preflight {
             sync_seconds: Some(0.009),
@@ -216,6 +217,9 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ),
     ("learner-ready", Severity::Warning, "m3 has caught up", |c| {
         c.members[2].is_learner = true
+    }),
+    ("data-lost", Severity::Error, "m3 may have the only copy", |c| {
+        status(c, 2).raft_applied_index += 1
     }),
     ("data-differs", Severity::Error, "m3, and of m1 and m2", |c| {
         c.members[2].hash.as_mut().unwrap().hash = 1
@@ -586,7 +590,11 @@ fn a_member_is_removed_only_while_there_is_a_leader() {
 
 #[test]
 fn states_that_only_resemble_a_problem_have_no_findings() {
-    let states: [Change; 5] = [
+    let states: [Change; 7] = [
+        // The status of the leader was read first.
+        |c| status(c, 0).raft_applied_index -= 50,
+        // A deposed leader cannot make a linearizable read.
+        |c| (status(c, 0).raft_applied_index, c.leader_commit) = (999_950, None),
         |c| c.members[1].clock = clock(-0.1, 9.0),
         |c| (c.members[1].status, c.members[1].is_connected) = (None, true),
         |c| host(c).file_systems[0].free_bytes = Share::default(),
@@ -626,4 +634,14 @@ fn a_path_is_one_word_of_a_command() {
         examine(&cluster).findings[0].steps[0].command,
         r"chmod o-rwx '/a b'\''; reboot'"
     );
+}
+
+#[test]
+fn only_the_metrics_of_a_leader_have_its_commit_index() {
+    for (is_leader, expected) in [(0, None), (1, Some(1_234_567))] {
+        let page =
+            format!("etcd_server_is_leader {is_leader}\netcd_server_proposals_committed_total 1.234567e+06");
+        assert_eq!(Metrics::parse(&page).leader_commit(), expected);
+    }
+    assert_eq!(Metrics::parse("etcd_server_is_leader 1").leader_commit(), None);
 }

@@ -21,6 +21,8 @@ pub struct Situation {
     pub members: Members,
     /// One for each URL at which a member may listen.
     pub probes: Vec<Probe>,
+    /// The commit index of the leader among [`Situation::urls_with_leader`], after a linearizable read.
+    pub leader_commit: Option<u64>,
     /// URLs of which the operator says that another program has them now.
     pub unrelated_urls: Vec<String>,
     /// The index and the term of the last entry in the restored backup.
@@ -104,6 +106,10 @@ pub struct Answers {
 pub enum Refusal {
     #[error("the cluster has a leader")]
     HasLeader,
+    #[error(
+        "the running members have lost data: their leader is at entry {leader}, and this member has committed entry {local}"
+    )]
+    DataLost { local: u64, leader: u64 },
     #[error("a quorum of the members runs, although it has no leader")]
     HasQuorum,
     #[error("these members still run: {0}")]
@@ -149,6 +155,7 @@ impl Situation {
         let voters = || self.members.iter().filter(|member| !member.is_learner);
         let running_voters = voters().filter(|voter| running.contains(label(voter).as_str()));
         if any_leader {
+            self.check_leader()?;
             Err(Refusal::HasLeader)
         } else if running_voters.count() > voters().count() / 2 {
             Err(Refusal::HasQuorum)
@@ -161,6 +168,41 @@ impl Situation {
         } else {
             Ok(())
         }
+    }
+
+    /// Refuses if the leader lacks entries that this member has committed. In Raft, that happens only after a quorum has
+    /// started without its data, or with older data.
+    pub fn check_leader(&self) -> Result<(), Refusal> {
+        match (&self.local.files, self.leader_commit) {
+            (Files::Intact(survivor), Some(leader)) if survivor.commit > leader => Err(Refusal::DataLost {
+                local: survivor.commit,
+                leader,
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// The client URLs of the old members that have a leader. A restore can keep the ID of a member and change that of
+    /// the cluster, so a member does not count if its peer URL reports another cluster than the local files.
+    pub fn urls_with_leader(&self) -> impl Iterator<Item = &str> {
+        let is_foreign = |member: &str| {
+            self.probes.iter().any(|probe| {
+                probe.member == member
+                    && matches!(probe.response, Response::Member { cluster_id: id @ Some(_), .. } if id != self.local.cluster_id)
+            })
+        };
+        let found = self.probes.iter().filter(move |probe| match probe.response {
+            Response::Member {
+                member_id: Some(id),
+                has_leader: true,
+                ..
+            } => self
+                .members
+                .iter()
+                .any(|member| member.id == id && !is_foreign(&label(member))),
+            _ => false,
+        });
+        found.map(|probe| probe.url.as_str())
     }
 
     /// Whether a response certainly comes from the old cluster.

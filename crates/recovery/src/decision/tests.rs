@@ -351,3 +351,55 @@ fn a_confirmation_must_name_the_id_of_the_cluster() {
         assert_eq!(plan.accept(&answers).is_ok(), cluster_id == Some(OLD));
     }
 }
+
+/// The local member has committed 5 of its 8 entries. Its peer has the ID 2. These IDs respond at the URLs of that peer.
+fn with_running_peer(cluster_id: u64, member_id: u64) -> Situation {
+    let (mut seen, mut entries) = (Situation::default(), Vec::new());
+    (0..8).for_each(|_| append(&mut entries, 2, None));
+    (seen.cluster_id, seen.local.cluster_id) = (Some(OLD), Some(OLD));
+    seen.local.files = Files::Intact(Survivor {
+        commit: 5,
+        entries,
+        ..Survivor::default()
+    });
+    seen.members.add(state::Member {
+        id: 2,
+        ..Default::default()
+    });
+    for (url, cluster_id, member_id) in [
+        ("peer", Some(cluster_id), None),
+        ("client", None, Some(member_id)),
+    ] {
+        seen.probes.push(Probe {
+            member: "2".into(),
+            url: url.into(),
+            response: Response::Member {
+                cluster_id,
+                member_id,
+                has_leader: true,
+            },
+        });
+    }
+    seen
+}
+
+#[test]
+fn a_leader_has_lost_data_only_if_it_lacks_a_committed_entry() {
+    let mut seen = with_running_peer(OLD, 2);
+    for (commit, expected) in [
+        (Some(4), Refusal::DataLost { local: 5, leader: 4 }),
+        (Some(5), Refusal::HasLeader),
+        (None, Refusal::HasLeader),
+    ] {
+        seen.leader_commit = commit;
+        assert_eq!(seen.plan(), Err(expected));
+    }
+}
+
+#[test]
+fn the_leader_of_another_cluster_is_not_compared() {
+    for (cluster_id, member_id, expected) in [(OLD, 2, "client"), (OLD + 1, 2, ""), (OLD, 9, "")] {
+        let seen = with_running_peer(cluster_id, member_id);
+        assert_eq!(String::from_iter(seen.urls_with_leader()), expected);
+    }
+}

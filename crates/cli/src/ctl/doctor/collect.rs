@@ -14,6 +14,24 @@ use crate::{EXIT_ERROR, Failure};
 /// Returns the facts. If they come from the HTTP pages alone, also returns why requests have failed.
 pub(super) async fn cluster(context: &Context) -> Result<(Cluster, Option<Failure>), Failure> {
     refuse_several_clusters(context).await?;
+    let (mut cluster, failure) = by_requests_or_pages(context).await?;
+    // This index must be read after all statuses.
+    let leaders = cluster
+        .members
+        .iter()
+        .filter(|member| {
+            member
+                .status
+                .as_ref()
+                .is_some_and(|status| status.leader == member.id)
+        })
+        .map(|member| context.config(member.client_urls.clone()))
+        .collect();
+    cluster.leader_commit = pages::leader_commit(context, leaders).await;
+    Ok((cluster, failure))
+}
+
+async fn by_requests_or_pages(context: &Context) -> Result<(Cluster, Option<Failure>), Failure> {
     let failure = match examine(context).await {
         Ok(cluster) => return Ok((cluster, None)),
         Err(failure) if failure.text == AUTH_FAILED.message => return Err(failure),

@@ -177,6 +177,24 @@ async fn alarms(context: &Context, url: &str) -> Option<Vec<(u64, AlarmType)>> {
     Some(alarm.map(|alarm| (0, alarm)).into_iter().collect())
 }
 
+/// Whether a linearizable read succeeds. A leader that has lost its quorum still reports itself for a while.
+pub(in crate::ctl) async fn has_quorum(context: &Context, config: &Config) -> bool {
+    let page = fetch(context, config, "/health?exclude=NOSPACE&exclude=CORRUPT").await;
+    page.is_ok_and(|page| page.is_ok())
+}
+
+/// The commit index of the leader among these members. It includes all entries that were committed before the call: the
+/// linearizable read fails on a deposed leader, and waits for the first commit of a new one.
+pub(in crate::ctl) async fn leader_commit(context: &Context, members: Vec<Config>) -> Option<u64> {
+    let asked = members.into_iter().map(|config| async move {
+        if !has_quorum(context, &config).await {
+            return None;
+        }
+        metrics(context, &config).await.ok()?.leader_commit()
+    });
+    join_all(asked).await.into_iter().flatten().max()
+}
+
 /// Measures the clock of a server. `None` if it sends no date, or if a clock was set during the measurement.
 pub(super) async fn clock(context: &Context, config: &Config) -> Result<Option<ClockOffset>, Failure> {
     const SECOND: Duration = Duration::from_secs(1);

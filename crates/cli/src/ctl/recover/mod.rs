@@ -203,6 +203,10 @@ impl Recovery<'_> {
             .with_tip(NO_LEADER_TIP));
         }
         self.probe();
+        if let Err(refusal) = self.seen.check_leader() {
+            self.show_observations();
+            return Err(self.refuse(refusal));
+        }
         for joined in responses.iter().filter(|found| found.has_leader()) {
             self.check_old_cluster(joined)?;
         }

@@ -6,13 +6,13 @@ use std::io;
 
 use client::page::{self, Page};
 use futures_util::future::join_all;
-use recovery::{Probe, Response, label};
+use recovery::{Files, Probe, Response, label};
 use state::Member;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
 use super::Recovery;
-use crate::ctl::doctor::preflight;
+use crate::ctl::doctor::{pages, preflight};
 use crate::ctl::within;
 use crate::text::of_system;
 
@@ -31,7 +31,7 @@ enum Port {
 }
 
 impl Recovery<'_> {
-    /// Probes the URLs that have no result yet.
+    /// Probes the URLs that have no result yet, and asks a leader for its commit index.
     pub(super) fn probe(&mut self) {
         for _ in 0..ROUNDS {
             let (this, mut urls) = (&*self, self.urls());
@@ -68,6 +68,14 @@ impl Recovery<'_> {
             }
         }
         self.seen.probes.sort_by_key(|probe| probe.member.clone());
+        if matches!(self.seen.local.files, Files::Intact(_)) {
+            let members = self
+                .seen
+                .urls_with_leader()
+                .map(|url| self.as_client(url))
+                .collect();
+            self.seen.leader_commit = self.runtime.block_on(pages::leader_commit(self.context, members));
+        }
     }
 
     /// The URLs in the member lists, the settings and the target, each with the name of its origin.
@@ -135,12 +143,8 @@ impl Recovery<'_> {
         config
     }
 
-    /// Whether a linearizable read succeeds. A leader that has lost its quorum still reports itself for a while.
     pub(super) async fn has_quorum(&self, url: &str) -> bool {
-        let page = self
-            .fetch(&self.as_client(url), "/health?exclude=NOSPACE&exclude=CORRUPT")
-            .await;
-        page.is_ok_and(|page| page.is_ok())
+        pages::has_quorum(self.context, &self.as_client(url)).await
     }
 
     pub(super) async fn ask_client(&self, url: &str) -> Response {

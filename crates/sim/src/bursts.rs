@@ -19,7 +19,7 @@ const SPEEDUP: u32 = 5;
 
 /// The bursts of a run.
 pub struct Bursts {
-    /// The number of clients that send bursts. It is 0 unless the run is busy.
+    /// The number of clients that send bursts. It is 0 unless the run is busy or overloaded.
     pub clients: usize,
     last_fault: Instant,
     next_fault: Instant,
@@ -29,7 +29,11 @@ impl Bursts {
     pub fn draw(seed: u64, mut rng: fastrand::Rng) -> Bursts {
         let is_busy = seed.is_multiple_of(if seed < CAMPAIGN_SEED_MIN { 30 } else { 2 });
         Bursts {
-            clients: if is_busy { rng.usize(16..128) } else { 0 },
+            clients: match (is_busy, crate::overload::is_overloaded(seed)) {
+                (true, _) => rng.usize(16..128),
+                (false, true) => rng.usize(16..48),
+                (false, false) => 0,
+            },
             last_fault: Instant::default(),
             next_fault: Instant::default(),
         }

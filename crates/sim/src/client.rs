@@ -100,6 +100,18 @@ impl Op {
         }
     }
 
+    /// The put itself, or the first one of a transaction.
+    pub fn first_put(&self) -> Option<&pb::PutRequest> {
+        match self {
+            Op::Put(put) => Some(put),
+            Op::Txn(txn) => match &txn.success.first()?.request {
+                Some(Request::RequestPut(put)) => Some(put),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
     /// The key, if its history is checked for linearizability.
     pub fn register(&self) -> Option<&Bytes> {
         let key = match self {

@@ -104,6 +104,30 @@ impl Simulation {
         }
     }
 
+    /// Records a write that must never be applied. The puts of the liveness check repeat their values.
+    fn record_refused(&mut self, op: &Op) {
+        if let Some(put) = op.first_put().filter(|_| !self.settling) {
+            self.trace.count(Counter::WritesRefused);
+            self.refused_writes.push((put.key.clone(), put.value.clone()));
+        }
+    }
+
+    /// Takes the results of the write checkers of a process.
+    pub(crate) fn check_proposals(&mut self, node_index: usize) {
+        let running = self.nodes[node_index].running.iter_mut();
+        let mut violation = None;
+        for checker in running.flat_map(|running| &mut running.write_checkers) {
+            checker
+                .counted
+                .drain(..)
+                .for_each(|counter| self.trace.count(counter));
+            violation = violation.or(checker.violation.take());
+        }
+        if let Some(violation) = violation {
+            self.fail(format!("m{node_index}: {violation}"));
+        }
+    }
+
     pub(crate) fn give_up(&mut self, client: usize) {
         let Client {
             node_index, front, ..
@@ -118,6 +142,7 @@ impl Simulation {
         if let Some(running) = node.running.as_mut().filter(|_| node.incarnation == incarnation) {
             running.callers[front].remove(&token);
             running.fronts[front].cancel(token);
+            running.write_checkers[front].end(token, Counter::QueuedWritesCancelled);
             running.drain_front(front);
             self.process_output(node_index);
         }
@@ -162,13 +187,16 @@ impl Simulation {
             self.requested_revocations.insert(revoke.id);
         }
         let token = running.token(front, Caller::Actor(Actor::Client(client)));
-        let (method, message) = op.call();
         let open = op.register().map(|key| self.histories.begin(key.clone()));
-        let deadline = match self.rng.u8(0..3) {
+        let mut deadline = match self.rng.u8(0..3) {
             0 => Duration::from_secs(8),
             _ => Duration::from_millis(self.rng.u64(100..3000)),
         };
+        if self.clients[client].sends_bursts {
+            deadline = self.overload.deadline(deadline);
+        }
         let context = Context {
+            connection: self.overload.connection(client),
             deadline: Some(local + deadline),
             ..origin.identity.context()
         };
@@ -187,8 +215,7 @@ impl Simulation {
                 .unwrap_or_default(),
             open,
         };
-        let outcome = running.fronts[front].call(token, method, message, context, local);
-        running.drain_front(front);
+        let outcome = running.call(front, &pending, context, local);
         match outcome {
             Outcome::Pending => self.clients[client].pending = Some(pending),
             Outcome::Done(result) => {
@@ -267,6 +294,9 @@ impl Simulation {
                     true => {
                         self.clients[client].account.refused(&status);
                         self.check_refusal(&pending, &status);
+                    }
+                    false if status == api::error::REQUEST_TOO_MANY_REQUESTS => {
+                        self.record_refused(&pending.op)
                     }
                     false => self.record_unknown(pending.clone()),
                 }

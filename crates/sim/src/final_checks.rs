@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use api::etcdserverpb::AlarmType;
 use bytes::Bytes;
+use member::frontend::Frontend;
 
 use crate::client::Op;
 use crate::coverage::Counter;
@@ -51,6 +52,11 @@ impl Simulation {
         }
         if self.violation.is_none() {
             self.check_histories();
+        }
+        if self.violation.is_none()
+            && let Err(violation) = self.check_write_queues()
+        {
+            self.fail(violation);
         }
         self.count_unknown_writes();
         for node_index in nodes {
@@ -105,6 +111,28 @@ impl Simulation {
         if let Some(violation) = wrong {
             self.fail(violation);
         }
+    }
+
+    /// No refused write was applied, and a member without open calls has its whole window and memory again.
+    fn check_write_queues(&self) -> Result<(), String> {
+        let was_applied = |(key, value): &&(Bytes, Bytes)| self.state_checker.model.ever_had(key, value);
+        if let Some((_, value)) = self.refused_writes.iter().find(was_applied) {
+            let value = crate::state_checker::text(value);
+            return Err(format!("the write of {value} was refused, but it is applied"));
+        }
+        for (node_index, node) in self.nodes.iter().enumerate() {
+            let Some(running) = &node.running else { continue };
+            let counters = &running.member.shared.front_counters;
+            let is_idle = counters.iter().all(|front| front.proposals_pending.get() == 0);
+            for (cost, bytes) in running.fronts.iter().map(Frontend::write_load) {
+                if is_idle && (cost, bytes) != (0, 0) {
+                    return Err(format!(
+                        "m{node_index} has no writes, but its queue counts a cost of {cost} and {bytes} bytes"
+                    ));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Counts which of the writes without a response were applied.

@@ -33,6 +33,7 @@ mod model;
 mod network;
 mod node;
 mod old_data_file;
+mod overload;
 mod plan;
 mod raft_checker;
 mod range_checker;
@@ -49,6 +50,7 @@ mod value_bitflip;
 mod wal_checker;
 mod wall_clock;
 mod watcher;
+mod write_checker;
 
 pub use campaign::Campaign;
 pub use coverage::{Counter, missing};

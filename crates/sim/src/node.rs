@@ -11,18 +11,20 @@ use api::clock::Instant;
 use api::version::ReleaseLine;
 use disk::Disk;
 use disk::mem::MemDisk;
-use member::frontend::{Frontend, Output, Token};
+use member::frontend::{Context, Frontend, Outcome, Output, RaftRequest, Token};
 use member::{
     Config, Error, Fatal, InitialMember, Job, Log, LogLine, Member, Router, ToApply, ToBackend, ToFront,
     ToPeer, ToRaft, ToWal,
 };
 
 use crate::actor::Caller;
+use crate::client::PendingRequest;
 use crate::corruption_scenario::DiskHealth;
 use crate::coverage::Counter;
 use crate::job_pool::JobPool;
 use crate::old_data_file::OldDataFile;
 use crate::wall_clock::WallClock;
+use crate::write_checker::WriteChecker;
 
 /// The front threads of a member that have clients. The others are idle and get no turns.
 pub const FRONTS: usize = 2;
@@ -155,6 +157,8 @@ pub struct Running {
     front_jobs: Vec<VecDeque<member::frontend::FrontendJob>>,
     /// The caller of each token, by front thread.
     pub callers: Vec<BTreeMap<Token, Caller>>,
+    /// By front thread.
+    pub write_checkers: [WriteChecker; FRONTS],
     next_token: u64,
     /// Responses and notifications of the front threads.
     pub replies: Vec<(usize, Token, FromFront)>,
@@ -206,6 +210,7 @@ impl Running {
             fronts,
             front_jobs: vec![VecDeque::new(), VecDeque::new()],
             callers: vec![BTreeMap::new(); FRONTS],
+            write_checkers: Default::default(),
             next_token: 1,
             replies: Vec::new(),
             turns: BTreeMap::new(),
@@ -225,6 +230,27 @@ impl Running {
         self.next_token += 1;
         self.callers[front].insert(token, caller);
         token
+    }
+
+    /// Passes the request of a client to a front thread.
+    pub fn call(
+        &mut self,
+        front: usize,
+        request: &PendingRequest,
+        context: Context,
+        now: Instant,
+    ) -> Outcome {
+        let may_wait_elsewhere = request.origin.identity.granted_at()
+            > self.member.views.peek().applied_index
+            || self.fronts[front].config().quota_bytes > 0;
+        let connection = (!may_wait_elsewhere).then_some(context.connection);
+        let (method, message) = request.op.call();
+        let outcome = self.fronts[front].call(request.token, method, message, context, now);
+        if outcome == Outcome::Pending {
+            self.write_checkers[front].begin(request.token, &request.op, connection);
+        }
+        self.drain_front(front);
+        outcome
     }
 
     /// Whether a stage has input, and otherwise the local time at which it wants its next turn.
@@ -310,19 +336,28 @@ impl Running {
 
     /// Handles the output of a front thread.
     pub fn drain_front(&mut self, front: usize) {
+        let (mut entries, mut ended) = (Vec::new(), Vec::new());
         while let Some(output) = self.fronts[front].poll() {
             match output {
                 Output::Reply { token, result, .. } => {
+                    ended.push(token);
                     self.replies.push((front, token, FromFront::Reply(result)))
                 }
                 Output::Wake(token) => self.replies.push((front, token, FromFront::Wake)),
-                Output::Raft(asks) => self.queues.to_raft(ToRaft::Requests(asks)),
+                Output::Raft(asks) => {
+                    entries.extend(asks.iter().filter_map(|ask| match ask {
+                        RaftRequest::Propose { data, .. } => Some(data.clone()),
+                        _ => None,
+                    }));
+                    self.queues.to_raft(ToRaft::Requests(asks));
+                }
                 Output::Apply(asks) => self.queues.to_apply(ToApply::Requests(asks)),
                 Output::LargeReply { .. } => unreachable!("simulated clients set no `Context::unsent`"),
                 Output::Job(job) => self.front_jobs[front].push_back(job),
                 Output::Fatal(fatal) => self.queues.fatal(fatal),
             }
         }
+        self.write_checkers[front].check_output(entries, &ended);
     }
 }
 

@@ -23,6 +23,7 @@ use crate::lease_client::LeaseClient;
 use crate::linearizability::Histories;
 use crate::network::Network;
 use crate::node::{FRONTS, Node, Running, Stage};
+use crate::overload::Overload;
 use crate::plan::Plan;
 use crate::raft_checker::{self, RaftChecker};
 use crate::slow_member::JobDelays;
@@ -117,6 +118,7 @@ pub struct Simulation {
     pub(crate) last_leader: u64,
     pub(crate) clients: Vec<Client>,
     pub(crate) bursts: Bursts,
+    pub(crate) overload: Overload,
     pub(crate) watchers: Vec<Watcher>,
     /// Calls of other members without a response so far, by node, process and token.
     pub(crate) peer_calls: BTreeMap<(usize, u64, Token), LeaderCall>,
@@ -129,6 +131,8 @@ pub struct Simulation {
     pub(crate) histories: Histories,
     /// Key and value of the puts that got no response.
     pub(crate) unknown_writes: Vec<(Bytes, Bytes)>,
+    /// Key and value of the writes that were refused as too many requests.
+    pub(crate) refused_writes: Vec<(Bytes, Bytes)>,
     pub(crate) crash_points: CrashPoints,
     pub(crate) job_delays: JobDelays,
     /// When all faults ended.
@@ -298,6 +302,7 @@ impl Simulation {
             now: Instant::default(),
             start_unix_ms,
             rng,
+            overload: Overload::draw(&plan),
             plan,
             faults_drawn: 0,
             faults_seen: Vec::new(),
@@ -323,6 +328,7 @@ impl Simulation {
             front_delay_us_max,
             histories: Histories::default(),
             unknown_writes: Vec::new(),
+            refused_writes: Vec::new(),
             crash_points,
             job_delays,
             settling_since: Instant::default(),
@@ -520,7 +526,10 @@ impl Simulation {
         let unix_ms = node.wall_clock.unix_ms(right_ms);
         let seed = self.rng.u64(..);
         match Running::start(&node.disk, &node.config, Instant::default(), unix_ms, seed) {
-            Ok(running) => {
+            Ok(mut running) => {
+                for front in &mut running.fronts {
+                    front.set_write_limits(self.overload.limits.unwrap_or_default());
+                }
                 if !crate::corruption_scenario::may_run(self, node_index) {
                     return;
                 }
@@ -831,6 +840,7 @@ impl Simulation {
 
     /// Checks and delivers the output of a turn: messages, responses and committed entries.
     pub(crate) fn process_output(&mut self, node_index: usize) {
+        self.check_proposals(node_index);
         let Some(running) = &mut self.nodes[node_index].running else {
             return;
         };

@@ -178,4 +178,46 @@ pub const MUTANTS: &[Mutant] = &[
         "        self.shared.tokens.revoke(None);\n",
         "",
     ),
+    mutant(
+        "write queue: propose a refused write",
+        "crates/member/src/frontend/write_queue.rs",
+        "return Err(error::REQUEST_TOO_MANY_REQUESTS);",
+        "self.propose(write, to_raft); return Err(error::REQUEST_TOO_MANY_REQUESTS);",
+    ),
+    mutant(
+        "write queue: take the newest write of a connection",
+        "crates/member/src/frontend/write_queue.rs",
+        ".queued.first_key_value()?",
+        ".queued.last_key_value()?",
+    ),
+    mutant(
+        "write queue: a small write overtakes its own connection",
+        "crates/member/src/frontend/write_queue.rs",
+        "oldest.is_none() && ",
+        "",
+    ),
+    mutant(
+        "write queue: propose a cancelled write",
+        "crates/member/src/frontend/write_queue.rs",
+        "if self.take(admission.connection, admission.sequence, 0).is_none() {",
+        "if !self.connections.values().any(|other| other.queued.contains_key(&admission.sequence)) {",
+    ),
+    mutant(
+        "write queue: a cancelled write keeps its part of the window",
+        "crates/member/src/frontend/write_queue.rs",
+        "self.abandoned.insert(id, (admission.cost, now));",
+        "",
+    ),
+    mutant(
+        "write queue: a cancelled write keeps its memory",
+        "crates/member/src/frontend/write_queue.rs",
+        "fetch_sub(write.bytes(),",
+        "fetch_sub(write.bytes() * usize::from(cost > 0),",
+    ),
+    mutant(
+        "write queue: report a timeout as a refusal",
+        "crates/member/src/frontend/mod.rs",
+        "=> self.timeout_status(waiting.started),",
+        "=> error::REQUEST_TOO_MANY_REQUESTS,",
+    ),
 ];

@@ -59,6 +59,7 @@ pub use pieces::Pieces;
 pub use unsent::Unsent;
 pub use validate::is_read_only;
 pub use watch::WatcherInfo;
+pub use write_queue::WriteLimits;
 
 /// Identifies a call or a stream. The caller chooses it; it must be unique among the open ones of a frontend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -401,6 +402,17 @@ impl Frontend {
     /// The settings.
     pub fn config(&self) -> &FrontendConfig {
         &self.config
+    }
+
+    /// Replaces the limits of the write queue, for the simulation.
+    pub fn set_write_limits(&mut self, limits: WriteLimits) {
+        self.writes.limits = limits;
+    }
+
+    /// The part of the write window that open calls use, and the bytes in the write queues of the member. The
+    /// simulation checks that both return to 0.
+    pub fn write_load(&self) -> (u64, usize) {
+        self.writes.load()
     }
 
     /// The data that all threads may read.

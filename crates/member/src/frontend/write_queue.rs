@@ -58,6 +58,28 @@ pub(super) struct WriteQueue {
     /// When [`IDLE_INTERVAL`] ends.
     idle_at: Instant,
     member_bytes: Arc<AtomicUsize>,
+    pub(super) limits: WriteLimits,
+}
+
+/// The limits of a write queue. Only the simulation changes them, so that few clients overload a member.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteLimits {
+    /// The cost of the in-flight writes of one front thread; at least 1.
+    pub window_cost: u64,
+    /// The memory of the queued writes of all front threads.
+    pub queued_bytes_max: usize,
+    /// A connection with less is not refused for lack of memory.
+    pub connection_bytes_min: usize,
+}
+
+impl Default for WriteLimits {
+    fn default() -> WriteLimits {
+        WriteLimits {
+            window_cost: WINDOW_COST,
+            queued_bytes_max: QUEUED_BYTES_MAX,
+            connection_bytes_min: CONNECTION_BYTES_MIN,
+        }
+    }
 }
 
 /// A write of a client.
@@ -108,7 +130,7 @@ impl WriteQueue {
             cost: write.cost(),
         };
         if self.turns.is_empty() {
-            if self.in_flight_cost < WINDOW_COST {
+            if self.in_flight_cost < self.limits.window_cost {
                 self.connections.clear();
                 self.propose(write, to_raft);
                 return Ok(admission);
@@ -129,8 +151,8 @@ impl WriteQueue {
             return Ok(admission);
         }
         let bytes = connection.bytes + write.bytes();
-        let is_full =
-            bytes > CONNECTION_BYTES_MIN && self.member_bytes.load(Ordering::Relaxed) >= QUEUED_BYTES_MAX;
+        let is_full = bytes > self.limits.connection_bytes_min
+            && self.member_bytes.load(Ordering::Relaxed) >= self.limits.queued_bytes_max;
         if is_full || oldest.is_some_and(|since| now >= since + WAIT_MAX) {
             return Err(error::REQUEST_TOO_MANY_REQUESTS);
         }
@@ -170,6 +192,15 @@ impl WriteQueue {
         }
     }
 
+    /// The in-flight cost of the open calls, and the queued bytes of the member.
+    pub(super) fn load(&self) -> (u64, usize) {
+        let abandoned: u64 = self.abandoned.values().map(|(cost, _)| cost).sum();
+        (
+            self.in_flight_cost - abandoned,
+            self.member_bytes.load(Ordering::Relaxed),
+        )
+    }
+
     /// When to call [`WriteQueue::release`] at the latest. `None` if no write is queued.
     pub(super) fn next_release(&self) -> Option<Instant> {
         (!self.turns.is_empty()).then_some(self.idle_at)
@@ -178,7 +209,7 @@ impl WriteQueue {
     /// Moves the writes that may be proposed now to `to_raft`. `is_idle` says whether all committed entries are applied.
     pub(super) fn release(&mut self, now: Instant, is_idle: bool, to_raft: &mut Vec<RaftRequest>) {
         self.forget_lost(now);
-        let mut cost_max = WINDOW_COST;
+        let mut cost_max = self.limits.window_cost;
         if now >= self.idle_at {
             self.idle_at = now + IDLE_INTERVAL;
             if is_idle {

@@ -1,0 +1,54 @@
+//! Overloaded runs: the write queues have tiny limits, so writes wait, overtake those of other connections, are
+//! cancelled while they wait, and are refused.
+
+use std::time::Duration;
+
+use member::frontend::WriteLimits;
+
+use crate::plan::Plan;
+
+/// Whether the run of a seed is overloaded. This is independent of busy runs and of mixed release lines.
+pub fn is_overloaded(seed: u64) -> bool {
+    matches!(seed % 11, 5 | 6)
+}
+
+/// The write queues and the connections of a run.
+pub struct Overload {
+    /// `None` unless the run is overloaded.
+    pub limits: Option<WriteLimits>,
+    /// The clients share this many connections to each front thread.
+    connections: u64,
+    rng: fastrand::Rng,
+}
+
+impl Overload {
+    pub fn draw(plan: &Plan) -> Overload {
+        let mut rng = plan.rng("overload");
+        let mut limits = WriteLimits {
+            window_cost: 1 << rng.u32(0..3),
+            ..WriteLimits::default()
+        };
+        if rng.bool() {
+            limits.queued_bytes_max = rng.usize(0..16 << 10);
+            limits.connection_bytes_min = rng.usize(0..8 << 10);
+        }
+        Overload {
+            limits: is_overloaded(plan.seed).then_some(limits),
+            connections: rng.u64(1..6),
+            rng,
+        }
+    }
+
+    /// The connection of a client. Lease clients use the number 0.
+    pub fn connection(&self, client: usize) -> u64 {
+        client as u64 % self.connections
+    }
+
+    /// The deadline in this run of a request of a burst. Some end while the write is queued.
+    pub fn deadline(&mut self, usual: Duration) -> Duration {
+        match self.limits.is_some() && self.rng.u8(0..4) == 0 {
+            true => Duration::from_micros(self.rng.u64(50..3000)),
+            false => usual,
+        }
+    }
+}

@@ -60,9 +60,17 @@ pub(crate) struct Peer {
     message_queue: StreamQueue,
     pub(crate) pipeline: PipelineQueue,
     urls: Mutex<Urls>,
-    active: Mutex<Option<Instant>>,
+    /// The handler is notified under this lock, so that it gets the changes in order.
+    activity: Mutex<Activity>,
     /// Messages that were dropped because a queue was full.
     dropped: AtomicU64,
+}
+
+#[derive(Default)]
+struct Activity {
+    since: Option<Instant>,
+    /// The peer was replaced or removed. Its last requests must not change what the handler knows about its ID.
+    is_forgotten: bool,
 }
 
 /// The URLs of a member, and the index of the one to try next.
@@ -88,7 +96,7 @@ impl Peer {
             message_queue: StreamQueue::new(STREAM_MESSAGES_MAX),
             pipeline: PipelineQueue::new(PIPELINE_MESSAGES_MAX),
             urls: Mutex::new(Urls { all: urls, next: 0 }),
-            active: Mutex::default(),
+            activity: Mutex::default(),
             dropped: AtomicU64::new(0),
         }
     }
@@ -130,18 +138,16 @@ impl Peer {
 
     /// Since when the peer is active; `None` if it is not.
     pub(crate) fn active_since(&self) -> Option<Instant> {
-        *lock(&self.active)
+        lock(&self.activity).since
     }
 
     /// Marks the peer as active: a connection to it works.
     pub(crate) fn activate(&self) {
-        {
-            let mut active = lock(&self.active);
-            if active.is_some() {
-                return;
-            }
-            *active = Some(Instant::now());
+        let mut activity = lock(&self.activity);
+        if activity.since.is_some() || activity.is_forgotten {
+            return;
         }
+        activity.since = Some(Instant::now());
         self.handler
             .log(LogLine::info("peer became active").with_id("peer-id", self.id));
         self.handler.count(Count::Active(self.id, true));
@@ -149,8 +155,8 @@ impl Peer {
 
     /// Marks the peer as inactive: `action` on `source` failed.
     pub(crate) fn deactivate(&self, source: &str, action: &str, reason: &str) {
-        let was_active = lock(&self.active).take().is_some();
-        if !was_active {
+        let mut activity = lock(&self.activity);
+        if activity.since.take().is_none() {
             return;
         }
         let error = format!("failed to {action} {:x} on {source} ({reason})", self.id);
@@ -165,7 +171,9 @@ impl Peer {
 
     /// Removes the peer from the number of active peers, because it is no longer a peer.
     pub(crate) fn forget(&self) {
-        if lock(&self.active).take().is_some() {
+        let mut activity = lock(&self.activity);
+        activity.is_forgotten = true;
+        if activity.since.take().is_some() {
             self.handler.count(Count::Active(self.id, false));
         }
     }

@@ -50,7 +50,7 @@ impl Default for Resolver {
 }
 
 impl Resolver {
-    fn with(lookup: Lookup) -> Resolver {
+    pub(crate) fn with(lookup: Lookup) -> Resolver {
         Resolver {
             lookup,
             cache: Arc::default(),

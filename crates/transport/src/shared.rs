@@ -118,6 +118,15 @@ impl Shared {
         Arc::new(Peer::new(id, urls, is_remote, local))
     }
 
+    /// Adds a member, and returns the remote that it replaces. The transport's thread may add a remote at any time.
+    pub(crate) fn add_member(&self, member: Arc<Peer>) -> Option<Arc<Peer>> {
+        let mut peers = self.peers_mut();
+        let remote = peers.insert(member.id, member)?;
+        // Both report their activity under one ID, so the remote must end its reports before the member is visible.
+        remote.forget();
+        Some(remote)
+    }
+
     pub(crate) fn peers(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<Peer>>> {
         self.peers.read().unwrap_or_else(PoisonError::into_inner)
     }

@@ -190,29 +190,24 @@ impl Transport {
     fn set_member(&self, id: u64, urls: Vec<Url>) {
         let texts: Vec<String> = urls.iter().map(Url::to_string).collect();
         let own = format!("{:x}", self.shared.identity.id);
-        match self.shared.peer(id) {
-            Some(peer) if !peer.is_remote => {
-                if peer.set_urls(urls) {
-                    self.shared.log(
-                        LogLine::info("updated remote peer")
-                            .with("local-member-id", own)
-                            .with_id("updated-remote-peer-id", id)
-                            .with("updated-remote-peer-urls", texts),
-                    );
-                }
-                return;
+        if let Some(peer) = self.shared.peer(id).filter(|peer| !peer.is_remote) {
+            if peer.set_urls(urls) {
+                self.shared.log(
+                    LogLine::info("updated remote peer")
+                        .with("local-member-id", own)
+                        .with_id("updated-remote-peer-id", id)
+                        .with("updated-remote-peer-urls", texts),
+                );
             }
-            Some(remote) => {
-                // Its responses to the leader may still be in the queue. In etcd a remote also stays when it becomes a
-                // member.
-                let _ = self.commands.send(Command::Retire(remote));
-            }
-            None => {}
+            return;
         }
         let peer = self.shared.new_peer(id, urls, false);
         self.shared
             .log(LogLine::info("starting remote peer").with_id("remote-peer-id", id));
-        self.shared.peers_mut().insert(id, peer.clone());
+        if let Some(remote) = self.shared.add_member(peer.clone()) {
+            // Its responses to the leader may still be in the queue. In etcd a remote also stays when it becomes a member.
+            let _ = self.commands.send(Command::Retire(remote));
+        }
         let _ = self.commands.send(Command::Start(peer));
         self.shared.log(
             LogLine::info("added remote peer")
@@ -313,7 +308,6 @@ async fn run(acceptor: PeerAcceptor, mut queue: UnboundedReceiver<Command>) {
                     // The remote was never started. Its tasks are started now, to send the messages in the queue.
                     false => drop(start_pipeline(&shared, &remote)),
                 }
-                remote.forget();
             }
             Command::SendSnapshot(peer, transfer) => {
                 spawn_local(snapshot_sender::run(shared.clone(), peer, *transfer));

@@ -2,7 +2,6 @@
 //! mark names an applied entry, so only committed entries are uploaded. No stage waits for these threads.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::sync::mpsc::RecvTimeoutError;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -326,7 +325,7 @@ impl Uploader<'_> {
         {
             blocked.requested = Some(Instant::now());
             self.common.log.warn("the log archive needs a new backup").emit();
-            self.common.wants_backup.store(true, Ordering::Relaxed);
+            self.common.request.open();
         }
         Ok(false)
     }
@@ -368,7 +367,7 @@ impl Uploader<'_> {
             .source
             .shared
             .hold_wal(file.to.index, common.settings.log_hold_bytes);
-        common.wants_backup.store(false, Ordering::Relaxed);
+        common.request.close();
         let status = &mut lock(&common.status).log;
         (status.index, status.revision) = (file.to.index, file.to.revision);
         (self.end, self.blocked) = (Some(file), None);

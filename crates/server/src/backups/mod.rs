@@ -3,11 +3,11 @@
 
 mod log_archive;
 mod marks;
+mod request;
 mod source;
 mod target_thread;
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -19,6 +19,7 @@ use serving::sync::lock;
 
 use crate::metrics::backups::{LogStatus, Status};
 use marks::Marks;
+use request::BackupRequest;
 pub use source::Source;
 
 /// How often the thread looks at the clock and at the cluster.
@@ -85,7 +86,7 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
         source,
         log: log.clone(),
         status: status.clone(),
-        wants_backup: AtomicBool::new(false),
+        request: BackupRequest::default(),
         marks: Mutex::default(),
         stop_requests: Mutex::new(stop_requests),
     });
@@ -102,8 +103,8 @@ struct Common {
     source: Source,
     log: Log,
     status: Arc<Mutex<Status>>,
-    /// Whether a new chain waits for its backup.
-    wants_backup: AtomicBool,
+    /// Open while a new chain waits for its backup.
+    request: BackupRequest,
     marks: Mutex<Marks>,
     stop_requests: Mutex<Receiver<StopRequest>>,
 }
@@ -115,15 +116,11 @@ impl Common {
         // The turns count from `since`, so they also keep their order when all members start within a period.
         let (mut period, mut since, mut is_due) = (0..0, Instant::now(), true);
         let (mut list_at, mut pause) = (Instant::now(), RETRY_PAUSE_MIN);
-        let (mut was_wanted, mut must_prune) = (false, false);
+        let mut must_prune = false;
         while !shared.raft_status.is_stopped() {
             thread::sleep(TICK);
             let current = schedule.period(shared.cluster_id, backup::now());
-            let is_wanted = self.wants_backup.load(Ordering::Relaxed);
-            if !std::mem::replace(&mut was_wanted, is_wanted) && is_wanted
-                || current != period
-                || !shared.is_ready()
-            {
+            if self.request.take_new() || current != period || !shared.is_ready() {
                 (period, since, is_due) = (current, Instant::now(), true);
             }
             let has_turn = self
@@ -185,7 +182,7 @@ impl Common {
             && inventory
                 .stranded()
                 .is_some_and(|end| !has_backup_from(end.index));
-        if !exists || is_stranded || self.wants_backup.load(Ordering::Relaxed) {
+        if !exists || is_stranded || self.request.is_open() {
             if !has_turn {
                 return Ok(false);
             }
@@ -193,7 +190,7 @@ impl Common {
             // A thread that is given up keeps its copy of the data file, and more copies could fill the disk.
             target_thread::without_restart(|| self.back_up(archive))?;
             *must_prune = self.settings.prunes;
-            self.wants_backup.store(false, Ordering::Relaxed);
+            self.request.close();
             lock(&self.status).saved += 1;
             inventory = self.list(archive)?;
         }

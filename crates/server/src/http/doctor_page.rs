@@ -4,8 +4,6 @@
 //! their own, one at a time: a file system that hangs must block neither a front thread nor a pool.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -63,19 +61,10 @@ fn refresh(common: &Arc<Common>, age_max: Duration) -> bool {
     {
         return false;
     }
-    if !findings.is_running.swap(true, Ordering::AcqRel) {
-        let common = common.clone();
-        let started = thread::Builder::new().name("doctor".to_owned()).spawn(move || {
-            let findings = &common.metrics.findings;
-            let examination = examine(&common);
-            // In this order, a request that finds the thread running always receives its result.
-            findings.is_running.store(false, Ordering::Release);
-            findings.last.send_replace(Some(examination));
-        });
-        if started.is_err() {
-            findings.is_running.store(false, Ordering::Release);
-        }
-    }
+    let common = common.clone();
+    findings
+        .checks
+        .start("doctor", &findings.last, move || Some(examine(&common)));
     true
 }
 

@@ -1,6 +1,5 @@
 //! The last result of the checks that a member runs on itself.
 
-use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -8,13 +7,15 @@ use doctor::{Report, Scope, Severity};
 use serving::text::Text;
 use tokio::sync::watch;
 
+use super::single_run::SingleRun;
+
 /// The state of `/doctor` and of `mainstay_doctor_findings`.
 #[derive(Debug, Default)]
 pub struct Findings {
     /// `None` until the checks have run once.
     pub last: watch::Sender<Option<Examination>>,
-    /// Whether a thread runs the checks now.
-    pub is_running: AtomicBool,
+    /// The thread that runs the checks.
+    pub checks: SingleRun,
 }
 
 /// One run of the checks.

@@ -8,6 +8,7 @@ pub mod figures;
 mod findings;
 pub mod histogram;
 mod network;
+mod single_run;
 mod stages;
 
 use std::collections::BTreeMap;

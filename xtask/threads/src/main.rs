@@ -3,20 +3,43 @@
 
 #![allow(dead_code)] // The scenarios use only a part of each file.
 
-// The files under test import a few names from these crates.
+// The files under test import a few names from this crate.
 extern crate self as serving;
-extern crate self as usage;
 
+#[path = "../../../crates/console/src/cache.rs"]
+mod cache;
+#[path = "../../../crates/transport/src/callbacks.rs"]
+mod callbacks;
+#[path = "../../../crates/serving/src/descriptors.rs"]
+mod descriptors;
 #[path = "../../../crates/server/src/driver/hand_over.rs"]
 mod hand_over;
 #[path = "../../../crates/server/src/driver/mailbox.rs"]
 mod mailbox;
+#[path = "../../../crates/transport/src/peer.rs"]
+mod peer;
 #[path = "../../../crates/server/src/driver/peer_queue_budget.rs"]
 mod peer_queue_budget;
+#[path = "../../../crates/console/src/peers.rs"]
+mod peers;
 #[path = "../../../crates/server/src/driver/pool.rs"]
 mod pool;
+#[path = "../../../crates/transport/src/receive_budget.rs"]
+mod receive_budget;
+#[path = "../../../crates/mvcc/src/recent.rs"]
+mod recent;
+#[path = "../../../crates/transport/src/remotes.rs"]
+mod remotes;
+#[path = "../../../crates/server/src/backups/request.rs"]
+mod request;
+#[path = "../../../crates/transport/src/resolver.rs"]
+mod resolver;
 #[path = "../../../crates/transport/src/send_queue.rs"]
 mod send_queue;
+#[path = "../../../crates/transport/src/shared.rs"]
+mod shared;
+#[path = "../../../crates/server/src/metrics/single_run.rs"]
+mod single_run;
 #[path = "../../../crates/server/src/driver/stage.rs"]
 mod stage;
 #[path = "../../../crates/serving/src/sync.rs"]
@@ -25,18 +48,23 @@ mod sync;
 mod timer;
 #[path = "../../../crates/member/src/tokens.rs"]
 mod tokens;
+#[path = "../../../crates/console/src/unsent.rs"]
+mod unsent;
 #[path = "../../../crates/server/src/driver/worker_parker.rs"]
 mod worker_parker;
 
+mod background;
+mod connections;
 mod long_turns;
 mod real_member;
 mod scenarios;
 mod surroundings;
 
 use long_turns::LongTurns;
+use mvcc::{Rev, RevKey};
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, Runner};
-use surroundings::{Batch, Driver, Watchers, clock};
+use surroundings::{Driver, clock, dial, error, headers, source};
 
 /// A schedule with priorities changes them fewer than this many times.
 const DEPTH: usize = 4;

@@ -93,6 +93,13 @@ pub fn durable_index() {
     driver.workers.close();
 }
 
+/// The views of a member without keys.
+pub fn empty_views() -> mvcc::ViewSource {
+    let (driver, mut fronts) = start(Config::default());
+    driver.workers.close();
+    fronts.remove(0).views
+}
+
 /// Runs a new member on this thread until it is idle, and then starts its workers.
 fn start(mut config: Config) -> (Arc<Driver>, Vec<FrontendParts>) {
     let (driver, disk, now) = (Driver::new(), disk::mem::MemDisk::new().shared(), Clock.now());

@@ -8,18 +8,20 @@ use std::time::Duration;
 
 use bbolt::{Batch, Db, Shrink, Wait};
 use member::{IdOrigin, IdSource, RequestIds, ToFront, ToRaft};
+use mvcc::{Rev, RevKey};
 use raft::{Message, MessageKind};
 use shuttle::future::block_on;
 
 use crate::mailbox::{FromMember, Mailbox};
 use crate::peer_queue_budget::PeerQueueBudget;
 use crate::pool::Pool;
+use crate::recent::RecentWriter;
 use crate::send_queue::{PipelineQueue, Pushed, StreamQueue, Taken};
 use crate::stage::Stage;
 use crate::surroundings::{Driver, in_parallel};
 use crate::tokens::Tokens;
 use crate::worker_parker::WorkerParker;
-use crate::{real_member, timer};
+use crate::{background, connections, real_member, timer};
 
 /// The rule of each scenario, and its number of schedules.
 pub const ALL: &[(&str, usize, fn())] = &[
@@ -56,6 +58,53 @@ pub const ALL: &[(&str, usize, fn())] = &[
         "readers keep their pages during commits and defragmentation",
         1000,
         pins,
+    ),
+    (
+        "a member replaces its remote in the table of peers",
+        10_000,
+        connections::peer_table,
+    ),
+    (
+        "connections share the look-up of a name",
+        1000,
+        connections::host_names,
+    ),
+    (
+        "the limits of connections hold and are freed",
+        1000,
+        connections::descriptors,
+    ),
+    (
+        "a lane of the console starts once and ends",
+        1000,
+        background::console_pool,
+    ),
+    (
+        "the budget of the console holds and is freed",
+        1000,
+        background::console_budget,
+    ),
+    (
+        "the cache of the console keeps users apart",
+        1000,
+        background::console_cache,
+    ),
+    (
+        "consoles share the reports of peers",
+        1000,
+        background::console_reports,
+    ),
+    ("each request for /doctor gets a result", 1000, background::doctor),
+    (
+        "each request for a backup is noticed",
+        1000,
+        background::backup_request,
+    ),
+    ("usage figures count each request once", 1000, background::usage),
+    (
+        "readers find the recent revisions of their view",
+        1000,
+        recent_revisions,
     ),
 ];
 
@@ -292,6 +341,31 @@ fn request_ids() {
         id
     });
     assert_ne!(ids[0], ids[1]);
+}
+
+/// Readers search the blocks without a lock, while the writer fills slots, adds blocks and drops old ones.
+fn recent_revisions() {
+    /// Two of these fill a block.
+    static RECORD: [u8; 1 << 20] = [0; 1 << 20];
+    let mut writer = RecentWriter::new(0);
+    for newest in 1..=6 {
+        let key = RevKey {
+            rev: Rev::new(newest, 0),
+            tombstone: false,
+        };
+        writer.push(key, RECORD[..].into());
+        let committed = (newest - 2).max(0);
+        writer.trim(committed, 0);
+        let reader = writer.reader().clone();
+        thread::spawn(move || {
+            let needed = committed + 1..=newest;
+            assert!(needed.clone().all(|main| reader.get(Rev::new(main, 0)).is_some()));
+            let found = reader
+                .iter_from(Rev::new(committed + 1, 0))
+                .map(|recent| recent.key.rev.main);
+            assert!(found.take_while(|main| *main <= newest).eq(needed));
+        });
+    }
 }
 
 /// Each commit gives all keys the same value. A page that is reused too early shows another one, or is invalid.

@@ -12,8 +12,67 @@ use crate::stage::Stage;
 use crate::timer::Alarm;
 use crate::worker_parker::WorkerParker;
 
-pub struct Batch;
-pub struct Watchers;
+pub mod dial {
+    pub struct Dialer;
+}
+
+pub mod headers {
+    pub struct Identity {
+        pub id: u64,
+    }
+}
+
+pub mod error {
+    pub struct Error;
+
+    pub enum Kind {
+        Busy,
+    }
+
+    impl Error {
+        pub fn new(_: Kind, _: &str) -> Error {
+            Error
+        }
+    }
+}
+
+/// The member as the console sees it.
+pub mod source {
+    use member::{ClusterInfo, MemberInfo};
+
+    #[derive(Clone, Copy)]
+    pub enum PeerState {
+        Reported,
+        NotReported,
+        Unreachable,
+    }
+
+    pub struct Shared {
+        pub member_id: u64,
+    }
+
+    impl Shared {
+        /// A cluster with one other member.
+        pub fn cluster_info(&self) -> ClusterInfo {
+            ClusterInfo {
+                members: vec![MemberInfo::default()],
+                ..ClusterInfo::default()
+            }
+        }
+    }
+
+    pub trait Member: Sync {
+        fn ask_peer(&self, peer: &MemberInfo, name: &str) -> Result<bytes::Bytes, PeerState>;
+
+        fn shared(&self) -> Shared {
+            Shared { member_id: 1 }
+        }
+
+        fn now_ms(&self) -> u64 {
+            0
+        }
+    }
+}
 
 pub mod clock {
     use api::clock::Instant;

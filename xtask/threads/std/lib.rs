@@ -1,9 +1,82 @@
 //! The standard library with the threads, locks and atomics of shuttle.
 
-pub use shuttle::thread;
 pub use std::*;
 
 pub mod sync {
-    pub use shuttle::sync::{Condvar, Mutex, MutexGuard, RwLock, atomic, mpsc};
+    pub use shuttle::sync::{
+        Condvar, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, atomic, mpsc,
+    };
     pub use std::sync::*;
+
+    /// Another thread may run before each access.
+    #[derive(Clone, Debug)]
+    pub struct OnceLock<T>(std::sync::OnceLock<T>);
+
+    impl<T> OnceLock<T> {
+        pub fn new() -> Self {
+            OnceLock(Default::default())
+        }
+
+        pub fn get(&self) -> Option<&T> {
+            (**self).get()
+        }
+    }
+
+    impl<T> std::ops::Deref for OnceLock<T> {
+        type Target = std::sync::OnceLock<T>;
+
+        fn deref(&self) -> &Self::Target {
+            shuttle::thread::sleep(std::time::Duration::ZERO);
+            &self.0
+        }
+    }
+}
+
+pub mod thread {
+    use std::io;
+
+    pub use shuttle::thread::*;
+
+    /// The builder of shuttle has no scoped threads.
+    pub struct Builder(shuttle::thread::Builder);
+
+    impl Builder {
+        pub fn new() -> Builder {
+            Builder(shuttle::thread::Builder::new())
+        }
+
+        pub fn name(self, name: String) -> Builder {
+            Builder(self.0.name(name))
+        }
+
+        pub fn spawn(self, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+            self.0.spawn(work)
+        }
+
+        pub fn spawn_scoped<'scope, T: Send + 'scope>(
+            self,
+            scope: &'scope Scope<'scope, '_>,
+            work: impl FnOnce() -> T + Send + 'scope,
+        ) -> io::Result<ScopedJoinHandle<'scope, T>> {
+            Ok(scope.spawn(work))
+        }
+    }
+}
+
+pub mod time {
+    pub use std::time::*;
+
+    /// A clock that stands still, so that a seed repeats its schedules on a slow machine.
+    #[derive(Clone, Copy, Debug)]
+    pub struct Instant;
+
+    impl Instant {
+        pub fn now() -> Instant {
+            Instant
+        }
+
+        pub fn elapsed(&self) -> Duration {
+            Duration::ZERO
+        }
+    }
 }

@@ -1,0 +1,178 @@
+//! Scenarios for the console, `/doctor`, the usage figures and backups.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::Duration;
+
+use api::clock::Instant;
+use bytes::Bytes;
+use member::MemberInfo;
+use member::frontend::Method;
+use shuttle::future::block_on;
+use shuttle::sync::Barrier;
+use usage::{Batch, Recorder, Timeline, Usage, Watchers, Window};
+
+use crate::cache::Cache;
+use crate::peers::Peers;
+use crate::pool::LazyPool;
+use crate::request::BackupRequest;
+use crate::single_run::SingleRun;
+use crate::source::{Member, PeerState};
+use crate::surroundings::in_parallel;
+use crate::unsent::Unsent;
+
+/// Three front threads use a lane with one thread for the first time. A thread that outlives the pool is a deadlock.
+pub fn console_pool() {
+    let pool = LazyPool::default();
+    let threads = in_parallel(3, move |_| {
+        let (done, wait) = mpsc::channel();
+        let job = move || done.send(thread::current().id()).unwrap();
+        pool.get("console", 1).unwrap().run(Box::new(job));
+        wait.recv().unwrap()
+    });
+    assert_eq!(threads, [threads[0]; 3]);
+}
+
+/// One of these responses uses the whole budget of its client.
+pub fn console_budget() {
+    let (unsent, is_taken) = (Unsent::default(), AtomicBool::new(false));
+    let admit = move || unsent.admit((None, None), vec![0; 40 << 20]);
+    let shared = admit.clone();
+    in_parallel(3, move |_| {
+        if let Ok(_body) = shared() {
+            assert!(!is_taken.swap(true, SeqCst));
+            is_taken.store(false, SeqCst);
+        }
+    });
+    assert!(admit().is_ok());
+}
+
+pub fn console_cache() {
+    let cache = Cache::default();
+    in_parallel(4, move |number| {
+        let user = ["root", "guest"][usize::from(number % 2)];
+        let caller = state::Caller {
+            user: user.into(),
+            revision: 1,
+        };
+        let response = cache.get(&caller, &"space", || user.into());
+        assert_eq!(serde_json::to_value(response).unwrap(), user);
+    });
+}
+
+/// A peer that responds only while it has two requests. The response is the number of the request.
+struct SlowPeer(Barrier, AtomicU64);
+
+impl Member for SlowPeer {
+    fn ask_peer(&self, _: &MemberInfo, _: &str) -> Result<Bytes, PeerState> {
+        self.0.wait();
+        Ok(self.1.fetch_add(1, SeqCst).to_string().into())
+    }
+}
+
+/// Four consoles ask for two reports. Each is requested once, and neither waits for the other.
+pub fn console_reports() {
+    let (peers, member) = (Peers::default(), SlowPeer(Barrier::new(2), AtomicU64::new(0)));
+    let values: Vec<u64> = in_parallel(4, move |number| {
+        peers.ask(&member, ["status", "traffic"][usize::from(number % 2)])[0]
+            .value
+            .unwrap()
+    });
+    assert!(values == [0, 1, 0, 1] || values == [1, 0, 1, 0]);
+}
+
+pub fn doctor() {
+    let (checks, results) = (SingleRun::default(), tokio::sync::watch::Sender::new(()));
+    let is_running = Arc::new(AtomicBool::new(false));
+    in_parallel(3, move |_| {
+        let (mut result, is_running) = (results.subscribe(), is_running.clone());
+        checks.start("doctor", &results, move || {
+            assert!(!is_running.swap(true, SeqCst));
+            is_running.store(false, SeqCst);
+        });
+        block_on(result.changed()).unwrap();
+    });
+}
+
+/// The log archive opens, closes and opens requests while backups are made. No open request may be left unnoticed.
+pub fn backup_request() {
+    let request = Arc::new(BackupRequest::default());
+    let shared = request.clone();
+    in_parallel(2, move |number| {
+        if number == 0 {
+            shared.open();
+            shared.close();
+            return shared.open();
+        }
+        for _ in 0..2 {
+            if shared.take_new() && shared.is_open() {
+                shared.close();
+            }
+        }
+    });
+    assert_eq!(request.is_open(), request.take_new());
+    assert!(!request.take_new());
+}
+
+/// A server with one front thread. Each reading of its clock takes a second, so every reader collects a batch.
+struct Host {
+    seconds: AtomicU64,
+    views: mvcc::ViewSource,
+    front: mpsc::Sender<mpsc::Sender<Batch>>,
+}
+
+impl usage::Host for Host {
+    fn now(&self) -> Instant {
+        Instant::from_start(Duration::from_secs(self.seconds.fetch_add(1, SeqCst)))
+    }
+    fn unix_ms(&self, _: Instant) -> u64 {
+        0
+    }
+    fn view(&self) -> Arc<mvcc::View> {
+        self.views.load()
+    }
+    fn batches(&self) -> Vec<Batch> {
+        let (reply, batch) = mpsc::channel();
+        self.front.send(reply).unwrap();
+        vec![batch.recv().unwrap()]
+    }
+    fn watchers(&self, _: Option<&[u8]>) -> Vec<Watchers> {
+        Vec::new()
+    }
+}
+
+/// Readers wait for the front thread while they hold the tables. That thread counts a write and reads the metrics first.
+pub fn usage() {
+    const COLLECTIONS: u64 = 4;
+    let ((front, questions), timeline) = (mpsc::channel(), Arc::<Timeline>::default());
+    let host = Host {
+        seconds: AtomicU64::new(0),
+        views: crate::real_member::empty_views(),
+        front,
+    };
+    let usage = Arc::new(Usage::new(Box::new(host), timeline.clone()));
+    let (of_front, of_readers) = (usage.clone(), usage.clone());
+    thread::spawn(move || {
+        let mut recorder = Recorder::new(timeline, 1, Duration::from_secs(1));
+        let call = usage::Call {
+            method: Method::Put,
+            request: &[],
+            result: Ok(&[]),
+            bytes_out: 0,
+            start: Instant::default(),
+            end: Instant::default(),
+            path: usage::Path::Applied,
+        };
+        for reply in questions.iter().take(COLLECTIONS as usize) {
+            recorder.call(&usage::Connection::new(None, "", "").sender(b""), &call);
+            of_front.metrics();
+            reply.send(recorder.take()).unwrap();
+        }
+    });
+    in_parallel(3, move |number| match number {
+        0 => _ = of_readers.tick(true),
+        _ => _ = (of_readers.space(), of_readers.slow_requests()),
+    });
+    assert_eq!(usage.traffic(Window::Minute).total.writes, COLLECTIONS);
+}

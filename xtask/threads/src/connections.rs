@@ -1,0 +1,116 @@
+//! Scenarios for the table of peers, for host names, and for the limits of connections.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+
+use raft::Message;
+use shuttle::future::block_on;
+
+use crate::callbacks::{Count, HttpRequest, RaftHandler, Responder};
+use crate::descriptors::{ConnectionLimits, RESERVED};
+use crate::dial::Dialer;
+use crate::headers::Identity;
+use crate::remotes::Remotes;
+use crate::resolver::Resolver;
+use crate::shared::Shared;
+use crate::surroundings::in_parallel;
+
+/// The last report about the only peer.
+#[derive(Default)]
+struct IsActive(AtomicBool);
+
+impl member::Log for IsActive {
+    fn log(&self, _: member::LogLine) {}
+}
+
+impl RaftHandler for IsActive {
+    fn count(&self, count: Count) {
+        if let Count::Active(_, is_active) = count {
+            self.0.store(is_active, SeqCst);
+        }
+    }
+    fn deliver(&self, _: &mut Vec<Message>) {}
+    fn unreachable(&self, _: u64) {}
+    fn unsent(&self, _: Message) {}
+    fn snapshot_sent(&self, _: u64, _: bool) {}
+    fn accept_snapshot(&self, _: PathBuf, _: Message) -> Result<(), String> {
+        Ok(())
+    }
+    fn is_removed(&self, _: u64) -> bool {
+        false
+    }
+    fn removed_from_cluster(&self) {}
+    fn serve_http(&self, _: HttpRequest, _: Responder) {}
+}
+
+/// The apply stage adds a member while the transport's thread takes it for a remote, and uses connections to it.
+pub fn peer_table() {
+    const ID: u64 = 2;
+    let (handler, files) = (
+        Arc::new(IsActive::default()),
+        (disk::mem::MemDisk::new().shared(), PathBuf::new()),
+    );
+    let table = Arc::new(Shared::new(handler.clone(), Identity { id: 1 }, Dialer, files));
+    let was_remote = Arc::new(AtomicBool::new(false));
+    let (shared, is_started) = (table.clone(), was_remote.clone());
+    let remotes = Remotes::new(table.clone(), move |_| is_started.store(true, SeqCst));
+    let replaced = in_parallel(2, move |number| {
+        let urls = api::url::parse_all(["http://peer:2380"].into_iter()).unwrap();
+        if number == 0 {
+            return shared.add_member(shared.new_peer(ID, urls, false));
+        }
+        remotes.add(ID, urls);
+        let first = shared.peer(ID).unwrap();
+        first.activate();
+        shared.peer(ID).unwrap().activate();
+        first.deactivate("pipeline", "write", "reset");
+        None
+    });
+    let peer = table.peer(ID).unwrap();
+    assert!(!peer.is_remote);
+    assert_eq!(
+        replaced[0].is_some(),
+        was_remote.load(SeqCst),
+        "a remote keeps its messages"
+    );
+    assert_eq!(
+        handler.0.load(SeqCst),
+        peer.active_since().is_some(),
+        "the handler has the state of the remote"
+    );
+}
+
+pub fn host_names() {
+    let lookups = Mutex::new(1..);
+    let resolver = Resolver::with(Arc::new(move |_| {
+        Ok(vec![[10, 0, 0, lookups.lock().unwrap().next().unwrap()].into()])
+    }));
+    in_parallel(3, move |_| {
+        assert_eq!(
+            *block_on(resolver.resolve("peer")).unwrap(),
+            [IpAddr::from([10, 0, 0, 1])]
+        );
+    });
+}
+
+/// The limit is four connections, and three for one address. Two stay open while four threads open and close more.
+pub fn descriptors() {
+    let limit = ConnectionLimits::within(RESERVED + 4, 0).unwrap().clients;
+    let connect = move |host: u8| block_on(limit.acquire(Some([10, 0, 0, host].into())));
+    let kept = [0, 0].map(|host| connect(host).unwrap());
+    let (shared, all, of_host) = (connect.clone(), AtomicUsize::new(2), [2, 0].map(AtomicUsize::new));
+    in_parallel(4, move |number| {
+        let (Ok(_permit), own) = (shared(number % 2), &of_host[usize::from(number % 2)]) else {
+            return assert_eq!(number % 2, 0);
+        };
+        assert!(all.fetch_add(1, SeqCst) < 4 && own.fetch_add(1, SeqCst) < 3);
+        all.fetch_sub(1, SeqCst);
+        own.fetch_sub(1, SeqCst);
+    });
+    drop(kept);
+    for host in [0, 1] {
+        assert_eq!([host; 4].map(&connect).iter().flatten().count(), 3);
+    }
+}

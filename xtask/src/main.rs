@@ -51,6 +51,8 @@ usage: cargo xtask <task>
                    compare our raft core with those of etcd 3.6 and 3.7 (needs Go); default: ten million random steps
   mutants [GROUP | PART-OF-A-NAME ...]
                    switch on one defect at a time in a copy of the sources, and print the test or seed that finds it
+  mutants --generated [CRATE | FILE ...]
+                   the same with all mutants of cargo-mutants in the core crates; `--help` after it lists more options
   sim [--minutes N] [--seed N [--count N]] [--span SECONDS] [--shrink] [--until-violation]
                    simulate whole clusters with faults; default: a minute of seeds; a failure prints its timeline
   sim --campaign [--minutes N] [--record FILE]

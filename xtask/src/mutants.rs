@@ -4,6 +4,8 @@
 mod auth;
 mod backup;
 mod defrag;
+#[cfg(feature = "generated")]
+mod generated;
 mod history;
 mod judge;
 mod raft;
@@ -17,6 +19,8 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::{root, target};
+#[cfg(feature = "generated")]
+use generated::run_all as run_generated;
 use judge::Judges;
 
 /// One defect.
@@ -74,6 +78,9 @@ fn all() -> impl Iterator<Item = &'static Mutant> {
 
 /// Runs the mutants that an argument selects, by their group or by a part of their name. Without arguments, runs all.
 pub fn run_all(args: &[String]) -> Result<(), String> {
+    if args.first().is_some_and(|arg| arg == "--generated") {
+        return run_generated(&args[1..]);
+    }
     let mut chosen: Vec<&Mutant> = all().filter(|_| args.is_empty()).collect();
     for arg in args {
         let before = chosen.len();
@@ -88,7 +95,10 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
         }
     }
     let tree = target().join("mutants/tree");
-    copy_tree(&tree)?;
+    copy_tree(&tree, |name, source| {
+        let mutants: Vec<&Mutant> = all().filter(|mutant| mutant.file == name).collect();
+        switch::insert(source, &mutants)
+    })?;
     let judges = Judges::build(
         &tree,
         &chosen
@@ -127,6 +137,18 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
     }
 }
 
+/// Builds this program again, with the dependencies that generated mutants need.
+#[cfg(not(feature = "generated"))]
+fn run_generated(args: &[String]) -> Result<(), String> {
+    crate::run(
+        Command::new("cargo")
+            .args(["run", "--quiet", "--package=xtask", "--features=generated"])
+            .args(["mutants", "--generated"])
+            .args(args)
+            .current_dir(root()),
+    )
+}
+
 /// The first judge that finds a mutant, and its failure.
 fn first_failure(judges: &Judges, mutant: &Mutant) -> Result<Option<(&'static str, String)>, String> {
     for judge in mutant.judges.split(", ") {
@@ -160,9 +182,12 @@ pub fn violations(root: &Path) -> Vec<String> {
     found
 }
 
-/// Copies the files of the repository, with all mutants. Unchanged files are not written, so that a second run builds
-/// little.
-fn copy_tree(tree: &Path) -> Result<(), String> {
+/// Copies the files of the repository, and passes the name and text of each through `change`. Unchanged files are not
+/// written, so that a second run builds little.
+fn copy_tree(
+    tree: &Path,
+    mut change: impl FnMut(&str, &str) -> Result<String, String>,
+) -> Result<(), String> {
     let list = Command::new("git")
         .args(["ls-files", "--cached", "--others", "--exclude-standard"])
         .current_dir(root())
@@ -172,9 +197,8 @@ fn copy_tree(tree: &Path) -> Result<(), String> {
         let (from, to) = (root().join(name), tree.join(name));
         // Links and files that were just removed are skipped.
         let Ok(mut data) = fs::read(&from) else { continue };
-        let mutants: Vec<&Mutant> = all().filter(|mutant| mutant.file == name).collect();
-        if !mutants.is_empty() {
-            data = switch::insert(&String::from_utf8_lossy(&data), &mutants)?.into_bytes();
+        if let Ok(text) = str::from_utf8(&data) {
+            data = change(name, text)?.into_bytes();
         }
         if fs::read(&to).is_ok_and(|known| known == data) {
             continue;

@@ -112,7 +112,7 @@ pub fn narrowed(judge: &str, failure: &str) -> String {
 }
 
 /// The judge that a message of cargo announces.
-fn artifact(message: &str) -> Option<(String, (PathBuf, PathBuf))> {
+pub fn artifact(message: &str) -> Option<(String, (PathBuf, PathBuf))> {
     let field = |name: &str| message.split_once(&format!("\"{name}\":\""))?.1.split('"').next();
     let dir = Path::new(field("manifest_path")?).parent()?;
     let target = if field("src_path")?.ends_with("src/lib.rs") {

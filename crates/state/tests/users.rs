@@ -595,3 +595,61 @@ fn etcd_14571_the_first_view_of_a_data_file_has_its_permissions() {
     let read = |key: &'static str| auth.check_read(&caller, &key.into(), &Bytes::new());
     assert_eq!((read("d"), read("e")), (Ok(()), Err(error::PERMISSION_DENIED)));
 }
+
+#[test]
+fn the_checks_outside_of_raft_follow_the_permissions() {
+    let script = "user root\n role root\n give root root\n user u without\n role r\n allow r read a\n give u r\n enable";
+    let auth = run(script, false).machine.auth().clone();
+    assert!(auth.lacks_password(b"u") && !auth.lacks_password(b"root"));
+    let caller = state::Caller {
+        user: "u".into(),
+        revision: auth.revision(),
+    };
+    assert!(auth.check_user(&caller).is_ok());
+    assert!(auth.check_user(&state::Caller::default()).is_err());
+    for (key, is_ok) in [("a", true), ("b", false)] {
+        let txn = request(&["txn", "get", key]).txn.unwrap();
+        assert_eq!(auth.check_read_txn(&caller, &txn).is_ok(), is_ok);
+        let read = api::authpb::permission::Type::Read;
+        assert_eq!(auth.check_lease_keys(&caller, [&key.into()], read).is_ok(), is_ok);
+    }
+}
+
+#[test]
+fn only_the_first_grant_of_a_role_raises_the_auth_revision() {
+    let revision = |grants| {
+        run(
+            &format!("user u\n role r\n{}", "give u r\n".repeat(grants)),
+            false,
+        )
+        .machine
+        .auth()
+        .revision()
+    };
+    assert_eq!([1, 2].map(revision), [revision(0) + 1; 2]);
+}
+
+#[test]
+fn a_grant_replaces_the_permission_with_the_same_range_and_refuses_an_empty_range() {
+    let mut twice = run("role r\n allow r read a\n allow r both b\n allow r read b", false);
+    assert!(
+        twice
+            .apply(request(&["allow", "r", "read", "c", "c"]), true)
+            .unwrap()
+            .refused
+            .is_some()
+    );
+    let mut once = run("role r\n allow r read a\n allow r read b", false);
+    assert_eq!(twice.rows("authRoles"), once.rows("authRoles"));
+}
+
+#[test]
+fn a_login_without_its_token_keeps_only_the_request_id() {
+    let mut rig = run("role r", false);
+    let mut entry = |words| rig.encode(request(words));
+    assert_eq!(
+        state::without_token(&entry(&["login", "u", "secret"])).unwrap(),
+        entry(&["login"])
+    );
+    assert_eq!(state::without_token(&entry(&["put", "a"])), None);
+}

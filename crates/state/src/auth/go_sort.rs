@@ -273,4 +273,40 @@ mod tests {
         }
         assert!(lines > 100);
     }
+
+    /// A value of `len` is open: it is chosen during the sort, so that each pivot is bad and the heapsort begins
+    /// (McIlroy, "A Killer Adversary for Quicksort"). tests/golden/go_sort_worst.go.txt prints the digest.
+    #[test]
+    fn the_comparisons_are_those_of_go_for_the_worst_inputs() {
+        let mut digest = 0_u64;
+        for (len, way) in (13..200).flat_map(|len| (0..4).map(move |way| (len, way))) {
+            let value = |at: usize| {
+                [
+                    len,
+                    (len - 1 - at) * (at % 17).min(1),
+                    at * at % 5,
+                    at.min(len - at),
+                ][way]
+            };
+            let (mut values, mut fixed, mut candidate) = (Vec::from_iter((0..len).map(value)), 0, 0);
+            let less = std::cell::RefCell::new(|one: usize, other: usize| {
+                digest = digest
+                    .wrapping_mul(1_000_003)
+                    .wrapping_add((one * len + other) as u64);
+                if values[one] == len && values[other] == len {
+                    values[if other == candidate { other } else { one }] = fixed;
+                    fixed += 1;
+                }
+                candidate = [one, other]
+                    .into_iter()
+                    .find(|at| values[*at] == len)
+                    .unwrap_or(candidate);
+                values[one] < values[other]
+            });
+            let mut data = Vec::from_iter(0..len);
+            sort(&mut data, |one, other| less.borrow_mut()(*one, *other));
+            assert!(data.is_sorted_by_key(|at| values[*at]));
+        }
+        assert_eq!(digest, 0x182325f7193917db);
+    }
 }

@@ -157,7 +157,7 @@ fn no_alarm_is_removed_while_a_member_is_corrupt() {
         driver.call(request).unwrap().unwrap();
     }
     driver.advance(Duration::from_secs(60));
-    assert_eq!(driver.member.shared.cluster_info().alarms.iter().count(), 2);
+    assert_eq!(driver.member.shared.cluster_info().alarms.len(), 2);
 }
 
 /// A front thread cannot log, so the apply stage logs the alarm, once until it is disarmed.

@@ -149,7 +149,17 @@ fn incomplete_messages_are_refused_beyond_their_memory() {
         .runtime
         .block_on(async { tokio::time::timeout(TIMEOUT, flood).await });
     assert_eq!(end.unwrap(), (8, "etcdserver: too many requests".to_owned()));
-    client.put("a", &"b".repeat(1 << 20));
+    // The memory is free when the resets of the other calls have arrived.
+    let put = pb::PutRequest {
+        key: "a".into(),
+        value: vec![0; 1 << 20].into(),
+        ..Default::default()
+    };
+    eventually(Ok(()), || {
+        client
+            .unary::<pb::PutResponse>("/etcdserverpb.KV/Put", &put)
+            .map(drop)
+    });
     drop(client);
     running.server.stop(TIMEOUT).unwrap();
 }

@@ -311,6 +311,53 @@ fn a_corrupt_survivor_is_refused_and_another_one_is_taken() {
     cluster.put(1, "a");
 }
 
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_recovered_member_does_not_start_without_its_data_file() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::start(&harness, "recover-data-file", &[OURS; 2], &[]);
+    cluster.put(0, "a");
+    kill(&mut cluster, &[0, 1]);
+    let (data, wal) = (cluster.members[1].data(), cluster.members[1].dir.join("wal"));
+    fs::rename(data.join("member/wal"), wal).expect("the WAL moves to another directory");
+    refuses(
+        &cluster,
+        1,
+        &format!("--join={}", cluster.endpoint(0)),
+        "--wal-dir",
+    );
+
+    recover(&cluster, 0, "", READY);
+    fs::remove_file(cluster.members[0].db()).expect("removed");
+    does_not_start(&mut cluster, 0, OURS, "recover --join");
+    let data = cluster.members[0].data().display().to_string();
+    assert!(!run(&harness.mainstay, &["utl", "check", &data]).0);
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn the_data_file_of_another_cluster_counts_as_damage() {
+    let harness = Harness::find();
+    let [mut cluster, other] = ["recover-own-file", "recover-other-file"].map(|name| {
+        let mut cluster = Cluster::start(&harness, name, &[OURS; 2], &[]);
+        cluster.put(0, name);
+        cluster.stop(0, Stop::Term);
+        kill(&mut cluster, &[1]);
+        cluster
+    });
+    cluster.start_all();
+    (0..10).for_each(|_| cluster.put(0, "later"));
+    kill(&mut cluster, &[0, 1]);
+    fs::copy(other.members[0].db(), cluster.members[0].db()).expect("copied");
+    let data = cluster.members[0].data().display().to_string();
+    let (is_in_order, report) = run(&harness.mainstay, &["utl", "check", &data]);
+    assert!(
+        !is_in_order && report.contains("belongs to another cluster"),
+        "{report}"
+    );
+    refuses(&cluster, 0, "", "belongs to another cluster");
+}
+
 fn contains(dir: &Path, text: &str) -> bool {
     run(Path::new("grep"), &["-rqF", text, &dir.display().to_string()]).0
 }

@@ -775,7 +775,8 @@ fn a_missing_data_file_is_rebuilt_only_from_a_complete_wal() {
 #[test]
 fn a_data_file_older_than_the_newest_snapshot_catches_up_from_the_wal() {
     let disk = MemDisk::new();
-    let mut driver = ready(&disk, &always_snapshots());
+    // A snapshot before the first election would look like that of a restore.
+    let mut driver = ready(&disk, &config());
     driver.call(put("early", 10)).unwrap().unwrap();
     driver.stop();
     let file = |disk: &MemDisk| disk.open(&config().db_path(), Open::Write).unwrap();

@@ -162,12 +162,18 @@ impl Local {
         let damaged = |text: &str| Error::Damaged(format!("{} {text}", path.display()));
         let start = wal::snapshot_record_before(disk, &wal_dir, applied.0)?;
         let db = db.ok_or_else(|| damaged("is missing"))?;
-        let start = start.ok_or_else(|| damaged("ends before the WAL begins"))?;
+        let start =
+            start.ok_or_else(|| damaged("ends before the WAL begins, or a restore lies between the two"))?;
         let wal::Recovered {
             mut entries,
             hard_state,
             ..
         } = wal::read(disk, &wal_dir, &start)?;
+        let rows = schema::members(&db.snapshot())?;
+        let in_file: Vec<u64> = rows.iter().map(|row| row.id).collect();
+        if applied.0 > 0 && wal::has_other_members(&start, &entries, &in_file) {
+            return Err(damaged("belongs to another cluster than the WAL"));
+        }
         let commit = hard_state
             .commit
             .min(entries.last().map_or(0, |entry| entry.index))

@@ -131,13 +131,15 @@ struct Gap {
     snapshot: u64,
     /// The terms of the entries in the WAL, by index.
     terms: BTreeMap<u64, u64>,
+    /// A snapshot record or the data file is of term 1, as after a restore. The member then does not bridge a gap.
+    looks_restored: bool,
 }
 
 impl Gap {
     fn read(disk: &MemDisk, wal_dir: &Path, applied: u64) -> Gap {
         let disk = disk.crash(0, CrashMode::KeepAll);
         let (mut snapshots, mut commit) = (Vec::new(), 0);
-        let mut terms = BTreeMap::new();
+        let (mut terms, mut looks_restored) = (BTreeMap::new(), false);
         if let Ok(mut records) = Records::open(&disk, wal_dir) {
             while let Ok(Some(located)) = records.next() {
                 match located.record() {
@@ -146,13 +148,17 @@ impl Gap {
                         terms.insert(entry.index, entry.term);
                     }
                     Ok(Record::State(state)) => commit = state.commit,
-                    Ok(Record::Snapshot(snapshot)) => snapshots.push(snapshot.index),
+                    Ok(Record::Snapshot(snapshot)) => {
+                        looks_restored |= snapshot.index > 0 && snapshot.term == 1;
+                        snapshots.push(snapshot.index);
+                    }
                     _ => {}
                 }
             }
         }
         snapshots.retain(|snapshot| *snapshot <= commit);
         Gap {
+            looks_restored: looks_restored || terms.get(&applied) == Some(&1),
             from: snapshots
                 .iter()
                 .copied()
@@ -171,6 +177,7 @@ impl Gap {
             committed.is_some() && self.terms.get(&index).copied() == committed
         };
         self.from
+            .filter(|from| *from == self.snapshot || !self.looks_restored)
             .is_some_and(|from| (from + 1..=self.snapshot).all(is_right))
     }
 }

@@ -2,13 +2,15 @@
 
 use std::path::Path;
 
+use api::raftpb::ConfChange;
 use bytes::Bytes;
 use disk::Disk;
+use prost::Message;
 
 use crate::open::{Recovered, Replay};
 use crate::scan::{Records, Tail};
 use crate::wire;
-use crate::{Error, HardState, Record, SnapshotRecord};
+use crate::{Entry, EntryKind, Error, HardState, Record, SnapshotRecord};
 
 /// The snapshot records from which a member can start, oldest first, and the last hard state. A record above the last
 /// commit index is not valid (etcd: server/storage/wal/wal.go ValidSnapshotEntries).
@@ -37,8 +39,8 @@ pub fn valid_snapshot_records(
 
 /// The newest valid snapshot record at or below `index` after which the WAL has all entries.
 ///
-/// `None` if there is none: either old segments were purged, or the member received a snapshot from its leader
-/// instead of some entries. Takes no lock and changes nothing.
+/// `None` if there is none: old segments were purged, the member received a snapshot from its leader instead of some
+/// entries, or the data file may have another history because of a restore. Takes no lock and changes nothing.
 pub fn snapshot_record_before(
     disk: &dyn Disk,
     dir: &Path,
@@ -65,6 +67,14 @@ pub fn snapshot_record_before(
             return Ok(None);
         }
     }
+    // A restore writes its data file and a snapshot record in term 1 (etcd: etcdutl/snapshot/v3_snapshot.go), and the first
+    // leader has term 2. The restored keys are in no entry, and the files from before a restore can have the same IDs.
+    let is_restored = snapshots
+        .iter()
+        .any(|record| record.index > 0 && record.term == 1);
+    if snapshots.last() != Some(from) && (is_restored || replay.term_of(index) == Some(1)) {
+        return Ok(None);
+    }
     Ok(Some(from.clone()))
 }
 
@@ -77,6 +87,16 @@ pub fn read(disk: &dyn Disk, dir: &Path, from: &SnapshotRecord) -> Result<Recove
     }
     records.check_tail()?;
     Ok(replay.recovered)
+}
+
+/// Whether a data file with these members belongs to another cluster than the WAL that has `entries` after `from`.
+pub fn has_other_members(from: &SnapshotRecord, entries: &[Entry], members: &[u64]) -> bool {
+    let listed = from.conf_state.iter().flat_map(|state| &state.voters).copied();
+    let changes = entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
+    let changed = changes.filter_map(|entry| Some(ConfChange::decode(entry.data.clone()).ok()?.node_id()));
+    // Old releases leave the members out of either file.
+    let is_comparable = !members.is_empty() && (from.index == 0 || from.conf_state.is_some());
+    is_comparable && !listed.chain(changed).any(|id| members.contains(&id))
 }
 
 /// The content of a WAL, as [`check`] reports it.

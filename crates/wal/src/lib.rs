@@ -58,7 +58,7 @@ mod wire;
 
 pub use committed::CommittedReader;
 pub use error::Error;
-pub use inspect::{Summary, check, read, snapshot_record_before, valid_snapshot_records};
+pub use inspect::{Summary, check, has_other_members, read, snapshot_record_before, valid_snapshot_records};
 pub use open::Recovered;
 pub use purge::{purge, segments_since};
 pub use record::{ConfState, Entry, EntryKind, HardState, Record, SnapshotRecord};

@@ -81,10 +81,30 @@ fn a_replay_cannot_start_before_a_received_snapshot() {
     )
     .unwrap();
     wal.save_snapshot_record(&snapshot_record(2, 2)).unwrap();
-    assert_eq!([1, 2, 3].map(start), [Some(0), Some(2), Some(2)]);
+    // A data file of term 1 may come from a restore.
+    assert_eq!([0, 1, 2, 3].map(start), [Some(0), None, Some(2), Some(2)]);
     wal.save_snapshot_record(&snapshot_record(4, 9)).unwrap();
     wal.save(Some(&state(4, 1, 9)), &[]).unwrap();
-    assert_eq!([1, 8, 9].map(start), [None, None, Some(9)]);
+    assert_eq!([0, 8, 9].map(start), [None, None, Some(9)]);
+}
+
+#[test]
+fn a_replay_cannot_start_before_a_restore() {
+    let (memory, mut wal) = create();
+    let start = |index| wal::snapshot_record_before(&memory, dir(), index).unwrap();
+    wal.save(Some(&state(1, 1, 2)), &[entry(1, 1, "a"), entry(1, 2, "b")])
+        .unwrap();
+    assert!(start(0).is_some(), "a new cluster");
+    wal.save_snapshot_record(&snapshot_record(1, 2)).unwrap();
+    assert_eq!((start(0), start(2)), (None, Some(snapshot_record(1, 2))));
+    wal.save(Some(&state(2, 1, 4)), &[entry(2, 3, "c"), entry(2, 4, "d")])
+        .unwrap();
+    wal.save_snapshot_record(&snapshot_record(2, 4)).unwrap();
+    assert_eq!(
+        start(3),
+        None,
+        "a data file from before the restore can have this index"
+    );
 }
 
 #[test]

@@ -4,6 +4,13 @@ use super::{Mutant, mutant};
 
 pub const MUTANTS: &[Mutant] = &[
     mutant(
+        "build the data file of a restored member from its WAL",
+        "crates/wal/src/inspect.rs",
+        "record.term == 1",
+        "false",
+        "wal/edges",
+    ),
+    mutant(
         "recover while old members still run",
         "crates/recovery/src/decision/mod.rs",
         "!running.is_empty()",

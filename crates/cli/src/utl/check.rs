@@ -233,7 +233,12 @@ fn check_snapshot_files(files: &Files, report: &mut Report) -> Result<(), Failur
     let listed = files.disk.list(&files.snap_dir);
     let listed = listed.map_err(|error| Failure::of_file(&files.snap_dir, &error))?;
     for entry in listed.iter().filter(|entry| entry.name.ends_with(".snap")) {
-        if let Err(error) = snapfile::read(&*files.disk, &files.snap_dir.join(&entry.name)) {
+        let path = files.snap_dir.join(&entry.name);
+        if path.metadata().is_ok_and(|file| file.len() == 0) {
+            // A crash between the creation and the first write leaves such a file.
+            let note = format!("{} is empty; the member starts without it", path.display());
+            report.notes.push(note);
+        } else if let Err(error) = snapfile::read(&*files.disk, &path) {
             report.problems.push(format!(
                 "{error}; rename the file to {}.broken, and the member starts without it",
                 entry.name
@@ -263,7 +268,7 @@ fn check_data_file(files: &Files, db: &Db, log: Option<&Log>, report: &mut Repor
     match schema::consistent_index(&db.snapshot()) {
         Ok((applied, term)) => {
             report.facts.push(("applied entry", json!(applied)));
-            if let Err(text) = compare(files, log, (applied, term), report) {
+            if let Err(text) = compare(files, log, db, (applied, term), report) {
                 report.problems.push(text);
             }
         }
@@ -342,7 +347,13 @@ fn read_store(db: &Db, log: Option<&Log>, report: &mut Report) -> Result<(), Str
 }
 
 /// Checks that the WAL has all entries that the data file lacks, and that both belong together.
-fn compare(files: &Files, log: &Log, (applied, term): (u64, u64), report: &mut Report) -> Result<(), String> {
+fn compare(
+    files: &Files,
+    log: &Log,
+    file: &Db,
+    (applied, term): (u64, u64),
+    report: &mut Report,
+) -> Result<(), String> {
     let (disk, dir, db) = (&*files.disk, &*files.wal_dir, files.db.display());
     let newest = log.valid.last().cloned().unwrap_or_default();
     let last = log.summary.last_index.max(newest.index);
@@ -355,17 +366,29 @@ fn compare(files: &Files, log: &Log, (applied, term): (u64, u64), report: &mut R
         ));
     }
     let before = wal::snapshot_record_before(disk, dir, applied).map_err(|error| error.to_string())?;
-    if before.is_none() {
+    let Some(before) = before else {
         let received = snapfile::db_path(&files.snap_dir, newest.index);
         if newest.index > applied && received.exists() {
             report.notes.push(format!(
                 "{} was received from the leader; the next start installs it",
                 received.display()
             ));
-            return Ok(());
+            return check_received(files, &received);
         }
         return Err(format!(
-            "the WAL in {} lacks entries after {applied}, where {db} ends; bring back the missing segments, or {REPAIR}",
+            "the WAL in {} lacks entries after {applied}, where {db} ends, or a restore lies between the two; bring back the \
+             right files, or {REPAIR}",
+            dir.display()
+        ));
+    };
+    let rows = schema::members(&file.snapshot()).map_err(|error| error.to_string())?;
+    let members: Vec<u64> = rows.iter().map(|row| row.id).collect();
+    let entries = wal::read(disk, dir, &before)
+        .map_err(|error| error.to_string())?
+        .entries;
+    if applied > 0 && wal::has_other_members(&before, &entries, &members) {
+        return Err(format!(
+            "{db} belongs to another cluster than the WAL in {}; bring the right files together, or {REPAIR}",
             dir.display()
         ));
     }
@@ -381,6 +404,22 @@ fn compare(files: &Files, log: &Log, (applied, term): (u64, u64), report: &mut R
              bring the right files together, or {REPAIR}"
         )),
         _ => Ok(()),
+    }
+}
+
+/// Checks the pages of a data file from the leader.
+fn check_received(files: &Files, path: &Path) -> Result<(), String> {
+    let options = bbolt::Options {
+        read_only: true,
+        ..bbolt::Options::default()
+    };
+    let db = Db::open(&files.disk, path, options).map_err(|error| error.to_string())?;
+    match db.check().first() {
+        Some(first) => Err(format!(
+            "{} is damaged, first at {first}; {REPAIR}",
+            path.display()
+        )),
+        None => Ok(()),
     }
 }
 

@@ -46,6 +46,13 @@ pub(super) fn open_with_log(
         .metadata(&path)
         .map_err(|error| Error::io(&path, error))?
         .is_some_and(|found| found.len > 0);
+    if !exists && wal::awaits_join(&**disk, &config.member_dir().join("wal")) {
+        return Err(Error::Refused(format!(
+            "the data file is missing, and 'mainstay recover --join' has once run without --wal-dir, so {} may have \
+             the old member; run it again with that flag",
+            config.wal_dir().display()
+        )));
+    }
     // Lock the data file first: another process may be writing to the WAL.
     let held = exists.then(|| open_db(disk, config)).transpose()?;
     let start = newest_snapshot_record(&**disk, config)?;

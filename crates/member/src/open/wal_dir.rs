@@ -273,7 +273,8 @@ pub(super) fn open(
     } = read_wal(&**disk, config, &start)?;
     check_data_file(&end, &start, &seen, &known, config)?;
     known.repair(&seen);
-    if !config.force_new_cluster {
+    // An older data file could be that of another cluster.
+    if !config.force_new_cluster || start != *newest {
         // An entry that is not committed may be replaced.
         let sure = seen.partition_point(|entry| entry.index <= committed.max(known.applied));
         known.check_member(member_id, &seen[..sure], &start, config)?;

@@ -185,6 +185,13 @@ impl Recovery<'_> {
         if self.seen.local.files == Files::InUse {
             return Err(self.refuse(Refusal::InUse));
         }
+        // A WAL that stays in another directory would bring the old member back.
+        let wal_dir = self.dirs.wal_dir();
+        if self.dirs.data_file().exists() && !wal_dir.exists() {
+            let text = format!("{} does not exist; nothing was changed", wal_dir.display());
+            return Err(failed(text)
+                .with_tip("give the --wal-dir of the member. If its WAL is lost, create this directory"));
+        }
         if self.seen.local.files == Files::Empty {
             self.show_row("Warning", "If this machine still has the data of an old member, --data-dir is wrong. Do not start that member: it would return to the old cluster.");
         }

@@ -62,8 +62,12 @@ impl Recovery<'_> {
             .iter()
             .filter(|alarm| [Some(0), self.seen.local.member_id].contains(&Some(alarm.member_id)));
         if source == Source::Survivor && own.any(|alarm| alarm.kind == AlarmType::Corrupt as i32) {
-            return Err(failed("this member has the alarm CORRUPT; nothing was changed")
-                .with_tip(self.other_sources()));
+            let tip = format!(
+                "the alarm names the minority, which is not always wrong. If you have checked that this member has the right \
+                 data, add --snapshot={}. Otherwise recover on another member, or from the backup by --at=latest",
+                self.dirs.data_file().display()
+            );
+            return Err(failed("this member has the alarm CORRUPT; nothing was changed").with_tip(tip));
         }
         let mut peer_urls = self.seen.peer_urls.clone();
         peer_urls.sort();

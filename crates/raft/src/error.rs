@@ -33,7 +33,10 @@ pub enum Fatal {
     },
     /// The leader knows that this member had entries that are missing now: the disk lost acknowledged writes, or the
     /// data directory is an old copy. The member must be replaced: see docs/operations.md.
-    #[error("commit {commit} is beyond the last entry {last}: the log was damaged, truncated or lost")]
+    #[error(
+        "commit {commit} is beyond the last entry {last}: the log was damaged, truncated or lost; replace the member \
+         (mainstay recover --join)"
+    )]
     LogLost {
         /// The commit index that the leader sent.
         commit: u64,

@@ -31,6 +31,10 @@ pub(super) const ALARM: Check = Check {
                 )
                 .run("etcdctl endpoint hashkv --cluster", "shows which members differ. Disarm the alarm after the repair")
                 .advise(super::members::CHOOSE_DATA),
+                _ if member.is_none() && *id != 0 && !cluster.may_lack_members => {
+                    let text = format!("The former member {name} has left the alarm NOSPACE. The cluster accepts no writes.");
+                    Finding::new(Severity::Error, &name, text).run("etcdctl alarm disarm", "writes continue if there is space")
+                }
                 _ => no_space(cluster, &name, member.and_then(used_share)),
             };
             if *id == 0 {

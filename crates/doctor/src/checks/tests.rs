@@ -298,6 +298,9 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("alarm", Severity::Error, "now uses only 24 % of its quota", |c| {
         c.alarms = Some(vec![(2, AlarmType::Nospace)]);
     }),
+    ("alarm", Severity::Error, "The former member 63", |c| {
+        c.alarms = Some(vec![(0x63, AlarmType::Nospace)]);
+    }),
     ("alarm", Severity::Error, "CORRUPT", |c| {
         c.alarms = Some(vec![(2, AlarmType::Corrupt)])
     }),

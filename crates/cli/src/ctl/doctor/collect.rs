@@ -73,7 +73,8 @@ async fn refuse_several_clusters(context: &Context) -> Result<(), Failure> {
         return Ok(());
     };
     let text = format!("{one} and {other} belong to different clusters, and each has a leader");
-    let tip = "if they should be one cluster, stop the clients, and restore all members with the same --initial-cluster";
+    let tip = "after a recovery, stop the old members, and run 'mainstay recover --join' on each. After a restore, stop the \
+               clients, and restore all members with the same --initial-cluster";
     Err(Failure::new(EXIT_ERROR, text).with_tip(tip))
 }
 

@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
-use api::error::Status;
+use api::error::{INVALID_AUTH_TOKEN, Status};
 use http::HeaderMap;
 use serving::status::{DEADLINE_EXCEEDED, parse_timeout};
 use tokio::time::Instant;
+
+/// A longer token could exceed a member's limit for headers. The member would then close the connection, which all
+/// clients share.
+const TOKEN_BYTES_MAX: usize = 16 << 10;
 
 /// The client of a call.
 #[derive(Clone, Default)]
@@ -22,10 +26,12 @@ impl Caller {
     pub fn of(headers: &HeaderMap) -> Result<Caller, Status> {
         let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let timeout = header("grpc-timeout").map(parse_timeout).transpose()?;
+        let token = header("token").filter(|token| !token.is_empty());
+        if token.is_some_and(|token| token.len() > TOKEN_BYTES_MAX) {
+            return Err(INVALID_AUTH_TOKEN);
+        }
         Ok(Caller {
-            token: header("token")
-                .filter(|token| !token.is_empty())
-                .map(str::to_owned),
+            token: token.map(str::to_owned),
             requires_leader: header("hasleader") == Some("true"),
             deadline: timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
         })

@@ -19,6 +19,9 @@ use crate::leasing::{Leasing, written_ranges};
 use crate::metrics::{Metrics, add};
 use crate::store::Store;
 
+/// A write to more ranges empties the cache, because each range costs a search of all entries.
+const INVALIDATED_RANGES_MAX: usize = 128;
+
 /// The reads and writes of clients.
 pub struct Kv {
     store: Rc<Store>,
@@ -94,6 +97,9 @@ impl Kv {
     }
 
     fn invalidate(&self, ranges: &[(Bytes, Bytes)]) {
+        if ranges.len() > INVALIDATED_RANGES_MAX {
+            return self.invalidate_all();
+        }
         let mut cache = self.cache.borrow_mut();
         for (key, range_end) in ranges {
             cache.invalidate(key, range_end);

@@ -60,6 +60,18 @@ fn watches_and_renewals_leave_room_for_other_calls() {
 }
 
 #[test]
+fn a_token_that_a_member_might_not_accept_as_a_header_is_refused() {
+    run(async {
+        let member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let token = "a".repeat(20_000);
+        let mut stream = proxy.open(Method::Watch, &[("token", &token)]).await;
+        let refusal = stream.next().await.unwrap_err();
+        assert_eq!(refusal, api::error::INVALID_AUTH_TOKEN);
+    });
+}
+
+#[test]
 fn a_client_that_pings_too_often_is_disconnected() {
     run(async {
         let member = FakeMember::start(1000).await;

@@ -111,6 +111,8 @@ impl Group {
         }
         watcher.set_group(self);
         self.change(|watchers| watchers.insert(watcher.number, watcher));
+        // The task of the group may wait because no other watcher has room.
+        self.changed.notify_one();
     }
 
     /// Removes a watcher.

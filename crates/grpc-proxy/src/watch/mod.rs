@@ -3,17 +3,18 @@
 //! - A watcher that starts in the past gets the events that its group remembers. If these are not enough, it begins a
 //!   group of its own, which catches up and then joins the first one.
 //! - A client that reads too slowly leaves the group in the same way. A group whose clients are all too slow stops reading,
-//!   so the member waits as it would for the client itself.
+//!   and closes its watch after a few seconds.
 //! - If a connection ends, the group goes on at another member after the last event, and its watchers do not notice.
 //!
-//! A watcher is checked by a read of its range with its own token, so it cannot join a group that it may not see.
+//! A watcher is checked by a read of its range with its own token, so it cannot join a group that it may not see. The
+//! member knows only the token of the group, so watchers with other tokens are checked again every few seconds.
 
 mod batch;
 mod group;
 mod watcher;
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -44,6 +45,12 @@ const STREAM_WATCHERS_MAX: usize = 1 << 14;
 /// How often a group that catches up asks whether it has received all events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a watcher with another token than its group may receive events after its user has lost the permission.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a group keeps a watch that it does not read. Its unsent events count against the limit of the member for the
+/// connection, which all groups share.
+const UNREAD_MAX: Duration = Duration::from_secs(5);
+
 // The texts of etcd (mvcc/watcher.go).
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -66,6 +73,8 @@ pub struct Watches {
 enum Ended {
     /// The group has no watchers, or they have joined another group.
     Empty,
+    /// All watchers of the group are too slow.
+    Unread,
     /// The member has canceled the watch.
     Canceled(WatchResponse),
 }
@@ -91,16 +100,52 @@ impl Watches {
     /// Serves the call `Watch` of a client.
     pub async fn serve(
         self: Rc<Self>,
-        mut requests: Requests,
+        requests: Requests,
         outbox: Rc<Outbox>,
         caller: Caller,
     ) -> Result<(), Status> {
         let stream = ClientStream::new(outbox, caller.token.clone(), caller.requires_leader);
         let _open = OpenStream(stream.clone());
+        tokio::select! {
+            result = self.serve_requests(&stream, requests, &caller) => result,
+            refusal = self.recheck(&stream) => Err(refusal),
+        }
+    }
+
+    /// Returns when no member confirms that the user of a stream may read its ranges. The client then connects again, with a new
+    /// token if its old one has only expired.
+    async fn recheck(&self, stream: &ClientStream) -> Status {
+        loop {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            let groups = stream
+                .watchers
+                .borrow()
+                .values()
+                .filter_map(|watcher| watcher.group())
+                .collect::<Vec<_>>();
+            let shared = groups.into_iter().filter(|group| group.token != stream.token);
+            for span in shared.map(|group| group.span.clone()).collect::<HashSet<_>>() {
+                let caller = Caller {
+                    token: stream.token.clone(),
+                    ..Caller::proxy(RECHECK_INTERVAL)
+                };
+                if let Err(status) = self.check(&span.key, &span.range_end, &caller).await {
+                    return Status::with(Code::Unavailable, status.to_string());
+                }
+            }
+        }
+    }
+
+    async fn serve_requests(
+        self: &Rc<Self>,
+        stream: &Rc<ClientStream>,
+        mut requests: Requests,
+        caller: &Caller,
+    ) -> Result<(), Status> {
         while let Some(WatchRequest { request_union }) = requests.next(&stream.outbox).await? {
             match request_union {
-                Some(RequestUnion::CreateRequest(create)) => self.create(&stream, create, &caller).await?,
-                Some(RequestUnion::CancelRequest(cancel)) => self.cancel(&stream, cancel.watch_id),
+                Some(RequestUnion::CreateRequest(create)) => self.create(stream, create, caller).await?,
+                Some(RequestUnion::CancelRequest(cancel)) => self.cancel(stream, cancel.watch_id),
                 Some(RequestUnion::ProgressRequest(_)) => stream.request_progress(),
                 None => {}
             }
@@ -119,7 +164,7 @@ impl Watches {
             // The smallest key: v3rpc/watch.go.
             request.key = Bytes::from_static(b"\0");
         }
-        let header = match self.check(&request, caller).await {
+        let header = match self.check(&request.key, &request.range_end, caller).await {
             Ok(header) => header,
             Err(status) if matches!(status.code, Code::Unavailable | Code::DeadlineExceeded) => {
                 return Err(status);
@@ -182,10 +227,10 @@ impl Watches {
     }
 
     /// Checks the permission to read the range. Returns the header with the current revision.
-    async fn check(&self, request: &WatchCreateRequest, caller: &Caller) -> Result<ResponseHeader, Status> {
+    async fn check(&self, key: &Bytes, range_end: &Bytes, caller: &Caller) -> Result<ResponseHeader, Status> {
         let read = RangeRequest {
-            key: request.key.clone(),
-            range_end: request.range_end.clone(),
+            key: key.clone(),
+            range_end: range_end.clone(),
             limit: 1,
             serializable: true,
             count_only: true,
@@ -246,6 +291,7 @@ impl Watches {
         while !group.is_empty() {
             match self.follow(&group).await {
                 Ok(Ended::Empty) => break,
+                Ok(Ended::Unread) => self.wait_for_room(&group).await,
                 Ok(Ended::Canceled(response)) => {
                     self.forget(&group);
                     return self.canceled(&group, &response);
@@ -299,7 +345,13 @@ impl Watches {
         };
         let mut watching = self.store.watch(request, &caller).await?;
         loop {
-            self.wait_for_room(group).await;
+            if !group.has_room()
+                && tokio::time::timeout(UNREAD_MAX, self.wait_for_room(group))
+                    .await
+                    .is_err()
+            {
+                return Ok(Ended::Unread);
+            }
             if group.is_empty() {
                 return Ok(Ended::Empty);
             }

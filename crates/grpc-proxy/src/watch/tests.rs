@@ -140,6 +140,37 @@ fn a_progress_response_waits_for_all_watchers_of_the_client() {
         .map(|response| response.watch_id)
         .collect();
     assert_eq!(ids, [1]);
+
+    // A client that has the event 11 would receive it again after a response with the revision 10.
+    stream.request_progress();
+    groups[0].progress(&header(10), true);
+    put(&groups[0], 11, 1);
+    assert_eq!(client.revisions(), [11]);
+    groups[1].progress(&header(11), true);
+    assert_eq!(client.responses(), []);
+
+    // A watcher that was created after the request would miss its events.
+    stream.request_progress();
+    let permit = Memory::default().for_watcher().unwrap();
+    let late = Watcher::new(3, 2, &stream, 1, Options::default(), false, permit);
+    stream.watchers.borrow_mut().insert(2, late);
+    groups.iter().for_each(|group| group.progress(&header(11), true));
+    assert_eq!(client.responses(), []);
+}
+
+#[test]
+fn a_new_watcher_wakes_a_group_whose_clients_are_all_too_slow() {
+    let (group, slow, new) = (group(1), TestClient::new(1, 1), TestClient::new(2, 2));
+    let is_woken = || {
+        let notified = std::pin::pin!(group.changed.notified());
+        notified.poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    };
+    group.join(slow.watcher.clone());
+    put(&group, 1, 2 << 20);
+    is_woken();
+    assert!(!group.has_room() && !is_woken());
+    group.join(new.watcher.clone());
+    assert!(group.has_room() && is_woken());
 }
 
 #[test]
@@ -347,6 +378,24 @@ fn an_expired_token_ends_only_the_watches_of_its_clients() {
         assert_eq!((watch.token.as_deref(), start), (Some("new"), 6));
         send_event(&mut watch, 6);
         assert_eq!(valid.event().await, 6);
+    });
+}
+
+#[test]
+fn a_watcher_with_another_token_than_its_group_is_checked_again() {
+    run(async {
+        let mut member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let mut first = Client::watch(&proxy, &mut member, &[("token", "first")], 0).await;
+        let (mut watch, _) = watched(&mut member).await;
+        let mut deleted = Client::watch(&proxy, &mut member, &[("token", "deleted")], 0).await;
+        let check = member.call(Method::Range).await;
+        assert_eq!(check.token.as_deref(), Some("deleted"));
+        // Any failure ends the stream, because an attacker could cause this one.
+        check.end(Err(api::error::REQUEST_TOO_MANY_REQUESTS));
+        assert_eq!(deleted.next().await.unwrap_err().code, Code::Unavailable);
+        send_event(&mut watch, 6);
+        assert_eq!(first.event().await, 6);
     });
 }
 

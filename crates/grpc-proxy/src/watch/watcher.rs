@@ -24,6 +24,8 @@ pub struct ClientStream {
     pub requires_leader: bool,
     pub watchers: RefCell<BTreeMap<i64, Rc<Watcher>>>,
     next_id: Cell<i64>,
+    /// No event that was queued for the client is newer than this revision.
+    newest_event: Cell<i64>,
     /// The client has asked for the revision that all its watchers have reached.
     progress: RefCell<Option<Progress>>,
 }
@@ -58,6 +60,7 @@ impl ClientStream {
             requires_leader,
             watchers: RefCell::default(),
             next_id: Cell::new(0),
+            newest_event: Cell::new(0),
             progress: RefCell::default(),
         })
     }
@@ -103,6 +106,13 @@ impl ClientStream {
         }
     }
 
+    /// Whether each watcher has received all events up to `revision`, and none after it. After a lost connection, a client
+    /// continues behind the revision of a progress response. It repeats a request that gets no response.
+    fn is_exactly_at(&self, revision: i64) -> bool {
+        let watchers = self.watchers.borrow();
+        self.newest_event.get() <= revision && watchers.values().all(|watcher| watcher.next() > revision)
+    }
+
     /// Records the revision of a watcher, or that it has ended. After the last one, the client gets its response.
     fn reached(&self, id: i64, header: Option<&ResponseHeader>) {
         let mut progress = self.progress.borrow_mut();
@@ -126,6 +136,7 @@ impl ClientStream {
             reached: Some(header),
             ..
         }) = progress.take()
+            && self.is_exactly_at(header.revision)
         {
             self.respond(&WatchResponse {
                 header: Some(header),
@@ -196,6 +207,7 @@ impl Watcher {
         if events.is_empty() {
             return;
         }
+        self.stream.newest_event.update(|newest| newest.max(batch.last()));
         let head = WatchResponse {
             header: Some(batch.header),
             watch_id: self.id,

@@ -653,3 +653,14 @@ fn a_login_without_its_token_keeps_only_the_request_id() {
     );
     assert_eq!(state::without_token(&entry(&["put", "a"])), None);
 }
+
+#[test]
+fn a_name_that_is_too_long_for_the_data_file_is_refused_when_it_is_applied() {
+    let (longest, too_long) = ("a".repeat(32_768), "a".repeat(32_769));
+    check(&format!(
+        "user {longest}
+         role {longest}
+         user {too_long} => request is too large
+         role {too_long} => request is too large"
+    ));
+}

@@ -23,6 +23,9 @@ use crate::password_sources::Source;
 use crate::router::JobKind;
 use crate::secrets::{Claims, Secrets};
 
+/// bcrypt ignores all bytes after the 72nd.
+const PASSWORD_CHARS_MAX: usize = 72;
+
 /// Field numbers in an `InternalRaftRequest`.
 mod field {
     pub(super) const AUTH_ENABLE: u32 = 1000;
@@ -48,7 +51,7 @@ mod field {
 pub(super) enum Secret {
     /// Hashes a password.
     Hash { password: String },
-    /// Compares a password with a hash. Without a user there is no hash. The password is hashed then, which takes as
+    /// Compares a password with a hash. Without a user there is no hash. An empty password is hashed then, which takes as
     /// long, so that the time does not reveal which users exist.
     Check { password: String, hash: Option<Bytes> },
     /// Signs a token.
@@ -73,7 +76,8 @@ impl Secret {
                 let is_right = match hash {
                     Some(hash) => secrets.is_password(&password, &hash),
                     None => {
-                        let _ = secrets.hash_password(&password);
+                        // A long password would be refused at once.
+                        let _ = secrets.hash_password("");
                         false
                     }
                 };
@@ -128,7 +132,11 @@ impl Frontend {
             Method::UserList => propose!(USER_LIST, AuthUserListRequest),
             Method::UserGrantRole => propose!(USER_GRANT_ROLE, AuthUserGrantRoleRequest),
             Method::UserRevokeRole => propose!(USER_REVOKE_ROLE, AuthUserRevokeRoleRequest),
-            Method::RoleAdd => propose!(ROLE_ADD, AuthRoleAddRequest),
+            Method::RoleAdd => {
+                let request: pb::AuthRoleAddRequest = decode(raw)?;
+                state::Auth::check_name(request.name.as_bytes())?;
+                self.propose(token, field::ROLE_ADD, &request, context)
+            }
             Method::RoleDelete => propose!(ROLE_DELETE, AuthRoleDeleteRequest),
             Method::RoleGet => propose!(ROLE_GET, AuthRoleGetRequest),
             Method::RoleList => propose!(ROLE_LIST, AuthRoleListRequest),
@@ -141,6 +149,7 @@ impl Frontend {
             }
             Method::UserAdd => {
                 let mut request: pb::AuthUserAddRequest = decode(raw)?;
+                state::Auth::check_name(request.name.as_bytes())?;
                 if request.options.is_some_and(|options| options.no_password) {
                     request.password.clear();
                     return self.propose(token, field::USER_ADD, &request, context);
@@ -211,7 +220,8 @@ impl Frontend {
         if let Some(waiting) = self.waiting.get_mut(&id) {
             waiting.what = WaitFor::PasswordRequest(Box::new(PasswordRequest::Check(attempt)));
         }
-        let password = request.password;
+        // The queue keeps the password also after its call has ended.
+        let password = request.password.chars().take(PASSWORD_CHARS_MAX).collect();
         self.queue_password(&source, id, Secret::Check { password, hash });
         Ok(())
     }

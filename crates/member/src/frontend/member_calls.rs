@@ -144,6 +144,14 @@ impl Frontend {
 
     pub(super) fn member_update(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
         let request: MemberUpdateRequest = decode(raw)?;
+        // etcd accepts invalid URLs. Its members then panic at the entry, again at each start.
+        if api::url::parse_all(request.peer_ur_ls.iter().map(String::as_str)).is_err() {
+            let info = self.shared.cluster_info();
+            return Err(match info.members.iter().any(|member| member.id == request.id) {
+                true => error::MEMBER_BAD_URLS,
+                false => error::MEMBER_NOT_FOUND,
+            });
+        }
         let member = state::Member {
             id: request.id,
             peer_urls: request.peer_ur_ls,

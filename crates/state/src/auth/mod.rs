@@ -198,10 +198,21 @@ impl Auth {
         Ok(())
     }
 
+    /// Refuses the name of a new user or role that is too long for a key of the data file. etcd exits at such an entry.
+    pub fn check_name(name: &[u8]) -> Result<(), Status> {
+        // bbolt: bucket.go MaxKeySize.
+        const NAME_BYTES_MAX: usize = 32 << 10;
+        match name.len() > NAME_BYTES_MAX {
+            true => Err(error::REQUEST_TOO_LARGE),
+            false => Ok(()),
+        }
+    }
+
     fn add_user(&mut self, request: UserAdd, backend: &mut Backend) -> Result<(), Refusal> {
         if request.name.is_empty() {
             return Err(error::USER_EMPTY.into());
         }
+        Auth::check_name(&request.name)?;
         if self.users.contains_key(&request.name) {
             return Err(error::USER_ALREADY_EXIST.into());
         }
@@ -276,6 +287,7 @@ impl Auth {
         if name.is_empty() {
             return Err(error::ROLE_EMPTY);
         }
+        Auth::check_name(&name)?;
         if self.roles.contains_key(&name) {
             return Err(error::ROLE_ALREADY_EXIST);
         }

@@ -379,8 +379,11 @@ impl Simulation {
         let Some(running) = &mut node.running else { return };
         let front = running.front(front);
         let token = running.token(front, Caller::Actor(Actor::Watcher(watcher)));
-        let opened =
-            running.fronts[front].stream_open(token, Method::Watch, origin.identity.context(), local);
+        let context = Context {
+            connection: 1,
+            ..origin.identity.context()
+        };
+        let opened = running.fronts[front].stream_open(token, Method::Watch, context, local);
         if opened.is_err() {
             running.callers[front].remove(&token);
             return;

@@ -1,5 +1,5 @@
 //! Overloaded runs: the write queues have tiny limits, so writes wait, overtake those of other connections, are
-//! cancelled while they wait, and are refused.
+//! cancelled while they wait, and are refused. Watchers wait for the other watchers of their connection.
 
 use std::time::Duration;
 
@@ -16,6 +16,8 @@ pub fn is_overloaded(seed: u64) -> bool {
 pub struct Overload {
     /// `None` unless the run is overloaded.
     pub limits: Option<WriteLimits>,
+    /// The unsent bytes of the watchers of a connection. `None` unless the run is overloaded.
+    pub watch_bytes_max: Option<usize>,
     /// The clients share this many connections to each front thread.
     connections: u64,
     rng: fastrand::Rng,
@@ -34,6 +36,7 @@ impl Overload {
         }
         Overload {
             limits: is_overloaded(plan.seed).then_some(limits),
+            watch_bytes_max: is_overloaded(plan.seed).then_some(64 << (plan.seed / 11 % 6)),
             connections: rng.u64(1..6),
             rng,
         }

@@ -529,6 +529,9 @@ impl Simulation {
             Ok(mut running) => {
                 for front in &mut running.fronts {
                     front.set_write_limits(self.overload.limits.unwrap_or_default());
+                    if let Some(bytes) = self.overload.watch_bytes_max {
+                        front.set_watch_bytes_max(bytes);
+                    }
                 }
                 if !crate::corruption_scenario::may_run(self, node_index) {
                     return;

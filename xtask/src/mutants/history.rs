@@ -202,8 +202,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "drop the events of a full watch stream",
         "crates/member/src/frontend/watch/mod.rs",
-        "if stream.is_full() {\n            return false;",
-        "if stream.is_full() {\n            return true;",
+        "if stream.is_blocked(&self.backlogs) {\n            return false;",
+        "if stream.is_blocked(&self.backlogs) {\n            return true;",
         "member/lib tests::streams, member/lib watch_model",
     ),
     mutant(

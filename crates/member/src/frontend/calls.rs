@@ -26,6 +26,9 @@ use super::{
 /// maxGapBetweenApplyAndCommitIndex).
 const APPLY_LAG_MAX: u64 = 5_000;
 
+/// A longer request is not decoded if its user is refused. A client without a login must not cause much work.
+const FIRST_ERROR_BYTES_MAX: usize = 64 << 10;
+
 /// Field numbers in an `InternalRaftRequest`.
 mod field {
     pub(super) const PUT: u32 = 4;
@@ -113,6 +116,9 @@ impl Frontend {
 
     /// The errors that etcd finds before it looks at the user (etcd: v3rpc/{key,member}.go).
     pub(super) fn first_error(&self, method: Method, message: &Bytes) -> Option<Status> {
+        if message.len() > FIRST_ERROR_BYTES_MAX {
+            return None;
+        }
         let raw = message.clone();
         let checked = match method {
             Method::Range => decode(raw).and_then(|request| validate::check_range(&request)),

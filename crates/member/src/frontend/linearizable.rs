@@ -308,8 +308,15 @@ impl Frontend {
         let Some(waiting) = self.waiting.get_mut(&id) else {
             return Served::Later;
         };
+        let queued = unsent.clone().filter(|_| kind == JobKind::LargeRead);
+        if queued.as_ref().is_some_and(|unsent| !unsent.queue_read(self.now)) {
+            return Served::Done(Err(error::REQUEST_TOO_MANY_REQUESTS));
+        }
         let alive = Arc::downgrade(waiting.alive.get_or_insert_default());
         let mut job = FrontendJob::new(kind, move || {
+            if let Some(unsent) = queued {
+                unsent.start_read();
+            }
             let result = (alive.strong_count() > 0).then(|| read_within_memory(view, unsent.as_ref(), read));
             move |frontend: &mut Frontend| {
                 let Some(result) = result else { return };

@@ -409,6 +409,11 @@ impl Frontend {
         self.writes.limits = limits;
     }
 
+    /// Replaces the limit for the unsent watch responses of a connection, for the simulation.
+    pub fn set_watch_bytes_max(&mut self, bytes: usize) {
+        self.hub.set_connection_bytes_max(bytes);
+    }
+
     /// The part of the write window that open calls use, and the bytes in the write queues of the member. The
     /// simulation checks that both return to 0.
     pub fn write_load(&self) -> (u64, usize) {

@@ -28,7 +28,10 @@ pub struct Pieces {
 }
 
 enum Piece {
+    /// Fields other than pairs.
     Encoded(Bytes),
+    /// Pairs that were read before the response became too large.
+    EncodedPairs(Bytes),
     Pairs {
         revs: Vec<Rev>,
         keys_only: bool,
@@ -57,7 +60,11 @@ impl Pieces {
                 header: tail.header.take(),
                 ..RangeTail::default()
             };
-            let mut range = vec![Piece::Encoded(encode::range_response(&result.kvs, &head))];
+            let mut range = vec![Piece::Encoded(encode::range_response(&[], &head))];
+            if !result.kvs.is_empty() {
+                let pairs = encode::range_response(&result.kvs, &RangeTail::default());
+                range.push(Piece::EncodedPairs(pairs));
+            }
             range.extend(split(&view, &result.unread, keys_only)?);
             range.push(Piece::Encoded(encode::range_response(&[], &tail)));
             if read.succeeded.is_some() {
@@ -103,7 +110,7 @@ impl Pieces {
     pub fn read_next(&mut self) -> Result<Option<Bytes>, mvcc::Error> {
         let (revs, keys_only) = match self.pieces.pop_front() {
             None => return Ok(None),
-            Some(Piece::Encoded(bytes)) => return Ok(Some(bytes)),
+            Some(Piece::Encoded(bytes) | Piece::EncodedPairs(bytes)) => return Ok(Some(bytes)),
             Some(Piece::Pairs { revs, keys_only, .. }) => (revs, keys_only),
         };
         let mut kvs = vec![Bytes::new(); revs.len()];
@@ -114,6 +121,15 @@ impl Pieces {
                 true
             })?;
         Ok(Some(encode::range_response(&kvs, &RangeTail::default())))
+    }
+
+    /// Like [`Pieces::read_next`], but skips the pieces without pairs. The result is a `RangeResponse` with only pairs,
+    /// which belong to one range.
+    pub fn read_next_pairs(&mut self) -> Result<Option<Bytes>, mvcc::Error> {
+        while let Some(Piece::Encoded(_)) = self.pieces.front() {
+            self.pieces.pop_front();
+        }
+        self.read_next()
     }
 }
 
@@ -126,14 +142,14 @@ impl std::fmt::Debug for Pieces {
 impl Piece {
     fn len(&self) -> usize {
         match self {
-            Piece::Encoded(bytes) => bytes.len(),
+            Piece::Encoded(bytes) | Piece::EncodedPairs(bytes) => bytes.len(),
             Piece::Pairs { bytes, .. } => *bytes,
         }
     }
 
     fn memory_bytes(&self) -> usize {
         match self {
-            Piece::Encoded(bytes) => bytes.len(),
+            Piece::Encoded(bytes) | Piece::EncodedPairs(bytes) => bytes.len(),
             Piece::Pairs { revs, .. } => size_of_val(&revs[..]),
         }
     }

@@ -170,7 +170,7 @@ impl Frontend {
         self.check_leader_required(&context)?;
         let kind = match method {
             Method::Watch => {
-                self.hub.open(token, now);
+                self.hub.open(token, context.connection, now);
                 Kind::Watch
             }
             Method::LeaseKeepAlive => Kind::KeepAlive(KeepAlive::default()),

@@ -1,12 +1,17 @@
 //! Counts the memory of read responses that their clients have not received yet.
 //!
 //! No read waits for this memory, so a client that stops reading cannot delay another one. While memory is short, large
-//! responses are read in pieces. Only a connection that holds much memory itself has its reads refused.
+//! responses are read in pieces. A connection has its reads refused only if it holds much memory itself, or if its earlier
+//! reads have waited long for a thread.
 
-use std::sync::Arc;
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
+use api::clock::Instant;
 use bytes::Bytes;
+
+use super::write_queue::WAIT_MAX;
 
 /// Shorter responses are neither counted nor refused. The number of streams of a connection limits their memory.
 pub(super) const COUNTED_BYTES_MIN: usize = 4 << 10;
@@ -19,34 +24,69 @@ const CONNECTION_BYTES_MAX: usize = 256 << 20;
 /// If the member has more unsent bytes, the limit of each connection is [`CONNECTION_BYTES_MIN`].
 const MEMBER_BYTES_MAX: usize = 512 << 20;
 const CONNECTION_BYTES_MIN: usize = 1 << 20;
+/// A connection with fewer waiting reads is not refused, because the wait is the fault of others.
+const QUEUED_READS_MIN: usize = 16;
 
 /// The unsent bytes of one connection, and those of its member.
 #[derive(Debug, Default)]
 pub struct Unsent {
     connection: AtomicUsize,
     member: Arc<AtomicUsize>,
+    is_json: bool,
+    /// The arrival times of the large reads that wait for a thread, oldest first.
+    queued_reads: Mutex<VecDeque<Instant>>,
 }
 
 impl Unsent {
     /// The count of a new connection. All connections share `member`.
     pub fn new(member: Arc<AtomicUsize>) -> Arc<Unsent> {
         Arc::new(Unsent {
-            connection: AtomicUsize::new(0),
             member,
+            ..Unsent::default()
+        })
+    }
+
+    /// Like [`Unsent::new`], for the JSON gateway. A conversion needs several times the memory of its input, so all large
+    /// responses are read in pieces.
+    pub fn for_json(member: Arc<AtomicUsize>) -> Arc<Unsent> {
+        Arc::new(Unsent {
+            member,
+            is_json: true,
+            ..Unsent::default()
         })
     }
 
     /// Whether the connection must receive earlier responses before it gets another counted one.
-    pub(super) fn is_full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         let own = self.connection.load(Ordering::Relaxed);
         own > CONNECTION_BYTES_MAX
             || own > CONNECTION_BYTES_MIN && self.member.load(Ordering::Relaxed) > MEMBER_BYTES_MAX
     }
 
+    /// Notes a large read that waits for a thread, until [`Unsent::start_read`]. Returns false instead if an earlier one has
+    /// waited too long.
+    pub(super) fn queue_read(&self, now: Instant) -> bool {
+        let mut queued = self.queued_reads.lock().unwrap_or_else(PoisonError::into_inner);
+        let may_wait = queued.len() < QUEUED_READS_MIN || now < queued[0] + WAIT_MAX;
+        if may_wait {
+            queued.push_back(now);
+        }
+        may_wait
+    }
+
+    /// A thread has taken the oldest queued read.
+    pub(super) fn start_read(&self) {
+        let mut queued = self.queued_reads.lock().unwrap_or_else(PoisonError::into_inner);
+        queued.pop_front();
+    }
+
     /// The longest response that may be built in one piece now.
     pub(super) fn whole_bytes_max(&self) -> usize {
         let free = WHOLE_BYTES_MAX.saturating_sub(self.member.load(Ordering::Relaxed));
-        free.max(SMALL_BYTES_MAX)
+        match self.is_json {
+            true => SMALL_BYTES_MAX,
+            false => free.max(SMALL_BYTES_MAX),
+        }
     }
 
     /// Counts `bytes` until the result is dropped.
@@ -60,7 +100,7 @@ impl Unsent {
     }
 
     /// Returns the same bytes, and counts them until their last slice is dropped.
-    pub(super) fn count(self: &Arc<Self>, bytes: Bytes) -> Bytes {
+    pub fn count(self: &Arc<Self>, bytes: Bytes) -> Bytes {
         Bytes::from_owner(Counted {
             _reservation: self.reserve(bytes.len()),
             bytes,

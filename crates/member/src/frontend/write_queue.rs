@@ -18,8 +18,8 @@ use bytes::Bytes;
 
 use crate::message::RaftRequest;
 
-/// The cost of the in-flight writes of one front thread. An operation costs 1, so this is a few milliseconds of work.
-const WINDOW_COST: u64 = 512;
+/// The cost of the in-flight writes of one front thread. An operation costs 1, so this is about a millisecond of work.
+const WINDOW_COST: u64 = 256;
 /// This many bytes of an entry cost as much as an operation.
 const BYTES_PER_COST: usize = 4 << 10;
 /// Each connection may exceed its share by this cost. A client with few small writes therefore never waits.
@@ -39,7 +39,7 @@ const CONNECTION_BYTES_MIN: usize = 256 << 10;
 const OVERHEAD_BYTES: usize = 2 << 10;
 /// While a write has waited this long, further ones of its connection are refused. After a timeout, the client could not
 /// know whether they were applied.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The writes of one front thread that are not proposed yet.
 #[derive(Default)]

@@ -177,3 +177,29 @@ fn a_transaction_cannot_multiply_the_store_without_a_limit() {
     assert_eq!(repeat(3), Ok(3));
     assert_eq!(repeat(128), Err(error::REQUEST_TOO_MANY_REQUESTS));
 }
+
+#[test]
+fn large_reads_are_refused_while_an_earlier_one_of_their_connection_waits_too_long() {
+    let mut rig = filled();
+    let (busy, other) = (short_of_memory(), short_of_memory());
+    let call = |rig: &mut Rig, token, unsent: &Arc<Unsent>| {
+        let context = Context {
+            unsent: Some(unsent.clone()),
+            ..Context::default()
+        };
+        rig.call_with(token, Method::Range, &all(), context)
+    };
+    rig.hold_jobs = true;
+    assert_eq!(call(&mut rig, 1, &busy), Outcome::Pending);
+    assert_eq!(call(&mut rig, 2, &other), Outcome::Pending);
+    rig.pass(Duration::from_millis(1900));
+    for token in 10..30 {
+        assert_eq!(call(&mut rig, token, &busy), Outcome::Pending);
+    }
+    rig.pass(Duration::from_millis(200));
+    let refused = Outcome::Done(Err(error::REQUEST_TOO_MANY_REQUESTS));
+    assert_eq!(call(&mut rig, 3, &busy), refused);
+    assert_eq!(call(&mut rig, 4, &other), Outcome::Pending);
+    rig.run_jobs(1);
+    assert_eq!(call(&mut rig, 5, &busy), Outcome::Pending);
+}

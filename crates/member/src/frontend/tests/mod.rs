@@ -315,8 +315,16 @@ impl Rig {
     }
 
     pub(super) fn open(&mut self, token: u64, method: Method) {
+        self.open_on(0, token, method);
+    }
+
+    pub(super) fn open_on(&mut self, connection: u64, token: u64, method: Method) {
+        let context = Context {
+            connection,
+            ..Context::default()
+        };
         self.front
-            .stream_open(Token(token), method, Context::default(), self.now)
+            .stream_open(Token(token), method, context, self.now)
             .unwrap();
     }
 

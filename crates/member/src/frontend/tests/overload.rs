@@ -1,11 +1,11 @@
-//! Writes while clients send more than the member can apply.
+//! Clients that send more writes than the member can apply, or ask for more events than they read.
 
 use api::error;
 use api::etcdserverpb as pb;
 
 use super::*;
 
-const WINDOW: usize = 512;
+const WINDOW: usize = 256;
 const ALLOWANCE: usize = 4;
 const REFUSED: Outcome = Outcome::Done(Err(error::REQUEST_TOO_MANY_REQUESTS));
 
@@ -95,12 +95,12 @@ fn a_full_queue_refuses_only_heavy_writes_and_ended_calls_free_it() {
     let mut rig = busy();
     for is_cancelled in [true, false, true] {
         let accepted = (0..200).find(|token| put(&mut rig, *token, 1, 1 << 20) == REFUSED);
-        assert_eq!(accepted, Some(130));
-        assert_eq!(put(&mut rig, 130, 2, 0), Outcome::Pending);
+        assert_eq!(accepted, Some(129));
+        assert_eq!(put(&mut rig, 129, 2, 0), Outcome::Pending);
         let in_flight = proposed(&mut rig);
-        assert_eq!(in_flight.len(), 3);
+        assert_eq!(in_flight.len(), 2);
         match is_cancelled {
-            true => (0..=130).for_each(|token| rig.front.cancel(Token(token))),
+            true => (0..=129).for_each(|token| rig.front.cancel(Token(token))),
             false => rig.pass(rig.front.config().request_timeout),
         }
         assert_eq!(acknowledge(&mut rig, &in_flight), []);
@@ -131,7 +131,7 @@ fn a_connection_keeps_its_order_and_does_not_pay_for_cancelled_writes() {
     (3_000..5_000).for_each(|token| rig.front.cancel(Token(token)));
     let first = proposed(&mut rig);
     put_many(&mut rig, 5_000..5_001, 2);
-    assert_eq!(put(&mut rig, 5_001, 3, 1 << 20), Outcome::Pending);
+    assert_eq!(put(&mut rig, 5_001, 3, 1 << 19), Outcome::Pending);
     put_many(&mut rig, 5_002..5_003, 3);
     assert_eq!(
         proposed(&mut rig),
@@ -185,4 +185,115 @@ fn a_cancelled_write_stays_in_the_window_until_it_is_applied_or_lost() {
     assert_eq!(acknowledge(&mut rig, &first[..ALLOWANCE + 10]).len(), 10);
     rig.pass(Duration::from_secs(3));
     assert_eq!(proposed(&mut rig).len(), WINDOW - 10);
+}
+
+/// Opens a stream with a watcher of the key `k` from the first revision on.
+fn watch_history(rig: &mut Rig, connection: u64, token: u64) {
+    ask_for_history(rig, connection, token);
+    rig.drain();
+}
+
+/// Like [`watch_history`], without a step of catching up.
+fn ask_for_history(rig: &mut Rig, connection: u64, token: u64) {
+    rig.open_on(connection, token, Method::Watch);
+    let create = WatchCreateRequest {
+        key: "k".into(),
+        start_revision: 1,
+        ..Default::default()
+    };
+    let request = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    };
+    rig.front
+        .stream_message(Token(token), request.encode_to_vec().into(), rig.now);
+}
+
+fn event_count(responses: &[WatchResponse]) -> usize {
+    responses.iter().map(|response| response.events.len()).sum()
+}
+
+#[test]
+fn streams_that_are_not_read_share_the_limit_of_their_connection() {
+    let mut rig = Rig::new();
+    for _ in 0..20 {
+        rig.put("k", &"v".repeat(100_000));
+    }
+    let mut held = 0;
+    for token in 1..=1000 {
+        watch_history(&mut rig, 1, token);
+        rig.settle();
+        // The connection takes the first frames of each stream, and cannot send them.
+        let poll = rig.front.stream_poll(Token(token), 64 << 10, rig.now);
+        held += poll.frames.iter().map(Frame::len).sum::<usize>();
+    }
+    let unsent_megabytes = |rig: &Rig| {
+        let queued = (1..=1000).map(|token| rig.front.hub.queued_bytes(Token(token)));
+        (held + queued.sum::<usize>()) >> 20
+    };
+    assert_eq!(unsent_megabytes(&rig), 32);
+    rig.pass(Duration::from_secs(60));
+    assert_eq!(unsent_megabytes(&rig), 256);
+
+    watch_history(&mut rig, 2, 2000);
+    assert_eq!(event_count(&rig.responses(2000)), 20, "another connection");
+    assert_eq!(event_count(&rig.responses(1000)), 0);
+    for token in 1..990 {
+        rig.front.stream_close(Token(token));
+    }
+    assert_eq!(
+        event_count(&rig.responses(1000)),
+        20,
+        "after the others have ended"
+    );
+}
+
+#[test]
+fn a_stream_that_is_read_continues_next_to_stalled_streams_of_its_connection() {
+    let mut rig = Rig::new();
+    for token in 0..=100 {
+        watch_history(&mut rig, 1, token);
+    }
+    let mut received = 0;
+    for _ in 0..20 {
+        rig.put("k", &"v".repeat(100_000));
+        rig.pass(Duration::from_secs(1));
+        received += event_count(&rig.responses(0));
+    }
+    assert_eq!(received, 20);
+}
+
+#[test]
+fn many_watchers_catch_up_while_clients_write() {
+    let mut rig = Rig::new();
+    for _ in 0..100 {
+        rig.put("k", "v");
+    }
+    for token in 0..1000 {
+        ask_for_history(&mut rig, 0, token);
+    }
+    // Each batch of writes is followed by one step.
+    for _ in 0..20 {
+        for _ in 0..10 {
+            rig.apply_unpublished(|txn| txn.put(b"k", b"v", 0));
+        }
+        rig.publish();
+    }
+    assert!(!rig.front.hub.is_behind());
+    assert_eq!(event_count(&rig.responses(999)), 300);
+}
+
+#[test]
+fn one_step_of_catching_up_delivers_a_limited_number_of_events() {
+    let mut rig = Rig::new();
+    for _ in 0..500 {
+        rig.put("k", "v");
+    }
+    for token in 1..=100 {
+        ask_for_history(&mut rig, 0, token);
+    }
+    rig.drain();
+    let (_, watchers) = rig.front.watchers(None, usize::MAX);
+    let queued: u64 = watchers.iter().map(|watcher| watcher.queued_events).sum();
+    assert!((1..=1100).contains(&queued), "{queued}");
+    assert!((1..=100).all(|token| event_count(&rig.responses(token)) == 500));
 }

@@ -1,5 +1,5 @@
 //! Compares random histories and watchers with a simple model. Each watcher must receive exactly its part of the
-//! history, once and in order: with all options, slow readers, compactions, and pages on disk. If the rest is
+//! history, once and in order: with all options, slow readers, full connections, compactions, and pages on disk. If the rest is
 //! compacted, it receives a prefix and a cancellation.
 
 use std::collections::BTreeMap;
@@ -124,8 +124,12 @@ impl Run {
         let mut config = config(ReleaseLine::V3_7);
         config.request_bytes_max = 2000;
         config.progress_interval = Duration::from_secs(1);
+        let mut rig = Rig::with(config);
+        // In two of three runs, connections are often full.
+        rig.front
+            .set_watch_bytes_max([usize::MAX, 20_000, 500][seed as usize % 3]);
         Run {
-            rig: Rig::with(config),
+            rig,
             model: Model {
                 revision: 1,
                 compacted: -1,
@@ -222,7 +226,8 @@ impl Run {
 
     fn watch(&mut self) {
         if self.streams.is_empty() || self.rng.u8(0..3) == 0 {
-            self.rig.open(self.next_token, Method::Watch);
+            self.rig
+                .open_on(self.next_token % 3, self.next_token, Method::Watch);
             self.streams.push(self.next_token);
             self.next_token += 1;
         }
@@ -274,7 +279,7 @@ impl Run {
     fn read(&mut self, token: u64, bytes_max: usize) -> bool {
         let poll = self.rig.front.stream_poll(Token(token), bytes_max, self.rig.now);
         assert_eq!(poll.end, None);
-        let any = !poll.frames.is_empty();
+        let any = !poll.frames.is_empty() || poll.more;
         for frame in poll.frames {
             let response = WatchResponse::decode(Bytes::from(frame.parts.concat())).unwrap();
             for client in self.clients.iter_mut().filter(|c| c.token == token) {
@@ -350,7 +355,7 @@ impl Run {
             for token in self.streams.clone() {
                 any |= self.read(token, usize::MAX);
             }
-            if !any {
+            if !any && self.rig.front.next_tick() != Some(Instant::default()) {
                 break;
             }
         }

@@ -21,6 +21,14 @@ const JOB_LIMITS: HistoryLimits = HistoryLimits {
     rows_max: 10_000,
 };
 
+/// A step should match this many events with watchers, or [`WATCHER_MATCHES`] for each watcher that is behind.
+const STEP_MATCHES: usize = 1_000;
+/// Each step visits all watchers that are behind, so it must also do some work for them.
+const WATCHER_MATCHES: usize = 4;
+
+/// A step lets this many streams continue that have waited for their connection.
+const STEP_STREAMS_MAX: usize = 16;
+
 /// If a job serves more watchers than this, it reads the events of all keys.
 const JOB_SPANS_MAX: usize = 64;
 
@@ -35,6 +43,19 @@ pub(super) struct CatchUp {
     sweep_end: i64,
     /// When the scan of a running job began.
     job: Option<u64>,
+    /// `None` if no watcher was behind after the last step.
+    last_step: Option<LastStep>,
+}
+
+/// The length of a scan follows from that of the one before it.
+#[derive(Clone, Copy, Debug)]
+struct LastStep {
+    /// The revisions that it has scanned.
+    revisions: usize,
+    /// The pairs of an event and a watcher that it has found.
+    matches: usize,
+    /// The revision of the hub at that time.
+    hub_revision: i64,
 }
 
 impl CatchUp {
@@ -97,7 +118,7 @@ impl Span {
 impl Hub {
     /// Whether `catch_up` has something to do.
     pub(in crate::frontend) fn is_behind(&self) -> bool {
-        self.catch_up.job.is_none() && !self.waiting.is_empty()
+        self.catch_up.job.is_none() && (!self.waiting.is_empty() || self.backlogs.has_next())
     }
 
     /// Takes one step. `view` is the newest view.
@@ -105,17 +126,25 @@ impl Hub {
         if self.catch_up.job.is_some() {
             return Step::Idle;
         }
+        for _ in 0..STEP_STREAMS_MAX {
+            let Some(token) = self.backlogs.take_next() else {
+                break;
+            };
+            self.unpark_all(token);
+        }
         self.cancel_compacted(view);
         let Some(from) = self.next_scan() else {
+            self.catch_up.last_step = None;
             return Step::Idle;
         };
         if from > self.revision {
+            self.catch_up.last_step = None;
             self.advance(from, from);
             return Step::More;
         }
         failpoint!("beforeSyncWatchers");
         let began = self.catch_up.arrival();
-        let to = self.revision;
+        let to = self.revision.min(from + self.step_revisions() as i64 - 1);
         let behind = &self.behind;
         let mut wanted = |key: &[u8]| {
             let mut any = false;
@@ -127,6 +156,18 @@ impl Hub {
             Err(mvcc::Error::WouldBlock) => self.start_job(view, from, began),
             Err(error) => Step::Failed(error),
         }
+    }
+
+    /// How many revisions the next step scans, so that it delays other requests only briefly.
+    fn step_revisions(&self) -> usize {
+        let wanted_matches = STEP_MATCHES.max(WATCHER_MATCHES * self.waiting.len());
+        let Some(last) = self.catch_up.last_step else {
+            return wanted_matches / self.waiting.len().max(1);
+        };
+        let fitting = (last.revisions * wanted_matches / last.matches.max(1)).min(2 * last.revisions);
+        // Watchers catch up only if steps are faster than the writes.
+        let published = (self.revision - last.hub_revision) as usize;
+        fitting.max(2 * published).max(1)
     }
 
     /// The scan of a pool thread has ended.
@@ -205,15 +246,22 @@ impl Hub {
 
     /// Passes the result of a scan on to the watchers that it serves, and advances them.
     fn deliver(&mut self, view: &Arc<View>, from: i64, began: u64, history: &History) -> Step {
-        let mut stuck = false;
+        let (mut stuck, mut matches) = (false, 0);
         for events in history.events.chunk_by(|a, b| a.rev.main == b.rev.main) {
-            stuck |= self.deliver_revision(view, from, began, events);
+            let found = self.find_watchers(from, began, events);
+            matches += found.len();
+            stuck |= self.deliver_revision(view, &found, events);
         }
         self.advance_scanned(from, history.next, began);
         self.catch_up.cursor = history.next;
         if history.next > self.revision {
             self.catch_up.cursor = 0;
         }
+        self.catch_up.last_step = (!self.waiting.is_empty()).then_some(LastStep {
+            revisions: (history.next - from) as usize,
+            matches,
+            hub_revision: self.revision,
+        });
         match (stuck, self.waiting.first()) {
             // A previous value is on a page that is not in memory.
             (true, Some((next, _))) => {
@@ -225,21 +273,27 @@ impl Hub {
         }
     }
 
-    /// Returns whether a watcher could not be served because a page is not in memory.
-    fn deliver_revision(&mut self, view: &View, from: i64, began: u64, events: &[Event]) -> bool {
+    /// Matches the events of one revision with the watchers that a scan serves. Returns sorted pairs of a watcher and the
+    /// position of an event.
+    fn find_watchers(&self, from: i64, began: u64, events: &[Event]) -> Vec<(WatcherId, usize)> {
         let revision = events[0].rev.main;
         let mut found: Vec<(WatcherId, usize)> = Vec::new();
         for (at, event) in events.iter().enumerate() {
             let watchers = &self.watchers;
             self.behind.for_each(event.key(), |id| {
                 let w = &watchers[&id];
-                let its_turn = w.state == WatcherState::Behind && w.behind_since < began;
-                if its_turn && (from..=revision).contains(&w.next) {
+                if w.behind_since < began && (from..=revision).contains(&w.next) {
                     found.push((id, at));
                 }
             });
         }
         found.sort_unstable();
+        found
+    }
+
+    /// Returns whether a watcher could not be served because a page is not in memory.
+    fn deliver_revision(&mut self, view: &View, found: &[(WatcherId, usize)], events: &[Event]) -> bool {
+        let revision = events[0].rev.main;
         let mut stuck = false;
         let header = self.revision;
         for group in found.chunk_by(|a, b| a.0 == b.0) {
@@ -250,7 +304,7 @@ impl Hub {
             }
             self.remove_from_index(id);
             self.watcher_mut(id).next = revision;
-            // If the stream is full, this parks the watcher. Otherwise the watcher waits for a page, and this scan
+            // If the stream is blocked, this parks the watcher. Otherwise the watcher waits for a page, and this scan
             // continues without it.
             self.add_behind(id);
             stuck |= self.watchers[&id].state == WatcherState::Behind;

@@ -29,7 +29,7 @@ impl Span {
 }
 
 /// Watchers by their keys.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Index {
     /// Never iterated, because its order is random.
     keys: HashMap<Bytes, BTreeSet<WatcherId>>,
@@ -37,6 +37,19 @@ pub(super) struct Index {
 }
 
 impl Index {
+    /// Clients must not know `seed`. They could otherwise choose ranges that turn the tree into a list.
+    pub(super) fn new(seed: u64) -> Index {
+        Index {
+            keys: HashMap::new(),
+            ranges: IntervalTree {
+                root: NIL,
+                nodes: Vec::new(),
+                free: Vec::new(),
+                sequence: scramble(seed),
+            },
+        }
+    }
+
     pub(super) fn insert(&mut self, span: &Span, id: WatcherId) {
         match span {
             Span::Key(key) => {
@@ -78,7 +91,7 @@ struct IntervalTree {
     root: NodeId,
     nodes: Vec<Node>,
     free: Vec<NodeId>,
-    /// The source of the priorities. It is a fixed sequence, so that a run can be replayed.
+    /// The source of the priorities.
     sequence: u64,
 }
 
@@ -92,17 +105,6 @@ struct Node {
     priority: u64,
     left: NodeId,
     right: NodeId,
-}
-
-impl Default for IntervalTree {
-    fn default() -> IntervalTree {
-        IntervalTree {
-            root: NIL,
-            nodes: Vec::new(),
-            free: Vec::new(),
-            sequence: 0,
-        }
-    }
 }
 
 /// Orders ends; `None` comes last.
@@ -307,7 +309,7 @@ mod tests {
     fn finds_the_same_watchers_as_a_list() {
         for seed in 0..40 {
             let mut rng = fastrand::Rng::with_seed(seed);
-            let mut index = Index::default();
+            let mut index = Index::new(seed);
             let mut list: Vec<(Span, WatcherId)> = Vec::new();
             for step in 0..400 {
                 if rng.u8(0..3) > 0 || list.is_empty() {
@@ -341,13 +343,17 @@ mod tests {
 
     /// A deep tree would make the recursion of an insert as deep as the number of ranges.
     #[test]
-    fn the_tree_stays_shallow_with_ordered_ranges() {
-        let mut index = Index::default();
-        for i in 0..10_000u64 {
-            let start = Bytes::from(format!("/registry/{i:06}/"));
-            let end = Bytes::from(format!("/registry/{i:06}0"));
-            index.insert(&Span::Range(start, Some(end)), i);
-        }
+    fn the_tree_stays_shallow_with_ordered_ranges_and_with_those_chosen_for_another_seed() {
+        let filled = |seed, order: &[u64]| {
+            let mut index = Index::new(seed);
+            for i in order {
+                let start = Bytes::from(format!("/registry/{i:020}/"));
+                let end = Bytes::from(format!("/registry/{i:020}0"));
+                index.insert(&Span::Range(start, Some(end)), *i);
+            }
+            index
+        };
+        let index = filled(1, &(0..10_000).collect::<Vec<u64>>());
         fn depth(tree: &IntervalTree, at: NodeId) -> usize {
             match at {
                 NIL => 0,
@@ -355,8 +361,11 @@ mod tests {
             }
         }
         assert!(depth(&index.ranges, index.ranges.root) < 60);
+        let priorities: Vec<u64> = index.ranges.nodes.iter().map(|node| node.priority).collect();
+        let attacked = filled(2, &priorities[..500]).ranges;
+        assert!(depth(&attacked, attacked.root) < 60);
         let mut found = Vec::new();
-        index.for_each(b"/registry/007777/x", |id| found.push(id));
+        index.for_each(b"/registry/00000000000000007777/x", |id| found.push(id));
         assert_eq!(found, [7777]);
     }
 }

@@ -3,12 +3,13 @@
 //! A watcher is in one of three states:
 //! - *synced*: it receives each published batch.
 //! - *behind*: it reads past events from the store, in scans that it shares with the others that are behind.
-//! - *parked*: it is behind, and waits because too much is queued for its stream.
+//! - *parked*: it is behind, and waits because too much is queued for its stream or for its connection.
 //!
 //! In each state, `next` is the first revision whose events it has not received. All events before `next` are queued or
 //! sent, and the events of one revision are never split between two steps. So each event is sent exactly once and in
 //! order. Never reads a clock, and never waits.
 
+mod backlog;
 mod catch_up;
 mod index;
 mod list;
@@ -26,6 +27,7 @@ use bytes::Bytes;
 use failpoint::failpoint;
 use mvcc::{Event, EventBatch, EventKind, View, Wait};
 
+use self::backlog::Backlogs;
 use self::index::{Index, Span, WatcherId};
 use self::stream::{EncodedEvents, WatchStream};
 use super::encode::{Header, WatchHead};
@@ -97,12 +99,14 @@ impl Watcher {
 pub(super) struct Hub {
     settings: Settings,
     streams: IdMap<Token, WatchStream>,
+    backlogs: Backlogs,
     watchers: IdMap<WatcherId, Watcher>,
     watchers_made: u64,
     synced: Index,
     synced_count: usize,
+    /// The watchers that are behind and not parked.
     behind: Index,
-    /// The watchers that are behind and not parked, by the first revision that they need.
+    /// The same watchers, by the first revision that they need.
     waiting: BTreeSet<(i64, WatcherId)>,
     /// Synced watchers have received all events up to this revision.
     revision: i64,
@@ -123,7 +127,7 @@ pub(super) struct Settings {
     pub(super) fragment_bytes: usize,
     /// The interval between progress notifications, without jitter.
     pub(super) progress_interval: Duration,
-    /// The source of randomness for jitter.
+    /// The source of randomness for jitter and for the indexes.
     pub(super) seed: u64,
 }
 
@@ -131,13 +135,14 @@ impl Hub {
     pub(super) fn new(settings: Settings) -> Hub {
         Hub {
             jitter: settings.seed,
+            synced: Index::new(settings.seed),
+            behind: Index::new(settings.seed),
             settings,
             streams: IdMap::default(),
+            backlogs: Backlogs::new(),
             watchers: IdMap::default(),
             watchers_made: 0,
-            synced: Index::default(),
             synced_count: 0,
-            behind: Index::default(),
             waiting: BTreeSet::new(),
             revision: 0,
             catch_up: catch_up::CatchUp::default(),
@@ -164,12 +169,17 @@ impl Hub {
         counters.events_sent.set(self.events_sent);
     }
 
+    /// Replaces the limit for the unsent bytes of a connection.
+    pub(super) fn set_connection_bytes_max(&mut self, bytes: usize) {
+        self.backlogs.connection_bytes = bytes;
+    }
+
     /// Opens a stream.
-    pub(super) fn open(&mut self, token: Token, now: Instant) {
+    pub(super) fn open(&mut self, token: Token, connection: u64, now: Instant) {
         // etcd adds up to a tenth, so that clients that arrive together do not receive their notifications together.
         let jitter = self.settings.progress_interval.mul_f64(self.chance() / 10.0);
         let interval = self.settings.progress_interval + jitter;
-        let stream = WatchStream::new(now + interval, interval);
+        let stream = WatchStream::new(self.backlogs.open(connection), now + interval, interval);
         self.progress.insert((stream.progress_at, token));
         self.streams.insert(token, stream);
     }
@@ -183,6 +193,7 @@ impl Hub {
         // etcd counts the remaining events as received.
         self.events_pending -= stream.queued_events;
         self.events_sent += stream.queued_events;
+        self.backlogs.close(stream.share);
         for (_, id) in stream.ids {
             self.forget(id);
         }
@@ -199,7 +210,9 @@ impl Hub {
 
     /// Whether the stream accepts further requests. A client that does not read the responses has to wait.
     pub(super) fn is_ready(&self, token: Token) -> bool {
-        self.streams.get(&token).is_some_and(|stream| !stream.is_full())
+        self.streams
+            .get(&token)
+            .is_some_and(|stream| stream.is_empty() || !stream.is_blocked(&self.backlogs))
     }
 
     /// Creates a watcher. `view` is the newest view, loaded after `Shared::want_views`.
@@ -414,7 +427,7 @@ impl Hub {
         if wanted.peek().is_none() {
             return true;
         }
-        if stream.is_full() {
+        if stream.is_blocked(&self.backlogs) {
             return false;
         }
         let encoded: Result<EncodedEvents, mvcc::Error> = wanted
@@ -425,6 +438,7 @@ impl Hub {
         };
         self.events_pending += encoded.len() as u64;
         stream.push_events(watcher.watch_id, header, encoded, watcher.fragment);
+        stream.count_unsent(&mut self.backlogs);
         let token = watcher.stream;
         let watcher = self.watcher_mut(id);
         if watcher.progress.is_some() {
@@ -473,10 +487,13 @@ impl Hub {
         let sent = before - stream.queued_events;
         self.events_pending -= sent;
         self.events_sent += sent;
-        let (more, counts) = (!stream.is_empty(), stream.counts);
-        if stream.has_room() {
-            for id in std::mem::take(&mut stream.parked) {
-                self.unpark(id);
+        stream.count_unsent(&mut self.backlogs);
+        // The next poll shows that the frames of this one are sent.
+        let (more, counts) = (stream.unsent_bytes() > 0, stream.counts);
+        if stream.has_room() && !stream.parked.is_empty() {
+            match self.backlogs.is_full(&stream.share) {
+                true => self.backlogs.wait(&mut stream.share, token),
+                false => self.unpark_all(token),
             }
         }
         (frames, more, counts)
@@ -493,14 +510,16 @@ impl Hub {
         std::mem::take(&mut self.wakes)
     }
 
-    /// When the next progress notification is due.
+    /// When the next progress notification or the next search for stalled streams is due.
     pub(super) fn next_tick(&self) -> Option<Instant> {
-        let (at, _) = self.progress.first()?;
-        self.has_watchers().then_some(*at)
+        let progress = self.progress.first().filter(|_| self.has_watchers());
+        let progress = progress.map(|(at, _)| *at);
+        progress.into_iter().chain(self.backlogs.next_tick()).min()
     }
 
-    /// Sends the progress notifications that are due.
+    /// Does the work of [`Hub::next_tick`] that is due.
     pub(super) fn tick(&mut self, now: Instant) {
+        self.backlogs.tick(now);
         while let Some((at, token)) = self.progress.first().copied() {
             if at > now {
                 return;
@@ -530,6 +549,7 @@ impl Hub {
     fn send(&mut self, token: Token, head: WatchHead) {
         if let Some(stream) = self.streams.get_mut(&token) {
             stream.push_control(head);
+            stream.count_unsent(&mut self.backlogs);
             self.wake(token);
         }
     }
@@ -560,16 +580,20 @@ impl Hub {
         let since = self.catch_up.arrival();
         let watcher = self.watchers.get_mut(&id).expect("just made or found");
         watcher.behind_since = since;
-        self.behind.insert(&watcher.span, id);
         let stream = self
             .streams
             .get_mut(&watcher.stream)
             .expect("a watcher has a stream");
-        if stream.is_full() {
+        if stream.is_blocked(&self.backlogs) {
             watcher.state = WatcherState::Parked;
             stream.parked.insert(id);
+            // Otherwise a poll follows, and makes room.
+            if stream.has_room() {
+                self.backlogs.wait(&mut stream.share, watcher.stream);
+            }
         } else {
             watcher.state = WatcherState::Behind;
+            self.behind.insert(&watcher.span, id);
             self.waiting.insert((watcher.next, id));
         }
     }
@@ -587,7 +611,6 @@ impl Hub {
                 self.waiting.remove(&(watcher.next, id));
             }
             WatcherState::Parked => {
-                self.behind.remove(&watcher.span, id);
                 if let Some(stream) = self.streams.get_mut(&watcher.stream) {
                     stream.parked.remove(&id);
                 }
@@ -595,14 +618,15 @@ impl Hub {
         }
     }
 
-    fn unpark(&mut self, id: WatcherId) {
-        failpoint!("beforeMoveVictims");
-        let since = self.catch_up.arrival();
-        let watcher = self.watcher_mut(id);
-        watcher.state = WatcherState::Behind;
-        watcher.behind_since = since;
-        let next = watcher.next;
-        self.waiting.insert((next, id));
+    fn unpark_all(&mut self, token: Token) {
+        let stream = self
+            .streams
+            .get_mut(&token)
+            .expect("a closed stream does not wait");
+        for id in std::mem::take(&mut stream.parked) {
+            failpoint!("beforeMoveVictims");
+            self.add_behind(id);
+        }
     }
 
     fn forget(&mut self, id: WatcherId) {

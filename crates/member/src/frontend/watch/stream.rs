@@ -7,6 +7,7 @@ use bytes::Bytes;
 use failpoint::failpoint;
 use smallvec::SmallVec;
 
+use super::backlog::{Backlogs, Share};
 use super::index::WatcherId;
 use crate::frontend::encode::{Header, WatchHead, event_field_len, watch_response};
 use crate::frontend::{Frame, FrameCounts};
@@ -23,6 +24,9 @@ const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
 /// The approximate memory of a queued item besides its events.
 const ITEM_BYTES: usize = 64;
+
+/// Fewer bytes do not count as unsent after they were taken from the queue. The number of streams limits their memory.
+const TAKEN_BYTES_MIN: usize = 4 << 10;
 
 /// The events of one response.
 pub(super) type EncodedEvents = SmallVec<[Bytes; 1]>;
@@ -45,6 +49,9 @@ enum Item {
 pub(super) struct WatchStream {
     queue: VecDeque<Item>,
     queued_bytes: usize,
+    /// The bytes of the last `pop`. They are sent when the next one begins.
+    taken_bytes: usize,
+    pub(super) share: Share,
     /// The messages of the last `pop` by kind.
     pub(super) counts: FrameCounts,
     /// The number of queued events.
@@ -62,10 +69,16 @@ pub(super) struct WatchStream {
 }
 
 impl WatchStream {
-    pub(super) fn new(progress_at: Instant, progress_interval: std::time::Duration) -> WatchStream {
+    pub(super) fn new(
+        share: Share,
+        progress_at: Instant,
+        progress_interval: std::time::Duration,
+    ) -> WatchStream {
         WatchStream {
             queue: VecDeque::with_capacity(1),
             queued_bytes: 0,
+            taken_bytes: 0,
+            share,
             counts: FrameCounts::default(),
             queued_events: 0,
             ids: BTreeMap::new(),
@@ -87,12 +100,24 @@ impl WatchStream {
         id
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.queued_bytes >= QUEUE_BYTES_MAX
+    /// Whether the stream or its connection has too many unsent bytes to receive further events.
+    pub(super) fn is_blocked(&self, backlogs: &Backlogs) -> bool {
+        self.queued_bytes >= QUEUE_BYTES_MAX || backlogs.is_full(&self.share)
+    }
+
+    /// Updates the backlog of the connection. Call this after each change of the queue.
+    pub(super) fn count_unsent(&mut self, backlogs: &mut Backlogs) {
+        let bytes = self.unsent_bytes();
+        backlogs.count(&mut self.share, bytes);
     }
 
     pub(super) fn has_room(&self) -> bool {
         self.queued_bytes < QUEUE_BYTES_LOW
+    }
+
+    /// The bytes in the queue, and those that the connection may still hold.
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.queued_bytes + self.taken_bytes
     }
 
     #[cfg(test)]
@@ -192,6 +217,7 @@ impl WatchStream {
             }
             taken += frames[before..].iter().map(Frame::len).sum::<usize>();
         }
+        self.taken_bytes = if taken < TAKEN_BYTES_MIN { 0 } else { taken };
         frames
     }
 }
@@ -277,7 +303,8 @@ mod tests {
 
     #[test]
     fn small_responses_of_one_watcher_are_joined() {
-        let mut stream = WatchStream::new(Instant::default(), std::time::Duration::from_secs(1));
+        let share = Backlogs::new().open(0);
+        let mut stream = WatchStream::new(share, Instant::default(), std::time::Duration::from_secs(1));
         stream.push_events(1, 5, [event(10)].into(), false);
         stream.push_events(1, 6, [event(10)].into(), false);
         stream.push_events(2, 6, [event(10)].into(), false);

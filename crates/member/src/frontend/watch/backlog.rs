@@ -1,0 +1,191 @@
+//! Limits the unsent watch responses of each connection. The limit of a stream is not enough, because a connection can
+//! have thousands of streams.
+//!
+//! The streams of a full connection receive no events. They wait in a queue, and continue from the history when the
+//! client has read. Other connections never wait. If the client reads some streams and not others, the limit of its
+//! connection rises, so that the streams that it reads continue.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use api::clock::Instant;
+
+use crate::frontend::Token;
+use crate::ids::IdMap;
+
+/// The unsent bytes of all watch streams of a connection. An event counts once for each watcher that receives it.
+const CONNECTION_BYTES: usize = 32 << 20;
+/// Stalled streams can raise the limit to this multiple.
+const STALLED_FACTOR_MAX: usize = 8;
+/// If streams have waited for this long and none has continued, the unsent bytes belong to stalled streams.
+const STALL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The connections that have watch streams.
+#[derive(Debug)]
+pub(super) struct Backlogs {
+    /// See [`CONNECTION_BYTES`].
+    pub(super) connection_bytes: usize,
+    connections: IdMap<u64, Backlog>,
+    /// The connections that may have room and waiting streams, in the order of their turns.
+    ready: VecDeque<u64>,
+    /// The connections in which streams have waited since the last search for stalled streams.
+    suspects: BTreeSet<u64>,
+    next_search: Instant,
+    last_ticket: u64,
+}
+
+#[derive(Debug, Default)]
+struct Backlog {
+    streams: usize,
+    bytes: usize,
+    /// The part of `bytes` that does not count, because its streams are stalled.
+    stalled_bytes: usize,
+    /// A stream has continued, or was the first to wait, since the last search for stalled streams.
+    has_moved: bool,
+    /// The waiting streams by their tickets.
+    waiting: BTreeMap<u64, Token>,
+    is_ready: bool,
+}
+
+/// The part of one stream in the backlog of its connection.
+#[derive(Debug)]
+pub(super) struct Share {
+    connection: u64,
+    bytes: usize,
+    /// The last position of the stream in the queue of its connection.
+    ticket: u64,
+}
+
+impl Backlogs {
+    pub(super) fn new() -> Backlogs {
+        Backlogs {
+            connection_bytes: CONNECTION_BYTES,
+            connections: IdMap::default(),
+            ready: VecDeque::new(),
+            suspects: BTreeSet::new(),
+            next_search: Instant::default(),
+            last_ticket: 0,
+        }
+    }
+
+    /// Adds a stream. The number 0 stands for the streams of many clients, and has no limit.
+    pub(super) fn open(&mut self, connection: u64) -> Share {
+        self.connections.entry(connection).or_default().streams += 1;
+        Share {
+            connection,
+            bytes: 0,
+            ticket: 0,
+        }
+    }
+
+    pub(super) fn close(&mut self, mut share: Share) {
+        self.count(&mut share, 0);
+        let backlog = self.backlog_mut(&share);
+        backlog.waiting.remove(&share.ticket);
+        backlog.streams -= 1;
+        if backlog.streams == 0 {
+            self.connections.remove(&share.connection);
+        }
+    }
+
+    pub(super) fn is_full(&self, share: &Share) -> bool {
+        share.connection != 0 && self.connections[&share.connection].is_full(self.connection_bytes)
+    }
+
+    /// Sets the unsent bytes of a stream.
+    pub(super) fn count(&mut self, share: &mut Share, bytes: usize) {
+        let backlog = self.backlog_mut(share);
+        backlog.bytes = backlog.bytes + bytes - std::mem::replace(&mut share.bytes, bytes);
+        backlog.stalled_bytes = backlog.stalled_bytes.min(backlog.bytes);
+        if !backlog.waiting.is_empty() {
+            self.schedule(share.connection);
+        }
+    }
+
+    /// Adds a stream to the queue of its connection, unless it is there already.
+    pub(super) fn wait(&mut self, share: &mut Share, token: Token) {
+        self.last_ticket += 1;
+        let ticket = self.last_ticket;
+        let backlog = self.backlog_mut(share);
+        if !backlog.waiting.contains_key(&share.ticket) {
+            share.ticket = ticket;
+            backlog.has_moved |= backlog.waiting.is_empty();
+            backlog.waiting.insert(ticket, token);
+        }
+        self.suspects.insert(share.connection);
+        self.schedule(share.connection);
+    }
+
+    /// When to call [`Backlogs::tick`].
+    pub(super) fn next_tick(&self) -> Option<Instant> {
+        (!self.suspects.is_empty()).then_some(self.next_search)
+    }
+
+    /// Raises the limits of the connections with stalled streams.
+    pub(super) fn tick(&mut self, now: Instant) {
+        if self.next_tick().is_none_or(|at| now < at) {
+            return;
+        }
+        self.next_search = now + STALL_INTERVAL;
+        let stalled_bytes_max = self.connection_bytes.saturating_mul(STALLED_FACTOR_MAX - 1);
+        for connection in std::mem::take(&mut self.suspects) {
+            let found = self.connections.get_mut(&connection);
+            let Some(backlog) = found.filter(|backlog| !backlog.waiting.is_empty()) else {
+                continue;
+            };
+            if !std::mem::take(&mut backlog.has_moved) {
+                backlog.stalled_bytes = backlog.bytes.min(stalled_bytes_max);
+            }
+            self.suspects.insert(connection);
+            self.schedule(connection);
+        }
+    }
+
+    /// Whether [`Backlogs::take_next`] may return a stream.
+    pub(super) fn has_next(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Takes the first waiting stream of the next connection that has room.
+    pub(super) fn take_next(&mut self) -> Option<Token> {
+        while let Some(connection) = self.ready.pop_front() {
+            let Some(backlog) = self.connections.get_mut(&connection) else {
+                continue;
+            };
+            backlog.is_ready = false;
+            if backlog.may_continue(self.connection_bytes)
+                && let Some((_, token)) = backlog.waiting.pop_first()
+            {
+                backlog.has_moved = true;
+                self.schedule(connection);
+                return Some(token);
+            }
+        }
+        None
+    }
+
+    fn schedule(&mut self, connection: u64) {
+        if let Some(backlog) = self.connections.get_mut(&connection)
+            && backlog.may_continue(self.connection_bytes)
+            && !std::mem::replace(&mut backlog.is_ready, true)
+        {
+            self.ready.push_back(connection);
+        }
+    }
+
+    fn backlog_mut(&mut self, share: &Share) -> &mut Backlog {
+        self.connections
+            .get_mut(&share.connection)
+            .expect("a connection stays until its last stream is closed")
+    }
+}
+
+impl Backlog {
+    fn is_full(&self, bytes_max: usize) -> bool {
+        self.bytes - self.stalled_bytes >= bytes_max
+    }
+
+    fn may_continue(&self, bytes_max: usize) -> bool {
+        !self.waiting.is_empty() && !self.is_full(bytes_max)
+    }
+}

@@ -8,6 +8,7 @@ mod defrag;
 mod generated;
 mod history;
 mod judge;
+mod overload;
 mod raft;
 mod recovery;
 mod sim;
@@ -59,6 +60,7 @@ const GROUPS: &[(&str, &[Mutant])] = &[
     ("defrag", defrag::MUTANTS),
     ("backup", backup::MUTANTS),
     ("recovery", recovery::MUTANTS),
+    ("overload", overload::MUTANTS),
     ("raft", raft::MUTANTS),
     ("sim", sim::MUTANTS),
 ];

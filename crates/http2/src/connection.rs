@@ -131,6 +131,10 @@ impl Connection {
     /// one client cannot keep the thread from serving the others.
     pub fn begin_turn(&mut self) {
         self.streams.borrow_mut().output.writer = None;
+        if self.has_events() {
+            // The server has not taken all requests of the last turn.
+            return;
+        }
         let was_cut_short = self.is_turn_over();
         self.turn_cost = self.turn_cost.saturating_sub(TURN_COST_MAX);
         if was_cut_short {
@@ -169,6 +173,11 @@ impl Connection {
             Err(error) => self.fail(error),
         }
         self.streams.borrow_mut().fill_output();
+    }
+
+    /// Whether [`Connection::next_event`] may return an event.
+    pub fn has_events(&self) -> bool {
+        !self.events.is_empty()
     }
 
     /// Takes the next event. Requests that the client has already reset are left out.

@@ -53,6 +53,8 @@ pub struct Server {
     /// The address of each listener, with the port that the kernel has chosen.
     #[cfg(test)]
     pub addresses: Vec<(ListenerKind, String)>,
+    #[cfg(test)]
+    pub common: Arc<Common>,
 }
 
 impl Server {
@@ -233,6 +235,8 @@ impl Server {
             backups,
             #[cfg(test)]
             addresses,
+            #[cfg(test)]
+            common,
         };
         for listener in &peer_listeners {
             server

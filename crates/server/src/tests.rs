@@ -5,6 +5,7 @@ mod cancelled;
 mod compression;
 mod floods;
 mod full_disk;
+mod large_json;
 mod secure;
 mod traces;
 
@@ -824,5 +825,35 @@ fn the_gateway_can_be_disabled() {
     assert_eq!(post(&running.client, "/v3/kv/range", r#"{"key":"YQ=="}"#), none);
     assert_eq!(get(&running.client, "/v3"), none);
     assert_eq!(get(&running.client, "/health").0, 200);
+    running.server.stop(TIMEOUT).unwrap();
+}
+
+#[test]
+fn requests_that_would_stop_the_members_are_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &[]);
+    let address = &running.client[..];
+    let members: serde_json::Value =
+        serde_json::from_str(&post(address, "/v3/cluster/member/list", "{}").1).unwrap();
+    let update = format!(
+        r#"{{"ID":{},"peerURLs":["127.0.0.1:2380"]}}"#,
+        members["members"][0]["ID"]
+    );
+    let name = |bytes| {
+        format!(
+            r#"{{"name":"{}","options":{{"no_password":true}}}}"#,
+            "a".repeat(bytes)
+        )
+    };
+    for (path, body, expected) in [
+        ("cluster/member/update", update, "given member URLs are invalid"),
+        ("auth/user/add", name(32_769), "request is too large"),
+        ("auth/role/add", name(32_769), "request is too large"),
+        ("auth/user/add", name(32_768), "header"),
+        ("auth/role/add", name(32_768), "header"),
+    ] {
+        let (_, response) = post(address, &format!("/v3/{path}"), &body);
+        assert!(response.contains(expected), "{path}: {response}");
+    }
     running.server.stop(TIMEOUT).unwrap();
 }

@@ -29,7 +29,7 @@ impl Pool {
         Pool::start_with(name, threads, 0)
     }
 
-    /// Starts a pool whose threads run only when others do not need the processor.
+    /// Starts a pool with low priority. Next to one busy thread, each of its threads gets a third of a processor.
     pub fn start_in_background(name: &str, threads: usize) -> std::io::Result<Pool> {
         Pool::start_with(name, threads, 3)
     }

@@ -7,13 +7,15 @@ use std::task::{Poll, Waker};
 
 use api::error::Status;
 use bytes::Bytes;
-use member::frontend::{Context, Method, PeerRequest, StreamPoll, Token};
+use member::frontend::{Context, Method, PeerRequest, Pieces, StreamPoll, Token};
 
 use super::{Front, Owner};
 
 #[derive(Default)]
 struct Waiter {
     response: RefCell<Option<Result<Bytes, Status>>>,
+    /// If set, the response is their outline.
+    pieces: RefCell<Option<Box<Pieces>>>,
     woken: RefCell<bool>,
     waker: RefCell<Option<Waker>>,
 }
@@ -30,6 +32,11 @@ impl Owner for Waiter {
     fn reply(&self, _slot: usize, _token: Token, result: Result<Bytes, Status>) {
         *self.response.borrow_mut() = Some(result);
         self.notify();
+    }
+
+    fn reply_in_pieces(&self, slot: usize, token: Token, outline: Bytes, pieces: Pieces) {
+        *self.pieces.borrow_mut() = Some(Box::new(pieces));
+        self.reply(slot, token, Ok(outline));
     }
 
     fn wake(&self, _slot: usize) {
@@ -54,19 +61,36 @@ impl Drop for Pending<'_> {
 
 /// Makes a unary call.
 pub async fn unary(front: &Front, method: Method, message: Bytes, context: Context) -> Result<Bytes, Status> {
-    wait_for_response(front, |owner| front.call(owner, 0, method, message, context)).await
+    let (response, _) = unary_or_pieces(front, method, message, context).await?;
+    Ok(response)
+}
+
+/// Makes a unary call with [`Context::unsent`]. If it returns pieces, the bytes are their outline.
+pub async fn unary_or_pieces(
+    front: &Front,
+    method: Method,
+    message: Bytes,
+    context: Context,
+) -> Result<(Bytes, Option<Box<Pieces>>), Status> {
+    let waiter = Rc::default();
+    let start = |owner: &Rc<dyn Owner>| front.call(owner, 0, method, message, context);
+    let response = wait_for_response(front, &waiter, start).await?;
+    Ok((response, waiter.pieces.take()))
 }
 
 /// Makes a call that another member forwarded.
 pub async fn peer(front: &Front, call: PeerRequest, context: Context) -> Result<Bytes, Status> {
-    wait_for_response(front, |owner| front.peer_call(owner, 0, call, context)).await
+    wait_for_response(front, &Rc::default(), |owner| {
+        front.peer_call(owner, 0, call, context)
+    })
+    .await
 }
 
 async fn wait_for_response(
     front: &Front,
+    waiter: &Rc<Waiter>,
     start: impl FnOnce(&Rc<dyn Owner>) -> Result<Result<Bytes, Status>, Token>,
 ) -> Result<Bytes, Status> {
-    let waiter = Rc::new(Waiter::default());
     let owner: Rc<dyn Owner> = waiter.clone();
     let token = match start(&owner) {
         Ok(result) => return result,

@@ -5,6 +5,8 @@ pub mod call;
 pub mod counting;
 pub mod large_responses;
 mod measure;
+mod pieces;
+mod request_memory;
 mod rounds;
 
 use std::cell::{Cell, RefCell};
@@ -22,6 +24,8 @@ use slab::Slab;
 use telemetry::Tracer;
 use tokio::sync::Semaphore;
 
+pub use self::pieces::PieceSink;
+pub use self::request_memory::RequestMemory;
 use crate::clock::Clock;
 use crate::driver::{Driver, LazyPool, Mailbox};
 use crate::metrics::{FrontMetrics, Metrics};
@@ -154,6 +158,8 @@ pub struct Front {
     mailbox: Arc<Mailbox>,
     /// Held while a page of metrics is made.
     pub metrics_turn: tokio::sync::Mutex<()>,
+    /// Held by the task with a backlog that runs next.
+    busy_turn: tokio::sync::Mutex<()>,
     /// The server is stopping: connections finish their in-flight requests and end.
     stopping: Cell<bool>,
     connections: Cell<usize>,
@@ -187,6 +193,7 @@ impl Front {
             waiting: RefCell::default(),
             mailbox,
             metrics_turn: tokio::sync::Mutex::default(),
+            busy_turn: tokio::sync::Mutex::default(),
             stopping: Cell::new(false),
             connections: Cell::new(0),
             last_connection_number: Cell::new(0),
@@ -205,6 +212,18 @@ impl Front {
     pub fn next_connection_number(&self) -> u64 {
         self.last_connection_number.update(|number| number + 1);
         self.last_connection_number.get()
+    }
+
+    /// Lets a task with a backlog wait for its next turn. Such tasks run one at a time, and all other tasks run in
+    /// between. A small request therefore waits for one long turn, however many connections are busy.
+    pub async fn next_busy_turn(&self) {
+        let has_others = self.busy_turn.try_lock().is_err();
+        let _turn = self.busy_turn.lock().await;
+        if has_others {
+            // This thread could work without end. The stages must not wait for its time slice, which has milliseconds.
+            std::thread::yield_now();
+        }
+        poll_sockets().await;
     }
 
     /// Waits until all connections have ended.
@@ -408,6 +427,11 @@ impl Front {
         self.stopping.set(true);
         self.stop_notify.notify_waiters();
     }
+}
+
+/// Returns after the runtime has looked at the sockets. A `yield_now` in the calling task would end at any wake-up.
+async fn poll_sockets() {
+    let _ = tokio::task::spawn_local(tokio::task::yield_now()).await;
 }
 
 #[cfg(test)]

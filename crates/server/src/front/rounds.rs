@@ -26,6 +26,11 @@ impl Front {
                 self.mailbox.notified().await;
                 continue;
             };
+            if at == Instant::default() {
+                // Watchers catch up, one step in each round.
+                super::poll_sockets().await;
+                continue;
+            }
             // Setting a timer may take a system call, and a round that comes too early does no harm.
             let at = self.common.clock.to_std(at).into();
             if timer.is_elapsed() || at < timer.deadline() {

@@ -1,6 +1,7 @@
 //! The gRPC calls of one connection: passes requests to the front, and its responses back to the client.
 
 use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
@@ -23,16 +24,25 @@ use super::health_watch::HealthWatch;
 use super::sender::Sender;
 use super::trace::CallTrace;
 use super::{http_calls, pieces, stats};
-use crate::front::{Front, Owner, counting};
-use crate::http::HttpRoutes;
+use crate::front::{Front, Owner, RequestMemory, counting};
+use crate::http::{HttpRoutes, SharedConnection};
 use crate::metrics::UNKNOWN_VERSION;
 use crate::services::health;
 use crate::services::recipes::RunningRecipe;
 
 /// How many unary calls of one connection may wait for their request message.
 pub const READING_MAX: usize = 10_000;
-/// The size of their incomplete messages.
-const READING_BYTES_MAX: usize = 256 << 20;
+/// A health check has no use for a longer message, and a watch decodes it again and again.
+const HEALTH_BYTES_MAX: usize = 1 << 10;
+
+/// The work of one turn, for new calls and again for open ones. A short message costs 1, so this takes about 0.2 ms.
+const TURN_COST_MAX: usize = 32;
+/// This many bytes of a decompressed request cost as much as a short message.
+const REQUEST_BYTES_PER_COST: usize = 2 << 10;
+/// The same for the token, which is checked for each message.
+const TOKEN_BYTES_PER_COST: usize = 1 << 10;
+/// The same for a response.
+const RESPONSE_BYTES_PER_COST: usize = 16 << 10;
 
 /// The memory of the open HTTP requests of one connection. Each has its own copy of its headers, which a client can
 /// repeat with a few bytes.
@@ -122,6 +132,10 @@ struct Call {
     /// The deadline of a stream. The front checks the deadlines of unary calls.
     deadline: Option<Pin<Box<Sleep>>>,
     joiner: Joiner,
+    /// Counts the headers, the longest message and the incomplete one.
+    memory: RequestMemory,
+    head_bytes: usize,
+    longest_message_bytes: usize,
     /// The client has closed its side.
     has_request_ended: bool,
     /// The request message of a unary call.
@@ -162,10 +176,15 @@ pub(super) struct Calls {
     slots: Slab<Call>,
     /// The number of unary calls whose request message is incomplete.
     reading: usize,
-    reading_bytes: usize,
+    request_memory: RequestMemory,
+    /// The used part of [`TURN_COST_MAX`].
+    turn_cost: usize,
+    /// The calls that were ready, and for which the last turn had no time.
+    left_over: VecDeque<usize>,
     /// The used part of [`HTTP_BYTES_MAX`].
     http_bytes: Rc<Cell<usize>>,
     unsent: Arc<Unsent>,
+    unsent_json: Arc<Unsent>,
     events: Rc<CallEvents>,
     ready: Arc<Ready>,
 }
@@ -176,16 +195,29 @@ impl Calls {
             connection_number: front.next_connection_number(),
             message_bytes_max: front.message_bytes_max(),
             unsent: Unsent::new(front.common.unsent_bytes.clone()),
+            unsent_json: Unsent::for_json(front.common.unsent_bytes.clone()),
             version: (None, UNKNOWN_VERSION),
             front,
             policy,
             slots: Slab::new(),
             reading: 0,
-            reading_bytes: 0,
+            request_memory: RequestMemory::default(),
+            turn_cost: 0,
+            left_over: VecDeque::new(),
             http_bytes: Rc::default(),
             events: Rc::new(CallEvents::default()),
             ready: Arc::new(Ready::default()),
         }
+    }
+
+    /// Allows the work of one turn.
+    pub(super) fn begin_turn(&mut self) {
+        self.turn_cost = 0;
+    }
+
+    /// Whether the connection must let others run before it starts or continues another call.
+    pub(super) fn is_turn_over(&self) -> bool {
+        self.turn_cost >= TURN_COST_MAX
     }
 
     /// Starts the call of a new request.
@@ -235,6 +267,9 @@ impl Calls {
                 ))
             }),
             joiner: Joiner::default(),
+            memory: self.request_memory.clone(),
+            head_bytes: head.bytes(),
+            longest_message_bytes: 0,
             has_request_ended: false,
             message: None,
             trace: Cell::new(trace),
@@ -277,15 +312,19 @@ impl Calls {
         }
         used.set(used.get() + bytes);
         let front = self.front.clone();
+        let connection = SharedConnection {
+            number: self.connection_number,
+            unsent: self.unsent_json.clone(),
+            request_memory: self.request_memory.clone(),
+        };
         tokio::task::spawn_local(async move {
-            http_calls::exchange(front, head, stream, routes).await;
+            http_calls::exchange(front, head, stream, routes, connection).await;
             used.set(used.get() - bytes);
         });
     }
 
     /// Resets a call with `REFUSED_STREAM`, which lets the client retry it.
     fn refuse(&mut self, slot: usize) {
-        self.reading_bytes -= self.slots[slot].joiner.left();
         self.slots[slot].sender.stream.reset(Reason::RefusedStream);
         self.drop_call(slot);
     }
@@ -296,14 +335,9 @@ impl Calls {
         let Some(call) = self.slots.get_mut(slot) else {
             return true;
         };
-        self.reading_bytes -= call.joiner.left();
-        match call.read(self.message_bytes_max, &mut Context::from_waker(Waker::noop())) {
-            Read::Pending if self.reading_bytes > READING_BYTES_MAX => {
-                self.finish_unary(slot, Err(api::error::REQUEST_TOO_MANY_REQUESTS));
-                true
-            }
+        let mut cx = Context::from_waker(Waker::noop());
+        match call.read(self.message_bytes_max, &mut self.turn_cost, &mut cx) {
             Read::Pending => {
-                self.reading_bytes += call.joiner.left();
                 // Most messages arrive with their headers, so the waker is created only now.
                 self.drop_if_reset(slot);
                 false
@@ -384,6 +418,7 @@ impl Calls {
             .metrics()
             .response(call.route, &result, call.message.is_some());
         self.log_stats(&call, &result, 0);
+        self.turn_cost += result.as_ref().map_or(0, Bytes::len) / RESPONSE_BYTES_PER_COST;
         let result = result.map(|message| call.sender.send(Piece::new(message)));
         call.sender.end(&result);
     }
@@ -566,6 +601,10 @@ impl Calls {
     fn run_stream(&mut self, slot: usize, waker: &Waker) {
         let mut cx = Context::from_waker(waker);
         loop {
+            if self.is_turn_over() {
+                waker.wake_by_ref();
+                break;
+            }
             let Some(call) = self.slots.get_mut(slot) else {
                 return;
             };
@@ -585,7 +624,7 @@ impl Calls {
                     break;
                 }
             }
-            match call.read(self.message_bytes_max, &mut cx) {
+            match call.read(self.message_bytes_max, &mut self.turn_cost, &mut cx) {
                 Read::Pending => break,
                 Read::Message(message) => self.stream_message(slot, message),
                 Read::End => self.stream_finished(slot),
@@ -720,8 +759,9 @@ impl Calls {
         }
     }
 
-    /// Handles everything that has happened since the last call of this function.
-    pub(super) fn run(&mut self, cx: &mut Context<'_>) {
+    /// Sends the responses of the front, and continues the calls that are ready. Returns whether the turn was too short
+    /// for all of them.
+    pub(super) fn run(&mut self, cx: &mut Context<'_>) -> bool {
         *self.events.waker.borrow_mut() = Some(cx.waker().clone());
         *lock(&self.ready.waker) = Some(cx.waker().clone());
         let events = std::mem::take(&mut *self.events.queue.borrow_mut());
@@ -737,10 +777,19 @@ impl Calls {
                 CallEvent::Wake(slot) => self.send_stream(slot),
             }
         }
-        let mut slots = std::mem::take(&mut *lock(&self.ready.slots));
-        slots.sort_unstable();
-        slots.dedup();
-        for slot in slots {
+        if self.left_over.is_empty() {
+            let mut slots = std::mem::take(&mut *lock(&self.ready.slots));
+            slots.sort_unstable();
+            slots.dedup();
+            self.left_over = slots.into();
+        } else {
+            // Calls may have become ready during the last turns, without a wake-up for this one.
+            cx.waker().wake_by_ref();
+        }
+        self.begin_turn();
+        while !self.is_turn_over()
+            && let Some(slot) = self.left_over.pop_front()
+        {
             match self.slots.get(slot).map(|call| &call.state) {
                 Some(CallState::Streaming(streaming)) => {
                     let waker = streaming.waker.clone();
@@ -756,6 +805,7 @@ impl Calls {
                 None => {}
             }
         }
+        self.is_turn_over()
     }
 
     /// Ends all streams because the server stops, as grpc-go does after its graceful stop has timed out.
@@ -804,8 +854,33 @@ const NO_REQUEST: Status = Status::new(
 );
 
 impl Call {
-    /// Reads the next request message.
-    fn read(&mut self, bytes_max: usize, cx: &mut Context<'_>) -> Read {
+    /// Reads the next request message, and counts its memory and its cost.
+    fn read(&mut self, bytes_max: usize, turn_cost: &mut usize, cx: &mut Context<'_>) -> Read {
+        let read = match self.route {
+            Route::Health(_) => self.join(HEALTH_BYTES_MAX, cx),
+            _ => self.join(bytes_max, cx),
+        };
+        match &read {
+            Read::Message(message) => {
+                let credentials = self.context.credentials.as_deref();
+                let token = credentials.and_then(|credentials| credentials.token.as_ref());
+                *turn_cost += 1
+                    + message.len() / REQUEST_BYTES_PER_COST
+                    + token.map_or(0, String::len) / TOKEN_BYTES_PER_COST;
+                self.longest_message_bytes = self.longest_message_bytes.max(message.len());
+            }
+            // The message may have been decompressed up to the limit.
+            Read::Invalid(_) => *turn_cost += TURN_COST_MAX,
+            _ => {}
+        }
+        let bytes = self.head_bytes + self.longest_message_bytes + self.joiner.left();
+        match (read, self.memory.set(bytes)) {
+            (Read::Pending | Read::Message(_), Err(status)) => Read::Invalid(status),
+            (read, _) => read,
+        }
+    }
+
+    fn join(&mut self, bytes_max: usize, cx: &mut Context<'_>) -> Read {
         loop {
             match self.joiner.next(bytes_max, self.encoding.as_deref()) {
                 Ok(Some(message)) => return Read::Message(message),

@@ -64,16 +64,26 @@ where
     let mut is_stopping = false;
     // One poll is enough to wake this task when the server stops.
     let _ = poll_fn(|cx| Poll::Ready(stopped.as_mut().poll(cx))).await;
-    // An error means that the client has gone.
-    let _ = poll_fn(|cx| {
+    let mut poll_turn = |cx: &mut Context<'_>| {
         if front.is_stopping() && !std::mem::replace(&mut is_stopping, true) {
             task.connection.shut_down();
             task.calls.end_streams();
         }
         task.poll_turn(cx)
-    })
-    .await;
+    };
+    // An error means that the client has gone.
+    while let Ok(Turn::CutShort) = poll_fn(&mut poll_turn).await {
+        front.next_busy_turn().await;
+    }
     let _ = tokio::time::timeout(LAST_WRITE_TIMEOUT, task.close()).await;
+}
+
+/// The end of a turn after which the connection does not wait for its client or for the member.
+enum Turn {
+    /// Work is left for the next turn.
+    CutShort,
+    /// The connection has ended.
+    Last,
 }
 
 struct Task<S> {
@@ -87,14 +97,19 @@ struct Task<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Task<S> {
-    /// Reads requests, runs the calls, and writes all their responses together. Is ready when the connection ends.
-    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    /// Reads requests, runs the calls, and writes all their responses together.
+    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Turn>> {
+        let has_old_events = self.connection.has_events();
         self.connection.begin_turn();
-        let waits_for_input = self.poll_read(cx)?.is_pending();
-        while let Some(event) = self.connection.next_event() {
+        let waits_for_input = !has_old_events && self.poll_read(cx)?.is_pending();
+        self.calls.begin_turn();
+        while !self.calls.is_turn_over()
+            && let Some(event) = self.connection.next_event()
+        {
             self.handle(event);
         }
-        self.calls.run(cx);
+        let has_new_calls = self.calls.is_turn_over();
+        let has_ready_calls = self.calls.run(cx);
         if self
             .keepalive
             .has_timed_out(&mut self.connection, self.last_read, cx)
@@ -104,14 +119,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Task<S> {
         self.pongs.poll_delayed(&mut self.connection, cx);
         let _ = poll_flush(&mut self.connection, &mut self.socket, cx)?;
         if self.connection.is_finished() {
-            return Poll::Ready(Ok(()));
+            return Poll::Ready(Ok(Turn::Last));
         }
-        let has_work = self.connection.end_turn(cx.waker());
-        if has_work || (!waits_for_input && self.connection.wants_input()) {
-            // Unlike a plain wake-up, this lets the runtime look at the other sockets first.
-            let _ = pin!(tokio::task::yield_now()).poll(cx);
+        let has_work = self.connection.end_turn(cx.waker()) || has_new_calls || has_ready_calls;
+        match has_work || (!waits_for_input && self.connection.wants_input()) {
+            true => Poll::Ready(Ok(Turn::CutShort)),
+            false => Poll::Pending,
         }
-        Poll::Pending
     }
 
     /// Reads until the connection wants no more input.

@@ -4,6 +4,7 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -11,24 +12,37 @@ use http::header::CONTENT_LENGTH;
 use http::{HeaderValue, Method, Request, Response, Uri, Version};
 use http2::{Head, HeaderBlock, Reason, Stream};
 use hyper::body::Body as _;
+use member::frontend::Unsent;
 
 use super::sender::with_headers;
 use crate::front::Front;
-use crate::http::{Body, HttpRoutes, Inbound, respond};
+use crate::http::{Body, HttpRoutes, Inbound, SharedConnection, respond};
 
 /// Responds to a request. Ends early if the client resets the stream.
-pub async fn exchange(front: Rc<Front>, head: Head, stream: Stream, routes: HttpRoutes) {
+pub async fn exchange(
+    front: Rc<Front>,
+    head: Head,
+    stream: Stream,
+    routes: HttpRoutes,
+    connection: SharedConnection,
+) {
     let stream = Rc::new(stream);
-    let Some(request) = request(head, Inbound::Http2(stream.clone())) else {
+    let Some(mut request) = request(head, Inbound::Http2(stream.clone())) else {
         return stream.reset(Reason::Protocol);
     };
-    let bodyless = request.method() == Method::HEAD;
+    let (method, unsent) = (request.method().clone(), connection.unsent.clone());
+    // Other requests may have an effect, so their client must not repeat them. The metrics accept any method.
+    let may_refuse = method == Method::GET || request.uri().path().contains("/metrics");
+    request.extensions_mut().insert(connection);
     let response = tokio::select! {
         biased;
         () = poll_fn(|cx| stream.poll_reset(cx)) => return,
         response = respond(front.clone(), request, routes) => response,
     };
-    send(response, &stream, bodyless).await;
+    if may_refuse && unsent.is_full() {
+        return stream.reset(Reason::RefusedStream);
+    }
+    send(response, &stream, method == Method::HEAD, &unsent).await;
     tokio::select! {
         () = drain(Inbound::Http2(stream)) => {}
         () = front.stopped() => {}
@@ -64,14 +78,14 @@ async fn drain(mut body: Inbound) {
     }
 }
 
-async fn send(response: Response<Body>, stream: &Stream, bodyless: bool) {
+async fn send(response: Response<Body>, stream: &Stream, bodyless: bool, unsent: &Arc<Unsent>) {
     let (head, mut body) = head_and_body(response);
     if bodyless || body.is_end_stream() {
         return stream.end(Some(&head));
     }
     stream.send_headers(&head);
     while let Some(bytes) = poll_fn(|cx| next(stream, &mut body, cx)).await {
-        stream.send_data(bytes);
+        stream.send_data(unsent.count(bytes));
     }
     stream.end(None);
 }
@@ -87,13 +101,16 @@ fn head_and_body(response: Response<Body>) -> (HeaderBlock, Body) {
     (with_headers(status, &parts.headers), body)
 }
 
-/// The next bytes of the body, once the client accepts more. `None` at the end, or if the client has reset the
-/// stream.
+/// The next bytes of the body, once the client accepts more. `None` at the end, or if the stream is
+/// reset.
 fn next(stream: &Stream, body: &mut Body, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
     if stream.poll_reset(cx).is_ready() {
         return Poll::Ready(None);
     }
     ready!(stream.poll_capacity(cx));
     let frame = ready!(Pin::new(body).poll_frame(cx));
+    if let Some(Err(_)) = frame {
+        stream.reset(Reason::Cancel);
+    }
     Poll::Ready(frame.and_then(|frame| frame.ok()?.into_data().ok()))
 }

@@ -86,11 +86,11 @@ fn stats(method: Method, message: &Bytes, response: Option<&Bytes>) -> Stats {
             sized(0, deleted, request::delete_range(&request))
         }
         Method::Txn => {
-            let request = pb::TxnRequest::decode(message.clone()).unwrap_or_default();
             let response = response.and_then(|response| pb::TxnResponse::decode(response.clone()).ok());
             let Some(response) = response else {
                 return sized(0, 0, String::new());
             };
+            let request = pb::TxnRequest::decode(message.clone()).unwrap_or_default();
             // Only one of the two branches was executed.
             let ops = match response.succeeded {
                 true => &request.success,

@@ -1,6 +1,6 @@
-//! Request bodies of each protocol, and response bodies: whole, or as the lines of a stream.
+//! Request bodies of each protocol, and response bodies: whole, in pieces, or as the lines of a stream.
 
-use std::convert::Infallible;
+use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
@@ -47,6 +47,7 @@ pub struct Body(Inner);
 
 enum Inner {
     Full(Option<Bytes>),
+    Pieces(mpsc::Receiver<Option<Bytes>>),
     Lines(Box<Lines>),
 }
 
@@ -62,6 +63,11 @@ impl Body {
         Body(Inner::Full(None))
     }
 
+    /// The pieces of a channel, up to `None`. If the channel closes before that, the response is aborted.
+    pub fn pieces(pieces: mpsc::Receiver<Option<Bytes>>) -> Body {
+        Body(Inner::Pieces(pieces))
+    }
+
     /// The lines of a stream.
     pub fn lines(lines: Lines) -> Body {
         Body(Inner::Lines(Box::new(lines)))
@@ -70,14 +76,15 @@ impl Body {
 
 impl hyper::body::Body for Body {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = io::Error;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         match &mut self.0 {
             Inner::Full(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
+            Inner::Pieces(pieces) => Poll::Ready(match ready!(pieces.poll_recv(cx)) {
+                Some(piece) => piece.map(|piece| Ok(Frame::data(piece))),
+                None => Some(Err(io::ErrorKind::UnexpectedEof.into())),
+            }),
             Inner::Lines(lines) => lines
                 .poll_next(cx)
                 .map(|line| line.map(|line| Ok(Frame::data(line)))),
@@ -93,7 +100,7 @@ impl hyper::body::Body for Body {
             Inner::Full(bytes) => {
                 hyper::body::SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
             }
-            Inner::Lines(_) => hyper::body::SizeHint::default(),
+            Inner::Pieces(_) | Inner::Lines(_) => hyper::body::SizeHint::default(),
         }
     }
 }

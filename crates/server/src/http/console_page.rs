@@ -11,7 +11,7 @@ use transport::{HttpRequest, HttpResponse};
 
 use super::{Body, Inbound, doctor_page};
 use crate::console::{REPORT_PATH, run};
-use crate::front::Front;
+use crate::front::{Front, RequestMemory};
 
 /// How long a client may take to send a body.
 const BODY_MAX: Duration = Duration::from_secs(30);
@@ -32,7 +32,8 @@ pub async fn respond(front: &Rc<Front>, request: Request<Inbound>, connection: C
             ));
         }
         let bytes_max = front.common.console.body_bytes_max(&front.common.config, &head);
-        let body = tokio::time::timeout(BODY_MAX, read(body, bytes_max))
+        let mut memory = super::body_memory(&head);
+        let body = tokio::time::timeout(BODY_MAX, read(body, bytes_max, &mut memory))
             .await
             .map_err(incomplete)??;
         let lane = Console::lane(&head);
@@ -42,9 +43,7 @@ pub async fn respond(front: &Rc<Front>, request: Request<Inbound>, connection: C
         let response = run(front, lane, connection.address, move |local| {
             local.common.console.respond(local, &connection, &head, &body)
         });
-        response
-            .await
-            .ok_or_else(|| Error::new(Kind::Busy, "The console has too many requests. Try again later."))
+        response.await.ok_or_else(busy)
     };
     result
         .await
@@ -52,7 +51,7 @@ pub async fn respond(front: &Rc<Front>, request: Request<Inbound>, connection: C
         .map(Body::full)
 }
 
-async fn read(mut body: Inbound, bytes_max: usize) -> Result<Vec<u8>, Error> {
+async fn read(mut body: Inbound, bytes_max: usize, memory: &mut RequestMemory) -> Result<Vec<u8>, Error> {
     let mut whole = Vec::new();
     while let Some(piece) = poll_fn(|cx| body.poll_next(cx)).await {
         let piece = piece.map_err(incomplete)?;
@@ -63,8 +62,13 @@ async fn read(mut body: Inbound, bytes_max: usize) -> Result<Vec<u8>, Error> {
             ));
         }
         whole.extend_from_slice(&piece);
+        memory.set(whole.len()).map_err(|_| busy())?;
     }
     Ok(whole)
+}
+
+fn busy() -> Error {
+    Error::new(Kind::Busy, "The console has too many requests. Try again later.")
 }
 
 fn incomplete(error: impl ToString) -> Error {

@@ -9,16 +9,15 @@ use api::error::{self, Code, Status};
 use api::version::ReleaseLine;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
-use member::frontend::{self, Method, Shape, StreamPoll};
+use member::frontend::{self, Method, Shape, StreamPoll, Unsent};
 use serving::route::{Recipe, Route};
 use serving::status::{DEADLINE_EXCEEDED, timeout_unit};
 use tokio::sync::SemaphorePermit;
 
 use super::body::{Body, Inbound};
 use super::protojson::{self, Requests};
-use super::routes;
-use super::{ClientAddress, json_response, text_response};
-use crate::front::{Common, Front, call};
+use super::{ClientAddress, SharedConnection, json_pieces, json_response, routes, text_response};
+use crate::front::{Common, Front, RequestMemory, call};
 use crate::metrics::UNKNOWN_VERSION;
 use crate::services::auth::Bearer;
 use crate::services::recipes::RunningRecipe;
@@ -26,7 +25,8 @@ use crate::services::recipes::RunningRecipe;
 /// How many times longer than its message the JSON of a request may be. Base64 takes a third more than the bytes.
 const JSON_FACTOR: usize = 2;
 
-/// A longer response is converted to JSON on another thread, so that it does not delay other clients.
+/// A longer response is converted to JSON on another thread, so that it does not delay other clients. A longer
+/// request waits for its turn.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// A stream passes on this many requests before other clients have their turn.
@@ -40,9 +40,19 @@ pub async fn respond(front: Rc<Front>, path: &str, request: Request<Inbound>) ->
         Ok(route) => route,
         Err(code) => return unrouted(code, line),
     };
+    let connection = head.extensions.get::<SharedConnection>();
+    // A WebSocket needs each response as one message.
+    let may_send_pieces =
+        matches!(route, Route::Member(Method::Range | Method::Txn)) && !matches!(body, Inbound::Fed(_));
+    let unsent = may_send_pieces.then(|| match connection {
+        Some(connection) => connection.unsent.clone(),
+        None => Unsent::for_json(front.common.unsent_bytes.clone()),
+    });
     let context = match context(&head.headers, front.now()) {
         Ok(context) => frontend::Context {
             client: head.extensions.get().and_then(|&ClientAddress(client)| client),
+            connection: connection.map_or(0, |connection| connection.number),
+            unsent,
             ..context
         },
         Err(status) => return refuse(&status, line),
@@ -53,6 +63,7 @@ pub async fn respond(front: Rc<Front>, path: &str, request: Request<Inbound>) ->
         context,
         body,
         requests: Requests::new(route),
+        memory: super::body_memory(&head),
     };
     let responded = match route.shape() {
         Shape::Unary => exchange.unary().await,
@@ -150,6 +161,7 @@ struct Exchange {
     context: frontend::Context,
     body: Inbound,
     requests: Requests,
+    memory: RequestMemory,
 }
 
 impl Exchange {
@@ -164,6 +176,9 @@ impl Exchange {
             }
         }
         buffered?;
+        if self.requests.pending_bytes() > INLINE_BYTES_MAX {
+            self.front.next_busy_turn().await;
+        }
         // An empty body is an empty message.
         let message = self.requests.next(true)?.unwrap_or_default();
         check_size(message.len(), self.front.message_bytes_max())?;
@@ -172,6 +187,7 @@ impl Exchange {
 
     fn buffer(&mut self, bytes: &[u8]) -> Result<(), Status> {
         self.requests.push(bytes);
+        self.memory.set(self.requests.pending_bytes())?;
         check_size(self.requests.pending_bytes(), pending_bytes_max(&self.front))
     }
 
@@ -187,11 +203,15 @@ impl Exchange {
         metrics.started(route);
         metrics.by_version(UNKNOWN_VERSION, Shape::Unary);
         metrics.received(route, message.len());
+        let mut pieces = None;
         let answering = async {
             match route {
                 Route::Recipe(recipe) => self.recipe(recipe, message).await,
                 Route::Member(method) => {
-                    call::unary(&self.front, method, message, self.context.clone()).await
+                    let called = call::unary_or_pieces(&self.front, method, message, self.context.clone());
+                    let response;
+                    (response, pieces) = called.await?;
+                    Ok(response)
                 }
                 Route::Health(_) => Err(Status::new(Code::NotFound, "Not Found")),
             }
@@ -206,6 +226,12 @@ impl Exchange {
         };
         let code = result.as_ref().err().map_or(Code::Ok, |status| status.code);
         metrics.handled(route, code);
+        if let Some(pieces) = pieces {
+            metrics.sent(route, pieces.total_bytes());
+            let mut response = from_grpc(json_response(StatusCode::OK, ""));
+            *response.body_mut() = json_pieces::body(self.front.clone(), route, result?, pieces).await?;
+            return Ok(response);
+        }
         metrics.response(route, &result, true);
         let result = result?;
         let is_large = result.len() > INLINE_BYTES_MAX;

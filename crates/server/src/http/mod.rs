@@ -7,9 +7,10 @@ mod doctor_page;
 mod gateway;
 mod health;
 mod info;
+mod json_pieces;
 mod metrics_page;
 pub mod peer_endpoints;
-mod protojson;
+pub(crate) mod protojson;
 mod routes;
 mod vars;
 mod websocket;
@@ -28,7 +29,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::front::Front;
+use crate::front::{Front, RequestMemory};
 pub use body::{Body, Inbound};
 pub use health::wal_failure;
 
@@ -61,6 +62,23 @@ pub enum HttpRoutes {
 /// The client's address, as an extension of its requests.
 #[derive(Clone, Copy, Default)]
 struct ClientAddress(Option<IpAddr>);
+
+/// The HTTP/2 connection of a request, as its extension. Its requests share the limits for their memory.
+#[derive(Clone)]
+pub struct SharedConnection {
+    /// See [`member::frontend::Context::connection`].
+    pub number: u64,
+    pub unsent: Arc<member::frontend::Unsent>,
+    pub request_memory: RequestMemory,
+}
+
+/// The count for the memory of a request's body.
+fn body_memory(head: &http::request::Parts) -> RequestMemory {
+    let connection = head.extensions.get::<SharedConnection>();
+    connection.map_or_else(RequestMemory::default, |connection| {
+        connection.request_memory.clone()
+    })
+}
 
 /// `doctor` compares clocks by this header. hyper's own one stands still after the clock was set back.
 pub fn set_date(headers: &mut HeaderMap) {

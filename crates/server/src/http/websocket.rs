@@ -157,6 +157,10 @@ async fn receive<S>(socket: &mut WebSocketStream<S>, messages: &mpsc::Sender<Byt
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
+    // The responses to pings would pile up if the client does not read them.
+    if socket.flush().await.is_err() {
+        return false;
+    }
     // Read only when the call can accept the message. The channel is closed if the call accepts no more.
     let permit = messages.reserve().await;
     let Some(Ok(message)) = socket.next().await else {

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use super::*;
 
 /// A compressed message.
-fn zipped(message: &[u8]) -> Bytes {
+pub(super) fn zipped(message: &[u8]) -> Bytes {
     let mut zip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     zip.write_all(message).unwrap();
     let zipped = zip.finish().unwrap();

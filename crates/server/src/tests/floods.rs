@@ -174,3 +174,126 @@ fn a_json_stream_responds_to_each_request_of_a_long_body() {
     assert_eq!(lines.matches(r#""ID":"1""#).count(), 3000);
     running.server.stop(TIMEOUT).unwrap();
 }
+
+/// The headers of a gRPC call.
+fn call_headers(stream: u32, path: &str) -> Vec<u8> {
+    let length = [u8::try_from(path.len()).unwrap()];
+    let block = [
+        b"\x83\x86\x04",
+        &length[..],
+        path.as_bytes(),
+        b"\x0f\x10\x10application/grpc",
+    ];
+    frame(1, 4, stream, &block.concat())
+}
+
+#[test]
+fn a_stream_with_many_messages_lets_other_calls_run() {
+    // Each message creates a watcher of the key `k`, and gets a response of about 40 bytes.
+    let creations = framed(b"\x0a\x03\x0a\x01k").repeat(1000);
+    let frames = [
+        call_headers(1, "/etcdserverpb.Watch/Watch"),
+        frame(0, 0, 1, &creations),
+        call_headers(3, "/no.such/Method"),
+    ];
+    assert!(exchange(&frames.concat(), b"unknown service").len() < 10_000);
+}
+
+#[test]
+fn the_messages_of_open_streams_are_refused_beyond_their_memory() {
+    // A renewal with an unknown field of 2,000,000 bytes.
+    let request = [&b"\x7a\x80\x89\x7a"[..], &[0; 2_000_000]].concat();
+    let message = super::compression::zipped(&request);
+    let mut frames = Vec::new();
+    for stream in (1..300).step_by(2) {
+        let mut headers = call_headers(stream, "/etcdserverpb.Lease/LeaseKeepAlive").split_off(9);
+        headers.extend(b"\x00\x0dgrpc-encoding\x04gzip");
+        frames.extend(frame(1, 4, stream, &headers));
+        frames.extend(
+            message
+                .chunks(16 << 10)
+                .flat_map(|part| frame(0, 0, stream, part)),
+        );
+    }
+    exchange(&frames, b"etcdserver: too many requests");
+}
+
+#[test]
+fn pages_that_a_client_does_not_read_are_refused_while_memory_is_short() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &[]);
+    let unsent = &running.server.common.unsent_bytes;
+    unsent.fetch_add(1 << 30, std::sync::atomic::Ordering::Relaxed);
+    let mut socket = TcpStream::connect(&running.client).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    socket.write_all(HELLO).unwrap();
+    // The client never opens its window.
+    for stream in (1..=99).step_by(2) {
+        let post = frame(1, 5, stream, b"\x83\x86\x04\x08/metrics");
+        socket.write_all(&post).unwrap();
+    }
+    let refused_stream = frame(3, 0, 99, &[0, 0, 0, 7]);
+    read_until(&mut socket, &refused_stream);
+    drop(socket);
+    running.server.stop(TIMEOUT).unwrap();
+}
+
+#[test]
+fn a_websocket_that_does_not_read_its_pongs_cannot_send_more_pings() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &[]);
+    let mut socket = TcpStream::connect(&running.client).unwrap();
+    let upgrade =
+        "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: AA==";
+    write!(socket, "GET /v3/watch HTTP/1.1\r\nhost: x\r\n{upgrade}\r\n\r\n").unwrap();
+    assert!(read_until(&mut socket, b"\r\n\r\n").starts_with(b"HTTP/1.1 101"));
+    socket
+        .set_write_timeout(Some(Duration::from_millis(500)))
+        .unwrap();
+    // These are 130 MB, which is more than the kernel buffers in both directions.
+    let pings = [&b"\x89\xfd\0\0\0\0"[..], &[0; 125]].concat().repeat(1000);
+    assert!((0..1000).any(|_| socket.write_all(&pings).is_err()));
+    drop(socket);
+    running.server.stop(TIMEOUT).unwrap();
+}
+
+#[test]
+fn unfinished_json_bodies_are_refused_beyond_their_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &[]);
+    let client = Client::connect(&running.client);
+    let mut requests = client.requests.clone();
+    let body = Bytes::from(format!("{}{{}}", " ".repeat(3 << 20)));
+    let flood = async {
+        let mut open = Vec::new();
+        for _ in 0..100 {
+            requests = requests.ready().await.unwrap();
+            let request = Client::request("/v3/maintenance/status").body(()).unwrap();
+            let (response, mut send) = requests.send_request(request, false).unwrap();
+            send.send_data(body.clone(), false).unwrap();
+            // Capacity is free again when the body is sent.
+            send.reserve_capacity(1);
+            std::future::poll_fn(|cx| send.poll_capacity(cx)).await;
+            send.reserve_capacity(0);
+            open.push((response, send));
+        }
+        let (response, mut send) = open.remove(95);
+        send.send_data(Bytes::new(), true).unwrap();
+        response.await.unwrap().status()
+    };
+    let status = client
+        .runtime
+        .block_on(async { tokio::time::timeout(TIMEOUT, flood).await });
+    assert_eq!(status.unwrap(), 429);
+    drop(client);
+    running.server.stop(TIMEOUT).unwrap();
+}
+
+#[test]
+fn a_long_health_check_is_refused() {
+    let frames = [
+        call_headers(1, "/grpc.health.v1.Health/Watch"),
+        frame(0, 0, 1, &framed(&[0; 2000])),
+    ];
+    exchange(&frames.concat(), b"larger than max (2000 vs. 1024)");
+}

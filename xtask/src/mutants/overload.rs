@@ -1,0 +1,111 @@
+//! Defects in the limits for clients that send too much, or read too little.
+
+use super::{Mutant, mutant};
+
+pub const MUTANTS: &[Mutant] = &[
+    mutant(
+        "let each watch stream fill its own queue",
+        "crates/member/src/frontend/watch/backlog.rs",
+        "share.connection != 0 &&",
+        "false &&",
+        "member/lib overload",
+    ),
+    mutant(
+        "leave waiting watch streams when their connection has room",
+        "crates/member/src/frontend/watch/backlog.rs",
+        "if !backlog.waiting.is_empty() {",
+        "if false {",
+        "member/lib watch_model",
+    ),
+    mutant(
+        "let stalled watch streams stop their connection",
+        "crates/member/src/frontend/watch/backlog.rs",
+        "backlog.bytes.min(stalled_bytes_max)",
+        "0",
+        "member/lib overload",
+    ),
+    mutant(
+        "do not count JSON bodies",
+        "crates/server/src/http/gateway.rs",
+        "self.memory.set(self.requests.pending_bytes())?;",
+        "",
+        "server/lib floods::unfinished",
+    ),
+    mutant(
+        "forget a watcher whose connection is full",
+        "crates/member/src/frontend/watch/mod.rs",
+        "self.backlogs.wait(&mut stream.share, watcher.stream);",
+        "",
+        "member/lib watch_model",
+    ),
+    mutant(
+        "do not count the events that the connection holds",
+        "crates/member/src/frontend/watch/stream.rs",
+        "self.queued_bytes + self.taken_bytes",
+        "self.queued_bytes",
+        "member/lib overload",
+    ),
+    mutant(
+        "deliver a whole scan in one step",
+        "crates/member/src/frontend/watch/catch_up.rs",
+        "self.revision.min(from + self.step_revisions() as i64 - 1)",
+        "self.revision",
+        "member/lib overload",
+    ),
+    mutant(
+        "catch up more slowly than clients write",
+        "crates/member/src/frontend/watch/catch_up.rs",
+        ".max(2 * published)",
+        "",
+        "member/lib overload",
+    ),
+    mutant(
+        "give the watch index known priorities",
+        "crates/member/src/frontend/watch/index.rs",
+        "scramble(seed)",
+        "0",
+        "member/lib index",
+    ),
+    mutant(
+        "queue large reads without a limit",
+        "crates/member/src/frontend/unsent.rs",
+        "now < queued[0] + WAIT_MAX",
+        "true",
+        "member/lib large_reads",
+    ),
+    mutant(
+        "let a stream take all its messages in one turn",
+        "crates/server/src/grpc/calls.rs",
+        "self.turn_cost >= TURN_COST_MAX",
+        "false",
+        "server/lib floods::a_stream_with",
+    ),
+    mutant(
+        "do not count the messages of open calls",
+        "crates/server/src/grpc/calls.rs",
+        "self.head_bytes + self.longest_message_bytes",
+        "self.head_bytes",
+        "server/lib floods::the_messages",
+    ),
+    mutant(
+        "keep all pages that a client does not read",
+        "crates/server/src/grpc/http_calls.rs",
+        "unsent.is_full()",
+        "false",
+        "server/lib floods::pages",
+    ),
+    mutant(
+        "keep all pongs of a WebSocket",
+        "crates/server/src/http/websocket.rs",
+        "if socket.flush().await.is_err() {\n        return false;",
+        "if false {\n        return false;",
+        "server/lib floods::a_websocket",
+    ),
+    mutant(
+        "build large JSON in one piece",
+        "crates/member/src/frontend/unsent.rs",
+        "true => SMALL_BYTES_MAX",
+        "true => free",
+        "server/lib large_json",
+    ),
+];

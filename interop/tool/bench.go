@@ -306,8 +306,11 @@ func (b *bencher) measure(s scenario, total, offset int64) ([]time.Duration, err
 	var latencies []time.Duration
 	for {
 		start := time.Now()
-		// A request that times out counts with the time that it has waited.
-		err := s.one(b, context.Background(), b.clients[0], int64(len(latencies)))
+		// A refused request is repeated. One that times out counts with the time that it has waited.
+		err := error(rpctypes.ErrTooManyRequests)
+		for errors.Is(err, rpctypes.ErrTooManyRequests) {
+			err = s.one(b, context.Background(), b.clients[0], int64(len(latencies)))
+		}
 		if err != nil && !errors.Is(err, rpctypes.ErrTimeout) {
 			return nil, err
 		}

@@ -33,12 +33,13 @@ var commands = map[string]func(args []string) error{
 	"overwrite": overwrite,
 	"steady":    steady,
 	"attack":    attack,
-	"storm":     storm,
+	"lists":     lists,
+	"overload":  overload,
 }
 
 func main() {
 	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: tool load|verify|state|bench|check|clock|call|edges|crowd|endurance|overwrite|steady|attack|storm [flags]")
+		fmt.Fprintln(os.Stderr, "usage: tool load|verify|state|bench|check|clock|call|edges|crowd|endurance|overwrite|steady|attack|lists|overload [flags]")
 		os.Exit(2)
 	}
 	if err := commands[os.Args[1]](os.Args[2:]); err != nil {

@@ -3,11 +3,12 @@
 
 mod console;
 mod disturbance;
+mod overload;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::Read;
-use std::net::TcpListener;
+use std::io::Write;
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -67,22 +68,22 @@ const ROWS: &[(usize, &str, &str)] = &[
     (1, "put-during-catch-up", "put while a learner receives 1 GB"),
     (1, "put-during-list", "put during a list of 1 GB"),
     (1, "put-during-backup", "put during a backup of 1 GB"),
-    (1, "put-during-storm-lists", "put while 16 clients list 50 MB"),
-    (1, "put-during-storm-puts", "put while 10,000 clients put"),
+    (1, "overload-puts", "put during an overload by puts"),
     (
         1,
-        "put-during-storm-transactions",
-        "put while 1,000 clients send transactions of 100 puts",
+        "overload-transactions",
+        "put during an overload by transactions of 100 puts",
     ),
     (
         1,
-        "put-during-storm-watches",
-        "put while 1,000 clients watch 1 MB of history",
+        "overload-leases",
+        "put during an overload by grants of short leases",
     ),
+    (1, "overload-lists", "put during an overload by lists of 50 MB"),
     (
         1,
-        "put-during-storm-leases",
-        "put while 5,000 clients grant short leases",
+        "overload-watches",
+        "put during an overload by watches with 1 MB of history",
     ),
 ];
 
@@ -144,13 +145,17 @@ fn parse(args: &[String]) -> Result<(Options, Vec<(usize, String)>), String> {
     }
     let protected = options.protection.tls || options.protection.auth;
     let is_plain = |name: &String| name.starts_with("memory") || name.starts_with("put-during");
-    if options.console && (protected || names.iter().any(is_plain)) {
+    let is_overload = |name: &String| name.starts_with("overload");
+    if options.console && (protected || names.iter().any(|name| is_plain(name) || is_overload(name))) {
         return Err("--console measures requests, without --tls and --auth".to_string());
     }
     if options.console && names.is_empty() {
         names.push("put-512".to_string());
     }
-    let is_possible = |(members, name): &(usize, String)| !is_plain(name) || (*members == 1 && !protected);
+    let is_possible = |(members, name): &(usize, String)| match is_plain(name) {
+        true => *members == 1 && !protected,
+        false => !(is_overload(name) && protected),
+    };
     if names.is_empty() {
         // Any larger cluster is measured like one of three.
         let rows = ROWS
@@ -163,7 +168,7 @@ fn parse(args: &[String]) -> Result<(Options, Vec<(usize, String)>), String> {
     let rows: Vec<(usize, String)> = names.into_iter().map(|name| (size.unwrap_or(1), name)).collect();
     match rows.iter().find(|row| !is_possible(row)) {
         Some((_, name)) => Err(format!(
-            "{name} is measured with one member, without --tls and --auth"
+            "{name} is not measured with these --members, --tls and --auth"
         )),
         None => Ok((options, rows)),
     }
@@ -195,6 +200,8 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
         let binaries = [&options.against, &ours];
         let [theirs, own] = if let Some(data) = name.strip_prefix("memory-") {
             binaries.map(|binary| memory(binary, &tool, data, &options))
+        } else if let Some(kind) = name.strip_prefix("overload-") {
+            binaries.map(|binary| overload::measure(binary, &tool, kind, *members))
         } else if let Some(work) = name.strip_prefix("put-during-") {
             binaries.map(|binary| disturbance::measure(binary, &peers, work))
         } else {
@@ -262,7 +269,7 @@ fn requests(
     options: &Options,
 ) -> Result<Figure, String> {
     let dir = Scratch::new()?;
-    let servers = start_cluster(binary, &[], &dir.0, members, options.protection)?;
+    let servers = start_cluster(&|| Command::new(binary), &dir.0, members, options.protection)?;
     let text = load(&servers, tool, scenario, &options.scale, options.protection)?;
     let rate = field(&text, "ops")? / field(&text, "seconds")?;
     Ok(Figure {
@@ -480,8 +487,7 @@ impl Drop for Server {
 
 /// Starts the members of a cluster and waits until all of them are ready.
 fn start_cluster(
-    binary: &Path,
-    flags: &[&str],
+    command: &dyn Fn() -> Command,
     dir: &Path,
     members: usize,
     protection: Protection,
@@ -496,9 +502,7 @@ fn start_cluster(
     for (name, peer) in &peers {
         let dir = dir.join(name);
         fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-        let mut command = Command::new(binary);
-        command.args(flags);
-        servers.push(Server::spawn(command, &dir, name, peer, &cluster, protection)?);
+        servers.push(Server::spawn(command(), &dir, name, peer, &cluster, protection)?);
     }
     for server in &mut servers {
         server.wait_until_ready()?;
@@ -548,14 +552,13 @@ fn free_port() -> Result<u16, String> {
 
 /// Whether `/health` reports success, which includes a linearizable read.
 fn healthy(port: u16) -> bool {
-    use std::io::Write;
-    let Ok(mut stream) = std::net::TcpStream::connect(("127.0.0.1", port)) else {
-        return false;
-    };
-    let _ = stream.set_read_timeout(Some(Duration::from_secs(2)));
-    let request = b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-    let mut answer = String::new();
-    stream.write_all(request).is_ok()
-        && stream.read_to_string(&mut answer).is_ok()
-        && answer.contains("\"health\":\"true\"")
+    page(port, "/health").is_ok_and(|text| text.contains("\"health\":\"true\""))
+}
+
+/// The response to a GET request, with its head.
+fn page(port: u16, path: &str) -> std::io::Result<String> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.set_read_timeout(Some(Duration::from_secs(2)))?;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())?;
+    std::io::read_to_string(stream)
 }

@@ -111,14 +111,27 @@ fn large_and_unread_responses_need_bounded_memory() {
             .expect("a number")
             >> 10
     };
-    send("storm", "fill", "-for=0s");
     // The tool compares each pair of the 16 lists, which have 800 MB together.
-    assert_eq!(send("storm", "lists", "-for=0s")["served"], 16);
+    harness.tool(&["lists", "-clients=16", "-endpoint", &endpoint]);
     assert!(highest_megabytes() < 400, "{}", highest_megabytes());
     assert_eq!(send("attack", "unread", "-seconds=0")["sent"], 1);
     assert!(highest_megabytes() < 800, "{}", highest_megabytes());
     steady.check();
     steady.end();
+    // Clients ask for 10 GB of events and 270 MB of writes within a second. The tool fails for unexpected errors.
+    for kind in ["watches", "transactions"] {
+        harness.tool(&[
+            "overload",
+            "-kind",
+            kind,
+            "-rate=10000",
+            "-for=1s",
+            "-endpoint",
+            &endpoint,
+        ]);
+    }
+    assert!(highest_megabytes() < 1500, "{}", highest_megabytes());
+    harness.tool(&["lists", "-clients=1", "-endpoint", &endpoint]);
     server.stop(Stop::Term);
 }
 

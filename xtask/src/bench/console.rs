@@ -83,13 +83,12 @@ fn measure(
     options: &Options,
 ) -> Result<[f64; 3], String> {
     let dir = Scratch::new()?;
-    let servers = start_cluster(
-        binary,
-        &[&format!("--console={mode}")],
-        &dir.0,
-        *members,
-        options.protection,
-    )?;
+    let member = || {
+        let mut command = std::process::Command::new(binary);
+        command.arg(format!("--console={mode}"));
+        command
+    };
+    let servers = start_cluster(&member, &dir.0, *members, options.protection)?;
     let address = servers[0].url.trim_start_matches("http://").to_owned();
     let (running, ended) = channel();
     let consoles = is_open.then(|| std::thread::spawn(move || poll(&address, &ended)));

@@ -18,9 +18,6 @@ const WORK_SECONDS_MAX: u32 = 300;
 
 /// Returns the 99th percentile and the maximum of the puts during `work`. `peers` is the directory of etcd's programs.
 pub fn measure(binary: &Path, peers: &Path, work: &str) -> Result<Vec<Figure>, String> {
-    if let Some(kind) = work.strip_prefix("storm-") {
-        return storm(binary, &peers.join("tool"), kind);
-    }
     let (dir, elsewhere) = (Scratch::new()?, Scratch::in_memory()?);
     let servers = [Server::start(binary, &dir.0, Protection::default())?];
     let (tool, endpoint) = (peers.join("tool"), &servers[0].url);
@@ -32,7 +29,7 @@ pub fn measure(binary: &Path, peers: &Path, work: &str) -> Result<Vec<Figure>, S
     // Each operation of these scenarios creates one revision.
     let revision = field(&load(&servers, &tool, data, "1", Protection::default())?, "ops")?.to_string();
     let compact = || etcdctl(peers, endpoint, &["compact", "--physical", &revision]);
-    let undisturbed = undisturbed_puts(&tool, endpoint)?;
+    let undisturbed = undisturbed_puts(Command::new(&tool), endpoint)?;
     if work == "backup" {
         drop(servers);
         return backup(binary, &tool, &dir.0, &elsewhere.0, &undisturbed);
@@ -41,7 +38,7 @@ pub fn measure(binary: &Path, peers: &Path, work: &str) -> Result<Vec<Figure>, S
         compact()?;
     }
     let snapshot = elsewhere.0.join("snapshot").display().to_string();
-    let disturbed = puts_during(&tool, endpoint, || match work {
+    let disturbed = puts_during(Command::new(&tool), endpoint, || match work {
         "defragmentation" => etcdctl(peers, endpoint, &["defrag"]),
         "compaction" => compact(),
         "snapshot" => etcdctl(peers, endpoint, &["snapshot", "save", &snapshot]),
@@ -49,38 +46,6 @@ pub fn measure(binary: &Path, peers: &Path, work: &str) -> Result<Vec<Figure>, S
         _ => add_learner(binary, peers, &servers[0], &elsewhere.0),
     })?;
     latencies(&undisturbed, &disturbed)
-}
-
-/// Overloads a member. Also returns its highest memory, and the latency afterwards.
-fn storm(binary: &Path, tool: &Path, kind: &str) -> Result<Vec<Figure>, String> {
-    let dir = Scratch::new()?;
-    let server = Server::start(binary, &dir.0, Protection::default())?;
-    let send = |kind| output(in_background(tool).args(["storm", "-endpoint", &server.url, "-kind", kind]));
-    send("fill")?;
-    let before = undisturbed_puts(tool, &server.url)?;
-    let mut counts = String::new();
-    let during = puts_during(tool, &server.url, || send(kind).map(|text| counts = text))?;
-    let mut figures = latencies(&before, &during)?;
-    figures.push(Figure {
-        note: format!(
-            "{} served, {} refused",
-            field(&counts, "served")?,
-            field(&counts, "refused")?
-        ),
-        ..Figure::new(": highest memory", server.status_megabytes("VmHWM:")?, "MB")
-    });
-    let after = undisturbed_puts(tool, &server.url)?;
-    figures.push(Figure::new(
-        ": p99 afterwards",
-        field(&after, "p99_us")? / 1000.0,
-        "ms",
-    ));
-    figures.push(Figure::new(
-        ": memory afterwards",
-        server.anonymous_megabytes()?,
-        "MB",
-    ));
-    Ok(figures)
 }
 
 /// Starts the member in `dir` with a backup target. etcd has no such setting, so `backup now` saves its backup.
@@ -115,7 +80,7 @@ fn backup(
                 .args(["--endpoints", &server.url, "--backup-target", &bucket_url]),
         )
     };
-    let disturbed = puts_during(tool, &server.url, || {
+    let disturbed = puts_during(Command::new(tool), &server.url, || {
         if binary != ours {
             return ctl("now").map(drop);
         }
@@ -131,7 +96,7 @@ fn backup(
     Ok(figures)
 }
 
-fn undisturbed_puts(tool: &Path, endpoint: &str) -> Result<String, String> {
+pub(super) fn undisturbed_puts(tool: Command, endpoint: &str) -> Result<String, String> {
     puts_during(tool, endpoint, || {
         sleep(UNDISTURBED);
         Ok(())
@@ -149,13 +114,13 @@ fn latencies(undisturbed: &str, disturbed: &str) -> Result<Vec<Figure>, String> 
 }
 
 /// Returns the latencies as JSON.
-fn puts_during(
-    tool: &Path,
+pub(super) fn puts_during(
+    mut tool: Command,
     endpoint: &str,
     work: impl FnOnce() -> Result<(), String>,
 ) -> Result<String, String> {
-    let failed = |error: std::io::Error| format!("{}: {error}", tool.display());
-    let mut client = Command::new(tool)
+    let failed = |error: std::io::Error| format!("the client that puts: {error}");
+    let mut client = tool
         .args(["bench", "-scenario", "put-until-eof", "-endpoint", endpoint])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -165,6 +130,10 @@ fn puts_during(
     let mut text = String::new();
     output.read_line(&mut text).map_err(failed)?;
     let worked = work();
+    if worked.is_err() {
+        // The server may have exited, and the client would wait for it.
+        client.kill().map_err(failed)?;
+    }
     // This closes the standard input of the client first.
     client.wait().map_err(failed)?;
     output.read_to_string(&mut text).map_err(failed)?;
@@ -204,7 +173,7 @@ fn etcdctl(peers: &Path, endpoint: &str, args: &[&str]) -> Result<(), String> {
     output(command.args(args).stdout(Stdio::null())).map(drop)
 }
 
-fn output(command: &mut Command) -> Result<String, String> {
+pub(super) fn output(command: &mut Command) -> Result<String, String> {
     let output = command
         .output()
         .map_err(|error| format!("{command:?}: {error}"))?;

@@ -1,0 +1,116 @@
+//! Measures the capacity of a cluster for one kind of request, and then offers its leader ten times as many, while a
+//! normal client puts.
+//!
+//! Clients would run on other machines. Here the members have one half of the processors and the clients the other, where
+//! the load has the lowest priority.
+
+use std::path::Path;
+use std::process::Command;
+
+use super::disturbance::{output, puts_during, undisturbed_puts};
+use super::{Figure, Protection, Scratch, Server, field, page, start_cluster};
+
+/// A member that needs more memory exits, before it endangers the machine.
+const MEMORY_BYTES_MAX: u64 = 4 << 30;
+
+/// The differences between the figures of a row, and their units.
+const FIGURES: [(&str, &str); 6] = [
+    (": p99 at capacity", "ms"),
+    (": p99 at ten times the capacity", "ms"),
+    (": highest memory", "MB"),
+    (": elections", ""),
+    (": p99 afterwards", "ms"),
+    (": memory afterwards", "MB"),
+];
+
+/// Returns the [`FIGURES`]. Those after the exit of a member are not a number.
+pub fn measure(binary: &Path, tool: &Path, kind: &str, members: usize) -> Result<Vec<Figure>, String> {
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let pinned = |first: usize, end: usize| {
+        let mut command = Command::new("taskset");
+        command.args(["--cpu-list", &format!("{first}-{}", end - 1)]);
+        command
+    };
+    let member = || {
+        let mut command = pinned(0, processors.div_ceil(2));
+        command
+            .args(["prlimit", &format!("--data={MEMORY_BYTES_MAX}")])
+            .arg(binary);
+        command
+    };
+    let client = |prefix: &[&str]| {
+        let mut command = pinned(processors / 2, processors);
+        command.args(prefix).arg(tool);
+        command
+    };
+    let dir = Scratch::new()?;
+    let mut servers = start_cluster(&member, &dir.0, members, Protection::default())?;
+    let mut values = Vec::new();
+    if let Err(error) = overload(&servers, &client, kind, &mut values) {
+        // A process closes its sockets shortly before it has exited.
+        std::thread::sleep(super::SETTLING_TIME);
+        if servers
+            .iter_mut()
+            .all(|server| matches!(server.child.try_wait(), Ok(None)))
+        {
+            return Err(error);
+        }
+    }
+    values.resize(FIGURES.len(), (f64::NAN, "a member has exited".to_owned()));
+    let figure = |((detail, unit), (value, note))| Figure {
+        note,
+        ..Figure::new(detail, value, unit)
+    };
+    Ok(FIGURES.into_iter().zip(values).map(figure).collect())
+}
+
+/// Adds the value and the note of each figure to `values`.
+fn overload(
+    servers: &[Server],
+    client: &dyn Fn(&[&str]) -> Command,
+    kind: &str,
+    values: &mut Vec<(f64, String)>,
+) -> Result<(), String> {
+    let is_leader = |server: &&Server| metric(server, "etcd_server_is_leader") == Ok(1.0);
+    let leader = servers.iter().find(is_leader).ok_or("no member leads")?;
+    let p99 = |latencies: &str| field(latencies, "p99_us").map(|micros| micros / 1000.0);
+    let load = |flag: &str| {
+        let mut command = client(&["chrt", "--idle", "0"]);
+        command.args(["overload", "-endpoint", &leader.url, "-kind", kind, flag]);
+        let mut counts = String::new();
+        let send = || output(&mut command).map(|text| counts = text);
+        let latencies = puts_during(client(&[]), &leader.url, send)?;
+        Ok::<_, String>((p99(&latencies)?, counts))
+    };
+    let leader_changes = || metric(leader, "etcd_server_leader_changes_seen_total");
+    output(client(&[]).args(["lists", "-endpoint", &leader.url]))?;
+    let undisturbed = p99(&undisturbed_puts(client(&[]), &leader.url)?)?;
+    let changes_before = leader_changes()?;
+
+    let (latency, counts) = load("-for=4s")?;
+    let capacity = field(&counts, "served")? / field(&counts, "seconds")?;
+    let memory = leader.status_megabytes("VmHWM:")?;
+    let note = format!("undisturbed: {undisturbed:.1} ms; {capacity:.0} requests/s; {memory:.0} MB");
+    values.push((latency, note));
+
+    let (latency, counts) = load(&format!("-rate={}", 10.0 * capacity))?;
+    values.push((latency, counts.trim().to_owned()));
+    values.push((leader.status_megabytes("VmHWM:")?, String::new()));
+
+    // The member gets time to revoke leases and to free memory.
+    undisturbed_puts(client(&[]), &leader.url)?;
+    values.push((leader_changes()? - changes_before, String::new()));
+    let after = undisturbed_puts(client(&[]), &leader.url)?;
+    values.push((p99(&after)?, String::new()));
+    values.push((leader.anonymous_megabytes()?, String::new()));
+    Ok(())
+}
+
+/// The value of a metric without labels.
+fn metric(server: &Server, name: &str) -> Result<f64, String> {
+    let text = page(server.health, "/metrics").map_err(|error| format!("/metrics: {error}"))?;
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+    value.ok_or_else(|| format!("/metrics has no {name}"))
+}

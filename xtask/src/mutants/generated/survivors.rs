@@ -10,7 +10,7 @@ use super::{CRATES, failure_at};
 use crate::root;
 
 /// The kinds of explanations, which docs/reliability.md defines.
-const KINDS: [&str; 5] = ["equivalent", "tuning", "text", "gap", "open"];
+const KINDS: [&str; 4] = ["equivalent", "tuning", "text", "gap"];
 const RESULTS: [&str; 5] = ["mutants", "no switch", "do not compile", "fail", "hang"];
 const UNEXPLAINED: &str = "unexplained";
 

@@ -253,6 +253,7 @@ var overloadResults = map[string]string{
 	"":                              "served",
 	"etcdserver: too many requests": "refused",
 	"etcdserver: request timed out": "timed_out",
+	"etcdserver: leader changed":    "refused",
 }
 
 func (o *overloader) read() error {

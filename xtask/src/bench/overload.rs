@@ -93,7 +93,8 @@ fn overload(
     let note = format!("undisturbed: {undisturbed:.1} ms; {capacity:.0} requests/s; {memory:.0} MB");
     values.push((latency, note));
 
-    let (latency, counts) = load(&format!("-rate={}", 10.0 * capacity))?;
+    // A rate of 0 would measure the capacity again.
+    let (latency, counts) = load(&format!("-rate={}", (10.0 * capacity).max(1.0)))?;
     values.push((latency, counts.trim().to_owned()));
     values.push((leader.status_megabytes("VmHWM:")?, String::new()));
 

@@ -218,6 +218,11 @@ impl Client {
         Box::pin(self.open(method, metadata))
     }
 
+    /// Whether the connection has as many open calls as the server allows.
+    pub(crate) fn is_full(&self) -> bool {
+        Arc::strong_count(&self.calls) > self.sender.current_max_send_streams()
+    }
+
     async fn open(&self, method: &str, metadata: &[(&str, &str)]) -> Result<Stream, Status> {
         let mut request = Request::post(format!("http://{}{method}", self.authority))
             .header("content-type", "application/grpc")

@@ -18,7 +18,7 @@ pub use config::{Config, Identity, Keepalive};
 pub use connect::{Client, prefix_end};
 pub use dial::{Io, RawConnection, open};
 pub use error::Error;
-pub use pool::Pool;
+pub use pool::{Pool, WhenFull};
 pub use security::Security;
 pub use stream::Stream;
 

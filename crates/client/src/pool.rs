@@ -19,6 +19,15 @@ use crate::stream::Stream;
 /// How long a failed endpoint is left alone.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
+/// The behaviour of a call whose connection has as many open calls as the server allows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum WhenFull {
+    /// It waits for the end of another call.
+    Wait,
+    /// It opens another connection. This is for calls that may never end.
+    Connect,
+}
+
 /// Connections to several endpoints. It must be used within one runtime.
 pub struct Pool {
     config: Arc<Config>,
@@ -26,10 +35,12 @@ pub struct Pool {
     endpoints: Mutex<Arc<[Arc<Endpoint>]>>,
     /// The number of calls. It selects the endpoint to begin with.
     calls: AtomicUsize,
+    when_full: WhenFull,
 }
 
 struct Endpoint {
     url: String,
+    when_full: WhenFull,
     connected: Mutex<Option<Arc<Client>>>,
     /// The last failure. A call holds this lock while it connects.
     failed: tokio::sync::Mutex<Option<(Instant, String)>>,
@@ -40,14 +51,19 @@ impl Pool {
     ///
     /// # Errors
     /// If the TLS settings cannot be used.
-    pub fn new(config: Config) -> Result<Pool, Error> {
+    pub fn new(config: Config, when_full: WhenFull) -> Result<Pool, Error> {
         let tls = config.security.for_endpoints(&config.endpoints, "h2")?;
-        let endpoints = config.endpoints.iter().map(|url| Endpoint::new(url)).collect();
+        let endpoints = config
+            .endpoints
+            .iter()
+            .map(|url| Endpoint::new(url, when_full))
+            .collect();
         Ok(Pool {
             config: Arc::new(config),
             tls,
             endpoints: Mutex::new(endpoints),
             calls: AtomicUsize::new(0),
+            when_full,
         })
     }
 
@@ -63,7 +79,7 @@ impl Pool {
         let known = |url: &String| endpoints.iter().find(|endpoint| endpoint.url == *url).cloned();
         let new = urls
             .iter()
-            .map(|url| known(url).unwrap_or_else(|| Endpoint::new(url)))
+            .map(|url| known(url).unwrap_or_else(|| Endpoint::new(url, self.when_full)))
             .collect();
         *endpoints = new;
     }
@@ -126,16 +142,19 @@ impl Pool {
 }
 
 impl Endpoint {
-    fn new(url: &str) -> Arc<Endpoint> {
+    fn new(url: &str, when_full: WhenFull) -> Arc<Endpoint> {
         Arc::new(Endpoint {
             url: url.to_owned(),
+            when_full,
             connected: Mutex::new(None),
             failed: tokio::sync::Mutex::new(None),
         })
     }
 
     fn client(&self) -> Option<Arc<Client>> {
-        lock(&self.connected).clone()
+        // A connection that is replaced stays open until its last call ends.
+        let client = lock(&self.connected).clone();
+        client.filter(|client| self.when_full == WhenFull::Wait || !client.is_full())
     }
 
     /// Connects, or waits for the attempt of another call.

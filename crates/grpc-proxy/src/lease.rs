@@ -1,13 +1,13 @@
-//! Renewals of leases. All clients with the same token share one stream to a member, and renewals of the same lease that
-//! arrive while one is in flight share its response.
+//! Renewals of leases. All clients with the same token share one stream to a member. Each renewal is sent, because a client
+//! counts the time of its lease from its own request.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
 use api::error::{Code, REQUEST_TOO_MANY_REQUESTS, Status};
-use api::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use api::etcdserverpb::LeaseKeepAliveRequest;
 use bytes::Bytes;
 use client::Stream;
 use member::frontend::Method;
@@ -17,7 +17,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::spawn_local;
 
 use crate::caller::Caller;
-use crate::members::{Members, decode};
+use crate::members::Members;
 use crate::memory::{Memory, Permit};
 use crate::reply::Outbox;
 use crate::requests::Requests;
@@ -42,8 +42,8 @@ type Key = (Option<String>, bool);
 /// A stream to a member that several clients use.
 struct Shared {
     requests: UnboundedSender<i64>,
-    /// The clients that wait for the renewal of a lease.
-    waiting: RefCell<HashMap<i64, Vec<Rc<Renewer>>>>,
+    /// The client of each in-flight renewal. A member responds in the order of the requests.
+    waiting: RefCell<VecDeque<Rc<Renewer>>>,
     _permit: Permit,
 }
 
@@ -98,13 +98,9 @@ impl Renewals {
     fn renew(self: &Rc<Self>, lease: i64, renewer: &Rc<Renewer>, caller: &Caller) -> Result<(), Status> {
         let shared = self.shared(caller).ok_or(REQUEST_TOO_MANY_REQUESTS)?;
         renewer.in_flight.set(renewer.in_flight.get() + 1);
-        let mut waiting = shared.waiting.borrow_mut();
-        let clients = waiting.entry(lease).or_default();
-        clients.push(renewer.clone());
-        if clients.len() == 1 {
-            // The receiver exists as long as the stream is in the map.
-            let _ = shared.requests.send(lease);
-        }
+        shared.waiting.borrow_mut().push_back(renewer.clone());
+        // The receiver exists as long as the stream is in the map.
+        let _ = shared.requests.send(lease);
         Ok(())
     }
 
@@ -139,7 +135,7 @@ impl Renewals {
         self.shared.borrow_mut().remove(&key);
         let status = result.err().unwrap_or(ENDED);
         // The clients do not know whether their leases were renewed, and will try again.
-        for renewer in shared.waiting.take().into_values().flatten() {
+        for renewer in shared.waiting.take() {
             renewer.outbox.end(Err(status.clone()));
         }
     }
@@ -165,9 +161,8 @@ async fn forward(
             },
             response = stream.next() => {
                 let response = response?.ok_or(ENDED)?;
-                let decoded: LeaseKeepAliveResponse = decode(response.clone())?;
-                let clients = shared.waiting.borrow_mut().remove(&decoded.id);
-                clients.iter().flatten().for_each(|renewer| renewer.respond(&response));
+                let renewer = shared.waiting.borrow_mut().pop_front();
+                renewer.ok_or(ENDED)?.respond(&response);
             }
             () = tokio::time::sleep(IDLE_MAX), if is_idle => return Ok(()),
         }

@@ -96,7 +96,8 @@ impl State {
 /// Marks the owned keys of a write until its end, so that no read stores an old value.
 struct Writing<'a> {
     state: &'a RefCell<State>,
-    keys: Vec<Bytes>,
+    /// The keys, each with [`Owned::created`]. A key that is released and acquired again does not count this write.
+    keys: Vec<(Bytes, i64)>,
     /// The member has responded. Without a response, the write may still be applied later, so the keys are given up.
     is_answered: bool,
 }
@@ -104,10 +105,12 @@ struct Writing<'a> {
 impl Drop for Writing<'_> {
     fn drop(&mut self) {
         let mut state = self.state.borrow_mut();
-        for key in &self.keys {
+        for (key, created) in &self.keys {
             if !self.is_answered {
                 state.owned.remove(key);
-            } else if let Some(owned) = state.owned.get_mut(key) {
+            } else if let Some(owned) = state.owned.get_mut(key)
+                && owned.created == *created
+            {
                 owned.writes = owned.writes.saturating_sub(1);
             }
         }
@@ -293,7 +296,7 @@ impl Leasing {
                 owned.value = None;
                 owned.writes += 1;
                 owned.written += 1;
-                keys.push(key.clone());
+                keys.push((key.clone(), owned.created));
             }
         }
         drop(state);
@@ -593,5 +596,25 @@ mod tests {
             ..only(&"k".into())
         };
         assert!(select(&value, &keys_only).kvs[0].value.is_empty());
+    }
+
+    #[test]
+    fn the_end_of_a_write_does_not_count_for_a_later_ownership_of_its_key() {
+        let state = RefCell::new(State::default());
+        let owned = Owned {
+            created: 9,
+            value: None,
+            writes: 1,
+            written: 1,
+        };
+        state.borrow_mut().owned.insert("k".into(), owned);
+        for (created, writes_left) in [(5, 1), (9, 0)] {
+            drop(Writing {
+                state: &state,
+                keys: vec![("k".into(), created)],
+                is_answered: true,
+            });
+            assert_eq!(state.borrow().owned[&b"k"[..]].writes, writes_left);
+        }
     }
 }

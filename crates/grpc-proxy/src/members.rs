@@ -3,7 +3,7 @@
 
 use api::error::{Code, Status};
 use bytes::Bytes;
-use client::{Config, Pool, Stream};
+use client::{Config, Pool, Stream, WhenFull};
 use member::frontend::Method;
 use prost::Message;
 
@@ -23,9 +23,9 @@ pub struct Members {
 impl Members {
     pub fn new(config: Config, request_bytes_max: usize) -> Result<Members, client::Error> {
         Ok(Members {
-            calls: Pool::new(config.clone())?,
-            watches: Pool::new(config.clone())?,
-            renewals: Pool::new(config)?,
+            calls: Pool::new(config.clone(), WhenFull::Wait)?,
+            watches: Pool::new(config.clone(), WhenFull::Connect)?,
+            renewals: Pool::new(config, WhenFull::Connect)?,
             request_bytes_max,
         })
     }

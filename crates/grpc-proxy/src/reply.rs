@@ -115,6 +115,7 @@ pub struct Outbox {
 struct State {
     queue: VecDeque<Piece>,
     bytes: usize,
+    turns: u64,
     /// The status that follows the queued messages.
     end: Option<Result<(), Status>>,
     /// The client has received the status, or has gone.
@@ -160,6 +161,11 @@ impl Outbox {
         self.state.borrow().bytes < QUEUE_BYTES_MAX
     }
 
+    /// How often the queue has regained room.
+    pub fn turns(&self) -> u64 {
+        self.state.borrow().turns
+    }
+
     /// Whether the client keeps up: less than half of the queue is used.
     pub fn is_current(&self) -> bool {
         self.state.borrow().bytes < QUEUE_BYTES_MAX / 2
@@ -194,6 +200,7 @@ impl Outbox {
             let had_room = state.bytes < QUEUE_BYTES_MAX;
             state.bytes = state.bytes.saturating_sub(piece.remaining() + MESSAGE_BYTES);
             if !had_room && state.bytes < QUEUE_BYTES_MAX {
+                state.turns += 1;
                 self.room.notify_waiters();
             }
             return Poll::Ready(Some(Frame::data(piece)));

@@ -1,10 +1,11 @@
 //! Calls that must not disturb each other, and clients that disturb the proxy.
 
-use api::etcdserverpb::{RangeRequest, RangeResponse};
+use api::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, RangeResponse};
 use bytes::Bytes;
 use h2::{Ping, Reason};
 use http::Request;
 use member::frontend::Method;
+use prost::Message as _;
 use tokio::net::TcpStream;
 use tokio::task::spawn_local;
 
@@ -56,6 +57,47 @@ fn watches_and_renewals_leave_room_for_other_calls() {
             open.push((stream.unwrap(), member.call(method).await));
         }
         check_read(&members, &mut member).await;
+    });
+}
+
+#[test]
+fn watches_beyond_the_limit_of_a_connection_get_another_one() {
+    run(async {
+        let mut member = FakeMember::start(2).await;
+        let members = Members::new(member.config(), 2 << 20).unwrap();
+        let mut open = Vec::new();
+        for _ in 0..5 {
+            let stream = members.duplex(Method::Watch.path(), &Caller::default()).await;
+            open.push((stream.unwrap(), member.call(Method::Watch).await));
+        }
+        let (first, call) = &mut open[0];
+        call.respond(&RangeResponse::default());
+        assert_eq!(first.next().await, Ok(Some(Bytes::new())));
+    });
+}
+
+#[test]
+fn each_renewal_reaches_a_member() {
+    run(async {
+        let mut member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let request = LeaseKeepAliveRequest { id: 7 };
+        let mut first = proxy.open(Method::LeaseKeepAlive, &[]).await;
+        first.send(&request).unwrap();
+        let mut call = member.call(Method::LeaseKeepAlive).await;
+        assert_eq!(call.request::<LeaseKeepAliveRequest>().await, request);
+        let mut second = proxy.open(Method::LeaseKeepAlive, &[]).await;
+        second.send(&request).unwrap();
+        assert_eq!(call.request::<LeaseKeepAliveRequest>().await, request);
+        for (client, ttl) in [(&mut first, 5), (&mut second, 0)] {
+            let response = LeaseKeepAliveResponse {
+                header: None,
+                id: 7,
+                ttl,
+            };
+            call.respond(&response);
+            assert_eq!(client.next().await, Ok(Some(response.encode_to_vec().into())));
+        }
     });
 }
 

@@ -149,6 +149,15 @@ impl Group {
         watchers.is_empty() || watchers.values().any(|watcher| watcher.has_room())
     }
 
+    /// A number that changes when the queue of a watcher regains room.
+    pub fn turns(&self) -> u64 {
+        let watchers = self.watchers.borrow();
+        watchers
+            .values()
+            .map(|watcher| watcher.stream.outbox.turns())
+            .sum()
+    }
+
     /// Whether all clients keep up with their watchers.
     pub fn is_current(&self) -> bool {
         self.watchers

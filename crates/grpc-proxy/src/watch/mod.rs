@@ -378,7 +378,9 @@ impl Watches {
     }
 
     async fn wait_for_room(&self, group: &Group) {
-        while !group.has_room() {
+        // A busy group may fill the queue again first. This group delivers one response nevertheless.
+        let turns = group.turns();
+        while !group.has_room() && group.turns() == turns {
             tokio::select! {
                 () = self.room.notified() => {}
                 () = group.changed.notified() => {}

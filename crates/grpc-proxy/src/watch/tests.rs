@@ -159,6 +159,28 @@ fn a_progress_response_waits_for_all_watchers_of_the_client() {
 }
 
 #[test]
+fn a_group_gets_a_turn_although_another_one_has_filled_the_queue_again() {
+    run(async {
+        let member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let watches = Watches::new(proxy.services.store.clone(), Memory::default(), Rc::default());
+        let (busy, quiet, mut client) = (group(1), group(1), TestClient::new(1, 1));
+        let permit = Memory::default().for_watcher().unwrap();
+        let stream = client.watcher.stream.clone();
+        quiet.join(Watcher::new(2, 1, &stream, 1, Options::default(), false, permit));
+        busy.join(client.watcher.clone());
+        put(&busy, 1, 2 << 20);
+        let mut waiting = std::pin::pin!(watches.wait_for_room(&quiet));
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(waiting.as_mut().poll(&mut cx).is_pending());
+        assert_eq!(client.revisions(), [1]);
+        put(&busy, 2, 2 << 20);
+        watches.room.notify_waiters();
+        assert!(waiting.poll(&mut cx).is_ready());
+    });
+}
+
+#[test]
 fn a_new_watcher_wakes_a_group_whose_clients_are_all_too_slow() {
     let (group, slow, new) = (group(1), TestClient::new(1, 1), TestClient::new(2, 2));
     let is_woken = || {

@@ -36,7 +36,7 @@ pub const MUTANTS: &[Mutant] = &[
         "crates/member/src/frontend/watch/mod.rs",
         "self.backlogs.wait(&mut stream.share, watcher.stream);",
         "",
-        "member/lib watch_model",
+        "member/lib overload",
     ),
     mutant(
         "do not count the events that the connection holds",

@@ -257,7 +257,11 @@ fn a_stream_that_is_read_continues_next_to_stalled_streams_of_its_connection() {
     for _ in 0..20 {
         rig.put("k", &"v".repeat(100_000));
         rig.pass(Duration::from_secs(1));
-        received += event_count(&rig.responses(0));
+        assert!(
+            rig.front.hub.queued_bytes(Token(100)) > 0,
+            "before the client asks"
+        );
+        received += event_count(&rig.responses(100));
     }
     assert_eq!(received, 20);
 }

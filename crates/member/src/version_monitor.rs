@@ -16,6 +16,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 pub(crate) struct VersionMonitor {
     member_id: u64,
     known: MemberVersions,
+    /// The term and the downgrade target at the last decision about the cluster version.
+    last_decision: Option<(u64, Option<Version>)>,
     next_check: Instant,
     /// The term in which this member began to lead. Until the given moment, a new cluster waits for the versions of the
     /// other members.
@@ -36,6 +38,7 @@ impl VersionMonitor {
             member_id,
             known: MemberVersions::own(member_id, line),
             next_check: now + CHECK_INTERVAL,
+            last_decision: None,
             first_version: None,
             downgrade_interval,
             next_downgrade_check: now + downgrade_interval,
@@ -101,6 +104,13 @@ impl VersionMonitor {
         term: u64,
         now: Instant,
     ) -> Option<Version> {
+        // A member may have gone back to an older release since an earlier term, or during a cancelled downgrade. It would
+        // exit if the cluster version rose.
+        let target = downgrade_target(membership);
+        let is_outdated = self.last_decision.replace((term, target)) != Some((term, target));
+        if is_outdated && target.is_none() && membership.version.is_some() {
+            self.known.heard(self.member_id, BTreeMap::new());
+        }
         if let Some(until) = self.first_version_waits(membership, term, now) {
             self.next_check = self.next_check.min(until);
             return None;
@@ -296,6 +306,26 @@ mod tests {
         assert!(!downgrade_is_complete(&lowered, &versions));
         versions.heard(1, [(2, Version::new(3, 6, 1)), (3, Version::new(3, 6, 2))].into());
         assert!(downgrade_is_complete(&lowered, &versions));
+    }
+
+    #[test]
+    fn versions_from_an_earlier_term_or_from_a_cancelled_downgrade_raise_nothing() {
+        let now = Instant::default();
+        let lowered = |target| {
+            let mut cluster = cluster(Some("3.6.0"), target);
+            cluster.members.insert(2, state::Member::default());
+            cluster
+        };
+        let others = || BTreeMap::from([(2, ReleaseLine::V3_7.version())]);
+        for (earlier_term, earlier_target) in [(4, None), (5, Some("3.6.0"))] {
+            let mut monitor = VersionMonitor::new(1, ReleaseLine::V3_7, Duration::ZERO, now);
+            monitor.cluster_version(&lowered(earlier_target), earlier_term, now);
+            monitor.peers_answered(others(), Some(earlier_term), now);
+            assert_eq!(monitor.cluster_version(&lowered(None), 5, now), None);
+            monitor.peers_answered(others(), Some(5), now);
+            let raised = monitor.cluster_version(&lowered(None), 5, now);
+            assert_eq!(raised, Some(ReleaseLine::V3_7.version()));
+        }
     }
 
     #[test]

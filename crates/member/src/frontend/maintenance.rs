@@ -263,7 +263,8 @@ impl Frontend {
             .minor
             .checked_sub(1)
             .map(|minor| Version::new(cluster.major, minor, 0));
-        if Some(target) != allowed {
+        // No member could start again, because Mainstay cannot serve as an older release.
+        if Some(target) != allowed || target < ReleaseLine::V3_5.version() {
             return Err(error::INVALID_DOWNGRADE_TARGET_VERSION);
         }
         if info.downgrade_target.is_some() {

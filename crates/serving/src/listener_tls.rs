@@ -121,7 +121,9 @@ pub fn self_cert(dir: &Path, hosts: &[String], years: u64, info: Info, log: &Log
         .map_err(|error| fail("cannot create cert directory", &error))?;
     let dir = std::path::absolute(dir).map_err(|error| error.to_string())?;
     let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
-    if !(cert.exists() && key.exists()) {
+    // A full disk leaves an empty file.
+    let has_content = |path: &Path| path.metadata().is_ok_and(|file| file.len() > 0);
+    if !(has_content(&cert) && has_content(&key)) {
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or(Duration::ZERO);

@@ -228,6 +228,15 @@ impl Bootstrap<'_> {
         Ok(own)
     }
 
+    /// Whether a downgrade is under way. `None` if the member does not respond.
+    pub fn is_downgrading(&self, send: SendRequest<'_>, member: &member::MemberInfo) -> Option<bool> {
+        let timeout = self.request_timeout.min(DOWNGRADE_MAX);
+        member.peer_urls.iter().find_map(|url| {
+            let response = send(url, Call::get("/downgrade/enabled", timeout)).ok()?;
+            (response.status == 200).then(|| &response.body[..] == b"true")
+        })
+    }
+
     /// The cluster version, if this release can join: at least one other member must report it, and no reported
     /// version may be incompatible.
     pub fn compatible_version(
@@ -239,14 +248,7 @@ impl Bootstrap<'_> {
     ) -> Option<Version> {
         let is_own = |member: &&member::MemberInfo| own == Some(member.id);
         let others: Vec<&member::MemberInfo> = members.iter().filter(|member| !is_own(member)).collect();
-        let timeout = self.request_timeout.min(DOWNGRADE_MAX);
-        let downgrading = others.iter().find_map(|member| {
-            let mut urls = member.peer_urls.iter();
-            urls.find_map(|url| {
-                let response = send(url, Call::get("/downgrade/enabled", timeout)).ok()?;
-                (response.status == 200).then(|| &response.body[..] == b"true")
-            })
-        });
+        let downgrading = others.iter().find_map(|member| self.is_downgrading(send, member));
         let newest = self.version.minor_only();
         let (lowest, highest) = match downgrading {
             Some(true) => {

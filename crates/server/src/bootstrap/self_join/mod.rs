@@ -178,6 +178,14 @@ impl SelfJoin<'_> {
         let bootstrap = Bootstrap::of(config);
         let leader = cluster.member(cluster.leader).map(stored);
         let send = |url: &str, call: Call| send(self.dialer, url, call);
+        if leader
+            .as_ref()
+            .and_then(|leader| bootstrap.is_downgrading(&send, leader))
+            == Some(true)
+        {
+            let text = "a downgrade is under way; wait for its end, or run 'etcdctl downgrade cancel'";
+            return Err(Error::Temporary(text.to_owned()));
+        }
         let version = bootstrap.compatible_version(&send, leader.as_slice(), None, once);
         version.ok_or_else(|| {
             let text = "the leader reports no usable cluster version at its peer URLs; check the peer certificates, \

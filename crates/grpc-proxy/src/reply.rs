@@ -161,6 +161,11 @@ impl Outbox {
         self.state.borrow().bytes < QUEUE_BYTES_MAX
     }
 
+    /// The memory of the queued messages.
+    pub fn bytes(&self) -> usize {
+        self.state.borrow().bytes
+    }
+
     /// How often the queue has regained room.
     pub fn turns(&self) -> u64 {
         self.state.borrow().turns

@@ -172,12 +172,16 @@ impl Group {
         let batch = Rc::new(batch);
         // The room of a queue is looked at before the first event, so the watchers of one client stay together.
         let slow = self.change(|watchers| {
-            let slow = watchers.iter().filter(|(_, watcher)| !watcher.has_room());
-            let slow: Vec<u64> = slow.map(|(number, _)| *number).collect();
-            match slow.len() == watchers.len() {
-                true => Vec::new(),
-                false => slow.iter().filter_map(|number| watchers.remove(number)).collect(),
-            }
+            // If no client has room, only the one with the shortest queue stays. The queue of a frozen client would otherwise
+            // grow with each turn of another client.
+            let streams = watchers.values().map(|watcher| &watcher.stream);
+            let fastest = streams.min_by_key(|stream| stream.outbox.bytes());
+            let stays = |watcher: &Watcher| {
+                watcher.has_room() || fastest.is_some_and(|stream| Rc::ptr_eq(stream, &watcher.stream))
+            };
+            let slow = watchers.values().filter(|watcher| !stays(watcher));
+            let slow: Vec<u64> = slow.map(|watcher| watcher.number).collect();
+            slow.iter().filter_map(|number| watchers.remove(number)).collect()
         });
         let watchers = self.watchers.borrow();
         watchers.values().for_each(|watcher| watcher.deliver(&batch));

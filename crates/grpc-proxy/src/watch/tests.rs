@@ -181,6 +181,19 @@ fn a_group_gets_a_turn_although_another_one_has_filled_the_queue_again() {
 }
 
 #[test]
+fn of_two_clients_without_room_the_slower_one_leaves_the_group() {
+    let (group, frozen, slow) = (group(1), TestClient::new(1, 1), TestClient::new(2, 2));
+    group.join(frozen.watcher.clone());
+    put(&group, 1, 2 << 20);
+    let outbox = &slow.watcher.stream.outbox;
+    outbox.push(serving::framing::Piece::new(vec![0; 1 << 20].into()));
+    group.join(slow.watcher.clone());
+    assert!(!group.has_room());
+    let left = put(&group, 2, 1);
+    assert_eq!(left.iter().map(|watcher| watcher.number).collect::<Vec<_>>(), [1]);
+}
+
+#[test]
 fn a_new_watcher_wakes_a_group_whose_clients_are_all_too_slow() {
     let (group, slow, new) = (group(1), TestClient::new(1, 1), TestClient::new(2, 2));
     let is_woken = || {

@@ -1,6 +1,6 @@
 //! Connects to the first endpoint that accepts a connection, and sends calls to it.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use api::error::{AUTH_NOT_ENABLED, AUTH_OLD_REVISION, Code, INVALID_AUTH_TOKEN, Status};
@@ -21,8 +21,8 @@ use crate::stream::{Stream, broken, frame};
 /// A connection to one endpoint. It must be used within the runtime that opened it.
 pub struct Client {
     sender: SendRequest<Bytes>,
-    /// Each open call holds a clone.
-    calls: Arc<()>,
+    /// The task of the connection holds one reference, and each open call holds another.
+    calls: Weak<()>,
     authority: String,
     /// The token that each call sends.
     token: Mutex<Option<HeaderValue>>,
@@ -88,8 +88,9 @@ impl Client {
         endpoint: &str,
         tls: Option<&ClientSide>,
     ) -> Result<Client, DialError> {
-        let calls = Arc::new(());
-        let attempt = dial::connect(endpoint, tls, config.keepalive, &calls);
+        let owner = Arc::new(());
+        let calls = Arc::downgrade(&owner);
+        let attempt = dial::connect(endpoint, tls, config.keepalive, owner);
         // As in etcd, 0 means no limit.
         let limit = match config.dial_timeout.is_zero() {
             true => Duration::MAX,
@@ -220,7 +221,7 @@ impl Client {
 
     /// Whether the connection has as many open calls as the server allows.
     pub(crate) fn is_full(&self) -> bool {
-        Arc::strong_count(&self.calls) > self.sender.current_max_send_streams()
+        self.calls.strong_count() > self.sender.current_max_send_streams()
     }
 
     async fn open(&self, method: &str, metadata: &[(&str, &str)]) -> Result<Stream, Status> {
@@ -247,7 +248,7 @@ impl Client {
             send,
             response,
             self.receive_bytes_max,
-            self.calls.clone(),
+            self.calls.upgrade(),
         ))
     }
 }
@@ -272,6 +273,26 @@ mod tests {
     use super::*;
     use crate::config::Keepalive;
 
+    fn address(listener: &TcpListener) -> String {
+        listener.local_addr().unwrap().to_string()
+    }
+
+    fn config(servers: &[&TcpListener]) -> Config {
+        let urls = servers.iter().map(|server| format!("http://{}", address(server)));
+        Config {
+            endpoints: urls.collect(),
+            dial_timeout: Duration::ZERO,
+            keepalive: Keepalive {
+                time: Duration::ZERO,
+                timeout: Duration::ZERO,
+                without_calls: false,
+            },
+            security: crate::Security::default(),
+            identity: None,
+            receive_bytes_max: 1 << 20,
+        }
+    }
+
     /// The kernel accepts connections for a server that hangs.
     #[test]
     fn an_endpoint_that_hangs_is_skipped() {
@@ -279,21 +300,8 @@ mod tests {
         runtime.unwrap().block_on(async {
             let hangs = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let works = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = |listener: &TcpListener| listener.local_addr().unwrap().to_string();
-            let config = Config {
-                endpoints: [&hangs, &works]
-                    .map(|server| format!("http://{}", address(server)))
-                    .into(),
-                dial_timeout: Duration::from_millis(200),
-                keepalive: Keepalive {
-                    time: Duration::ZERO,
-                    timeout: Duration::ZERO,
-                    without_calls: false,
-                },
-                security: crate::Security::default(),
-                identity: None,
-                receive_bytes_max: 1 << 20,
-            };
+            let mut config = config(&[&hangs, &works]);
+            config.dial_timeout = Duration::from_millis(200);
             let expected = address(&works);
             tokio::spawn(async move {
                 let (socket, _) = works.accept().await.unwrap();
@@ -302,6 +310,31 @@ mod tests {
             });
             let client = Client::connect(&config, None).await.unwrap();
             assert_eq!(client.authority, expected);
+        });
+    }
+
+    /// A pool drops the client of a full connection, whose calls continue.
+    #[test]
+    fn a_call_that_outlives_its_client_notices_a_silent_server() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.unwrap().block_on(async {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let mut config = config(&[&listener]);
+            config.keepalive.time = Duration::from_millis(1);
+            config.keepalive.timeout = Duration::from_millis(1);
+            let server = tokio::spawn(async move {
+                let (socket, _) = listener.accept().await.unwrap();
+                let mut connection = h2::server::handshake(socket).await.unwrap();
+                let call = connection.accept().await;
+                (connection, call)
+            });
+            let client = Client::connect(&config, None).await.unwrap();
+            let mut stream = client.stream("/etcdserverpb.Watch/Watch", &[]).await.unwrap();
+            let _silent = server.await.unwrap();
+            drop(client);
+            tokio::time::pause();
+            let ended = tokio::time::timeout(Duration::from_secs(60), stream.next()).await;
+            assert!(ended.expect("the connection sends a ping").is_err());
         });
     }
 

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use bytes::Bytes;
 use h2::Ping;
 use h2::client::{Connection, SendRequest};
 use http::uri::Authority;
+use socket2::{SockRef, TcpKeepalive};
 use tls::rustls::{self, AlertDescription, pki_types::ServerName};
 use tls::{ClientSide, go_error_text};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -76,7 +77,7 @@ pub async fn connect(
     endpoint: &str,
     tls: Option<&ClientSide>,
     keepalive: Keepalive,
-    calls: &Arc<()>,
+    calls: Arc<()>,
 ) -> Result<(SendRequest<Bytes>, String), DialError> {
     let opened = open_one(endpoint, tls).await?;
     let (first_read, answered) = oneshot::channel();
@@ -92,10 +93,12 @@ pub async fn connect(
     let (sender, connection) = h2::client::Builder::new()
         .initial_window_size(WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        // A response that arrives after its call was canceled counts as such an error. Many would end all other calls.
+        .max_local_error_reset_streams(None)
         .handshake(io)
         .await
         .map_err(|error| failed(&io::Error::other(error)))?;
-    tokio::spawn(drive(connection, keepalive, Arc::downgrade(calls)));
+    tokio::spawn(drive(connection, keepalive, calls));
     // The kernel accepts connections for a server that hangs. And with TLS 1.3, the server checks the client's certificate
     // after the handshake has succeeded here.
     let ended = || Err(io::ErrorKind::ConnectionAborted.into());
@@ -104,6 +107,17 @@ pub async fn connect(
         .unwrap_or_else(|_| ended())
         .map_err(|error| failed(&error))?;
     Ok((sender, opened.authority))
+}
+
+/// Sends small packets at once, and lets the kernel find out if the other machine has gone, as Go's sockets do.
+///
+/// # Errors
+/// The connection has ended.
+pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
+    const KEEPALIVE: Duration = Duration::from_secs(15);
+    stream.set_nodelay(true)?;
+    SockRef::from(stream)
+        .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))
 }
 
 async fn open_one(endpoint: &str, tls: Option<&ClientSide>) -> Result<RawConnection, DialError> {
@@ -133,7 +147,7 @@ async fn open_one(endpoint: &str, tls: Option<&ClientSide>) -> Result<RawConnect
     let stream = TcpStream::connect(authority)
         .await
         .map_err(|error| temporary(&error))?;
-    stream.set_nodelay(true).map_err(|error| temporary(&error))?;
+    set_socket_options(&stream).map_err(|error| temporary(&error))?;
     let host = split_host_port(authority).map_or(authority, |(host, _)| host);
     secure(stream, host, authority, tls).await
 }
@@ -276,7 +290,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for PlainReader<R> {
 }
 
 /// Drives a connection until it ends, or until the server does not respond to a ping.
-async fn drive(mut connection: Connection<Box<dyn Io>, Bytes>, keepalive: Keepalive, calls: Weak<()>) {
+async fn drive(mut connection: Connection<Box<dyn Io>, Bytes>, keepalive: Keepalive, calls: Arc<()>) {
     let pings = connection.ping_pong().filter(|_| !keepalive.time.is_zero());
     let Some(mut pings) = pings else {
         let _ = connection.await;
@@ -290,8 +304,7 @@ async fn drive(mut connection: Connection<Box<dyn Io>, Bytes>, keepalive: Keepal
     let silent = async {
         loop {
             tokio::time::sleep(keepalive.time.max(PING_INTERVAL_MIN)).await;
-            // The client holds one reference.
-            if !keepalive.without_calls && calls.strong_count() < 2 {
+            if !keepalive.without_calls && Arc::strong_count(&calls) == 1 {
                 continue;
             }
             let ping = pings.ping(Ping::opaque());

@@ -16,7 +16,7 @@ mod stream;
 
 pub use config::{Config, Identity, Keepalive};
 pub use connect::{Client, prefix_end};
-pub use dial::{Io, RawConnection, open};
+pub use dial::{Io, RawConnection, open, set_socket_options};
 pub use error::Error;
 pub use pool::{Pool, WhenFull};
 pub use security::Security;

@@ -21,8 +21,8 @@ pub struct Stream {
     response: Response,
     buffer: BytesMut,
     receive_bytes_max: usize,
-    /// Tells the connection that the call is open.
-    _open: Arc<()>,
+    /// Tells the connection that the call is open. `None` if the connection has ended.
+    _open: Option<Arc<()>>,
 }
 
 impl Stream {
@@ -30,7 +30,7 @@ impl Stream {
         send: SendStream<Bytes>,
         response: h2::client::ResponseFuture,
         receive_bytes_max: usize,
-        open: Arc<()>,
+        open: Option<Arc<()>>,
     ) -> Stream {
         Stream {
             send,

@@ -68,11 +68,12 @@ fn start(settings: &Settings, log: &Log) -> Result<(), String> {
         records => {
             let remotes = records
                 .iter()
-                .map(|record| Remote::new(&record.target, record.port));
+                .map(|record| Remote::new(&record.target, record.port, record.priority));
             remotes.collect()
         }
     };
     check_loop(&settings.listen_addr, &remotes)?;
+    serving::descriptors::raise_limit();
     let listener = std::net::TcpListener::bind(&settings.listen_addr)
         .map_err(|error| format!("listen tcp {}: {error}\n", settings.listen_addr))?;
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -97,7 +98,7 @@ fn remotes(endpoints: &[String]) -> Result<Vec<Remote>, String> {
         let (host, port) =
             split_host_port(bare).ok_or_else(|| format!("error parsing endpoint {}", quote(bare)))?;
         // Like in Go's Sscanf, an invalid port is 0.
-        remotes.push(Remote::new(host, port.parse().unwrap_or(0)));
+        remotes.push(Remote::new(host, port.parse().unwrap_or(0), 0));
     }
     if remotes.is_empty() {
         return Err("no endpoints found\n".into());
@@ -152,7 +153,7 @@ mod tests {
     /// CVE-2020-15114.
     #[test]
     fn a_gateway_to_itself_is_refused() {
-        let to = |host: &str, port| vec![Remote::new(host, port)];
+        let to = |host: &str, port| vec![Remote::new(host, port, 0)];
         assert_eq!(check_loop("127.0.0.1:1", &to("127.0.0.1", 2)), Ok(()));
         let error = check_loop("127.0.0.1:1", &to("127.0.0.1", 1)).unwrap_err();
         assert!(

@@ -6,7 +6,9 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use client::set_socket_options;
 use logging::Log;
+use rustix::io::Errno;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{LocalSet, spawn_local};
 
@@ -17,15 +19,18 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub struct Remote {
     pub host: String,
     pub port: u16,
+    /// That of its SRV record. A member with a higher number is used only if all with a lower one have failed.
+    priority: u16,
     active: Cell<bool>,
 }
 
 impl Remote {
     /// A member that counts as active until a connection to it fails.
-    pub fn new(host: &str, port: u16) -> Remote {
+    pub fn new(host: &str, port: u16, priority: u16) -> Remote {
         Remote {
             host: host.to_string(),
             port,
+            priority,
             active: Cell::new(true),
         }
     }
@@ -84,12 +89,14 @@ impl Proxy {
             .await
     }
 
-    /// The next active member in turn.
+    /// The next one in turn of the active members with the best priority.
     fn pick(&self) -> Option<&Remote> {
+        let active = self.remotes.iter().filter(|remote| remote.active.get());
+        let best = active.map(|remote| remote.priority).min()?;
         for _ in 0..self.remotes.len() {
             let at = self.next.get();
             self.next.set((at + 1) % self.remotes.len());
-            if self.remotes[at].active.get() {
+            if self.remotes[at].active.get() && self.remotes[at].priority == best {
                 return Some(&self.remotes[at]);
             }
         }
@@ -100,11 +107,18 @@ impl Proxy {
         while let Some(remote) = self.pick() {
             match TcpStream::connect(remote.address()).await {
                 Ok(mut member) => {
-                    // Like Go, send small packets at once. The gateway would otherwise add a delay.
-                    let _ = client.set_nodelay(true).and_then(|()| member.set_nodelay(true));
+                    let _ = set_socket_options(&client).and_then(|()| set_socket_options(&member));
                     // An error ends both connections, and concerns only the client and the member.
                     let _ = tokio::io::copy_bidirectional(&mut client, &mut member).await;
                     return;
+                }
+                Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE)) => {
+                    // The member has not failed.
+                    return self
+                        .log
+                        .warn("failed to forward a connection")
+                        .error(error)
+                        .emit();
                 }
                 Err(error) => {
                     remote.active.set(false);
@@ -149,5 +163,22 @@ impl Proxy {
                 &error,
             ),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_with_a_worse_priority_are_used_only_after_failures() {
+        let remotes = [(1, 20), (2, 10), (3, 10)].map(|(port, priority)| Remote::new("host", port, priority));
+        let proxy = Proxy::new(remotes.into(), Duration::ZERO, Log::early().unwrap());
+        let ports = || [(); 3].map(|()| proxy.pick().unwrap().port);
+        assert_eq!(ports(), [2, 3, 2]);
+        proxy.remotes[1..]
+            .iter()
+            .for_each(|remote| remote.active.set(false));
+        assert_eq!(ports(), [1, 1, 1]);
     }
 }

@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::error::{Code, Status};
+use api::error::{Code, LEASE_NOT_FOUND, NO_SPACE, Status};
 use api::etcdserverpb as pb;
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
@@ -77,7 +77,7 @@ struct Owned {
     value: Option<pb::RangeResponse>,
     /// Writes in flight.
     writes: usize,
-    /// The number of writes so far.
+    /// The number of writes that have ended. A read that overlaps the end of one may have the old value.
     written: u64,
 }
 
@@ -112,6 +112,7 @@ impl Drop for Writing<'_> {
                 && owned.created == *created
             {
                 owned.writes = owned.writes.saturating_sub(1);
+                owned.written += 1;
             }
         }
     }
@@ -155,10 +156,13 @@ impl Leasing {
             return Ok(None);
         }
         let Some(written) = written else {
-            let may_acquire = self.state.borrow_mut().may_acquire(key);
-            return match may_acquire {
-                true => self.acquire(request, caller).await.map(Some),
-                false => Ok(None),
+            if !self.state.borrow_mut().may_acquire(key) {
+                return Ok(None);
+            }
+            return match self.acquire(request, caller).await {
+                // These errors concern only the leasing key.
+                Err(status) if [LEASE_NOT_FOUND, NO_SPACE].contains(&status) => Ok(None),
+                result => result.map(Some),
             };
         };
         let value: pb::RangeResponse = self.store.request(Method::Range, &only(key), caller).await?;
@@ -295,7 +299,6 @@ impl Leasing {
             if ranges.iter().any(is_written) {
                 owned.value = None;
                 owned.writes += 1;
-                owned.written += 1;
                 keys.push((key.clone(), owned.created));
             }
         }
@@ -399,10 +402,11 @@ impl Leasing {
                     line.error(&status.message).emit();
                 }
             }
-            {
-                let mut state = self.state.borrow_mut();
-                state.session = None;
-                state.owned.clear();
+            self.state.borrow_mut().owned.clear();
+            let session = self.state.borrow_mut().session.take();
+            if let Some(session) = session {
+                // Writes would wait for the leasing keys until the lease expires.
+                session.revoke(&self.store.members).await;
             }
             tokio::time::sleep(SESSION_PAUSE).await;
         }

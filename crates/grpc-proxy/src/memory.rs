@@ -1,5 +1,5 @@
-//! Limits the memory of watches and of streams to members, so that no client can use up the memory of the proxy. The
-//! estimates are generous, because allocators and HTTP libraries need memory, too.
+//! Limits the memory of watchers, of past events and of streams to members. Queued responses are not counted. The estimates
+//! are generous, because allocators and HTTP libraries need memory, too.
 
 use std::sync::Arc;
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use api::error::{Code, Status};
 use api::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
+    LeaseRevokeResponse,
 };
 use member::frontend::Method;
 use tokio::time::Instant;
@@ -67,6 +68,14 @@ impl Session {
                 Err(_) => RETRY_PAUSE,
             };
         }
+    }
+
+    /// Tries once to end the lease. Otherwise it expires.
+    pub async fn revoke(&self, members: &Members) {
+        let (request, caller) = (LeaseRevokeRequest { id: self.lease }, Caller::proxy(ATTEMPT_MAX));
+        let _: Result<LeaseRevokeResponse, Status> = members
+            .request(Method::LeaseRevoke.path(), &request, &caller)
+            .await;
     }
 
     async fn renew(&self, members: &Members) -> Result<i64, Status> {

@@ -144,3 +144,26 @@ fn a_client_that_pings_too_often_is_disconnected() {
         }
     });
 }
+
+/// All clients of a proxy share its connection to a member.
+#[test]
+fn responses_to_canceled_calls_do_not_end_the_connection() {
+    run(async {
+        let mut member = FakeMember::start(5000).await;
+        let client = client::Client::connect(&member.config(), None).await.unwrap();
+        let mut kept = client.stream(Method::Watch.path(), &[]).await.unwrap();
+        let mut kept_call = member.call(Method::Watch).await;
+        let message = api::etcdserverpb::WatchResponse::default();
+        for _ in 0..30 {
+            let (mut streams, mut calls) = (Vec::new(), Vec::new());
+            for _ in 0..200 {
+                streams.push(client.stream(Method::Watch.path(), &[]).await.unwrap());
+                calls.push(member.call(Method::Watch).await);
+            }
+            calls.iter_mut().for_each(|call| call.respond(&message));
+            kept_call.respond(&message);
+            drop(streams);
+            assert!(kept.next().await.unwrap().is_some());
+        }
+    });
+}

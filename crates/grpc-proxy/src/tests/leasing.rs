@@ -191,6 +191,58 @@ fn a_write_without_a_response_gives_up_its_key() {
     });
 }
 
+#[test]
+fn a_read_that_outlasts_a_write_is_not_stored() {
+    run(async {
+        let (mut member, proxy, _owners) = start().await;
+        read_from(&proxy, &mut member, Method::Txn, &acquired("old", 5)).await;
+        let mut writing = Box::pin(put(&proxy));
+        let mut write = tokio::select! {
+            _ = &mut writing => panic!("the write needs the member"),
+            call = member.call(Method::Txn) => call,
+        };
+        let answer_late = async {
+            let mut late = member.call(Method::Range).await;
+            write.respond(&written(6));
+            write.end(Ok(()));
+            writing.await.unwrap();
+            late.respond(&range("old", 5));
+            late.end(Ok(()));
+        };
+        assert_eq!(tokio::join!(read(&proxy), answer_late).0, "old");
+        let value = read_from(&proxy, &mut member, Method::Range, &range("new", 6)).await;
+        assert_eq!(value, "new");
+    });
+}
+
+#[test]
+fn a_read_works_if_the_leasing_key_cannot_be_written() {
+    run(async {
+        let (mut member, proxy, _owners) = start().await;
+        for refusal in [api::error::LEASE_NOT_FOUND, api::error::NO_SPACE] {
+            let answer = async {
+                member.call(Method::Txn).await.end(Err(refusal));
+                let _: pb::RangeRequest = member.answer(Method::Range, &range("value", 5)).await;
+            };
+            assert_eq!(tokio::join!(read(&proxy), answer).0, "value");
+        }
+    });
+}
+
+#[test]
+fn a_session_that_has_missed_events_revokes_its_lease() {
+    run(async {
+        let (mut member, _proxy, mut owners) = start().await;
+        owners.respond(&pb::WatchResponse {
+            canceled: true,
+            compact_revision: 9,
+            ..pb::WatchResponse::default()
+        });
+        let revoked: pb::LeaseRevokeRequest = member.call(Method::LeaseRevoke).await.request().await;
+        assert_eq!(revoked.id, OWN);
+    });
+}
+
 /// 1. A read acquires the key, but its response is late.
 /// 2. A write finds that this proxy owns the key, and gives it up.
 /// 3. The response to the read arrives, with the old value.

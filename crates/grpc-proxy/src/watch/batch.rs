@@ -58,6 +58,11 @@ impl Batch {
         }
     }
 
+    /// The revision of the first event.
+    pub fn first(&self) -> i64 {
+        self.events.first().map_or(0, revision)
+    }
+
     /// The revision of the last event.
     pub fn last(&self) -> i64 {
         self.events.last().map_or(0, revision)
@@ -70,7 +75,7 @@ impl Batch {
 
     /// The encoded events from revision `next` on. Empty if the watcher wants none of them.
     pub fn encoded(&self, next: i64, options: Options) -> Bytes {
-        match self.events.first().is_some_and(|event| revision(event) >= next) {
+        match self.first() >= next {
             true => {
                 let encoded = &self.encoded[options.number()];
                 encoded.get_or_init(|| self.encode(next, options)).clone()
@@ -94,7 +99,7 @@ impl Batch {
     }
 }
 
-fn revision(event: &Event) -> i64 {
+pub fn revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 

@@ -209,6 +209,13 @@ impl Group {
         }
     }
 
+    /// Forgets all past events, so that no watcher joins from an earlier revision.
+    pub fn forget_recent(&self) {
+        let mut recent = self.recent.borrow_mut();
+        recent.batches.clear();
+        (recent.bytes, recent.from) = (0, self.next());
+    }
+
     /// Records that there are no more events up to the revision of the header. `is_response` means that the proxy has
     /// asked for this.
     pub fn progress(&self, header: &ResponseHeader, is_response: bool) {

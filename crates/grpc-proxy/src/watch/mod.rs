@@ -28,7 +28,7 @@ use member::frontend::Method;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
-use self::batch::{Batch, Options};
+use self::batch::{Batch, Options, revision};
 use self::group::{Group, Span};
 use self::watcher::{ClientStream, NO_WATCH_ID, Watcher};
 use crate::caller::Caller;
@@ -45,7 +45,7 @@ const STREAM_WATCHERS_MAX: usize = 1 << 14;
 /// How often a group that catches up asks whether it has received all events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a watcher with another token than its group may receive events after its user has lost the permission.
+/// The pause between the checks of watchers that have another token than their group.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a group keeps a watch that it does not read. Its unsent events count against the limit of the member for the
 /// connection, which all groups share.
@@ -288,8 +288,15 @@ impl Watches {
 
     /// Follows the events of a group until it has no watchers.
     async fn run(self: Rc<Self>, group: Rc<Group>) {
+        let mut oldest = 1;
         while !group.is_empty() {
-            match self.follow(&group).await {
+            // The watch begins one revision early, because a member sends no progress to a watch that starts in the future.
+            match self.follow(&group, (group.next() - 1).max(oldest)).await {
+                Ok(Ended::Canceled(response))
+                    if (oldest + 1..=group.next()).contains(&response.compact_revision) =>
+                {
+                    oldest = response.compact_revision;
+                }
                 Ok(Ended::Empty) => break,
                 Ok(Ended::Unread) => self.wait_for_room(&group).await,
                 Ok(Ended::Canceled(response)) => {
@@ -329,11 +336,11 @@ impl Watches {
     }
 
     /// Opens the watch of a group, and delivers its events.
-    async fn follow(self: &Rc<Self>, group: &Rc<Group>) -> Result<Ended, Status> {
+    async fn follow(self: &Rc<Self>, group: &Rc<Group>, start_revision: i64) -> Result<Ended, Status> {
         let request = WatchCreateRequest {
             key: group.span.key.clone(),
             range_end: group.span.range_end.clone(),
-            start_revision: group.next(),
+            start_revision,
             progress_notify: true,
             prev_kv: true,
             ..WatchCreateRequest::default()
@@ -388,16 +395,26 @@ impl Watches {
         }
     }
 
-    fn receive(self: &Rc<Self>, group: &Rc<Group>, response: WatchResponse) {
+    fn receive(self: &Rc<Self>, group: &Rc<Group>, mut response: WatchResponse) {
         let header = response.header.unwrap_or_default();
         if response.created {
+            if header.revision + 1 < group.next() {
+                // The cluster may have been restored from a snapshot, and then has other events at these revisions.
+                group.forget_recent();
+            }
             return;
         }
         if response.events.is_empty() {
             group.progress(&header, response.watch_id == NO_WATCH_ID);
         } else {
-            let next = group.next();
-            let slow = group.deliver(Batch::new(header, response.events));
+            response.events.retain(|event| revision(event) >= group.next());
+            if response.events.is_empty() {
+                return;
+            }
+            let batch = Batch::new(header, response.events);
+            // The revisions since the previous event may be compacted already.
+            let next = batch.first();
+            let slow = group.deliver(batch);
             add(&self.metrics.events_shared, group.len().saturating_sub(1) as u64);
             self.separate(&group.span, slow, next);
         }

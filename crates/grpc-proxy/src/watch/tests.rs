@@ -348,7 +348,10 @@ fn watches_go_on_after_the_loss_of_their_member() {
         let proxy = TestProxy::start(&member, "").await;
         let mut client = Client::watch(&proxy, &mut member, &[("hasleader", "true")], 0).await;
         let (mut watch, start) = watched(&mut member).await;
-        assert_eq!(start, 6);
+        assert_eq!(
+            start, 5,
+            "a member sends no progress to a watch that starts in the future"
+        );
         send_event(&mut watch, 7);
         assert_eq!(client.event().await, 7);
         // A progress notification, and then an event that shows that the proxy has received both.
@@ -364,7 +367,7 @@ fn watches_go_on_after_the_loss_of_their_member() {
         });
         watch.end(Err(Status::new(Code::Unavailable, "the member stops")));
         let (_lost, start) = watched(&mut member).await;
-        assert_eq!(start, 31, "older revisions may be compacted");
+        assert_eq!(start, 30, "older revisions may be compacted");
         member.disconnect();
         let (mut watch, _) = watched(&mut member).await;
         send_event(&mut watch, 32);
@@ -410,7 +413,7 @@ fn an_expired_token_ends_only_the_watches_of_its_clients() {
         let ended = expired.next().await.unwrap_err();
         assert_eq!((ended.code, &*ended.message), (Code::Unavailable, reason));
         let (mut watch, start) = watched(&mut member).await;
-        assert_eq!((watch.token.as_deref(), start), (Some("new"), 6));
+        assert_eq!((watch.token.as_deref(), start), (Some("new"), 5));
         send_event(&mut watch, 6);
         assert_eq!(valid.event().await, 6);
     });
@@ -453,9 +456,74 @@ fn a_compaction_ends_only_watches_that_need_older_events() {
             "{canceled:?}"
         );
         let (mut watch, start) = watched(&mut member).await;
-        assert_eq!(start, 100);
+        assert_eq!(start, 99);
         send_event(&mut watch, 100);
         assert_eq!(future.event().await, 100);
+    });
+}
+
+#[test]
+fn the_revision_before_a_watch_is_neither_delivered_nor_needed() {
+    run(async {
+        let mut member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let mut client = Client::watch(&proxy, &mut member, &[], 0).await;
+        let (mut watch, _) = watched(&mut member).await;
+        send_event(&mut watch, 5);
+        watch.respond(&WatchResponse {
+            canceled: true,
+            compact_revision: 6,
+            ..WatchResponse::default()
+        });
+        let (mut watch, start) = watched(&mut member).await;
+        assert_eq!(start, 6);
+        send_event(&mut watch, 6);
+        assert_eq!(client.event().await, 6);
+    });
+}
+
+#[test]
+fn a_slow_client_needs_no_revision_between_two_events() {
+    run(async {
+        let mut member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let (group, mut fast, slow) = (group(1), TestClient::new(1, 1), TestClient::new(2, 1));
+        group.join(fast.watcher.clone());
+        group.join(slow.watcher.clone());
+        put(&group, 1, 2 << 20);
+        assert_eq!(fast.revisions(), [1]);
+        let response = WatchResponse {
+            events: vec![event(90, EventType::Put)],
+            ..WatchResponse::default()
+        };
+        proxy.services.watches.receive(&group, response);
+        assert_eq!(watched(&mut member).await.1, 89);
+    });
+}
+
+#[test]
+fn a_new_watcher_receives_no_event_from_before_a_restore() {
+    run(async {
+        let mut member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let mut old = Client::watch(&proxy, &mut member, &[], 0).await;
+        let (mut watch, _) = watched(&mut member).await;
+        send_event(&mut watch, 9);
+        assert_eq!(old.event().await, 9);
+        member.disconnect();
+        let (mut watch, _) = watched(&mut member).await;
+        watch.respond(&WatchResponse {
+            header: header(5),
+            created: true,
+            ..WatchResponse::default()
+        });
+        // This event shows that the proxy has received both responses.
+        send_event(&mut watch, 10);
+        assert_eq!(old.event().await, 10);
+        let mut new = Client::watch(&proxy, &mut member, &[], 0).await;
+        let (mut own, _) = watched(&mut member).await;
+        send_event(&mut own, 6);
+        assert_eq!(new.event().await, 6);
     });
 }
 

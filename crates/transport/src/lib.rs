@@ -23,6 +23,7 @@ mod io;
 pub mod message_codec;
 pub mod msgappv2_codec;
 mod peer;
+mod peer_tasks;
 mod pipeline;
 mod pool;
 mod prober;

@@ -24,6 +24,7 @@ use crate::dial::Dialer;
 use crate::headers::Identity;
 use crate::io::Connection;
 use crate::peer::{Peer, StreamKind};
+use crate::peer_tasks::PeerTasks;
 use crate::pool::Pool;
 use crate::remotes::Remotes;
 use crate::shared::Shared;
@@ -280,33 +281,24 @@ impl Drop for Transport {
 async fn run(acceptor: PeerAcceptor, mut queue: UnboundedReceiver<Command>) {
     let shared = acceptor.shared.clone();
     let pool = Rc::new(Pool::default());
-    let mut tasks: BTreeMap<u64, (Arc<Peer>, Vec<AbortHandle>)> = BTreeMap::new();
+    let mut tasks = PeerTasks::<Vec<AbortHandle>>::default();
     while let Some(command) = queue.recv().await {
         match command {
-            // A peer that was replaced before this command ran is not started: that would stop its successor.
-            Command::Start(peer) if !shared.peer(peer.id).is_some_and(|now| Arc::ptr_eq(&now, &peer)) => {}
             Command::Start(peer) => {
-                let started = start(&shared, &peer);
-                if let Some((before, handles)) = tasks.insert(peer.id, (peer, started)) {
+                if let Some((before, handles)) = tasks.start(&shared, &peer, || start(&shared, &peer)) {
                     stop(&shared, &before, &handles);
                 }
             }
             Command::Stop(peer) => {
-                let is_same = |(running, _): &(Arc<Peer>, _)| Arc::ptr_eq(running, &peer);
-                if tasks.get(&peer.id).is_some_and(is_same)
-                    && let Some((_, handles)) = tasks.remove(&peer.id)
-                {
+                if let Some(handles) = tasks.remove(&peer) {
                     stop(&shared, &peer, &handles);
                 }
             }
             Command::Retire(remote) => {
-                let is_same = |(running, _): &(Arc<Peer>, _)| Arc::ptr_eq(running, &remote);
+                // Its tasks end when the queue is empty. If it was never started, the messages in the queue need them now.
                 remote.pipeline.close();
-                match tasks.get(&remote.id).is_some_and(is_same) {
-                    // The tasks end when the queue is empty.
-                    true => drop(tasks.remove(&remote.id)),
-                    // The remote was never started. Its tasks are started now, to send the messages in the queue.
-                    false => drop(start_pipeline(&shared, &remote)),
+                if tasks.remove(&remote).is_none() {
+                    drop(start_pipeline(&shared, &remote));
                 }
             }
             Command::SendSnapshot(peer, transfer) => {
@@ -325,7 +317,7 @@ async fn run(acceptor: PeerAcceptor, mut queue: UnboundedReceiver<Command>) {
             Command::Quit => break,
         }
     }
-    for (peer, handles) in tasks.into_values() {
+    for (peer, handles) in tasks.into_all() {
         stop(&shared, &peer, &handles);
     }
 }

@@ -1,9 +1,11 @@
-//! Scenarios for the table of peers, for host names, and for the limits of connections.
+//! Scenarios for the table of peers, for host names, for the limits of connections, and for their calls.
 
+use std::future::poll_fn;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
+use std::task::Poll;
 
 use raft::Message;
 use shuttle::future::block_on;
@@ -12,6 +14,8 @@ use crate::callbacks::{Count, HttpRequest, RaftHandler, Responder};
 use crate::descriptors::{ConnectionLimits, RESERVED};
 use crate::dial::Dialer;
 use crate::headers::Identity;
+use crate::peer_tasks::PeerTasks;
+use crate::ready_calls::ReadyCalls;
 use crate::remotes::Remotes;
 use crate::resolver::Resolver;
 use crate::shared::Shared;
@@ -45,23 +49,30 @@ impl RaftHandler for IsActive {
     fn serve_http(&self, _: HttpRequest, _: Responder) {}
 }
 
+const ID: u64 = 2;
+
+fn urls() -> Vec<api::url::Url> {
+    api::url::parse_all(["http://peer:2380"].into_iter()).unwrap()
+}
+
+fn empty_table() -> (Arc<Shared>, Arc<IsActive>) {
+    let handler = Arc::new(IsActive::default());
+    let files = (disk::mem::MemDisk::new().shared(), PathBuf::new());
+    let table = Shared::new(handler.clone(), Identity { id: 1 }, Dialer, files);
+    (Arc::new(table), handler)
+}
+
 /// The apply stage adds a member while the transport's thread takes it for a remote, and uses connections to it.
 pub fn peer_table() {
-    const ID: u64 = 2;
-    let (handler, files) = (
-        Arc::new(IsActive::default()),
-        (disk::mem::MemDisk::new().shared(), PathBuf::new()),
-    );
-    let table = Arc::new(Shared::new(handler.clone(), Identity { id: 1 }, Dialer, files));
+    let (table, handler) = empty_table();
     let was_remote = Arc::new(AtomicBool::new(false));
     let (shared, is_started) = (table.clone(), was_remote.clone());
     let remotes = Remotes::new(table.clone(), move |_| is_started.store(true, SeqCst));
     let replaced = in_parallel(2, move |number| {
-        let urls = api::url::parse_all(["http://peer:2380"].into_iter()).unwrap();
         if number == 0 {
-            return shared.add_member(shared.new_peer(ID, urls, false));
+            return shared.add_member(shared.new_peer(ID, urls(), false));
         }
-        remotes.add(ID, urls);
+        remotes.add(ID, urls());
         let first = shared.peer(ID).unwrap();
         first.activate();
         shared.peer(ID).unwrap().activate();
@@ -80,6 +91,58 @@ pub fn peer_table() {
         peer.active_since().is_some(),
         "the handler has the state of the remote"
     );
+}
+
+/// The start of a remote can arrive after that of the member which replaces it. Only the tasks of the member run at the end.
+pub fn peer_tasks() {
+    let ((table, _), (commands, queue)) = (empty_table(), mpsc::channel());
+    let (shared, starter) = (table.clone(), commands.clone());
+    let remotes = Remotes::new(table.clone(), move |peer| starter.send((true, peer)).unwrap());
+    let senders = std::thread::spawn(move || {
+        in_parallel(2, move |number| {
+            if number == 0 {
+                return remotes.add(ID, urls());
+            }
+            let member = shared.new_peer(ID, urls(), false);
+            if let Some(remote) = shared.add_member(member.clone()) {
+                commands.send((false, remote)).unwrap();
+            }
+            commands.send((true, member)).unwrap();
+        })
+    });
+    let mut tasks = PeerTasks::default();
+    for (is_start, peer) in queue {
+        match is_start {
+            true => assert!(
+                tasks.start(&table, &peer, || ()).is_none(),
+                "a retired remote is stopped"
+            ),
+            false => _ = tasks.remove(&peer),
+        }
+    }
+    senders.join().unwrap();
+    let running: Vec<bool> = tasks.into_all().map(|(peer, ())| peer.is_remote).collect();
+    assert_eq!(running, [false]);
+}
+
+/// Three threads wake one call each, while the connection takes the ready ones.
+pub fn ready_calls() {
+    let ready = Arc::new(ReadyCalls::default());
+    for slot in 0..3 {
+        let waker = ready.waker(slot);
+        std::thread::spawn(move || waker.wake());
+    }
+    let mut slots = Vec::new();
+    block_on(poll_fn(|cx| {
+        slots.extend(ready.take(cx.waker()));
+        if slots.len() < 3 {
+            Poll::Pending
+        } else {
+            Poll::Ready(())
+        }
+    }));
+    slots.sort_unstable();
+    assert_eq!(slots, [0, 1, 2]);
 }
 
 pub fn host_names() {

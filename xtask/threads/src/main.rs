@@ -10,6 +10,10 @@ extern crate self as serving;
 mod cache;
 #[path = "../../../crates/transport/src/callbacks.rs"]
 mod callbacks;
+#[path = "../../../crates/member/src/catch_up_reader.rs"]
+mod catch_up_reader;
+#[path = "../../../crates/member/src/convert.rs"]
+mod convert;
 #[path = "../../../crates/serving/src/descriptors.rs"]
 mod descriptors;
 #[path = "../../../crates/server/src/driver/hand_over.rs"]
@@ -20,10 +24,14 @@ mod mailbox;
 mod peer;
 #[path = "../../../crates/server/src/driver/peer_queue_budget.rs"]
 mod peer_queue_budget;
+#[path = "../../../crates/transport/src/peer_tasks.rs"]
+mod peer_tasks;
 #[path = "../../../crates/console/src/peers.rs"]
 mod peers;
 #[path = "../../../crates/server/src/driver/pool.rs"]
 mod pool;
+#[path = "../../../crates/server/src/grpc/ready_calls.rs"]
+mod ready_calls;
 #[path = "../../../crates/transport/src/receive_budget.rs"]
 mod receive_budget;
 #[path = "../../../crates/mvcc/src/recent.rs"]
@@ -54,6 +62,7 @@ mod unsent;
 mod worker_parker;
 
 mod background;
+mod catch_up;
 mod connections;
 mod long_turns;
 mod real_member;
@@ -64,7 +73,7 @@ use long_turns::LongTurns;
 use mvcc::{Rev, RevKey};
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, Runner};
-use surroundings::{Driver, clock, dial, error, headers, source};
+use surroundings::{Driver, clock, dial, error, headers, message, router, source};
 
 /// A schedule with priorities changes them fewer than this many times.
 const DEPTH: usize = 4;

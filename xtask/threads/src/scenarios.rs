@@ -65,6 +65,21 @@ pub const ALL: &[(&str, usize, fn())] = &[
         connections::peer_table,
     ),
     (
+        "a late remote does not stop its member",
+        1000,
+        connections::peer_tasks,
+    ),
+    (
+        "a connection wakes up for each ready call",
+        10_000,
+        connections::ready_calls,
+    ),
+    (
+        "reads for a follower leave no WAL file open",
+        1000,
+        crate::catch_up::positions,
+    ),
+    (
         "connections share the look-up of a name",
         1000,
         connections::host_names,

@@ -36,6 +36,34 @@ pub mod error {
     }
 }
 
+pub mod message {
+    pub struct CatchUpEntries {
+        pub wanted: raft::CatchUpRead,
+        pub entries: Vec<raft::Entry>,
+    }
+
+    pub enum ToRaft {
+        CatchUpEntries(Box<CatchUpEntries>),
+    }
+}
+
+pub mod router {
+    pub use member::JobKind;
+
+    pub trait Router {
+        fn to_raft(&self, message: crate::message::ToRaft);
+        fn job(&self, job: Job);
+    }
+
+    pub struct Job(pub Box<dyn FnOnce(&dyn Router) + Send>);
+
+    impl Job {
+        pub fn new(_: JobKind, work: impl FnOnce(&dyn Router) + Send + 'static) -> Job {
+            Job(Box::new(work))
+        }
+    }
+}
+
 /// The member as the console sees it.
 pub mod source {
     use member::{ClusterInfo, MemberInfo};

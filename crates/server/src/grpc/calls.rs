@@ -4,8 +4,8 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Wake, Waker};
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 
 use api::error::{Code, Status};
 use bytes::Bytes;
@@ -15,12 +15,12 @@ use member::human_bytes;
 use serving::framing::{Joiner, PREFIX_LEN, Piece, check_encoding};
 use serving::route::Route;
 use serving::status::DEADLINE_EXCEEDED;
-use serving::sync::lock;
 use slab::Slab;
 use tokio::time::Sleep;
 
 use super::admit::{ConnectionPolicy, admit};
 use super::health_watch::HealthWatch;
+use super::ready_calls::ReadyCalls;
 use super::sender::Sender;
 use super::trace::CallTrace;
 use super::{http_calls, pieces, stats};
@@ -93,36 +93,6 @@ impl Owner for CallEvents {
     }
 }
 
-/// The calls whose stream can be read or written again, or was reset.
-#[derive(Default)]
-struct Ready {
-    slots: Mutex<Vec<usize>>,
-    waker: Mutex<Option<Waker>>,
-}
-
-/// Marks one call as ready and wakes the connection, which then polls only the calls that are ready.
-struct SlotWaker {
-    slot: usize,
-    ready: Arc<Ready>,
-}
-
-impl Wake for SlotWaker {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        let mut slots = lock(&self.ready.slots);
-        if slots.last() != Some(&self.slot) {
-            slots.push(self.slot);
-        }
-        drop(slots);
-        if let Some(waker) = lock(&self.ready.waker).take() {
-            waker.wake();
-        }
-    }
-}
-
 struct Call {
     route: Route,
     started: api::clock::Instant,
@@ -186,7 +156,7 @@ pub(super) struct Calls {
     unsent: Arc<Unsent>,
     unsent_json: Arc<Unsent>,
     events: Rc<CallEvents>,
-    ready: Arc<Ready>,
+    ready: Arc<ReadyCalls>,
 }
 
 impl Calls {
@@ -206,7 +176,7 @@ impl Calls {
             left_over: VecDeque::new(),
             http_bytes: Rc::default(),
             events: Rc::new(CallEvents::default()),
-            ready: Arc::new(Ready::default()),
+            ready: Arc::default(),
         }
     }
 
@@ -402,7 +372,7 @@ impl Calls {
 
     /// Drops a waiting unary call if its client has cancelled it. Otherwise the next frame of its stream wakes the call.
     fn drop_if_reset(&mut self, slot: usize) {
-        let waker = self.waker(slot);
+        let waker = self.ready.waker(slot);
         let stream = &self.slots[slot].sender.stream;
         if stream.poll_reset(&mut Context::from_waker(&waker)).is_ready() {
             self.drop_call(slot);
@@ -531,16 +501,9 @@ impl Calls {
         }
     }
 
-    fn waker(&self, slot: usize) -> Waker {
-        Waker::from(Arc::new(SlotWaker {
-            slot,
-            ready: self.ready.clone(),
-        }))
-    }
-
     /// Runs a call of the lock or election service, and sends its responses as fast as the client accepts them.
     fn run_recipe(&mut self, slot: usize) {
-        let waker = self.waker(slot);
+        let waker = self.ready.waker(slot);
         let mut cx = Context::from_waker(&waker);
         loop {
             let Some(Call {
@@ -570,13 +533,15 @@ impl Calls {
     }
 
     fn open_stream(&mut self, slot: usize) {
-        let waker = self.waker(slot);
+        let waker = self.ready.waker(slot);
         let call = &mut self.slots[slot];
         let opened = match call.route {
             Route::Health(_) | Route::Recipe(_) => None,
             Route::Member(method) => {
                 let owner: Rc<dyn Owner> = self.events.clone();
-                Some(self.front.stream_open(&owner, slot, method, call.context.clone()))
+                let mut context = call.context.clone();
+                context.unsent = (method == Method::RangeStream).then(|| self.unsent.clone());
+                Some(self.front.stream_open(&owner, slot, method, context))
             }
         };
         call.state = match opened {
@@ -763,7 +728,6 @@ impl Calls {
     /// for all of them.
     pub(super) fn run(&mut self, cx: &mut Context<'_>) -> bool {
         *self.events.waker.borrow_mut() = Some(cx.waker().clone());
-        *lock(&self.ready.waker) = Some(cx.waker().clone());
         let events = std::mem::take(&mut *self.events.queue.borrow_mut());
         for event in events {
             match event {
@@ -778,10 +742,7 @@ impl Calls {
             }
         }
         if self.left_over.is_empty() {
-            let mut slots = std::mem::take(&mut *lock(&self.ready.slots));
-            slots.sort_unstable();
-            slots.dedup();
-            self.left_over = slots.into();
+            self.left_over = self.ready.take(cx.waker()).into();
         } else {
             // Calls may have become ready during the last turns, without a wake-up for this one.
             cx.waker().wake_by_ref();
@@ -796,7 +757,7 @@ impl Calls {
                     self.run_stream(slot, &waker);
                 }
                 Some(CallState::Watching(..)) => {
-                    let waker = self.waker(slot);
+                    let waker = self.ready.waker(slot);
                     self.run_stream(slot, &waker);
                 }
                 Some(CallState::Recipe(..)) => self.run_recipe(slot),
@@ -873,7 +834,9 @@ impl Call {
             Read::Invalid(_) => *turn_cost += TURN_COST_MAX,
             _ => {}
         }
-        let bytes = self.head_bytes + self.longest_message_bytes + self.joiner.left();
+        // After a message, the rest may be many short ones. The window of the stream limits them.
+        let incomplete = matches!(read, Read::Pending).then(|| self.joiner.left());
+        let bytes = self.head_bytes + self.longest_message_bytes + incomplete.unwrap_or(0);
         match (read, self.memory.set(bytes)) {
             (Read::Pending | Read::Message(_), Err(status)) => Read::Invalid(status),
             (read, _) => read,

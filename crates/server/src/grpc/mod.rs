@@ -9,6 +9,7 @@ mod health_watch;
 mod http_calls;
 mod pieces;
 mod pongs;
+mod ready_calls;
 mod sender;
 mod stats;
 mod trace;

@@ -13,6 +13,9 @@ pub enum Error {
     /// the call with `Wait::Block` on a thread that may wait.
     #[error("a page of the data file is not in memory")]
     WouldBlock,
+    /// A reader has used up its [`crate::Reader::with_file_budget`]. Nothing was changed.
+    #[error("the read needs more of the data file than its budget allows")]
+    OverBudget,
     /// A row of the data file is damaged. The member must stop.
     #[error(
         "bucket {bucket:?}, key {key}: {why}; replace the member (mainstay recover --join), or restore the whole cluster from a snapshot"

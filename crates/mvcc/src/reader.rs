@@ -1,5 +1,7 @@
 //! Reads keys and pairs at a revision. Published views and the store's unpublished state use the same code.
 
+use std::cell::Cell;
+
 use bytes::Bytes;
 
 use crate::index::{KeyIndex, KeyRange};
@@ -14,9 +16,28 @@ pub struct Reader<'a> {
     pub(crate) db: &'a bbolt::Snapshot,
     pub(crate) revision: i64,
     pub(crate) compact_revision: i64,
+    /// The bytes of pairs that may still be read from the data file. `None` means no limit.
+    pub(crate) file_budget: Cell<Option<usize>>,
 }
 
 impl Reader<'_> {
+    /// Makes reads fail with [`Error::OverBudget`] if they need another pair from the data file after `bytes` of them.
+    #[must_use]
+    pub fn with_file_budget(self, bytes: usize) -> Self {
+        self.file_budget.set(Some(bytes));
+        self
+    }
+
+    /// Counts a pair from the data file.
+    fn charge(&self, record: Bytes) -> Result<Bytes, Error> {
+        match self.file_budget.get() {
+            Some(0) => return Err(Error::OverBudget),
+            Some(left) => self.file_budget.set(Some(left.saturating_sub(record.len()))),
+            None => {}
+        }
+        Ok(record)
+    }
+
     /// The current revision.
     pub fn revision(&self) -> i64 {
         self.revision
@@ -86,9 +107,8 @@ impl Reader<'_> {
             return Ok(record.clone());
         }
         let row = rev.to_bytes();
-        self.db
-            .get(KEY.as_bytes(), &row, wait)?
-            .ok_or_else(|| missing(rev))
+        let record = self.db.get(KEY.as_bytes(), &row, wait)?;
+        self.charge(record.ok_or_else(|| missing(rev))?)
     }
 
     /// The encoded pairs of many revisions, in the order of `revs`. Each page of the data file is read once.
@@ -132,7 +152,9 @@ impl Reader<'_> {
                 return false;
             }
             found += 1;
-            continues = visit(in_file[at].1, record);
+            continues = self
+                .charge(record)
+                .and_then(|record| visit(in_file[at].1, record));
             matches!(continues, Ok(true))
         })?;
         match (continues?, in_file.get(found)) {

@@ -230,6 +230,7 @@ impl Store {
             db: &self.snapshot,
             revision: self.revision,
             compact_revision: self.compact_revision,
+            file_budget: Default::default(),
         }
     }
 

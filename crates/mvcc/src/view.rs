@@ -47,6 +47,7 @@ impl View {
             db: &self.db,
             revision: self.revision,
             compact_revision: self.compact_revision,
+            file_budget: Default::default(),
         }
     }
 

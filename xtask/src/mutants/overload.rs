@@ -55,8 +55,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "catch up more slowly than clients write",
         "crates/member/src/frontend/watch/catch_up.rs",
-        ".max(2 * published)",
-        "",
+        "(2 * published as usize).max(1)",
+        "1",
         "member/lib overload",
     ),
     mutant(

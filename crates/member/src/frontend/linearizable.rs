@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use api::clock::Instant;
@@ -61,6 +61,26 @@ impl Read {
             // Each chunk of a stream is checked by itself, and other members need no user.
             Read::RangeStream | Read::DowngradeForPeer | Read::Authenticate(..) => Ok(()),
         }
+    }
+}
+
+/// A response, or its outline and its pieces.
+type JobResult = Result<(Bytes, Option<Box<Pieces>>), Failure>;
+
+/// A read that waits for a pool thread. The job has only a weak reference, so the end of the call frees the request and
+/// the view.
+pub(super) struct QueuedRead(Mutex<Option<Box<dyn FnOnce() -> JobResult + Send>>>);
+
+impl QueuedRead {
+    fn run(&self) -> Option<JobResult> {
+        let read = self.0.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        Some(read())
+    }
+}
+
+impl std::fmt::Debug for QueuedRead {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("QueuedRead")
     }
 }
 
@@ -189,7 +209,9 @@ impl Frontend {
         };
         let result = match result {
             Ok(Response::Whole(response)) => admit(response, unsent),
-            Ok(Response::Incomplete(_)) => return Err(JobKind::LargeRead),
+            Ok(Response::Incomplete(_)) | Err(Failure::Store(mvcc::Error::OverBudget)) => {
+                return Err(JobKind::LargeRead);
+            }
             Err(Failure::Store(mvcc::Error::WouldBlock)) => return Err(JobKind::Read),
             Err(failure) => Err(failure),
         };
@@ -312,12 +334,14 @@ impl Frontend {
         if queued.as_ref().is_some_and(|unsent| !unsent.queue_read(self.now)) {
             return Served::Done(Err(error::REQUEST_TOO_MANY_REQUESTS));
         }
-        let alive = Arc::downgrade(waiting.alive.get_or_insert_default());
+        let read = Box::new(move || read_within_memory(view, unsent.as_ref(), read));
+        let read = Arc::new(QueuedRead(Mutex::new(Some(read))));
+        let read = Arc::downgrade(waiting.queued_read.insert(read));
         let mut job = FrontendJob::new(kind, move || {
             if let Some(unsent) = queued {
                 unsent.start_read();
             }
-            let result = (alive.strong_count() > 0).then(|| read_within_memory(view, unsent.as_ref(), read));
+            let result = read.upgrade().and_then(|read| read.run());
             move |frontend: &mut Frontend| {
                 let Some(result) = result else { return };
                 let result = frontend.client_result(result);
@@ -424,7 +448,7 @@ impl Frontend {
 }
 
 /// Counts a response as unsent, or refuses it.
-fn admit(response: Bytes, unsent: Option<&Arc<Unsent>>) -> Result<Bytes, Failure> {
+pub(super) fn admit(response: Bytes, unsent: Option<&Arc<Unsent>>) -> Result<Bytes, Failure> {
     match unsent.filter(|_| response.len() >= COUNTED_BYTES_MIN) {
         Some(unsent) if unsent.is_full() => Err(Failure::Overloaded),
         Some(unsent) => Ok(unsent.count(response)),
@@ -437,7 +461,7 @@ fn read_within_memory(
     view: Arc<View>,
     unsent: Option<&Arc<Unsent>>,
     read: impl FnOnce(&View, Option<usize>) -> Result<Response, Failure>,
-) -> Result<(Bytes, Option<Box<Pieces>>), Failure> {
+) -> JobResult {
     match read(&view, unsent.map(|unsent| unsent.whole_bytes_max()))? {
         Response::Whole(response) => Ok((admit(response, unsent)?, None)),
         Response::Incomplete(results) => {

@@ -251,8 +251,7 @@ struct Waiting {
     /// Whether the request was proposed, so that the reply comes from consensus.
     proposed: bool,
     admission: Option<write_queue::Admission>,
-    /// A queued read holds a weak reference to this, and is skipped if its request has ended.
-    alive: Option<Arc<()>>,
+    queued_read: Option<Arc<linearizable::QueuedRead>>,
 }
 
 /// The condition that a request waits for.
@@ -663,7 +662,7 @@ impl Frontend {
             deadline,
             proposed: false,
             admission: None,
-            alive: None,
+            queued_read: None,
         };
         self.waiting.entry(id).insert_entry(waiting).into_mut()
     }

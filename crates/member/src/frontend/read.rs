@@ -4,7 +4,7 @@
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
 use bytes::Bytes;
-use mvcc::{RangeOptions, RangeResult, Record, View, Wait};
+use mvcc::{RangeOptions, RangeResult, Reader, Record, View, Wait};
 use state::read::{check_range, compare, range_options};
 use state::wire::message_len;
 
@@ -15,6 +15,9 @@ pub(super) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
 
 /// The ranges of a transaction may have this many more pairs than the store has keys. Each needs memory until it is sent.
 const REPEATED_PAIRS_MAX: u64 = 1 << 20;
+
+/// A front thread reads this much of the data file for one request. A comparison or a sort reads far more than it returns.
+const INLINE_FILE_BYTES_MAX: usize = 512 << 10;
 
 /// Why a read has no response.
 #[derive(Debug)]
@@ -87,6 +90,14 @@ impl Incomplete {
     }
 }
 
+/// The reader for one request.
+fn reader(view: &View, wait: Wait) -> Reader<'_> {
+    match wait {
+        Wait::Refuse => view.reader().with_file_budget(INLINE_FILE_BYTES_MAX),
+        Wait::Block => view.reader(),
+    }
+}
+
 /// The response to a range request.
 pub(super) fn range(
     view: &View,
@@ -95,7 +106,7 @@ pub(super) fn range(
     wait: Wait,
     bytes_max: Option<usize>,
 ) -> Result<Response, Failure> {
-    let result = view.range(
+    let result = reader(view, wait).range(
         &RangeOptions {
             bytes_max,
             ..range_options(request)
@@ -124,18 +135,19 @@ pub(super) fn txn(
     wait: Wait,
     mut bytes_max: Option<usize>,
 ) -> Result<Response, Failure> {
-    let succeeded = compare(&view.reader(), request, wait)?;
+    let reader = reader(view, wait);
+    let succeeded = compare(&reader, request, wait)?;
     let ops = match succeeded {
         true => &request.success,
         false => &request.failure,
     };
     // All revisions are checked before the first read (etcd: txn.go, checkTxn).
     for range in ranges(ops) {
-        check_range(&view.reader(), range)?;
+        check_range(&reader, range)?;
     }
     let (mut results, mut unread) = (Vec::with_capacity(ops.len()), 0);
     for range in ranges(ops) {
-        let result = view.range(
+        let result = reader.range(
             &RangeOptions {
                 bytes_max,
                 ..range_options(range)
@@ -214,6 +226,11 @@ impl Chunk {
         (&self.request.key, &self.request.range_end)
     }
 
+    /// Whether no message after the first one has been read.
+    pub(super) fn is_at_start(&self) -> bool {
+        self.count <= FIRST_CHUNK
+    }
+
     pub(super) fn is_finished(&self) -> bool {
         self.finished
     }
@@ -225,7 +242,7 @@ impl Chunk {
             skip_total: !self.request.count_only,
             ..range_options(&self.request)
         };
-        let result = view.range(&options, wait)?;
+        let result = reader(view, wait).range(&options, wait)?;
         let header_revision = match self.header_revision {
             0 => result.revision,
             pinned => pinned,

@@ -18,8 +18,8 @@ use state::Caller;
 use super::calls::undecodable;
 use super::encode::Header;
 use super::identity::{Identity, auth_of};
-use super::linearizable::Read;
-use super::read::Chunk;
+use super::linearizable::{Read, admit};
+use super::read::{Chunk, Failure};
 use super::snapshot::SnapshotReader;
 use super::{
     ApplyRequest, Context, Frame, Frontend, LeaderRequest, Method, Origin, Outcome, Output, StreamPoll,
@@ -586,15 +586,15 @@ impl Frontend {
                 if let Err(status) = permitted {
                     return self.end_stream(token, Err(status));
                 }
-                match chunk.read(&view, Wait::Refuse) {
-                    Err(mvcc::Error::WouldBlock) => self.push_job(JobKind::Read, move || {
-                        let result = chunk.read(&view, Wait::Block);
-                        move |frontend: &mut Frontend| {
-                            frontend.range_chunk_read(token, serial, chunk, result);
-                        }
-                    }),
-                    result => self.range_chunk_read(token, serial, chunk, result),
-                }
+                let kind = match chunk.read(&view, Wait::Refuse) {
+                    Err(mvcc::Error::WouldBlock) => JobKind::Read,
+                    Err(mvcc::Error::OverBudget) => JobKind::LargeRead,
+                    result => return self.range_chunk_read(token, serial, chunk, result),
+                };
+                self.push_job(kind, move || {
+                    let result = chunk.read(&view, Wait::Block);
+                    move |frontend: &mut Frontend| frontend.range_chunk_read(token, serial, chunk, result)
+                });
             }
             Kind::Snapshot(source) => {
                 if let Some(mut reader) = source.take_to_read() {
@@ -618,6 +618,13 @@ impl Frontend {
         result: Result<Bytes, mvcc::Error>,
     ) {
         self.counters().ranges.add(1);
+        let stream = self.stream_of(token, serial);
+        let unsent = stream.and_then(|stream| stream.context.unsent.clone());
+        let result = result.map_err(Failure::from).and_then(|message| match unsent {
+            // A client that reads many streams at once must not lose those that have begun.
+            Some(unsent) if !chunk.is_at_start() => Ok(unsent.count(message)),
+            unsent => admit(message, unsent.as_ref()),
+        });
         let result = self.client_result(result);
         let Some(Stream {
             kind: Kind::RangeStream(source),

@@ -260,6 +260,11 @@ impl Driver {
         pool.run(Box::new(work));
     }
 
+    /// Works on a response that has begun, before the large reads that wait.
+    pub fn response_job(&self, work: impl FnOnce() + Send + 'static) {
+        self.options.large_reads.run_first(Box::new(work));
+    }
+
     /// Returns whether this thread ran the stage.
     fn run_raft_here(&self) -> bool {
         self.raft.run_ready(|raft, batch| {

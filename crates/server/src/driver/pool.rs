@@ -19,8 +19,24 @@ pub struct Pool {
 }
 
 struct Shared {
-    queue: Mutex<VecDeque<Work>>,
+    queue: Mutex<Queue>,
     parker: WorkerParker,
+}
+
+#[derive(Default)]
+struct Queue {
+    urgent: VecDeque<Work>,
+    other: VecDeque<Work>,
+}
+
+impl Queue {
+    fn len(&self) -> usize {
+        self.urgent.len() + self.other.len()
+    }
+
+    fn pop(&mut self) -> Option<Work> {
+        self.urgent.pop_front().or_else(|| self.other.pop_front())
+    }
 }
 
 impl Pool {
@@ -36,7 +52,7 @@ impl Pool {
 
     fn start_with(name: &str, threads: usize, niceness: i32) -> std::io::Result<Pool> {
         let shared = Arc::new(Shared {
-            queue: Mutex::new(VecDeque::new()),
+            queue: Mutex::default(),
             parker: WorkerParker::default(),
         });
         for _ in 0..threads {
@@ -47,9 +63,9 @@ impl Pool {
                     // priority.
                     let _ = rustix::process::nice(niceness);
                 }
-                let has_work = || !lock(&shared.queue).is_empty();
+                let has_work = || lock(&shared.queue).len() > 0;
                 loop {
-                    let work = lock(&shared.queue).pop_front();
+                    let work = lock(&shared.queue).pop();
                     if let Some(work) = work {
                         work();
                     } else if !shared.parker.park_unless(has_work) && !has_work() {
@@ -62,7 +78,13 @@ impl Pool {
     }
 
     pub fn run(&self, work: Work) {
-        lock(&self.shared.queue).push_back(work);
+        lock(&self.shared.queue).other.push_back(work);
+        self.shared.parker.wake_one();
+    }
+
+    /// Runs a job before all that wait because of [`Pool::run`].
+    pub fn run_first(&self, work: Work) {
+        lock(&self.shared.queue).urgent.push_back(work);
         self.shared.parker.wake_one();
     }
 
@@ -102,6 +124,23 @@ impl Drop for LazyPool {
 mod tests {
     use super::*;
     use std::sync::mpsc;
+
+    #[test]
+    fn urgent_jobs_overtake_only_the_others() {
+        let (pool, (release, blocked), (done, order)) =
+            (Pool::start("test", 1).unwrap(), mpsc::channel(), mpsc::channel());
+        pool.run_first(Box::new(move || blocked.recv().unwrap()));
+        let job = |number: u8| -> Work {
+            let done = done.clone();
+            Box::new(move || done.send(number).unwrap())
+        };
+        pool.run(job(3));
+        pool.run_first(job(1));
+        pool.run_first(job(2));
+        release.send(()).unwrap();
+        assert_eq!(order.iter().take(3).collect::<Vec<_>>(), [1, 2, 3]);
+        pool.close();
+    }
 
     #[test]
     fn every_job_runs_once_with_any_number_of_threads() {

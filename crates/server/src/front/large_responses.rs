@@ -19,9 +19,7 @@ impl Front {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let (done, result) = tokio::sync::oneshot::channel();
-        self.common
-            .driver
-            .front_job(member::JobKind::LargeRead, move || drop(done.send(work())));
+        self.common.driver.response_job(move || drop(done.send(work())));
         result.await.ok()
     }
 

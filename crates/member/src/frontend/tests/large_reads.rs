@@ -203,3 +203,36 @@ fn large_reads_are_refused_while_an_earlier_one_of_their_connection_waits_too_lo
     rig.run_jobs(1);
     assert_eq!(call(&mut rig, 5, &busy), Outcome::Pending);
 }
+
+#[test]
+fn a_short_response_that_needs_large_values_is_read_in_a_job() {
+    let mut rig = Rig::new();
+    for key in ["1", "2", "3"] {
+        rig.put(key, &"v".repeat(1 << 20));
+    }
+    rig.commit();
+    let keys_only = pb::RangeRequest {
+        keys_only: true,
+        ..all()
+    };
+    let compare = pb::Compare {
+        key: all().key,
+        range_end: all().range_end,
+        target: pb::compare::CompareTarget::Value.into(),
+        result: pb::compare::CompareResult::NotEqual.into(),
+        target_union: Some(pb::compare::TargetUnion::Value("other".into())),
+    };
+    let txn = pb::TxnRequest {
+        compare: vec![compare],
+        ..Default::default()
+    };
+    assert_eq!(rig.call(1, Method::Range, &keys_only), Outcome::Pending);
+    assert_eq!(rig.call(2, Method::Txn, &txn), Outcome::Pending);
+    let range = pb::RangeResponse::decode(rig.reply(1).unwrap().unwrap()).unwrap();
+    assert_eq!(range.kvs.len(), 3);
+    assert!(
+        pb::TxnResponse::decode(rig.reply(2).unwrap().unwrap())
+            .unwrap()
+            .succeeded
+    );
+}

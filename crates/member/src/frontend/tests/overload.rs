@@ -301,3 +301,67 @@ fn one_step_of_catching_up_delivers_a_limited_number_of_events() {
     assert!((1..=1100).contains(&queued), "{queued}");
     assert!((1..=100).all(|token| event_count(&rig.responses(token)) == 500));
 }
+
+#[test]
+fn a_step_ends_early_if_the_events_become_dense() {
+    let mut rig = Rig::new();
+    for key in ["other"; 1100].into_iter().chain(["k"; 1000]) {
+        rig.apply_unpublished(|txn| txn.put(key.as_bytes(), b"v", 0));
+    }
+    rig.publish();
+    for token in 0..1000 {
+        ask_for_history(&mut rig, token, token);
+    }
+    let mut queued = 0;
+    while queued == 0 {
+        assert!(rig.front.hub.is_behind());
+        rig.front.tick(rig.now);
+        rig.drain();
+        let (_, watchers) = rig.front.watchers(None, usize::MAX);
+        queued = watchers.iter().map(|watcher| watcher.queued_events).sum();
+    }
+    assert!(queued < 200_000, "{queued}");
+    assert_eq!(event_count(&rig.responses(999)), 1000);
+}
+
+/// The stream has room for the events of only a few watchers, so most of them catch up.
+#[test]
+fn many_watchers_of_a_large_revision_receive_their_events_in_order() {
+    let (mut rig, mut rng) = (Rig::new(), fastrand::Rng::with_seed(1));
+    let mut keys: Vec<String> = (0..1000).map(|number| format!("{number:03}")).collect();
+    rng.shuffle(&mut keys);
+    let deleted = ["300", "600", "900"];
+    deleted.iter().for_each(|key| rig.put(key, "old"));
+    rig.open(1, Method::Watch);
+    let creates = (0..60).map(|number| WatchCreateRequest {
+        key: format!("{:03}", 10 * number).into(),
+        range_end: ["", "\0", "901"][number % 3].into(),
+        filters: [&[][..], &[], &[], &[0], &[1]][number % 5].to_vec(),
+        ..Default::default()
+    });
+    let creates: Vec<WatchCreateRequest> = creates.collect();
+    creates.iter().for_each(|create| rig.watch(1, create.clone()));
+    assert_eq!(rig.responses(1).len(), creates.len());
+    rig.apply(|txn| {
+        for key in &keys {
+            match deleted.contains(&key.as_str()) {
+                true => drop(txn.delete_range(key.as_bytes(), b"")),
+                false => drop(txn.put(key.as_bytes(), &[0; 500], 0)),
+            }
+        }
+    });
+    let responses = rig.responses(1);
+    for (id, create) in (0..).zip(creates) {
+        let is_wanted = |key: &&String| {
+            mvcc::covers(&create.key, &create.range_end, key.as_bytes())
+                && !create.filters.contains(&deleted.contains(&key.as_str()).into())
+        };
+        let own = responses.iter().filter(|response| response.watch_id == id);
+        let events = own.flat_map(|response| &response.events);
+        let received = events.map(|event| &event.kv.as_ref().unwrap().key[..]);
+        assert!(
+            received.eq(keys.iter().filter(is_wanted).map(String::as_bytes)),
+            "{create:?}"
+        );
+    }
+}

@@ -25,6 +25,8 @@ const JOB_LIMITS: HistoryLimits = HistoryLimits {
 const STEP_MATCHES: usize = 1_000;
 /// Each step visits all watchers that are behind, so it must also do some work for them.
 const WATCHER_MATCHES: usize = 4;
+/// A step ends early after this many matches, or four times the wanted ones. Its length is only an estimate, and a job has none.
+const STEP_MATCHES_MAX: usize = 100_000;
 
 /// A step lets this many streams continue that have waited for their connection.
 const STEP_STREAMS_MAX: usize = 16;
@@ -165,9 +167,16 @@ impl Hub {
             return wanted_matches / self.waiting.len().max(1);
         };
         let fitting = (last.revisions * wanted_matches / last.matches.max(1)).min(2 * last.revisions);
-        // Watchers catch up only if steps are faster than the writes.
-        let published = (self.revision - last.hub_revision) as usize;
-        fitting.max(2 * published).max(1)
+        fitting.max(self.revisions_min())
+    }
+
+    /// Watchers catch up only if steps are faster than the writes.
+    fn revisions_min(&self) -> usize {
+        let published = self
+            .catch_up
+            .last_step
+            .map_or(0, |last| self.revision - last.hub_revision);
+        (2 * published as usize).max(1)
     }
 
     /// The scan of a pool thread has ended.
@@ -246,19 +255,30 @@ impl Hub {
 
     /// Passes the result of a scan on to the watchers that it serves, and advances them.
     fn deliver(&mut self, view: &Arc<View>, from: i64, began: u64, history: &History) -> Step {
-        let (mut stuck, mut matches) = (false, 0);
+        let (mut stuck, mut matches, mut next) = (false, 0, history.next);
+        let matches_max = STEP_MATCHES_MAX.max(4 * WATCHER_MATCHES * self.waiting.len());
+        let revisions_min = self.revisions_min() as i64;
         for events in history.events.chunk_by(|a, b| a.rev.main == b.rev.main) {
-            let found = self.find_watchers(from, began, events);
-            matches += found.len();
-            stuck |= self.deliver_revision(view, &found, events);
+            let revision = events[0].rev.main;
+            if matches > matches_max && revision - from >= revisions_min {
+                next = revision;
+                break;
+            }
+            let (found, left) = self.deliver_revision(view, from, began, events);
+            matches += found;
+            for id in left {
+                self.fall_behind(id, revision);
+                // A watcher that is not parked waits for a page, and this scan continues without it.
+                stuck |= self.watchers[&id].state == WatcherState::Behind;
+            }
         }
-        self.advance_scanned(from, history.next, began);
-        self.catch_up.cursor = history.next;
-        if history.next > self.revision {
+        self.advance_scanned(from, next, began);
+        self.catch_up.cursor = next;
+        if next > self.revision {
             self.catch_up.cursor = 0;
         }
         self.catch_up.last_step = (!self.waiting.is_empty()).then_some(LastStep {
-            revisions: (history.next - from) as usize,
+            revisions: (next - from) as usize,
             matches,
             hub_revision: self.revision,
         });
@@ -273,10 +293,16 @@ impl Hub {
         }
     }
 
-    /// Matches the events of one revision with the watchers that a scan serves. Returns sorted pairs of a watcher and the
-    /// position of an event.
-    fn find_watchers(&self, from: i64, began: u64, events: &[Event]) -> Vec<(WatcherId, usize)> {
-        let revision = events[0].rev.main;
+    /// Queues the events of one revision for the watchers that a scan serves. Returns the number of matches, and the
+    /// watchers that could not receive their events.
+    fn deliver_revision(
+        &mut self,
+        view: &View,
+        from: i64,
+        began: u64,
+        events: &[Event],
+    ) -> (usize, Vec<WatcherId>) {
+        let (revision, header) = (events[0].rev.main, self.revision);
         let mut found: Vec<(WatcherId, usize)> = Vec::new();
         for (at, event) in events.iter().enumerate() {
             let watchers = &self.watchers;
@@ -286,40 +312,32 @@ impl Hub {
                     found.push((id, at));
                 }
             });
+            if self.are_too_many(found.len(), events) {
+                let served = self.served(from, revision + 1, began).map(|(_, id)| id).collect();
+                let (queued, left) = self.queue_shared_events(served, events, view, header);
+                return (found.len() + queued, left);
+            }
         }
         found.sort_unstable();
-        found
+        let mut left = Vec::new();
+        for group in found.chunk_by(|a, b| a.0 == b.0) {
+            let (id, picked) = (group[0].0, group.iter().map(|(_, at)| &events[*at]));
+            if !self.queue_events(id, picked, view, header) {
+                left.push(id);
+            }
+        }
+        (found.len(), left)
     }
 
-    /// Returns whether a watcher could not be served because a page is not in memory.
-    fn deliver_revision(&mut self, view: &View, found: &[(WatcherId, usize)], events: &[Event]) -> bool {
-        let revision = events[0].rev.main;
-        let mut stuck = false;
-        let header = self.revision;
-        for group in found.chunk_by(|a, b| a.0 == b.0) {
-            let id = group[0].0;
-            let picked = group.iter().map(|(_, at)| &events[*at]);
-            if self.queue_events(id, picked, view, header) {
-                continue;
-            }
-            self.remove_from_index(id);
-            self.watcher_mut(id).next = revision;
-            // If the stream is blocked, this parks the watcher. Otherwise the watcher waits for a page, and this scan
-            // continues without it.
-            self.add_behind(id);
-            stuck |= self.watchers[&id].state == WatcherState::Behind;
-        }
-        stuck
+    /// The watchers that a scan of the revisions `from..end` serves, each with its next revision.
+    fn served(&self, from: i64, end: i64, began: u64) -> impl Iterator<Item = (i64, WatcherId)> {
+        let waiting = self.waiting.range((from, 0)..(end, 0)).copied();
+        waiting.filter(move |(_, id)| self.watchers[id].behind_since < began)
     }
 
     /// The watchers that this scan serves have received everything before `next`.
     fn advance_scanned(&mut self, from: i64, next: i64, began: u64) {
-        let served: Vec<(i64, WatcherId)> = self
-            .waiting
-            .range((from, 0)..(next, 0))
-            .filter(|(_, id)| self.watchers[id].behind_since < began)
-            .copied()
-            .collect();
+        let served: Vec<(i64, WatcherId)> = self.served(from, next, began).collect();
         for (old, id) in served {
             self.waiting.remove(&(old, id));
             self.watcher_mut(id).next = next;

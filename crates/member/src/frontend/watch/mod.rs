@@ -13,6 +13,7 @@ mod backlog;
 mod catch_up;
 mod index;
 mod list;
+mod shared_events;
 mod stream;
 
 use std::borrow::Cow;
@@ -75,8 +76,8 @@ struct Watcher {
 }
 
 impl Watcher {
-    fn wants(&self, event: &Event) -> bool {
-        match event.kind {
+    fn wants(&self, kind: EventKind) -> bool {
+        match kind {
             EventKind::Put => !self.no_put,
             EventKind::Delete => !self.no_delete,
         }
@@ -390,6 +391,16 @@ impl Hub {
         let mut found: Vec<(WatcherId, usize)> = Vec::new();
         for (at, event) in events.iter().enumerate() {
             self.synced.for_each(event.key(), |id| found.push((id, at)));
+            if self.are_too_many(found.len(), events) {
+                let is_due =
+                    |watcher: &Watcher| watcher.state == WatcherState::Synced && watcher.next <= revision;
+                let due = self.watchers.iter().filter(|(_, watcher)| is_due(watcher));
+                let due = due.map(|(id, _)| *id).collect();
+                for id in self.queue_shared_events(due, events, view, revision).1 {
+                    self.fall_behind(id, revision);
+                }
+                return;
+            }
         }
         if events.len() > 1 {
             found.sort_unstable();
@@ -402,11 +413,16 @@ impl Hub {
             }
             let picked = group.iter().map(|(_, at)| &events[*at]);
             if !self.queue_events(id, picked, view, revision) {
-                self.remove_from_index(id);
-                self.watcher_mut(id).next = revision;
-                self.add_behind(id);
+                self.fall_behind(id, revision);
             }
         }
+    }
+
+    /// The watcher could not receive the events of `revision`. It is parked if its stream is blocked.
+    fn fall_behind(&mut self, id: WatcherId, revision: i64) {
+        self.remove_from_index(id);
+        self.watcher_mut(id).next = revision;
+        self.add_behind(id);
     }
 
     /// Queues those events of a revision that a watcher wants. `header` is the revision in the response header. Returns
@@ -423,7 +439,7 @@ impl Hub {
             .streams
             .get_mut(&watcher.stream)
             .expect("a watcher has a stream");
-        let mut wanted = events.filter(|event| watcher.wants(event)).peekable();
+        let mut wanted = events.filter(|event| watcher.wants(event.kind)).peekable();
         if wanted.peek().is_none() {
             return true;
         }
@@ -649,12 +665,13 @@ impl Hub {
 fn span_of(request: &WatchCreateRequest) -> Option<Span> {
     let key = match request.key.is_empty() {
         true => Bytes::from_static(&[0]),
-        false => request.key.clone(),
+        // A part of the request would keep all of it in memory.
+        false => Bytes::copy_from_slice(&request.key),
     };
     match &request.range_end[..] {
         [] => Some(Span::Key(key)),
         [0] => Some(Span::Range(key, None)),
-        end if key[..] < *end => Some(Span::Range(key, Some(request.range_end.clone()))),
+        end if key[..] < *end => Some(Span::Range(key, Some(Bytes::copy_from_slice(end)))),
         _ => None,
     }
 }

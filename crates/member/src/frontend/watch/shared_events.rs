@@ -1,0 +1,64 @@
+//! Revisions in which many watchers share many events, such as the deletion of a prefix. A list of all pairs of a watcher and
+//! an event would be too long, and most of it is not needed while streams are blocked. So each watcher looks up its own events.
+
+use mvcc::{Event, EventKind, View};
+
+use super::Hub;
+use super::index::{Span, WatcherId};
+
+/// The keys of the events of one kind, in ascending order, each with the position of its event.
+struct SortedKeys<'a>(Vec<(&'a [u8], usize)>);
+
+impl<'a> SortedKeys<'a> {
+    fn new(events: &'a [Event], kind: EventKind) -> SortedKeys<'a> {
+        let of_kind = events.iter().enumerate().filter(|(_, event)| event.kind == kind);
+        let mut keys: Vec<_> = of_kind.map(|(at, event)| (event.key(), at)).collect();
+        keys.sort_unstable();
+        SortedKeys(keys)
+    }
+
+    fn within(&self, span: &Span) -> &[(&'a [u8], usize)] {
+        let (Span::Key(start) | Span::Range(start, _)) = span;
+        let rest = &self.0[self.0.partition_point(|(key, _)| *key < &start[..])..];
+        &rest[..rest.partition_point(|(key, _)| span.contains(key))]
+    }
+}
+
+impl Hub {
+    /// Whether [`Hub::queue_shared_events`] is cheaper than a list that already has this many pairs.
+    pub(super) fn are_too_many(&self, pairs: usize, events: &[Event]) -> bool {
+        pairs > 2 * (self.watchers.len() + events.len())
+    }
+
+    /// Queues the events of one revision for these watchers. Returns the number of queued events, and the watchers that
+    /// could not receive theirs.
+    pub(super) fn queue_shared_events(
+        &mut self,
+        mut ids: Vec<WatcherId>,
+        events: &[Event],
+        view: &View,
+        header: i64,
+    ) -> (usize, Vec<WatcherId>) {
+        let kinds = [EventKind::Put, EventKind::Delete].map(|kind| (kind, SortedKeys::new(events, kind)));
+        let mut queued = 0;
+        ids.sort_unstable();
+        ids.retain(|id| {
+            let watcher = &self.watchers[id];
+            let [puts, deletions] = kinds.each_ref().map(|(kind, keys)| match watcher.wants(*kind) {
+                true => keys.within(&watcher.span),
+                false => &[],
+            });
+            if puts.is_empty() && deletions.is_empty() {
+                return false;
+            }
+            if self.streams[&watcher.stream].is_blocked(&self.backlogs) {
+                return true;
+            }
+            let mut positions: Vec<usize> = puts.iter().chain(deletions).map(|(_, at)| *at).collect();
+            positions.sort_unstable();
+            queued += positions.len();
+            !self.queue_events(*id, positions.iter().map(|at| &events[*at]), view, header)
+        });
+        (queued, ids)
+    }
+}

@@ -356,6 +356,29 @@ fn the_data_file_of_another_cluster_counts_as_damage() {
         "{report}"
     );
     refuses(&cluster, 0, "", "belongs to another cluster");
+    // Without its WAL, the member would count as damaged.
+    let wal_dir = cluster.members[1].data().join("member/wal");
+    fs::rename(wal_dir, cluster.members[1].dir.join("wal")).expect("moved");
+    refuses(&cluster, 1, "", "give the --wal-dir");
+}
+
+/// The WAL adds this member after the last entry of the data file, so the data file need not name it.
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_member_that_has_joined_refuses_the_data_file_of_another_cluster() {
+    let harness = Harness::find();
+    let mut other = Cluster::start(&harness, "joined-other-file", &[OURS], &[]);
+    other.put(0, "foreign");
+    other.stop(0, Stop::Term);
+    let mut cluster = Cluster::start(&harness, "joined-own-file", &[OURS; 3], &[]);
+    cluster.replace(2, 0, OURS, &[]);
+    cluster.wait(2);
+    cluster.put(2, "own");
+    cluster.stop(2, Stop::Term);
+    fs::copy(other.members[0].db(), cluster.members[2].db()).expect("copied");
+    cluster.spawn(2, &[]);
+    assert!(!cluster.server(2).wait().success());
+    assert!(cluster.server(2).log().contains("belongs to another cluster"));
 }
 
 fn contains(dir: &Path, text: &str) -> bool {

@@ -94,9 +94,10 @@ pub fn has_other_members(from: &SnapshotRecord, entries: &[Entry], members: &[u6
     let listed = from.conf_state.iter().flat_map(|state| &state.voters).copied();
     let changes = entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
     let changed = changes.filter_map(|entry| Some(ConfChange::decode(entry.data.clone()).ok()?.node_id()));
-    // Old releases leave the members out of either file.
-    let is_comparable = !members.is_empty() && (from.index == 0 || from.conf_state.is_some());
-    is_comparable && !listed.chain(changed).any(|id| members.contains(&id))
+    let named: Vec<u64> = listed.chain(changed).collect();
+    // Old releases leave the members out of either file, and so does `etcdutl backup` of 3.5.
+    let is_complete = from.index == 0 || from.conf_state.is_some();
+    is_complete && !members.is_empty() && !named.is_empty() && !named.iter().any(|id| members.contains(id))
 }
 
 /// The content of a WAL, as [`check`] reports it.

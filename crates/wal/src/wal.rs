@@ -94,6 +94,8 @@ impl Wal {
         state: Option<&HardState>,
         entries: &[Entry],
     ) -> Result<Wal, Error> {
+        // A trailing slash would put the temporary directory inside `dir`.
+        let dir = dir.components().as_path();
         if exists(&**disk, dir)? && !awaits_join(&**disk, dir) {
             return Err(Error::Exists {
                 dir: dir.to_path_buf(),

@@ -225,3 +225,16 @@ fn data_that_claims_to_be_longer_than_its_record_is_damage() {
     put(&memory, &segment(FIRST), &bytes);
     assert!(matches!(open(&memory.shared()), Err(Error::Undecodable { .. })));
 }
+
+#[test]
+fn the_name_of_the_directory_may_end_with_a_slash() {
+    let disk = MemDisk::new().shared();
+    let wal = Wal::create(&disk, std::path::Path::new("/wal/"), b"").unwrap();
+    wal.close().unwrap();
+    assert!(wal::exists(&*disk, std::path::Path::new("/wal")).unwrap());
+}
+
+#[test]
+fn a_wal_that_names_no_member_fits_any_data_file() {
+    assert!(!wal::has_other_members(&SnapshotRecord::default(), &[], &[1]));
+}

@@ -166,6 +166,12 @@ fn examine(dir: &str, files: &Files) -> Result<Report, Failure> {
             let db = files.db.display();
             // A member has no snapshot record before its first entry, unless its WAL still begins there.
             match wal::snapshot_record_before(&*files.disk, &files.wal_dir, 0) {
+                Ok(Some(_)) if wal::awaits_join(&*files.disk, &files.snap_dir.with_file_name("wal")) => {
+                    report.problems.push(format!(
+                        "the data file {db} is missing, and 'mainstay recover --join' has run without --wal-dir; run it \
+                         again with that flag"
+                    ));
+                }
                 Ok(Some(_)) => report.notes.push(format!(
                     "the data file {db} is missing; the next start creates it from the WAL, which is complete"
                 )),

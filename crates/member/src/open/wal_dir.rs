@@ -272,12 +272,21 @@ pub(super) fn open(
         end,
     } = read_wal(&**disk, config, &start)?;
     check_data_file(&end, &start, &seen, &known, config)?;
+    let is_foreign = applied > 0 && wal::has_other_members(&start, &seen, &known.conf_state.voters);
     known.repair(&seen);
     // An older data file could be that of another cluster.
     if !config.force_new_cluster || start != *newest {
         // An entry that is not committed may be replaced.
         let sure = seen.partition_point(|entry| entry.index <= committed.max(known.applied));
         known.check_member(member_id, &seen[..sure], &start, config)?;
+        if is_foreign {
+            return Err(Error::Refused(format!(
+                "{} belongs to another cluster than the WAL in {}; bring the right files together, or replace the member \
+                 (mainstay recover --join)",
+                path.display(),
+                dir.display()
+            )));
+        }
     }
     let (mut wal, recovered) = Wal::open(disk, &dir, &start)?;
     set_up(&mut wal, config);

@@ -104,6 +104,7 @@ pub(super) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     recovery.read_local()?;
     recovery.show_local();
     recovery.check_data_dir()?;
+    recovery.check_wal_dir()?;
     match context.parsed.given("join") {
         true => recovery.join(context.parsed.text("join")),
         false => recovery.recover(),
@@ -184,13 +185,6 @@ impl Recovery<'_> {
     fn join(&mut self, url: &str) -> Result<(), Failure> {
         if self.seen.local.files == Files::InUse {
             return Err(self.refuse(Refusal::InUse));
-        }
-        // A WAL that stays in another directory would bring the old member back.
-        let wal_dir = self.dirs.wal_dir();
-        if self.dirs.data_file().exists() && !wal_dir.exists() {
-            let text = format!("{} does not exist; nothing was changed", wal_dir.display());
-            return Err(failed(text)
-                .with_tip("give the --wal-dir of the member. If its WAL is lost, create this directory"));
         }
         if self.seen.local.files == Files::Empty {
             self.show_row("Warning", "If this machine still has the data of an old member, --data-dir is wrong. Do not start that member: it would return to the old cluster.");
@@ -336,10 +330,28 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Notices the parent of the data directory. The old member would keep its data, and could be part of an old quorum.
+    /// Notices a missing `--wal-dir`. The old WAL has writes that the data file lacks, and would bring the old member back.
+    fn check_wal_dir(&self) -> Result<(), Failure> {
+        let wal_dir = self.dirs.wal_dir();
+        if self.seen.local.files != Files::InUse && self.dirs.data_file().exists() && !wal_dir.exists() {
+            let text = format!("{} does not exist; nothing was changed", wal_dir.display());
+            return Err(failed(text)
+                .with_tip("give the --wal-dir of the member. If its WAL is lost, create this directory"));
+        }
+        Ok(())
+    }
+
+    /// Notices the parent or a part of the data directory. The old member would keep its data, and could be part of an old quorum.
     fn check_data_dir(&self) -> Result<(), Failure> {
         if self.seen.local.files != Files::Empty {
             return Ok(());
+        }
+        if self.dirs.data.join("snap/db").exists() {
+            let text = format!(
+                "{} is a part of a data directory; nothing was changed",
+                self.dirs.data.display()
+            );
+            return Err(failed(text).with_tip("give the folder that contains it as --data-dir"));
         }
         for entry in self.dirs.data.read_dir().into_iter().flatten().flatten() {
             let path = entry.path();

@@ -27,7 +27,12 @@ impl Recovery<'_> {
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        disk::create_dir_synced(&*self.dirs.disk, &self.dirs.data).map_err(Error::at(&self.dirs.data))?;
+        let (data, is_new) = (&self.dirs.data, !self.dirs.data.exists());
+        let parent = host::existing_ancestor(data);
+        disk::create_dir_synced(&*self.dirs.disk, data).map_err(Error::at(data))?;
+        if is_new {
+            copy_owner(&parent, data)?;
+        }
         self.lock()?;
         if let (Some(archive), Some(id)) = (&self.sources.archive, self.seen.local.abandoned_id) {
             let _ = archive.remove_successor(id);
@@ -180,17 +185,19 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// The command usually runs as root, and the member does not.
+    /// Gives a file to the owner of the old ones.
     fn set_owner(&self, path: &Path) -> Result<(), Error> {
-        if !rustix::process::geteuid().is_root() {
-            return Ok(());
-        }
-        let old = self
-            .dirs
-            .data_file()
-            .metadata()
-            .or_else(|_| self.dirs.data.metadata());
-        old.and_then(|old| lchown(path, Some(old.uid()), Some(old.gid())))
-            .map_err(Error::at(path))
+        let old = self.dirs.data_file();
+        copy_owner(if old.exists() { &old } else { &self.dirs.data }, path)
     }
+}
+
+/// The command usually runs as root, and the member does not.
+fn copy_owner(from: &Path, to: &Path) -> Result<(), Error> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    from.metadata()
+        .and_then(|old| lchown(to, Some(old.uid()), Some(old.gid())))
+        .map_err(Error::at(to))
 }

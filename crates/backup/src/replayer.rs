@@ -5,7 +5,7 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use api::version::{ReleaseLine, Version};
+use api::version::{MIN_CLUSTER_VERSION, ReleaseLine};
 use disk::RealDisk;
 use mvcc::{CompactionNext, EventBatch, Store, schema};
 use serde::{Deserialize, Serialize};
@@ -43,7 +43,6 @@ impl Default for Rules {
 pub struct Replayer {
     machine: Machine,
     file: File,
-    first_version: Option<Version>,
 }
 
 impl Replayer {
@@ -68,11 +67,7 @@ impl Replayer {
             seed: None,
         };
         let machine = Machine::restore(Store::open(db, Default::default())?.0, options)?;
-        Ok(Replayer {
-            first_version: machine.membership().version,
-            machine,
-            file,
-        })
+        Ok(Replayer { machine, file })
     }
 
     /// Applies the entries that the file does not have yet. Each call starts a thread, so pass many entries at once.
@@ -159,7 +154,9 @@ impl Replayer {
     /// Writes all changes without a sync, and returns the content of the file.
     pub(crate) fn flush(&mut self) -> Result<bbolt::Snapshot, Error> {
         // A member lowers the storage version without an entry, and an older etcd refuses a file with a higher one.
-        if let (Some(from), Some(to)) = (self.first_version, self.machine.membership().version)
+        let stored = schema::stored_version(&self.machine.store().db().snapshot())?;
+        if let (Some(from), Some(to)) = (stored, self.machine.membership().version)
+            && MIN_CLUSTER_VERSION < to
             && to < from
         {
             let migrated = schema::migrate(self.machine.store().backend(), from, to, ReleaseLine::default());

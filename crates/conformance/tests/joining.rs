@@ -65,6 +65,29 @@ fn mainstay_and_etcd_join_each_others_clusters() {
 
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
+fn members_of_the_lower_release_join_after_a_downgrade() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::start(&harness, "joining-downgraded", &[MAINSTAY; 3], &[]);
+    // The leader is never restarted, so it has all entries in memory.
+    cluster.make_leader(0);
+    cluster.ctl_until_success(0, &["downgrade", "enable", "3.6"]);
+    for at in cluster.all() {
+        eventually("the cluster version follows", || {
+            let version = harness.ask_one(&cluster.endpoint(at), "GET /version", "");
+            (version["etcdcluster"] == "3.6.0").then_some(())
+        });
+    }
+    for (at, program) in [(1, Program::Etcd("3.6")), (2, Program::Mainstay("3.6"))] {
+        cluster.replace(at, 0, program, &[]);
+        cluster.wait(at);
+        cluster.put(at, &format!("joined-{at}"));
+    }
+    cluster.agree(&[0, 1, 2]);
+    cluster.end();
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_forwarded_promotion_needs_and_carries_the_token_of_root() {
     let harness = Harness::find();
     for programs in [[ETCD, MAINSTAY, MAINSTAY], [MAINSTAY, ETCD, MAINSTAY]] {

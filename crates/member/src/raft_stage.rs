@@ -85,6 +85,8 @@ pub struct RaftStage {
     compact_every: u64,
     /// The size of the entries that were committed since applied entries were last dropped.
     committed_bytes: u64,
+    /// Whether the raft log has an entry with a higher cluster version than the current one.
+    was_downgraded: bool,
     heartbeats: Heartbeats,
     /// The role and the term that were logged last.
     logged_role: (raft::Role, u64),
@@ -188,6 +190,7 @@ impl RaftStage {
             catchup_entries: config.snapshot_catchup_entries,
             compact_every: config.snapshot_count.clamp(1, COMPACT_EVERY_MAX),
             committed_bytes,
+            was_downgraded: false,
             heartbeats: Heartbeats::new(config.tick),
             logged_role: (raft::Role::Follower, 0),
             waiting: VecDeque::new(),
@@ -275,6 +278,7 @@ impl RaftStage {
                 // If this member was promoted, it may serve clients from now on.
                 self.publish();
             }
+            ToRaft::ClusterVersionLowered => self.was_downgraded = true,
             ToRaft::Peer(message) => self.take_message(*message, router),
             ToRaft::Unreachable { id } => self.raft.report_unreachable(id),
             ToRaft::Unsent(message) if self.stop_state == StopState::Running => {
@@ -729,6 +733,11 @@ impl RaftStage {
     /// Drops applied entries from memory.
     fn compact(&mut self) {
         let (applied, first) = (self.raft.applied_index(), self.raft.first_index());
+        if self.was_downgraded && first == 1 {
+            // A new member of the lower release would exit at the entry of the higher version. Without entry 1, it gets a
+            // snapshot, as in etcd.
+            self.raft.compact(1);
+        }
         if applied < first + self.compact_every && self.committed_bytes < COMPACT_EVERY_BYTES {
             return;
         }

@@ -469,11 +469,7 @@ fn a_read_that_misses_a_row_ends_the_member_and_names_the_data_file() {
     }
 }
 
-#[test]
-fn a_single_member_can_be_downgraded() {
-    let disk = MemDisk::new();
-    let mut driver = ready(&disk, &config());
-    driver.advance(Duration::from_secs(5));
+fn enable_downgrade(driver: &mut Driver) {
     let enable = InternalRaftRequest {
         downgrade_info_set: Some(DowngradeInfoSetRequest {
             enabled: true,
@@ -483,6 +479,31 @@ fn a_single_member_can_be_downgraded() {
     };
     driver.call(enable).unwrap().unwrap();
     driver.advance(Duration::from_secs(10));
+}
+
+/// etcd 3.6 would apply the entry with version 3.7 again.
+#[test]
+fn the_storage_is_not_downgraded_before_the_snapshot() {
+    let mut driver = ready(&MemDisk::new(), &config());
+    driver.advance(Duration::from_secs(5));
+    driver.file_is_frozen = true;
+    enable_downgrade(&mut driver);
+    let versions = |driver: &Driver| {
+        let info = driver.member.shared.cluster_info();
+        [info.cluster_version, info.storage_version].map(|version| version.unwrap().to_string())
+    };
+    assert_eq!(versions(&driver), ["3.6.0", "3.7.0"]);
+    driver.file_is_frozen = false;
+    driver.advance(Duration::from_secs(10));
+    assert_eq!(versions(&driver), ["3.6.0", "3.6.0"]);
+}
+
+#[test]
+fn a_single_member_can_be_downgraded() {
+    let disk = MemDisk::new();
+    let mut driver = ready(&disk, &config());
+    driver.advance(Duration::from_secs(5));
+    enable_downgrade(&mut driver);
     let info = driver.member.shared.cluster_info();
     assert_eq!(info.cluster_version.unwrap().to_string(), "3.6.0");
     assert_eq!(info.storage_version.unwrap().to_string(), "3.6.0");

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use api::raftpb::ConfChange;
+use api::version::{ReleaseLine, Version};
 use bbolt::{Batch, Db, Wait};
 use bytes::Bytes;
 use disk::Disk;
@@ -48,6 +49,7 @@ pub fn revision_of(rows: &bbolt::Snapshot) -> Result<i64, Error> {
 pub fn stage(dirs: &Directories, db: &Db, member: &Member, revision: i64) -> Result<(), Error> {
     let membership = Membership {
         members: [(member.id, member.clone())].into(),
+        version: version_for_snapshot_file(db)?,
         ..Membership::default()
     };
     clear(db, &[schema::MEMBERS, schema::MEMBERS_REMOVED, schema::ALARM])?;
@@ -68,6 +70,13 @@ pub fn stage(dirs: &Directories, db: &Db, member: &Member, revision: i64) -> Res
     put_members(&mut batch, &membership);
     db.commit(&batch)?;
     Ok(())
+}
+
+/// The cluster version that the snapshot file of a new cluster needs. Only etcd 3.5 reads it there, and a leader that finds it
+/// in the data file does not propose it again.
+pub fn version_for_snapshot_file(db: &Db) -> Result<Option<Version>, Error> {
+    let version = schema::cluster_version(&db.snapshot())?;
+    Ok(version.filter(|version| *version == ReleaseLine::V3_5.version()))
 }
 
 /// Deletes all rows of these buckets, and creates the missing buckets.

@@ -90,10 +90,12 @@ impl Server {
             .map_err(StartError::Settings)?;
         let limits = ConnectionLimits::within(descriptors::limit(), fronts)?;
         let listeners = listen::open_all(&config, &tls_configs, &limits)?;
+        let mut lacks_line = false;
         if !config.emulated_is_given && is_initialized {
             let line = wait_for_directory(&log, || member::release_line(&disk, &config.data_dir))?;
             let in_wal = || member::release_line_in_wal(&*disk, &wal_dir(&config));
-            config.emulated = line.or_else(in_wal).unwrap_or_default();
+            let line = line.or_else(in_wal);
+            (config.emulated, lacks_line) = (line.unwrap_or_default(), line.is_none());
         }
         #[cfg(test)]
         let addresses = listeners
@@ -134,6 +136,9 @@ impl Server {
             join.before_opening(&mut member_config)?;
         } else {
             bootstrap::before_opening(&mut member_config, &config, &*disk, &dialer, &log)?;
+            if lacks_line {
+                bootstrap::resume_join(&mut member_config, &config, &dialer);
+            }
         }
         let mut opened = open_member(&disk, &mut member_config, &config, clock, &log)?;
         config.emulated = member_config.line;

@@ -456,10 +456,11 @@ impl Machine {
 
     /// The version whose rules apply where the releases differ. All members must use the same.
     fn version_of_rules(&self) -> Version {
-        // A new cluster has the lowest version until its leader knows those of the members.
+        // A new cluster has the lowest version until its leader knows those of the members. The rules of that time must not
+        // depend on the release line, because a member of another line may apply the entry later.
         let version = self.shared.membership.version;
         let decided = version.filter(|version| *version > MIN_CLUSTER_VERSION);
-        decided.unwrap_or(self.options.line.version())
+        decided.unwrap_or(ReleaseLine::V3_7.version())
     }
 
     fn writer(&mut self, answered: bool) -> Writer<'_> {

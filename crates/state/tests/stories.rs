@@ -641,7 +641,11 @@ fn ranges_in_a_txn_are_checked_only_from_3_7_on() {
             .replace("FIRST", results[0])
             .replace("SECOND", results[1])
             .replace("THIRD", results[2]);
-        check(v3_7(), &script.replace("VERSION", version), &answers);
+        let script = script.replace("VERSION", version);
+        check(v3_7(), &script, &answers);
+        if version != "3.7.0" {
+            check(options(ReleaseLine::V3_6), &script, &answers);
+        }
     }
 }
 

@@ -145,7 +145,11 @@ fn write_member(
             ],
         );
     }
-    new_cluster::write_wal(disk, &plan.membership, plan.own_id, &plan.wal_dir, &snap_dir).map_err(failed)?;
+    let membership = Membership {
+        version: new_cluster::version_for_snapshot_file(&db).map_err(failed)?,
+        ..plan.membership.clone()
+    };
+    new_cluster::write_wal(disk, &membership, plan.own_id, &plan.wal_dir, &snap_dir).map_err(failed)?;
     // These keys are written last. If the restore is interrupted, the directory has no consistent index and is not
     // mistaken for a complete one.
     new_cluster::put_members(&mut batch, &plan.membership);

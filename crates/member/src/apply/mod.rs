@@ -358,6 +358,7 @@ impl ApplyStage {
                         .with("to", to.to_string()),
                 );
                 self.commits.want_snapshot();
+                router.to_raft(ToRaft::ClusterVersionLowered);
             }
             Effect::RaiseNoSpace => {
                 let alarm = (self.shared.member_id, AlarmType::Nospace);

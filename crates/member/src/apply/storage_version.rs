@@ -39,6 +39,11 @@ impl ApplyStage {
                  the version ({needed}) detected from WAL logs"
             ));
         }
+        if target < from && self.commits.snapshot_index() < replica.window.version_set_at {
+            // An older etcd applies the entries after the snapshot again, and would exit at the higher cluster version. A
+            // full disk or a crash can prevent the snapshot that follows a lower one.
+            return self.commits.want_snapshot();
+        }
         if let Err(error) = mvcc::schema::migrate(replica.machine.store().backend(), from, target, line) {
             return failed(error.to_string());
         }

@@ -3,18 +3,23 @@
 
 use std::collections::BTreeMap;
 
+use api::etcdserverpb::InternalRaftRequest;
 use api::version::Version;
 use bytes::Bytes;
+use prost::Message;
 use state::EntryKind;
 
 /// The first byte of an entry that begins with its header. Only requests about authentication and the cluster do so,
 /// and only they may need a newer release.
 const HEADER_FIRST: u8 = 0xa2;
 
-/// For each release, the last entry that needs it.
+/// The entries that keep an older release from starting.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VersionWindow {
+    /// For each release, the last entry that needs it.
     last_needed: BTreeMap<Version, u64>,
+    /// The last entry that sets the cluster version.
+    pub(crate) version_set_at: u64,
 }
 
 impl VersionWindow {
@@ -22,6 +27,10 @@ impl VersionWindow {
     pub(crate) fn observe(&mut self, index: u64, kind: EntryKind, data: &Bytes) {
         if data.first() != Some(&HEADER_FIRST) {
             return;
+        }
+        let request = InternalRaftRequest::decode(data.clone());
+        if request.is_ok_and(|request| request.cluster_version_set.is_some()) {
+            self.version_set_at = index;
         }
         // An entry that cannot be decoded will be refused when it is applied.
         if let Ok(version) = state::minimal_version(index, kind, data) {
@@ -44,8 +53,7 @@ impl VersionWindow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::etcdserverpb::{DowngradeVersionTestRequest, InternalRaftRequest, PutRequest, RequestHeader};
-    use prost::Message;
+    use api::etcdserverpb::{DowngradeVersionTestRequest, PutRequest, RequestHeader};
 
     #[test]
     fn entries_before_the_snapshot_do_not_count() {

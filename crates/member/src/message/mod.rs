@@ -48,6 +48,8 @@ pub enum ToRaft {
         /// The change. It names no member if it was refused.
         change: raft::ConfChange,
     },
+    /// An applied entry has lowered the cluster version.
+    ClusterVersionLowered,
     /// Whether a disk is full. Proposals are refused while one is.
     DiskFull(FullDisk, bool),
     /// Whether too many applied bytes wait for the data file. Proposals are refused while they do, because those bytes

@@ -191,6 +191,11 @@ pub fn release_line(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<Option<Rele
     let cluster = cluster.filter(|version| *version > MIN_CLUSTER_VERSION);
     // The storage version is higher than the cluster version while a downgrade is under way.
     let stored = schema::stored_version(&rows).ok().flatten();
+    let downgrade = schema::downgrade(&rows).ok().flatten();
+    // etcd 3.5 ignores the storage version, and leaves it in the restored file of a newer release.
+    let is_left_over =
+        cluster == Some(ReleaseLine::V3_5.version()) && !downgrade.is_some_and(|it| it.enabled);
+    let stored = stored.filter(|_| !is_left_over);
     Ok(cluster.max(stored).map(ReleaseLine::of))
 }
 
@@ -264,6 +269,8 @@ mod tests {
         assert_eq!(found("3.7.0", "3.7.0"), Some(ReleaseLine::V3_7));
         // A downgrade has lowered only the cluster version so far.
         assert_eq!(found("3.6.0", "3.7.0"), Some(ReleaseLine::V3_7));
+        // etcd 3.5 has run on a restored snapshot of 3.6.
+        assert_eq!(found("3.5.0", "3.6.0"), Some(ReleaseLine::V3_5));
         // A new cluster that does not know all of its members yet.
         assert_eq!(found("3.0.0", ""), None);
         assert_eq!(found("", ""), None);

@@ -228,6 +228,14 @@ impl Bootstrap<'_> {
         Ok(own)
     }
 
+    /// The cluster version at the first other member that knows it.
+    pub fn cluster_version(&self, send: SendRequest<'_>) -> Option<Version> {
+        self.others().into_iter().find_map(|url| {
+            let response = send(url, Call::get("/version", BOOTSTRAPPED_MAX)).ok()?;
+            peer_codec::read_versions(&response.body)?.1
+        })
+    }
+
     /// Whether a downgrade is under way. `None` if the member does not respond.
     pub fn is_downgrading(&self, send: SendRequest<'_>, member: &member::MemberInfo) -> Option<bool> {
         let timeout = self.request_timeout.min(DOWNGRADE_MAX);

@@ -104,6 +104,17 @@ pub fn before_opening(
     Ok(())
 }
 
+/// Asks the other members for the release line of one that has joined, and was stopped before it had received the cluster
+/// version. The default line could upgrade the cluster.
+pub fn resume_join(config: &mut Config, given: &config::Config, dialer: &Dialer) {
+    if config.new_cluster || config.join.is_some() {
+        return;
+    }
+    if let Some(version) = Bootstrap::of(config).cluster_version(&|url, call| send(dialer, url, call)) {
+        adopt_release_line(config, given, version);
+    }
+}
+
 /// Makes a new member serve as the release of its cluster, unless `--emulated-version` is given.
 fn adopt_release_line(config: &mut Config, given: &config::Config, version: Version) {
     if !given.emulated_is_given && version > MIN_CLUSTER_VERSION {

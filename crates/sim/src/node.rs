@@ -265,7 +265,8 @@ impl Running {
             Stage::Job => (false, None),
             Stage::Front(front) | Stage::FrontJob(front) if front >= self.fronts.len() => (false, None),
             Stage::Front(front) => (
-                !queues.fronts[front].borrow().is_empty(),
+                // The read of a watch stream can wake another one.
+                !queues.fronts[front].borrow().is_empty() || self.replies.iter().any(|(of, ..)| *of == front),
                 self.fronts[front].next_tick(),
             ),
             Stage::FrontJob(front) => (!self.front_jobs[front].is_empty(), None),

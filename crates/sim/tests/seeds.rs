@@ -84,6 +84,10 @@ fn seeds_that_once_failed_pass() {
             "the checker compared the bytes of the first entries of 3.6 and 3.7",
         ),
         (
+            1_000_301,
+            "the simulation left the wake-up of a watch stream until the next input of its member",
+        ),
+        (
             1_005_550,
             "two processes began their request IDs at the same distance from a lease ID",
         ),

@@ -167,3 +167,46 @@ fn responses_to_canceled_calls_do_not_end_the_connection() {
         }
     });
 }
+
+#[test]
+fn a_transaction_with_many_writes_removes_cached_reads() {
+    use api::etcdserverpb::{PutRequest, RequestOp, TxnRequest, TxnResponse, request_op};
+    run(async {
+        let mut member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let read = RangeRequest {
+            key: "999".into(),
+            serializable: true,
+            ..RangeRequest::default()
+        };
+        let put = |number: u32| RequestOp {
+            request: Some(request_op::Request::RequestPut(PutRequest {
+                key: number.to_string().into(),
+                ..PutRequest::default()
+            })),
+        };
+        let txn = TxnRequest {
+            success: (0..1000).map(put).collect(),
+            ..TxnRequest::default()
+        };
+        for count in [0, 1] {
+            let (value, written) = (
+                RangeResponse {
+                    count,
+                    ..RangeResponse::default()
+                },
+                TxnResponse::default(),
+            );
+            let (found, _): (_, RangeRequest) = tokio::join!(
+                proxy.call(Method::Range, &read),
+                member.answer(Method::Range, &value)
+            );
+            assert_eq!(found, Ok(value));
+            let (result, _): (_, TxnRequest) = tokio::join!(
+                proxy.call(Method::Txn, &txn),
+                member.answer(Method::Txn, &written)
+            );
+            assert_eq!(result, Ok(written));
+        }
+    });
+}

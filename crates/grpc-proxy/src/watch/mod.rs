@@ -75,6 +75,8 @@ enum Ended {
     Empty,
     /// All watchers of the group are too slow.
     Unread,
+    /// A watch "from now" begins after revisions that the group needs.
+    TooLate,
     /// The member has canceled the watch.
     Canceled(WatchResponse),
 }
@@ -288,15 +290,11 @@ impl Watches {
 
     /// Follows the events of a group until it has no watchers.
     async fn run(self: Rc<Self>, group: Rc<Group>) {
-        let mut oldest = 1;
+        // A member sends no progress to a watch that starts in the future, so a current group first tries to watch "from now".
+        let mut from_now = group.next() > self.header.get().revision;
         while !group.is_empty() {
-            // The watch begins one revision early, because a member sends no progress to a watch that starts in the future.
-            match self.follow(&group, (group.next() - 1).max(oldest)).await {
-                Ok(Ended::Canceled(response))
-                    if (oldest + 1..=group.next()).contains(&response.compact_revision) =>
-                {
-                    oldest = response.compact_revision;
-                }
+            match self.follow(&group, from_now).await {
+                Ok(Ended::TooLate) => from_now = false,
                 Ok(Ended::Empty) => break,
                 Ok(Ended::Unread) => self.wait_for_room(&group).await,
                 Ok(Ended::Canceled(response)) => {
@@ -319,7 +317,10 @@ impl Watches {
                         watcher.stream.outbox.end(Err(NO_LEADER));
                     }
                 }
-                Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(_) => {
+                    from_now = true;
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
             }
         }
         self.forget(&group);
@@ -336,11 +337,11 @@ impl Watches {
     }
 
     /// Opens the watch of a group, and delivers its events.
-    async fn follow(self: &Rc<Self>, group: &Rc<Group>, start_revision: i64) -> Result<Ended, Status> {
+    async fn follow(self: &Rc<Self>, group: &Rc<Group>, from_now: bool) -> Result<Ended, Status> {
         let request = WatchCreateRequest {
             key: group.span.key.clone(),
             range_end: group.span.range_end.clone(),
-            start_revision,
+            start_revision: if from_now { 0 } else { group.next() },
             progress_notify: true,
             prev_kv: true,
             ..WatchCreateRequest::default()
@@ -375,6 +376,10 @@ impl Watches {
                     let response = response?;
                     if response.canceled {
                         return Ok(Ended::Canceled(response));
+                    }
+                    let revision = response.header.map_or(0, |header| header.revision);
+                    if from_now && response.created && revision >= group.next() {
+                        return Ok(Ended::TooLate);
                     }
                     self.receive(group, response);
                 }
@@ -468,7 +473,7 @@ impl Watches {
                 .into_iter()
                 .partition(|watcher| match response.compact_revision {
                     0 => watcher.stream.token == group.token,
-                    compacted => watcher.next() < compacted,
+                    compacted => watcher.next().max(group.next()) < compacted,
                 });
         for watcher in canceled {
             if response.compact_revision == 0 {

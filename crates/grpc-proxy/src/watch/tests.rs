@@ -322,8 +322,26 @@ fn header(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
-/// Waits until the proxy watches the key. Returns the first revision that it asks for.
+/// Waits until the proxy watches the key from a revision, and returns that. The member is too far ahead for a watch "from now".
 async fn watched(member: &mut FakeMember) -> (Call, i64) {
+    match next_watch(member).await {
+        (mut call, 0) => {
+            send_created(&mut call, 1000);
+            next_watch(member).await
+        }
+        from_revision => from_revision,
+    }
+}
+
+fn send_created(watch: &mut Call, revision: i64) {
+    watch.respond(&WatchResponse {
+        header: header(revision),
+        created: true,
+        ..WatchResponse::default()
+    });
+}
+
+async fn next_watch(member: &mut FakeMember) -> (Call, i64) {
     let mut call = member.call(Method::Watch).await;
     let request: WatchRequest = call.request().await;
     let Some(RequestUnion::CreateRequest(create)) = request.request_union else {
@@ -348,10 +366,7 @@ fn watches_go_on_after_the_loss_of_their_member() {
         let proxy = TestProxy::start(&member, "").await;
         let mut client = Client::watch(&proxy, &mut member, &[("hasleader", "true")], 0).await;
         let (mut watch, start) = watched(&mut member).await;
-        assert_eq!(
-            start, 5,
-            "a member sends no progress to a watch that starts in the future"
-        );
+        assert_eq!(start, 6);
         send_event(&mut watch, 7);
         assert_eq!(client.event().await, 7);
         // A progress notification, and then an event that shows that the proxy has received both.
@@ -367,7 +382,7 @@ fn watches_go_on_after_the_loss_of_their_member() {
         });
         watch.end(Err(Status::new(Code::Unavailable, "the member stops")));
         let (_lost, start) = watched(&mut member).await;
-        assert_eq!(start, 30, "older revisions may be compacted");
+        assert_eq!(start, 31, "older revisions may be compacted");
         member.disconnect();
         let (mut watch, _) = watched(&mut member).await;
         send_event(&mut watch, 32);
@@ -413,7 +428,7 @@ fn an_expired_token_ends_only_the_watches_of_its_clients() {
         let ended = expired.next().await.unwrap_err();
         assert_eq!((ended.code, &*ended.message), (Code::Unavailable, reason));
         let (mut watch, start) = watched(&mut member).await;
-        assert_eq!((watch.token.as_deref(), start), (Some("new"), 5));
+        assert_eq!((watch.token.as_deref(), start), (Some("new"), 6));
         send_event(&mut watch, 6);
         assert_eq!(valid.event().await, 6);
     });
@@ -456,29 +471,30 @@ fn a_compaction_ends_only_watches_that_need_older_events() {
             "{canceled:?}"
         );
         let (mut watch, start) = watched(&mut member).await;
-        assert_eq!(start, 99);
+        assert_eq!(start, 100);
         send_event(&mut watch, 100);
         assert_eq!(future.event().await, 100);
     });
 }
 
+/// A member sends no progress to a watch that starts in the future.
 #[test]
-fn the_revision_before_a_watch_is_neither_delivered_nor_needed() {
+fn a_current_group_watches_from_now_unless_that_skips_a_revision() {
     run(async {
-        let mut member = FakeMember::start(1000).await;
-        let proxy = TestProxy::start(&member, "").await;
-        let mut client = Client::watch(&proxy, &mut member, &[], 0).await;
-        let (mut watch, _) = watched(&mut member).await;
-        send_event(&mut watch, 5);
-        watch.respond(&WatchResponse {
-            canceled: true,
-            compact_revision: 6,
-            ..WatchResponse::default()
-        });
-        let (mut watch, start) = watched(&mut member).await;
-        assert_eq!(start, 6);
-        send_event(&mut watch, 6);
-        assert_eq!(client.event().await, 6);
+        for member_revision in [4, 5, 6] {
+            let mut member = FakeMember::start(1000).await;
+            let proxy = TestProxy::start(&member, "").await;
+            let mut client = Client::watch(&proxy, &mut member, &[], 0).await;
+            let (mut watch, mut start) = next_watch(&mut member).await;
+            assert_eq!(start, 0);
+            send_created(&mut watch, member_revision);
+            if member_revision == 6 {
+                (watch, start) = next_watch(&mut member).await;
+                assert_eq!(start, 6);
+            }
+            ((member_revision + 1).min(6)..=6).for_each(|revision| send_event(&mut watch, revision));
+            assert_eq!(client.event().await, 6);
+        }
     });
 }
 
@@ -497,7 +513,7 @@ fn a_slow_client_needs_no_revision_between_two_events() {
             ..WatchResponse::default()
         };
         proxy.services.watches.receive(&group, response);
-        assert_eq!(watched(&mut member).await.1, 89);
+        assert_eq!(watched(&mut member).await.1, 90);
     });
 }
 
@@ -512,11 +528,7 @@ fn a_new_watcher_receives_no_event_from_before_a_restore() {
         assert_eq!(old.event().await, 9);
         member.disconnect();
         let (mut watch, _) = watched(&mut member).await;
-        watch.respond(&WatchResponse {
-            header: header(5),
-            created: true,
-            ..WatchResponse::default()
-        });
+        send_created(&mut watch, 5);
         // This event shows that the proxy has received both responses.
         send_event(&mut watch, 10);
         assert_eq!(old.event().await, 10);

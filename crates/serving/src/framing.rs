@@ -5,10 +5,11 @@
 //! ```
 
 use std::collections::VecDeque;
-use std::io::{self, IoSlice, Read, Write};
+use std::io::{IoSlice, Write};
 
 use api::error::{Code, Status};
 use bytes::{Buf, Bytes, BytesMut};
+use zlib_rs::{Inflate, InflateFlush};
 
 /// Longer messages are sent uncompressed: their compression would delay the other connections of the thread.
 const COMPRESSED_MAX: usize = 1 << 20;
@@ -106,6 +107,9 @@ fn check_flag(flag: u8, encoding: Option<&str>) -> Result<(), Status> {
     }
 }
 
+/// The fastest level of gzip that adapts its codes to the data.
+pub const GZIP_LEVEL: u32 = 2;
+
 /// Checks that messages in this encoding can be read. Like etcd's server, this one supports only gzip.
 pub fn check_encoding(encoding: Option<&str>) -> Result<(), Status> {
     match encoding {
@@ -125,6 +129,11 @@ fn no_decompressor(encoding: &str) -> Status {
 /// decompress).
 fn unzip(message: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
     const HEADER_LEN: usize = 10;
+    /// The largest window, with a gzip header.
+    const GZIP_WINDOW_BITS: u8 = 16 + 15;
+    /// A step ends with each block, and costs microseconds even if that is empty. Encoders write blocks of many kilobytes.
+    const BYTES_PER_STEP_MIN: usize = 512;
+    const FREE_STEPS: usize = 32;
     let refused = match message {
         [] => Some("EOF"),
         [0x1f, 0x8b, ..] if message.len() >= HEADER_LEN => None,
@@ -135,26 +144,33 @@ fn unzip(message: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
         let text = format!("grpc: failed to decompress the message: {reason}");
         return Err(Status::with(Code::Internal, text));
     }
-    let limit = u64::try_from(bytes_max).unwrap_or(u64::MAX).saturating_add(1);
-    let mut out = Vec::new();
-    let read = flate2::read::GzDecoder::new(message)
-        .take(limit)
-        .read_to_end(&mut out);
-    if let Err(error) = read {
-        let reason = match error.kind() {
-            io::ErrorKind::UnexpectedEof => "unexpected EOF",
-            _ => "gzip: invalid checksum",
-        };
-        let text = format!("grpc: failed to read decompressed data: {reason}");
-        return Err(Status::with(Code::Internal, text));
+    let failed = |reason| {
+        Status::with(
+            Code::Internal,
+            format!("grpc: failed to read decompressed data: {reason}"),
+        )
+    };
+    let (mut inflate, mut out) = (Inflate::new(true, GZIP_WINDOW_BITS), Vec::new());
+    let mut buffer = [0; 16 << 10];
+    for step in 0.. {
+        if step > FREE_STEPS + out.len() / BYTES_PER_STEP_MIN {
+            return Err(failed("gzip: too many blocks"));
+        }
+        let rest = &message[inflate.total_in() as usize..];
+        let status = inflate.decompress(rest, &mut buffer, InflateFlush::Block);
+        let status = status.map_err(|_| failed("gzip: invalid checksum"))?;
+        out.extend_from_slice(&buffer[..inflate.total_out() as usize - out.len()]);
+        if out.len() > bytes_max {
+            let text = format!("grpc: received message after decompression larger than max {bytes_max}");
+            return Err(Status::with(Code::ResourceExhausted, text));
+        }
+        match status {
+            zlib_rs::Status::StreamEnd => break,
+            zlib_rs::Status::BufError if rest.is_empty() => return Err(failed("unexpected EOF")),
+            _ => {}
+        }
     }
-    match out.len() > bytes_max {
-        true => Err(Status::with(
-            Code::ResourceExhausted,
-            format!("grpc: received message after decompression larger than max {bytes_max}"),
-        )),
-        false => Ok(out.into()),
-    }
+    Ok(out.into())
 }
 
 /// A message to send. Its prefix and its parts are written as one frame, without copying them.
@@ -213,7 +229,7 @@ impl Piece {
         if self.prefix_sent > 0 || length == 0 || length > COMPRESSED_MAX {
             return self;
         }
-        let mut zip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        let mut zip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(GZIP_LEVEL));
         let written = std::iter::once(&self.first)
             .chain(&self.rest)
             .try_for_each(|part| zip.write_all(part));
@@ -414,7 +430,7 @@ mod tests {
     fn decompression_stops_at_the_size_limit() {
         let compressed = |message: &[u8]| {
             let mut out = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-            io::Write::write_all(&mut out, message).unwrap();
+            out.write_all(message).unwrap();
             out.finish().unwrap()
         };
         let read = |compressed: &[u8]| {
@@ -437,6 +453,33 @@ mod tests {
         assert_eq!(
             read(&cut).unwrap_err().message,
             "grpc: failed to read decompressed data: unexpected EOF"
+        );
+    }
+
+    #[test]
+    fn a_message_of_many_short_blocks_is_refused() {
+        let data: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..16))
+            .take(1 << 20)
+            .collect();
+        let in_blocks = |level, bytes| {
+            let mut out = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(level));
+            for block in data.chunks(bytes) {
+                out.write_all(block).and_then(|()| out.flush()).unwrap();
+            }
+            unzip(&out.finish().unwrap(), data.len())
+        };
+        for level in [0, 1, 6] {
+            assert!(in_blocks(level, 4096).is_ok_and(|read| read == data), "{level}");
+            assert!(
+                in_blocks(level, data.len()).is_ok_and(|read| read == data),
+                "{level}"
+            );
+        }
+        assert!(
+            in_blocks(1, 100)
+                .unwrap_err()
+                .message
+                .ends_with("too many blocks")
         );
     }
 

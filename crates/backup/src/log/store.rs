@@ -42,7 +42,8 @@ impl Archive {
         let mut encode = || {
             // The random bytes give each upload a checksum, and so a name, of its own.
             let gzip = GzBuilder::new().comment(fastrand::u64(..).to_string());
-            let mut stream: Box<dyn Read> = Box::new(gzip.read(&mut encoder, Compression::fast()));
+            // Level 1 does not adapt its codes to the data.
+            let mut stream: Box<dyn Read> = Box::new(gzip.read(&mut encoder, Compression::new(2)));
             if !recipients.is_empty() {
                 stream = Box::new(age::encrypt(stream, recipients)?);
             }

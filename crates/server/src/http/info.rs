@@ -90,7 +90,7 @@ fn accepts_gzip(accepted: &str) -> bool {
 }
 
 fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
-    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::new(serving::framing::GZIP_LEVEL));
     encoder.write_all(bytes)?;
     encoder.finish()
 }

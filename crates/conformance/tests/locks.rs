@@ -184,6 +184,49 @@ fn elections_behave_as_in_etcd() {
 }
 
 /// The commands of etcdctl and the services of the server use the same keys, so they wait for each other.
+/// The deletion for a cancelled call can arrive after the client has repeated that call through another member.
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_cancelled_call_does_not_delete_the_key_of_a_repeated_one() {
+    let harness = Harness::find();
+    let member = Member::new("repeated-locks");
+    let server = member.start(&harness, Program::Mainstay("3.7"), &[]);
+    let port = member.client_port();
+    for (path, name) in [("lock/lock", "l"), ("election/campaign", "e")] {
+        (1..=3).for_each(|lease| grant(port, lease, 100));
+        let body = |lease: i64| json!({ "name": bytes(name), "lease": lease });
+        let leaver = |lease| {
+            let mut socket = TcpStream::connect(("127.0.0.1", port)).expect("the server listens");
+            socket
+                .write_all(request(path, &body(lease)).as_bytes())
+                .expect("the server reads");
+            socket
+        };
+        let version = || {
+            post(port, "kv/range", &json!({ "key": bytes(&format!("{name}/2")) }))[2]["kvs"][0]["version"]
+                .clone()
+        };
+        post(port, path, &body(1));
+        let first = leaver(2);
+        wait_for_queue(port, name, 2);
+        let repeated = wait_for(port, path, body(2));
+        eventually("the key is written again", || (version() == "2").then_some(()));
+        drop(first);
+        // This key is deleted after the deletion for the first call was proposed.
+        let last = leaver(3);
+        wait_for_queue(port, name, 3);
+        drop(last);
+        wait_for_queue(port, name, 2);
+        post(port, "lease/revoke", &json!({ "ID": 1 }));
+        assert_eq!(repeated.join().expect("it has a response")[1], "200");
+        assert_eq!(version(), "2");
+        for lease in [2, 3] {
+            post(port, "lease/revoke", &json!({ "ID": lease }));
+        }
+    }
+    server.stop(Stop::Term);
+}
+
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn etcdctl_and_the_lock_service_share_one_queue() {

@@ -151,7 +151,7 @@ pub(super) struct QueueKey<'a> {
 
 impl<'a> QueueKey<'a> {
     /// Deletes `key` on drop.
-    pub(super) fn new(client: &'a Client, key: &Bytes) -> QueueKey<'a> {
+    fn new(client: &'a Client, key: &Bytes) -> QueueKey<'a> {
         let request = DeleteRangeRequest {
             key: key.clone(),
             ..Default::default()
@@ -169,9 +169,12 @@ impl<'a> QueueKey<'a> {
         (brought == 0).then(|| QueueKey::new(client, key))
     }
 
-    /// Deletes `key` on drop, if it still is the one that was created at `revision`.
-    pub(super) fn created_at(client: &'a Client, key: &Bytes, revision: i64) -> QueueKey<'a> {
-        let request = if_created_at(key, revision, vec![delete(key)], Vec::new());
+    /// Deletes `key` on drop, unless it was written after `revision`. A repeated call writes the key, because this deletion can
+    /// arrive later.
+    pub(super) fn written_at(client: &'a Client, key: &Bytes, revision: i64) -> QueueKey<'a> {
+        let mut request = if_created_at(key, revision, vec![delete(key)], Vec::new());
+        request.compare[0].target = compare::CompareTarget::Mod.into();
+        request.compare[0].target_union = Some(compare::TargetUnion::ModRevision(revision));
         QueueKey {
             client,
             method: Method::Txn,

@@ -28,27 +28,27 @@ pub(super) async fn campaign(client: &Client, request: CampaignRequest) -> Resul
     let prefix = prefix_of(&request.name);
     let key = key_of(&prefix, lease);
     let success = vec![put(&key, request.value.clone(), lease)];
-    let failure = vec![Request::RequestRange(get(&key))];
+    // The same lease may campaign again, perhaps with another value.
+    let failure = vec![Request::RequestRange(get(&key)), put(&key, request.value, lease)];
     // The key exists even if the caller disconnects before the response arrives.
     let new_key = QueueKey::for_new_lease(client, request.lease, &key);
     let entered = client.if_created_at(&key, 0, success, failure).await?;
     new_key.into_iter().for_each(QueueKey::keep);
-    let mut revision = entered.header.unwrap_or_default().revision;
-    let mut queue_key = QueueKey::created_at(client, &key, revision);
-    if let Some(kv) = found(&entered, 0).filter(|_| !entered.succeeded) {
-        // The same lease campaigns again, perhaps with another value.
-        revision = kv.create_revision;
-        queue_key.keep();
-        queue_key = QueueKey::created_at(client, &key, revision);
-        if kv.value != request.value {
-            put_value(client, &key, revision, request.value, lease).await?;
-        }
-    }
+    let now = entered.header.unwrap_or_default().revision;
+    let revision = found(&entered, 0).map_or(now, |kv| kv.create_revision);
+    let queue_key = QueueKey::written_at(client, &key, now);
     // Dropping the future (disconnect or deadline) deletes the key. After an error, the key stays until its lease
     // expires.
-    let waited = client.wait_for_end(&prefix, revision - 1).await;
+    let own = async {
+        client.wait_for_end(&prefix, revision - 1).await?;
+        client.range(&get(&key)).await
+    };
+    let own = own.await;
     queue_key.keep();
-    waited?;
+    // The lease may have expired during the wait.
+    if own?.kvs.first().is_none_or(|kv| kv.create_revision != revision) {
+        return Err(NOT_LEADER);
+    }
     Ok(CampaignResponse {
         header: entered.header,
         leader: Some(LeaderKey {
@@ -60,28 +60,20 @@ pub(super) async fn campaign(client: &Client, request: CampaignRequest) -> Resul
     })
 }
 
-/// Changes the leader's value if `key` still belongs to the leader.
-async fn put_value(
-    client: &Client,
-    key: &Bytes,
-    revision: i64,
-    value: Bytes,
-    lease: i64,
-) -> Result<Option<ResponseHeader>, Status> {
-    let success = vec![put(key, value, lease)];
-    let written = client.if_created_at(key, revision, success, Vec::new()).await?;
-    match written.succeeded {
-        true => Ok(written.header),
-        false => Err(NOT_LEADER),
-    }
-}
-
 /// Changes the leader's value.
 pub(super) async fn proclaim(client: &Client, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
     let leader = request.leader.ok_or(MISSING_LEADER_KEY)?;
     let lease = client.session(leader.lease).await?;
-    let header = put_value(client, &leader.key, leader.rev, request.value, lease).await?;
-    Ok(ProclaimResponse { header })
+    let success = vec![put(&leader.key, request.value, lease)];
+    let written = client
+        .if_created_at(&leader.key, leader.rev, success, Vec::new())
+        .await?;
+    match written.succeeded {
+        true => Ok(ProclaimResponse {
+            header: written.header,
+        }),
+        false => Err(NOT_LEADER),
+    }
 }
 
 /// Ends the leadership, if the caller still has it.

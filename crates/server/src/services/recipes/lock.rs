@@ -22,7 +22,11 @@ pub(super) async fn lock(client: &Client, request: LockRequest) -> Result<LockRe
     let owner = || Request::RequestRange(under(&prefix, SortOrder::Ascend));
     let success = vec![put(&key, Bytes::new(), lease), owner()];
     // The lease may already have a key, if the same caller asks again.
-    let failure = vec![Request::RequestRange(get(&key)), owner()];
+    let failure = vec![
+        Request::RequestRange(get(&key)),
+        owner(),
+        put(&key, Bytes::new(), lease),
+    ];
     // The key exists even if the caller disconnects before the response arrives.
     let new_key = QueueKey::for_new_lease(client, request.lease, &key);
     let entered = client.if_created_at(&key, 0, success, failure).await?;
@@ -39,7 +43,7 @@ pub(super) async fn lock(client: &Client, request: LockRequest) -> Result<LockRe
             key,
         });
     }
-    let queue_key = QueueKey::new(client, &key);
+    let queue_key = QueueKey::written_at(client, &key, now);
     client.wait_for_end(&prefix, own_revision - 1).await?;
     // The lease may have expired during the wait, which deletes the key.
     let own = client.range(&get(&key)).await?;

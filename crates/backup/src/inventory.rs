@@ -128,11 +128,23 @@ impl Inventory {
         })
     }
 
-    /// The gaps after the beginning of the first span, oldest first.
+    /// Whether the end of the log archive can be restored only from this backup.
+    pub fn depends_on(&self, backup: &Entry) -> bool {
+        let newest = self.spans().pop();
+        newest.is_some_and(|span| span.bases.iter().all(|(_, base)| base.id == backup.id))
+    }
+
+    /// The gaps after the beginning of the first span, oldest first. Without a span, all log files are a gap.
     pub fn gaps(&self) -> Vec<Gap> {
         let (spans, mut gaps) = (self.spans(), Vec::new());
         let Some(mut before) = spans.first() else {
-            return gaps;
+            let from = self.files.first().map(|file| file.from);
+            let cause = "lost-file";
+            return from
+                .zip(self.stranded())
+                .map(|(from, to)| Gap { from, to, cause })
+                .into_iter()
+                .collect();
         };
         for after in &spans[1..] {
             let cause = match after.chain == before.chain {

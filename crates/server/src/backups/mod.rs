@@ -7,6 +7,7 @@ mod request;
 mod source;
 mod target_thread;
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
@@ -86,6 +87,7 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
         source,
         log: log.clone(),
         status: status.clone(),
+        started_at: backup::now(),
         request: BackupRequest::default(),
         marks: Mutex::default(),
         stop_requests: Mutex::new(stop_requests),
@@ -103,6 +105,8 @@ struct Common {
     source: Source,
     log: Log,
     status: Arc<Mutex<Status>>,
+    /// In seconds since 1970.
+    started_at: i64,
     /// Open while a new chain waits for its backup.
     request: BackupRequest,
     marks: Mutex<Marks>,
@@ -171,7 +175,9 @@ impl Common {
         // After an unverified backup, each other member tries as well, because the first one may have corrupt data.
         let exists = catalog.complete().any(|(entry, manifest)| {
             let counts = manifest.comparison.verified || manifest.member == self.settings.options.member;
-            counts && manifest.policy.is_some() && period.contains(&entry.id.time)
+            // The log archive needs a backup for the new key. Members with different keys make one for each start.
+            let has_old_key = entry.id.time <= self.started_at && !self.has_own_keys(&manifest.recipients);
+            counts && !has_old_key && manifest.policy.is_some() && period.contains(&entry.id.time)
         });
         let has_backup_from = |index| {
             catalog
@@ -213,6 +219,11 @@ impl Common {
             *must_prune = false;
         }
         Ok(true)
+    }
+
+    fn has_own_keys(&self, recipients: &[String]) -> bool {
+        let own = self.settings.options.recipients.iter().map(ToString::to_string);
+        own.collect::<BTreeSet<_>>() == recipients.iter().cloned().collect()
     }
 
     fn list(&self, archive: &Archive) -> Result<Inventory, Error> {

@@ -292,6 +292,12 @@ pub(super) fn delete(backups: &Backups<'_>, wanted: &str) -> Result<(), Failure>
             failed("no verified backup would remain").with_tip("run 'backup now' first, or add --yes")
         );
     }
+    if backups.inventory.depends_on(entry) && !backups.context.parsed.is("yes") {
+        let tip = "wait for the next scheduled backup. Or add --yes, and then restart a member, which saves one at once";
+        return Err(
+            failed("the log archive needs this backup; one of 'backup now' cannot replace it").with_tip(tip),
+        );
+    }
     backups.archive.delete(entry)?;
     let text = format!(
         "Deleted the backup {} of {}",

@@ -36,7 +36,8 @@ impl Backups<'_> {
 
     /// As [`Backups::moment`]. Without any selection, a command reads the end of the log archive if there is one.
     pub(super) fn moment_or_latest(&self) -> Result<Option<Moment>, Failure> {
-        let is_latest = !self.context.parsed.given(FROM.name) && !self.inventory.spans().is_empty();
+        let has_log = !self.inventory.spans().is_empty() || self.inventory.stranded().is_some();
+        let is_latest = !self.context.parsed.given(FROM.name) && has_log;
         Ok(self.moment()?.or(is_latest.then_some(Moment::Latest)))
     }
 

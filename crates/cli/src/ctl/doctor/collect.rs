@@ -31,10 +31,14 @@ pub(super) async fn cluster(context: &Context) -> Result<(Cluster, Option<Failur
     Ok((cluster, failure))
 }
 
+const IS_PROXY: &str = "this endpoint is a gRPC proxy";
+
 async fn by_requests_or_pages(context: &Context) -> Result<(Cluster, Option<Failure>), Failure> {
     let failure = match examine(context).await {
         Ok(cluster) => return Ok((cluster, None)),
-        Err(failure) if failure.text == AUTH_FAILED.message => return Err(failure),
+        Err(failure) if failure.text == AUTH_FAILED.message || failure.text == IS_PROXY => {
+            return Err(failure);
+        }
         Err(failure) => failure,
     };
     if failure == login_timed_out() {
@@ -83,6 +87,11 @@ async fn examine(context: &Context) -> Result<Cluster, Failure> {
     // Without a leader, only a serializable request succeeds.
     let request = pb::MemberListRequest { linearizable: false };
     let list: pb::MemberListResponse = decode(&context.ask("Cluster/MemberList", &request).await?)?;
+    if !list.members.is_empty() && list.members.iter().all(|member| member.id == 0) {
+        return Err(
+            Failure::new(EXIT_ERROR, IS_PROXY).with_tip("give the client URL of a member in --endpoints")
+        );
+    }
     let cluster_id = list.header.as_ref().map_or(0, |header| header.cluster_id);
     let mut members: Vec<Member> = list.members.into_iter().map(listed).collect();
     pages::observe(context, &mut members).await;

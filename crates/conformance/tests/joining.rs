@@ -65,7 +65,7 @@ fn mainstay_and_etcd_join_each_others_clusters() {
 
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
-fn members_of_the_lower_release_join_after_a_downgrade() {
+fn a_member_of_the_lower_release_joins_after_a_downgrade() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "joining-downgraded", &[MAINSTAY; 3], &[]);
     // The leader is never restarted, so it has all entries in memory.
@@ -77,11 +77,14 @@ fn members_of_the_lower_release_join_after_a_downgrade() {
             (version["etcdcluster"] == "3.6.0").then_some(())
         });
     }
-    for (at, program) in [(1, Program::Etcd("3.6")), (2, Program::Mainstay("3.6"))] {
-        cluster.replace(at, 0, program, &[]);
-        cluster.wait(at);
-        cluster.put(at, &format!("joined-{at}"));
-    }
+    // No member can join during a downgrade. One member of 3.6 keeps the cluster version after its end.
+    cluster.programs[1] = Program::Mainstay("3.6");
+    cluster.restart(1, Stop::Term);
+    cluster.ctl_until_success(0, &["downgrade", "cancel"]);
+    cluster.agree(&[0, 1, 2]);
+    cluster.replace(2, 0, Program::Etcd("3.6"), &[]);
+    cluster.wait(2);
+    cluster.put(2, "joined");
     cluster.agree(&[0, 1, 2]);
     cluster.end();
 }

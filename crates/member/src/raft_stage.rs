@@ -6,7 +6,7 @@ mod leadership_transfer;
 mod unsent;
 mod warnings;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -106,6 +106,8 @@ pub struct RaftStage {
     warnings: Warnings,
     /// Promotions that wait for their learner.
     promotions: Vec<Promotion>,
+    /// The proposals whose calls have ended, and when each is forgotten. The transport may still return them as unsent.
+    withdrawn: BTreeMap<u64, Instant>,
     /// Bytes of proposals that raft has not accepted yet.
     pending_bytes: u64,
     stop_state: StopState,
@@ -205,6 +207,7 @@ impl RaftStage {
             disk_full_transfer: DiskFullTransfer::new(u64::from(config.election_ticks)),
             warnings: Warnings::default(),
             promotions: Vec::new(),
+            withdrawn: BTreeMap::new(),
             pending_bytes: 0,
             stop_state: StopState::Running,
         }
@@ -383,6 +386,7 @@ impl RaftStage {
                     until,
                 });
             }
+            RaftRequest::Withdraw { id } => drop(self.withdrawn.insert(id, now + 2 * self.request_timeout)),
             // If raft drops the request, the front thread repeats it.
             RaftRequest::ReadIndex { id } => drop(self.raft.read_index(id)),
             RaftRequest::TransferLeader { to } => self.raft.transfer(to),
@@ -506,6 +510,7 @@ impl RaftStage {
 
     /// Passes a batch of proposals to raft. Without a leader, they wait for one.
     fn propose(&mut self, proposals: &mut Vec<Proposal>, now: Instant, router: &dyn Router) {
+        proposals.retain(|proposal| self.is_wanted(proposal, router));
         if proposals.is_empty() {
             return;
         }
@@ -529,6 +534,16 @@ impl RaftStage {
             let until = now + self.request_timeout;
             self.waiting.push_back(Waiting { proposal, until });
         }
+    }
+
+    /// Refuses a proposal if it is withdrawn. Returns false in that case.
+    fn is_wanted(&mut self, proposal: &Proposal, router: &dyn Router) -> bool {
+        let is_withdrawn = self.withdrawn.remove(&proposal.id).is_some();
+        if is_withdrawn {
+            self.pending_bytes -= cost(&proposal.data);
+            self.refuse(proposal.id, error::TIMEOUT, router);
+        }
+        !is_withdrawn
     }
 
     /// Removes the proposals that raft accepts. Consecutive proposals of the same kind are passed on together.
@@ -558,6 +573,7 @@ impl RaftStage {
 
     /// Refuses the proposals that have waited too long for a leader.
     fn expire(&mut self, now: Instant, router: &dyn Router) {
+        self.withdrawn.retain(|_, until| *until > now);
         let mut expired = self.unsent.take_expired(now);
         while self.waiting.front().is_some_and(|waiting| waiting.until <= now) {
             let waiting = self.waiting.pop_front().expect("just looked at");
@@ -602,7 +618,8 @@ impl RaftStage {
             if self.waiting.is_empty() || self.raft.soft_state().leader == raft::NONE {
                 return;
             }
-            let waiting = self.waiting.drain(..);
+            let waiting = std::mem::take(&mut self.waiting).into_iter();
+            let waiting = waiting.filter(|waiting| self.is_wanted(&waiting.proposal, router));
             let (mut proposals, mut untils): (Vec<Proposal>, Vec<Instant>) =
                 waiting.map(|waiting| (waiting.proposal, waiting.until)).unzip();
             self.submit(&mut proposals);

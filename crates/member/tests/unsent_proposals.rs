@@ -8,6 +8,7 @@ use std::time::Duration;
 use api::error;
 use api::etcdserverpb::{InternalRaftRequest, PutRequest};
 use driver::trio::Trio;
+use member::frontend::RaftRequest;
 use member::{Router, ToRaft};
 
 fn put() -> InternalRaftRequest {
@@ -44,6 +45,21 @@ fn a_write_that_did_not_reach_a_dead_leader_goes_to_the_next_one() {
     trio.paused.clear();
     trio.pass(Duration::from_secs(20));
     assert_eq!([0, 1, 2].map(|at| revision(&trio, at)), [before + 1; 3]);
+}
+
+#[test]
+fn a_write_whose_call_has_ended_does_not_go_to_the_next_leader() {
+    let mut trio = Trio::start(|_| ());
+    let dead = trio.leader();
+    let follower = (dead + 1) % 3;
+    let before = revision(&trio, follower);
+    trio.paused.insert(dead);
+    let id = trio.members[follower].propose(put());
+    trio.pass(Duration::from_millis(300));
+    let withdraw = ToRaft::Requests(vec![RaftRequest::Withdraw { id }]);
+    trio.members[follower].queues.to_raft(withdraw);
+    assert_eq!(write(&mut trio, follower), Ok(()));
+    assert_eq!(revision(&trio, follower), before + 1);
 }
 
 #[test]

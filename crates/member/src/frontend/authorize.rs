@@ -3,7 +3,7 @@
 //! Permissions on keys are checked elsewhere. For a write, each member checks them when it applies the entry. For a
 //! read, the frontend checks them by the view that it reads.
 
-use api::error::Status;
+use api::error::{self, Status};
 use api::etcdserverpb::AlarmRequest;
 use api::etcdserverpb::alarm_request::AlarmAction;
 use bytes::Bytes;
@@ -78,6 +78,16 @@ impl Rule {
             | Method::Downgrade => Rule::Root,
         }
     }
+
+    /// Whether a method with this rule neither changes the cluster nor shows keys of another member.
+    fn is_local(self, method: Method) -> bool {
+        match method {
+            Method::Alarm => self == Rule::User,
+            Method::Status | Method::MemberList => true,
+            Method::Snapshot | Method::Hash | Method::HashKv | Method::Defragment => true,
+            _ => false,
+        }
+    }
 }
 
 impl Frontend {
@@ -85,8 +95,12 @@ impl Frontend {
     pub(super) fn authorize(&self, method: Method, message: &Bytes, caller: &Caller) -> Result<(), Status> {
         let view = self.views.peek();
         let auth = auth_of(&view)?;
-        match Rule::of(method, message) {
+        let rule = Rule::of(method, message);
+        // A member that is not ready may have missed changes of users, and no other member checks these rules.
+        let has_old_users = self.shared.is_readable() && !self.shared.is_ready();
+        match rule {
             Rule::Nothing | Rule::Permissions => Ok(()),
+            _ if has_old_users && !rule.is_local(method) => Err(error::NO_LEADER),
             Rule::User => auth.check_user(caller),
             Rule::Root => auth.check_root(caller),
         }

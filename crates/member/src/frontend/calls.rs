@@ -378,6 +378,8 @@ impl Frontend {
     /// Proposes the NOSPACE alarm of this member each time a request is refused for lack of space (etcd:
     /// v3rpc/quota.go).
     fn raise_no_space(&mut self, token: Token, context: &Context) -> Answer {
+        // A client without a login must not stop the writes of the cluster.
+        auth_of(&self.views.peek())?.check_user(&context.caller)?;
         let alarm = AlarmRequest {
             action: AlarmAction::Activate as i32,
             member_id: self.config.member_id,

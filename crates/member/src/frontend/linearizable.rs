@@ -448,7 +448,7 @@ impl Frontend {
 }
 
 /// Counts a response as unsent, or refuses it.
-pub(super) fn admit(response: Bytes, unsent: Option<&Arc<Unsent>>) -> Result<Bytes, Failure> {
+fn admit(response: Bytes, unsent: Option<&Arc<Unsent>>) -> Result<Bytes, Failure> {
     match unsent.filter(|_| response.len() >= COUNTED_BYTES_MIN) {
         Some(unsent) if unsent.is_full() => Err(Failure::Overloaded),
         Some(unsent) => Ok(unsent.count(response)),

@@ -443,7 +443,23 @@ impl Frontend {
     /// The caller of a pending call has gone. A proposed entry is applied nevertheless.
     pub fn cancel(&mut self, token: Token) {
         if let Some(id) = self.calls.remove(&token) {
+            self.withdraw(id);
             self.forget(id);
+        }
+    }
+
+    /// Tells the raft stage that a request has ended without its result. A leader has appended it already.
+    fn withdraw(&mut self, id: u64) {
+        let is_in_flight = |waiting: &Waiting| {
+            waiting.proposed
+                && !waiting
+                    .admission
+                    .is_some_and(|admission| self.writes.is_queued(admission))
+        };
+        if self.shared.raft_status.leader() != self.config.member_id
+            && self.waiting.get(&id).is_some_and(is_in_flight)
+        {
+            self.to_raft.push(RaftRequest::Withdraw { id });
         }
     }
 
@@ -780,6 +796,7 @@ impl Frontend {
             (Some((_, status)), _) => status.clone(),
             (None, _) => return,
         };
+        self.withdraw(id);
         self.finish(id, Err(status));
     }
 

@@ -200,6 +200,7 @@ pub(super) struct Chunk {
     count: i64,
     total_limit: i64,
     chunk_bytes: usize,
+    last_message_bytes: usize,
     finished: bool,
 }
 
@@ -217,6 +218,7 @@ impl Chunk {
             count: 0,
             total_limit,
             chunk_bytes,
+            last_message_bytes: 0,
             finished: false,
         }
     }
@@ -226,11 +228,6 @@ impl Chunk {
         (&self.request.key, &self.request.range_end)
     }
 
-    /// Whether no message after the first one has been read.
-    pub(super) fn is_at_start(&self) -> bool {
-        self.count <= FIRST_CHUNK
-    }
-
     pub(super) fn is_finished(&self) -> bool {
         self.finished
     }
@@ -238,6 +235,9 @@ impl Chunk {
     /// Reads the next message. Only the last one has the header, `more` and the count. After an error, the position is
     /// the same as before.
     pub(super) fn read(&mut self, view: &View, wait: Wait) -> Result<Bytes, mvcc::Error> {
+        if wait == Wait::Refuse && self.last_message_bytes > INLINE_FILE_BYTES_MAX {
+            return Err(mvcc::Error::OverBudget);
+        }
         let options = RangeOptions {
             skip_total: !self.request.count_only,
             ..range_options(&self.request)
@@ -284,6 +284,7 @@ impl Chunk {
         self.header_revision = header_revision;
         self.request.revision = revision;
         self.request.key = next_key;
+        self.last_message_bytes = message.len();
         self.adapt(message.len());
         Ok(message)
     }

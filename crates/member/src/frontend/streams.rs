@@ -18,8 +18,8 @@ use state::Caller;
 use super::calls::undecodable;
 use super::encode::Header;
 use super::identity::{Identity, auth_of};
-use super::linearizable::{Read, admit};
-use super::read::{Chunk, Failure};
+use super::linearizable::Read;
+use super::read::Chunk;
 use super::snapshot::SnapshotReader;
 use super::{
     ApplyRequest, Context, Frame, Frontend, LeaderRequest, Method, Origin, Outcome, Output, StreamPoll,
@@ -618,13 +618,6 @@ impl Frontend {
         result: Result<Bytes, mvcc::Error>,
     ) {
         self.counters().ranges.add(1);
-        let stream = self.stream_of(token, serial);
-        let unsent = stream.and_then(|stream| stream.context.unsent.clone());
-        let result = result.map_err(Failure::from).and_then(|message| match unsent {
-            // A client that reads many streams at once must not lose those that have begun.
-            Some(unsent) if !chunk.is_at_start() => Ok(unsent.count(message)),
-            unsent => admit(message, unsent.as_ref()),
-        });
         let result = self.client_result(result);
         let Some(Stream {
             kind: Kind::RangeStream(source),

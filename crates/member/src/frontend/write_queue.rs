@@ -183,6 +183,12 @@ impl WriteQueue {
         }
     }
 
+    /// Whether a write has not been proposed yet.
+    pub(super) fn is_queued(&self, admission: Admission) -> bool {
+        let connection = self.connections.get(&admission.connection);
+        connection.is_some_and(|connection| connection.queued.contains_key(&admission.sequence))
+    }
+
     /// A proposal that a failed leader has dropped never gets a result.
     fn forget_lost(&mut self, now: Instant) {
         while let Some(first) = self.abandoned.first_entry()

@@ -48,6 +48,12 @@ pub enum RaftRequest {
         /// Set if the promotion must be refused even if the learner has caught up.
         refusal: Option<Status>,
     },
+    /// The call of a proposal has ended. Drop the proposal if it still waits for a leader: its client may have written again
+    /// through another member.
+    Withdraw {
+        /// The request ID of the proposal.
+        id: u64,
+    },
     /// Confirm that this member leads, and report the index that linearizable reads must wait for:
     /// [`FrontendEvent::ReadIndex`]. The request may be lost; the front thread then repeats it with a new `id`.
     ReadIndex {

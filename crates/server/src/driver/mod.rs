@@ -260,9 +260,9 @@ impl Driver {
         pool.run(Box::new(work));
     }
 
-    /// Works on a response that has begun, before the large reads that wait.
+    /// Works on a response that has begun. It does not wait for all large reads in the queue.
     pub fn response_job(&self, work: impl FnOnce() + Send + 'static) {
-        self.options.large_reads.run_first(Box::new(work));
+        self.options.large_reads.run_urgent(Box::new(work));
     }
 
     /// Returns whether this thread ran the stage.

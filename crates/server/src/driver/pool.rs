@@ -27,6 +27,7 @@ struct Shared {
 struct Queue {
     urgent: VecDeque<Work>,
     other: VecDeque<Work>,
+    was_urgent: bool,
 }
 
 impl Queue {
@@ -35,7 +36,11 @@ impl Queue {
     }
 
     fn pop(&mut self) -> Option<Work> {
-        self.urgent.pop_front().or_else(|| self.other.pop_front())
+        self.was_urgent = !self.urgent.is_empty() && (!self.was_urgent || self.other.is_empty());
+        match self.was_urgent {
+            true => self.urgent.pop_front(),
+            false => self.other.pop_front(),
+        }
     }
 }
 
@@ -82,8 +87,8 @@ impl Pool {
         self.shared.parker.wake_one();
     }
 
-    /// Runs a job before all that wait because of [`Pool::run`].
-    pub fn run_first(&self, work: Work) {
+    /// Runs a job from a second queue. The two queues take turns, so neither can starve the other.
+    pub fn run_urgent(&self, work: Work) {
         lock(&self.shared.queue).urgent.push_back(work);
         self.shared.parker.wake_one();
     }
@@ -126,19 +131,21 @@ mod tests {
     use std::sync::mpsc;
 
     #[test]
-    fn urgent_jobs_overtake_only_the_others() {
+    fn urgent_jobs_take_turns_with_the_others() {
         let (pool, (release, blocked), (done, order)) =
             (Pool::start("test", 1).unwrap(), mpsc::channel(), mpsc::channel());
-        pool.run_first(Box::new(move || blocked.recv().unwrap()));
+        pool.run_urgent(Box::new(move || blocked.recv().unwrap()));
+        while pool.waiting() > 0 {
+            thread::yield_now();
+        }
         let job = |number: u8| -> Work {
             let done = done.clone();
             Box::new(move || done.send(number).unwrap())
         };
-        pool.run(job(3));
-        pool.run_first(job(1));
-        pool.run_first(job(2));
+        [1, 3, 5].into_iter().for_each(|number| pool.run(job(number)));
+        [2, 4].into_iter().for_each(|number| pool.run_urgent(job(number)));
         release.send(()).unwrap();
-        assert_eq!(order.iter().take(3).collect::<Vec<_>>(), [1, 2, 3]);
+        assert_eq!(order.iter().take(5).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
         pool.close();
     }
 

@@ -337,6 +337,7 @@ impl Front {
     /// Abandons a call. Does nothing if its response has already been delivered.
     pub fn cancel(&self, token: Token) {
         self.frontend.borrow_mut().cancel(token);
+        self.mailbox.notify();
         self.count_and_release(token, None);
     }
 

@@ -539,9 +539,7 @@ impl Calls {
             Route::Health(_) | Route::Recipe(_) => None,
             Route::Member(method) => {
                 let owner: Rc<dyn Owner> = self.events.clone();
-                let mut context = call.context.clone();
-                context.unsent = (method == Method::RangeStream).then(|| self.unsent.clone());
-                Some(self.front.stream_open(&owner, slot, method, context))
+                Some(self.front.stream_open(&owner, slot, method, call.context.clone()))
             }
         };
         call.state = match opened {

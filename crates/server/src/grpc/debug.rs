@@ -11,7 +11,13 @@ use http2::Head;
 const VARIABLE: &str = "GODEBUG";
 
 /// Headers whose values are not printed.
-const SECRET: [&str; 2] = ["authorization", "token"];
+const SECRET: [&str; 5] = [
+    "authorization",
+    "token",
+    "grpc-metadata-token",
+    "cookie",
+    "x-mainstay-editing",
+];
 
 static IS_ENABLED: LazyLock<bool> =
     LazyLock::new(|| is_enabled(&std::env::var(VARIABLE).unwrap_or_default()));

@@ -104,3 +104,29 @@ impl hyper::body::Body for Body {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A client must not take a part of a response for the whole.
+    #[test]
+    fn pieces_without_their_end_are_an_error() {
+        for is_complete in [true, false] {
+            let (sender, receiver) = mpsc::channel(2);
+            sender.try_send(Some("piece".into())).unwrap();
+            if is_complete {
+                sender.try_send(None).unwrap();
+            }
+            drop(sender);
+            let (mut body, mut cx) = (
+                Body::pieces(receiver),
+                Context::from_waker(std::task::Waker::noop()),
+            );
+            let mut next = || Pin::new(&mut body).poll_frame(&mut cx);
+            assert!(matches!(next(), Poll::Ready(Some(Ok(_)))));
+            let ending = next().map(|frame| frame.map(|frame| frame.is_ok()));
+            assert_eq!(ending, Poll::Ready((!is_complete).then_some(false)));
+        }
+    }
+}

@@ -964,3 +964,44 @@ fn other_members_need_no_user() {
         .peer_call(Token(14), PeerRequest::DowngradeEnabled, &context, rig.now);
     assert_eq!(outcome, Outcome::Done(Ok(Bytes::from_static(b"false"))));
 }
+
+/// The member may have been down during `auth enable`.
+#[test]
+fn a_member_that_is_not_ready_forwards_no_request_that_only_it_would_check() {
+    let mut rig = rig(false);
+    rig.shared.set_readable();
+    let alarm = pb::AlarmRequest {
+        action: pb::alarm_request::AlarmAction::Activate.into(),
+        ..Default::default()
+    };
+    let refused = Outcome::Done(Err(error::NO_LEADER));
+    assert_eq!(rig.call(1, Method::Alarm, &alarm), refused);
+    for method in [Method::Compact, Method::MemberRemove, Method::LeaseGrant] {
+        assert_eq!(rig.call(1, method, &()), refused, "{method:?}");
+    }
+    assert_ne!(rig.call(1, Method::Status, &()), refused);
+    rig.shared.set_ready();
+    assert_eq!(rig.call(2, Method::Alarm, &alarm), Outcome::Pending);
+}
+
+#[test]
+fn only_a_user_can_raise_the_alarm_nospace() {
+    let (mut rig, mut users) = (
+        Rig::with(FrontendConfig {
+            quota_bytes: 1,
+            ..config(ReleaseLine::V3_7)
+        }),
+        Users::new(),
+    );
+    users.enable();
+    rig.set_auth(&users);
+    let put = pb::PutRequest::default();
+    assert_eq!(
+        rig.call(1, Method::Put, &put),
+        Outcome::Done(Err(error::USER_EMPTY))
+    );
+    assert_eq!(
+        rig.call_with(2, Method::Put, &put, with_certificate("a")),
+        Outcome::Pending
+    );
+}

@@ -585,6 +585,23 @@ fn proposals_are_refused_while_too_many_entries_wait_to_be_applied() {
 }
 
 #[test]
+fn a_follower_withdraws_a_write_whose_call_has_ended() {
+    let mut rig = Rig::new();
+    rig.shared.raft_status.set_leader(3, MEMBER + 1);
+    rig.call(1, Method::Put, &put("k", "v"));
+    let (cancelled, _) = proposals(&mut rig).remove(0);
+    rig.call(2, Method::Put, &put("k", "v"));
+    let (timed_out, _) = proposals(&mut rig).remove(0);
+    rig.front.cancel(Token(1));
+    rig.pass(Duration::from_secs(10));
+    let withdrawn = rig.decided().into_iter().map(|request| match request {
+        RaftRequest::Withdraw { id } => id,
+        other => panic!("{other:?}"),
+    });
+    assert!(withdrawn.eq([cancelled, timed_out]));
+}
+
+#[test]
 fn learners_and_members_without_a_leader_refuse_requests() {
     let mut rig = Rig::new();
     rig.shared.raft_status.set_learner(true);
@@ -763,6 +780,14 @@ fn a_downgrade_is_checked_against_the_cluster_version() {
     rig.call(4, Method::Downgrade, &request(2, ""));
     let (_, proposed) = proposals(&mut rig).remove(0);
     assert!(!proposed.downgrade_info_set.unwrap().enabled);
+    rig.shared.set_cluster_info(ClusterInfo {
+        cluster_version: Some(Version::new(3, 5, 0)),
+        ..cluster_info()
+    });
+    assert_eq!(
+        rig.call(5, Method::Downgrade, &request(1, "3.4")),
+        Outcome::Done(Err(error::INVALID_DOWNGRADE_TARGET_VERSION))
+    );
 }
 
 fn decode_any<M: Message + Default>(rig: &mut Rig, token: u64, request: &pb::DowngradeRequest) -> M {

@@ -512,6 +512,7 @@ fn a_slow_client_needs_no_revision_between_two_events() {
             events: vec![event(90, EventType::Put)],
             ..WatchResponse::default()
         };
+        proxy.services.watches.header.set(header(90).unwrap());
         proxy.services.watches.receive(&group, response);
         assert_eq!(watched(&mut member).await.1, 90);
     });

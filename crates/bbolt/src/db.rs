@@ -110,7 +110,7 @@ pub(crate) struct State {
 
 pub(crate) struct Writer {
     pub(crate) space: Space,
-    file_bytes: u64,
+    pub(crate) file_bytes: u64,
     /// The pages of the stored freelist. The next commit frees them.
     old_freelist: Option<Run>,
     /// The file has no stored freelist, and its free pages have not been searched yet.

@@ -1,5 +1,5 @@
 //! Makes the file smaller while it is in use: moves pages from its end into free pages further in front, merges leaves
-//! that are not full, and cuts off the end.
+//! that are not full, and cuts off the end. Then erases the old values in the remaining free pages.
 //!
 //! Each step is an ordinary commit with the same keys and values before and after it. So a crash at any moment leaves a
 //! valid file, readers keep their snapshots, and other commits run between two steps.
@@ -46,6 +46,10 @@ enum Stage {
     Cut {
         commits_left: u32,
     },
+    /// Overwrites free pages with zeros, from this one on.
+    Erase {
+        page: u64,
+    },
     Done,
 }
 
@@ -80,6 +84,14 @@ impl Shrink {
             return Ok(());
         }
         self.has_begun = true;
+        if let Stage::Erase { page } = self.stage {
+            self.stage = match self.erase(page, pages_max) {
+                // A file system that copies on write needs space for this.
+                Err(error) if error.is_out_of_space() => Stage::Done,
+                next => next?,
+            };
+            return Ok(());
+        }
         self.db.find_free_pages()?;
         let inner = &*self.db.inner;
         let mut writer = inner.writer()?;
@@ -94,7 +106,7 @@ impl Shrink {
                     let commits_left = commits_left - 1;
                     (Plan::new(), Stage::Cut { commits_left })
                 }
-                Stage::Done => (Plan::new(), Stage::Done),
+                Stage::Erase { .. } | Stage::Done => (Plan::new(), Stage::Done),
             };
             next = stage;
             step.rewrite(&plan)
@@ -114,8 +126,24 @@ impl Shrink {
         self.size_before = size;
         match freed > size / PASS_FREES_ONE_OF {
             true => Stage::first(),
-            false => Stage::Done,
+            false => Stage::Erase { page: 0 },
         }
+    }
+
+    /// Erases up to `pages_max` pages. A copy of the file would otherwise have deleted values, unlike after the
+    /// defragmentation of etcd. Returns the stage after this step.
+    fn erase(&self, from: u64, pages_max: u64) -> Result<Stage, Error> {
+        let (writer, pager) = (self.db.inner.writer()?, &self.db.inner.pager);
+        let page_bytes = pager.page_size as u64;
+        let mut free = (from..writer.file_bytes / page_bytes).filter(|id| writer.space.is_reusable(*id));
+        let (zeros, mut content) = (vec![0; pager.page_size], vec![0; pager.page_size]);
+        for id in free.by_ref().take(pages_max.max(1) as usize) {
+            if pager.read(&mut content, id * page_bytes, Wait::Block).is_err() || content != zeros {
+                let written = pager.file.write_at(&zeros, id * page_bytes);
+                written.map_err(|source| pager.io("erase a free page", source))?;
+            }
+        }
+        Ok(free.next().map_or(Stage::Done, |page| Stage::Erase { page }))
     }
 }
 

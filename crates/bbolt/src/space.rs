@@ -295,6 +295,11 @@ impl Space {
         self.high_water
     }
 
+    /// Whether neither a reader nor a meta page leads to a page.
+    pub(crate) fn is_reusable(&self, id: u64) -> bool {
+        id >= self.high_water || self.free.contains(id)
+    }
+
     /// The number of pages that the newest state does not use. bbolt counts a page only when the next commit may use it,
     /// so its size in use falls one write later.
     pub(crate) fn free_pages(&self) -> u64 {

@@ -69,3 +69,26 @@ fn a_snapshot_from_between_two_steps_can_be_copied_after_the_last_step() {
         common::assert_reachable_unchanged(&held, &before);
     }
 }
+
+#[test]
+fn no_deleted_value_stays_in_the_file() {
+    let disk = MemDisk::new();
+    let db = open(&disk);
+    for value in ["secret", "public"] {
+        for key in 0..200_u32 {
+            let mut batch = Batch::new();
+            batch.create_bucket(b"key");
+            batch.put(b"key", key.to_string().into(), value.repeat(100).into());
+            db.commit(&batch).unwrap();
+        }
+    }
+    let mut shrink = Shrink::new(&db);
+    while !shrink.is_done() {
+        shrink.step(8).unwrap();
+    }
+    let file = disk::Disk::open(&disk, "/db".as_ref(), disk::Open::Read).unwrap();
+    let mut bytes = vec![0; file.len().unwrap() as usize];
+    file.read_at(&mut bytes, 0).unwrap();
+    let count = |text: &[u8]| bytes.windows(text.len()).filter(|window| *window == text).count();
+    assert_eq!((count(b"secret"), count(b"public")), (0, 200 * 100));
+}

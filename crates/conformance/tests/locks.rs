@@ -92,8 +92,14 @@ fn locks(harness: &Harness, member: &Member, program: Program) -> Vec<Value> {
         grant(port, lease, 100);
     }
     facts.push(post(port, "lock/lock", &lock("l", 7)));
-    // The owner may ask for the lock again.
+    // The owner may ask for the lock again, and its key keeps its value.
+    post(
+        port,
+        "kv/put",
+        &json!({ "key": bytes("l/7"), "value": bytes("owner"), "lease": 7 }),
+    );
     facts.push(post(port, "lock/lock", &lock("l", 7)));
+    facts.push(post(port, "kv/range", &json!({ "key": bytes("l/7") }))[2]["kvs"][0]["value"].clone());
     let waiter = wait_for(port, "lock/lock", lock("l", 8));
     wait_for_queue(port, "l", 2);
     let mut leaver = TcpStream::connect(("127.0.0.1", port)).expect("the server listens");

@@ -3,7 +3,7 @@
 
 use api::error::Status;
 use api::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, range_request::SortOrder, request_op::Request,
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, range_request::SortOrder, request_op::Request,
 };
 use api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use bytes::Bytes;
@@ -22,11 +22,13 @@ pub(super) async fn lock(client: &Client, request: LockRequest) -> Result<LockRe
     let owner = || Request::RequestRange(under(&prefix, SortOrder::Ascend));
     let success = vec![put(&key, Bytes::new(), lease), owner()];
     // The lease may already have a key, if the same caller asks again.
-    let failure = vec![
-        Request::RequestRange(get(&key)),
-        owner(),
-        put(&key, Bytes::new(), lease),
-    ];
+    let write_again = Request::RequestPut(PutRequest {
+        key: key.clone(),
+        lease,
+        ignore_value: true,
+        ..Default::default()
+    });
+    let failure = vec![Request::RequestRange(get(&key)), owner(), write_again];
     // The key exists even if the caller disconnects before the response arrives.
     let new_key = QueueKey::for_new_lease(client, request.lease, &key);
     let entered = client.if_created_at(&key, 0, success, failure).await?;
@@ -45,10 +47,14 @@ pub(super) async fn lock(client: &Client, request: LockRequest) -> Result<LockRe
     }
     let queue_key = QueueKey::written_at(client, &key, now);
     client.wait_for_end(&prefix, own_revision - 1).await?;
-    // The lease may have expired during the wait, which deletes the key.
+    // The lease may have expired during the wait, which deletes the key. Another call may have created it again.
     let own = client.range(&get(&key)).await?;
     queue_key.keep();
-    match own.kvs.is_empty() {
+    match own
+        .kvs
+        .first()
+        .is_none_or(|kv| kv.create_revision != own_revision)
+    {
         true => Err(SESSION_EXPIRED),
         false => Ok(LockResponse {
             header: own.header,

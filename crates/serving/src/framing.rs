@@ -165,7 +165,8 @@ fn unzip(message: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
             return Err(Status::with(Code::ResourceExhausted, text));
         }
         match status {
-            zlib_rs::Status::StreamEnd => break,
+            zlib_rs::Status::StreamEnd if inflate.total_in() as usize == message.len() => break,
+            zlib_rs::Status::StreamEnd => return Err(failed("gzip: invalid header")),
             zlib_rs::Status::BufError if rest.is_empty() => return Err(failed("unexpected EOF")),
             _ => {}
         }
@@ -448,6 +449,10 @@ mod tests {
         // A few compressed bytes may expand to many.
         let bomb = read(&compressed(&[0; 1 << 20])).unwrap_err();
         assert_eq!(bomb.code, Code::ResourceExhausted);
+        assert!(
+            read(&compressed(b"hello").repeat(2)).is_err(),
+            "the rest must not be dropped"
+        );
         let mut cut = compressed(b"hello");
         cut.truncate(cut.len() - 4);
         assert_eq!(

@@ -89,7 +89,9 @@ fn page() -> String {
             "CompactHashCheck" | "InitialCorruptCheck" | "SetMemberLocalAddr" => {
                 "works in clusters with several members"
             }
-            "FastLeaseKeepAlive" => "no effect: renewals are always fast",
+            "FastLeaseKeepAlive" => {
+                "no effect: renewals wait for earlier entries, and a slow entry delays the expiry"
+            }
             "StopGRPCServiceOnDefrag" => "no effect: requests continue during a defragmentation",
             _ => "no effect",
         };

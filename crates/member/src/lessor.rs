@@ -84,6 +84,8 @@ struct Lease {
     expiry: Option<Instant>,
     /// When to look at the lease again: at its expiry, and then after each retry interval.
     look: Option<Instant>,
+    /// Whether [`Lessor::excuse_delay`] has moved the expiry since the last renewal.
+    is_excused: bool,
 }
 
 impl Lease {
@@ -149,6 +151,7 @@ impl<W> Lessor<W> {
             remaining,
             expiry: None,
             look: None,
+            is_excused: false,
         };
         self.leases.insert(id, lease);
     }
@@ -345,6 +348,21 @@ impl<W> Lessor<W> {
         self.leases.is_empty()
     }
 
+    /// This member could not renew leases for a while, for example because of a slow entry. Renewals may have waited here and
+    /// at the followers, so no lease expires within `grace`. Each lease gets this only once for each renewal.
+    pub fn excuse_delay(&mut self, now: Instant, grace: Duration) {
+        let until = now + grace;
+        let due: Vec<(Instant, i64)> = self.looks.range(..(until, i64::MIN)).copied().collect();
+        for (look, id) in due {
+            // A lease with another time to look has been found expired already.
+            let may_move = |lease: &&mut Lease| lease.expiry == Some(look) && !lease.is_excused;
+            if let Some(lease) = self.leases.get_mut(&id).filter(may_move) {
+                (lease.expiry, lease.is_excused) = (Some(until), true);
+                self.look_at(id, until);
+            }
+        }
+    }
+
     /// The proposals that are due. Call it at [`Lessor::next_wake`], and after [`Lessor::revoke_finished`].
     pub fn poll(&mut self, now: Instant) -> Proposals {
         let mut proposals = Proposals::default();
@@ -398,7 +416,7 @@ impl<W> Lessor<W> {
             return;
         };
         let expiry = now + extend + seconds(lease.seconds());
-        lease.expiry = Some(expiry);
+        (lease.expiry, lease.is_excused) = (Some(expiry), false);
         self.look_at(id, expiry);
     }
 

@@ -502,3 +502,38 @@ fn a_starting_member_publishes_its_urls_again_after_a_leader_change() {
     let failed = "failed to publish local member to cluster through raft";
     assert_eq!(trio.logged(one, failed), 0);
 }
+
+#[test]
+fn a_slow_entry_does_not_end_a_lease_that_was_renewed_in_time() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    for lease in [1, 2] {
+        trio.call(leader, grant(lease, 3));
+    }
+    trio.members[leader].apply_is_frozen = true;
+    trio.pass(Duration::from_secs(2));
+    let in_time = trio.members[leader].ask_renewal(1);
+    trio.pass(Duration::from_secs(2));
+    trio.members[leader].apply_is_frozen = false;
+    trio.pass(Duration::from_secs(2));
+    assert_eq!(trio.members[leader].renewal(in_time), Some(Ok(Some(3))));
+    let too_late = trio.members[leader].ask_renewal(2);
+    trio.pass(Duration::from_secs(1));
+    assert_eq!(trio.members[leader].renewal(too_late), Some(Ok(None)));
+}
+
+/// Clients with several endpoints would use it.
+#[test]
+fn a_restarted_member_that_has_a_leader_accepts_no_clients_before_it_is_ready() {
+    let mut trio = Trio::start(|_| {});
+    let follower = others(trio.leader())[0];
+    trio.pass(Duration::from_secs(1));
+    trio.restart(follower);
+    trio.lost = Some(raft::MessageKind::Append);
+    trio.pass(Duration::from_secs(12));
+    let shared = trio.members[follower].member.shared.clone();
+    assert!(!shared.is_ready() && !shared.is_readable());
+    trio.paused.extend(others(follower));
+    trio.pass(Duration::from_secs(12));
+    assert!(shared.is_readable());
+}

@@ -64,6 +64,8 @@ const PUBLISH_EVERY: usize = 1024;
 
 /// The time between two searches for files that are no longer needed (etcd: purgeFileInterval).
 const PURGE_EVERY: Duration = Duration::from_secs(30);
+/// If two turns of the leader are further apart, renewals of leases may have waited for too long.
+const LEASE_DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// The apply stage.
 pub struct ApplyStage {
@@ -158,6 +160,11 @@ impl ApplyStage {
     /// Takes a batch of messages, and sends what follows from them. `inputs` is drained. It may be empty if only time
     /// has passed.
     pub fn handle(&mut self, inputs: &mut Vec<ToApply>, now: Instant, router: &dyn Router) {
+        if now > self.now + LEASE_DELAY_MIN {
+            self.replica
+                .lessor
+                .excuse_delay(now, self.config.election_timeout());
+        }
         self.now = now;
         let inputs: VecDeque<ToApply> = inputs.drain(..).collect();
         if self.failed {
@@ -220,6 +227,9 @@ impl ApplyStage {
             self.corruption.next_wake(),
             self.leader_requests.next_wake(),
             self.replica.lessor.next_wake(),
+            // Without these turns, an idle stage could not be told from a blocked one.
+            (self.replica.lessor.is_primary() && !self.replica.lessor.is_empty())
+                .then(|| self.now + LEASE_DELAY_MIN / 2),
             self.readiness.next_wake(),
             self.defrag.next_wake(),
             self.space.next_wake(),

@@ -22,7 +22,7 @@ const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 /// How long the first leader of a cluster waits for the versions before it serves without them.
 const VERSIONS_PATIENCE: Duration = Duration::from_secs(1);
 
-/// If a member is not ready after this time, clients may read the data of an earlier process.
+/// If a member has no leader or no disk space after this time, clients may read the data of an earlier process.
 const READABLE_AFTER: Duration = Duration::from_secs(5);
 
 pub(super) struct Readiness {
@@ -109,7 +109,12 @@ impl ApplyStage {
         if self.shared.is_ready() {
             self.readiness.readable_at = None;
         } else if self.readiness.readable_at.take_if(|at| *at <= self.now).is_some() {
-            self.shared.set_readable();
+            // Clients with several endpoints skip a member that catches up, as long as it accepts no connection.
+            let status = &self.shared.raft_status;
+            match status.leader() == raft::NONE || status.a_disk_is_full() {
+                true => self.shared.set_readable(),
+                false => self.readiness.readable_at = Some(self.now + READABLE_AFTER),
+            }
         }
         let Some(until) = self.readiness.ready_by.filter(|_| !self.stopping) else {
             return;

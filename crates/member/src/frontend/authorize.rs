@@ -79,11 +79,11 @@ impl Rule {
         }
     }
 
-    /// Whether a method with this rule neither changes the cluster nor shows keys of another member.
-    fn is_local(self, method: Method) -> bool {
+    /// Whether a method with this rule neither proposes an entry nor shows keys of another member.
+    fn is_harmless(self, method: Method) -> bool {
         match method {
             Method::Alarm => self == Rule::User,
-            Method::Status | Method::MemberList => true,
+            Method::Status | Method::MemberList | Method::LeaseKeepAlive => true,
             Method::Snapshot | Method::Hash | Method::HashKv | Method::Defragment => true,
             _ => false,
         }
@@ -91,16 +91,25 @@ impl Rule {
 }
 
 impl Frontend {
+    /// Whether this member serves clients although it has not caught up since its start.
+    pub(super) fn may_have_old_users(&self) -> bool {
+        self.shared.is_readable() && !self.shared.is_ready()
+    }
+
     /// Whether the caller may use this method.
     pub(super) fn authorize(&self, method: Method, message: &Bytes, caller: &Caller) -> Result<(), Status> {
         let view = self.views.peek();
         let auth = auth_of(&view)?;
         let rule = Rule::of(method, message);
-        // A member that is not ready may have missed changes of users, and no other member checks these rules.
-        let has_old_users = self.shared.is_readable() && !self.shared.is_ready();
         match rule {
             Rule::Nothing | Rule::Permissions => Ok(()),
-            _ if has_old_users && !rule.is_local(method) => Err(error::NO_LEADER),
+            // No other member checks these rules.
+            _ if self.may_have_old_users() && !rule.is_harmless(method) => {
+                match self.shared.raft_status.a_disk_is_full() {
+                    true => Err(error::NO_SPACE),
+                    false => Err(error::NO_LEADER),
+                }
+            }
             Rule::User => auth.check_user(caller),
             Rule::Root => auth.check_root(caller),
         }

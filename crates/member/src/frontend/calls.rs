@@ -380,6 +380,9 @@ impl Frontend {
     fn raise_no_space(&mut self, token: Token, context: &Context) -> Answer {
         // A client without a login must not stop the writes of the cluster.
         auth_of(&self.views.peek())?.check_user(&context.caller)?;
+        if self.may_have_old_users() {
+            return Err(error::NO_SPACE);
+        }
         let alarm = AlarmRequest {
             action: AlarmAction::Activate as i32,
             member_id: self.config.member_id,

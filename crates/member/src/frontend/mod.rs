@@ -448,7 +448,7 @@ impl Frontend {
         }
     }
 
-    /// Tells the raft stage that a request has ended without its result. A leader has appended it already.
+    /// Tells the raft stage that a request has ended without its result.
     fn withdraw(&mut self, id: u64) {
         let is_in_flight = |waiting: &Waiting| {
             waiting.proposed
@@ -456,9 +456,7 @@ impl Frontend {
                     .admission
                     .is_some_and(|admission| self.writes.is_queued(admission))
         };
-        if self.shared.raft_status.leader() != self.config.member_id
-            && self.waiting.get(&id).is_some_and(is_in_flight)
-        {
+        if self.waiting.get(&id).is_some_and(is_in_flight) {
             self.to_raft.push(RaftRequest::Withdraw { id });
         }
     }

@@ -980,6 +980,15 @@ fn a_member_that_is_not_ready_forwards_no_request_that_only_it_would_check() {
         assert_eq!(rig.call(1, method, &()), refused, "{method:?}");
     }
     assert_ne!(rig.call(1, Method::Status, &()), refused);
+    rig.open(3, Method::LeaseKeepAlive);
+    rig.send(3, &pb::LeaseKeepAliveRequest { id: 1 });
+    assert_eq!(
+        rig.asked_apply()
+            .iter()
+            .filter(|request| matches!(request, ApplyRequest::Leader { .. }))
+            .count(),
+        1
+    );
     rig.shared.set_ready();
     assert_eq!(rig.call(2, Method::Alarm, &alarm), Outcome::Pending);
 }
@@ -1003,5 +1012,12 @@ fn only_a_user_can_raise_the_alarm_nospace() {
     assert_eq!(
         rig.call_with(2, Method::Put, &put, with_certificate("a")),
         Outcome::Pending
+    );
+    rig.shared.set_readable();
+    let refused = rig.call_with(3, Method::Put, &put, with_certificate("a"));
+    assert_eq!(
+        refused,
+        Outcome::Done(Err(error::NO_SPACE)),
+        "the user may be deleted"
     );
 }

@@ -585,17 +585,20 @@ fn proposals_are_refused_while_too_many_entries_wait_to_be_applied() {
 }
 
 #[test]
-fn a_follower_withdraws_a_write_whose_call_has_ended() {
+fn a_write_is_withdrawn_when_its_call_ends() {
     let mut rig = Rig::new();
-    rig.shared.raft_status.set_leader(3, MEMBER + 1);
     rig.call(1, Method::Put, &put("k", "v"));
     let (cancelled, _) = proposals(&mut rig).remove(0);
     rig.call(2, Method::Put, &put("k", "v"));
     let (timed_out, _) = proposals(&mut rig).remove(0);
     rig.front.cancel(Token(1));
     rig.pass(Duration::from_secs(10));
-    let withdrawn = rig.decided().into_iter().map(|request| match request {
-        RaftRequest::Withdraw { id } => id,
+    let requests = rig.outputs.iter().flat_map(|output| match output {
+        Output::Raft(requests) => &requests[..],
+        _ => &[],
+    });
+    let withdrawn = requests.map(|request| match request {
+        RaftRequest::Withdraw { id } => *id,
         other => panic!("{other:?}"),
     });
     assert!(withdrawn.eq([cancelled, timed_out]));

@@ -290,6 +290,7 @@ impl Rig {
         }
     }
 
+    /// Takes the requests for the raft stage, and drops the withdrawals among them.
     pub(super) fn decided(&mut self) -> Vec<RaftRequest> {
         let mut asks = Vec::new();
         self.outputs.retain_mut(|output| match output {
@@ -299,6 +300,7 @@ impl Rig {
             }
             _ => true,
         });
+        asks.retain(|ask| !matches!(ask, RaftRequest::Withdraw { .. }));
         asks
     }
 

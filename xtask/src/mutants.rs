@@ -11,6 +11,7 @@ mod judge;
 mod overload;
 mod raft;
 mod recovery;
+mod review;
 mod sim;
 mod switch;
 
@@ -61,6 +62,7 @@ const GROUPS: &[(&str, &[Mutant])] = &[
     ("backup", backup::MUTANTS),
     ("recovery", recovery::MUTANTS),
     ("overload", overload::MUTANTS),
+    ("review", review::MUTANTS),
     ("raft", raft::MUTANTS),
     ("sim", sim::MUTANTS),
 ];

@@ -22,12 +22,21 @@ use std::process::ExitCode;
 
 /// Runs `etcdctl`. `program` is the name that the user typed: `etcdctl` or `mainstay ctl`.
 pub fn ctl(program: &str, args: &[String]) -> ExitCode {
-    finish(ctl::run(program, args))
+    finish(check_arguments().and_then(|()| ctl::run(program, args)))
 }
 
 /// Runs `etcdutl`. `program` is the name that the user typed: `etcdutl` or `mainstay utl`.
 pub fn utl(program: &str, args: &[String]) -> ExitCode {
-    finish(utl::run(program, args))
+    finish(check_arguments().and_then(|()| utl::run(program, args)))
+}
+
+/// The commands take text. With replaced bytes, they would write or delete another key.
+fn check_arguments() -> Result<(), Failure> {
+    match std::env::args_os().skip(1).all(|arg| arg.to_str().is_some()) {
+        true => Ok(()),
+        false => Err(Failure::bad_args("an argument is not UTF-8")
+            .with_tip("'put' reads a binary value from standard input. Binary keys need a client library or the JSON gateway")),
+    }
 }
 
 /// `ctl` and `utl` as subcommands of `mainstay`, for its help and completion.

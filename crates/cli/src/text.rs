@@ -4,6 +4,9 @@ pub(crate) use gocompat::{duration, human_bytes as bytes, of_system, quote};
 
 /// Parses a Go string literal at the start of `text`. Returns the string and the rest of the text.
 pub(crate) fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
+    if let Some(raw) = text.strip_prefix('`') {
+        return raw.split_once('`').map(|(body, rest)| (body.into(), rest));
+    }
     let body = text.strip_prefix('"')?;
     let mut out = Vec::new();
     let mut chars = body.char_indices();
@@ -12,21 +15,25 @@ pub(crate) fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
             '"' => return Some((out, &body[at + 1..])),
             '\\' => {
                 let (_, escape) = chars.next()?;
-                let mut hex = |digits: usize| -> Option<u32> {
+                let mut number = |digits: usize, radix: u32| -> Option<u32> {
                     let mut value = 0;
                     for _ in 0..digits {
-                        value = value * 16 + chars.next()?.1.to_digit(16)?;
+                        value = value * radix + chars.next()?.1.to_digit(radix)?;
                     }
                     Some(value)
                 };
                 let c = match escape {
                     '\\' | '"' | '\'' => escape,
                     'x' => {
-                        out.push(u8::try_from(hex(2)?).ok()?);
+                        out.push(u8::try_from(number(2, 16)?).ok()?);
                         continue;
                     }
-                    'u' => char::from_u32(hex(4)?)?,
-                    'U' => char::from_u32(hex(8)?)?,
+                    '0'..='3' => {
+                        out.push(u8::try_from(escape.to_digit(8)? * 64 + number(2, 8)?).ok()?);
+                        continue;
+                    }
+                    'u' => char::from_u32(number(4, 16)?)?,
+                    'U' => char::from_u32(number(8, 16)?)?,
                     // The characters from 7 on: BEL, BS, HT, LF, VT, FF, CR.
                     _ => char::from(7 + u8::try_from("abtnvfr".find(escape)?).ok()?),
                 };
@@ -43,14 +50,14 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect()
 }
 
-/// Splits a line into words. Single and double quotes keep words together.
+/// Splits a line into words. Single and double quotes keep words together. Returns `None` if a word is not UTF-8.
 pub(crate) fn split_words(line: &str) -> Option<Vec<String>> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
     while let Some(first) = rest.chars().next() {
         if first == '"' {
             let (word, tail) = unquote(rest)?;
-            words.push(String::from_utf8_lossy(&word).into_owned());
+            words.push(String::from_utf8(word).ok()?);
             rest = tail;
         } else if let Some(body) = rest.strip_prefix('\'') {
             let end = body.find('\'')?;
@@ -81,6 +88,8 @@ mod tests {
             assert_eq!(unquote(&quote(bytes)), Some((bytes.to_vec(), "")));
         }
         assert_eq!(unquote("\"a"), None);
+        assert_eq!(unquote(r#""\000\377""#), Some((vec![0, 255], "")));
+        assert_eq!(unquote(r"`a\n`)"), Some((br"a\n".to_vec(), ")")));
     }
 
     #[test]
@@ -92,5 +101,6 @@ mod tests {
         );
         assert_eq!(split("  "), Vec::<String>::new());
         assert_eq!(split_words("put 'a"), None);
+        assert_eq!(split_words(r#"del "\xff""#), None);
     }
 }

@@ -293,5 +293,9 @@ fn a_lock_is_released_after_a_change_of_users() {
     let change = [&program, "ctl", &endpoints, root, "user", "add", "new:secret"];
     ctl(&[root], &[&["lock", "t", "--"], &change[..]].concat());
     ctl(&[root], &["lock", "t", "true"]);
+    // The lease outlives its TTL only if the renewals get a new token.
+    let own = format!("{program} ctl {endpoints} {root}");
+    let script = format!("{own} role add r && sleep 4 && {own} get --prefix u/ | grep u/");
+    ctl(&[root], &["lock", "--ttl=2", "u", "--", "sh", "-c", &script]);
     server.stop(Stop::Term);
 }

@@ -5,7 +5,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use conformance::{Harness, Member, Program, Stop, eventually};
+use conformance::cluster::Cluster;
+use conformance::{Harness, Member, Program, Stop, eventually, run};
 
 /// A running command and the file with its output.
 struct RunningTool {
@@ -167,4 +168,52 @@ fn locks_and_elections_survive_a_restart_of_the_member() {
         assert_eq!(observes.lines().len(), 2, "the leader is printed once");
     }
     server.stop(Stop::Term);
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn renewals_continue_at_the_next_endpoint_if_the_first_one_hangs() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::start(&harness, "resume-hangs", &[Program::Mainstay("3.7"); 3], &[]);
+    cluster.make_leader(2);
+    let granted = cluster.ctl(2, &["lease", "grant", "6"]);
+    let lease = granted.split(' ').nth(1).expect("the ID of the lease");
+    let first = format!("--endpoints={}", cluster.endpoint(0));
+    let args = ["lease", "keep-alive", lease];
+    let mut tool = RunningTool::start(
+        &harness.mainstay,
+        &["ctl", &first],
+        &cluster.members[1],
+        "lease",
+        &args,
+    );
+    let renewed = tool.wait_for_renewal(0);
+    let process = cluster.server(0).id().to_string();
+    assert!(run(Path::new("sh"), &["-c", &format!("kill -STOP {process}")]).0);
+    tool.wait_for_renewal(renewed + 1);
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_mirror_survives_a_restart_of_its_destination() {
+    let harness = Harness::find();
+    let (from, to) = (Member::new("resume-source"), Member::new("resume-mirror"));
+    let start = |member: &Member| member.start(&harness, Program::Mainstay("3.7"), &[]);
+    let _source = start(&from);
+    let mut destination = start(&to);
+    let _mirror = RunningTool::start(
+        &harness.mainstay,
+        &["ctl"],
+        &from,
+        "mirror",
+        &["make-mirror", &to.endpoint()],
+    );
+    for value in ["before", "after"] {
+        from.ctl(&harness, &["put", "k", value]);
+        eventually("the change is copied", || {
+            to.ctl(&harness, &["get", "k"]).contains(value).then_some(())
+        });
+        destination.stop(Stop::Kill);
+        destination = start(&to);
+    }
 }

@@ -36,7 +36,7 @@ impl From<Status> for CallError {
 
 /// A connection that all concurrent requests of a command share.
 pub(super) struct Connection<'a> {
-    context: &'a Context,
+    pub(super) context: &'a Context,
     client: Mutex<Arc<Client>>,
 }
 
@@ -54,7 +54,7 @@ impl<'a> Connection<'a> {
     pub(super) async fn replace(&self, lost: &Arc<Client>) -> Arc<Client> {
         let mut client = self.client.lock().await;
         if Arc::ptr_eq(&client, lost) {
-            *client = Arc::new(self.context.reconnect().await);
+            *client = Arc::new(self.context.reconnect(lost).await);
         }
         client.clone()
     }

@@ -1,20 +1,21 @@
 //! The commands of `lease`: `grant`, `revoke`, `timetolive`, `list` and `keep-alive`.
 
+use std::cell::Cell;
 use std::time::Duration;
 
-use api::error::{Code, Status};
+use api::error::{AUTH_OLD_REVISION, Code, INVALID_AUTH_TOKEN, Status, TIMEOUT};
 use api::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::connection::Connection;
+use super::connection::{CallError, Connection};
 use super::print::Format;
 use super::{Context, decode};
 use crate::flags::{Command, command, parse_int, parse_radix, switch};
 use crate::{EXIT_BAD_CONNECTION, EXIT_ERROR, Failure, json};
-use client::Client;
+use client::{Client, Identity};
 
 pub(super) const GRANT: Command = command(&["lease", "grant"], "<ttl>", "Creates leases");
 pub(super) const REVOKE: Command = command(&["lease", "revoke"], "<leaseID>", "Revokes leases");
@@ -224,8 +225,30 @@ pub(super) async fn keep(
     mut see: impl FnMut(&pb::LeaseKeepAliveResponse) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let mut lives_until = Instant::now() + first;
+    let context = connection.context;
+    let may_log_in = matches!(context.identity, Some(Identity::User(..)));
     loop {
-        let renewed = connection.retry(async |client| Ok(renew(client, id).await?));
+        // A member that is cut off does not respond, so another one is tried while there is time.
+        let attempt_max = Cell::new(match context.endpoints.len() {
+            1 => Duration::MAX,
+            _ => (lives_until - Instant::now()) / 3,
+        });
+        let renewed = connection.retry(async |client| {
+            let Ok(renewed) = tokio::time::timeout(attempt_max.get(), renew(client, id)).await else {
+                attempt_max.update(|limit| limit.saturating_mul(2));
+                return Err(CallError::Connection(TIMEOUT));
+            };
+            renewed.map_err(|status| {
+                let is_old_token = [INVALID_AUTH_TOKEN, AUTH_OLD_REVISION]
+                    .iter()
+                    .any(|old| old.message == status.message);
+                match is_old_token && may_log_in {
+                    // A new connection logs in again.
+                    true => CallError::Connection(status),
+                    false => status.into(),
+                }
+            })
+        });
         let Some(lease) = tokio::time::timeout_at(lives_until, renewed)
             .await
             .unwrap_or(Ok(None))?

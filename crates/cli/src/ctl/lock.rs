@@ -2,7 +2,7 @@
 
 use std::os::unix::process::ExitStatusExt;
 use std::pin::pin;
-use std::process::{Command as Process, ExitStatus};
+use std::process::{Command as Process, ExitStatus, Stdio};
 
 use prost::Message;
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -27,8 +27,8 @@ pub(super) const ELECT: Command = command(
 )
 .flags(&[switch("listen", "observation mode").short('l')]);
 
-/// The TTL of a candidate's lease, in seconds.
-const ELECT_SECONDS: i64 = 60;
+/// The TTL of a candidate's lease, and of a lock with `--ttl=0` (etcd: concurrency/session.go).
+const SESSION_SECONDS: i64 = 60;
 
 pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
     let Some((name, command)) = context.args().split_first() else {
@@ -39,7 +39,8 @@ pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
     let mut signal = signal()?;
     let connection = Connection::open(context).await?;
     let client = connection.client().await;
-    let session = Session::begin(&client, context.parsed.int("ttl")).await?;
+    let seconds = Some(context.parsed.int("ttl")).filter(|seconds| *seconds > 0);
+    let session = Session::begin(&client, seconds.unwrap_or(SESSION_SECONDS)).await?;
     let entry = QueueEntry::join(&client, &session, name, "").await?;
     let expired = || Failure::new(EXIT_ERROR, "session expired");
     let mut kept = pin!(session.keep(&connection));
@@ -53,7 +54,10 @@ pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
         // parent that waits for it.
         let status = tokio::select! {
             status = &mut ran => status,
-            () = &mut kept => ran.await,
+            () = &mut kept => {
+                eprintln!("Warning: the lease of the lock has ended. The command continues, and another client may get the lock.");
+                ran.await
+            }
         };
         leave(context, &connection, &entry).await?;
         return judge(status?);
@@ -122,6 +126,7 @@ async fn run(
     let mut process = Process::new(program);
     process
         .args(args)
+        .stdin(Stdio::null())
         .env("ETCD_LOCK_KEY", String::from_utf8_lossy(&entry.key).into_owned())
         .env("ETCD_LOCK_REV", revision.to_string());
     let ran = tokio::task::spawn_blocking(move || process.status()).await;
@@ -168,7 +173,7 @@ async fn campaign(context: &Context, name: &str, proposal: &str) -> Result<(), F
     let mut signal = signal()?;
     let connection = Connection::open(context).await?;
     let client = connection.client().await;
-    let session = Session::begin(&client, ELECT_SECONDS).await?;
+    let session = Session::begin(&client, SESSION_SECONDS).await?;
     let entry = QueueEntry::join(&client, &session, name, proposal).await?;
     let elected = async {
         wait(context, &connection, &entry, &mut signal).await?;

@@ -12,6 +12,7 @@ use api::mvccpb::{Event, event::EventType};
 use bytes::Bytes;
 use client::{Client, Config, Security, Stream};
 use prost::Message;
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::{Context, decode, password, prefix_end};
@@ -131,7 +132,8 @@ pub(super) async fn make_mirror(context: &Context) -> Result<(), Failure> {
     };
     let mirror = Mirror {
         context,
-        to,
+        to: Mutex::new(to),
+        destination: config,
         prefix: prefix.as_bytes(),
         to_prefix: to_prefix.as_bytes(),
         ops_max,
@@ -145,7 +147,8 @@ pub(super) async fn make_mirror(context: &Context) -> Result<(), Failure> {
 
 struct Mirror<'a> {
     context: &'a Context,
-    to: Client,
+    to: Mutex<Client>,
+    destination: Config,
     prefix: &'a [u8],
     to_prefix: &'a [u8],
     ops_max: usize,
@@ -161,18 +164,13 @@ impl Mirror<'_> {
         }
     }
 
-    async fn run(&self, from: Client, start: i64) -> Result<(), Failure> {
+    async fn run(&self, mut from: Client, start: i64) -> Result<(), Failure> {
         let mut seen = match start {
             0 => self.copy_all(&from).await?,
             start => start,
         };
-        let mut from = Some(from);
         loop {
-            let client = match from.take() {
-                Some(client) => client,
-                None => self.context.reconnect().await,
-            };
-            match self.follow(&client, &mut seen).await {
+            match self.follow(&from, &mut seen).await {
                 // The connection or the member was lost. Another member may answer.
                 Err(WatchError::Source(status)) if status.code == Code::Unavailable => {
                     eprintln!("{status}; watching again from revision {}", seen + 1);
@@ -181,6 +179,7 @@ impl Mirror<'_> {
                 Err(WatchError::Final(failure)) => return Err(failure),
                 Ok(()) => eprintln!("the watch has ended; watching again from revision {}", seen + 1),
             }
+            from = self.context.reconnect(&from).await;
         }
     }
 
@@ -225,7 +224,7 @@ impl Mirror<'_> {
                     value: kv.value.clone(),
                     ..Default::default()
                 };
-                self.to.unary("/etcdserverpb.KV/Put", &put).await?;
+                self.write("/etcdserverpb.KV/Put", &put).await?;
                 self.total.set(self.total.get() + 1);
                 progress.add(1);
             }
@@ -285,8 +284,24 @@ impl Mirror<'_> {
                 .collect(),
             ..Default::default()
         };
-        self.to.unary("/etcdserverpb.KV/Txn", &request).await?;
-        Ok(())
+        self.write("/etcdserverpb.KV/Txn", &request).await
+    }
+
+    /// Writes to the destination, and repeats that after a lost connection. An error of the server is final, because the
+    /// write might still be stored after later ones.
+    async fn write(&self, method: &str, request: &impl Message) -> Result<(), Failure> {
+        let mut to = self.to.lock().await;
+        loop {
+            match to.unary(method, request).await {
+                Err(status)
+                    if status.code == Code::Unavailable && !status.message.starts_with("etcdserver:") =>
+                {
+                    eprintln!("{status}; connecting to the destination again");
+                    *to = self.context.connect_until_success(&self.destination).await;
+                }
+                result => return Ok(result.map(drop)?),
+            }
+        }
     }
 }
 

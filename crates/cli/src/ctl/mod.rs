@@ -28,6 +28,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use api::error::USER_NOT_FOUND;
+use api::etcdserverpb::{StatusRequest, StatusResponse};
 use client::{Client, Config, Identity, Keepalive, Security, prefix_end, srv};
 use tokio::time::Instant;
 
@@ -433,9 +434,28 @@ impl Context {
         self.parsed.duration("command-timeout")
     }
 
-    /// Connects to any endpoint.
+    /// Connects to any endpoint. A learner refuses most requests, so it is the last choice.
     async fn connect(&self) -> Result<Client, Failure> {
-        self.connect_to(self.endpoints()).await
+        let mut client = self.connect_to(self.endpoints()).await?;
+        for _ in 1..self.endpoints.len() {
+            let status = self.call(&client, "Maintenance/Status", &StatusRequest {}).await;
+            let status = status.and_then(|status| decode::<StatusResponse>(&status));
+            if !status.is_ok_and(|status| status.is_learner) {
+                break;
+            }
+            client = self.connect_to(self.endpoints_after(&client)).await?;
+        }
+        Ok(client)
+    }
+
+    /// All endpoints, beginning after that of a client.
+    fn endpoints_after(&self, client: &Client) -> Vec<String> {
+        let mut endpoints = self.endpoints();
+        let is_own =
+            |url: &String| url.trim_end_matches('/').rsplit("://").next() == Some(client.authority());
+        let next = endpoints.iter().position(is_own).map_or(0, |own| own + 1);
+        endpoints.rotate_left(next);
+        endpoints
     }
 
     async fn connect_to(&self, endpoints: Vec<String>) -> Result<Client, Failure> {
@@ -467,14 +487,18 @@ impl Context {
         })
     }
 
-    /// Connects until a member answers. Waits before the first attempt: the lost member may accept a connection and
-    /// refuse the request at once.
-    async fn reconnect(&self) -> Client {
-        let config = self.config(self.endpoints());
+    /// Connects until a member answers. The lost one is tried last, because it may be cut off and still accept connections.
+    async fn reconnect(&self, lost: &Client) -> Client {
+        self.connect_until_success(&self.config(self.endpoints_after(lost)))
+            .await
+    }
+
+    /// Waits before the first attempt: a lost member may accept a connection and refuse the request at once.
+    async fn connect_until_success(&self, config: &Config) -> Client {
         loop {
             tokio::time::sleep(RECONNECT_PAUSE).await;
             let deadline = Instant::now() + self.timeout();
-            if let Ok(client) = Client::connect(&config, Some(deadline)).await {
+            if let Ok(client) = Client::connect(config, Some(deadline)).await {
                 return client;
             }
         }

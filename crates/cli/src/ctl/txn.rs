@@ -64,7 +64,8 @@ fn part<T>(input: &mut impl BufRead, parse: impl Fn(&str) -> Result<T, Failure>)
 
 fn parse_operation(line: &str) -> Result<pb::RequestOp, Failure> {
     let invalid = || Failure::new(EXIT_INVALID_INPUT, format!("invalid txn request: {line}"));
-    let words = split_words(line).ok_or_else(invalid)?;
+    let words = split_words(line)
+        .ok_or_else(|| invalid().with_tip("close each quote. Keys and values must be UTF-8 here"))?;
     if words.len() < 2 {
         // etcd also calls this a comparison (txn_command.go parseRequestUnion).
         return Err(invalid_compare(line));
@@ -102,7 +103,7 @@ fn parse_compare(line: &str) -> Result<pb::Compare, Failure> {
         .strip_prefix(')')
         .ok_or_else(malformed)?
         .trim_start();
-    let at = rest.find(['"', ' ']).ok_or_else(malformed)?;
+    let at = rest.find(['"', '`', ' ']).ok_or_else(malformed)?;
     let (op, value) = rest.split_at(at);
     let (value, _) = unquote(value.trim_start()).ok_or_else(malformed)?;
     let result = match op {

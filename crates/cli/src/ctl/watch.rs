@@ -1,8 +1,9 @@
 //! The command `watch`: prints events, and can run a command for each. In interactive mode, it reads the watches from
 //! standard input.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
-use std::process::Command as Process;
+use std::process::{Command as Process, Stdio};
 
 use api::error::{NO_LEADER, Status};
 use api::etcdserverpb::{self as pb, watch_request::RequestUnion};
@@ -61,7 +62,7 @@ pub(super) async fn watch(context: &Context) -> Result<(), Failure> {
                     0 => eprintln!("{status}; {text}"),
                     from => eprintln!("{status}; {text} from revision {from}"),
                 }
-                client = context.reconnect().await;
+                client = context.reconnect(&client).await;
             }
             Err(WatchError::Canceled(reason)) => {
                 if let Some(reason) = reason {
@@ -226,6 +227,7 @@ fn print(context: &Context, answer: &[u8], exec: &[String]) -> Result<(), Failur
         let kv = event.kv.clone().unwrap_or_default();
         let status = Process::new(program)
             .args(args)
+            .stdin(Stdio::null())
             .env("ETCD_WATCH_REVISION", revision.to_string())
             .env("ETCD_WATCH_EVENT_TYPE", format!("{kind:?}"))
             .env("ETCD_WATCH_KEY", quote(&kv.key))
@@ -245,11 +247,19 @@ fn print(context: &Context, answer: &[u8], exec: &[String]) -> Result<(), Failur
 /// Reads lines with `watch ...` or `progress`, and prints events at the same time. All watches share one stream.
 async fn interactive(context: &Context, mut stream: Stream, from_env: &[String]) -> Result<(), Failure> {
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
-    let mut exec = Vec::new();
+    // The commands of the watches that the server has not confirmed yet, and those of the others by their IDs.
+    let (mut unconfirmed, mut commands) = (VecDeque::new(), BTreeMap::<i64, Vec<String>>::new());
     loop {
         tokio::select! {
             answer = stream.next() => match answer? {
-                Some(answer) => print(context, &answer, &exec)?,
+                Some(answer) => {
+                    let response: pb::WatchResponse = decode(&answer)?;
+                    let command = commands.entry(response.watch_id).or_default();
+                    if response.created {
+                        *command = unconfirmed.pop_front().unwrap_or_default();
+                    }
+                    print(context, &answer, command)?;
+                }
                 None => return Err(Failure::new(EXIT_INTERRUPTED, "watch is canceled by the server")),
             },
             line = lines.next_line() => {
@@ -258,7 +268,7 @@ async fn interactive(context: &Context, mut stream: Stream, from_env: &[String])
                 };
                 if let Some((request, command)) = interactive_line(&line, from_env)? {
                     stream.send(&request)?;
-                    exec = command.unwrap_or(exec);
+                    unconfirmed.extend(command);
                 }
             }
         }

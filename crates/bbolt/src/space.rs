@@ -295,7 +295,7 @@ impl Space {
         self.high_water
     }
 
-    /// Whether neither a reader nor a meta page leads to a page.
+    /// Whether a commit may overwrite a page.
     pub(crate) fn is_reusable(&self, id: u64) -> bool {
         id >= self.high_water || self.free.contains(id)
     }

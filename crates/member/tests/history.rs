@@ -524,7 +524,7 @@ fn a_slow_entry_does_not_end_a_lease_that_was_renewed_in_time() {
 
 /// Clients with several endpoints would use it.
 #[test]
-fn a_restarted_member_that_has_a_leader_accepts_no_clients_before_it_is_ready() {
+fn a_restarted_member_accepts_no_clients_while_it_may_catch_up() {
     let mut trio = Trio::start(|_| {});
     let follower = others(trio.leader())[0];
     trio.pass(Duration::from_secs(1));
@@ -533,7 +533,14 @@ fn a_restarted_member_that_has_a_leader_accepts_no_clients_before_it_is_ready() 
     trio.pass(Duration::from_secs(12));
     let shared = trio.members[follower].member.shared.clone();
     assert!(!shared.is_ready() && !shared.is_readable());
-    trio.paused.extend(others(follower));
-    trio.pass(Duration::from_secs(12));
+    // It makes no progress, as with a leader whose disk is full.
+    trio.pass(Duration::from_secs(20));
     assert!(shared.is_readable());
+    trio.paused.extend(others(follower));
+    trio.restart(follower);
+    trio.pass(Duration::from_secs(6));
+    assert!(
+        trio.members[follower].member.shared.is_readable(),
+        "it has no leader"
+    );
 }

@@ -25,12 +25,17 @@ const VERSIONS_PATIENCE: Duration = Duration::from_secs(1);
 /// If a member has no leader or no disk space after this time, clients may read the data of an earlier process.
 const READABLE_AFTER: Duration = Duration::from_secs(5);
 
+/// A member that has a leader and applies no entry for this long does not catch up. The leader may have a full disk.
+const STUCK_AFTER: Duration = Duration::from_secs(20);
+
 pub(super) struct Readiness {
     /// The next attempt to publish the attributes.
     publish_at: Option<Instant>,
     /// Set once the attributes are published: the member is ready when the versions are set, or at this moment.
     ready_by: Option<Instant>,
     readable_at: Option<Instant>,
+    /// The applied index, and when it was first seen.
+    progress: (u64, Instant),
 }
 
 impl Readiness {
@@ -40,6 +45,7 @@ impl Readiness {
             publish_at: None,
             ready_by: None,
             readable_at: has_served.then(|| now + READABLE_AFTER),
+            progress: (0, now),
         }
     }
 
@@ -110,8 +116,12 @@ impl ApplyStage {
             self.readiness.readable_at = None;
         } else if self.readiness.readable_at.take_if(|at| *at <= self.now).is_some() {
             // Clients with several endpoints skip a member that catches up, as long as it accepts no connection.
-            let status = &self.shared.raft_status;
-            match status.leader() == raft::NONE || status.a_disk_is_full() {
+            let (status, progress) = (&self.shared.raft_status, &mut self.readiness.progress);
+            if progress.0 != self.shared.applied() {
+                *progress = (self.shared.applied(), self.now);
+            }
+            let is_stuck = self.now >= progress.1 + STUCK_AFTER;
+            match status.leader() == raft::NONE || status.a_disk_is_full() || is_stuck {
                 true => self.shared.set_readable(),
                 false => self.readiness.readable_at = Some(self.now + READABLE_AFTER),
             }

@@ -1,6 +1,7 @@
 //! The YAML file of `--config-file`, whose keys are the names of flags (server/embed/config.go, `Config` and
 //! `configYAML`). The text of the file is an argument.
 
+use yaml_rust2::yaml::Hash;
 use yaml_rust2::{Yaml, YamlLoader};
 
 use super::flags::Target;
@@ -20,7 +21,7 @@ const DISCOVERY: &str = "discovery-config";
 
 /// Reads all settings from the text of a configuration file.
 pub fn apply(text: &str, given: &mut Given, notices: &mut Vec<Notice>) -> Result<(), ConfigError> {
-    let documents = YamlLoader::load_from_str(text)
+    let documents = YamlLoader::load_from_str(text.trim_start_matches('\u{feff}'))
         .map_err(|error| ConfigError::Invalid(format!("the configuration file is not YAML: {error}")))?;
     let Some(Yaml::Hash(settings)) = documents.first() else {
         return match documents.first() {
@@ -30,14 +31,32 @@ pub fn apply(text: &str, given: &mut Given, notices: &mut Vec<Notice>) -> Result
             )),
         };
     };
-    for (key, value) in settings {
-        let Some(key) = key.as_str() else { continue };
+    for (key, value) in &entries_of(settings) {
+        let key = key.as_str();
         match MAPS.iter().find(|(map, _)| *map == key) {
             Some((_, prefix)) => apply_map(key, prefix, value, given, notices)?,
             None => apply_one(key, key, value, given, notices)?,
         }
     }
     Ok(())
+}
+
+/// The entries of a map with their keys in lower case, because etcd ignores the case. Maps under the merge key `<<` add the
+/// keys that are still missing.
+fn entries_of(map: &Hash) -> Vec<(String, &Yaml)> {
+    let named = map
+        .iter()
+        .filter_map(|(key, value)| Some((key.as_str()?.to_lowercase(), value)));
+    let (merged, mut entries): (Vec<_>, Vec<_>) = named.partition(|(key, _)| key == "<<");
+    for (_, maps) in merged {
+        let maps = maps.as_vec().map_or(std::slice::from_ref(maps), Vec::as_slice);
+        for entry in maps.iter().filter_map(Yaml::as_hash).flat_map(entries_of) {
+            if !entries.iter().any(|(key, _)| *key == entry.0) {
+                entries.push(entry);
+            }
+        }
+    }
+    entries
 }
 
 fn apply_map(
@@ -53,8 +72,8 @@ fn apply_map(
             _ => Err(ConfigError::Invalid(format!("invalid {map}"))),
         };
     };
-    for (key, value) in entries {
-        let Some(key) = key.as_str() else { continue };
+    for (key, value) in &entries_of(entries) {
+        let key = key.as_str();
         if matches!((map, key), (DISCOVERY, "client") | ("client", "secure" | "auth")) {
             apply_map(key, prefix, value, given, notices)?;
             continue;
@@ -88,7 +107,7 @@ fn apply_one(
     };
     let takes = |what: &str| ConfigError::Invalid(format!("{key} in the configuration file takes {what}"));
     let wrong = || takes(kind_name(target.kind));
-    let value = match (target.kind, value) {
+    let value = match (target.kind, &as_in_etcd(flag, target.kind, value)) {
         (_, Yaml::Null) => return Ok(()),
         (Kind::Span, Yaml::Integer(nanos)) => Value::Span(*nanos),
         // Only the command line can change this flag, as in etcd.
@@ -112,6 +131,30 @@ fn apply_one(
     };
     target.give(value, given, notices);
     Ok(())
+}
+
+/// Converts the forms that only etcd's parser knows, which follows YAML 1.1.
+fn as_in_etcd(flag: &str, kind: Kind, value: &Yaml) -> Yaml {
+    match (kind, value) {
+        (Kind::Bool, Yaml::String(text)) => match text.to_lowercase().as_str() {
+            "y" | "yes" | "on" => Yaml::Boolean(true),
+            "n" | "no" | "off" => Yaml::Boolean(false),
+            _ => value.clone(),
+        },
+        // Helm writes large numbers with an exponent.
+        (Kind::Int | Kind::Uint | Kind::Uint32 | Kind::Span, Yaml::Real(_)) => {
+            let whole = value
+                .as_f64()
+                .filter(|number| number.fract() == 0.0 && number.abs() < i64::MAX as f64);
+            whole.map_or_else(|| value.clone(), |number| Yaml::Integer(number as i64))
+        }
+        (_, Yaml::String(text))
+            if text.is_empty() && (matches!(kind, Kind::OneOf(_)) || flag == "host-whitelist") =>
+        {
+            Yaml::Null
+        }
+        _ => value.clone(),
+    }
 }
 
 /// Describes the values that a setting accepts, for an error text.
@@ -143,6 +186,28 @@ mod tests {
         let (mut given, mut notices) = (Given::default(), Vec::new());
         apply(text, &mut given, &mut notices)?;
         Ok((given, notices))
+    }
+
+    #[test]
+    fn the_forms_of_etcds_parser_are_read() {
+        let (given, _) = read(
+            "\u{feff}Data-Dir: /d\nx: &tls\n  client-cert-auth: yes\n  cert-file: /merged\n\
+             client-transport-security:\n  <<: *tls\n  cert-file: /own\npeer-transport-security:\n  <<: [*tls]\n\
+             quota-backend-bytes: 8.589934592e+09\nhost-whitelist: ''\ninitial-cluster-state: ''\nenable-pprof: Off\n",
+        )
+        .unwrap();
+        for (flag, value) in [
+            ("data-dir", Some(Value::Text("/d".into()))),
+            ("client-cert-auth", Some(Value::Bool(true))),
+            ("cert-file", Some(Value::Text("/own".into()))),
+            ("peer-client-cert-auth", Some(Value::Bool(true))),
+            ("quota-backend-bytes", Some(Value::Int(1 << 33))),
+            ("enable-pprof", Some(Value::Bool(false))),
+            ("host-whitelist", None),
+            ("initial-cluster-state", None),
+        ] {
+            assert_eq!(given.get(flag), value.as_ref(), "{flag}");
+        }
     }
 
     #[test]

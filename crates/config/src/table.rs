@@ -304,8 +304,8 @@ const MEMBER: [Flag; 30] = section("Member", [
     ("socket-reuse-port", BOOL, "false", USED, "Set SO_REUSEPORT on listeners."),
     ("socket-reuse-address", BOOL, "false", USED, "Set SO_REUSEADDR on listeners."),
     ("enable-grpc-gateway", BOOL, "true", USED, "Serve the JSON gateway under /v3."),
-    ("raft-read-timeout", SPAN, "5s", USED, "Read timeout of connections between members."),
-    ("raft-write-timeout", SPAN, "5s", USED, "Write timeout of connections between members."),
+    ("raft-read-timeout", SPAN, "5s", NO_EFFECT, "Accepted for compatibility. The read timeout of connections between members is fixed."),
+    ("raft-write-timeout", SPAN, "5s", NO_EFFECT, "Accepted for compatibility. The write timeout of connections between members is fixed."),
     ("feature-gates", Kind::Gates, "", USED, "Feature gates, as Name=true,Other=false."),
     ("emulated-version", Kind::OneOf(&["", "3.5", "3.6", "3.7"]), "", USED, "The etcd release to emulate: 3.5, 3.6 or 3.7. Default: the release of the cluster; 3.7 for a new cluster."),
 ]);

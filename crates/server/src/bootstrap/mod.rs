@@ -193,6 +193,7 @@ pub fn initial_cluster(text: &str) -> Result<Vec<InitialMember>, String> {
     let mut members: Vec<InitialMember> = Vec::new();
     for item in text.split(',').filter(|item| !item.is_empty()) {
         let (name, url) = item.split_once('=').unwrap_or((item, ""));
+        let url = url.trim();
         api::url::parse_list(url).map_err(|error| format!("error setting up initial cluster: {error}"))?;
         match members.iter_mut().find(|member| member.name == name) {
             Some(member) => member.peer_urls.push(url.to_string()),

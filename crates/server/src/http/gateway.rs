@@ -426,14 +426,18 @@ struct Part {
 
 impl Lines {
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        if let Some(begun) = self.begun.take() {
-            return Poll::Ready(Some(begun));
-        }
-        match self.poll_part(cx) {
-            Poll::Pending => Poll::Pending,
-            Poll::Ready(Ok(part)) => Poll::Ready(part.map(|part| part.text)),
-            Poll::Ready(Err(_)) => Poll::Ready(None),
-        }
+        let mut text = match self.begun.take() {
+            Some(text) => text,
+            None => match std::task::ready!(self.poll_part(cx)) {
+                Ok(Some(part)) => part.text,
+                Ok(None) | Err(_) => return Poll::Ready(None),
+            },
+        };
+        // Clients such as etcd3gw parse each HTTP chunk as one response.
+        let end = text.iter().position(|byte| *byte == b'\n');
+        let line = text.split_to(end.map_or(text.len(), |end| end + 1));
+        self.begun = Some(text).filter(|rest| !rest.is_empty());
+        Poll::Ready(Some(line))
     }
 
     /// The next lines. An error is returned only for an invalid first request.

@@ -175,6 +175,28 @@ fn a_json_stream_responds_to_each_request_of_a_long_body() {
     running.server.stop(TIMEOUT).unwrap();
 }
 
+#[test]
+fn each_http_chunk_of_a_json_stream_has_one_response() {
+    use std::io::{Read as _, Write as _};
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &[]);
+    let body = r#"{"ID":1}"#.repeat(100);
+    let head = format!(
+        "POST /v3/lease/keepalive HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}",
+        body.len()
+    );
+    let (mut socket, mut response) = (
+        std::net::TcpStream::connect(&running.client).unwrap(),
+        String::new(),
+    );
+    socket
+        .write_all(format!("{head}\r\n\r\n{body}").as_bytes())
+        .unwrap();
+    socket.read_to_string(&mut response).unwrap();
+    assert_eq!(response.matches("}\n\r\n").count(), 100);
+    running.server.stop(TIMEOUT).unwrap();
+}
+
 /// The headers of a gRPC call.
 fn call_headers(stream: u32, path: &str) -> Vec<u8> {
     let length = [u8::try_from(path.len()).unwrap()];

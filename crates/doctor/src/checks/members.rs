@@ -16,7 +16,11 @@ pub(super) const NO_LEADER: Check = Check {
     name: "no-leader",
     about: "Whether there is a leader. Without one, writes and linearizable reads fail.",
     run: |cluster| {
-        let mut running = cluster.running().peekable();
+        // A learner never campaigns, so it still names a leader that has died.
+        let mut running = cluster
+            .running()
+            .filter(|(member, _)| !member.is_learner)
+            .peekable();
         running.peek()?;
         if running.any(|(_, status)| status.leader != 0) {
             return Some(Vec::new());
@@ -41,7 +45,9 @@ pub(super) const DOWN: Check = Check {
         let voters = cluster.voters().count();
         let up = cluster.voters().filter(|member| member.is_up()).count();
         let quorum = voters / 2 + 1;
-        let has_leader = cluster.running().any(|(_, status)| status.leader != 0);
+        let has_leader = cluster
+            .running()
+            .any(|(member, status)| !member.is_learner && status.leader != 0);
         let cost = match up {
             0 => "No member can be reached from here.",
             _ if up < quorum && has_leader => {

@@ -574,6 +574,20 @@ fn a_cluster_that_does_not_respond_is_reported() {
 }
 
 #[test]
+fn the_leader_that_only_a_learner_names_does_not_count() {
+    let mut cluster = healthy();
+    cluster.members[0].status = None;
+    status(&mut cluster, 1).leader = 0;
+    cluster.members[2].is_learner = true;
+    let findings = examine(&cluster).findings;
+    assert!(
+        findings
+            .iter()
+            .any(|finding| finding.text.starts_with("There is no leader"))
+    );
+}
+
+#[test]
 fn a_member_is_removed_only_while_there_is_a_leader() {
     let removes = |leader: u64| {
         let mut cluster = healthy();

@@ -53,7 +53,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 /// Splits a line into words. Single and double quotes keep words together. Returns `None` if a word is not UTF-8.
 pub(crate) fn split_words(line: &str) -> Option<Vec<String>> {
     let mut words = Vec::new();
-    let mut rest = line.trim_start();
+    let mut rest = line.trim_ascii_start();
     while let Some(first) = rest.chars().next() {
         if first == '"' {
             let (word, tail) = unquote(rest)?;
@@ -64,11 +64,11 @@ pub(crate) fn split_words(line: &str) -> Option<Vec<String>> {
             words.push(body[..end].to_string());
             rest = &body[end + 1..];
         } else {
-            let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
+            let end = rest.find(|c: char| c.is_ascii_whitespace()).unwrap_or(rest.len());
             words.push(rest[..end].to_string());
             rest = &rest[end..];
         }
-        rest = rest.trim_start();
+        rest = rest.trim_ascii_start();
     }
     Some(words)
 }
@@ -99,6 +99,7 @@ mod tests {
             split(r#"put key1 "over \"it\"" 'a b'"#),
             ["put", "key1", "over \"it\"", "a b"]
         );
+        assert_eq!(split("del a\u{a0}z"), ["del", "a\u{a0}z"]);
         assert_eq!(split("  "), Vec::<String>::new());
         assert_eq!(split_words("put 'a"), None);
         assert_eq!(split_words(r#"del "\xff""#), None);

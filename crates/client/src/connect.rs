@@ -3,7 +3,9 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use api::error::{AUTH_NOT_ENABLED, AUTH_OLD_REVISION, Code, INVALID_AUTH_TOKEN, Status};
+use api::error::{
+    AUTH_NOT_ENABLED, AUTH_OLD_REVISION, Code, INVALID_AUTH_TOKEN, NOT_SUPPORTED_FOR_LEARNER, Status,
+};
 use api::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use bytes::Bytes;
 use h2::client::SendRequest;
@@ -64,7 +66,15 @@ impl Client {
                                 Status::new(Code::DeadlineExceeded, "context deadline exceeded"),
                             )),
                         };
-                        return logged_in.map(|()| client).map_err(Error::Identity);
+                        match logged_in {
+                            Err(status)
+                                if status.message == NOT_SUPPORTED_FOR_LEARNER.message
+                                    && config.endpoints.len() > 1 =>
+                            {
+                                last = format!("{endpoint}: {}", status.message);
+                            }
+                            result => return result.map(|()| client).map_err(Error::Identity),
+                        }
                     }
                     Err(DialError::Permanent(text)) => last = text,
                     Err(DialError::Temporary(text)) => {
@@ -157,6 +167,11 @@ impl Client {
             Some(Identity::User(..)) => is_old || status.message == INVALID_AUTH_TOKEN.message,
             Some(Identity::Token(_)) => false,
         }
+    }
+
+    /// Whether the connection has ended, and no call is open.
+    pub fn is_closed(&self) -> bool {
+        self.calls.strong_count() == 0
     }
 
     /// The host and port of the endpoint.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use conformance::cluster::Cluster;
-use conformance::{Harness, Member, Program, Stop, eventually, run};
+use conformance::{Harness, Member, Program, Stop, eventually, http, run};
 
 /// A running command and the file with its output.
 struct RunningTool {
@@ -172,7 +172,7 @@ fn locks_and_elections_survive_a_restart_of_the_member() {
 
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
-fn renewals_continue_at_the_next_endpoint_if_the_first_one_hangs() {
+fn renewals_and_waits_continue_at_the_next_endpoint_if_the_first_one_hangs() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "resume-hangs", &[Program::Mainstay("3.7"); 3], &[]);
     cluster.make_leader(2);
@@ -188,9 +188,29 @@ fn renewals_continue_at_the_next_endpoint_if_the_first_one_hangs() {
         &args,
     );
     let renewed = tool.wait_for_renewal(0);
+    cluster.ctl(2, &["put", "l/owner", "held"]);
+    // Without pings, only the renewals notice the silent member.
+    let args = ["--keepalive-time=0", "lock", "--ttl=6", "l"];
+    let mut waiter = RunningTool::start(
+        &harness.mainstay,
+        &["ctl", &first],
+        &cluster.members[1],
+        "lock",
+        &args,
+    );
+    eventually("the client waits", || {
+        (cluster.ctl(2, &["get", "--prefix", "l/"]).matches("l/").count() == 2).then_some(())
+    });
+    eventually("the client watches", || {
+        let request = "GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+        let page = http(cluster.members[0].client_port(), request).ok()?;
+        page.contains("etcd_debugging_mvcc_watcher_total 1").then_some(())
+    });
     let process = cluster.server(0).id().to_string();
     assert!(run(Path::new("sh"), &["-c", &format!("kill -STOP {process}")]).0);
     tool.wait_for_renewal(renewed + 1);
+    cluster.ctl(2, &["del", "l/owner"]);
+    eventually("the client has the lock", || waiter.lines().pop());
 }
 
 #[test]
@@ -213,7 +233,8 @@ fn a_mirror_survives_a_restart_of_its_destination() {
         eventually("the change is copied", || {
             to.ctl(&harness, &["get", "k"]).contains(value).then_some(())
         });
-        destination.stop(Stop::Kill);
+        // An orderly stop lets the response reach the mirror.
+        destination.stop(Stop::Term);
         destination = start(&to);
     }
 }

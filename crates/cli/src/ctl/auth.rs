@@ -235,7 +235,7 @@ pub(super) async fn user(context: &Context, what: &str) -> Result<(), Failure> {
             let name = only(context, "user passwd command requires user name as its argument")?;
             let password = match context.parsed.is("interactive") {
                 true => password::ask_twice(name)?,
-                false => password::from_input(),
+                false => password::from_input()?,
             };
             let request = pb::AuthUserChangePasswordRequest {
                 name: name.into(),
@@ -276,7 +276,7 @@ async fn user_add(context: &Context) -> Result<(), Failure> {
         ("", Some(("", _))) => return Err(Failure::bad_args("empty user name is not allowed")),
         ("", Some((name, password))) => (name, password.to_string()),
         ("", None) if context.parsed.is("interactive") => (given, password::ask_twice(given)?),
-        ("", None) => (given, password::from_input()),
+        ("", None) => (given, password::from_input()?),
         (password, _) => (given, password.to_string()),
     };
     let request = pb::AuthUserAddRequest {

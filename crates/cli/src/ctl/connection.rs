@@ -2,10 +2,11 @@
 //! at the same one after its restart. This is safe only for requests that may run twice.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::error::{Code, Status};
 use client::Client;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 
 use super::Context;
 use crate::Failure;
@@ -38,12 +39,17 @@ impl From<Status> for CallError {
 pub(super) struct Connection<'a> {
     pub(super) context: &'a Context,
     client: Mutex<Arc<Client>>,
+    was_replaced: Notify,
 }
 
 impl<'a> Connection<'a> {
     pub(super) async fn open(context: &'a Context) -> Result<Connection<'a>, Failure> {
         let client = Mutex::new(Arc::new(context.connect().await?));
-        Ok(Connection { context, client })
+        Ok(Connection {
+            context,
+            client,
+            was_replaced: Notify::new(),
+        })
     }
 
     pub(super) async fn client(&self) -> Arc<Client> {
@@ -55,8 +61,43 @@ impl<'a> Connection<'a> {
         let mut client = self.client.lock().await;
         if Arc::ptr_eq(&client, lost) {
             *client = Arc::new(self.context.reconnect(lost).await);
+            self.was_replaced.notify_waiters();
         }
         client.clone()
+    }
+
+    /// Returns when another request has replaced the connection. The old member may be cut off, and then stays silent.
+    pub(super) async fn until_replaced(&self, old: &Arc<Client>) {
+        let was_replaced = self.was_replaced.notified();
+        if Arc::ptr_eq(&self.client().await, old) {
+            was_replaced.await;
+        }
+    }
+
+    /// Like [`Connection::retry`]. Without a response after `patience`, it also tries the other members in turn. One that
+    /// responds first gets the connection.
+    pub(super) async fn retry_anywhere<T>(
+        &self,
+        patience: Duration,
+        act: impl AsyncFn(&Client) -> Result<T, CallError>,
+    ) -> Result<T, Failure> {
+        let elsewhere = async {
+            let mut other = self.client().await;
+            tokio::time::sleep(patience).await;
+            loop {
+                other = Arc::new(self.context.reconnect(&other).await);
+                if let Ok(Ok(done)) = tokio::time::timeout(patience, act(&other)).await {
+                    return (other, done);
+                }
+            }
+        };
+        let (other, done) = tokio::select! {
+            result = self.retry(&act) => return result,
+            found = elsewhere, if self.context.endpoints.len() > 1 => found,
+        };
+        *self.client.lock().await = other;
+        self.was_replaced.notify_waiters();
+        Ok(done)
     }
 
     /// Sends a request, and repeats it whenever the connection is lost.

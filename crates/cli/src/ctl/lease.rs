@@ -1,9 +1,8 @@
 //! The commands of `lease`: `grant`, `revoke`, `timetolive`, `list` and `keep-alive`.
 
-use std::cell::Cell;
 use std::time::Duration;
 
-use api::error::{AUTH_OLD_REVISION, Code, INVALID_AUTH_TOKEN, Status, TIMEOUT};
+use api::error::{AUTH_OLD_REVISION, Code, INVALID_AUTH_TOKEN, Status};
 use api::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message;
@@ -225,20 +224,11 @@ pub(super) async fn keep(
     mut see: impl FnMut(&pb::LeaseKeepAliveResponse) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let mut lives_until = Instant::now() + first;
-    let context = connection.context;
-    let may_log_in = matches!(context.identity, Some(Identity::User(..)));
+    let may_log_in = matches!(connection.context.identity, Some(Identity::User(..)));
     loop {
-        // A member that is cut off does not respond, so another one is tried while there is time.
-        let attempt_max = Cell::new(match context.endpoints.len() {
-            1 => Duration::MAX,
-            _ => (lives_until - Instant::now()) / 3,
-        });
-        let renewed = connection.retry(async |client| {
-            let Ok(renewed) = tokio::time::timeout(attempt_max.get(), renew(client, id)).await else {
-                attempt_max.update(|limit| limit.saturating_mul(2));
-                return Err(CallError::Connection(TIMEOUT));
-            };
-            renewed.map_err(|status| {
+        let patience = (lives_until - Instant::now()) / 3;
+        let renewed = connection.retry_anywhere(patience, async |client| {
+            renew(client, id).await.map_err(|status| {
                 let is_old_token = [INVALID_AUTH_TOKEN, AUTH_OLD_REVISION]
                     .iter()
                     .any(|old| old.message == status.message);

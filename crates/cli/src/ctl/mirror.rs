@@ -287,21 +287,15 @@ impl Mirror<'_> {
         self.write("/etcdserverpb.KV/Txn", &request).await
     }
 
-    /// Writes to the destination, and repeats that after a lost connection. An error of the server is final, because the
-    /// write might still be stored after later ones.
+    /// Writes to the destination, which may have restarted since the last write. A failed write is not repeated, because its
+    /// first attempt could still be stored after later writes.
     async fn write(&self, method: &str, request: &impl Message) -> Result<(), Failure> {
         let mut to = self.to.lock().await;
-        loop {
-            match to.unary(method, request).await {
-                Err(status)
-                    if status.code == Code::Unavailable && !status.message.starts_with("etcdserver:") =>
-                {
-                    eprintln!("{status}; connecting to the destination again");
-                    *to = self.context.connect_until_success(&self.destination).await;
-                }
-                result => return Ok(result.map(drop)?),
-            }
+        if to.is_closed() {
+            let deadline = Instant::now() + self.context.timeout();
+            *to = Client::connect(&self.destination, Some(deadline)).await?;
         }
+        Ok(to.unary(method, request).await.map(drop)?)
     }
 }
 

@@ -438,9 +438,7 @@ impl Context {
     async fn connect(&self) -> Result<Client, Failure> {
         let mut client = self.connect_to(self.endpoints()).await?;
         for _ in 1..self.endpoints.len() {
-            let status = self.call(&client, "Maintenance/Status", &StatusRequest {}).await;
-            let status = status.and_then(|status| decode::<StatusResponse>(&status));
-            if !status.is_ok_and(|status| status.is_learner) {
+            if !self.is_learner(&client).await {
                 break;
             }
             client = self.connect_to(self.endpoints_after(&client)).await?;
@@ -488,20 +486,26 @@ impl Context {
     }
 
     /// Connects until a member answers. The lost one is tried last, because it may be cut off and still accept connections.
+    /// Waits before the first attempt, because that member may refuse the request at once.
     async fn reconnect(&self, lost: &Client) -> Client {
-        self.connect_until_success(&self.config(self.endpoints_after(lost)))
-            .await
-    }
-
-    /// Waits before the first attempt: a lost member may accept a connection and refuse the request at once.
-    async fn connect_until_success(&self, config: &Config) -> Client {
+        let mut config = self.config(self.endpoints_after(lost));
         loop {
             tokio::time::sleep(RECONNECT_PAUSE).await;
             let deadline = Instant::now() + self.timeout();
-            if let Ok(client) = Client::connect(config, Some(deadline)).await {
+            if let Ok(client) = Client::connect(&config, Some(deadline)).await
+                && (self.endpoints.len() == 1 || !self.is_learner(&client).await)
+            {
                 return client;
             }
+            config.endpoints.rotate_left(1);
         }
+    }
+
+    async fn is_learner(&self, client: &Client) -> bool {
+        let status = self.call(client, "Maintenance/Status", &StatusRequest {}).await;
+        status
+            .and_then(|status| decode::<StatusResponse>(&status))
+            .is_ok_and(|status| status.is_learner)
     }
 
     /// Connects to any endpoint and sends a request.

@@ -33,9 +33,14 @@ pub(super) fn ask_twice(name: &str) -> Result<String, Failure> {
 }
 
 /// The first word of standard input.
-pub(super) fn from_input() -> String {
-    let line = read_line().unwrap_or_default();
-    line.split_whitespace().next().unwrap_or_default().to_string()
+pub(super) fn from_input() -> Result<String, Failure> {
+    let line = match read_line() {
+        Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+            return Err(Failure::bad_args("the password is not UTF-8"));
+        }
+        line => line.unwrap_or_default(),
+    };
+    Ok(line.split_whitespace().next().unwrap_or_default().to_string())
 }
 
 /// Asks on the terminal. Without a terminal, reads a line, as etcd does.

@@ -253,7 +253,12 @@ impl<'a> Watch<'a> {
 
     async fn next(&mut self) -> Result<Seen, Failure> {
         loop {
-            match self.receive().await {
+            let (connection, client) = (self.connection, self.client.clone());
+            let received = tokio::select! {
+                received = self.receive() => received,
+                () = connection.until_replaced(&client) => Err(CallError::Connection(api::error::TIMEOUT)),
+            };
+            match received {
                 Ok(seen) => return Ok(seen),
                 Err(CallError::Final(failure)) => return Err(failure),
                 Err(CallError::Connection(_)) => {

@@ -201,19 +201,25 @@ impl Plan {
     fn new(parsed: &Parsed) -> Result<Plan, Failure> {
         let name = parsed.text("name");
         let mut urls: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-        for part in parsed.text("initial-cluster").split(',') {
+        for part in parsed
+            .text("initial-cluster")
+            .split(',')
+            .filter(|part| !part.is_empty())
+        {
             let Some((name, url)) = part.split_once('=') else {
                 return Err(failed(format!(
                     "couldn't find \"=\" in {part:?} of --initial-cluster"
                 )));
             };
-            check_url(url)?;
-            urls.entry(name).or_default().push(url.to_string());
+            api::url::parse_list(url).map_err(failed)?;
+            urls.entry(name).or_default().push(url.trim().to_string());
         }
-        let mut advertised: Vec<&str> = parsed.text("initial-advertise-peer-urls").split(',').collect();
-        for url in &advertised {
-            check_url(url)?;
-        }
+        let mut advertised: Vec<&str> = parsed
+            .text("initial-advertise-peer-urls")
+            .split(',')
+            .map(str::trim)
+            .collect();
+        api::url::parse_all(advertised.iter().copied()).map_err(failed)?;
         advertised.sort();
         let Some(own) = urls.get_mut(name) else {
             return Err(failed(format!(
@@ -291,22 +297,6 @@ fn unusable(dir: &Path) -> Option<String> {
         Ok(names) => names.iter().find(|name| *name != "lost+found").map(|name| {
             format!("it contains {name:?}; choose a new directory by --data-dir, or move the old one away")
         }),
-    }
-}
-
-fn check_url(url: &str) -> Result<(), Failure> {
-    let host = ["http://", "https://", "unix://", "unixs://"]
-        .iter()
-        .find_map(|scheme| url.strip_prefix(scheme));
-    match host {
-        None => Err(failed(format!(
-            "URL scheme must be http, https, unix, or unixs: {url}"
-        ))),
-        Some(host) if host.contains('/') => Err(failed(format!("URL must not contain a path: {url}"))),
-        Some(host) if !host.contains(':') => Err(failed(format!(
-            "URL address does not have the form \"host:port\": {url}"
-        ))),
-        Some(_) => Ok(()),
     }
 }
 

@@ -41,22 +41,37 @@ pub fn apply(text: &str, given: &mut Given, notices: &mut Vec<Notice>) -> Result
     Ok(())
 }
 
-/// The entries of a map with their keys in lower case, because etcd ignores the case. Maps under the merge key `<<` add the
-/// keys that are still missing.
+/// The entries of a map with their keys in lower case, because etcd ignores the case. As there, a key that was written in lower
+/// case wins, so it comes last.
 fn entries_of(map: &Hash) -> Vec<(String, &Yaml)> {
-    let named = map
-        .iter()
-        .filter_map(|(key, value)| Some((key.as_str()?.to_lowercase(), value)));
-    let (merged, mut entries): (Vec<_>, Vec<_>) = named.partition(|(key, _)| key == "<<");
-    for (_, maps) in merged {
-        let maps = maps.as_vec().map_or(std::slice::from_ref(maps), Vec::as_slice);
-        for entry in maps.iter().filter_map(Yaml::as_hash).flat_map(entries_of) {
-            if !entries.iter().any(|(key, _)| *key == entry.0) {
-                entries.push(entry);
+    let mut entries = Vec::new();
+    merge(map, &mut entries);
+    entries.sort_by_key(|(key, _)| *key == key.to_lowercase());
+    entries
+        .into_iter()
+        .map(|(key, value)| (key.to_lowercase(), value))
+        .collect()
+}
+
+/// Adds the entries of a map, and of the maps under its merge key `<<`. As in etcd, the later one of two equal keys wins, except
+/// in a list of merged maps.
+fn merge<'a>(map: &'a Hash, entries: &mut Vec<(&'a str, &'a Yaml)>) {
+    for (key, value) in map {
+        match key.as_str() {
+            Some("<<") => {
+                let maps = value.as_vec().map_or(std::slice::from_ref(value), Vec::as_slice);
+                maps.iter()
+                    .rev()
+                    .filter_map(Yaml::as_hash)
+                    .for_each(|map| merge(map, entries));
             }
+            Some(key) => {
+                entries.retain(|(earlier, _)| *earlier != key);
+                entries.push((key, value));
+            }
+            None => {}
         }
     }
-    entries
 }
 
 fn apply_map(
@@ -192,7 +207,8 @@ mod tests {
     fn the_forms_of_etcds_parser_are_read() {
         let (given, _) = read(
             "\u{feff}Data-Dir: /d\nx: &tls\n  client-cert-auth: yes\n  cert-file: /merged\n\
-             client-transport-security:\n  <<: *tls\n  cert-file: /own\npeer-transport-security:\n  <<: [*tls]\n\
+             client-transport-security:\n  <<: *tls\n  cert-file: /own\npeer-transport-security:\n  \
+             client-cert-auth: no\n  <<: [*tls]\nname: lower\nName: upper\n\
              quota-backend-bytes: 8.589934592e+09\nhost-whitelist: ''\ninitial-cluster-state: ''\nenable-pprof: Off\n",
         )
         .unwrap();
@@ -203,6 +219,7 @@ mod tests {
             ("peer-client-cert-auth", Some(Value::Bool(true))),
             ("quota-backend-bytes", Some(Value::Int(1 << 33))),
             ("enable-pprof", Some(Value::Bool(false))),
+            ("name", Some(Value::Text("lower".into()))),
             ("host-whitelist", None),
             ("initial-cluster-state", None),
         ] {

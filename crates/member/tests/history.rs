@@ -530,6 +530,10 @@ fn a_restarted_member_accepts_no_clients_while_it_may_catch_up() {
     trio.pass(Duration::from_secs(1));
     trio.restart(follower);
     trio.lost = Some(raft::MessageKind::Append);
+    // The clock of the member jumps to that of the others, so it must hear of the leader first.
+    trio.members[follower].apply_is_frozen = true;
+    trio.pass(Duration::from_millis(500));
+    trio.members[follower].apply_is_frozen = false;
     trio.pass(Duration::from_secs(12));
     let shared = trio.members[follower].member.shared.clone();
     assert!(!shared.is_ready() && !shared.is_readable());

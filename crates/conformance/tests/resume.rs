@@ -58,6 +58,14 @@ impl Drop for RunningTool {
     }
 }
 
+fn wait_for_watcher(member: &Member) {
+    eventually("a client watches", || {
+        let request = "GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+        let page = http(member.client_port(), request).ok()?;
+        page.contains("etcd_debugging_mvcc_watcher_total 1").then_some(())
+    });
+}
+
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn watches_and_lease_renewals_survive_a_restart_of_the_member() {
@@ -198,14 +206,7 @@ fn renewals_and_waits_continue_at_the_next_endpoint_if_the_first_one_hangs() {
         "lock",
         &args,
     );
-    eventually("the client waits", || {
-        (cluster.ctl(2, &["get", "--prefix", "l/"]).matches("l/").count() == 2).then_some(())
-    });
-    eventually("the client watches", || {
-        let request = "GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-        let page = http(cluster.members[0].client_port(), request).ok()?;
-        page.contains("etcd_debugging_mvcc_watcher_total 1").then_some(())
-    });
+    wait_for_watcher(&cluster.members[0]);
     let process = cluster.server(0).id().to_string();
     assert!(run(Path::new("sh"), &["-c", &format!("kill -STOP {process}")]).0);
     tool.wait_for_renewal(renewed + 1);
@@ -237,4 +238,22 @@ fn a_mirror_survives_a_restart_of_its_destination() {
         destination.stop(Stop::Term);
         destination = start(&to);
     }
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_wait_for_a_lock_survives_a_compaction_and_a_restart() {
+    let harness = Harness::find();
+    let member = Member::new("resume-compacted");
+    let server = member.start(&harness, Program::Mainstay("3.7"), &[]);
+    member.ctl(&harness, &["put", "l/owner", "held"]);
+    let mut waiter = RunningTool::start(&harness.mainstay, &["ctl"], &member, "lock", &["lock", "l"]);
+    wait_for_watcher(&member);
+    for args in [&["put", "a", "4"][..], &["put", "a", "5"], &["compaction", "5"]] {
+        member.ctl(&harness, args);
+    }
+    server.stop(Stop::Term);
+    let _server = member.start(&harness, Program::Mainstay("3.7"), &[]);
+    member.ctl(&harness, &["del", "l/owner"]);
+    eventually("the client has the lock", || waiter.lines().pop());
 }

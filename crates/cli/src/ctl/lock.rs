@@ -43,7 +43,7 @@ pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
     let session = Session::begin(&client, seconds.unwrap_or(SESSION_SECONDS)).await?;
     let entry = QueueEntry::join(&client, &session, name, "").await?;
     let expired = || Failure::new(EXIT_ERROR, "session expired");
-    let mut kept = pin!(session.keep(&connection));
+    let mut kept = Box::pin(session.keep(&connection));
     let revision = tokio::select! {
         held = hold(context, &connection, &entry, &mut signal) => held?,
         () = &mut kept => return Err(expired()),
@@ -59,6 +59,8 @@ pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
                 ran.await
             }
         };
+        // A renewal that is not polled any more may hold the mutex of the connection.
+        drop(kept);
         leave(context, &connection, &entry).await?;
         return judge(status?);
     }

@@ -291,9 +291,18 @@ impl Mirror<'_> {
     /// first attempt could still be stored after later writes.
     async fn write(&self, method: &str, request: &impl Message) -> Result<(), Failure> {
         let mut to = self.to.lock().await;
-        if to.is_closed() {
+        while to.is_closed() {
             let deadline = Instant::now() + self.context.timeout();
-            *to = Client::connect(&self.destination, Some(deadline)).await?;
+            match Client::connect(&self.destination, Some(deadline)).await {
+                Ok(client) => *to = client,
+                Err(error) => {
+                    eprintln!(
+                        "{}; connecting to the destination again",
+                        Failure::from(error).text
+                    );
+                    tokio::time::sleep(super::RECONNECT_PAUSE).await;
+                }
+            }
         }
         Ok(to.unary(method, request).await.map(drop)?)
     }

@@ -104,7 +104,15 @@ impl QueueEntry {
             waited = true;
             let seen = found.header.unwrap_or_default().revision;
             let mut watch = Watch::new(connection, before.key, Bytes::new(), seen).await;
-            while !watch.next().await?.1.iter().any(is_delete) {}
+            loop {
+                match watch.next().await {
+                    Ok((_, events)) if events.iter().any(is_delete) => break,
+                    Ok(_) => {}
+                    // A watch that has moved to another connection may begin too early. The queue is read again.
+                    Err(failure) if failure.text == api::error::COMPACTED.message => break,
+                    Err(failure) => return Err(failure),
+                }
+            }
         }
     }
 

@@ -212,6 +212,10 @@ impl Plan {
                 )));
             };
             api::url::parse_list(url).map_err(failed)?;
+            if urls.values().flatten().any(|known| known == url.trim()) {
+                let cluster = parsed.text("initial-cluster");
+                return Err(failed(format!("initial cluster {cluster} has duplicate url")));
+            }
             urls.entry(name).or_default().push(url.trim().to_string());
         }
         let mut advertised: Vec<&str> = parsed

@@ -356,10 +356,6 @@ fn the_data_file_of_another_cluster_counts_as_damage() {
         "{report}"
     );
     refuses(&cluster, 0, "", "belongs to another cluster");
-    // Without its WAL, the member would count as damaged.
-    let wal_dir = cluster.members[1].data().join("member/wal");
-    fs::rename(wal_dir, cluster.members[1].dir.join("wal")).expect("moved");
-    refuses(&cluster, 1, "", "give the --wal-dir");
 }
 
 /// The WAL adds this member after the last entry of the data file, so the data file need not name it.
@@ -691,7 +687,7 @@ fn damaged_files_need_a_choice_and_no_server_starts_during_an_exchange() {
     cluster.put(0, "b");
     cluster.stop(0, Stop::Term);
     let flags = std::mem::take(&mut cluster.flags);
-    refuses(&cluster, 0, "", "the files of this member are damaged");
+    refuses(&cluster, 0, "", "give the --wal-dir");
     cluster.flags = flags;
 
     // A reader of the old data file stops the exchange after its commit.

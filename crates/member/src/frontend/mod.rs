@@ -440,7 +440,7 @@ impl Frontend {
         self.hub.list(key, count_max)
     }
 
-    /// The caller of a pending call has gone. A proposed entry is applied nevertheless.
+    /// The caller of a pending call has gone. An entry that has reached a leader is applied nevertheless.
     pub fn cancel(&mut self, token: Token) {
         if let Some(id) = self.calls.remove(&token) {
             self.withdraw(id);

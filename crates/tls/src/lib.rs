@@ -11,6 +11,7 @@ mod files;
 mod go_tls_errors;
 mod info;
 mod inspect;
+mod issuers;
 mod provider;
 mod reload;
 mod revocation_list;

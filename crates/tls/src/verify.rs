@@ -1,6 +1,7 @@
 //! Verifies certificates by Go's rules: a certificate is trusted if one of the authorities has issued it, or if it is
 //! one of them itself. rustls refuses the second kind if the certificate is marked as an authority's, which self-signed
-//! certificates usually are. It also refuses some certificates of the first kind (see `webpki_gaps`).
+//! certificates usually are. It also refuses some certificates of the first kind (see `webpki_gaps`), and accepts
+//! some issuers that may not sign (see `issuers`).
 
 use std::iter;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use crate::certificate::{Names, Use, common_name, is_good_for};
 use crate::error::Error;
 use crate::files;
 use crate::info::Info;
+use crate::issuers;
 use crate::provider;
 use crate::revocation_list::Revocations;
 use crate::webpki_gaps;
@@ -53,6 +55,18 @@ impl Authorities {
             store: Arc::new(store),
             all,
         })
+    }
+
+    /// Checks the issuers of a certificate that rustls has accepted.
+    fn check_issuers(
+        &self,
+        cert: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        wanted: Use,
+        now: UnixTime,
+    ) -> Result<(), RustlsError> {
+        let trusted = (&self.store.roots[..], &self.all[..]);
+        Ok(issuers::check_chain(cert, intermediates, trusted, wanted, now)?)
     }
 
     /// Whether Go would accept a certificate that rustls has refused.
@@ -190,11 +204,10 @@ impl ClientCertVerifier for ClientVerifier {
             Some(inner) => inner.verify_client_cert(end_entity, intermediates, now),
             None => Err(unknown_issuer()),
         };
-        match verified {
-            Err(_) if self.authorities.accepts(end_entity, Use::Client, now) => {}
-            other => {
-                other.map_err(with_go_reason)?;
-            }
+        let authorities = &self.authorities;
+        match verified.and_then(|_| authorities.check_issuers(end_entity, intermediates, Use::Client, now)) {
+            Err(_) if authorities.accepts(end_entity, Use::Client, now) => {}
+            other => other.map_err(with_go_reason)?,
         }
         self.rules.check(end_entity, intermediates)?;
         Ok(ClientCertVerified::assertion())
@@ -278,13 +291,11 @@ impl ServerCertVerifier for ServerVerifier {
             Some(inner) => inner.verify_server_cert(end_entity, intermediates, name, ocsp_response, now),
             None => Err(unknown_issuer()),
         };
-        match verified {
+        match verified.and_then(|_| authorities.check_issuers(end_entity, intermediates, Use::Server, now)) {
             Err(_) if authorities.accepts(end_entity, Use::Server, now) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
             }
-            other => {
-                other.map_err(with_go_reason)?;
-            }
+            other => other.map_err(with_go_reason)?,
         }
         rules.check(end_entity, intermediates)?;
         Ok(ServerCertVerified::assertion())

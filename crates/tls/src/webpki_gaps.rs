@@ -15,7 +15,7 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
 
 use crate::certificate::{Use, is_good_for};
-use crate::provider;
+use crate::{issuers, provider};
 
 /// Whether a certificate is of one of the two kinds, is signed by one of the authorities, and is valid now and for this
 /// use.
@@ -91,20 +91,8 @@ fn put_length(length: usize, out: &mut Vec<u8>) {
 /// Whether an authority has signed a certificate (crypto/x509 `CheckSignatureFrom`). An authority that may only sign
 /// for certain names is not accepted.
 fn has_signed(authority: &X509Certificate<'_>, cert: &X509Certificate<'_>) -> bool {
-    let may_sign = match authority.version() {
-        X509Version::V1 => true,
-        X509Version::V3 => {
-            let signs = authority
-                .key_usage()
-                .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
-            let limited = authority
-                .name_constraints()
-                .map_or(true, |limits| limits.is_some());
-            authority.is_ca() && signs && !limited
-        }
-        _ => false,
-    };
-    may_sign
+    issuers::may_sign(authority)
+        && matches!(authority.name_constraints(), Ok(None))
         && authority.subject().as_raw() == cert.issuer().as_raw()
         && cert.signature_algorithm == cert.tbs_certificate.signature
         && is_signed_with(authority.public_key(), cert)

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
-    ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber, date_time_ymd,
+    ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
+    date_time_ymd,
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -317,6 +318,81 @@ fn certificates_are_accepted_by_the_rules_of_go() {
             _ => panic!("{server:?} {client:?} {name}: {result:?} instead of {expect:?}"),
         }
     }
+}
+
+#[test]
+fn only_a_valid_authority_may_sign_certificates() {
+    type Change = fn(&mut CertificateParams);
+    const UNKNOWN: &str = "signed by unknown authority";
+    let folder = Folder::new();
+    let keys = [(); 3].map(|()| KeyPair::generate().unwrap());
+    let named = |name: &str, change: Change| {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.distinguished_name.push(DnType::CommonName, name);
+        change(&mut params);
+        params
+    };
+    let valid: Change = |_| {};
+    let expired: Change = |params| params.not_after = date_time_ymd(2000, 1, 1);
+    let early: Change = |params| params.not_before = date_time_ymd(4000, 1, 1);
+    let no_authority: Change = |params| params.is_ca = IsCa::ExplicitNoCa;
+    let only_leaves: Change = |params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    let signs_nothing: Change = |params| params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    let for_mail: Change =
+        |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::EmailProtection];
+    // The trusted certificates, which have one name and key; the intermediate authority; the error.
+    let cases: [(&[Change], Option<Change>, &str); 13] = [
+        (&[valid], Some(valid), ""),
+        (&[valid], Some(only_leaves), ""),
+        (&[only_leaves], None, ""),
+        (&[expired, valid, expired], None, ""),
+        (&[expired], None, "has expired"),
+        (&[expired], Some(valid), "has expired"),
+        (&[early], None, "is before"),
+        (&[no_authority], None, UNKNOWN),
+        (&[|params| params.is_ca = IsCa::NoCa], None, UNKNOWN),
+        (&[signs_nothing], None, UNKNOWN),
+        (&[valid], Some(signs_nothing), UNKNOWN),
+        (&[for_mail], None, UNKNOWN),
+        (&[only_leaves], Some(valid), UNKNOWN),
+    ];
+    for (number, (trusted, intermediate, expected)) in cases.into_iter().enumerate() {
+        let root = |change| CertifiedIssuer::self_signed(named("root", change), &keys[0]).unwrap();
+        folder.write(
+            "roots.crt",
+            &String::from_iter(trusted.iter().map(|change| root(*change).pem())),
+        );
+        let middle = intermediate.map(|change| {
+            CertifiedIssuer::signed_by(named("middle", change), &keys[1], &root(valid)).unwrap()
+        });
+        let leaf = params()
+            .signed_by(&keys[2], middle.as_ref().unwrap_or(&root(valid)))
+            .unwrap();
+        folder.write(
+            "leaf.crt",
+            &(leaf.pem() + &middle.map(|middle| middle.pem()).unwrap_or_default()),
+        );
+        folder.write("leaf.key", &keys[2].serialize_pem());
+        for (server, client) in [
+            (("server", "roots.crt"), ("leaf", "ca.crt")),
+            (("leaf", ""), ("", "roots.crt")),
+        ] {
+            let (server, client) = (folder.info(server.0, server.1), folder.info(client.0, client.1));
+            let error = outcome(&server, &client, "localhost").err().unwrap_or_default();
+            assert!(
+                error.contains(expected) && error.is_empty() == expected.is_empty(),
+                "{number}: {error}"
+            );
+        }
+    }
+
+    // A trusted certificate that may sign no others is still valid itself.
+    let mut pinned = params();
+    pinned.is_ca = IsCa::ExplicitNoCa;
+    folder.self_signed("pinned", pinned);
+    let both = folder.info("pinned", "pinned.crt");
+    assert_eq!(outcome(&both, &both, "localhost").map(drop), Ok(()));
 }
 
 /// Both versions of TLS are tested, because their signatures differ.

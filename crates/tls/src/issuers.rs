@@ -1,0 +1,92 @@
+//! Checks the issuers of a chain by Go's rules (crypto/x509: `CheckSignatureFrom`, `isValid`, `checkChainForKeyUsage`).
+//!
+//! webpki reads only the name, the key and the name constraints of a trusted certificate, and ignores the key usage of all
+//! issuers. Without these checks, a trusted certificate of one client could sign a certificate for `root`.
+
+use std::time::Duration;
+
+use rustls::CertificateError;
+use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
+use webpki::{EndEntityCert, Error, KeyUsage, VerifiedPath};
+use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate, X509Version};
+
+use crate::certificate::{Use, is_good_for};
+use crate::provider;
+
+/// Searches a chain from `leaf` over `intermediates` to one of `anchors` in which each issuer may sign. `trusted` has the
+/// certificates of the anchors.
+pub(crate) fn check_chain(
+    leaf: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    (anchors, trusted): (&[TrustAnchor<'_>], &[CertificateDer<'_>]),
+    wanted: Use,
+    now: UnixTime,
+) -> Result<(), CertificateError> {
+    let check_path = |path: &VerifiedPath<'_>| {
+        for (below, issuer) in path.intermediate_certificates().enumerate() {
+            check_issuer(&issuer.der(), below, wanted, now)?;
+        }
+        // A renewed authority can have the name and the key of an expired one.
+        let below = path.intermediate_certificates().count();
+        trusted
+            .iter()
+            .filter(|der| webpki::anchor_from_trusted_cert(der).is_ok_and(|anchor| anchor == *path.anchor()))
+            .map(|der| check_issuer(der, below, wanted, now))
+            .reduce(Result::or)
+            .unwrap_or(Err(Error::UnknownIssuer))
+    };
+    let usage = match wanted {
+        Use::Client => KeyUsage::client_auth(),
+        Use::Server => KeyUsage::server_auth(),
+    };
+    let algorithms = provider::algorithms().all;
+    let verified = EndEntityCert::try_from(leaf).and_then(|leaf| {
+        leaf.verify_for_usage(
+            algorithms,
+            anchors,
+            intermediates,
+            now,
+            usage,
+            None,
+            Some(&check_path),
+        )
+        .map(drop)
+    });
+    verified.map_err(|error| match error {
+        Error::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
+        Error::CertNotValidYet { time, not_before } => {
+            CertificateError::NotValidYetContext { time, not_before }
+        }
+        _ => CertificateError::UnknownIssuer,
+    })
+}
+
+/// Checks an issuer with `below` other issuers between it and the leaf.
+fn check_issuer(der: &CertificateDer<'_>, below: usize, wanted: Use, time: UnixTime) -> Result<(), Error> {
+    let (_, cert) = X509Certificate::from_der(der).map_err(|_| Error::BadDer)?;
+    let constraints = cert.basic_constraints().ok().flatten();
+    let below_max = constraints.and_then(|found| found.value.path_len_constraint);
+    if !may_sign(&cert) || below_max.is_some_and(|max| below > max as usize) {
+        return Err(Error::UnknownIssuer);
+    }
+    let unix =
+        |time: ASN1Time| UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().max(0) as u64));
+    let (not_before, not_after) = (unix(cert.validity().not_before), unix(cert.validity().not_after));
+    if time < not_before {
+        Err(Error::CertNotValidYet { time, not_before })
+    } else if time > not_after {
+        Err(Error::CertExpired { time, not_after })
+    } else {
+        is_good_for(der, wanted, time)
+            .then_some(())
+            .ok_or(Error::UnknownIssuer)
+    }
+}
+
+/// Whether a certificate may sign others. Those of version 1 cannot say so, and may.
+pub(crate) fn may_sign(cert: &X509Certificate<'_>) -> bool {
+    let signs = cert
+        .key_usage()
+        .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
+    signs && (cert.version() == X509Version::V1 || cert.is_ca())
+}

@@ -8,7 +8,7 @@ use std::{fs, thread};
 use serde_json::Value;
 
 use crate::keys::Keys;
-use crate::{Answer, Harness, Member, Program, Question, Server, Stop, eventually};
+use crate::{Answer, Harness, Member, Program, Question, Server, Stop, eventually, run};
 
 const HASH: &str = "etcdserverpb.Maintenance/HashKV";
 const LIST: &str = "etcdserverpb.Cluster/MemberList";
@@ -165,6 +165,27 @@ impl<'a> Cluster<'a> {
     pub fn stop(&mut self, at: usize, how: Stop) {
         let server = self.servers[at].take().expect("it runs");
         server.stop(how);
+    }
+
+    /// Kills all members, and restores a snapshot file for each with the tool of its program. The cluster ID stays the same.
+    pub fn restore(&mut self, file: &str) {
+        for at in self.all() {
+            self.stop(at, Stop::Kill);
+            let data = self.members[at].data();
+            fs::remove_dir_all(&data).expect("removed");
+            let line = format!(
+                "utl snapshot restore {file} --name=m{at} --data-dir={} {} --initial-advertise-peer-urls={}",
+                data.display(),
+                self.initial(&self.all()),
+                self.peer(at)
+            );
+            let args: Vec<&str> = line.split(' ').collect();
+            let (is_done, text) = match self.programs[at] {
+                Program::Etcd(line) => run(&self.harness.etcd_program(line, "etcdutl"), &args[1..]),
+                Program::Mainstay(_) => run(&self.harness.mainstay, &args),
+            };
+            assert!(is_done, "{text}");
+        }
     }
 
     /// Stops, starts, and waits.

@@ -3,7 +3,7 @@
 
 use conformance::cluster::Cluster;
 use conformance::{
-    Answer, Harness, Member, Program, Question, Stop, copy, differences, eventually, page, run, without,
+    Answer, Harness, Member, Program, Question, Stop, copy, differences, eventually, page, without,
 };
 use serde_json::{Value, json};
 
@@ -244,21 +244,17 @@ fn a_cluster_keeps_its_release_when_mainstay_takes_over() {
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_restored_snapshot_of_3_5_keeps_its_cluster_version() {
     let harness = Harness::find();
-    let member = Member::new("restored-version");
-    let (file, peer) = (member.dir.join("saved.db").display().to_string(), member.peer());
-    let server = member.start(&harness, Program::Mainstay("3.5"), &[]);
-    let version = || harness.ask_one(&member.endpoint(), "GET /version", "")["etcdcluster"].clone();
-    eventually("the cluster version", || (version() == "3.5.0").then_some(()));
-    member.ctl(&harness, &["snapshot", "save", &file]);
-    server.stop(Stop::Term);
-    std::fs::remove_dir_all(member.data()).expect("removed");
-    let line = format!(
-        "utl snapshot restore {file} --data-dir={} --initial-cluster=default={peer} --initial-advertise-peer-urls={peer}",
-        member.data().display()
+    let mut cluster = Cluster::start(&harness, "restored-version", &[Program::Mainstay("3.5")], &[]);
+    let (file, endpoint) = (
+        cluster.members[0].dir.join("saved.db").display().to_string(),
+        cluster.endpoint(0),
     );
-    let (is_done, text) = run(&harness.mainstay, &line.split(' ').collect::<Vec<_>>());
-    assert!(is_done, "{text}");
-    let _server = member.start(&harness, Program::Etcd("3.5"), &[]);
+    let version = || harness.ask_one(&endpoint, "GET /version", "")["etcdcluster"].clone();
+    eventually("the cluster version", || (version() == "3.5.0").then_some(()));
+    cluster.ctl(0, &["snapshot", "save", &file]);
+    cluster.restore(&file);
+    cluster.programs[0] = Program::Etcd("3.5");
+    cluster.start_all();
     assert_eq!(version(), "3.5.0");
 }
 
@@ -275,23 +271,7 @@ fn a_leader_tells_restored_members_of_3_5_the_cluster_version() {
     cluster.put(0, "a");
     let file = cluster.members[0].dir.join("saved.db").display().to_string();
     cluster.ctl(0, &["snapshot", "save", &file]);
-    for at in cluster.all() {
-        cluster.stop(at, Stop::Kill);
-        let data = cluster.members[at].data();
-        std::fs::remove_dir_all(&data).expect("removed");
-        let line = format!(
-            "snapshot restore {file} --name=m{at} --data-dir={} {} --initial-advertise-peer-urls={}",
-            data.display(),
-            cluster.initial(&cluster.all()),
-            cluster.peer(at)
-        );
-        let args: Vec<&str> = line.split(' ').collect();
-        let (is_done, text) = match cluster.programs[at] {
-            Program::Etcd(line) => run(&harness.etcd_program(line, "etcdutl"), &args),
-            Program::Mainstay(_) => run(&harness.mainstay, &[&["utl"], &args[..]].concat()),
-        };
-        assert!(is_done, "{text}");
-    }
+    cluster.restore(&file);
     (0..2).for_each(|at| cluster.spawn(at, &[]));
     cluster.wait(0);
     cluster.spawn(2, &[]);

@@ -448,12 +448,7 @@ fn an_encrypted_target_continues_a_survivor_replaces_all_members_and_goes_back_i
     assert!(!contains(&dir, "secret-") && !contains(&cluster.members[0].dir, "AGE-SECRET"));
     refuses(&cluster, 0, "", "the backup is encrypted");
     refuses(&cluster, 0, "--no-backup --plan", "all entries of this member");
-    refuses(
-        &cluster,
-        0,
-        &format!("{identity} --plan"),
-        "restored with its old token",
-    );
+    refuses(&cluster, 0, &format!("{identity} --plan"), "the backup as of");
     refuses(&cluster, 1, "--plan", "all entries of this member");
 
     // Uploads during the question come from members that this machine cannot reach.
@@ -521,6 +516,41 @@ fn a_moment_among_unarchived_changes_is_refused() {
     ] {
         refuses(&cluster, 0, &format!("{target} {line}"), expected);
     }
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn the_history_from_before_a_restore_does_not_replace_the_writes_after_it() {
+    let (harness, outside) = (Harness::find(), Member::new("recover-restored"));
+    let target = format!("--backup-target={}", outside.dir.join("target").display());
+    let mut cluster = Cluster::start(&harness, "recover-restored", &[OURS; 2], &[]);
+    let file = outside.dir.join("old.db").display().to_string();
+    cluster.ctl(0, &["snapshot", "save", &file]);
+    (0..20).for_each(|_| cluster.put(0, "discarded"));
+    let now = ["backup", "now", &target, "--endpoints", &cluster.endpoint(0)];
+    assert!(run(&harness.mainstay, &now).0);
+    // The target rounds its times up to whole seconds.
+    let saved = Instant::now();
+    cluster.restore(&file);
+    eventually("the backup is in the past", || {
+        (saved.elapsed().as_secs() >= 2).then_some(())
+    });
+    cluster.start_all();
+    cluster.put(0, "kept");
+    kill(&mut cluster, &[0, 1]);
+    refuses(&cluster, 0, &target, "this member has newer ones");
+    refuses(
+        &cluster,
+        0,
+        &format!("{target} --at=latest --plan"),
+        "the backup as of",
+    );
+    recover(&cluster, 0, &format!("{target} --no-backup"), READY);
+    start(&mut cluster, 0);
+    assert_eq!(
+        cluster.ctl(0, &["get", "", "--prefix", "--keys-only"]).trim(),
+        "kept"
+    );
 }
 
 /// The first two states are those of the original cluster, and the last is that of its successor.

@@ -53,6 +53,8 @@ pub struct Survivor {
     pub commit: u64,
     /// All later entries than those of the data file. Those after `commit` may have been acknowledged, too.
     pub entries: Vec<Entry>,
+    /// The ID of the last committed request in the WAL.
+    pub last_request_id: Option<u64>,
 }
 
 impl Survivor {
@@ -61,6 +63,15 @@ impl Survivor {
         self.entries
             .last()
             .map_or(self.applied, |entry| (entry.index, entry.term))
+    }
+
+    /// Whether the last committed request comes from a process that has started after this Unix time, in seconds. Bits 8 to
+    /// 47 of a request ID begin at the time of that start, in milliseconds (etcd: pkg/idutil/id.go).
+    pub(crate) fn has_request_after(&self, seconds: i64) -> bool {
+        let time = (seconds as u64).wrapping_mul(1000) << 8;
+        // The shift drops the member's bits, and lets the difference wrap around as the IDs do.
+        self.last_request_id
+            .is_some_and(|id| (id.wrapping_sub(time) << 16) as i64 > 0)
     }
 
     /// Whether the member has this committed entry. By the log matching property of Raft, it then has all earlier ones.
@@ -178,6 +189,11 @@ impl Local {
             .commit
             .min(entries.last().map_or(0, |entry| entry.index))
             .max(applied.0);
+        let last_request_id = entries
+            .iter()
+            .rev()
+            .filter(|entry| entry.index <= commit && entry.kind == EntryKind::Normal)
+            .find_map(|entry| Some(InternalRaftRequest::decode(entry.data.clone()).ok()?.header?.id));
         let later = entries.split_off(entries.partition_point(|entry| entry.index <= applied.0));
         members.add_entries(&later, commit);
         // Data files of etcd 3.5 may lack members, or have a voter as a learner.
@@ -205,6 +221,7 @@ impl Local {
             applied: in_wal,
             commit,
             entries: later,
+            last_request_id,
         }))
     }
 }

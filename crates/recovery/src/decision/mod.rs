@@ -27,6 +27,8 @@ pub struct Situation {
     pub unrelated_urls: Vec<String>,
     /// The index and the term of the last entry in the restored backup.
     pub backup: Option<(u64, u64)>,
+    /// The Unix time, in seconds, before which that entry was committed.
+    pub backup_time: i64,
     /// Whether the operator has selected that backup.
     pub backup_is_selected: bool,
     /// The IDs of the clusters that earlier recoveries have made from the old one.
@@ -124,6 +126,8 @@ pub enum Refusal {
     OnlyVoter,
     #[error("the files of this member are damaged")]
     Damaged,
+    #[error("the backup has more entries than this member, but this member has newer ones")]
+    Forked,
     #[error("there is neither data on this machine nor a backup")]
     NoData,
     #[error("an earlier recovery has made the cluster {0} from this one")]
@@ -232,6 +236,10 @@ impl Situation {
             (Files::Damaged(_), _) => return Err(Refusal::Damaged),
             (Files::Intact(survivor), backup) if backup.is_none_or(|last| survivor.has(last)) => {
                 Source::Survivor
+            }
+            // A restore begins the indexes again, so the history from before it can be longer.
+            (Files::Intact(survivor), _) if survivor.has_request_after(self.backup_time) => {
+                return Err(Refusal::Forked);
             }
             (_, Some(_)) => Source::Backup,
             (_, None) => return Err(Refusal::NoData),

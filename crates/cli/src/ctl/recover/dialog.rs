@@ -109,17 +109,17 @@ impl Recovery<'_> {
             }
         }
         if let Some(archive) = &sources.archive {
-            let end = sources
-                .newest
-                .as_ref()
-                .map_or("has no backup of this cluster".to_owned(), |newest| {
+            let end = sources.newest.as_ref().map_or(
+                "has no backup of this cluster, or is not mounted".to_owned(),
+                |newest| {
                     format!(
                         "ends at {}, entry {}, revision {}",
                         backup::format_time(newest.time),
                         newest.index,
                         newest.revision
                     )
-                });
+                },
+            );
             self.show_row("Backup", format!("{} {end}", archive.location.url));
         }
         for successor in &sources.successors {
@@ -159,11 +159,6 @@ impl Recovery<'_> {
         );
         self.show_row("  Data", data);
         self.show_row("  Lost", lost);
-        let has_survivor = matches!(self.seen.local.files, Files::Intact(_));
-        if plan.source == Source::Backup && has_survivor && !self.seen.backup_is_selected {
-            // A restore begins the raft indexes again, so the history from before it looks newer.
-            self.show_row("  Note", "This member has fewer entries than the backup. If the cluster was restored with its old token after that backup, add --no-backup.");
-        }
         if plan.source == Source::Backup && self.sources.loses_authentication {
             self.show_row("  Warning", "Authentication is on in this member, and OFF in that data. Run 'etcdctl auth enable' afterwards.");
         }
@@ -257,6 +252,9 @@ impl Recovery<'_> {
             }
             Refusal::OnlyVoter => "start it: systemctl start etcd".to_owned(),
             Refusal::Damaged => self.other_sources(),
+            Refusal::Forked => "if the cluster was restored with its old token after that backup, add --no-backup to keep the data \
+                 of this member. Otherwise a clock was wrong: --at=latest uses the backup"
+                .to_owned(),
             Refusal::NoData => format!("{GIVE_SETTINGS}; --backup-target or --snapshot names a backup"),
             Refusal::Recovered(id) => {
                 format!(

@@ -104,6 +104,7 @@ impl Recovery<'_> {
             *self.seen.cluster_id.get_or_insert(archive.cluster_id) != archive.cluster_id;
         let inventory = archive.inventory()?;
         self.sources.newest = inventory.newest();
+        self.seen.backup_time = self.sources.newest.map_or(0, |newest| newest.time);
         if let Some(end) = inventory
             .stranded()
             .filter(|end| self.seen.needs_backup(end.index))

@@ -5,6 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use api::url::Url;
 use tokio::sync::Semaphore;
@@ -17,9 +18,12 @@ use crate::dial::Dialer;
 use crate::io::READ_TIMEOUT;
 use crate::sync::Permit;
 
-/// The most calls in flight for one purpose and URL, and so the most connections for them.
+/// The most calls in flight for one purpose and URL, and so the most connections for them. Renewals begin with this limit.
 const IN_FLIGHT_MAX: usize = 16;
-/// The most idle connections, to all members together.
+/// While renewals wait for a connection, their limit rises by one in this time. A distant leader needs hundreds, and as many
+/// TLS handshakes at once would delay the heartbeats on this thread.
+const GROWTH_INTERVAL: Duration = Duration::from_millis(10);
+/// The most idle connections, to all members together, in addition to the higher limit of renewals.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 /// The most lease renewals for one URL, in flight or waiting. A member may have as many of them waiting for its leader.
 const RENEWALS_MAX: usize = 10_000;
@@ -38,6 +42,9 @@ struct Limiter {
     in_flight: Semaphore,
     /// Calls that are in flight or wait for a permit.
     admitted: AtomicUsize,
+    /// The permits above [`IN_FLIGHT_MAX`].
+    added: Cell<usize>,
+    grown_at: Cell<Instant>,
 }
 
 impl Default for Limiter {
@@ -45,6 +52,21 @@ impl Default for Limiter {
         Limiter {
             in_flight: Semaphore::new(IN_FLIGHT_MAX),
             admitted: AtomicUsize::new(0),
+            added: Cell::new(0),
+            grown_at: Cell::new(Instant::now()),
+        }
+    }
+}
+
+impl Limiter {
+    /// Adds a permit if calls wait for one.
+    fn grow(&self, added_max: usize) {
+        let added = self.added.get();
+        let has_queue = self.admitted.load(Ordering::SeqCst) > IN_FLIGHT_MAX + added;
+        if has_queue && added < added_max && self.grown_at.get().elapsed() >= GROWTH_INTERVAL {
+            self.added.set(added + 1);
+            self.grown_at.set(Instant::now());
+            self.in_flight.add_permits(1);
         }
     }
 }
@@ -55,6 +77,8 @@ struct IdleConnections {
     /// The connection that was used last is at the end.
     connections: RefCell<VecDeque<(Url, HttpConnection)>>,
     is_sweeping: Cell<bool>,
+    /// How many connections renewals may have above [`IN_FLIGHT_MAX`].
+    added_max: usize,
 }
 
 impl IdleConnections {
@@ -62,7 +86,7 @@ impl IdleConnections {
         {
             let mut connections = self.connections.borrow_mut();
             connections.retain(|(_, connection)| connection.may_be_kept());
-            if connections.len() >= IDLE_CONNECTIONS_MAX {
+            if connections.len() >= IDLE_CONNECTIONS_MAX + self.added_max {
                 connections.pop_front();
             }
             connections.push_back((url, connection));
@@ -96,6 +120,16 @@ impl IdleConnections {
 }
 
 impl Pool {
+    pub(crate) fn new(renewals_in_flight_max: usize) -> Pool {
+        Pool {
+            idle: Rc::new(IdleConnections {
+                added_max: renewals_in_flight_max.saturating_sub(IN_FLIGHT_MAX),
+                ..IdleConnections::default()
+            }),
+            ..Pool::default()
+        }
+    }
+
     /// Sends a call to `url`. The timeout of the call includes the wait for a permit.
     pub(crate) async fn call(
         &self,
@@ -126,15 +160,20 @@ impl Pool {
         let Some(_admission) = Permit::take(&limiter.admitted, admitted_max) else {
             return Err(CallError::Busy);
         };
+        let is_renewal = call.purpose == Purpose::Renewal;
         let response = timeout(call.timeout, async {
             // This cannot fail, because the semaphore is never closed.
             let _permit = limiter.in_flight.acquire().await;
             self.exchange(dialer, url, call).await
         });
-        match response.await {
-            Ok(result) => result.map_err(CallError::Failed),
-            Err(_) => Err(CallError::Timeout),
+        let response = response
+            .await
+            .map_err(|_| CallError::Timeout)?
+            .map_err(CallError::Failed)?;
+        if is_renewal {
+            limiter.grow(self.idle.added_max);
         }
+        Ok(response)
     }
 
     async fn exchange(&self, dialer: &Dialer, url: &Url, call: Call) -> Result<HttpResponse, String> {

@@ -47,6 +47,8 @@ pub struct Options {
     pub disk: Arc<dyn Disk>,
     /// The directory for received snapshots.
     pub snap_dir: PathBuf,
+    /// The most lease renewals in flight to one URL. Each needs a connection.
+    pub renewals_in_flight_max: usize,
 }
 
 /// The connections of a member to its peers. They end when it is dropped.
@@ -117,7 +119,10 @@ impl Transport {
         };
         let thread = thread::Builder::new().name("transport".into()).spawn(move || {
             let set = LocalSet::new();
-            set.block_on(&runtime, run(acceptor, queue));
+            set.block_on(
+                &runtime,
+                run(acceptor, queue, Pool::new(options.renewals_in_flight_max)),
+            );
             drop(set);
         })?;
         Ok(Transport {
@@ -278,9 +283,9 @@ impl Drop for Transport {
 }
 
 /// Runs the commands until [`Command::Quit`].
-async fn run(acceptor: PeerAcceptor, mut queue: UnboundedReceiver<Command>) {
+async fn run(acceptor: PeerAcceptor, mut queue: UnboundedReceiver<Command>, pool: Pool) {
     let shared = acceptor.shared.clone();
-    let pool = Rc::new(Pool::default());
+    let pool = Rc::new(pool);
     let mut tasks = PeerTasks::<Vec<AbortHandle>>::default();
     while let Some(command) = queue.recv().await {
         match command {

@@ -144,6 +144,38 @@ fn calls_without_a_response_do_not_block_other_purposes_and_members() {
     assert!(waiting.filter(|request| request.try_recv().is_ok()).count() == 0);
 }
 
+#[test]
+fn renewals_that_wait_get_more_connections() {
+    let (listener, url) = listen();
+    let one = Member::start(1);
+    let (arrivals, arrived) = channel();
+    std::thread::spawn(move || {
+        for (number, stream) in listener.incoming().enumerate() {
+            let (arrivals, mut reader) = (arrivals.clone(), BufReader::new(stream.unwrap()));
+            std::thread::spawn(move || {
+                while read_head(&mut reader).is_some() {
+                    let _ = arrivals.send((number, reader.get_ref().try_clone().unwrap()));
+                }
+            });
+        }
+    });
+    let renew = || {
+        let call = Call {
+            purpose: Purpose::Renewal,
+            ..Call::get("/leases", TIMEOUT)
+        };
+        start_call(&one, &url, call)
+    };
+    (0..50).for_each(|_| drop(renew()));
+    // Each response is followed by another call, so calls always wait.
+    let started = std::time::Instant::now();
+    for (number, mut stream) in arrived.iter().take_while(|(number, _)| *number < 19) {
+        assert!(started.elapsed() < TIMEOUT, "connection {number}");
+        respond(&mut stream, "");
+        renew();
+    }
+}
+
 /// Reads a request with a body and returns the body, or `None` if the client has closed the connection.
 fn read_whole(reader: &mut BufReader<TcpStream>) -> Option<Vec<u8>> {
     let (mut line, mut length) = (String::new(), 0);

@@ -162,6 +162,7 @@ func (o *overloader) headerBlocks() (blocks [2][]byte) {
 		for _, field := range [][2]string{
 			{":method", "POST"}, {":scheme", "http"}, {":path", "/etcdserverpb." + o.kind.path},
 			{":authority", "localhost"}, {"content-type", "application/grpc"}, {"te", "trailers"},
+			{"grpc-timeout", fmt.Sprintf("%dm", overloadTimeout.Milliseconds())},
 		} {
 			encoder.WriteField(hpack.HeaderField{Name: field[0], Value: field[1]})
 		}
@@ -253,6 +254,7 @@ var overloadResults = map[string]string{
 	"":                              "served",
 	"etcdserver: too many requests": "refused",
 	"etcdserver: request timed out": "timed_out",
+	"context deadline exceeded":     "timed_out",
 	"etcdserver: leader changed":    "refused",
 }
 

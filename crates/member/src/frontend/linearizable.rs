@@ -18,10 +18,11 @@ use state::Caller;
 
 use super::identity::auth_of;
 use super::read::{Failure, Response};
+use super::read_pace::ReadPace;
 use super::unsent::{COUNTED_BYTES_MIN, SMALL_BYTES_MAX};
 use super::{
-    Context, Frontend, FrontendJob, Outcome, Output, Pieces, RaftRequest, Token, Unsent, WaitFor, Waiting,
-    read,
+    Context, Frontend, FrontendJob, GIVEN_UP, Outcome, Output, Pieces, RaftRequest, Token, Unsent, WaitFor,
+    Waiting, read,
 };
 use crate::ids::IdMap;
 use crate::router::JobKind;
@@ -101,6 +102,7 @@ pub(super) struct PendingReads {
     unapplied: BTreeSet<(u64, u64)>,
     /// The index for each of those requests.
     index_of: IdMap<u64, u64>,
+    large: ReadPace,
 }
 
 #[derive(Debug)]
@@ -142,7 +144,12 @@ impl Frontend {
             Ok(result) => return Outcome::Done(result),
             Err(job) => job,
         };
-        let what = WaitFor::Read(read, context.caller.clone(), context.unsent.clone());
+        let what = WaitFor::Read(
+            read,
+            context.caller.clone(),
+            context.unsent.clone(),
+            context.deadline,
+        );
         let id = self.wait(token, what, Frontend::client_deadline(context));
         match self.serve(id, &view, Some(job)) {
             Served::Done(result) => {
@@ -166,7 +173,12 @@ impl Frontend {
             Some(at) if at <= self.now + self.config.request_timeout => Frontend::client_deadline(context),
             _ => Some((self.now + self.config.request_timeout, error::TIMEOUT)),
         };
-        let what = WaitFor::Read(read, context.caller.clone(), context.unsent.clone());
+        let what = WaitFor::Read(
+            read,
+            context.caller.clone(),
+            context.unsent.clone(),
+            context.deadline,
+        );
         let id = self.wait(token, what, deadline);
         match index {
             Some(index) => self.wait_for_index(BTreeSet::from([id]), index),
@@ -182,7 +194,7 @@ impl Frontend {
     /// (etcd: v3_server.go, doSerialize).
     fn check_unchanged(&self, id: u64) -> Result<(), Status> {
         let checked_at = match self.waiting.get(&id).map(|waiting| &waiting.what) {
-            Some(WaitFor::Read(_, caller, _)) if caller.revision != 0 => caller.revision,
+            Some(WaitFor::Read(_, caller, ..)) if caller.revision != 0 => caller.revision,
             _ => return Ok(()),
         };
         match auth_of(&self.views.peek())?.revision() == checked_at {
@@ -274,7 +286,7 @@ impl Frontend {
     /// Serves a pending read. `job` is the result of [`Frontend::inline`], if that was tried already.
     fn serve(&mut self, id: u64, view: &Arc<View>, job: Option<JobKind>) -> Served {
         let Some(Waiting {
-            what: WaitFor::Read(read, user, unsent),
+            what: WaitFor::Read(read, user, unsent, _),
             caller,
             ..
         }) = self.waiting.get_mut(&id)
@@ -327,22 +339,28 @@ impl Frontend {
         unsent: Option<Arc<Unsent>>,
         read: impl FnOnce(&View, Option<usize>) -> Result<Response, Failure> + Send + 'static,
     ) -> Served {
+        let queued = unsent.clone().filter(|_| kind == JobKind::LargeRead);
+        if queued
+            .as_ref()
+            .is_some_and(|unsent| !self.queue_large_read(id, unsent))
+        {
+            return Served::Done(Err(error::REQUEST_TOO_MANY_REQUESTS));
+        }
         let Some(waiting) = self.waiting.get_mut(&id) else {
             return Served::Later;
         };
-        let queued = unsent.clone().filter(|_| kind == JobKind::LargeRead);
-        if queued.as_ref().is_some_and(|unsent| !unsent.queue_read(self.now)) {
-            return Served::Done(Err(error::REQUEST_TOO_MANY_REQUESTS));
-        }
         let read = Box::new(move || read_within_memory(view, unsent.as_ref(), read));
         let read = Arc::new(QueuedRead(Mutex::new(Some(read))));
         let read = Arc::downgrade(waiting.queued_read.insert(read));
         let mut job = FrontendJob::new(kind, move || {
-            if let Some(unsent) = queued {
+            if let Some(unsent) = &queued {
                 unsent.start_read();
             }
             let result = read.upgrade().and_then(|read| read.run());
             move |frontend: &mut Frontend| {
+                if queued.is_some() {
+                    frontend.reads.large.finish(frontend.now);
+                }
                 let Some(result) = result else { return };
                 let result = frontend.client_result(result);
                 let result = result.and_then(|answer| frontend.check_unchanged(id).map(|()| answer));
@@ -362,6 +380,21 @@ impl Frontend {
         job.reads_for = Some(waiting.caller);
         self.outputs.push_back(Output::Job(job));
         Served::Later
+    }
+
+    /// Counts a pending read as one that waits for a thread. Returns false if it must be refused instead.
+    fn queue_large_read(&mut self, id: u64, unsent: &Unsent) -> bool {
+        let Some(&WaitFor::Read(.., deadline)) = self.waiting.get(&id).map(|waiting| &waiting.what) else {
+            return false;
+        };
+        let is_hopeless = deadline.is_some_and(|at| self.reads.large.is_too_slow(self.now, at));
+        if !unsent.queue_read(self.now, is_hopeless) {
+            return false;
+        }
+        self.reads.large.add(self.now);
+        // The member's timeout covers only the read index (etcd: v3_server.go, Range).
+        self.set_deadline(id, deadline.map(|at| (at, GIVEN_UP)));
+        true
     }
 
     fn downgrade_now(&mut self, id: u64, request: &DowngradeRequest, view: &View) -> Served {

@@ -18,6 +18,7 @@ mod password_queue;
 mod peer_calls;
 mod pieces;
 mod read;
+mod read_pace;
 mod snapshot;
 mod streams;
 #[cfg(test)]
@@ -240,6 +241,9 @@ const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Streams that require a leader end after this many election timeouts without one.
 const NO_LEADER_CHECKS: u32 = 3;
 
+/// The error after the client's deadline.
+const GIVEN_UP: Status = Status::new(Code::DeadlineExceeded, "context deadline exceeded");
+
 /// A request that waits for something.
 #[derive(Debug)]
 struct Waiting {
@@ -263,8 +267,8 @@ enum WaitFor {
     Compacted { given_up: Option<(Instant, Status)> },
     /// The NOSPACE alarm. The request is refused when it is raised.
     NoSpaceAlarm,
-    /// An index to be applied, or a page of the data file.
-    Read(linearizable::Read, Caller, Option<Arc<Unsent>>),
+    /// An index to be applied, or a page of the data file. The last field is the client's deadline.
+    Read(linearizable::Read, Caller, Option<Arc<Unsent>>, Option<Instant>),
     /// A [`FrontendEvent::Lease`]. If the client requests the keys, `keys_for` is the user, who must be allowed to read
     /// them.
     Lease { lease: i64, keys_for: Option<Caller> },
@@ -822,7 +826,6 @@ impl Frontend {
 
     /// The deadline of a request that only its client may give up.
     fn client_deadline(context: &Context) -> Option<(Instant, Status)> {
-        const GIVEN_UP: Status = Status::new(Code::DeadlineExceeded, "context deadline exceeded");
         context.deadline.map(|at| (at, GIVEN_UP))
     }
 

@@ -2,7 +2,7 @@
 //!
 //! No read waits for this memory, so a client that stops reading cannot delay another one. While memory is short, large
 //! responses are read in pieces. A connection has its reads refused only if it holds much memory itself, or if its earlier
-//! reads have waited long for a thread.
+//! reads wait long for a thread.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -64,10 +64,13 @@ impl Unsent {
     }
 
     /// Notes a large read that waits for a thread, until [`Unsent::start_read`]. Returns false instead if an earlier one has
-    /// waited too long.
-    pub(super) fn queue_read(&self, now: Instant) -> bool {
+    /// waited too long, or if an earlier one waits and this one would miss its deadline.
+    pub(super) fn queue_read(&self, now: Instant, is_hopeless: bool) -> bool {
         let mut queued = self.queued_reads.lock().unwrap_or_else(PoisonError::into_inner);
-        let may_wait = queued.len() < QUEUED_READS_MIN || now < queued[0] + WAIT_MAX;
+        let may_wait = match is_hopeless {
+            true => queued.is_empty(),
+            false => queued.len() < QUEUED_READS_MIN || now < queued[0] + WAIT_MAX,
+        };
         if may_wait {
             queued.push_back(now);
         }

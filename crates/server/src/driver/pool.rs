@@ -4,10 +4,16 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use serving::sync::lock;
 
 use super::worker_parker::WorkerParker;
+
+/// While both queues have jobs, the urgent ones get this many times as much time as the others.
+const URGENT_SHARE: u32 = 3;
+/// The most time that urgent jobs can save while their queue is empty.
+const URGENT_CREDIT_MAX: Duration = Duration::from_millis(500);
 
 /// One job.
 pub type Work = Box<dyn FnOnce() + Send>;
@@ -27,7 +33,8 @@ struct Shared {
 struct Queue {
     urgent: VecDeque<Work>,
     other: VecDeque<Work>,
-    was_urgent: bool,
+    /// How long urgent jobs may run before the next other job.
+    urgent_credit: Duration,
 }
 
 impl Queue {
@@ -35,12 +42,21 @@ impl Queue {
         self.urgent.len() + self.other.len()
     }
 
-    fn pop(&mut self) -> Option<Work> {
-        self.was_urgent = !self.urgent.is_empty() && (!self.was_urgent || self.other.is_empty());
-        match self.was_urgent {
+    /// Returns the next job, and whether it is urgent.
+    fn pop(&mut self) -> Option<(Work, bool)> {
+        let is_urgent = !self.urgent.is_empty() && (!self.urgent_credit.is_zero() || self.other.is_empty());
+        let work = match is_urgent {
             true => self.urgent.pop_front(),
             false => self.other.pop_front(),
-        }
+        };
+        Some((work?, is_urgent))
+    }
+
+    fn charge(&mut self, is_urgent: bool, took: Duration) {
+        self.urgent_credit = match is_urgent {
+            true => self.urgent_credit.saturating_sub(took),
+            false => URGENT_CREDIT_MAX.min(self.urgent_credit + took * URGENT_SHARE),
+        };
     }
 }
 
@@ -71,8 +87,17 @@ impl Pool {
                 let has_work = || lock(&shared.queue).len() > 0;
                 loop {
                     let work = lock(&shared.queue).pop();
-                    if let Some(work) = work {
+                    if let Some((work, is_urgent)) = work {
+                        let started = Instant::now();
                         work();
+                        let mut queue = lock(&shared.queue);
+                        queue.charge(is_urgent, started.elapsed());
+                        let ends_turn = queue.urgent.is_empty() && !queue.other.is_empty();
+                        drop(queue);
+                        if is_urgent && ends_turn {
+                            // The thread that queues the next urgent job may wait for this processor.
+                            thread::yield_now();
+                        }
                     } else if !shared.parker.park_unless(has_work) && !has_work() {
                         return;
                     }
@@ -87,7 +112,7 @@ impl Pool {
         self.shared.parker.wake_one();
     }
 
-    /// Runs a job from a second queue. The two queues take turns, so neither can starve the other.
+    /// Runs a job from a second queue. The two queues share the time, so neither can starve the other.
     pub fn run_urgent(&self, work: Work) {
         lock(&self.shared.queue).urgent.push_back(work);
         self.shared.parker.wake_one();
@@ -131,22 +156,19 @@ mod tests {
     use std::sync::mpsc;
 
     #[test]
-    fn urgent_jobs_take_turns_with_the_others() {
-        let (pool, (release, blocked), (done, order)) =
-            (Pool::start("test", 1).unwrap(), mpsc::channel(), mpsc::channel());
-        pool.run_urgent(Box::new(move || blocked.recv().unwrap()));
-        while pool.waiting() > 0 {
-            thread::yield_now();
-        }
-        let job = |number: u8| -> Work {
-            let done = done.clone();
-            Box::new(move || done.send(number).unwrap())
+    fn short_urgent_jobs_get_their_share_of_the_time_next_to_long_ones() {
+        let jobs = |count| (0..count).map(|_| Box::new(|| {}) as Work).collect();
+        let mut queue = Queue {
+            urgent: jobs(9),
+            other: jobs(2),
+            ..Queue::default()
         };
-        [1, 3, 5].into_iter().for_each(|number| pool.run(job(number)));
-        [2, 4].into_iter().for_each(|number| pool.run_urgent(job(number)));
-        release.send(()).unwrap();
-        assert_eq!(order.iter().take(5).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
-        pool.close();
+        let mut order = String::new();
+        while let Some((_, is_urgent)) = queue.pop() {
+            order.push(if is_urgent { 'u' } else { 'O' });
+            queue.charge(is_urgent, Duration::from_millis(if is_urgent { 1 } else { 2 }));
+        }
+        assert_eq!(order, "OuuuuuuOuuu");
     }
 
     #[test]

@@ -205,6 +205,52 @@ fn large_reads_are_refused_while_an_earlier_one_of_their_connection_waits_too_lo
 }
 
 #[test]
+fn a_large_read_that_would_miss_its_deadline_is_refused_if_its_connection_waits_already() {
+    let mut rig = filled();
+    let (busy, other) = (short_of_memory(), short_of_memory());
+    let mut tokens = 1..;
+    let mut is_refused = |rig: &mut Rig, unsent: &Arc<Unsent>, seconds: Option<u64>| {
+        let context = Context {
+            unsent: Some(unsent.clone()),
+            deadline: seconds.map(|seconds| rig.now + Duration::from_secs(seconds)),
+            ..Context::default()
+        };
+        let outcome = rig.call_with(tokens.next().unwrap(), Method::Range, &all(), context);
+        outcome == Outcome::Done(Err(error::REQUEST_TOO_MANY_REQUESTS))
+    };
+    rig.hold_jobs = true;
+    for _ in 0..2 {
+        // A burst is accepted, because the pace is unknown. An empty queue forgets it.
+        assert!((0..10).all(|_| !is_refused(&mut rig, &busy, Some(5))));
+        rig.pass(Duration::from_millis(300));
+        rig.run_jobs(1);
+        assert!(is_refused(&mut rig, &busy, Some(5)));
+        assert!(!is_refused(&mut rig, &busy, Some(6)));
+        assert!(!is_refused(&mut rig, &busy, None));
+        assert!(!is_refused(&mut rig, &other, Some(5)));
+        rig.pass(Duration::from_secs(4));
+        rig.run_jobs(12);
+    }
+}
+
+#[test]
+fn the_timeout_for_a_read_index_does_not_end_a_large_read() {
+    let mut rig = filled();
+    rig.shared.raft_status.set_committed(rig.index + 1);
+    rig.hold_jobs = true;
+    let context = Context {
+        unsent: Some(Unsent::new(Arc::default())),
+        ..Context::default()
+    };
+    assert_eq!(rig.call_with(1, Method::Range, &all(), context), Outcome::Pending);
+    rig.put("b", "the read waits for this entry");
+    rig.pass(Duration::from_secs(60));
+    rig.run_jobs(1);
+    let is_served = matches!(rig.outputs.last(), Some(Output::Reply { result: Ok(_), .. }));
+    assert!(is_served, "{:?}", rig.outputs);
+}
+
+#[test]
 fn a_short_response_that_needs_large_values_is_read_in_a_job() {
     let mut rig = Rig::new();
     for key in ["1", "2", "3"] {

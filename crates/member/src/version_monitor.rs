@@ -343,6 +343,43 @@ mod tests {
     }
 
     #[test]
+    fn a_restored_leader_repeats_only_a_version_3_5_that_cannot_be_outdated() {
+        let now = Instant::default();
+        let restored = |line| {
+            let mut monitor = VersionMonitor::new(1, line, Duration::ZERO, now);
+            monitor.must_repeat = true;
+            monitor.term_started(2, now);
+            monitor
+        };
+        let (old, new) = (ReleaseLine::V3_5, ReleaseLine::V3_6);
+        for (line, version, target, term, repeats) in [
+            (old, "3.5.0", None, 2, true),
+            (old, "3.5.0", None, 3, false),
+            (old, "3.5.0", Some("3.5.0"), 2, false),
+            (new, "3.6.0", None, 2, false),
+        ] {
+            let proposed = restored(line).cluster_version(&cluster(Some(version), target), term, now);
+            assert_eq!(
+                proposed,
+                repeats.then(|| old.version()),
+                "{version} {target:?} {term}"
+            );
+        }
+
+        // The raise is in flight, and then the version of the other member is unknown again.
+        let (mut monitor, mut two) = (restored(new), cluster(Some("3.5.0"), None));
+        two.members.insert(2, state::Member::default());
+        monitor.cluster_version(&two, 2, now);
+        for (others, expected) in [
+            ([(2, new.version())].into(), Some(new.version())),
+            ([].into(), None),
+        ] {
+            monitor.peers_answered(others, Some(2), now);
+            assert_eq!(monitor.cluster_version(&two, 2, now), expected);
+        }
+    }
+
+    #[test]
     fn the_storage_version_follows_the_cluster_version() {
         let of = |version, stored: Option<&str>, line| {
             let stored = stored.map(|text| text.parse().unwrap());

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use api::error::{INVALID_AUTH_TOKEN, Status};
+use client::REQUIRE_LEADER;
 use http::HeaderMap;
 use serving::status::{DEADLINE_EXCEEDED, parse_timeout};
 use tokio::time::Instant;
@@ -52,7 +53,7 @@ impl Caller {
             metadata.push(("token", token.clone()));
         }
         if self.requires_leader {
-            metadata.push(("hasleader", "true".to_owned()));
+            metadata.push((REQUIRE_LEADER.0, REQUIRE_LEADER.1.to_owned()));
         }
         if let Some(deadline) = self.deadline {
             let left = deadline.saturating_duration_since(Instant::now());

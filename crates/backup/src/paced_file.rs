@@ -1,4 +1,4 @@
-//! Writes a large file to a disk that a member may use at the same time. Never fills the disk.
+//! Writes a large file to a disk that a member may use at the same time, and leaves a reserve of free space.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -6,18 +6,24 @@ use std::io::{self, Write};
 /// A sync of the WAL may have to wait for the unsynced bytes of other files, so there are at most this many.
 const UNSYNCED_BYTES_MAX: usize = 2 << 20;
 /// The space that stays free for the WAL and the data file. On a small disk, it is a tenth of the disk.
-const RESERVE_BYTES: u64 = 512 << 20;
+pub(crate) const RESERVE_BYTES: u64 = 512 << 20;
 
 pub(crate) struct PacedFile<'a> {
     file: &'a File,
     unsynced_bytes: usize,
+    reserve_bytes: u64,
 }
 
 impl PacedFile<'_> {
     pub(crate) fn new(file: &File) -> PacedFile<'_> {
+        PacedFile::with_reserve(file, RESERVE_BYTES)
+    }
+
+    pub(crate) fn with_reserve(file: &File, reserve_bytes: u64) -> PacedFile<'_> {
         PacedFile {
             file,
             unsynced_bytes: 0,
+            reserve_bytes,
         }
     }
 
@@ -26,7 +32,9 @@ impl PacedFile<'_> {
         let Ok(disk) = rustix::fs::fstatvfs(self.file) else {
             return Ok(());
         };
-        let reserve = RESERVE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 10);
+        let reserve = self
+            .reserve_bytes
+            .min(disk.f_blocks.saturating_mul(disk.f_frsize) / 10);
         if disk.f_bavail.saturating_mul(disk.f_frsize) >= reserve {
             return Ok(());
         }

@@ -218,10 +218,11 @@ impl Shared {
         self.held_bytes_max.store(bytes_max, Ordering::SeqCst);
     }
 
-    /// The number of WAL segments that [`Shared::hold_wal`] keeps. Lists the directory.
+    /// The number of WAL segments that [`Shared::hold_wal`] keeps. Lists the directory. A full disk keeps none, because a gap
+    /// in the log archive is better than refused writes.
     pub fn held_segments(&self, disk: &dyn disk::Disk, wal_dir: &Path) -> usize {
         let max = (self.held_bytes_max.load(Ordering::SeqCst) / wal::SEGMENT_BYTES) as usize;
-        if max == 0 {
+        if max == 0 || self.raft_status.wal_is_full() {
             return 0;
         }
         wal::segments_since(disk, wal_dir, self.held_index.load(Ordering::SeqCst))
@@ -276,5 +277,23 @@ impl Shared {
 
     pub(crate) fn set_ready(&self) {
         self.ready.store(true, Ordering::SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::secrets::NoSecrets;
+
+    #[test]
+    fn a_full_wal_disk_holds_no_segments_for_the_log_archive() {
+        let (ids, secrets) = (IdSource::new(1, 0, None, 0), Arc::new(NoSecrets));
+        let shared = Shared::new(ReleaseLine::V3_7, (0, 1), 1, ids, (secrets, Duration::ZERO));
+        shared.hold_wal(0, 3 * wal::SEGMENT_BYTES);
+        let held = || shared.held_segments(&disk::mem::MemDisk::new(), Path::new("/unreadable"));
+        shared.raft_status.set_full_disks(false, true);
+        assert_eq!(held(), 3);
+        shared.raft_status.set_full_disks(true, false);
+        assert_eq!(held(), 0);
     }
 }

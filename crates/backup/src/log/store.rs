@@ -13,12 +13,14 @@ use crate::age::{self, Identity, Recipient};
 use crate::archive::Archive;
 use crate::checksum::{Hashing, copy};
 use crate::error::Error;
-use crate::paced_file::PacedFile;
+use crate::paced_file::{PacedFile, RESERVE_BYTES};
 
 /// A full folder still fits into one page of a listing.
 const FOLDER_FILES_MAX: usize = 500;
 /// The rest of a larger log file waits in the work directory.
 const MEMORY_BYTES_MAX: u64 = 8 << 20;
+/// The space that an upload leaves free. It is small, because only an upload releases the held WAL segments.
+const UPLOAD_RESERVE_BYTES: u64 = 8 << 20;
 const ENCODE_BYTES: usize = 64 << 10;
 
 impl Archive {
@@ -48,7 +50,11 @@ impl Archive {
                 stream = Box::new(age::encrypt(stream, recipients)?);
             }
             let mut stream = Hashing::new(stream, &|_| {});
-            io::Result::Ok((spool(&mut stream, work_dir)?, stream.bytes, stream.sha256()))
+            io::Result::Ok((
+                spool(&mut stream, work_dir, UPLOAD_RESERVE_BYTES)?,
+                stream.bytes,
+                stream.sha256(),
+            ))
         };
         let (mut content, bytes, sha256) = encode().map_err(|error| match error.kind() {
             ErrorKind::Other => Error::Source(error.to_string()),
@@ -127,7 +133,8 @@ impl Archive {
         work_dir: &Path,
     ) -> Result<Decoder, Error> {
         let damaged = |error| self.damaged_log(file, error);
-        let mut content = self.download_log(file, work_dir, |stored| spool(stored, work_dir))?;
+        let mut content =
+            self.download_log(file, work_dir, |stored| spool(stored, work_dir, RESERVE_BYTES))?;
         if file.is_encrypted {
             let no_key = || Error::NoKey(vec![format!("the log file that ends at {}", file.to)]);
             content = Box::new(
@@ -213,13 +220,13 @@ impl Read for Encoder<'_> {
 }
 
 /// Reads a stream to its end, and returns a local copy.
-fn spool(from: &mut dyn Read, work_dir: &Path) -> io::Result<Box<dyn Read>> {
+fn spool(from: &mut dyn Read, work_dir: &Path, reserve_bytes: u64) -> io::Result<Box<dyn Read>> {
     let mut head = Vec::new();
     if ((&mut *from).take(MEMORY_BYTES_MAX).read_to_end(&mut head)? as u64) < MEMORY_BYTES_MAX {
         return Ok(Box::new(Cursor::new(head)));
     }
     let mut rest = tempfile::tempfile_in(work_dir)?;
-    copy(from, &mut PacedFile::new(&rest))?;
+    copy(from, &mut PacedFile::with_reserve(&rest, reserve_bytes))?;
     rest.rewind()?;
     Ok(Box::new(Cursor::new(head).chain(rest)))
 }

@@ -3,6 +3,7 @@
 use core::net::IpAddr;
 
 use rustls::pki_types::{CertificateDer, UnixTime};
+use x509_parser::asn1_rs::{Class, Tag};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -35,6 +36,17 @@ impl Names {
         names
     }
 
+    /// Whether a host has one of the names, by Go's rule. webpki refuses `*.etcd`, and names that end with a dot.
+    pub(crate) fn has_host(&self, host: &str) -> bool {
+        let bare = host.strip_suffix('.').unwrap_or(host);
+        self.dns.iter().any(|name| match name.strip_prefix("*.") {
+            Some(parent) => bare
+                .split_once('.')
+                .is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(parent)),
+            None => name.eq_ignore_ascii_case(bare) || name.eq_ignore_ascii_case(host),
+        })
+    }
+
     /// Checks that the certificate is valid for an address. The error is Go's (`Certificate.VerifyHostname`).
     pub fn check_ip(&self, ip: IpAddr) -> Result<(), String> {
         if self.ips.contains(&ip) {
@@ -59,9 +71,19 @@ pub fn common_name(der: &CertificateDer<'_>) -> String {
     let Ok((_, cert)) = X509Certificate::from_der(der) else {
         return String::new();
     };
-    let last = cert.subject().iter_common_name().last();
-    let text = last.and_then(|name| name.as_str().ok());
-    text.unwrap_or_default().to_owned()
+    let Some(name) = cert.subject().iter_common_name().last() else {
+        return String::new();
+    };
+    match name.attr_value().tag() {
+        _ if name.attr_value().class() != Class::Universal => String::new(),
+        Tag::T61String => name.as_slice().iter().copied().map(char::from).collect(),
+        Tag::BmpString if name.as_slice().len() % 2 == 0 => {
+            let pairs = name.as_slice().as_chunks::<2>().0;
+            let units: Vec<u16> = pairs.iter().copied().map(u16::from_be_bytes).collect();
+            String::from_utf16_lossy(units.strip_suffix(&[0]).unwrap_or(&units))
+        }
+        _ => name.as_str().unwrap_or_default().to_owned(),
+    }
 }
 
 /// When a certificate expires, in seconds since 1970. `None` if it is invalid.
@@ -112,6 +134,20 @@ pub(crate) fn is_good_for(der: &CertificateDer<'_>, wanted: Use, now: UnixTime) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_common_name_can_have_old_encodings() {
+        use rcgen::{CertificateParams, DnType, DnValue, KeyPair};
+        for name in [
+            DnValue::TeletexString("root".try_into().unwrap()),
+            DnValue::BmpString("root".try_into().unwrap()),
+        ] {
+            let mut params = CertificateParams::default();
+            params.distinguished_name.push(DnType::CommonName, name);
+            let cert = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            assert_eq!(common_name(cert.der()), "root");
+        }
+    }
 
     #[test]
     fn addresses_outside_of_the_certificate_are_refused_with_gos_text() {

@@ -117,8 +117,19 @@ fn is_key(kind: &SectionKind) -> bool {
 }
 
 fn key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
-    if let Ok(key) = PrivateKeyDer::from_pem_slice(pem) {
-        return Ok(key);
+    // Go takes each label that ends with these words, and tries all formats.
+    let relabel = |line: &str| match line.trim_end().strip_suffix(" PRIVATE KEY-----") {
+        Some(start) if !start.contains("ENCRYPTED") => {
+            format!(
+                "{} PRIVATE KEY-----\n",
+                start.split(' ').next().unwrap_or_default()
+            )
+        }
+        _ => format!("{line}\n"),
+    };
+    let text: String = String::from_utf8_lossy(pem).lines().map(relabel).collect();
+    if let Ok(key) = PrivateKeyDer::from_pem_slice(text.as_bytes()) {
+        return Ok(PrivateKeyDer::try_from(key.secret_der().to_vec()).unwrap_or(key));
     }
     let text = if kinds(pem).contains(&SectionKind::Certificate) {
         "tls: found a certificate rather than a key in the PEM for the private key"

@@ -87,6 +87,6 @@ fn check_issuer(der: &CertificateDer<'_>, below: usize, wanted: Use, time: UnixT
 pub(crate) fn may_sign(cert: &X509Certificate<'_>) -> bool {
     let signs = cert
         .key_usage()
-        .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
+        .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.flags == 0 || usage.value.key_cert_sign()));
     signs && (cert.version() == X509Version::V1 || cert.is_ca())
 }

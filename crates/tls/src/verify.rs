@@ -146,13 +146,18 @@ impl CertificateRules {
 pub(crate) fn is_valid_for(cert: &CertificateDer<'_>, host: &str) -> bool {
     let address = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     match ServerName::try_from(address.unwrap_or(host)) {
-        Ok(name) => {
-            ParsedCertificate::try_from(cert).is_ok_and(|cert| verify_server_name(&cert, &name).is_ok())
-        }
+        Ok(name) => check_name(cert, &name).is_ok(),
         Err(_) => {
             let names = Names::of(cert).dns;
             !host.is_empty() && names.iter().any(|name| name.eq_ignore_ascii_case(host))
         }
+    }
+}
+
+fn check_name(cert: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), RustlsError> {
+    match name {
+        ServerName::DnsName(host) if Names::of(cert).has_host(host.as_ref()) => Ok(()),
+        _ => verify_server_name(&ParsedCertificate::try_from(cert)?, name),
     }
 }
 
@@ -288,12 +293,20 @@ impl ServerCertVerifier for ServerVerifier {
         };
         let name = self.name.as_ref().unwrap_or(dialed);
         let verified = match &self.inner {
-            Some(inner) => inner.verify_server_cert(end_entity, intermediates, name, ocsp_response, now),
+            Some(inner) => {
+                match inner.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
+                    // rustls checks the name after the chain.
+                    Err(RustlsError::InvalidCertificate(CertificateError::NotValidForNameContext {
+                        ..
+                    })) => check_name(end_entity, name),
+                    verified => verified.map(drop),
+                }
+            }
             None => Err(unknown_issuer()),
         };
-        match verified.and_then(|_| authorities.check_issuers(end_entity, intermediates, Use::Server, now)) {
+        match verified.and_then(|()| authorities.check_issuers(end_entity, intermediates, Use::Server, now)) {
             Err(_) if authorities.accepts(end_entity, Use::Server, now) => {
-                verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
+                check_name(end_entity, name)?;
             }
             other => other.map_err(with_go_reason)?,
         }
@@ -307,7 +320,8 @@ impl ServerCertVerifier for ServerVerifier {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
-        verify_tls12_signature(message, cert, signed, &provider::algorithms())
+        webpki_gaps::verify_tls12(message, cert, signed)
+            .unwrap_or_else(|| verify_tls12_signature(message, cert, signed, &provider::algorithms()))
     }
 
     fn verify_tls13_signature(
@@ -316,7 +330,8 @@ impl ServerCertVerifier for ServerVerifier {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
-        verify_tls13_signature(message, cert, signed, &provider::algorithms())
+        webpki_gaps::verify_tls13(message, cert, signed)
+            .unwrap_or_else(|| verify_tls13_signature(message, cert, signed, &provider::algorithms()))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -395,6 +395,43 @@ fn only_a_valid_authority_may_sign_certificates() {
     assert_eq!(outcome(&both, &both, "localhost").map(drop), Ok(()));
 }
 
+#[test]
+fn host_names_match_by_the_rules_of_go() {
+    let (folder, ca) = (Folder::new(), authority());
+    folder.write("named-ca.crt", &ca.pem());
+    let names = ["*.etcd", "dotted.example."].map(str::to_owned);
+    folder.pair("named", &ca, CertificateParams::new(names).unwrap());
+    for (host, trusted, matches) in [
+        ("etcd-1.ETCD", "named-ca.crt", true),
+        ("dotted.example.", "named-ca.crt", true),
+        ("dotted.example", "named-ca.crt", false),
+        ("etcd", "named-ca.crt", false),
+        ("a.b.etcd", "named-ca.crt", false),
+        ("etcd-1.etcd", "ca.crt", false),
+    ] {
+        let result = outcome(&folder.info("named", ""), &folder.info("", trusted), host);
+        assert_eq!(result.is_ok(), matches, "{host}: {result:?}");
+    }
+}
+
+#[test]
+fn the_label_of_a_key_does_not_decide_its_format() {
+    let folder = Folder::new();
+    let key = fs::read_to_string(folder.path("server.key")).unwrap();
+    for label in ["RSA PRIVATE KEY", "ECDSA PRIVATE KEY"] {
+        folder.write(
+            "server.key",
+            &key.replace("PRIVATE KEY", label).replace('\n', "\r\n"),
+        );
+        let result = outcome(
+            &folder.info("server", ""),
+            &folder.info("", "ca.crt"),
+            "localhost",
+        );
+        assert_eq!(result.map(drop), Ok(()), "{label}");
+    }
+}
+
 /// Both versions of TLS are tested, because their signatures differ.
 #[test]
 fn certificates_of_x509_version_1_are_accepted() {
@@ -408,6 +445,14 @@ fn certificates_of_x509_version_1_are_accepted() {
         let connect = |ca: &str| outcome(&folder.info("server", ca), &client, "localhost").map(drop);
         assert_eq!(connect("openssl-ca.crt"), Ok(()), "{version:?}");
         assert_eq!(connect("ca.crt"), Err(unknown.into()), "{version:?}");
+        let trusting = Info {
+            insecure_skip_verify: true,
+            ..client.clone()
+        };
+        assert_eq!(
+            outcome(&folder.info("v1", ""), &trusting, "localhost").map(drop),
+            Ok(())
+        );
         // A client that presents the certificate with another key.
         let mut config = (*ClientSide::new(&client, &[]).unwrap().config()).clone();
         let cert = CertificateDer::from_pem_file(folder.path("v1.crt")).unwrap();

@@ -191,7 +191,7 @@ impl Server {
             metrics: metrics.clone(),
             shared: shared.clone(),
             clock,
-            renewals_in_flight_max: limits.renewals,
+            calls_in_flight_max: limits.forwarded,
         };
         let usage = driver.timeline().map(|timeline| {
             usage_host::start(

@@ -30,10 +30,10 @@ pub struct TooLow {
 const MEMBERS_MIN: u64 = 64;
 /// The highest limit for them; no cluster needs more.
 const MEMBERS_MAX: u64 = 4096;
-/// The least limit for the connections over which a follower forwards lease renewals.
-const RENEWALS_MIN: u64 = 16;
+/// The least limit for the connections over which a follower forwards lease renewals, and again for other requests.
+const FORWARDED_MIN: u64 = 16;
 /// The highest limit for them.
-const RENEWALS_MAX: u64 = 512;
+const FORWARDED_MAX: u64 = 512;
 /// The least limit for connections to listeners that serve only metrics and health checks.
 const METRICS_MIN: u64 = 24;
 /// The highest limit for them.
@@ -61,8 +61,8 @@ pub struct ConnectionLimits {
     pub members: ConnectionLimit,
     /// Connections to listeners that serve only metrics and health checks.
     pub metrics: ConnectionLimit,
-    /// Outgoing connections for lease renewals. A leader with as many descriptors accepts those of all its followers.
-    pub renewals: usize,
+    /// Outgoing connections for lease renewals, and again for other requests. A leader has eight times as many for members.
+    pub forwarded: usize,
 }
 
 /// The right to one open connection. Dropping it lets the next connection in.
@@ -88,15 +88,15 @@ impl ConnectionLimits {
         }
         let members = (limit / 16).clamp(MEMBERS_MIN, MEMBERS_MAX);
         let metrics = (limit / 64).clamp(METRICS_MIN, METRICS_MAX);
-        let renewals = (limit / 128).clamp(RENEWALS_MIN, RENEWALS_MAX);
+        let forwarded = (limit / 128).clamp(FORWARDED_MIN, FORWARDED_MAX);
         // The minimum of each is part of the reserved descriptors.
-        let more = members - MEMBERS_MIN + metrics - METRICS_MIN + renewals - RENEWALS_MIN;
+        let more = members - MEMBERS_MIN + metrics - METRICS_MIN + 2 * (forwarded - FORWARDED_MIN);
         let taken = RESERVED + more + FRONT_DESCRIPTORS * fronts as u64;
         Ok(ConnectionLimits {
             clients: ConnectionLimit::new(limit.saturating_sub(taken).max(1)),
             members: ConnectionLimit::new(members),
             metrics: ConnectionLimit::new(metrics),
-            renewals: renewals as usize,
+            forwarded: forwarded as usize,
         })
     }
 }
@@ -192,7 +192,7 @@ mod tests {
             ConnectionLimits::within(150, 1).unwrap_err(),
             TooLow { limit: 150 }
         );
-        for (limit, clients, members) in [(151, 1, 64), (1024, 871, 64), (16_000, 14_576, 1000)] {
+        for (limit, clients, members) in [(151, 1, 64), (1024, 871, 64), (16_000, 14_467, 1000)] {
             let limits = ConnectionLimits::within(limit, 1).unwrap();
             assert_eq!((free(&limits.clients), free(&limits.members)), (clients, members));
         }

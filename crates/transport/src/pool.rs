@@ -18,12 +18,14 @@ use crate::dial::Dialer;
 use crate::io::READ_TIMEOUT;
 use crate::sync::Permit;
 
-/// The most calls in flight for one purpose and URL, and so the most connections for them. Renewals begin with this limit.
+/// The most calls in flight for one purpose and URL, and so the most connections for them. Calls for clients begin with this limit.
 const IN_FLIGHT_MAX: usize = 16;
-/// While renewals wait for a connection, their limit rises by one in this time. A distant leader needs hundreds, and as many
+/// While calls for clients wait, their limit rises by one in this time. A distant leader needs hundreds of connections, and as many
 /// TLS handshakes at once would delay the heartbeats on this thread.
 const GROWTH_INTERVAL: Duration = Duration::from_millis(10);
-/// The most idle connections, to all members together, in addition to the higher limit of renewals.
+/// A leader responds in batches, so one response may make up for this many intervals.
+const GROWTH_STEP_MAX: usize = 32;
+/// The most idle connections, to all members together, in addition to those of a risen limit.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 /// The most lease renewals for one URL, in flight or waiting. A member may have as many of them waiting for its leader.
 const RENEWALS_MAX: usize = 10_000;
@@ -45,6 +47,7 @@ struct Limiter {
     /// The permits above [`IN_FLIGHT_MAX`].
     added: Cell<usize>,
     grown_at: Cell<Instant>,
+    used_at: Cell<Instant>,
 }
 
 impl Default for Limiter {
@@ -54,20 +57,31 @@ impl Default for Limiter {
             admitted: AtomicUsize::new(0),
             added: Cell::new(0),
             grown_at: Cell::new(Instant::now()),
+            used_at: Cell::new(Instant::now()),
         }
     }
 }
 
 impl Limiter {
-    /// Adds a permit if calls wait for one.
-    fn grow(&self, added_max: usize) {
+    /// Adds permits if calls wait for one.
+    fn grow(&self, added_max: usize, now: Instant) {
         let added = self.added.get();
-        let has_queue = self.admitted.load(Ordering::SeqCst) > IN_FLIGHT_MAX + added;
-        if has_queue && added < added_max && self.grown_at.get().elapsed() >= GROWTH_INTERVAL {
-            self.added.set(added + 1);
-            self.grown_at.set(Instant::now());
-            self.in_flight.add_permits(1);
+        let waiting = self
+            .admitted
+            .load(Ordering::SeqCst)
+            .saturating_sub(IN_FLIGHT_MAX + added);
+        let due = (now - self.grown_at.get()).div_duration_f32(GROWTH_INTERVAL) as usize;
+        let more = due.min(GROWTH_STEP_MAX).min(waiting).min(added_max - added);
+        if more > 0 {
+            self.added.set(added + more);
+            self.grown_at.set(now);
+            self.in_flight.add_permits(more);
         }
+    }
+
+    /// A risen limit stays for as long as its connections do.
+    fn is_in_use(&self) -> bool {
+        self.admitted.load(Ordering::SeqCst) > 0 || self.used_at.get().elapsed() < IDLE_TIMEOUT
     }
 }
 
@@ -77,7 +91,7 @@ struct IdleConnections {
     /// The connection that was used last is at the end.
     connections: RefCell<VecDeque<(Url, HttpConnection)>>,
     is_sweeping: Cell<bool>,
-    /// How many connections renewals may have above [`IN_FLIGHT_MAX`].
+    /// How many connections the calls of one purpose may have above [`IN_FLIGHT_MAX`].
     added_max: usize,
 }
 
@@ -120,10 +134,10 @@ impl IdleConnections {
 }
 
 impl Pool {
-    pub(crate) fn new(renewals_in_flight_max: usize) -> Pool {
+    pub(crate) fn new(calls_in_flight_max: usize) -> Pool {
         Pool {
             idle: Rc::new(IdleConnections {
-                added_max: renewals_in_flight_max.saturating_sub(IN_FLIGHT_MAX),
+                added_max: calls_in_flight_max.saturating_sub(IN_FLIGHT_MAX),
                 ..IdleConnections::default()
             }),
             ..Pool::default()
@@ -138,11 +152,13 @@ impl Pool {
         call: Call,
     ) -> Result<HttpResponse, CallError> {
         let key = (call.purpose, url.clone());
-        let limiter = self.limiters.borrow_mut().entry(key.clone()).or_default().clone();
+        let limiter = {
+            let mut limiters = self.limiters.borrow_mut();
+            limiters.retain(|_, limiter| limiter.is_in_use());
+            limiters.entry(key).or_default().clone()
+        };
         let response = self.call_within(&limiter, dialer, url, call).await;
-        if limiter.admitted.load(Ordering::SeqCst) == 0 {
-            self.limiters.borrow_mut().remove(&key);
-        }
+        limiter.used_at.set(Instant::now());
         response
     }
 
@@ -160,18 +176,16 @@ impl Pool {
         let Some(_admission) = Permit::take(&limiter.admitted, admitted_max) else {
             return Err(CallError::Busy);
         };
-        let is_renewal = call.purpose == Purpose::Renewal;
+        let (may_grow, wait_max) = (call.purpose != Purpose::Internal, call.timeout * 3 / 4);
         let response = timeout(call.timeout, async {
-            // This cannot fail, because the semaphore is never closed.
-            let _permit = limiter.in_flight.acquire().await;
-            self.exchange(dialer, url, call).await
+            // A call that begins just before its timeout would only close a connection.
+            let permit = timeout(wait_max, limiter.in_flight.acquire()).await;
+            let _permit = permit.map_err(|_| CallError::Timeout)?;
+            self.exchange(dialer, url, call).await.map_err(CallError::Failed)
         });
-        let response = response
-            .await
-            .map_err(|_| CallError::Timeout)?
-            .map_err(CallError::Failed)?;
-        if is_renewal {
-            limiter.grow(self.idle.added_max);
+        let response = response.await.map_err(|_| CallError::Timeout)??;
+        if may_grow {
+            limiter.grow(self.idle.added_max, Instant::now());
         }
         Ok(response)
     }
@@ -219,4 +233,27 @@ pub fn call_and_wait(dialer: &Dialer, url: &Url, call: Call) -> Result<HttpRespo
         LocalSet::new().block_on(&runtime, async { Pool::default().call(dialer, url, call).await });
     runtime.shutdown_background();
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_rises_with_the_time_and_not_with_the_number_of_responses() {
+        let limiter = Limiter::default();
+        let start = limiter.grown_at.get();
+        for (millis, admitted, permits) in [
+            (5, 500, 16),
+            (155, 500, 31),
+            (156, 500, 31),
+            (900, 33, 33),
+            (2000, 500, 65),
+            (3000, 500, 76),
+        ] {
+            limiter.admitted.store(admitted, Ordering::SeqCst);
+            limiter.grow(60, start + Duration::from_millis(millis));
+            assert_eq!(limiter.in_flight.available_permits(), permits, "{millis}");
+        }
+    }
 }

@@ -47,8 +47,8 @@ pub struct Options {
     pub disk: Arc<dyn Disk>,
     /// The directory for received snapshots.
     pub snap_dir: PathBuf,
-    /// The most lease renewals in flight to one URL. Each needs a connection.
-    pub renewals_in_flight_max: usize,
+    /// The most calls for clients in flight, for each [`Purpose`](crate::Purpose) and URL. Each needs a connection.
+    pub calls_in_flight_max: usize,
 }
 
 /// The connections of a member to its peers. They end when it is dropped.
@@ -121,7 +121,7 @@ impl Transport {
             let set = LocalSet::new();
             set.block_on(
                 &runtime,
-                run(acceptor, queue, Pool::new(options.renewals_in_flight_max)),
+                run(acceptor, queue, Pool::new(options.calls_in_flight_max)),
             );
             drop(set);
         })?;

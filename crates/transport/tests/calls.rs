@@ -170,7 +170,7 @@ fn renewals_that_wait_get_more_connections() {
     // Each response is followed by another call, so calls always wait.
     let started = std::time::Instant::now();
     for (number, mut stream) in arrived.iter().take_while(|(number, _)| *number < 19) {
-        assert!(started.elapsed() < TIMEOUT, "connection {number}");
+        assert!(started.elapsed() < TIMEOUT / 2, "connection {number}");
         respond(&mut stream, "");
         renew();
     }

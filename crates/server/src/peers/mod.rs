@@ -52,7 +52,7 @@ pub struct PeerOptions {
     pub shared: Arc<Shared>,
     /// The clock that was used to open the member.
     pub clock: Clock,
-    pub renewals_in_flight_max: usize,
+    pub calls_in_flight_max: usize,
 }
 
 /// Makes the dialer for connections to other members.
@@ -85,7 +85,7 @@ pub fn start(
         dialer,
         disk: options.disk.clone(),
         snap_dir: options.config.snap_dir(),
-        renewals_in_flight_max: options.renewals_in_flight_max,
+        calls_in_flight_max: options.calls_in_flight_max,
     };
     let joined = options.config.join.clone();
     let log = options.log.clone();

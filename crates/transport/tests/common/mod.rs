@@ -158,7 +158,7 @@ impl Member {
             disk: disk.clone(),
         });
         let options = Options {
-            renewals_in_flight_max: 20,
+            calls_in_flight_max: 20,
             member_id: id,
             cluster_id: CLUSTER,
             version: Version::new(3, 7, 1),

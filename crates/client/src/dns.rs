@@ -1,5 +1,6 @@
-//! Looks up SRV records at the name servers of `/etc/resolv.conf`. It has no cache.
+//! Looks up SRV records and the names of an address at the name servers of `/etc/resolv.conf`. It has no cache.
 
+use std::net::IpAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -55,6 +56,31 @@ pub(crate) async fn srv(settings: &ResolvConf, name: &str) -> Result<Vec<Record>
         }
     }
     Err(format!("lookup {name}{failure}"))
+}
+
+/// All names of an address, as Go's `LookupAddr` finds them: those in `/etc/hosts`, or else those in DNS. The C library returns
+/// only the first one. The list is empty after an error.
+pub async fn names_of(address: IpAddr) -> Vec<String> {
+    let names = names_in_hosts(
+        &std::fs::read_to_string("/etc/hosts").unwrap_or_default(),
+        address,
+    );
+    if !names.is_empty() {
+        return names;
+    }
+    let settings = settings(&std::fs::read("/etc/resolv.conf").unwrap_or_default());
+    match StubResolver::from_conf(settings).lookup_addr(address).await {
+        Ok(found) => found.iter().map(|name| name.to_string()).collect(),
+        Err(_) => Vec::new(),
+    }
+}
+
+fn names_in_hosts(text: &str, address: IpAddr) -> Vec<String> {
+    let lines = text.lines().filter_map(|line| {
+        let mut words = line.split('#').next()?.split_whitespace();
+        (words.next()?.parse() == Ok(address)).then_some(words)
+    });
+    lines.flatten().map(str::to_owned).collect()
 }
 
 /// The names to look up, in order. The domains of the search list come first if the name has few dots.

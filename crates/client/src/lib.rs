@@ -19,6 +19,7 @@ pub use attempts::{connect_tcp, first_success};
 pub use config::{Config, Identity, Keepalive};
 pub use connect::{Client, REQUIRE_LEADER, prefix_end};
 pub use dial::{Io, RawConnection, open, set_socket_options};
+pub use dns::names_of;
 pub use error::Error;
 pub use pool::{Pool, WhenFull};
 pub use security::Security;

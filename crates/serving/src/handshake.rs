@@ -284,10 +284,13 @@ async fn names_match(names: &Names, remote: IpAddr) -> Result<(), String> {
     match tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&remote)).await {
         // Without a PTR record, the result is the address itself.
         Ok(Ok(name)) if name.parse::<IpAddr>().is_err() => {
-            let name = name.trim_end_matches('.');
-            if wildcards.iter().any(|wildcard| name.ends_with(&wildcard[1..]))
-                || whole.iter().any(|whole| *whole == name)
-            {
+            let matches = |name: &String| {
+                let name = name.trim_end_matches('.');
+                wildcards.iter().any(|wildcard| name.ends_with(&wildcard[1..]))
+                    || whole.iter().any(|whole| *whole == name)
+            };
+            // Only a wildcard needs the further names, because the others are looked up below.
+            if matches(&name) || !wildcards.is_empty() && client::names_of(remote).await.iter().any(matches) {
                 return Ok(());
             }
         }

@@ -164,3 +164,9 @@ fn the_next_server_is_asked_where_one_fails() {
     );
     assert!(look_up(&[knows], "", "a..b").is_err());
 }
+
+#[test]
+fn an_address_has_all_its_names_in_the_hosts_file() {
+    let text = "10.0.0.1 a b # c\n# 10.0.0.1 d\n10.0.0.2 e\n\n10.0.0.1\tf";
+    assert_eq!(names_in_hosts(text, [10, 0, 0, 1].into()), ["a", "b", "f"]);
+}

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use api::clock::Instant;
 
-/// The mean interval covers about this many reads.
+/// The mean interval covers about this many reads. Fewer are not trusted, because reads differ in size.
 const SAMPLES_MAX: u32 = 8;
 
 /// The large reads of one front thread since their queue was last empty.
@@ -41,6 +41,6 @@ impl ReadPace {
 
     /// Whether a new read would wait for more than half of the time until its deadline. Its response needs time, too.
     pub(super) fn is_too_slow(&self, now: Instant, deadline: Instant) -> bool {
-        now + self.interval.saturating_mul(2 * self.unfinished) > deadline
+        self.samples == SAMPLES_MAX && now + self.interval.saturating_mul(2 * self.unfinished) > deadline
     }
 }

@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use api::clock::Instant;
 use bytes::Bytes;
@@ -26,6 +27,8 @@ const MEMBER_BYTES_MAX: usize = 512 << 20;
 const CONNECTION_BYTES_MIN: usize = 1 << 20;
 /// A connection with fewer waiting reads is not refused, because the wait is the fault of others.
 const QUEUED_READS_MIN: usize = 16;
+/// The reads of a connection that arrive within this time are not refused because of their deadlines.
+const BURST_MAX: Duration = Duration::from_millis(250);
 
 /// The unsent bytes of one connection, and those of its member.
 #[derive(Debug, Default)]
@@ -67,10 +70,8 @@ impl Unsent {
     /// waited too long, or if an earlier one waits and this one would miss its deadline.
     pub(super) fn queue_read(&self, now: Instant, is_hopeless: bool) -> bool {
         let mut queued = self.queued_reads.lock().unwrap_or_else(PoisonError::into_inner);
-        let may_wait = match is_hopeless {
-            true => queued.is_empty(),
-            false => queued.len() < QUEUED_READS_MIN || now < queued[0] + WAIT_MAX,
-        };
+        let is_late = is_hopeless && queued.front().is_some_and(|since| now >= *since + BURST_MAX);
+        let may_wait = !is_late && (queued.len() < QUEUED_READS_MIN || now < queued[0] + WAIT_MAX);
         if may_wait {
             queued.push_back(now);
         }

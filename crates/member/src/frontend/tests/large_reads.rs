@@ -220,16 +220,19 @@ fn a_large_read_that_would_miss_its_deadline_is_refused_if_its_connection_waits_
     };
     rig.hold_jobs = true;
     for _ in 0..2 {
-        // A burst is accepted, because the pace is unknown. An empty queue forgets it.
-        assert!((0..10).all(|_| !is_refused(&mut rig, &busy, Some(5))));
-        rig.pass(Duration::from_millis(300));
-        rig.run_jobs(1);
+        assert!((0..16).all(|_| !is_refused(&mut rig, &busy, None)));
+        for _ in 0..8 {
+            // The pace is not trusted yet. An empty queue forgets it.
+            assert!(!is_refused(&mut rig, &busy, Some(5)));
+            rig.pass(Duration::from_millis(200));
+            rig.run_jobs(1);
+        }
         assert!(is_refused(&mut rig, &busy, Some(5)));
-        assert!(!is_refused(&mut rig, &busy, Some(6)));
+        assert!(!is_refused(&mut rig, &busy, Some(7)));
         assert!(!is_refused(&mut rig, &busy, None));
-        assert!(!is_refused(&mut rig, &other, Some(5)));
+        assert!((0..10).all(|_| !is_refused(&mut rig, &other, Some(5))));
         rig.pass(Duration::from_secs(4));
-        rig.run_jobs(12);
+        rig.run_jobs(28);
     }
 }
 

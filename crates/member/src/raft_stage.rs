@@ -4,6 +4,7 @@
 mod gathering;
 mod leadership_transfer;
 mod unsent;
+mod wal_holds;
 mod warnings;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -36,6 +37,7 @@ use crate::shared::Shared;
 use gathering::{Gathering, LeaderLog};
 use leadership_transfer::DiskFullTransfer;
 use unsent::UnsentProposals;
+use wal_holds::WalHolds;
 use warnings::Warnings;
 
 /// When this many proposals wait for a leader, new ones are refused.
@@ -71,6 +73,7 @@ pub struct RaftStage {
     raft: Raft,
     catch_up_reader: CatchUpReader,
     shared: Arc<Shared>,
+    wal_holds: WalHolds,
     /// Names the WAL in fatal errors of raft.
     fatal_source: String,
     /// How long a proposal may wait for a leader.
@@ -183,6 +186,7 @@ impl RaftStage {
             raft,
             catch_up_reader,
             shared,
+            wal_holds: WalHolds::default(),
             fatal_source: format!("raft, WAL in {}", config.wal_dir().display()),
             request_timeout: config.request_timeout(),
             request_ticks: (config.request_timeout().as_nanos() / config.tick.as_nanos().max(1)).max(1)
@@ -265,6 +269,8 @@ impl RaftStage {
                 let raft = &self.raft;
                 self.catch_up_reader
                     .release(|id| raft.needs_catch_up_reads(id), router);
+                let oldest = self.wal_holds.update(raft.catch_up_indexes(), now);
+                self.shared.hold_wal_for_follower(oldest);
             }
             ToRaft::Persisted { write } => {
                 self.raft.persisted(write);

@@ -24,6 +24,9 @@ use crate::secrets::Secrets;
 use crate::tokens::Tokens;
 use crate::version_monitor;
 
+/// The leader keeps this much WAL for a follower, or twice its data file.
+const FOLLOWER_HOLD_BYTES_MIN: u64 = 1 << 30;
+
 /// Members, versions and alarms as of the newest applied entries. Replaced as a whole before the view of the same
 /// entries is published: a reader that has waited for an index finds information that is at least as new.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,6 +95,8 @@ pub struct Shared {
     durable_wanted: AtomicU64,
     held_index: AtomicU64,
     held_bytes_max: AtomicU64,
+    /// The oldest entry that a follower needs from the WAL, or 0.
+    follower_index: AtomicU64,
     ready: AtomicBool,
     readable: AtomicBool,
     wants_views: Vec<AtomicBool>,
@@ -143,6 +148,7 @@ impl Shared {
             durable_wanted: AtomicU64::new(0),
             held_index: AtomicU64::new(0),
             held_bytes_max: AtomicU64::new(0),
+            follower_index: AtomicU64::new(0),
             ready: AtomicBool::new(false),
             readable: AtomicBool::new(false),
             active: ArcSwap::default(),
@@ -218,15 +224,39 @@ impl Shared {
         self.held_bytes_max.store(bytes_max, Ordering::SeqCst);
     }
 
-    /// The number of WAL segments that [`Shared::hold_wal`] keeps. Lists the directory. A full disk keeps none, because a gap
-    /// in the log archive is better than refused writes.
+    /// The number of WAL segments that [`Shared::hold_wal`] asks for. Lists the directory.
     pub fn held_segments(&self, disk: &dyn disk::Disk, wal_dir: &Path) -> usize {
         let max = (self.held_bytes_max.load(Ordering::SeqCst) / wal::SEGMENT_BYTES) as usize;
-        if max == 0 || self.raft_status.wal_is_full() {
+        if max == 0 {
             return 0;
         }
         wal::segments_since(disk, wal_dir, self.held_index.load(Ordering::SeqCst))
             .map_or(max, |count| count.min(max))
+    }
+
+    /// Keeps the WAL segments from this index on, for a follower that receives a snapshot.
+    pub(crate) fn hold_wal_for_follower(&self, index: Option<u64>) {
+        self.follower_index.store(index.unwrap_or(0), Ordering::SeqCst);
+    }
+
+    /// The number of WAL segments that the log archive and the followers need. Lists the directory. A full disk keeps none,
+    /// because a gap in the log archive or another snapshot is better than refused writes.
+    pub(crate) fn needed_segments(
+        &self,
+        disk: &dyn disk::Disk,
+        wal_dir: &Path,
+        data_file_bytes: u64,
+    ) -> usize {
+        if self.raft_status.a_disk_is_full() {
+            return 0;
+        }
+        let max = FOLLOWER_HOLD_BYTES_MIN.max(2 * data_file_bytes) / wal::SEGMENT_BYTES;
+        let for_follower = match self.follower_index.load(Ordering::SeqCst) {
+            0 => None,
+            index => wal::segments_since(disk, wal_dir, index).ok(),
+        };
+        let for_follower = for_follower.filter(|count| *count as u64 <= max);
+        self.held_segments(disk, wal_dir).max(for_follower.unwrap_or(0))
     }
 
     /// The highest applied index, 0 before the first entry.
@@ -286,14 +316,27 @@ mod tests {
     use crate::secrets::NoSecrets;
 
     #[test]
-    fn a_full_wal_disk_holds_no_segments_for_the_log_archive() {
+    fn segments_are_held_within_their_limits_unless_a_disk_is_full() {
         let (ids, secrets) = (IdSource::new(1, 0, None, 0), Arc::new(NoSecrets));
         let shared = Shared::new(ReleaseLine::V3_7, (0, 1), 1, ids, (secrets, Duration::ZERO));
+        let (disk, dir) = (disk::mem::MemDisk::new().shared(), Path::new("/wal"));
+        disk.create_dir_all(dir).unwrap();
+        for number in 0..20 {
+            let name = format!("{number:016x}-{:016x}.wal", number * 100);
+            disk.open(&dir.join(name), disk::Open::CreateNew).unwrap();
+        }
         shared.hold_wal(0, 3 * wal::SEGMENT_BYTES);
-        let held = || shared.held_segments(&disk::mem::MemDisk::new(), Path::new("/unreadable"));
-        shared.raft_status.set_full_disks(false, true);
-        assert_eq!(held(), 3);
-        shared.raft_status.set_full_disks(true, false);
-        assert_eq!(held(), 0);
+        for (follower, data_file_bytes, (is_wal_full, is_file_full), expected) in [
+            (None, 0, (false, false), 3),
+            (Some(1050), 0, (false, false), 10),
+            (Some(50), 0, (false, false), 3),
+            (Some(50), 1 << 30, (false, false), 20),
+            (Some(1050), 0, (true, false), 0),
+            (Some(1050), 0, (false, true), 0),
+        ] {
+            shared.hold_wal_for_follower(follower);
+            shared.raft_status.set_full_disks(is_wal_full, is_file_full);
+            assert_eq!(shared.needed_segments(&*disk, dir, data_file_bytes), expected);
+        }
     }
 }

@@ -37,6 +37,16 @@ impl Raft {
             && peer.is_some_and(|peer| peer.catch_up_from.is_some() && peer.next < self.log.first())
     }
 
+    /// The members that were sent a snapshot, each with the oldest entry that it may need from the WAL. Only members count
+    /// that have responded since the leader last checked its quorum.
+    pub fn catch_up_indexes(&self) -> impl Iterator<Item = (u64, u64)> {
+        let active = self
+            .peers
+            .iter()
+            .filter(|peer| self.role == Role::Leader && peer.recent_active);
+        active.filter_map(|peer| Some((peer.id, peer.catch_up_from?.max(peer.matched))))
+    }
+
     /// Takes the entries that follow `read.previous`, in order and without a gap. No entries mean that the WAL no
     /// longer has them: the follower then gets another snapshot.
     pub fn catch_up_read_done(&mut self, read: CatchUpRead, entries: Vec<Entry>) {

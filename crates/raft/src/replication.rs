@@ -151,6 +151,14 @@ impl Raft {
         let Some(term) = self.log.term(index) else {
             return false;
         };
+        // Catch-up reads need a snapshot of this term, so a new leader waits for its first entry. The wait is limited,
+        // because the commit of that entry may need this member.
+        if self.catch_up_enabled
+            && term != self.term
+            && self.election_elapsed < self.config.election_ticks / 2
+        {
+            return false;
+        }
         self.peers[position].become_snapshot(index);
         // The WAL has only one version of the entries that this leader appended. Of earlier entries it may have
         // several.

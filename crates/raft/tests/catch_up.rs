@@ -106,6 +106,7 @@ fn behind_a_snapshot() -> Leader {
         "{snapshots:?}"
     );
     leader.write_to(30);
+    assert_eq!(Vec::from_iter(leader.raft.catch_up_indexes()), [(2, 10)]);
     leader.raft.report_snapshot(2, true);
     leader.hear(10, false);
     leader
@@ -198,4 +199,51 @@ fn outdated_catch_up_reads_are_ignored() {
         leader.settle();
         assert_eq!(leader.sent(), []);
     }
+}
+
+#[test]
+fn a_new_leader_waits_briefly_for_an_entry_of_its_term_before_it_sends_a_snapshot() {
+    let restored = Restored {
+        conf_state: ConfState {
+            voters: vec![1, 2],
+            ..ConfState::default()
+        },
+        hard_state: raft::HardState {
+            term: 1,
+            vote: 0,
+            commit: 10,
+        },
+        snapshot_index: 10,
+        snapshot_term: 1,
+        applied: 10,
+        ..Restored::default()
+    };
+    let mut config = Config::new(1, 7);
+    config.pre_vote = false;
+    let ticks = config.election_ticks / 2;
+    let mut leader = Leader {
+        raft: Raft::new(config, restored).unwrap(),
+        disk: Vec::new(),
+        sent: Vec::new(),
+    };
+    leader.raft.enable_catch_up_reads();
+    leader.raft.campaign();
+    leader.settle();
+    leader
+        .raft
+        .step(Message::new(MessageKind::VoteResponse, 1, 2, 2))
+        .unwrap();
+    leader.settle();
+    leader.hear(10, true);
+    // The first entry cannot be committed without this follower.
+    for _ in 0..ticks {
+        assert!(leader.sent().iter().all(|sent| sent.0 != MessageKind::Snapshot));
+        leader.raft.tick();
+        leader
+            .raft
+            .step(Message::new(MessageKind::HeartbeatResponse, 1, 2, 2))
+            .unwrap();
+        leader.settle();
+    }
+    assert!(leader.sent().iter().any(|sent| sent.0 == MessageKind::Snapshot));
 }

@@ -540,8 +540,9 @@ impl ApplyStage {
         }
     }
 
-    fn purge(&self, router: &dyn Router) {
+    fn purge(&mut self, router: &dyn Router) {
         let (disk, config, shared) = (self.disk.clone(), self.config.clone(), self.shared.clone());
+        let data_file_bytes = self.replica.machine.store().db().size();
         router.job(Job::new(JobKind::Purge, move |router: &dyn Router| {
             let log = |removed: Result<Vec<std::path::PathBuf>, wal::Error>| match removed {
                 Ok(paths) => {
@@ -555,7 +556,7 @@ impl ApplyStage {
             };
             let wals_max = match config.wals_max {
                 0 => 0,
-                max => max.max(shared.held_segments(&*disk, &config.wal_dir())),
+                max => max.max(shared.needed_segments(&*disk, &config.wal_dir(), data_file_bytes)),
             };
             log(wal::purge(&*disk, &config.wal_dir(), wals_max));
             log(wal::snapfile::purge(

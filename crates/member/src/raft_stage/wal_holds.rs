@@ -1,0 +1,46 @@
+//! Tracks the entries that followers need after their snapshots. If the leader deleted their WAL segments, a follower whose
+//! transfer takes long would need one snapshot after another.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use api::clock::Instant;
+
+/// How long the leader keeps the entries of a follower that does not respond.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// By member ID: the oldest needed index, and the end of its hold.
+#[derive(Default)]
+pub(super) struct WalHolds(BTreeMap<u64, (u64, Instant)>);
+
+impl WalHolds {
+    /// Takes the IDs and indexes of the followers that respond. Returns the oldest index that must stay.
+    pub(super) fn update(
+        &mut self,
+        active: impl IntoIterator<Item = (u64, u64)>,
+        now: Instant,
+    ) -> Option<u64> {
+        self.0.extend(
+            active
+                .into_iter()
+                .map(|(id, index)| (id, (index, now + SILENCE_MAX))),
+        );
+        self.0.retain(|_, (_, until)| now < *until);
+        self.0.values().map(|(index, _)| *index).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_follower_keeps_its_entries_for_a_minute_next_to_an_active_one() {
+        let mut holds = WalHolds::default();
+        let at = |seconds| Instant::from_start(Duration::from_secs(seconds));
+        assert_eq!(holds.update([(2, 10), (3, 500)], at(0)), Some(10));
+        assert_eq!(holds.update([(3, 600)], at(59)), Some(10));
+        assert_eq!(holds.update([(3, 700)], at(60)), Some(700));
+        assert_eq!(holds.update([], at(120)), None);
+    }
+}

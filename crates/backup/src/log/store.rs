@@ -19,8 +19,8 @@ use crate::paced_file::{PacedFile, RESERVE_BYTES};
 const FOLDER_FILES_MAX: usize = 500;
 /// The rest of a larger log file waits in the work directory.
 const MEMORY_BYTES_MAX: u64 = 8 << 20;
-/// The space that an upload leaves free. It is small, because only an upload releases the held WAL segments.
-const UPLOAD_RESERVE_BYTES: u64 = 8 << 20;
+/// The space that a file of one second leaves free. It cannot be divided, and only its upload releases the held WAL segments.
+const SECOND_RESERVE_BYTES: u64 = 8 << 20;
 const ENCODE_BYTES: usize = 64 << 10;
 
 impl Archive {
@@ -41,6 +41,11 @@ impl Archive {
             buffer: header.encode().into(),
             last: None,
         };
+        let reserve_bytes = if header.marks.len() > 1 {
+            RESERVE_BYTES
+        } else {
+            SECOND_RESERVE_BYTES
+        };
         let mut encode = || {
             // The random bytes give each upload a checksum, and so a name, of its own.
             let gzip = GzBuilder::new().comment(fastrand::u64(..).to_string());
@@ -51,7 +56,7 @@ impl Archive {
             }
             let mut stream = Hashing::new(stream, &|_| {});
             io::Result::Ok((
-                spool(&mut stream, work_dir, UPLOAD_RESERVE_BYTES)?,
+                spool(&mut stream, work_dir, reserve_bytes)?,
                 stream.bytes,
                 stream.sha256(),
             ))

@@ -47,6 +47,7 @@ pub(super) fn start(common: &Arc<Common>, schedule: Schedule) -> std::io::Result
             end: None,
             blocked: None,
             is_stopping: false,
+            marks_max: None,
         };
         uploader.run();
     })
@@ -79,6 +80,8 @@ struct Uploader<'a> {
     end: Option<LogFile>,
     blocked: Option<Blocked>,
     is_stopping: bool,
+    /// The marks of one file, while the work directory has no space for a longer one.
+    marks_max: Option<usize>,
 }
 
 /// An end of the log archive that this member cannot continue.
@@ -243,18 +246,24 @@ impl Uploader<'_> {
             return Ok(true);
         }
         backup::check_encryption(end.is_encrypted, &self.common.settings.encrypt_to)?;
-        let marks = lock(&self.common.marks).of_next_file(&end.to, self.common.source.shared.durable());
-        let Some(last) = marks.last() else {
-            return Ok(false);
-        };
-        match self
-            .wal
-            .read(end.to.index + 1, (last.index, last.term))
-            .map_err(unreadable)?
-        {
-            Some(mut entries) => self.upload(folder, end.to, marks, &mut entries).map(|()| true),
-            None => self.begin_chain(Some(end), false),
+        let mut marks = lock(&self.common.marks).of_next_file(&end.to, self.common.source.shared.durable());
+        // A file that has all waiting marks ends the backlog.
+        self.marks_max = self.marks_max.filter(|max| marks.len() > *max);
+        marks.truncate(self.marks_max.unwrap_or(usize::MAX));
+        while let Some(last) = marks.last() {
+            let read = self.wal.read(end.to.index + 1, (last.index, last.term));
+            let Some(mut entries) = read.map_err(unreadable)? else {
+                return self.begin_chain(Some(end), false);
+            };
+            match self.upload(folder, end.to, marks.clone(), &mut entries) {
+                // A shorter file may fit into memory, or into the free space.
+                Err(Error::WorkDir { .. }) if marks.len() > 1 => {
+                    marks.truncate(*self.marks_max.insert(marks.len().div_ceil(4)))
+                }
+                uploaded => return uploaded.map(|()| true),
+            }
         }
+        Ok(false)
     }
 
     /// Begins a chain at the newest scheduled backup. Asks for another backup if that one does not fit.

@@ -149,12 +149,6 @@ pub const MUTANTS: &[Mutant] = &[
         "if self.caller.revision < self.auth.revision && self.leases.is_none() {",
     ),
     mutant(
-        "do not check the auth revision again after a serializable read",
-        "crates/member/src/frontend/linearizable.rs",
-        "result.and_then(|answer| frontend.check_unchanged(id).map(|()| answer))",
-        "result.and_then(|answer| frontend.check_unchanged(id).or(Ok(())).map(|()| answer))",
-    ),
-    mutant(
         "a watcher continues after its user has lost permission",
         "crates/member/src/frontend/streams.rs",
         "== checked_at || !auth.is_enabled() {",

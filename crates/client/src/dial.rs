@@ -183,8 +183,6 @@ where
             certificate_expiry: None,
         });
     };
-    // A name from DNS may end in a dot. Names in certificates do not.
-    let server = server.strip_suffix('.').unwrap_or(server);
     let name = ServerName::try_from(server.to_string())
         .map_err(|error| DialError::Temporary(handshake_failed(&error)))?;
     let connector = TlsConnector::from(tls.config());

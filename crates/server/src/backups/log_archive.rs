@@ -260,7 +260,12 @@ impl Uploader<'_> {
                 Err(Error::WorkDir { .. }) if marks.len() > 1 => {
                     marks.truncate(*self.marks_max.insert(marks.len().div_ceil(4)))
                 }
-                uploaded => return uploaded.map(|()| true),
+                uploaded => {
+                    uploaded?;
+                    // The space may be back, so the next file may be longer.
+                    self.marks_max = self.marks_max.map(|max| 2 * max);
+                    return Ok(true);
+                }
             }
         }
         Ok(false)

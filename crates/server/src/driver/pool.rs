@@ -14,12 +14,6 @@ use super::worker_parker::WorkerParker;
 const URGENT_SHARE: u32 = 3;
 /// The most time that urgent jobs can save while their queue is empty.
 const URGENT_CREDIT_MAX: Duration = Duration::from_millis(500);
-/// With a backlog, the threads wait this long for the next urgent job. That is more than two ticks of the kernel.
-const URGENT_GAP_MAX: Duration = Duration::from_millis(10);
-/// They look for it this often.
-const GAP_PAUSE: Duration = Duration::from_micros(200);
-/// This many other jobs are a backlog. Fewer never wait for an idle thread.
-const BACKLOG_MIN: usize = 4;
 
 /// One job.
 pub type Work = Box<dyn FnOnce() + Send>;
@@ -41,8 +35,6 @@ struct Queue {
     other: VecDeque<Work>,
     /// How long urgent jobs may run before the next other job.
     urgent_credit: Duration,
-    /// When the last urgent job began.
-    urgent_at: Option<Instant>,
 }
 
 impl Queue {
@@ -50,22 +42,14 @@ impl Queue {
         self.urgent.len() + self.other.len()
     }
 
-    /// Returns the next job, and whether it counts as urgent.
-    fn pop(&mut self, now: Instant) -> Option<(Work, bool)> {
-        let has_credit = !self.urgent_credit.is_zero();
-        if (has_credit || self.other.is_empty())
-            && let Some(work) = self.urgent.pop_front()
-        {
-            self.urgent_at = Some(now);
-            return Some((work, true));
-        }
-        // An urgent job is mostly followed by another one, once a front thread has had the processor. Other jobs in these
-        // gaps would take all the time.
-        let expects_urgent = self.urgent_at.is_some_and(|at| now - at < URGENT_GAP_MAX);
-        if has_credit && expects_urgent && self.other.len() >= BACKLOG_MIN {
-            return Some((Box::new(|| thread::sleep(GAP_PAUSE)), true));
-        }
-        Some((self.other.pop_front()?, false))
+    /// Returns the next job, and whether it is urgent.
+    fn pop(&mut self) -> Option<(Work, bool)> {
+        let is_urgent = !self.urgent.is_empty() && (!self.urgent_credit.is_zero() || self.other.is_empty());
+        let work = match is_urgent {
+            true => self.urgent.pop_front(),
+            false => self.other.pop_front(),
+        };
+        Some((work?, is_urgent))
     }
 
     fn charge(&mut self, is_urgent: bool, took: Duration) {
@@ -102,11 +86,18 @@ impl Pool {
                 }
                 let has_work = || lock(&shared.queue).len() > 0;
                 loop {
-                    let started = Instant::now();
-                    let work = lock(&shared.queue).pop(started);
+                    let work = lock(&shared.queue).pop();
                     if let Some((work, is_urgent)) = work {
+                        let started = Instant::now();
                         work();
-                        lock(&shared.queue).charge(is_urgent, started.elapsed());
+                        let mut queue = lock(&shared.queue);
+                        queue.charge(is_urgent, started.elapsed());
+                        let ends_turn = queue.urgent.is_empty() && !queue.other.is_empty();
+                        drop(queue);
+                        if is_urgent && ends_turn {
+                            // The thread that queues the next urgent job may wait for this processor.
+                            thread::yield_now();
+                        }
                     } else if !shared.parker.park_unless(has_work) && !has_work() {
                         return;
                     }
@@ -173,31 +164,11 @@ mod tests {
             ..Queue::default()
         };
         let mut order = String::new();
-        while let Some((_, is_urgent)) = queue.pop(Instant::now()) {
+        while let Some((_, is_urgent)) = queue.pop() {
             order.push(if is_urgent { 'u' } else { 'O' });
             queue.charge(is_urgent, Duration::from_millis(if is_urgent { 1 } else { 2 }));
         }
         assert_eq!(order, "OuuuuuuOuuu");
-    }
-
-    #[test]
-    fn a_backlog_waits_in_a_short_gap_between_urgent_jobs() {
-        let at = Instant::now();
-        for (others, credit_millis, gap_millis, waits) in [
-            (4, 1, 9, true),
-            (3, 1, 9, false),
-            (4, 0, 9, false),
-            (4, 1, 10, false),
-        ] {
-            let mut queue = Queue {
-                other: (0..others).map(|_| Box::new(|| {}) as Work).collect(),
-                urgent_credit: Duration::from_millis(credit_millis),
-                urgent_at: Some(at),
-                ..Queue::default()
-            };
-            queue.pop(at + Duration::from_millis(gap_millis));
-            assert_eq!(queue.other.len() == others, waits);
-        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
@@ -225,7 +225,6 @@ impl ClientCertVerifier for ClientVerifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
         webpki_gaps::verify_tls12(message, cert, signed)
-            .unwrap_or_else(|| verify_tls12_signature(message, cert, signed, &provider::algorithms()))
     }
 
     fn verify_tls13_signature(
@@ -235,7 +234,6 @@ impl ClientCertVerifier for ClientVerifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
         webpki_gaps::verify_tls13(message, cert, signed)
-            .unwrap_or_else(|| verify_tls13_signature(message, cert, signed, &provider::algorithms()))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -321,7 +319,6 @@ impl ServerCertVerifier for ServerVerifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
         webpki_gaps::verify_tls12(message, cert, signed)
-            .unwrap_or_else(|| verify_tls12_signature(message, cert, signed, &provider::algorithms()))
     }
 
     fn verify_tls13_signature(
@@ -331,7 +328,6 @@ impl ServerCertVerifier for ServerVerifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
         webpki_gaps::verify_tls13(message, cert, signed)
-            .unwrap_or_else(|| verify_tls13_signature(message, cert, signed, &provider::algorithms()))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -4,7 +4,7 @@
 //! authorities, are left to webpki.
 
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::verify_tls13_signature_with_raw_key;
+use rustls::crypto::{verify_tls12_signature, verify_tls13_signature, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error as RustlsError};
 use x509_parser::oid_registry::{
@@ -146,46 +146,45 @@ pub(crate) fn public_key<'a>(der: &'a CertificateDer<'_>) -> Option<SubjectPubli
     ))
 }
 
-/// Verifies the TLS 1.2 handshake signature of a version 1 certificate. `None` means that webpki can verify it.
+/// Verifies a TLS 1.2 handshake signature, also that of a version 1 certificate.
 pub(crate) fn verify_tls12(
     message: &[u8],
     der: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
-) -> Option<Result<HandshakeSignatureValid, RustlsError>> {
-    let cert = parse(der).filter(|cert| cert.version() == X509Version::V1)?;
-    let key = cert.public_key();
-    let public_key = identifier(&key.algorithm)?;
+) -> Result<HandshakeSignatureValid, RustlsError> {
     let supported = provider::algorithms();
+    let Some(cert) = parse(der).filter(|cert| cert.version() == X509Version::V1) else {
+        return verify_tls12_signature(message, der, signed, &supported);
+    };
+    let key = cert.public_key();
+    let public_key = identifier(&key.algorithm);
     let verified = supported
         .mapping
         .iter()
         .filter(|(scheme, _)| *scheme == signed.scheme)
         .flat_map(|(_, algorithms)| algorithms.iter())
         .any(|algorithm| {
-            algorithm.public_key_alg_id().as_ref() == public_key
+            Some(algorithm.public_key_alg_id().as_ref()) == public_key.as_deref()
                 && algorithm
                     .verify_signature(&key.subject_public_key.data, message, signed.signature())
                     .is_ok()
         });
-    Some(match verified {
+    match verified {
         true => Ok(HandshakeSignatureValid::assertion()),
         false => Err(RustlsError::InvalidCertificate(CertificateError::BadSignature)),
-    })
+    }
 }
 
-/// Verifies the TLS 1.3 handshake signature in the same way.
+/// Verifies a TLS 1.3 handshake signature, also that of a version 1 certificate.
 pub(crate) fn verify_tls13(
     message: &[u8],
     der: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
-) -> Option<Result<HandshakeSignatureValid, RustlsError>> {
-    let key = public_key(der)?;
-    Some(verify_tls13_signature_with_raw_key(
-        message,
-        &key,
-        signed,
-        &provider::algorithms(),
-    ))
+) -> Result<HandshakeSignatureValid, RustlsError> {
+    match public_key(der) {
+        Some(key) => verify_tls13_signature_with_raw_key(message, &key, signed, &provider::algorithms()),
+        None => verify_tls13_signature(message, der, signed, &provider::algorithms()),
+    }
 }
 
 #[cfg(test)]

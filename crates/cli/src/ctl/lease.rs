@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::connection::{CallError, Connection};
-use super::print::Format;
+use super::print::{Format, hex_lease_id};
 use super::{Context, decode};
 use crate::flags::{Command, command, parse_int, parse_radix, switch};
 use crate::{EXIT_BAD_CONNECTION, EXIT_ERROR, Failure, json};
@@ -44,7 +44,7 @@ pub(super) fn parse_id(text: &str, what: &str) -> Result<i64, Failure> {
     parse_radix(text, 16).map_err(|error| {
         let tip = match text.parse::<i64>() {
             // The ID was copied from JSON.
-            Ok(id) => format!("in hexadecimal, this ID is {id:016x}"),
+            Ok(id) => format!("in hexadecimal, this ID is {}", hex_lease_id(id)),
             Err(_) => "'lease list' prints the IDs of all leases".to_string(),
         };
         Failure::bad_args(format!("{what} ({error}), expecting ID in Hex")).with_tip(tip)
@@ -84,7 +84,11 @@ pub(super) async fn grant(context: &Context) -> Result<(), Failure> {
         .await
         .map_err(|failure| failure.wrapped("failed to grant lease (", ")"))?;
     let grant: pb::LeaseGrantResponse = decode(&answer)?;
-    let line = format!("lease {:016x} granted with TTL({}s)", grant.id, grant.ttl);
+    let line = format!(
+        "lease {} granted with TTL({}s)",
+        hex_lease_id(grant.id),
+        grant.ttl
+    );
     let error = Some(("Error", json!(grant.error)));
     print(context, grant.header.as_ref(), (grant.id, grant.ttl), error, line)
 }
@@ -106,7 +110,7 @@ pub(super) async fn revoke(context: &Context) -> Result<(), Failure> {
         let revoke: pb::LeaseRevokeResponse = decode(&answer)?;
         context.printer.header(revoke.header.as_ref());
     } else {
-        say!("lease {id:016x} revoked");
+        say!("lease {} revoked", hex_lease_id(id));
     }
     Ok(())
 }
@@ -143,7 +147,7 @@ pub(super) async fn time_to_live(context: &Context) -> Result<(), Failure> {
             say!("\"Key\" : {}", crate::text::quote(key));
         }
     } else if lease.granted_ttl == 0 && lease.ttl == -1 {
-        say!("lease {:016x} already expired", lease.id);
+        say!("lease {} already expired", hex_lease_id(lease.id));
         return Err(Failure::new(EXIT_ERROR, ""));
     } else {
         let names: Vec<_> = lease
@@ -156,8 +160,8 @@ pub(super) async fn time_to_live(context: &Context) -> Result<(), Failure> {
             false => String::new(),
         };
         say!(
-            "lease {:016x} granted with TTL({}s), remaining({}s){attached}",
-            lease.id,
+            "lease {} granted with TTL({}s), remaining({}s){attached}",
+            hex_lease_id(lease.id),
             lease.granted_ttl,
             lease.ttl
         );
@@ -183,7 +187,9 @@ pub(super) async fn list(context: &Context) -> Result<(), Failure> {
             .for_each(|lease| say!("\"ID\" : {}", context.printer.lease_id(lease.id)));
     } else {
         say!("found {} leases", list.leases.len());
-        list.leases.iter().for_each(|lease| say!("{:016x}", lease.id));
+        list.leases
+            .iter()
+            .for_each(|lease| say!("{}", hex_lease_id(lease.id)));
     }
     Ok(())
 }
@@ -209,7 +215,7 @@ pub(super) async fn keep_alive(context: &Context) -> Result<(), Failure> {
     let first = context.config(Vec::new()).dial_timeout + Duration::from_secs(1);
     keep(&connection, id, first, |lease| print_renewed(context, lease)).await?;
     if context.printer.format == Format::Simple {
-        say!("lease {id:016x} expired or revoked.");
+        say!("lease {} expired or revoked.", hex_lease_id(id));
         return Err(Failure::new(EXIT_ERROR, ""));
     }
     Err(Failure::from(api::error::LEASE_NOT_FOUND))
@@ -264,7 +270,11 @@ async fn renew(client: &Client, id: i64) -> Result<Option<pb::LeaseKeepAliveResp
 }
 
 fn print_renewed(context: &Context, lease: &pb::LeaseKeepAliveResponse) -> Result<(), Failure> {
-    let line = format!("lease {:016x} keepalived with TTL({})", lease.id, lease.ttl);
+    let line = format!(
+        "lease {} keepalived with TTL({})",
+        hex_lease_id(lease.id),
+        lease.ttl
+    );
     print(context, lease.header.as_ref(), (lease.id, lease.ttl), None, line)
 }
 

@@ -221,7 +221,7 @@ impl Printer {
     /// A lease ID in the format `fields`.
     pub(super) fn lease_id(&self, id: i64) -> String {
         if self.hex {
-            format!("{id:016x}")
+            hex_lease_id(id)
         } else {
             id.to_string()
         }
@@ -292,4 +292,25 @@ fn txn_json(txn: &pb::TxnResponse) -> Result<Value, Failure> {
         shown.insert("responses".into(), Value::Array(responses));
     }
     Ok(Value::Object(shown))
+}
+
+/// A lease ID as Go's `%016x` prints it. Clients may choose negative IDs.
+pub(super) fn hex_lease_id(id: i64) -> String {
+    match id < 0 {
+        true => format!("-{:015x}", id.unsigned_abs()),
+        false => format!("{id:016x}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_printed_lease_id_can_be_parsed() {
+        assert_eq!(hex_lease_id(-3), "-000000000000003");
+        for id in [i64::MIN, -3, 0, 3, i64::MAX] {
+            assert_eq!(crate::flags::parse_radix(&hex_lease_id(id), 16).ok(), Some(id));
+        }
+    }
 }

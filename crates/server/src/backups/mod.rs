@@ -193,6 +193,11 @@ impl Common {
                 return Ok(false);
             }
             catalog.check_encryption(&self.settings.encrypt_to)?;
+            if self.request.is_open() {
+                // The next chain begins at this backup. Older WAL segments would only take the space for its copy.
+                let shared = &self.source.shared;
+                shared.hold_wal(shared.applied(), self.settings.log_hold_bytes);
+            }
             // A thread that is given up keeps its copy of the data file, and more copies could fill the disk.
             target_thread::without_restart(|| self.back_up(archive))?;
             *must_prune = self.settings.prunes;

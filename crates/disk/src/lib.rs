@@ -37,7 +37,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use real::RealDisk;
+pub use real::{RealDisk, call_before_reads};
 pub use user::user_of;
 
 /// How to open a file. New files get mode 0600.

@@ -1,5 +1,6 @@
 //! The file system of the operating system. Never buffers a write and never retries a sync.
 
+use std::cell::Cell;
 use std::fs;
 use std::io::{self, IoSliceMut};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
@@ -13,6 +14,15 @@ use crate::{Dir, Disk, Entry, File, Lock, Metadata, Open};
 
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
+
+thread_local! {
+    static BEFORE_READ: Cell<fn()> = const { Cell::new(|| {}) };
+}
+
+/// Makes the present thread call `hook` before each later read that may wait for the device. Long work can pause there.
+pub fn call_before_reads(hook: fn()) {
+    BEFORE_READ.set(hook);
+}
 
 /// The file system of the operating system.
 #[derive(Clone, Copy, Debug, Default)]
@@ -108,6 +118,7 @@ impl File for RealFile {
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        BEFORE_READ.get()();
         let mut done = 0;
         while done < buf.len() {
             match self.0.read_at(&mut buf[done..], offset + done as u64) {

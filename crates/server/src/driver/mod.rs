@@ -20,6 +20,7 @@ mod router;
 mod stage;
 mod timer;
 mod worker_parker;
+mod yielding;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
@@ -252,17 +253,16 @@ impl Driver {
 
     /// Runs a job of a front thread on a pool thread.
     pub fn front_job(&self, kind: JobKind, work: impl FnOnce() + Send + 'static) {
-        let pool = match kind {
-            JobKind::LargeRead => &self.options.large_reads,
-            JobKind::Password => &self.options.passwords,
-            _ => &self.options.reads,
-        };
-        pool.run(Box::new(work));
+        match kind {
+            JobKind::LargeRead => self.options.large_reads.run(yielding::job(work)),
+            JobKind::Password => self.options.passwords.run(Box::new(work)),
+            _ => self.options.reads.run(Box::new(work)),
+        }
     }
 
     /// Works on a response that has begun. It does not wait for all large reads in the queue.
     pub fn response_job(&self, work: impl FnOnce() + Send + 'static) {
-        self.options.large_reads.run_urgent(Box::new(work));
+        self.options.large_reads.run_urgent(yielding::job(work));
     }
 
     /// Returns whether this thread ran the stage.

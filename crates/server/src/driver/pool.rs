@@ -90,14 +90,7 @@ impl Pool {
                     if let Some((work, is_urgent)) = work {
                         let started = Instant::now();
                         work();
-                        let mut queue = lock(&shared.queue);
-                        queue.charge(is_urgent, started.elapsed());
-                        let ends_turn = queue.urgent.is_empty() && !queue.other.is_empty();
-                        drop(queue);
-                        if is_urgent && ends_turn {
-                            // The thread that queues the next urgent job may wait for this processor.
-                            thread::yield_now();
-                        }
+                        lock(&shared.queue).charge(is_urgent, started.elapsed());
                     } else if !shared.parker.park_unless(has_work) && !has_work() {
                         return;
                     }

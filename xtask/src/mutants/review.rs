@@ -132,8 +132,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "do not check the auth revision again after a serializable read",
         "crates/member/src/frontend/linearizable.rs",
-        "result.and_then(|answer| frontend.check_unchanged(id).map(|()| answer))",
-        "result.and_then(|answer| frontend.check_unchanged(id).or(Ok(())).map(|()| answer))",
+        "result.and_then(|response| self.check_unchanged(id).map(|()| response))",
+        "result.and_then(|response| self.check_unchanged(id).or(Ok(())).map(|()| response))",
         "member/lib a_long_read_is_refused",
     ),
     mutant(

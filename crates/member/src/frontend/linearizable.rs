@@ -18,7 +18,7 @@ use state::Caller;
 
 use super::identity::auth_of;
 use super::read::{Failure, Response};
-use super::read_pace::ReadPace;
+use super::read_queue::{Permit, SizeClass};
 use super::unsent::{COUNTED_BYTES_MIN, SMALL_BYTES_MAX};
 use super::{
     Context, Frontend, FrontendJob, GIVEN_UP, Outcome, Output, Pieces, RaftRequest, Token, Unsent, WaitFor,
@@ -102,7 +102,6 @@ pub(super) struct PendingReads {
     unapplied: BTreeSet<(u64, u64)>,
     /// The index for each of those requests.
     index_of: IdMap<u64, u64>,
-    large: ReadPace,
 }
 
 #[derive(Debug)]
@@ -307,12 +306,13 @@ impl Frontend {
             Err(job) => job,
         };
         self.count_read(&read);
+        let class = (job == JobKind::LargeRead).then(|| SizeClass::of(pairs_of(view, &read)));
         let (header, view) = (self.header(), Arc::clone(view));
         match read {
-            Read::Range(request) => self.read_in_job(id, job, view, unsent, move |view, bytes_max| {
+            Read::Range(request) => self.read_in_job(id, class, view, unsent, move |view, bytes_max| {
                 read::range(view, &request, header, Wait::Block, bytes_max)
             }),
-            Read::Txn(request) => self.read_in_job(id, job, view, unsent, move |view, bytes_max| {
+            Read::Txn(request) => self.read_in_job(id, class, view, unsent, move |view, bytes_max| {
                 read::txn(view, &request, header, Wait::Block, bytes_max)
             }),
             Read::Members => Served::Done(Ok(self.members())),
@@ -331,70 +331,95 @@ impl Frontend {
         }
     }
 
+    /// Only a large read has a `class`.
     fn read_in_job(
         &mut self,
         id: u64,
-        kind: JobKind,
+        class: Option<SizeClass>,
         view: Arc<View>,
         unsent: Option<Arc<Unsent>>,
         read: impl FnOnce(&View, Option<usize>) -> Result<Response, Failure> + Send + 'static,
     ) -> Served {
-        let queued = unsent.clone().filter(|_| kind == JobKind::LargeRead);
-        if queued
-            .as_ref()
-            .is_some_and(|unsent| !self.queue_large_read(id, unsent))
-        {
-            return Served::Done(Err(error::REQUEST_TOO_MANY_REQUESTS));
-        }
-        let Some(waiting) = self.waiting.get_mut(&id) else {
+        let Some(Waiting {
+            what: WaitFor::Read(.., deadline),
+            queued_read,
+            ..
+        }) = self.waiting.get_mut(&id)
+        else {
             return Served::Later;
         };
+        let (deadline, connection) = (*deadline, unsent.clone());
         let read = Box::new(move || read_within_memory(view, unsent.as_ref(), read));
-        let read = Arc::new(QueuedRead(Mutex::new(Some(read))));
-        let read = Arc::downgrade(waiting.queued_read.insert(read));
-        let mut job = FrontendJob::new(kind, move || {
-            if let Some(unsent) = &queued {
-                unsent.start_read();
-            }
-            let result = read.upgrade().and_then(|read| read.run());
-            move |frontend: &mut Frontend| {
-                if queued.is_some() {
-                    frontend.reads.large.finish(frontend.now);
+        *queued_read = Some(Arc::new(QueuedRead(Mutex::new(Some(read)))));
+        match (class, connection) {
+            (None, _) => self.start_read_job(id, JobKind::Read, None),
+            (Some(_), None) => self.start_read_job(id, JobKind::LargeRead, None),
+            (Some(class), Some(connection)) => {
+                if let Err(status) = self.large_reads.push(id, class, connection, deadline, self.now) {
+                    return Served::Done(Err(status));
                 }
-                let Some(result) = result else { return };
-                let result = frontend.client_result(result);
-                let result = result.and_then(|answer| frontend.check_unchanged(id).map(|()| answer));
-                match result {
-                    Ok((outline, Some(pieces))) => {
-                        let token = frontend.forget(id).map(|waiting| waiting.caller);
-                        frontend.outputs.extend(token.map(|token| Output::LargeReply {
-                            token,
-                            outline,
-                            pieces,
-                        }));
-                    }
-                    result => frontend.finish(id, result.map(|(response, _)| response)),
-                }
+                // The member's timeout covers only the read index (etcd: v3_server.go, Range).
+                self.set_deadline(id, deadline.map(|at| (at, GIVEN_UP)));
             }
-        });
-        job.reads_for = Some(waiting.caller);
-        self.outputs.push_back(Output::Job(job));
+        }
         Served::Later
     }
 
-    /// Counts a pending read as one that waits for a thread. Returns false if it must be refused instead.
-    fn queue_large_read(&mut self, id: u64, unsent: &Unsent) -> bool {
-        let Some(&WaitFor::Read(.., deadline)) = self.waiting.get(&id).map(|waiting| &waiting.what) else {
-            return false;
-        };
-        let is_hopeless = deadline.is_some_and(|at| self.reads.large.is_too_slow(self.now, at));
-        if !unsent.queue_read(self.now, is_hopeless) {
-            return false;
+    /// Starts the large reads that get a permit, and refuses those of them that would miss their deadline.
+    pub(super) fn start_large_reads(&mut self) {
+        while let Some((id, arrival, permit)) = self.large_reads.pop() {
+            let is_too_late = |(deadline, _): &(Instant, Status)| {
+                self.large_reads
+                    .would_end_late(permit.class, arrival, *deadline, self.now)
+            };
+            match self.waiting.get(&id) {
+                Some(waiting) if !waiting.deadline.as_ref().is_some_and(is_too_late) => {
+                    self.start_read_job(id, JobKind::LargeRead, Some(permit));
+                }
+                _ => {
+                    self.large_reads.pace(permit.class).cancel();
+                    self.finish(id, Err(error::REQUEST_TOO_MANY_REQUESTS));
+                }
+            }
         }
-        self.reads.large.add(self.now);
-        // The member's timeout covers only the read index (etcd: v3_server.go, Range).
-        self.set_deadline(id, deadline.map(|at| (at, GIVEN_UP)));
-        true
+    }
+
+    fn start_read_job(&mut self, id: u64, kind: JobKind, permit: Option<Permit>) {
+        let Some(waiting) = self.waiting.get(&id) else {
+            return;
+        };
+        let read = waiting.queued_read.as_ref().map(Arc::downgrade);
+        let mut job = FrontendJob::new(kind, move || {
+            let result = read.and_then(|read| read.upgrade()?.run());
+            move |frontend: &mut Frontend| frontend.read_job_done(id, result, permit)
+        });
+        job.reads_for = Some(waiting.caller);
+        self.outputs.push_back(Output::Job(job));
+    }
+
+    /// There is no `result` if the call has ended before the job began.
+    fn read_job_done(&mut self, id: u64, result: Option<JobResult>, permit: Option<Permit>) {
+        if let Some(permit) = &permit {
+            let pace = self.large_reads.pace(permit.class);
+            match result {
+                Some(_) => pace.finish(self.now),
+                None => pace.cancel(),
+            }
+        }
+        let Some(result) = result else { return };
+        let result = self.client_result(result);
+        match result.and_then(|response| self.check_unchanged(id).map(|()| response)) {
+            Ok((outline, Some(mut pieces))) => {
+                let Some(waiting) = self.forget(id) else { return };
+                pieces.permit = permit.filter(|permit| permit.class.covers(pieces.total_bytes()));
+                self.outputs.push_back(Output::LargeReply {
+                    token: waiting.caller,
+                    outline,
+                    pieces,
+                });
+            }
+            result => self.finish(id, result.map(|(response, _)| response)),
+        }
     }
 
     fn downgrade_now(&mut self, id: u64, request: &DowngradeRequest, view: &View) -> Served {
@@ -524,6 +549,26 @@ fn is_large(view: &View, read: &Read) -> bool {
         _ => {}
     }
     left == 0
+}
+
+/// About how many pairs the response has. The index knows the number at its newest revision without a scan.
+fn pairs_of(view: &View, read: &Read) -> u64 {
+    let pairs = |range: &RangeRequest| {
+        let keys = view.reader().count(&range.key, &range.range_end, view.revision);
+        match range.limit {
+            _ if range.count_only => 0,
+            limit @ 1.. => keys.min(limit) as u64,
+            _ => keys as u64,
+        }
+    };
+    match read {
+        Read::Range(range) => pairs(range),
+        Read::Txn(txn) => u64::max(
+            read::ranges(&txn.success).map(pairs).sum(),
+            read::ranges(&txn.failure).map(pairs).sum(),
+        ),
+        _ => 0,
+    }
 }
 
 /// How many keys a range visits, at most `keys_max`.

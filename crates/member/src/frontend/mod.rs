@@ -19,6 +19,7 @@ mod peer_calls;
 mod pieces;
 mod read;
 mod read_pace;
+mod read_queue;
 mod snapshot;
 mod streams;
 #[cfg(test)]
@@ -318,6 +319,7 @@ pub struct Frontend {
     calls: IdMap<Token, u64>,
     deadlines: BTreeSet<(Instant, u64)>,
     reads: PendingReads,
+    large_reads: read_queue::ReadQueues,
     writes: write_queue::WriteQueue,
     streams: IdMap<Token, Stream>,
     streams_opened: u64,
@@ -366,6 +368,7 @@ impl Frontend {
         });
         Frontend {
             ids: shared.ids(config.slot),
+            large_reads: read_queue::ReadQueues::new(shared.fronts),
             writes: write_queue::WriteQueue::new(shared.queued_write_bytes.clone()),
             quota: state::Quota::from_config(config.quota_bytes),
             config,
@@ -520,6 +523,7 @@ impl Frontend {
         [
             self.deadlines.first().map(|(at, _)| *at),
             self.reads.next_retry(),
+            self.large_reads.next_retry(self.now),
             self.writes.next_release(),
             self.hub.next_tick(),
             leader_check,
@@ -560,6 +564,9 @@ impl Frontend {
         }
         if !self.to_apply.is_empty() {
             return Some(Output::Apply(std::mem::take(&mut self.to_apply)));
+        }
+        if self.outputs.is_empty() {
+            self.start_large_reads();
         }
         if self.outputs.is_empty() && self.may_catch_up && self.hub.is_behind() && !self.has_failed {
             self.may_catch_up = false;

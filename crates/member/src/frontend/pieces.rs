@@ -12,6 +12,7 @@ use state::wire::message_len;
 
 use super::encode::{self, RangeTail};
 use super::read::{ANSWER_BYTES_MAX, Failure, Incomplete};
+use super::read_queue::Permit;
 use super::unsent::{Reservation, Unsent};
 
 /// A piece ends with the pair that makes it this long.
@@ -25,6 +26,7 @@ pub struct Pieces {
     view: Arc<View>,
     oldest_revision: i64,
     _reservation: Reservation,
+    pub(super) permit: Option<Permit>,
 }
 
 enum Piece {
@@ -85,12 +87,23 @@ impl Pieces {
             total_bytes,
             view,
             oldest_revision: read.oldest_revision,
+            permit: None,
         })
     }
 
     /// The length of the whole message.
     pub fn total_bytes(&self) -> usize {
         self.total_bytes
+    }
+
+    /// Whether other large reads may be waiting for the end of this response.
+    pub fn has_permit(&self) -> bool {
+        self.permit.is_some()
+    }
+
+    /// Lets another large read start at the next poll of the frontend. Call it if the client is slow.
+    pub fn release_permit(&mut self) {
+        self.permit = None;
     }
 
     /// Continues on a newer view, so that the pages of the old one can be reused. Returns false and keeps the old view if

@@ -9,10 +9,10 @@ use api::clock::Instant;
 /// The mean interval covers about this many reads. Fewer are not trusted, because reads differ in size.
 const SAMPLES_MAX: u32 = 8;
 
-/// The large reads of one front thread since their queue was last empty.
+/// The large reads of one size class and front thread since their queue was last empty.
 #[derive(Debug, Default)]
 pub(super) struct ReadPace {
-    /// The reads that wait for a thread or run.
+    /// The reads that wait or run.
     unfinished: u32,
     /// When the last read ended, or the first one arrived.
     since: Instant,
@@ -39,8 +39,19 @@ impl ReadPace {
         self.since = now;
     }
 
+    /// A read has ended without any work, which says nothing about the pace.
+    pub(super) fn cancel(&mut self) {
+        self.unfinished -= 1;
+    }
+
     /// Whether a new read would wait for more than half of the time until its deadline. Its response needs time, too.
-    pub(super) fn is_too_slow(&self, now: Instant, deadline: Instant) -> bool {
-        self.samples == SAMPLES_MAX && now + self.interval.saturating_mul(2 * self.unfinished) > deadline
+    pub(super) fn would_wait_too_long(&self, now: Instant, deadline: Instant) -> bool {
+        self.time_for(2 * self.unfinished)
+            .is_some_and(|time| now + time > deadline)
+    }
+
+    /// How long this many reads take. `None` while the pace is not trusted.
+    pub(super) fn time_for(&self, reads: u32) -> Option<Duration> {
+        (self.samples == SAMPLES_MAX).then(|| self.interval.saturating_mul(reads))
     }
 }

@@ -1,18 +1,14 @@
 //! Counts the memory of read responses that their clients have not received yet.
 //!
 //! No read waits for this memory, so a client that stops reading cannot delay another one. While memory is short, large
-//! responses are read in pieces. A connection has its reads refused only if it holds much memory itself, or if its earlier
-//! reads wait long for a thread.
+//! responses are read in pieces. A connection has its reads refused only if it holds much memory itself.
 
-use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
-use api::clock::Instant;
 use bytes::Bytes;
 
-use super::write_queue::WAIT_MAX;
+use super::read_queue::Permits;
 
 /// Shorter responses are neither counted nor refused. The number of streams of a connection limits their memory.
 pub(super) const COUNTED_BYTES_MIN: usize = 4 << 10;
@@ -25,19 +21,16 @@ const CONNECTION_BYTES_MAX: usize = 256 << 20;
 /// If the member has more unsent bytes, the limit of each connection is [`CONNECTION_BYTES_MIN`].
 const MEMBER_BYTES_MAX: usize = 512 << 20;
 const CONNECTION_BYTES_MIN: usize = 1 << 20;
-/// A connection with fewer waiting reads is not refused, because the wait is the fault of others.
-const QUEUED_READS_MIN: usize = 16;
-/// The reads of a connection that arrive within this time are not refused because of their deadlines.
-const BURST_MAX: Duration = Duration::from_millis(250);
 
-/// The unsent bytes of one connection, and those of its member.
+/// The unsent bytes of one connection, and those of its member. It also stands for the connection in the queues of
+/// large reads.
 #[derive(Debug, Default)]
 pub struct Unsent {
     connection: AtomicUsize,
     member: Arc<AtomicUsize>,
     is_json: bool,
-    /// The arrival times of the large reads that wait for a thread, oldest first.
-    queued_reads: Mutex<VecDeque<Instant>>,
+    /// The connection's own permits for large reads.
+    pub(super) read_permits: Arc<Permits>,
 }
 
 impl Unsent {
@@ -64,24 +57,6 @@ impl Unsent {
         let own = self.connection.load(Ordering::Relaxed);
         own > CONNECTION_BYTES_MAX
             || own > CONNECTION_BYTES_MIN && self.member.load(Ordering::Relaxed) > MEMBER_BYTES_MAX
-    }
-
-    /// Notes a large read that waits for a thread, until [`Unsent::start_read`]. Returns false instead if an earlier one has
-    /// waited too long, or if an earlier one waits and this one would miss its deadline.
-    pub(super) fn queue_read(&self, now: Instant, is_hopeless: bool) -> bool {
-        let mut queued = self.queued_reads.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_late = is_hopeless && queued.front().is_some_and(|since| now >= *since + BURST_MAX);
-        let may_wait = !is_late && (queued.len() < QUEUED_READS_MIN || now < queued[0] + WAIT_MAX);
-        if may_wait {
-            queued.push_back(now);
-        }
-        may_wait
-    }
-
-    /// A thread has taken the oldest queued read.
-    pub(super) fn start_read(&self) {
-        let mut queued = self.queued_reads.lock().unwrap_or_else(PoisonError::into_inner);
-        queued.pop_front();
     }
 
     /// The longest response that may be built in one piece now.

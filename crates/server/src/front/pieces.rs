@@ -11,6 +11,11 @@ use super::Front;
 const MOVE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a response may keep an old view after a compaction of its revision.
 const COMPACTED_MAX: Duration = Duration::from_secs(60);
+/// How long a response may wait for its client and keep its permit: at first, in addition for each piece, and at most. A
+/// client that accepts less than about 25 MB/s therefore delays no other read for long.
+const WAIT_CREDIT_FIRST: Duration = Duration::from_millis(50);
+const WAIT_CREDIT_PER_PIECE: Duration = Duration::from_millis(10);
+const WAIT_CREDIT_MAX: Duration = MOVE_INTERVAL;
 
 /// The destination of the pieces.
 pub trait PieceSink {
@@ -25,11 +30,23 @@ impl Front {
     /// abort it, so that no client takes a part for the whole.
     pub async fn send_pieces(
         &self,
+        pieces: Box<Pieces>,
+        read: impl FnMut(&mut Pieces) -> Result<Option<Bytes>, mvcc::Error> + Send + 'static,
+        sink: &mut impl PieceSink,
+    ) -> bool {
+        let is_complete = self.send_pieces_and_free_permit(pieces, read, sink).await;
+        // Another large read may start now.
+        self.mailbox.notify();
+        is_complete
+    }
+
+    async fn send_pieces_and_free_permit(
+        &self,
         mut pieces: Box<Pieces>,
         mut read: impl FnMut(&mut Pieces) -> Result<Option<Bytes>, mvcc::Error> + Send + 'static,
         sink: &mut impl PieceSink,
     ) -> bool {
-        let mut moved_at = self.now();
+        let (mut moved_at, mut credit) = (self.now(), WAIT_CREDIT_FIRST);
         loop {
             if pieces.move_to(self.common.views.load()) {
                 moved_at = self.now();
@@ -41,7 +58,19 @@ impl Front {
                     .emit();
                 return false;
             }
-            match tokio::time::timeout(MOVE_INTERVAL, sink.wait_for_capacity()).await {
+            let wait_max = if pieces.has_permit() {
+                credit
+            } else {
+                MOVE_INTERVAL
+            };
+            let waited_from = self.now();
+            let is_open = tokio::time::timeout(wait_max, sink.wait_for_capacity()).await;
+            credit = credit.saturating_sub(self.now() - waited_from);
+            if credit.is_zero() && pieces.has_permit() {
+                pieces.release_permit();
+                self.mailbox.notify();
+            }
+            match is_open {
                 Ok(true) => {}
                 Ok(false) => return false,
                 Err(_) => continue,
@@ -52,6 +81,7 @@ impl Front {
             };
             let result;
             (result, pieces, read) = returned;
+            credit = WAIT_CREDIT_MAX.min(credit + WAIT_CREDIT_PER_PIECE);
             match result {
                 Ok(Some(piece)) => sink.send_piece(piece),
                 Ok(None) => return true,

@@ -319,3 +319,29 @@ fn a_long_health_check_is_refused() {
     ];
     exchange(&frames.concat(), b"larger than max (2000 vs. 1024)");
 }
+
+#[test]
+fn lists_that_a_client_does_not_read_do_not_block_its_later_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &[]);
+    let mut client = Client::connect(&running.client);
+    for key in ["a1", "a2", "a3"] {
+        client.put(key, &"v".repeat(200_000));
+    }
+    // All large responses are sent in pieces from now on.
+    let unsent = &running.server.common.unsent_bytes;
+    unsent.fetch_add(100 << 20, std::sync::atomic::Ordering::Relaxed);
+    let mut socket = TcpStream::connect(&running.client).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    socket.write_all(HELLO).unwrap();
+    // The client never opens its window.
+    for stream in (1..=21).step_by(2) {
+        let from_a_to_b = frame(0, 1, stream, &framed(b"\x0a\x01a\x12\x01b"));
+        let call = [call_headers(stream, "/etcdserverpb.KV/Range"), from_a_to_b];
+        socket.write_all(&call.concat()).unwrap();
+    }
+    // The type, the flags and the stream of the headers of the last response.
+    read_until(&mut socket, &[1, 4, 0, 0, 0, 21]);
+    drop((socket, client));
+    running.server.stop(TIMEOUT).unwrap();
+}

@@ -1,5 +1,6 @@
 //! Responses in pieces, and the memory of responses that clients do not read.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use api::etcdserverpb::{self as pb, request_op::Request};
@@ -43,7 +44,13 @@ fn read(
     rig.settle();
     match rig.outputs.pop() {
         Some(Output::Reply { result, .. }) => (result, None),
-        Some(Output::LargeReply { outline, pieces, .. }) => (Ok(outline), Some(*pieces)),
+        Some(Output::LargeReply {
+            outline, mut pieces, ..
+        }) => {
+            // The server does this for a client that does not read.
+            pieces.release_permit();
+            (Ok(outline), Some(*pieces))
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -190,7 +197,10 @@ fn large_reads_are_refused_while_an_earlier_one_of_their_connection_waits_too_lo
         rig.call_with(token, Method::Range, &all(), context)
     };
     rig.hold_jobs = true;
-    assert_eq!(call(&mut rig, 1, &busy), Outcome::Pending);
+    // Five reads get a permit, and the sixth waits.
+    for token in 100..106 {
+        assert_eq!(call(&mut rig, token, &busy), Outcome::Pending);
+    }
     assert_eq!(call(&mut rig, 2, &other), Outcome::Pending);
     rig.pass(Duration::from_millis(1900));
     for token in 10..30 {
@@ -201,6 +211,8 @@ fn large_reads_are_refused_while_an_earlier_one_of_their_connection_waits_too_lo
     assert_eq!(call(&mut rig, 3, &busy), refused);
     assert_eq!(call(&mut rig, 4, &other), Outcome::Pending);
     rig.run_jobs(1);
+    assert_eq!(begun(&mut rig).len(), 1);
+    rig.drain();
     assert_eq!(call(&mut rig, 5, &busy), Outcome::Pending);
 }
 
@@ -225,14 +237,13 @@ fn a_large_read_that_would_miss_its_deadline_is_refused_if_its_connection_waits_
             // The pace is not trusted yet. An empty queue forgets it.
             assert!(!is_refused(&mut rig, &busy, Some(5)));
             rig.pass(Duration::from_millis(200));
-            rig.run_jobs(1);
+            finish_lists(&mut rig, 1);
         }
         assert!(is_refused(&mut rig, &busy, Some(5)));
         assert!(!is_refused(&mut rig, &busy, Some(7)));
         assert!(!is_refused(&mut rig, &busy, None));
         assert!((0..10).all(|_| !is_refused(&mut rig, &other, Some(5))));
-        rig.pass(Duration::from_secs(4));
-        rig.run_jobs(28);
+        finish_lists(&mut rig, 28);
     }
 }
 
@@ -284,4 +295,129 @@ fn a_short_response_that_needs_large_values_is_read_in_a_job() {
             .unwrap()
             .succeeded
     );
+}
+
+/// Starts a list of all keys, which must wait.
+fn list(rig: &mut Rig, token: u64, connection: &Arc<Unsent>, deadline: Option<Instant>) {
+    let context = Context {
+        unsent: Some(connection.clone()),
+        deadline,
+        ..Context::default()
+    };
+    let outcome = rig.call_with(token, Method::Range, &all(), context);
+    assert_eq!(outcome, Outcome::Pending);
+}
+
+/// Takes the responses that have begun, by token.
+fn begun(rig: &mut Rig) -> BTreeMap<u64, Box<Pieces>> {
+    rig.drain();
+    let is_large = |output: &mut Output| matches!(output, Output::LargeReply { .. });
+    let responses = rig.outputs.extract_if(.., is_large).map(|output| match output {
+        Output::LargeReply { token, pieces, .. } => (token.0, pieces),
+        _ => unreachable!(),
+    });
+    responses.collect()
+}
+
+/// Runs the oldest held jobs, and sends their responses.
+fn finish_lists(rig: &mut Rig, count: usize) {
+    for _ in 0..count {
+        rig.run_jobs(1);
+        drop(begun(rig));
+        rig.drain();
+    }
+}
+
+#[test]
+fn a_page_does_not_wait_for_the_permits_of_whole_lists() {
+    let mut rig = Rig::new();
+    rig.apply(|txn| {
+        for number in 0..3_000 {
+            txn.put(number.to_string().as_bytes(), &[0; 1000], 0);
+        }
+    });
+    let connection = short_of_memory();
+    (2..=7).for_each(|token| list(&mut rig, token, &connection, None));
+    let lists = begun(&mut rig);
+    assert_eq!(lists.len(), 5);
+    let page = pb::RangeRequest { limit: 500, ..all() };
+    assert!(
+        read(&mut rig, Method::Range, &page, Some(&connection))
+            .1
+            .is_some()
+    );
+}
+
+#[test]
+fn connections_take_turns_with_the_permits_for_large_reads() {
+    let mut rig = filled();
+    let (busy, other) = (short_of_memory(), short_of_memory());
+    (1..=9).for_each(|token| list(&mut rig, token, &busy, None));
+    (11..=13).for_each(|token| list(&mut rig, token, &other, None));
+    let mut open = begun(&mut rig);
+    // Each connection has its own permit, and the first one has taken the shared ones.
+    assert!(open.keys().eq(&[1, 2, 3, 4, 5, 11]), "{open:?}");
+    assert!(rig.front.next_tick().is_some());
+
+    open.get_mut(&2).unwrap().release_permit();
+    let mut next = begun(&mut rig);
+    rig.front.cancel(Token(7));
+    for token in [6, 12, 13, 8] {
+        assert!(next.keys().eq(&[token]), "{next:?} instead of {token}");
+        next.clear();
+        next = begun(&mut rig);
+    }
+    assert!(next.keys().eq(&[9]) && rig.front.next_tick().is_none());
+
+    // A waiting read also takes the permit of its connection.
+    list(&mut rig, 14, &other, None);
+    assert!(begun(&mut rig).is_empty());
+    open.remove(&11);
+    assert!(begun(&mut rig).keys().eq(&[14]));
+}
+
+#[test]
+fn a_waiting_large_read_is_refused_if_it_would_start_too_late() {
+    let mut rig = filled();
+    let connection = short_of_memory();
+    let deadline = rig.now + Duration::from_secs(5);
+    (1..=30).for_each(|token| list(&mut rig, token, &connection, Some(deadline)));
+    let (mut open, mut served) = (begun(&mut rig), Vec::new());
+    while let Some((token, response)) = open.pop_last() {
+        rig.pass(Duration::from_millis(200));
+        served.push(token);
+        drop(response);
+        open.extend(begun(&mut rig));
+    }
+    let refused = Some(Err(error::REQUEST_TOO_MANY_REQUESTS));
+    let unserved: Vec<u64> = (1..=30).filter(|token| !served.contains(token)).collect();
+    // Read 24 would start after 3.8 s, next to four others. The last read takes no permit from another one.
+    assert_eq!(unserved, (24..=29).collect::<Vec<u64>>());
+    assert!(unserved.iter().all(|&token| rig.reply(token) == refused));
+}
+
+#[test]
+fn a_list_of_few_large_values_keeps_no_permit_of_the_pages() {
+    let mut rig = Rig::new();
+    for key in 0..17 {
+        rig.put(&key.to_string(), &"v".repeat(1 << 20));
+    }
+    let connection = short_of_memory();
+    (1..=7).for_each(|token| list(&mut rig, token, &connection, None));
+    assert_eq!(begun(&mut rig).len(), 7);
+}
+
+#[test]
+fn a_large_read_that_has_not_waited_is_not_refused_for_the_pace_of_others() {
+    let mut rig = filled();
+    let busy = short_of_memory();
+    rig.hold_jobs = true;
+    (1..=20).for_each(|token| list(&mut rig, token, &busy, None));
+    for _ in 0..8 {
+        rig.pass(Duration::from_secs(1));
+        finish_lists(&mut rig, 1);
+    }
+    let deadline = rig.now + Duration::from_secs(1);
+    list(&mut rig, 21, &short_of_memory(), Some(deadline));
+    assert_eq!(rig.reply_now(21), None);
 }

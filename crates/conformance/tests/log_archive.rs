@@ -12,7 +12,6 @@ use serde_json::Value;
 use crate::backup::{ONCE, OURS, hash, json, tool, with_target};
 
 const EACH_SECOND: [&str; 2] = [ONCE, "--backup-log-interval=1s"];
-const UPLOADS_FAIL: Option<(&str, &str, Fault)> = Some(("PUT", ".log", Fault::Status(403)));
 
 /// The duration of a long form.
 fn long_form() -> Option<Duration> {
@@ -282,8 +281,8 @@ fn keys_that_no_backup_has_come_back_from_an_encrypted_archive() {
     });
 }
 
-/// Fills more than one WAL segment while uploads fail. The restart at the end purges the segments that are not held.
-fn write_during_outage<'a>(harness: &'a Harness, bucket: &Bucket, hold: &str) -> Cluster<'a> {
+/// Fills this many WAL segments while all uploads fail. The restart at the end purges the segments that are not held.
+fn write_during_outage<'a>(harness: &'a Harness, bucket: &Bucket, segments: u32, hold: &str) -> Cluster<'a> {
     let flags = [
         ONCE,
         EACH_SECOND[1],
@@ -294,9 +293,9 @@ fn write_during_outage<'a>(harness: &'a Harness, bucket: &Bucket, hold: &str) ->
     ];
     let mut cluster = Cluster::start(harness, &format!("archive-hold-{hold}"), &[OURS], &flags);
     wait_for_archive(&cluster);
-    bucket.fail(UPLOADS_FAIL);
+    bucket.fail(Some(("PUT", "", Fault::Status(403))));
     // The lease does not exist, so these entries do not make the data file larger.
-    for _ in 0..33 {
+    for _ in 0..33 * segments {
         assert!(
             cluster
                 .try_ctl(
@@ -321,7 +320,7 @@ fn write_during_outage<'a>(harness: &'a Harness, bucket: &Bucket, hold: &str) ->
 fn an_outage_loses_no_entry_that_fits_into_the_held_segments() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
-    let cluster = write_during_outage(&harness, &bucket, "128MB");
+    let cluster = write_during_outage(&harness, &bucket, 1, "128MB");
     eventually("a segment is held", || {
         (metric(&cluster.members[0], "log_held_bytes") > 0).then_some(())
     });
@@ -356,7 +355,17 @@ fn the_only_base_of_the_archive_is_not_deleted_without_confirmation() {
 fn a_backup_follows_a_gap() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
-    let cluster = write_during_outage(&harness, &bucket, "0");
+    let mut cluster = write_during_outage(&harness, &bucket, 2, "128MB");
+    // The held segment cannot close the gap, and the backup may need its space.
+    eventually("the backup has begun", || {
+        let log = cluster.server(0).log();
+        let (_, rest) = log.split_once("the log archive needs a new backup")?;
+        rest.contains("backup failed").then_some(())
+    });
+    eventually("the segment is released", || {
+        (metric(&cluster.members[0], "log_held_bytes") == 0).then_some(())
+    });
+    bucket.fail(Some(("PUT", ".log", Fault::Status(403))));
     eventually("a second backup", || {
         (bucket.objects(".json").len() > 1).then_some(())
     });

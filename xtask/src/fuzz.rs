@@ -1,6 +1,6 @@
-//! Runs libFuzzer on the targets of `crates/fuzz`, one process at a time, and the long form of the damage test.
+//! Runs libFuzzer on the targets of `crates/testing/fuzz`, one process at a time, and the long form of the damage test.
 //!
-//! `target/fuzz/work` keeps the inputs and the counts of all runs. A file in `crates/fuzz/corpus` is a list of inputs,
+//! `target/fuzz/work` keeps the inputs and the counts of all runs. A file in `crates/testing/fuzz/corpus` is a list of inputs,
 //! each after its length as a little-endian u16.
 
 use std::fs::{self, File};
@@ -25,7 +25,7 @@ pub fn damage() -> Result<(), String> {
 
 /// Fuzzes the named targets, or all of them. Fails at the end if one has a finding.
 pub fn run_all(args: &[String]) -> Result<(), String> {
-    let corpus = root().join("crates/fuzz/corpus");
+    let corpus = root().join("crates/testing/fuzz/corpus");
     let (mut seconds, mut save, mut chosen) = (SECONDS, false, Vec::new());
     let mut args = args.iter();
     while let Some(arg) = args.next() {
@@ -74,7 +74,7 @@ fn build(name: &str) -> Result<(), String> {
         .env("CARGO_TARGET_DIR", target().join("fuzz"))
         .env(
             "RUSTC_WORKSPACE_WRAPPER",
-            root().join("crates/fuzz/instrument.sh"),
+            root().join("crates/testing/fuzz/instrument.sh"),
         )
         .current_dir(root()))
 }
@@ -88,7 +88,7 @@ struct Fuzzer {
 impl Fuzzer {
     fn fuzz(&self, seconds: u64) -> io::Result<()> {
         self.unpack()?;
-        fs::create_dir_all(root().join("crates/fuzz/findings"))?;
+        fs::create_dir_all(root().join("crates/testing/fuzz/findings"))?;
         let result = self.libfuzzer(&[
             &format!("-max_total_time={seconds}"),
             "-print_final_stats=1",
@@ -160,7 +160,7 @@ impl Fuzzer {
                 "-reload=0",
             ])
             .arg(format!(
-                "-artifact_prefix={}/crates/fuzz/findings/{}-",
+                "-artifact_prefix={}/crates/testing/fuzz/findings/{}-",
                 root().display(),
                 self.name
             ))

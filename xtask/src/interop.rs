@@ -44,7 +44,7 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
 /// Runs the tests of the file formats with etcd's own code: the bbolt tool checks our data files, and etcd's WAL
 /// package takes turns with ours.
 fn formats(peers: &Path) -> Result<(), String> {
-    let sources = root().join("crates/wal/tests/go");
+    let sources = root().join("crates/storage/wal/tests/go");
     let source = |name: &str| sources.join(name).display().to_string();
     let (main, v36, v37) = (source("main.go"), source("v36.go"), source("v37.go"));
     let tools = [peers.join("waltool-3.6"), peers.join("waltool-3.7")];

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Files and folders whose imports do not count.
 const EXCEPTIONS: &[&str] = &[
     // A snapshot opens cursors and streams, and both hold the snapshot.
-    "crates/bbolt/src/snapshot.rs",
+    "crates/storage/bbolt/src/snapshot.rs",
     // The help of each tool names the commands of the other one.
-    "crates/cli/src/utl/",
+    "crates/programs/cli/src/utl/",
     // Faults and clients act on the whole simulated world, which contains them.
-    "crates/sim/src/",
+    "crates/testing/sim/src/",
 ];
 
 /// The imports of each module.

@@ -1,5 +1,5 @@
 //! The long form of the comparison of our raft core with that of etcd. `cargo test` runs the short form,
-//! `crates/raft/tests/oracle.rs`.
+//! `crates/core/raft/tests/oracle.rs`.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! Runs the simulation, `crates/sim`.
+//! Runs the simulation, `crates/testing/sim`.
 
 use std::process::Command;
 

@@ -17,18 +17,18 @@ struct Absence {
 }
 
 const BELOW_SERVER: &[&str] = &[
-    "crates/api/src",
-    "crates/bbolt/src",
-    "crates/disk/src",
-    "crates/http2/src",
-    "crates/member/src",
-    "crates/mvcc/src",
-    "crates/raft/src",
-    "crates/state/src",
-    "crates/tls/src",
-    "crates/usage/src",
-    "crates/values/src",
-    "crates/wal/src",
+    "crates/base/api/src",
+    "crates/storage/bbolt/src",
+    "crates/base/disk/src",
+    "crates/net/http2/src",
+    "crates/core/member/src",
+    "crates/storage/mvcc/src",
+    "crates/core/raft/src",
+    "crates/core/state-machine/src",
+    "crates/net/tls/src",
+    "crates/ops/usage-stats/src",
+    "crates/ops/console-values/src",
+    "crates/storage/wal/src",
 ];
 
 const ABSENCES: &[Absence] = &[
@@ -53,73 +53,73 @@ const ABSENCES: &[Absence] = &[
         reason: "nothing below `server` uses tokio, sockets, threads, the time of day or randomness",
     },
     Absence {
-        folders: &["crates/server/src/services"],
+        folders: &["crates/programs/server/src/services"],
         except: &[],
         words: &["tonic", "hyper", "http2::", "tokio"],
         reason: "service files do not name what carries gRPC",
     },
     Absence {
-        folders: &["crates/raft/src"],
+        folders: &["crates/core/raft/src"],
         except: &[],
         words: &["etcdserverpb", "mvcc", "bbolt"],
         reason: "`raft` knows nothing of etcd's store",
     },
     Absence {
-        folders: &["crates/console/src/keys"],
-        except: &["crates/console/src/keys/store.rs"],
+        folders: &["crates/ops/console/src/keys"],
+        except: &["crates/ops/console/src/keys/store.rs"],
         words: &[".view", "mvcc::", "Method::Range", "Method::Txn", "revealed("],
         reason: "handlers read keys only through `Store`, which checks permissions and masks values",
     },
     Absence {
-        folders: &["crates/state/src"],
+        folders: &["crates/core/state-machine/src"],
         except: &[],
         words: &["disk::", "std::fs"],
         reason: "`state` never reads a file",
     },
     Absence {
-        folders: &["crates/bbolt/src", "crates/wal/src"],
+        folders: &["crates/storage/bbolt/src", "crates/storage/wal/src"],
         except: &[],
         words: &["mvccpb", "mvcc::"],
         reason: "`bbolt` and `wal` know nothing of keys and revisions of the store",
     },
     Absence {
-        folders: &["crates/mvcc/src"],
+        folders: &["crates/storage/mvcc/src"],
         // The bucket `alarm` stores such a message.
-        except: &["crates/mvcc/src/schema"],
+        except: &["crates/storage/mvcc/src/schema"],
         words: &["etcdserverpb"],
         reason: "wire types of clients and peers do not reach `mvcc`",
     },
     Absence {
         folders: &[
-            "crates/api/src",
-            "crates/backup/src",
-            "crates/bbolt/src",
-            "crates/cli/src",
-            "crates/client/src",
-            "crates/cloud/src",
-            "crates/config/src",
-            "crates/failpoint/src",
-            "crates/gocompat/src",
-            "crates/grpc-proxy/src",
-            "crates/http2/src",
-            "crates/logging/src",
-            "crates/mainstay/src",
-            "crates/member/src",
-            "crates/mvcc/src",
-            "crates/raft/src",
-            "crates/secrets/src",
-            "crates/server/src",
-            "crates/serving/src",
-            "crates/state/src",
-            "crates/tcp-proxy/src",
-            "crates/telemetry/src",
-            "crates/tls/src",
-            "crates/transport/src",
-            "crates/wal/src",
+            "crates/base/api/src",
+            "crates/ops/backup/src",
+            "crates/storage/bbolt/src",
+            "crates/programs/cli/src",
+            "crates/net/client/src",
+            "crates/ops/backup-cloud/src",
+            "crates/process/config/src",
+            "crates/base/failpoint/src",
+            "crates/base/gocompat/src",
+            "crates/programs/proxy/src",
+            "crates/net/http2/src",
+            "crates/base/logging/src",
+            "crates/programs/mainstay/src",
+            "crates/core/member/src",
+            "crates/storage/mvcc/src",
+            "crates/core/raft/src",
+            "crates/process/credentials/src",
+            "crates/programs/server/src",
+            "crates/net/listener/src",
+            "crates/core/state-machine/src",
+            "crates/programs/proxy/src",
+            "crates/process/otlp/src",
+            "crates/net/tls/src",
+            "crates/net/rafthttp/src",
+            "crates/storage/wal/src",
         ],
         except: &[
-            "crates/mainstay/src/allocator.rs",
-            "crates/mainstay/src/name_service.rs",
+            "crates/programs/mainstay/src/allocator.rs",
+            "crates/programs/mainstay/src/name_service.rs",
         ],
         words: &["unsafe {", "unsafe fn", "unsafe impl"],
         reason: "only `disk` and the settings of the C library have `unsafe`",
@@ -336,27 +336,39 @@ mod tests {
             found.len()
         };
         assert_eq!(
-            check("crates/raft/src/a.rs", "//! A.\nuse std::time::Instant;"),
+            check("crates/core/raft/src/a.rs", "//! A.\nuse std::time::Instant;"),
             1
         );
-        assert_eq!(check("crates/raft/src/a.rs", "//! A.\n// not std::thread"), 0);
+        assert_eq!(
+            check("crates/core/raft/src/a.rs", "//! A.\n// not std::thread"),
+            0
+        );
         assert_eq!(
             check(
-                "crates/raft/src/a.rs",
+                "crates/core/raft/src/a.rs",
                 "//! A.\n#[cfg(test)]\nmod tests { use std::thread; }"
             ),
             0
         );
         assert_eq!(
-            check("crates/server/src/services/kv.rs", "//! A.\nuse tokio::io;"),
+            check(
+                "crates/programs/server/src/services/kv.rs",
+                "//! A.\nuse tokio::io;"
+            ),
             1
         );
-        assert_eq!(check("crates/server/src/front.rs", "//! A.\nuse tokio::io;"), 0);
-        assert_eq!(check("crates/wal/src/a.rs", "fn a() {}"), 1);
-        assert_eq!(check("crates/wal/src/a.rs", "//! A.\n// TODO later"), 1);
-        assert_eq!(check("crates/wal/src/a.rs", "//! A.\nunsafe { x() }"), 1);
-        assert_eq!(check("crates/disk/src/a.rs", "//! A.\nunsafe { x() }"), 0);
-        assert_eq!(check("crates/wal/src/a.rs", "//! What is written is synced."), 1);
+        assert_eq!(
+            check("crates/programs/server/src/front.rs", "//! A.\nuse tokio::io;"),
+            0
+        );
+        assert_eq!(check("crates/storage/wal/src/a.rs", "fn a() {}"), 1);
+        assert_eq!(check("crates/storage/wal/src/a.rs", "//! A.\n// TODO later"), 1);
+        assert_eq!(check("crates/storage/wal/src/a.rs", "//! A.\nunsafe { x() }"), 1);
+        assert_eq!(check("crates/base/disk/src/a.rs", "//! A.\nunsafe { x() }"), 0);
+        assert_eq!(
+            check("crates/storage/wal/src/a.rs", "//! What is written is synced."),
+            1
+        );
         assert_eq!(check("docs/a.md", "Nobody syncs the file."), 1);
     }
 }

@@ -6,13 +6,13 @@ use super::Mutant;
 const JUDGES: &str = "raft/lib, raft/one_voter, raft/slow_disk, raft/transcripts, raft/interactions, raft/safety, raft/garbage, \
                       raft/snapshot_install";
 
-const CORE: &str = "crates/raft/src/core.rs";
-const ELECTION: &str = "crates/raft/src/election.rs";
-const LOG: &str = "crates/raft/src/log.rs";
-const READ_INDEX: &str = "crates/raft/src/read_index.rs";
-const READ_QUEUE: &str = "crates/raft/src/read_queue.rs";
-const REPLICATION: &str = "crates/raft/src/replication.rs";
-const STEP: &str = "crates/raft/src/step.rs";
+const CORE: &str = "crates/core/raft/src/core.rs";
+const ELECTION: &str = "crates/core/raft/src/election.rs";
+const LOG: &str = "crates/core/raft/src/log.rs";
+const READ_INDEX: &str = "crates/core/raft/src/read_index.rs";
+const READ_QUEUE: &str = "crates/core/raft/src/read_queue.rs";
+const REPLICATION: &str = "crates/core/raft/src/replication.rs";
+const STEP: &str = "crates/core/raft/src/step.rs";
 
 const fn mutant(name: &'static str, file: &'static str, from: &'static str, to: &'static str) -> Mutant {
     super::mutant(name, file, from, to, JUDGES)
@@ -141,7 +141,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "apply a membership change again that a snapshot already contains",
-        "crates/raft/src/membership.rs",
+        "crates/core/raft/src/membership.rs",
         "if index <= self.members_index {",
         "if index == 0 && self.members_index == 0 {",
     ),

@@ -6,59 +6,59 @@
 // The files under test import a few names from this crate.
 extern crate self as serving;
 
-#[path = "../../../crates/console/src/cache.rs"]
+#[path = "../../../crates/ops/console/src/cache.rs"]
 mod cache;
-#[path = "../../../crates/transport/src/callbacks.rs"]
+#[path = "../../../crates/net/rafthttp/src/callbacks.rs"]
 mod callbacks;
-#[path = "../../../crates/member/src/catch_up_reader.rs"]
+#[path = "../../../crates/core/member/src/catch_up_reader.rs"]
 mod catch_up_reader;
-#[path = "../../../crates/member/src/convert.rs"]
+#[path = "../../../crates/core/member/src/convert.rs"]
 mod convert;
-#[path = "../../../crates/serving/src/descriptors.rs"]
+#[path = "../../../crates/net/listener/src/descriptors.rs"]
 mod descriptors;
-#[path = "../../../crates/server/src/driver/hand_over.rs"]
+#[path = "../../../crates/programs/server/src/driver/hand_over.rs"]
 mod hand_over;
-#[path = "../../../crates/server/src/driver/mailbox.rs"]
+#[path = "../../../crates/programs/server/src/driver/mailbox.rs"]
 mod mailbox;
-#[path = "../../../crates/transport/src/peer.rs"]
+#[path = "../../../crates/net/rafthttp/src/peer.rs"]
 mod peer;
-#[path = "../../../crates/server/src/driver/peer_queue_budget.rs"]
+#[path = "../../../crates/programs/server/src/driver/peer_queue_budget.rs"]
 mod peer_queue_budget;
-#[path = "../../../crates/transport/src/peer_tasks.rs"]
+#[path = "../../../crates/net/rafthttp/src/peer_tasks.rs"]
 mod peer_tasks;
-#[path = "../../../crates/console/src/peers.rs"]
+#[path = "../../../crates/ops/console/src/peers.rs"]
 mod peers;
-#[path = "../../../crates/server/src/driver/pool.rs"]
+#[path = "../../../crates/programs/server/src/driver/pool.rs"]
 mod pool;
-#[path = "../../../crates/server/src/grpc/ready_calls.rs"]
+#[path = "../../../crates/programs/server/src/grpc/ready_calls.rs"]
 mod ready_calls;
-#[path = "../../../crates/transport/src/receive_budget.rs"]
+#[path = "../../../crates/net/rafthttp/src/receive_budget.rs"]
 mod receive_budget;
-#[path = "../../../crates/mvcc/src/recent.rs"]
+#[path = "../../../crates/storage/mvcc/src/recent.rs"]
 mod recent;
-#[path = "../../../crates/transport/src/remotes.rs"]
+#[path = "../../../crates/net/rafthttp/src/remotes.rs"]
 mod remotes;
-#[path = "../../../crates/server/src/backups/request.rs"]
+#[path = "../../../crates/programs/server/src/backups/request.rs"]
 mod request;
-#[path = "../../../crates/transport/src/resolver.rs"]
+#[path = "../../../crates/net/rafthttp/src/resolver.rs"]
 mod resolver;
-#[path = "../../../crates/transport/src/send_queue.rs"]
+#[path = "../../../crates/net/rafthttp/src/send_queue.rs"]
 mod send_queue;
-#[path = "../../../crates/transport/src/shared.rs"]
+#[path = "../../../crates/net/rafthttp/src/shared.rs"]
 mod shared;
-#[path = "../../../crates/server/src/metrics/single_run.rs"]
+#[path = "../../../crates/programs/server/src/metrics/single_run.rs"]
 mod single_run;
-#[path = "../../../crates/server/src/driver/stage.rs"]
+#[path = "../../../crates/programs/server/src/driver/stage.rs"]
 mod stage;
-#[path = "../../../crates/serving/src/sync.rs"]
+#[path = "../../../crates/base/mutex/src/lib.rs"]
 mod sync;
-#[path = "../../../crates/server/src/driver/timer.rs"]
+#[path = "../../../crates/programs/server/src/driver/timer.rs"]
 mod timer;
-#[path = "../../../crates/member/src/tokens.rs"]
+#[path = "../../../crates/core/member/src/tokens.rs"]
 mod tokens;
-#[path = "../../../crates/console/src/unsent.rs"]
+#[path = "../../../crates/ops/console/src/unsent.rs"]
 mod unsent;
-#[path = "../../../crates/server/src/driver/worker_parker.rs"]
+#[path = "../../../crates/programs/server/src/driver/worker_parker.rs"]
 mod worker_parker;
 
 mod background;

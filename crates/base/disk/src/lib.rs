@@ -1,0 +1,221 @@
+//! File access for all other crates: open, read, write, sync, lock and rename.
+//!
+//! [`RealDisk`] is the operating system's file system. [`mem::MemDisk`] is a file system in memory for tests and
+//! for the simulator: it crashes, tears writes, runs out of space and ignores syncs when a test asks for it. This
+//! is the only crate with `unsafe` code.
+//!
+//! ```
+//! use std::path::Path;
+//!
+//! use disk::mem::{CrashMode, MemDisk};
+//! use disk::{Disk, Open};
+//!
+//! let disk = MemDisk::new();
+//! disk.create_dir_all(Path::new("/data"))?;
+//! let file = disk.open(Path::new("/data/f"), Open::CreateNew)?;
+//! file.write_at(b"old", 0)?;
+//! file.sync_data()?;
+//! disk.sync_dir(Path::new("/data"))?; // makes the name `f` durable
+//! disk.sync_dir(Path::new("/"))?; // makes the name `data` durable
+//! file.write_at(b"new", 0)?;
+//!
+//! // The power fails before the next sync.
+//! let after = disk.crash(0, CrashMode::LoseUnsynced);
+//! let mut bytes = [0; 3];
+//! after.open(Path::new("/data/f"), Open::Read)?.read_at(&mut bytes, 0)?;
+//! assert_eq!(&bytes, b"old");
+//! # Ok::<(), std::io::Error>(())
+//! ```
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+#[cfg(feature = "mem")]
+pub mod mem;
+mod real;
+mod user;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub use real::{RealDisk, call_before_reads};
+pub use user::user_of;
+
+/// How to open a file. New files get mode 0600.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Open {
+    /// Read only. The file must exist.
+    Read,
+    /// Read and write. The file must exist.
+    Write,
+    /// Read and write. Creates the file if it is missing, and keeps the content of an existing one.
+    WriteOrCreate,
+    /// Read and write. Creates the file; an existing one is an error.
+    CreateNew,
+    /// Read and write. Creates the file if it is missing, and truncates an existing one.
+    Truncate,
+}
+
+/// The locks that etcd takes on its files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lock {
+    /// A write lock on the whole file by `fcntl(F_OFD_SETLK)`. A member holds it on the segments of its WAL.
+    Segment,
+    /// `flock(LOCK_EX)`. A process that writes a bbolt file holds it.
+    Exclusive,
+    /// `flock(LOCK_SH)`. A process that only reads a bbolt file holds it.
+    Shared,
+}
+
+/// A directory entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// The name without the directory.
+    pub name: String,
+    /// Whether it is a directory.
+    pub is_dir: bool,
+}
+
+/// The metadata of a file or directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Metadata {
+    /// Length of the file in bytes.
+    pub len: u64,
+    /// Whether it is a directory.
+    pub is_dir: bool,
+    /// Permission bits.
+    pub mode: u32,
+}
+
+/// A file system. All names are full paths.
+pub trait Disk: Send + Sync {
+    /// Opens a file, and creates it if `open` says so.
+    fn open(&self, path: &Path, open: Open) -> io::Result<Arc<dyn File>>;
+    /// The metadata of `path`, or `None` if it does not exist.
+    fn metadata(&self, path: &Path) -> io::Result<Option<Metadata>>;
+    /// Creates a directory with mode 0700, and its missing parents.
+    fn create_dir_all(&self, path: &Path) -> io::Result<()>;
+    /// The entries of a directory, sorted by name.
+    fn list(&self, dir: &Path) -> io::Result<Vec<Entry>>;
+    /// Renames a file or directory. An existing file at `to` is replaced.
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+    /// Removes a file.
+    fn remove_file(&self, path: &Path) -> io::Result<()>;
+    /// Removes a directory with its content. A missing directory is not an error.
+    fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
+    /// Opens a directory, so that changed names in it can be made durable later. A caller that opens the
+    /// directory before it changes a name cannot run out of file descriptors between the change and the sync.
+    fn open_dir(&self, dir: &Path) -> io::Result<Arc<dyn Dir>>;
+    /// Makes the names in a directory durable. If the error comes from opening the directory, no sync was
+    /// tried.
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.open_dir(dir)?.sync()
+    }
+}
+
+/// An open directory. The handle stays valid when the directory is renamed.
+pub trait Dir: Send + Sync {
+    /// Makes the names in the directory durable. A failure is final: never retry a failed sync.
+    fn sync(&self) -> io::Result<()>;
+}
+
+/// An open file. Reads and writes take an offset, so threads can share one handle.
+#[allow(clippy::len_without_is_empty)] // No caller needs it.
+pub trait File: Send + Sync {
+    /// Length of the file in bytes.
+    fn len(&self) -> io::Result<u64>;
+    /// Reads until `buf` is full or the file ends. Returns the number of bytes read. May wait for the device.
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
+    /// Like `read_at`, but never waits for the device: returns `None` if a part is not in memory.
+    fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<Option<usize>>;
+    /// Returns an offset at or after `offset` before which all bytes are zero, or `None` if the rest of the
+    /// file is zero. Where the file system supports it, this skips preallocated space without reading it.
+    fn next_data(&self, offset: u64) -> io::Result<Option<u64>>;
+    /// Writes all of `buf`.
+    fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
+    /// Truncates or extends the file. New bytes read as zero.
+    fn set_len(&self, len: u64) -> io::Result<()>;
+    /// Reserves space for at least `len` bytes, and extends a shorter file. New bytes read as zero.
+    fn allocate(&self, len: u64) -> io::Result<()>;
+    /// Makes the content and the length durable. A failure is final: never retry a failed sync.
+    fn sync_data(&self) -> io::Result<()>;
+    /// Like `sync_data`, and also syncs all other metadata.
+    fn sync_all(&self) -> io::Result<()>;
+    /// Takes a lock until the handle is dropped. Returns `false` if another handle holds it.
+    fn try_lock(&self, lock: Lock) -> io::Result<bool>;
+}
+
+/// Whether an operation failed because the process or the system has no free file descriptor. If the
+/// operation was a directory sync, the directory could not be opened and no sync was tried.
+pub fn lacks_descriptor(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
+}
+
+/// Makes the name of `path` durable: syncs its parent directory.
+pub fn sync_parent(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    disk.sync_dir(&parent(path))
+}
+
+/// Creates a directory and its missing parents, and makes their names durable.
+pub fn create_dir_synced(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    let mut missing = Vec::new();
+    for above in dir.ancestors().filter(|above| !above.as_os_str().is_empty()) {
+        if disk.metadata(above)?.is_some() {
+            break;
+        }
+        missing.push(above);
+    }
+    disk.create_dir_all(dir)?;
+    for made in missing.into_iter().rev() {
+        sync_parent(disk, made)?;
+    }
+    Ok(())
+}
+
+/// The parent directory of `path`; `.` for a bare file name.
+pub fn parent(path: &Path) -> PathBuf {
+    match path.parent() {
+        Some(dir) if dir != Path::new("") => dir.to_path_buf(),
+        Some(_) => PathBuf::from("."),
+        None => path.to_path_buf(),
+    }
+}
+
+const COPY_CHUNK_BYTES: usize = 64 * 1024;
+
+/// Copies a directory with its content from one disk to another, without a sync. Tests load golden
+/// directories into memory with it, and write crash images to the real file system. Zeros are not written, so
+/// preallocated space stays sparse.
+pub fn copy_tree(from: &dyn Disk, from_dir: &Path, to: &dyn Disk, to_dir: &Path) -> io::Result<()> {
+    to.create_dir_all(to_dir)?;
+    for entry in from.list(from_dir)? {
+        let (source, target) = (from_dir.join(&entry.name), to_dir.join(&entry.name));
+        if entry.is_dir {
+            copy_tree(from, &source, to, &target)?;
+        } else {
+            copy_file(from, &source, to, &target)?;
+        }
+    }
+    Ok(())
+}
+
+/// Copies a file without a sync, and replaces an existing one. Zeros are not written, so the copy is sparse.
+pub fn copy_file(from: &dyn Disk, source: &Path, to: &dyn Disk, target: &Path) -> io::Result<()> {
+    let source = from.open(source, Open::Read)?;
+    let target = to.open(target, Open::Truncate)?;
+    let len = source.len()?;
+    target.set_len(len)?;
+    let mut chunk = vec![0; COPY_CHUNK_BYTES];
+    let mut offset = 0;
+    while offset < len {
+        let n = source.read_at(&mut chunk, offset)?;
+        if n == 0 {
+            break;
+        }
+        if chunk[..n].iter().any(|&byte| byte != 0) {
+            target.write_at(&chunk[..n], offset)?;
+        }
+        offset += n as u64;
+    }
+    Ok(())
+}

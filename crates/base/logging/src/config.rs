@@ -1,0 +1,43 @@
+//! The settings of the server log.
+
+use gocompat::log::Level;
+use gocompat::zap::Style;
+
+/// The settings of the server log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogConfig {
+    /// The lowest level that is written.
+    pub level: Level,
+    /// The form of the lines.
+    pub style: Style,
+    /// `default`, `stderr`, `stdout`, `systemd/journal`, or the path of a file.
+    pub outputs: Vec<String>,
+    /// `--enable-log-rotation`, for the file among the outputs.
+    pub rotation: Option<Rotation>,
+}
+
+/// `--log-rotation-config-json`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rotation {
+    /// The size in bytes at which a file is rotated.
+    pub bytes_max: u64,
+    /// Days after which a rotated file is deleted; 0 for never.
+    pub age_days_max: u64,
+    /// The number of rotated files to keep; 0 for all.
+    pub backups_max: u64,
+    /// Whether rotated files are compressed.
+    pub compress: bool,
+}
+
+/// Parses a value of `--log-level`.
+pub fn parse_level(name: &str) -> Option<Level> {
+    Some(match name {
+        "debug" | "DEBUG" => Level::Debug,
+        "info" | "INFO" | "" => Level::Info,
+        "warn" | "WARN" | "warning" | "WARNING" => Level::MinorWarn,
+        "error" | "ERROR" => Level::Error,
+        // The server writes no lines of zap's levels between error and fatal.
+        "dpanic" | "DPANIC" | "panic" | "PANIC" | "fatal" | "FATAL" => Level::Fatal,
+        _ => return None,
+    })
+}

@@ -1,0 +1,47 @@
+//! Reports the authors of new revisions, once per batch. Never changes what the stage does.
+
+use bytes::Bytes;
+use state_machine::OpKind;
+
+use super::ApplyStage;
+use crate::measure::{AppliedBatch, Author, Cause, Measure};
+use crate::router::Router;
+
+impl ApplyStage {
+    /// The request with this ID has created `revision`.
+    pub(super) fn note_author(&mut self, revision: i64, op: Option<OpKind>, id: u64, user: Bytes) {
+        let cause = match op {
+            Some(OpKind::LeaseRevoke) => self.cause_of_revocation(id, &user),
+            _ => Cause::Request,
+        };
+        match self.authors.last_mut() {
+            Some(author) if author.cause == cause && author.user == user => author.last = revision,
+            _ => self.authors.push(Author {
+                first: revision,
+                last: revision,
+                user,
+                cause,
+            }),
+        }
+    }
+
+    /// The entry of an expiry looks like a revocation by root. Only the member that has proposed it knows more.
+    fn cause_of_revocation(&self, id: u64, user: &[u8]) -> Cause {
+        match (self.shared.is_own(id), self.shared.fronts_of(id).is_empty()) {
+            (true, true) => Cause::LeaseExpired,
+            (false, false) => Cause::LeaseRevoked,
+            _ if user.is_empty() || user == b"root" => Cause::LeaseEnded,
+            _ => Cause::LeaseRevoked,
+        }
+    }
+
+    pub(super) fn report_batch(&mut self, router: &dyn Router) {
+        let store = self.replica.machine.store();
+        router.measure(Measure::AppliedBatch(AppliedBatch {
+            index: store.consistent().0,
+            revision: store.revision(),
+            authors: &self.authors,
+        }));
+        self.authors.clear();
+    }
+}

@@ -1,0 +1,122 @@
+//! Runs the compactions of the store in small steps, with etcd's pauses between them.
+
+use api::clock::Instant;
+use gocompat::human_bytes;
+use gocompat::log::LogLine;
+
+use super::ApplyStage;
+use super::commit_schedule::Waiting;
+use crate::error::ApplyError;
+use crate::measure::{Measure, Work};
+use crate::message::{JobDone, JobResult, ToApply};
+use crate::router::{Job, JobKind, Router};
+
+/// The progress of the current compaction.
+pub(super) struct Compaction {
+    /// The next step. `None` while a scan or a commit is awaited, or if there is no compaction.
+    next: Option<Instant>,
+    /// Whether a job scans rows.
+    scanning: bool,
+    started: Instant,
+}
+
+impl Compaction {
+    /// Continues a compaction that an earlier process has not finished.
+    pub(super) fn new(now: Instant) -> Compaction {
+        Compaction {
+            next: Some(now),
+            scanning: false,
+            started: now,
+        }
+    }
+
+    /// A compaction that is requested during a scan begins after it.
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        self.next.filter(|_| !self.scanning)
+    }
+
+    pub(super) fn is_scanning(&self) -> bool {
+        self.scanning
+    }
+
+    pub(super) fn scheduled(&mut self, now: Instant) {
+        self.next = Some(now);
+        self.started = now;
+    }
+
+    /// The compaction may have waited for this commit.
+    pub(super) fn file_committed(&mut self, now: Instant) {
+        if !self.scanning && self.next.is_none() {
+            self.next = Some(now);
+        }
+    }
+}
+
+impl ApplyStage {
+    pub(super) fn step_compaction(&mut self, router: &dyn Router) {
+        let compaction = &self.replica.compaction;
+        if self.stopping || compaction.scanning || compaction.next.is_none_or(|next| next > self.now) {
+            return;
+        }
+        router.measure(Measure::Begins(Work::CompactIndex));
+        let next = self.replica.machine.store().compaction_next();
+        // Otherwise the time would include the scan or the wait.
+        if matches!(next, mvcc::CompactionNext::Again) {
+            router.measure(Measure::Ends(Work::CompactIndex));
+        }
+        self.replica.compaction.next = match next {
+            mvcc::CompactionNext::Idle | mvcc::CompactionNext::Waits => None,
+            mvcc::CompactionNext::Again => Some(self.now),
+            mvcc::CompactionNext::Scan(mut scan) => {
+                self.replica.compaction.scanning = true;
+                router.job(Job::new(JobKind::Compact, move |router: &dyn Router| {
+                    router.measure(Measure::Begins(Work::CompactRows));
+                    let result = scan.run();
+                    router.measure(Measure::Ends(Work::CompactRows));
+                    router.to_apply(ToApply::JobDone(JobDone(JobResult::Scanned(scan, result))));
+                }));
+                None
+            }
+        };
+    }
+
+    pub(super) fn compaction_scanned(
+        &mut self,
+        scan: mvcc::CompactionScan,
+        result: Result<(), mvcc::Error>,
+        router: &dyn Router,
+    ) -> Result<(), ApplyError> {
+        self.replica.compaction.scanning = false;
+        result?;
+        if let Some(done) = self.replica.machine.store().compaction_scanned(scan)? {
+            let took = self.now - self.replica.compaction.started;
+            router.measure(Measure::Compacted { took });
+            self.shared.counters.compacted_rows.add(done.deleted);
+            let db = self.replica.machine.store().db();
+            let (size, size_in_use) = (db.size(), db.size_in_use());
+            // Scripts find the fields of this line by their position.
+            router.log(
+                LogLine::info("finished scheduled compaction")
+                    .with("compact-revision", done.revision)
+                    .with("took", took)
+                    .with("number-of-keys-compacted", done.deleted)
+                    .with("hash", u64::from(done.hash.hash))
+                    .with("current-db-size-bytes", size)
+                    .with("current-db-size", human_bytes(size))
+                    .with("current-db-size-in-use-bytes", size_in_use)
+                    .with("current-db-size-in-use", human_bytes(size_in_use)),
+            );
+            if done.covers_all {
+                router.log(
+                    LogLine::info("storing new hash")
+                        .with("hash", u64::from(done.hash.hash))
+                        .with("revision", done.revision)
+                        .with("compact-revision", done.hash.compact_revision),
+                );
+            }
+            self.commits.wait(Waiting::Compacted(done.revision));
+        }
+        self.replica.compaction.next = Some(self.now + self.config.compaction_sleep_interval);
+        Ok(())
+    }
+}

@@ -1,0 +1,315 @@
+//! Compares the stores of all members at intervals, on the leader, and raises an alarm if they differ.
+//!
+//! etcd: server/etcdserver/corrupt.go; server.go, monitorKVHash and monitorCompactHash.
+
+use std::collections::BTreeSet;
+
+use api::clock::Instant;
+use api::etcdserverpb::AlarmType;
+use bbolt::Wait;
+use gocompat::log::LogLine;
+use mvcc::{HashKv, KeyValueHash};
+
+use super::ApplyStage;
+use super::internal_proposals::InternalProposal;
+use crate::config::Config;
+use crate::hash_comparison::{Finding, PeerHashResponse, PeerHashes, compare, compare_compaction};
+use crate::message::{Hashed, JobDone, JobResult, RaftRequest, ToApply, ToPeer, ToRaft};
+use crate::router::{Job, JobKind, Router};
+
+/// The number of rows that one job hashes before other jobs have their turn.
+const HASH_ROWS_MAX: usize = 20_000;
+
+/// The schedule of the comparisons, and the progress of the current one.
+pub(super) struct CorruptionCheck {
+    compare_at: Option<Instant>,
+    compactions_at: Option<Instant>,
+    /// The newest compaction for which all members have the same hash.
+    agreed: i64,
+    step: Step,
+    /// The number of the comparison. Results of an abandoned one are ignored.
+    round: u64,
+}
+
+enum Step {
+    Idle,
+    /// This member computes its own hash.
+    Hashing,
+    /// The other members compute theirs.
+    Requesting(Box<HashRequests>),
+    /// All members have responded. This member confirms that it leads, and applies all entries that they may have
+    /// applied.
+    Confirming {
+        first: KeyValueHash,
+        hashes: PeerHashes,
+        read: u64,
+        index: Option<u64>,
+        until: Instant,
+    },
+    /// This member computes its own hash again.
+    HashingAgain {
+        first: KeyValueHash,
+        hashes: PeerHashes,
+    },
+}
+
+/// The requests to the other members.
+struct HashRequests {
+    own: KeyValueHash,
+    /// The members that have not responded.
+    missing: BTreeSet<u64>,
+    hashes: PeerHashes,
+    until: Instant,
+    /// If a compaction is checked: older ones, newest first. They are checked if this one cannot be compared on all
+    /// members.
+    older: Option<Vec<KeyValueHash>>,
+    /// The number of compactions that were checked.
+    checked: u64,
+}
+
+impl CorruptionCheck {
+    pub(super) fn new(config: &Config, now: Instant) -> CorruptionCheck {
+        let after = |span: std::time::Duration| (!span.is_zero()).then(|| now + span);
+        CorruptionCheck {
+            compare_at: after(config.corrupt_check_time),
+            compactions_at: after(config.compact_hash_check_time),
+            agreed: 0,
+            step: Step::Idle,
+            round: 0,
+        }
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        let until = match &self.step {
+            Step::Requesting(requests) => Some(requests.until),
+            Step::Confirming { until, .. } => Some(*until),
+            Step::Idle | Step::Hashing | Step::HashingAgain { .. } => None,
+        };
+        // A comparison that becomes due during another one begins after it.
+        let idle = matches!(self.step, Step::Idle);
+        let timers = [self.compare_at, self.compactions_at].into_iter().flatten();
+        timers.filter(|_| idle).chain(until).min()
+    }
+
+    /// Drops the current comparison.
+    pub(super) fn abandon(&mut self) {
+        self.step = Step::Idle;
+        self.round += 1;
+    }
+}
+
+impl ApplyStage {
+    pub(super) fn step_corruption_check(&mut self, router: &dyn Router) {
+        match &self.corruption.step {
+            Step::Requesting(requests) if requests.until <= self.now => return self.compare_hashes(router),
+            Step::Confirming {
+                index: Some(index), ..
+            } if *index <= self.shared.applied() => {
+                let step = std::mem::replace(&mut self.corruption.step, Step::Idle);
+                if let Step::Confirming { first, hashes, .. } = step {
+                    self.corruption.step = Step::HashingAgain { first, hashes };
+                    self.compute_own_hash(router);
+                }
+                return;
+            }
+            Step::Confirming { until, .. } if *until <= self.now => {
+                router.log(
+                    LogLine::warn("failed to check hash KV")
+                        .with("error", api::error::TIMEOUT.message.to_string()),
+                );
+                return self.corruption.abandon();
+            }
+            Step::Idle => {}
+            _ => return,
+        }
+        let due = |at: Option<Instant>| at.is_some_and(|at| at <= self.now);
+        if due(self.corruption.compare_at) {
+            self.corruption.compare_at = Some(self.now + self.config.corrupt_check_time);
+            if self.is_leader() {
+                self.corruption.step = Step::Hashing;
+                return self.compute_own_hash(router);
+            }
+        }
+        if due(self.corruption.compactions_at) {
+            self.corruption.compactions_at = Some(self.now + self.config.compact_hash_check_time);
+            if self.is_leader() {
+                self.check_compactions(router);
+            }
+        }
+    }
+
+    /// Starts with the newest compaction. Ends at the newest one for which all members had the same hash.
+    fn check_compactions(&mut self, router: &dyn Router) {
+        router.log(
+            LogLine::info("starting compact hash check")
+                .with_id("local-member-id", self.shared.member_id)
+                .with("timeout", self.config.request_timeout()),
+        );
+        let agreed = self.corruption.agreed;
+        let hashes = self.views.peek().hashes.clone();
+        // The hashes are sorted by revision.
+        let unchecked = hashes.iter().rev().copied();
+        let unchecked: Vec<_> = unchecked.take_while(|hash| hash.revision > agreed).collect();
+        self.check_compaction(unchecked, 0, router);
+    }
+
+    /// Requests the hashes of the first compaction from the other members.
+    fn check_compaction(&mut self, mut hashes: Vec<KeyValueHash>, checked: u64, router: &dyn Router) {
+        if hashes.is_empty() || self.others().is_empty() {
+            // etcd counts the compactions that it skips because there are no other members.
+            return self.compactions_checked(checked + hashes.len() as u64, router);
+        }
+        let own = hashes.remove(0);
+        self.request_hashes(own, Some(hashes), checked + 1, router);
+    }
+
+    fn compactions_checked(&mut self, number: u64, router: &dyn Router) {
+        router.log(LogLine::info("finished compaction hash check").with("number-of-hashes-checked", number));
+        self.corruption.step = Step::Idle;
+    }
+
+    fn others(&self) -> BTreeSet<u64> {
+        let members = self.replica.machine.membership().members.keys().copied();
+        members.filter(|id| *id != self.shared.member_id).collect()
+    }
+
+    fn request_hashes(
+        &mut self,
+        own: KeyValueHash,
+        older: Option<Vec<KeyValueHash>>,
+        checked: u64,
+        router: &dyn Router,
+    ) {
+        let missing = self.others();
+        for &to in &missing {
+            let revision = own.revision;
+            router.to_peer(ToPeer::HashRequest { to, revision });
+        }
+        // The transport reports a member that does not respond, but only after a timeout for each of its URLs.
+        let timeout = self.config.request_timeout() * 4;
+        let is_alone = missing.is_empty();
+        self.corruption.step = Step::Requesting(Box::new(HashRequests {
+            own,
+            missing,
+            hashes: PeerHashes::new(),
+            until: self.now + timeout,
+            older,
+            checked,
+        }));
+        if is_alone {
+            self.compare_hashes(router);
+        }
+    }
+
+    pub(super) fn peer_hash(&mut self, answer: &PeerHashResponse, router: &dyn Router) {
+        let Step::Requesting(requests) = &mut self.corruption.step else {
+            return;
+        };
+        if answer.revision != requests.own.revision || !requests.missing.remove(&answer.from) {
+            return;
+        }
+        requests.hashes.insert(answer.from, answer.hash);
+        if requests.missing.is_empty() {
+            self.compare_hashes(router);
+        }
+    }
+
+    fn compare_hashes(&mut self, router: &dyn Router) {
+        let Step::Requesting(requests) = std::mem::replace(&mut self.corruption.step, Step::Idle) else {
+            return;
+        };
+        let HashRequests {
+            own,
+            missing,
+            mut hashes,
+            older,
+            checked,
+            ..
+        } = *requests;
+        hashes.extend(missing.into_iter().map(|id| (id, None)));
+        let Some(older) = older else {
+            let read = self.proposals.next_id();
+            router.to_raft(ToRaft::Requests(vec![RaftRequest::ReadIndex { id: read }]));
+            self.corruption.step = Step::Confirming {
+                first: own,
+                hashes,
+                read,
+                index: None,
+                until: self.now + self.config.request_timeout(),
+            };
+            return;
+        };
+        let finding = compare_compaction(self.shared.member_id, own, &hashes);
+        let is_final = finding.is_final;
+        if is_final && finding.alarms.is_empty() {
+            self.corruption.agreed = self.corruption.agreed.max(own.revision);
+        }
+        self.report(finding, router);
+        match is_final {
+            true => self.compactions_checked(checked, router),
+            false => self.check_compaction(older, checked, router),
+        }
+    }
+
+    /// This member leads. It has to apply the entries up to `confirmed` before it computes its hash again.
+    pub(super) fn read_confirmed(&mut self, id: u64, confirmed: u64) {
+        if let Step::Confirming { read, index, .. } = &mut self.corruption.step
+            && *read == id
+        {
+            *index = Some(confirmed);
+        }
+    }
+
+    fn compute_own_hash(&mut self, router: &dyn Router) {
+        let view = self.views.load();
+        let round = self.corruption.round;
+        match view.hash_kv(0) {
+            Ok(hash) => hash_step(Box::new(hash), round, router),
+            Err(error) => self.hash_failed(&error, router),
+        }
+    }
+
+    fn hash_failed(&mut self, error: &mvcc::Error, router: &dyn Router) {
+        router.log(LogLine::warn("failed to check hash KV").with("error", error.to_string()));
+        self.corruption.abandon();
+    }
+
+    /// A job has hashed some rows.
+    pub(super) fn own_hashed(&mut self, hashed: Hashed, router: &dyn Router) {
+        let Hashed { hash, result, round } = hashed;
+        if round != self.corruption.round || self.stopping {
+            return;
+        }
+        match result {
+            Err(error) => self.hash_failed(&error, router),
+            Ok(None) => hash_step(hash, round, router),
+            Ok(Some(found)) => match std::mem::replace(&mut self.corruption.step, Step::Idle) {
+                Step::Hashing => self.request_hashes(found, None, 0, router),
+                Step::HashingAgain { first, hashes } => {
+                    let current = hash.current_revision();
+                    let finding = compare(self.shared.member_id, first, found, current, &hashes);
+                    self.report(finding, router);
+                }
+                other => self.corruption.step = other,
+            },
+        }
+    }
+
+    fn report(&mut self, finding: Finding, router: &dyn Router) {
+        for line in finding.lines {
+            router.log(line);
+        }
+        for member_id in finding.alarms {
+            let alarm = (member_id, AlarmType::Corrupt);
+            self.raise_alarm(InternalProposal::CorruptAlarm(member_id), alarm, router);
+        }
+    }
+}
+
+fn hash_step(mut hash: Box<HashKv>, round: u64, router: &dyn Router) {
+    router.job(Job::new(JobKind::Hash, move |router: &dyn Router| {
+        let result = hash.step(HASH_ROWS_MAX, Wait::Block);
+        let hashed = Hashed { hash, result, round };
+        router.to_apply(ToApply::JobDone(JobDone(JobResult::Hashed(hashed))));
+    }));
+}

@@ -1,0 +1,185 @@
+//! Commits to the data file: taken here, written by the backend stage. [`CommitSchedule`] decides when.
+//!
+//! [`CommitSchedule`]: super::commit_schedule::CommitSchedule
+
+use api::error;
+use bytes::Bytes;
+use gocompat::log::LogLine;
+use state_machine::ReplyAfter;
+
+use super::ApplyStage;
+use super::commit_schedule::{Ended, Waiting};
+use crate::error::ApplyError;
+use crate::measure::{Measure, Work};
+use crate::message::{FrontendEvent, FullDisk, SnapshotFile, ToBackend, ToRaft, ToWal};
+use crate::router::Router;
+
+impl ApplyStage {
+    /// Begins a commit if one is due.
+    pub(super) fn step_commits(&mut self, router: &dyn Router) -> Result<(), ApplyError> {
+        let store = self.replica.machine.store();
+        let (applied, term) = store.consistent();
+        let (pending, is_committing) = (store.pending(), store.is_committing());
+        if let Some(overloaded) = self.commits.overload_change(pending) {
+            router.to_raft(ToRaft::Overloaded(overloaded));
+        }
+        let Some(due) = self.commits.poll(applied, pending, is_committing, self.now) else {
+            return Ok(());
+        };
+        // The machine moves on while the commit is under way: take the snapshots of exactly this index now.
+        if due.with_snapshot {
+            let membership = self.replica.machine.membership();
+            router.measure(Measure::Begins(Work::MarshalSnapshot));
+            let data = Bytes::from(state_machine::v2store::document(membership));
+            router.measure(Measure::Ends(Work::MarshalSnapshot));
+            self.commits.snapshot_taken(SnapshotFile {
+                index: applied,
+                term,
+                conf_state: membership.conf_state(),
+                data,
+            });
+        }
+        self.fill_outgoing_snapshots(applied, term);
+        match self.replica.machine.store().take_commit(due.force) {
+            Some(job) => {
+                self.shared.inflight_commit.set_bytes(pending.bytes);
+                self.commits.gate(applied, job);
+                self.send_gated_commit(router);
+            }
+            None => self.file_is_up_to_date(router),
+        }
+        Ok(())
+    }
+
+    /// Sends the commit to the backend stage if the WAL of this member is durable up to its index. A data file that is
+    /// ahead of the WAL could not be opened after a crash.
+    pub(super) fn send_gated_commit(&mut self, router: &dyn Router) {
+        let shared = &self.shared;
+        if let Some(job) = self.commits.take_gated(|index| shared.ask_durable(index)) {
+            shared.inflight_commit.began();
+            router.to_backend(ToBackend::Commit(job));
+        }
+    }
+
+    fn fill_outgoing_snapshots(&mut self, index: u64, term: u64) {
+        let membership = self.replica.machine.membership();
+        let mut content = None;
+        for message in self.commits.outgoing_snapshots() {
+            let snapshot = content.get_or_insert_with(|| {
+                let conf_state = membership.conf_state();
+                raft::Snapshot {
+                    index,
+                    term,
+                    conf_state: raft::ConfState {
+                        voters: conf_state.voters,
+                        learners: conf_state.learners,
+                        ..raft::ConfState::default()
+                    },
+                    data: Bytes::from(state_machine::v2store::document(membership)),
+                }
+            });
+            message.snapshot = Some(snapshot.clone());
+        }
+    }
+
+    pub(super) fn file_committed(
+        &mut self,
+        mut done: mvcc::CommitDone,
+        router: &dyn Router,
+    ) -> Result<(), ApplyError> {
+        let copy = done.take_copy();
+        match self.replica.machine.store().committed(done) {
+            Ok(()) => {}
+            Err(mvcc::Error::Backend(error)) if error.is_out_of_space() => {
+                self.file_is_full(&error, copy, router);
+                return Ok(());
+            }
+            Err(error) => return Err(error.into()),
+        }
+        if self.commits.has_space() {
+            log_space(router);
+        }
+        // From here on, readers take the committed rows from the file instead of from memory.
+        self.replica.unpublished += 1;
+        self.publish(router);
+        self.file_is_up_to_date(router);
+        self.replica.compaction.file_committed(self.now);
+        Ok(())
+    }
+
+    fn file_is_full(&mut self, error: &bbolt::Error, copy: Option<bbolt::Stream>, router: &dyn Router) {
+        if !self.commits.is_full() {
+            router.log(
+                LogLine::warn("no space for the data file; requests are refused until there is")
+                    .with("error", error.to_string()),
+            );
+            router.to_raft(ToRaft::DiskFull(FullDisk::DataFile, true));
+        }
+        let ended = self.commits.refused(self.now);
+        for waiting in ended.waiting {
+            match waiting {
+                Waiting::Pin(id) => {
+                    let result = copy.clone().ok_or(error::NO_SPACE);
+                    self.replies.push(id, FrontendEvent::Pinned(id, result));
+                }
+                Waiting::Defragment => self.defragment_ended(Err(error::NO_SPACE)),
+                Waiting::SendSnapshot(message) => router.to_raft(ToRaft::SnapshotSent {
+                    id: message.to,
+                    arrived: false,
+                }),
+                Waiting::Compacted(_) | Waiting::Stop => {}
+            }
+        }
+        if ended.can_stop {
+            router.to_wal(ToWal::Stop);
+        }
+        self.publish(router);
+    }
+
+    /// The file holds everything that was applied when the last commit began.
+    fn file_is_up_to_date(&mut self, router: &dyn Router) {
+        let Ended {
+            snapshot,
+            waiting,
+            can_stop,
+        } = self.commits.committed();
+        if let Some(file) = snapshot {
+            router.log(LogLine::info("triggering snapshot").with("local-member-applied-index", file.index));
+            router.to_wal(ToWal::Snapshot(file));
+        }
+        for waiting in waiting {
+            match waiting {
+                Waiting::Pin(id) => {
+                    let result = Ok(self.replica.machine.store().db().snapshot().stream());
+                    self.replies.push(id, FrontendEvent::Pinned(id, result));
+                }
+                Waiting::Compacted(revision) => {
+                    let ended =
+                        |after: &ReplyAfter| matches!(after, ReplyAfter::Compaction(at) if *at <= revision);
+                    self.release_held(ended, router);
+                }
+                Waiting::Defragment => self.start_defragment(router),
+                Waiting::SendSnapshot(message) => self.send_filled_snapshot(*message, router),
+                Waiting::Stop => {}
+            }
+        }
+        if can_stop {
+            router.to_wal(ToWal::Stop);
+        }
+        self.publish(router);
+    }
+
+    pub(super) fn snapshot_saved(&mut self, index: u64, saved: bool, router: &dyn Router) {
+        let (check_at, can_stop) = self.commits.snapshot_saved(index, saved, self.now);
+        self.versions.check_at(check_at);
+        if can_stop {
+            router.to_wal(ToWal::Stop);
+        }
+    }
+}
+
+/// The data file has space again after a commit had found the disk full.
+pub(super) fn log_space(router: &dyn Router) {
+    router.log(LogLine::info("there is space for the data file again"));
+    router.to_raft(ToRaft::DiskFull(FullDisk::DataFile, false));
+}

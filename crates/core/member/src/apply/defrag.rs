@@ -1,0 +1,284 @@
+//! Defragmentation: makes the data file smaller in many short steps. Requests and commits continue between two steps.
+//!
+//! A client can ask for it. It also begins on its own when more than half of the file is free, with a pause after each
+//! step.
+
+use std::time::Duration;
+
+use api::clock::Instant;
+use api::error::Status;
+use api::error::{self, Code};
+use bbolt::Shrink;
+use bytes::Bytes;
+use failpoint::failpoint;
+use gocompat::human_bytes;
+use gocompat::log::{Log, LogLine};
+
+use super::commit_schedule::Waiting;
+use super::{ApplyStage, Installing};
+use crate::config::Config;
+use crate::error::{ApplyError, Error};
+use crate::measure::{Measure, Work};
+use crate::message::{FrontendEvent, JobDone, JobResult, ToApply};
+use crate::router::{Job, JobKind, Router};
+
+/// The pages that one step writes: 512 KiB with pages of 4 KiB. A sync of the WAL may have to wait for them.
+const STEP_PAGES: u64 = 128;
+/// The pause between two steps in the background, for at most 8 MiB in a second.
+const BACKGROUND_PAUSE: Duration = Duration::from_millis(63);
+/// A smaller file is not worth the work.
+const BACKGROUND_FREE_BYTES_MIN: u64 = 64 << 20;
+/// The least time between two beginnings in the background. A reader can keep a file from becoming smaller.
+const BACKGROUND_EVERY: Duration = Duration::from_secs(600);
+
+/// The current defragmentation, and the requests that wait for it.
+#[derive(Default)]
+pub(super) struct Defrag {
+    ids: Vec<u64>,
+    /// Whether a step is under way.
+    stepping: bool,
+    /// Whether the work began without a request.
+    in_background: bool,
+    /// The work in the background, between two steps.
+    paused: Option<(Instant, Box<Shrink>)>,
+    /// The next time at which work in the background may begin.
+    background_at: Instant,
+    started: Instant,
+    /// The size of the file and the size in use at the beginning.
+    before: (u64, u64),
+}
+
+impl Defrag {
+    pub(super) fn is_stepping(&self) -> bool {
+        self.stepping
+    }
+
+    /// Ends the work in the background. It must not be within a step.
+    pub(super) fn end_background(&mut self) {
+        self.in_background = false;
+        self.paused = None;
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        self.paused.as_ref().map(|(until, _)| *until)
+    }
+}
+
+impl ApplyStage {
+    pub(super) fn ask_defragment(&mut self, id: u64, router: &dyn Router) {
+        if self.stopping {
+            let result = Err(error::STOPPED);
+            return self.replies.push(id, FrontendEvent::Done(id, result));
+        }
+        self.defrag.ids.push(id);
+        if self.defrag.ids.len() > 1 {
+            return;
+        }
+        router.log(LogLine::info("starting defragment"));
+        if !self.defrag.stepping {
+            self.defrag.end_background();
+            self.commits.wait(Waiting::Defragment);
+        }
+    }
+
+    /// Begins to shrink the data file in the background if more than half of it is free.
+    pub(super) fn shrink_if_half_free(&mut self, router: &dyn Router) {
+        let defrag = &self.defrag;
+        let is_busy = defrag.stepping || defrag.paused.is_some() || !defrag.ids.is_empty();
+        let may_begin = self.config.auto_shrink && self.now >= defrag.background_at && !is_busy;
+        if !may_begin || !matches!(self.installing, Installing::Idle) {
+            return;
+        }
+        let db = self.replica.machine.store().db();
+        let (size, size_in_use) = (db.size(), db.size_in_use());
+        let free = size - size_in_use;
+        if free < BACKGROUND_FREE_BYTES_MIN || free < size_in_use {
+            return;
+        }
+        let line = LogLine::info("more than half of the data file is free; shrinking it in the background");
+        router.log(with_sizes(line, db));
+        self.defrag.in_background = true;
+        self.defrag.background_at = self.now + BACKGROUND_EVERY;
+        self.begin_shrink(router);
+    }
+
+    /// Continues in the background after a pause.
+    pub(super) fn step_background_shrink(&mut self, router: &dyn Router) {
+        if let Some((_, shrink)) = self.defrag.paused.take_if(|(until, _)| *until <= self.now) {
+            self.start_step(shrink, router);
+        }
+    }
+
+    pub(super) fn start_defragment(&mut self, router: &dyn Router) {
+        let db = self.replica.machine.store().db();
+        let line = LogLine::info("defragmenting").with("path", self.config.db_path().display().to_string());
+        router.log(with_sizes(line, db));
+        router.measure(Measure::Begins(Work::Defragment));
+        self.begin_shrink(router);
+    }
+
+    fn begin_shrink(&mut self, router: &dyn Router) {
+        let db = self.replica.machine.store().db();
+        self.defrag.started = self.now;
+        self.defrag.before = (db.size(), db.size_in_use());
+        let shrink = Box::new(Shrink::new(db));
+        self.start_step(shrink, router);
+    }
+
+    fn start_step(&mut self, mut shrink: Box<Shrink>, router: &dyn Router) {
+        self.defrag.stepping = true;
+        router.job(Job::new(JobKind::Defragment, move |router: &dyn Router| {
+            let result = step(&mut shrink).map(|()| shrink);
+            router.to_apply(ToApply::JobDone(JobDone(JobResult::Shrunk(result))));
+        }));
+    }
+
+    /// Continues after a step.
+    pub(super) fn shrunk(
+        &mut self,
+        result: Result<Box<Shrink>, bbolt::Error>,
+        router: &dyn Router,
+    ) -> Result<(), ApplyError> {
+        self.defrag.stepping = false;
+        let result = match result {
+            Ok(shrink) => self.after_step(shrink, router),
+            Err(error) if error.is_out_of_space() => {
+                let reason = error.to_string();
+                router.log(LogLine::warn("failed to defragment").with("error", reason.clone()));
+                Some(Err(Status::with(Code::Unknown, reason)))
+            }
+            Err(error) => return Err(mvcc::Error::Backend(error).into()),
+        };
+        if let Some(result) = result {
+            if !self.defrag.in_background {
+                router.measure(Measure::Ends(Work::Defragment));
+            }
+            self.defrag.end_background();
+            self.defragment_ended(result);
+        }
+        Ok(())
+    }
+
+    /// Starts the next step, or returns the result of the defragmentation.
+    fn after_step(&mut self, shrink: Box<Shrink>, router: &dyn Router) -> Option<Result<Bytes, Status>> {
+        // The old view of the file keeps the pages that the step has replaced.
+        self.replica.machine.store().renew_snapshot();
+        self.replica.unpublished += 1;
+        self.publish(router);
+        if self.stopping {
+            return Some(Err(error::STOPPED));
+        }
+        let is_asked = !self.defrag.ids.is_empty();
+        if !matches!(self.installing, Installing::Idle) || (self.defrag.in_background && is_asked) {
+            // The data file of a snapshot is about to replace this one, or a client wants the work done now. Both need
+            // a new beginning.
+            self.defrag.end_background();
+            if is_asked {
+                self.commits.wait(Waiting::Defragment);
+            }
+            return None;
+        }
+        if !shrink.is_done() {
+            match self.defrag.in_background {
+                true => self.defrag.paused = Some((self.now + BACKGROUND_PAUSE, shrink)),
+                false => self.start_step(shrink, router),
+            }
+            return None;
+        }
+        let line = finished(
+            self.defrag.before,
+            self.replica.machine.store().db(),
+            &self.config,
+        );
+        router.log(line.with("took", self.now - self.defrag.started));
+        router.log(LogLine::info("finished defragment"));
+        Some(Ok(Bytes::new()))
+    }
+
+    /// Responds to all requests that wait for a defragmentation.
+    pub(super) fn defragment_ended(&mut self, result: Result<Bytes, Status>) {
+        for id in std::mem::take(&mut self.defrag.ids) {
+            let result = result.clone();
+            self.replies.push(id, FrontendEvent::Done(id, result));
+        }
+    }
+}
+
+/// Takes one step. etcd's defragmentation, from which the names of the failpoints come, has only one.
+fn step(shrink: &mut Shrink) -> Result<(), bbolt::Error> {
+    failpoint!("defragOpenFileError", |text: &str| bbolt::Error::Io {
+        file: "db.tmp".into(),
+        action: "open it",
+        source: std::io::Error::new(std::io::ErrorKind::StorageFull, text),
+    });
+    failpoint!("defragdbFail", |text: &str| bbolt::Error::Io {
+        file: "db".into(),
+        action: "defragment it",
+        source: std::io::Error::new(std::io::ErrorKind::StorageFull, text),
+    });
+    failpoint!("defragBeforeCopy" if !shrink.has_begun());
+    shrink.step(STEP_PAGES)?;
+    failpoint!("defragBeforeRename" if shrink.is_done());
+    Ok(())
+}
+
+/// Defragments at the start if that frees at least the configured number of megabytes (etcd:
+/// server/etcdserver/bootstrap.go, maybeDefragBackend).
+pub(crate) fn at_start(config: &Config, db: &bbolt::Db, log: &dyn Log) -> Result<(), Error> {
+    let megabytes = config.bootstrap_defrag_threshold_megabytes;
+    if megabytes == 0 {
+        return Ok(());
+    }
+    let path = config.db_path();
+    db.find_free_pages()
+        .map_err(|error| Error::damaged(&path, error))?;
+    let (size, size_in_use) = (db.size(), db.size_in_use());
+    let threshold = megabytes.saturating_mul(1 << 20);
+    if size - size_in_use < threshold {
+        log.log(
+            with_sizes(LogLine::info("Skipping defragmentation"), db)
+                .with("bootstrap-defrag-threshold-bytes", threshold)
+                .with("bootstrap-defrag-threshold", human_bytes(threshold)),
+        );
+        return Ok(());
+    }
+    let line = LogLine::info("defragmenting").with("path", path.display().to_string());
+    log.log(with_sizes(line, db));
+    let mut shrink = Shrink::new(db);
+    while !shrink.is_done() {
+        match shrink.step(STEP_PAGES) {
+            Ok(()) => {}
+            Err(error) if error.is_out_of_space() => {
+                log.log(LogLine::warn("failed to defragment").with("error", error.to_string()));
+                return Ok(());
+            }
+            Err(error) => return Err(Error::damaged(&path, error)),
+        }
+    }
+    log.log(finished((size, size_in_use), db, config));
+    Ok(())
+}
+
+/// The server log line about the end. The arguments are the sizes before.
+fn finished((size, size_in_use): (u64, u64), db: &bbolt::Db, config: &Config) -> LogLine {
+    LogLine::info("finished defragmenting directory")
+        .with("path", config.db_path().display().to_string())
+        .with("current-db-size-bytes-diff", db.size() as i64 - size as i64)
+        .with("current-db-size-bytes", db.size())
+        .with("current-db-size", human_bytes(db.size()))
+        .with(
+            "current-db-size-in-use-bytes-diff",
+            db.size_in_use() as i64 - size_in_use as i64,
+        )
+        .with("current-db-size-in-use-bytes", db.size_in_use())
+        .with("current-db-size-in-use", human_bytes(db.size_in_use()))
+}
+
+/// Adds the sizes of the data file as etcd logs them.
+fn with_sizes(line: LogLine, db: &bbolt::Db) -> LogLine {
+    let (size, size_in_use) = (db.size(), db.size_in_use());
+    line.with("current-db-size-bytes", size)
+        .with("current-db-size", human_bytes(size))
+        .with("current-db-size-in-use-bytes", size_in_use)
+        .with("current-db-size-in-use", human_bytes(size_in_use))
+}

@@ -1,0 +1,164 @@
+//! Proposals that a member makes for itself, such as the revocation of an expired lease: which are under way, and for
+//! how long. Never proposes; the apply stage passes the requests on.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use api::clock::Instant;
+use api::etcdserverpb::InternalRaftRequest;
+use api::version::Version;
+use bytes::Bytes;
+use prost::Message;
+use state_machine::OpKind;
+
+use super::leader_requests::PendingRequest;
+use crate::ids::RequestIds;
+use crate::message::RaftRequest;
+
+/// The purpose of a proposal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum InternalProposal {
+    /// Publishes name and client URLs, after each start.
+    Attributes,
+    /// Sets the cluster version.
+    ClusterVersion(Version),
+    /// Ends a downgrade.
+    CancelDowngrade,
+    /// Raises the NOSPACE alarm of this member.
+    NoSpaceAlarm,
+    /// Removes the NOSPACE alarm of this member.
+    DisarmNoSpace,
+    /// Raises the CORRUPT alarm of a member.
+    CorruptAlarm(u64),
+    /// Revokes an expired lease.
+    RevokeLease(i64),
+    /// Records the remaining times of leases.
+    Checkpoint,
+    /// Clears the recorded remaining time of a lease, so that the request can renew it.
+    ClearCheckpoint { pending: PendingRequest, lease: i64 },
+    /// An automatic compaction to a revision.
+    Compaction(i64),
+    /// A compaction by the compaction guard.
+    GuardCompaction,
+}
+
+impl InternalProposal {
+    fn op(&self) -> OpKind {
+        match self {
+            InternalProposal::Attributes => OpKind::ClusterMemberAttrSet,
+            InternalProposal::ClusterVersion(_) => OpKind::ClusterVersionSet,
+            InternalProposal::CancelDowngrade => OpKind::DowngradeInfoSet,
+            InternalProposal::NoSpaceAlarm
+            | InternalProposal::DisarmNoSpace
+            | InternalProposal::CorruptAlarm(_) => OpKind::Alarm,
+            InternalProposal::RevokeLease(_) => OpKind::LeaseRevoke,
+            InternalProposal::Checkpoint | InternalProposal::ClearCheckpoint { .. } => {
+                OpKind::LeaseCheckpoint
+            }
+            InternalProposal::Compaction(_) | InternalProposal::GuardCompaction => OpKind::Compaction,
+        }
+    }
+
+    /// Whether only a leader can know that this is right. Such a proposal must not be applied after its term: another
+    /// leader may have renewed the lease since (etcd issue 15247).
+    fn needs_leadership(&self) -> bool {
+        match self {
+            InternalProposal::RevokeLease(_)
+            | InternalProposal::Checkpoint
+            | InternalProposal::ClearCheckpoint { .. }
+            | InternalProposal::ClusterVersion(_)
+            | InternalProposal::CancelDowngrade
+            | InternalProposal::GuardCompaction
+            | InternalProposal::CorruptAlarm(_) => true,
+            InternalProposal::Attributes
+            | InternalProposal::NoSpaceAlarm
+            | InternalProposal::DisarmNoSpace
+            | InternalProposal::Compaction(_) => false,
+        }
+    }
+}
+
+/// A proposal that was applied, dropped or given up.
+pub(super) struct Finished {
+    pub(super) proposal: InternalProposal,
+    pub(super) op: OpKind,
+    pub(super) took: Duration,
+}
+
+pub(super) struct InternalProposals {
+    ids: RequestIds,
+    timeout: Duration,
+    /// By request ID, each with its deadline.
+    pending: BTreeMap<u64, (InternalProposal, Instant)>,
+}
+
+impl InternalProposals {
+    pub(super) fn new(ids: RequestIds, timeout: Duration) -> InternalProposals {
+        InternalProposals {
+            ids,
+            timeout,
+            pending: BTreeMap::new(),
+        }
+    }
+
+    /// A request ID that belongs to the member itself, not to a front thread.
+    pub(super) fn next_id(&mut self) -> u64 {
+        self.ids.next_id()
+    }
+
+    pub(super) fn contains(&self, wanted: impl Fn(&InternalProposal) -> bool) -> bool {
+        self.pending.values().any(|(proposal, _)| wanted(proposal))
+    }
+
+    /// Gives up a proposal. Its outcome will be ignored.
+    pub(super) fn forget(&mut self, unwanted: &InternalProposal) {
+        self.pending.retain(|_, (proposal, _)| proposal != unwanted);
+    }
+
+    /// The number of proposals under way. It is small, except that each renewal of a lease may need a
+    /// [`InternalProposal::ClearCheckpoint`].
+    pub(super) fn len(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        self.pending.values().map(|&(_, until)| until).min()
+    }
+
+    /// The request for the raft stage. `term` is the current one.
+    #[must_use]
+    pub(super) fn propose(
+        &mut self,
+        proposal: InternalProposal,
+        mut request: InternalRaftRequest,
+        term: u64,
+        now: Instant,
+    ) -> RaftRequest {
+        let needs_leadership = proposal.needs_leadership();
+        let id = self.ids.next_id();
+        request.header.get_or_insert_default().id = id;
+        self.pending.insert(id, (proposal, now + self.timeout));
+        let data = Bytes::from(request.encode_to_vec());
+        match needs_leadership {
+            true => RaftRequest::ProposeAsLeader { id, term, data },
+            false => RaftRequest::Propose { id, data },
+        }
+    }
+
+    /// `None` if the ID belongs to a client request, or if the proposal was given up before.
+    pub(super) fn finish(&mut self, id: u64, now: Instant) -> Option<Finished> {
+        let (proposal, until) = self.pending.remove(&id)?;
+        let began = until.since_start().saturating_sub(self.timeout);
+        Some(Finished {
+            op: proposal.op(),
+            proposal,
+            took: now.since_start().saturating_sub(began),
+        })
+    }
+
+    /// A proposal whose time is over.
+    pub(super) fn expired(&self, now: Instant) -> Option<u64> {
+        let mut ids = self.pending.iter().filter(|(_, (_, until))| *until <= now);
+        ids.next().map(|(id, _)| *id)
+    }
+}

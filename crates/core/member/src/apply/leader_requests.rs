@@ -1,0 +1,349 @@
+//! Requests that only the leader can answer and that do not go through the raft log: lease renewals, remaining times of
+//! leases, and promotions. They are answered here, forwarded to the leader, or wait until there is one.
+//!
+//! etcd: server/etcdserver/v3_server.go, LeaseRenew and leaseTimeToLive; server.go, PromoteMember and ensureLeadership.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use api::authpb::permission::Type;
+use api::clock::Instant;
+use api::error::{self, Status};
+use failpoint::failpoint;
+use state_machine::Caller;
+
+use super::ApplyStage;
+use crate::message::{FrontendEvent, LeaderRequest, LeaderResponse, Origin, RaftRequest, ToPeer, ToRaft};
+use crate::router::Router;
+
+/// When this many requests are pending, new ones are refused.
+const PENDING_MAX: usize = 10_000;
+
+/// How long to wait for a read index before it is requested again, as in the front threads (etcd:
+/// server/etcdserver/read, readIndexRetryTime).
+const READ_RETRY: Duration = Duration::from_millis(500);
+
+/// The pause before a request is sent again to a leader that could not be reached (etcd: v3_server.go, LeaseRenew).
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct PendingRequest {
+    pub(super) id: u64,
+    pub(super) request: LeaderRequest,
+    pub(super) origin: Origin,
+    pub(super) until: Instant,
+    /// The user of a client that renews a lease.
+    pub(super) caller: Caller,
+    /// The token of a client that promotes a learner.
+    pub(super) auth_token: Option<String>,
+}
+
+impl PendingRequest {
+    pub(super) fn refused(&self, status: Status) -> FrontendEvent {
+        let id = self.id;
+        match self.request {
+            LeaderRequest::Renew { .. } => FrontendEvent::Renewed(id, Err(status)),
+            LeaderRequest::TimeToLive { .. } => FrontendEvent::Lease(id, Err(status)),
+            LeaderRequest::Promote { .. } => FrontendEvent::Promoted(id, Err(status)),
+        }
+    }
+}
+
+/// Pending requests by the condition that they wait for.
+#[derive(Default)]
+pub(super) struct PendingRequests {
+    /// Wait for a leader, or for the first entry of this member's own term.
+    leader: Vec<PendingRequest>,
+    /// Wait for an index to be applied. An entry that was committed when the request arrived may have granted its
+    /// lease.
+    applied: BTreeMap<u64, Vec<PendingRequest>>,
+    /// The read index request that shows whether this member still leads.
+    confirming: Option<Confirming>,
+    /// Wait for `confirming`.
+    unconfirmed: Vec<PendingRequest>,
+    /// Arrived after `confirming` began, so its result says nothing about them. They wait for the next one.
+    unconfirmed_next: Vec<PendingRequest>,
+    /// Wait for the response of a leader, which stands next to each.
+    forwarded: BTreeMap<u64, (PendingRequest, u64)>,
+    /// Wait for the end of a pause.
+    pausing: VecDeque<(Instant, PendingRequest)>,
+}
+
+/// A read index request. It may be lost, so it is repeated. The result of any attempt counts, because all of them began
+/// after the requests in `unconfirmed` had arrived; a quorum may always need longer than the pause between two
+/// attempts.
+struct Confirming {
+    /// The IDs of all attempts; `until` limits their number.
+    attempts: Vec<u64>,
+    retry_at: Instant,
+    until: Instant,
+}
+
+impl PendingRequests {
+    fn len(&self) -> usize {
+        let applied: usize = self.applied.values().map(Vec::len).sum();
+        let unconfirmed = self.unconfirmed.len() + self.unconfirmed_next.len();
+        self.leader.len() + applied + unconfirmed + self.forwarded.len() + self.pausing.len()
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        let pause = self.pausing.front().map(|(at, _)| *at);
+        let confirming = self.confirming.as_ref();
+        pause
+            .into_iter()
+            .chain(confirming.map(|confirming| confirming.retry_at.min(confirming.until)))
+            .min()
+    }
+}
+
+impl ApplyStage {
+    pub(super) fn take_leader_request(&mut self, pending: PendingRequest, router: &dyn Router) {
+        if self.pending_requests() >= PENDING_MAX {
+            let is_alive = |pending: &PendingRequest| pending.until > self.now;
+            self.leader_requests.leader.retain(is_alive);
+            self.replica.lessor.keep_waiting(is_alive);
+            if self.pending_requests() >= PENDING_MAX {
+                return self.refuse(&pending, error::REQUEST_TOO_MANY_REQUESTS);
+            }
+        }
+        // Only the renewal is delayed, so that a test can revoke the lease before it.
+        failpoint!("beforeCheckpointInLeaseRenew" if matches!(pending.request, LeaderRequest::Renew { .. }), delay => {
+            return self.leader_requests.pausing.push_back((self.now + delay, pending));
+        });
+        self.route(pending, router);
+    }
+
+    /// Also counts the requests that wait for a revocation or for an internal proposal.
+    fn pending_requests(&self) -> usize {
+        self.leader_requests.len() + self.replica.lessor.waiting() + self.proposals.len()
+    }
+
+    fn refuse(&mut self, pending: &PendingRequest, status: Status) {
+        self.replies.push(pending.id, pending.refused(status));
+    }
+
+    /// Answers a request, forwards it, or lets it wait.
+    pub(super) fn route(&mut self, pending: PendingRequest, router: &dyn Router) {
+        if pending.until <= self.now {
+            // The front thread has already answered that the request timed out.
+            return;
+        }
+        if !self.is_leader() {
+            return self.forward(pending, router);
+        }
+        if let LeaderRequest::Promote { .. } = pending.request {
+            return self.refuse(&pending, error::NOT_LEADER);
+        }
+        if !self.replica.lessor.is_primary() {
+            return self.leader_requests.leader.push(pending);
+        }
+        let committed = self.shared.raft_status.committed();
+        if committed > self.replica.machine.store().consistent().0 {
+            let waiting = self.leader_requests.applied.entry(committed);
+            return waiting.or_default().push(pending);
+        }
+        self.serve_when_confirmed(pending, router);
+    }
+
+    /// All entries that were committed when the request arrived must be applied.
+    fn serve_when_confirmed(&mut self, pending: PendingRequest, router: &dyn Router) {
+        if self.leads_alone() {
+            return self.serve_request(pending, router);
+        }
+        self.leader_requests.unconfirmed_next.push(pending);
+        self.confirm_leadership(router);
+    }
+
+    /// Whether no other member can lead, because this one is the only voter. In a larger cluster another member may
+    /// lead already without this one's knowledge, even if a quorum has just answered: the answers may be old. etcd asks
+    /// the quorum only if its clock stood still, and so renews leases that another leader revokes.
+    fn leads_alone(&self) -> bool {
+        self.is_leader() && self.replica.lessor.is_primary() && self.shared.raft_status.read_index().is_some()
+    }
+
+    /// The user of a client that renews a lease must be allowed to write all its keys. The clients of other members
+    /// were checked there.
+    fn check_renewal(&self, pending: &PendingRequest) -> Result<(), Status> {
+        let (LeaderRequest::Renew { lease }, Origin::Client) = (pending.request, pending.origin) else {
+            return Ok(());
+        };
+        let (auth, caller) = (self.replica.machine.auth(), &pending.caller);
+        auth.check_user(caller)?;
+        let lease = self.replica.machine.leases().get(lease);
+        let keys = lease.iter().flat_map(|lease| &lease.keys);
+        auth.check_lease_keys(caller, keys, Type::Write)
+    }
+
+    fn serve_request(&mut self, pending: PendingRequest, router: &dyn Router) {
+        if let Err(status) = self.check_renewal(&pending) {
+            return self.refuse(&pending, status);
+        }
+        match pending.request {
+            LeaderRequest::Renew { lease } => self.renew(pending, lease, router),
+            LeaderRequest::TimeToLive { lease, keys } => self.time_to_live(pending.id, lease, keys),
+            LeaderRequest::Promote { .. } => self.refuse(&pending, error::NOT_LEADER),
+        }
+    }
+
+    fn forward(&mut self, pending: PendingRequest, router: &dyn Router) {
+        if pending.origin == Origin::Peer {
+            // The other member looks for the leader itself.
+            return self.refuse(&pending, error::NOT_LEADER);
+        }
+        if let Err(status) = self.check_renewal(&pending) {
+            return self.refuse(&pending, status);
+        }
+        let to = self.leadership.leader;
+        if to == raft::NONE {
+            return self.leader_requests.leader.push(pending);
+        }
+        let (id, request, auth_token) = (pending.id, pending.request, pending.auth_token.clone());
+        self.leader_requests.forwarded.insert(id, (pending, to));
+        router.to_peer(ToPeer::LeaderRequest {
+            to,
+            id,
+            request,
+            auth_token,
+        });
+    }
+
+    /// Requests one read index for all requests in `unconfirmed_next`, unless another one is in flight.
+    fn confirm_leadership(&mut self, router: &dyn Router) {
+        let requests = &mut self.leader_requests;
+        if requests.confirming.is_some() {
+            return;
+        }
+        requests
+            .unconfirmed_next
+            .retain(|pending| pending.until > self.now);
+        if requests.unconfirmed_next.is_empty() {
+            return;
+        }
+        requests.unconfirmed.append(&mut requests.unconfirmed_next);
+        requests.confirming = Some(Confirming {
+            attempts: Vec::new(),
+            retry_at: self.now,
+            until: self.now + self.config.request_timeout(),
+        });
+        self.request_read_index(router);
+    }
+
+    fn request_read_index(&mut self, router: &dyn Router) {
+        let Some(confirming) = &mut self.leader_requests.confirming else {
+            return;
+        };
+        let id = self.proposals.next_id();
+        confirming.attempts.push(id);
+        confirming.retry_at = self.now + READ_RETRY;
+        router.to_raft(ToRaft::Requests(vec![RaftRequest::ReadIndex { id }]));
+    }
+
+    /// No read index will arrive any more: the requests are forwarded to the next leader.
+    pub(super) fn leadership_lost(&mut self, router: &dyn Router) {
+        self.leader_requests.confirming = None;
+        let mut waiting = std::mem::take(&mut self.leader_requests.unconfirmed);
+        waiting.append(&mut self.leader_requests.unconfirmed_next);
+        for pending in waiting {
+            self.route(pending, router);
+        }
+    }
+
+    /// A quorum has accepted this member as the leader after the requests in `unconfirmed` had arrived.
+    pub(super) fn leadership_confirmed(&mut self, id: u64, router: &dyn Router) {
+        let confirming = self.leader_requests.confirming.as_ref();
+        if !confirming.is_some_and(|confirming| confirming.attempts.contains(&id)) {
+            return;
+        }
+        self.leader_requests.confirming = None;
+        for pending in std::mem::take(&mut self.leader_requests.unconfirmed) {
+            match self.is_leader() && self.replica.lessor.is_primary() {
+                true => self.serve_request(pending, router),
+                false => self.route(pending, router),
+            }
+        }
+        self.confirm_leadership(router);
+    }
+
+    /// The leader has responded, or could not be reached.
+    pub(super) fn leader_responded(&mut self, id: u64, response: LeaderResponse) {
+        let Some((pending, _)) = self.leader_requests.forwarded.remove(&id) else {
+            return;
+        };
+        let event = match (pending.request, response) {
+            (LeaderRequest::Renew { .. }, LeaderResponse::Renewed(ttl)) => {
+                FrontendEvent::Renewed(id, Ok(Some(ttl)))
+            }
+            (LeaderRequest::Renew { .. }, LeaderResponse::NoLease) => FrontendEvent::Renewed(id, Ok(None)),
+            (LeaderRequest::TimeToLive { .. }, LeaderResponse::Lease(info)) => {
+                FrontendEvent::Lease(id, Ok(Some(info)))
+            }
+            (LeaderRequest::TimeToLive { .. }, LeaderResponse::NoLease) => FrontendEvent::Lease(id, Ok(None)),
+            (LeaderRequest::Promote { .. }, LeaderResponse::Promoted(members)) => {
+                FrontendEvent::Promoted(id, Ok(members))
+            }
+            (_, LeaderResponse::Refused(status)) => pending.refused(status),
+            _ => {
+                let pausing = &mut self.leader_requests.pausing;
+                return pausing.push_back((self.now + RETRY_PAUSE, pending));
+            }
+        };
+        self.replies.push(id, event);
+    }
+
+    /// Routes the waiting requests again. A leader is known, another member leads, or this member has applied the first
+    /// entry of its own term.
+    pub(super) fn leader_known(&mut self, router: &dyn Router) {
+        let mut waiting = std::mem::take(&mut self.leader_requests.leader);
+        // A former leader may never respond.
+        let leader = self.leadership.leader;
+        let forwarded = std::mem::take(&mut self.leader_requests.forwarded);
+        let (current, stale): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            forwarded.into_iter().partition(|(_, (_, to))| *to == leader);
+        self.leader_requests.forwarded = current;
+        waiting.extend(stale.into_values().map(|(pending, _)| pending));
+        for pending in waiting {
+            self.route(pending, router);
+        }
+    }
+
+    /// Takes up the requests whose index is applied or whose pause is over.
+    pub(super) fn step_leader_requests(&mut self, router: &dyn Router) {
+        let applied = self.replica.machine.store().consistent().0;
+        while let Some(entry) = self.leader_requests.applied.first_entry() {
+            if *entry.key() > applied {
+                break;
+            }
+            for pending in entry.remove() {
+                // Not routed on the leader: the request would wait for the entries committed since, and under load
+                // forever.
+                match self.is_leader() && self.replica.lessor.is_primary() {
+                    true => self.serve_when_confirmed(pending, router),
+                    false => self.route(pending, router),
+                }
+            }
+        }
+        while self
+            .leader_requests
+            .pausing
+            .front()
+            .is_some_and(|(at, _)| *at <= self.now)
+        {
+            let (_, pending) = self.leader_requests.pausing.pop_front().expect("just looked at");
+            self.route(pending, router);
+        }
+        let Some(confirming) = &self.leader_requests.confirming else {
+            return;
+        };
+        let (retry_at, until) = (confirming.retry_at, confirming.until);
+        if retry_at <= self.now && self.now < until {
+            self.request_read_index(router);
+        }
+        if until <= self.now {
+            self.leader_requests.confirming = None;
+            for pending in std::mem::take(&mut self.leader_requests.unconfirmed) {
+                self.refuse(&pending, error::LEADER_CHANGED);
+            }
+            self.confirm_leadership(router);
+        }
+    }
+}

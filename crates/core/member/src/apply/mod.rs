@@ -1,0 +1,575 @@
+//! The apply stage: applies committed entries to the replicated state machine, publishes the result, and replies to
+//! clients. It also drives everything that depends on time: leases, automatic compaction, versions, snapshots and hash
+//! checks. It may wait for a page of the data file, but never for a sync.
+
+mod authors;
+mod commit_schedule;
+mod compaction;
+mod corruption_check;
+mod data_file;
+pub(crate) mod defrag;
+mod internal_proposals;
+mod leader_requests;
+mod leases;
+mod membership;
+mod proposals;
+mod readiness;
+mod replica;
+mod replies;
+mod retention;
+mod snapshot_install;
+mod space_alarm;
+mod storage_version;
+mod version_window;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::clock::Instant;
+use api::error::{self, Status};
+use api::etcdserverpb::AlarmType;
+use api::version::Version;
+use bytes::Bytes;
+use disk::Disk;
+use failpoint::failpoint;
+use gocompat::log::{Level, LogLine};
+use state_machine::{Effect, Machine, ReplyAfter};
+
+use crate::compactor::Compactor;
+use crate::config::{AutoCompaction, Config};
+use crate::convert::committed;
+use crate::error::ApplyError;
+use crate::measure::{AppliedEntry, Author, Measure, Work};
+use crate::message::{ApplyRequest, FrontendEvent, JobDone, JobResult, Leadership, ToApply, ToFront, ToRaft};
+use crate::router::{Job, JobKind, Router, fail};
+use crate::shared::{ClusterInfo, Shared};
+use crate::version_monitor::VersionMonitor;
+
+use commit_schedule::{CommitSchedule, Waiting};
+use corruption_check::CorruptionCheck;
+use defrag::Defrag;
+use internal_proposals::{InternalProposal, InternalProposals};
+use leader_requests::{PendingRequest, PendingRequests};
+use readiness::Readiness;
+use replica::Replica;
+use replies::{Held, Replies};
+use retention::Retention;
+use snapshot_install::Installing;
+use space_alarm::SpaceChecks;
+pub(crate) use version_window::VersionWindow;
+
+/// A large batch is published in parts of this many entries.
+const PUBLISH_EVERY: usize = 1024;
+
+/// The time between two searches for files that are no longer needed (etcd: purgeFileInterval).
+const PURGE_EVERY: Duration = Duration::from_secs(30);
+/// If two turns of the leader are further apart, renewals of leases may have waited for too long.
+const LEASE_DELAY_MIN: Duration = Duration::from_secs(1);
+
+/// The apply stage.
+pub struct ApplyStage {
+    /// The time of the latest input.
+    now: Instant,
+    shared: Arc<Shared>,
+    config: Arc<Config>,
+    disk: Arc<dyn Disk>,
+    /// Publishes views to readers. It outlives the store: the store of an installed snapshot publishes here too.
+    views: mvcc::ViewSource,
+    replica: Replica,
+    leadership: Leadership,
+    replies: Replies,
+    /// The authors of the revisions since the last report.
+    authors: Vec<Author>,
+    proposals: InternalProposals,
+    commits: CommitSchedule,
+    versions: VersionMonitor,
+    readiness: Readiness,
+    leader_requests: PendingRequests,
+    compactor: Option<Compactor>,
+    retention: Retention,
+    corruption: CorruptionCheck,
+    defrag: Defrag,
+    space: SpaceChecks,
+    installing: Installing,
+    purge_at: Instant,
+    stopping: bool,
+    failed: bool,
+}
+
+pub(crate) struct Parts {
+    pub(crate) machine: Machine,
+    pub(crate) views: mvcc::ViewSource,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) config: Arc<Config>,
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) window: VersionWindow,
+    pub(crate) storage_version: Option<Version>,
+    /// The index of the newest snapshot file.
+    pub(crate) snapshot_index: u64,
+    /// The size of the applied entries after it.
+    pub(crate) applied_bytes: u64,
+    pub(crate) is_restored: bool,
+}
+
+impl ApplyStage {
+    pub(crate) fn new(mut parts: Parts, now: Instant) -> ApplyStage {
+        let (shared, config) = (parts.shared, parts.config);
+        let revision = parts.machine.store().revision();
+        let members = &parts.machine.membership().members;
+        let has_served = members
+            .get(&shared.member_id)
+            .is_some_and(|member| !member.client_urls.is_empty());
+        let mut versions =
+            VersionMonitor::new(shared.member_id, config.line, config.downgrade_check_time, now);
+        versions.must_repeat = parts.is_restored;
+        ApplyStage {
+            now,
+            replica: Replica::new(
+                parts.machine,
+                parts.window,
+                parts.storage_version,
+                (&config, shared.member_id),
+                now,
+            ),
+            views: parts.views,
+            leadership: Leadership::default(),
+            replies: Replies::new(shared.clone()),
+            authors: Vec::new(),
+            proposals: InternalProposals::new(shared.ids(shared.fronts), config.request_timeout()),
+            commits: CommitSchedule::new(&config, parts.snapshot_index, parts.applied_bytes),
+            versions,
+            readiness: Readiness::new(has_served, now),
+            leader_requests: PendingRequests::default(),
+            compactor: match config.auto_compaction {
+                AutoCompaction::Off => None,
+                AutoCompaction::Periodic(period) => Some(Compactor::periodic(period, revision, now)),
+                AutoCompaction::Revision(count) => Some(Compactor::revision(count, revision, now)),
+            },
+            retention: Retention::new(&config),
+            corruption: CorruptionCheck::new(&config, now),
+            defrag: Defrag::default(),
+            space: SpaceChecks::default(),
+            installing: Installing::Idle,
+            // At once: a member that is restarted often would otherwise never purge.
+            purge_at: now,
+            stopping: false,
+            failed: false,
+            disk: parts.disk,
+            shared,
+            config,
+        }
+    }
+
+    /// Takes a batch of messages, and sends what follows from them. `inputs` is drained. It may be empty if only time
+    /// has passed.
+    pub fn handle(&mut self, inputs: &mut Vec<ToApply>, now: Instant, router: &dyn Router) {
+        if now > self.now + LEASE_DELAY_MIN {
+            self.replica
+                .lessor
+                .excuse_delay(self.now, now, self.config.election_timeout());
+        }
+        self.now = now;
+        let inputs: VecDeque<ToApply> = inputs.drain(..).collect();
+        if self.failed {
+            return;
+        }
+        if let Err(error) = self.handle_all(inputs, router) {
+            let fatal = error.into_fatal(&self.shared.data_file);
+            self.failed = true;
+            router.log(LogLine::new(Level::Error, "failed to apply").with("error", fatal.reason.clone()));
+            fail(&self.shared, router, fatal);
+        }
+    }
+
+    fn handle_all(&mut self, inputs: VecDeque<ToApply>, router: &dyn Router) -> Result<(), ApplyError> {
+        for input in inputs {
+            self.take(input, router)?;
+        }
+        self.publish(router);
+        self.run_timers(router);
+        // A member that becomes ready must already show the versions that a timer has set.
+        self.publish(router);
+        self.check_readiness();
+        if !self.stopping {
+            self.step_corruption_check(router);
+        }
+        if matches!(self.installing, Installing::Idle) {
+            self.step_compaction(router);
+        } else {
+            self.step_install(router);
+        }
+        self.step_commits(router)
+    }
+
+    pub(crate) fn data_file(&mut self) -> &bbolt::Db {
+        self.replica.machine.store().db()
+    }
+
+    pub(crate) fn leases(&self) -> &state_machine::Leases {
+        self.replica.machine.leases()
+    }
+
+    /// When to call `handle` even if no message has come.
+    pub fn next_wake(&self) -> Option<Instant> {
+        if self.failed {
+            return None;
+        }
+        if self.stopping {
+            return self.commits.next_wake();
+        }
+        let timers = [
+            Some(self.purge_at),
+            Some(self.versions.next_wake()),
+            self.proposals.next_wake(),
+            self.commits.next_wake(),
+            // Not while a snapshot is installed: the new store has its own compaction.
+            self.replica
+                .compaction
+                .next_wake()
+                .filter(|_| matches!(self.installing, Installing::Idle)),
+            self.corruption.next_wake(),
+            self.leader_requests.next_wake(),
+            self.replica.lessor.next_wake(),
+            // A leader with leases runs regularly, so a longer pause means that the stage was blocked.
+            (self.replica.lessor.is_primary() && !self.replica.lessor.is_empty())
+                .then(|| self.now + LEASE_DELAY_MIN / 2),
+            self.readiness.next_wake(),
+            self.defrag.next_wake(),
+            self.space.next_wake(),
+            self.compactor.as_ref().and_then(Compactor::next_wake),
+        ];
+        timers.into_iter().flatten().min()
+    }
+
+    fn take(&mut self, input: ToApply, router: &dyn Router) -> Result<(), ApplyError> {
+        match input {
+            ToApply::Committed(batch) => {
+                router.measure(Measure::Begins(Work::Applying));
+                for entry in batch.entries {
+                    self.commits.entry_applied(entry.data.len());
+                    self.apply_entry(entry, router)?;
+                    if self.replica.unpublished >= PUBLISH_EVERY {
+                        self.report_batch(router);
+                        self.publish(router);
+                        router.measure(Measure::Begins(Work::Applying));
+                    }
+                }
+                self.report_batch(router);
+            }
+            ToApply::Leadership(leadership) => self.set_leadership(leadership, router),
+            ToApply::Requests(requests) => {
+                for request in requests {
+                    self.take_request(request, router);
+                }
+            }
+            ToApply::FileCommitted(done) => self.file_committed(done, router)?,
+            ToApply::JobDone(JobDone(result)) => match result {
+                JobResult::Scanned(scan, result) => self.compaction_scanned(*scan, result, router)?,
+                JobResult::Shrunk(result) => self.shrunk(result, router)?,
+                JobResult::Hashed(hashed) => self.own_hashed(hashed, router),
+                JobResult::Installed(machine) => self.installed(machine, router)?,
+            },
+            ToApply::SendSnapshot(message) => self.send_snapshot(message, router),
+            ToApply::Install(snapshot) => self.install(snapshot, router),
+            ToApply::PeerVersions(others) => self.peer_versions(others, router),
+            ToApply::PeerHash(answer) => self.peer_hash(&answer, router),
+            ToApply::LeaderResponse { id, response } => self.leader_responded(id, response),
+            ToApply::ReadConfirmed { id, index } => {
+                self.read_confirmed(id, index);
+                self.leadership_confirmed(id, router);
+            }
+            ToApply::Durable => self.send_gated_commit(router),
+            ToApply::Dropped { id } => self.proposal_done(id, Err(error::TIMEOUT), router),
+            ToApply::SnapshotSaved { index, saved } => self.snapshot_saved(index, saved, router),
+            ToApply::Stop => self.stop(),
+        }
+        Ok(())
+    }
+
+    fn apply_entry(&mut self, entry: raft::Entry, router: &dyn Router) -> Result<(), ApplyError> {
+        failpoint!("beforeApplyOneEntryNormal" if entry.kind == raft::EntryKind::Normal);
+        failpoint!("beforeApplyOneConfChange" if entry.kind != raft::EntryKind::Normal);
+        let committed = committed(entry);
+        let replica = &mut self.replica;
+        replica
+            .window
+            .observe(committed.index, committed.kind, &committed.data);
+        let shared = &self.shared;
+        let before = replica.machine.store().revision();
+        let applied = replica.machine.apply(&committed, |id| shared.is_local(id))?;
+        replica.unpublished += 1;
+        if let Some(op) = applied.op {
+            router.measure(Measure::Applied(AppliedEntry {
+                op,
+                data: &committed.data,
+                answer_bytes: applied
+                    .reply
+                    .as_ref()
+                    .and_then(|reply| reply.result.as_ref().ok())
+                    .map(Bytes::len),
+                refused: applied.refused.as_ref(),
+            }));
+        }
+        let revision = replica.machine.store().revision();
+        if revision > before {
+            let (id, user) = applied.author;
+            self.note_author(revision, applied.op, id, user);
+        }
+        for effect in applied.effects {
+            self.take_effect(committed.index, effect, router);
+        }
+        if let Some(reply) = applied.reply {
+            self.take_reply(reply, router);
+        }
+        Ok(())
+    }
+
+    fn take_reply(&mut self, reply: state_machine::Reply, router: &dyn Router) {
+        let state_machine::Reply { id, result, after } = reply;
+        match after {
+            ReplyAfter::Apply => self.reply(id, result, router),
+            ReplyAfter::Compaction(_) => {
+                self.replies.push(id, FrontendEvent::Compacting { id });
+                self.replies.hold(Held { after, id, result });
+            }
+            ReplyAfter::NoSpaceAlarm => self.replies.hold(Held { after, id, result }),
+        }
+    }
+
+    /// Replies to the client, or acts on the outcome of an internal proposal.
+    fn reply(&mut self, id: u64, result: Result<Bytes, Status>, router: &dyn Router) {
+        let event = FrontendEvent::Done(id, result.clone());
+        self.replies.push(id, event);
+        self.proposal_done(id, result, router);
+    }
+
+    /// Sends the held replies whose wait has ended.
+    fn release_held(&mut self, ended: impl Fn(&ReplyAfter) -> bool, router: &dyn Router) {
+        for held in self.replies.release(ended) {
+            self.reply(held.id, held.result, router);
+        }
+    }
+
+    fn take_effect(&mut self, index: u64, effect: Effect, router: &dyn Router) {
+        match effect {
+            Effect::TermStarted { term } => self.term_started(term, router),
+            Effect::ConfChange(change) => self.conf_change_applied(index, &change, router),
+            Effect::MembershipChanged(_) => {
+                self.replica.cluster_info_changed = true;
+                self.versions.check_at(self.now);
+            }
+            Effect::SelfRemoved => {
+                router.log(LogLine::info(
+                    "the local member has been removed from the cluster",
+                ));
+                router.to_raft(ToRaft::Stop);
+            }
+            Effect::ClusterVersionLowered { from, to } => {
+                router.log(
+                    LogLine::info("the cluster version went down; writing a snapshot")
+                        .with("from", from.to_string())
+                        .with("to", to.to_string()),
+                );
+                self.commits.want_snapshot();
+                router.to_raft(ToRaft::ClusterVersionLowered);
+            }
+            Effect::RaiseNoSpace => {
+                let alarm = (self.shared.member_id, AlarmType::Nospace);
+                self.raise_alarm(InternalProposal::NoSpaceAlarm, alarm, router);
+            }
+            Effect::AlarmsChanged => self.alarms_changed(router),
+            Effect::AuthChanged => {
+                let is_enabled = self.replica.machine.auth().is_enabled();
+                let was_enabled = std::mem::replace(&mut self.replica.auth_enabled, is_enabled);
+                self.log_auth_change(was_enabled, router);
+            }
+            Effect::TokenGranted { user, token } => self.shared.tokens.grant(user, token, self.now),
+            Effect::TokensRevoked { user } => self.shared.tokens.revoke(user.as_ref()),
+            Effect::LeaseGranted { id, ttl } => {
+                self.shared.counters.lease_granted(ttl);
+                self.replica.lessor.granted(id, ttl, self.now);
+            }
+            Effect::LeaseRevoked { id } => self.lease_revoked(id),
+            Effect::LeaseCheckpointed { id, remaining } => {
+                self.replica.lessor.checkpointed(id, remaining, self.now);
+            }
+            Effect::CompactionScheduled { .. } => self.replica.compaction.scheduled(self.now),
+        }
+    }
+
+    /// Logs once that the quota of this member is used up. A front thread that refuses a request for it cannot log.
+    fn alarms_changed(&mut self, router: &dyn Router) {
+        self.replica.cluster_info_changed = true;
+        let is_raised = replica::has_no_space_alarm(&self.replica.machine, self.shared.member_id);
+        let was_raised = std::mem::replace(&mut self.replica.out_of_space, is_raised);
+        if is_raised && !was_raised {
+            router.log(LogLine::warn("database space exceeded; raising the alarm"));
+        }
+    }
+
+    fn log_auth_change(&self, was_enabled: bool, router: &dyn Router) {
+        match (was_enabled, self.replica.auth_enabled) {
+            (false, true) => router.log(LogLine::info("enabled authentication")),
+            (true, false) => router.log(LogLine::info("disabled authentication")),
+            _ => {}
+        }
+    }
+
+    fn set_leadership(&mut self, leadership: Leadership, router: &dyn Router) {
+        self.leadership = leadership;
+        if !self.is_leader() {
+            self.corruption.abandon();
+            self.leadership_lost(router);
+            if self.replica.lessor.is_primary() {
+                self.demote(router);
+            }
+        }
+        if leadership.leader != raft::NONE {
+            self.leader_known(router);
+        }
+        if leadership.leader != raft::NONE && !self.shared.is_ready() {
+            self.publish_attributes(router);
+        }
+    }
+
+    fn is_leader(&self) -> bool {
+        self.leadership.leader == self.shared.member_id
+    }
+
+    /// The first entry of a term is applied, so all entries that earlier leaders have committed are applied too.
+    fn term_started(&mut self, term: u64, router: &dyn Router) {
+        self.replies.push_all(&FrontendEvent::FirstCommitInTerm);
+        if self.is_leader() && self.leadership.term == term {
+            self.promote(router);
+            self.versions.term_started(term, self.now);
+            self.check_cluster_version(router);
+        }
+    }
+
+    fn peer_versions(&mut self, others: BTreeMap<u64, Version>, router: &dyn Router) {
+        let leads_in = self.is_leader().then_some(self.leadership.term);
+        let may_decide = self.versions.peers_answered(others, leads_in, self.now);
+        if may_decide && self.replica.machine.membership().version.is_none() {
+            self.check_cluster_version(router);
+        }
+    }
+
+    fn take_request(&mut self, request: ApplyRequest, router: &dyn Router) {
+        match request {
+            ApplyRequest::Leader {
+                id,
+                request,
+                origin,
+                caller,
+                auth_token,
+            } => {
+                let pending = PendingRequest {
+                    id,
+                    request,
+                    origin,
+                    until: self.now + self.config.request_timeout(),
+                    caller,
+                    auth_token,
+                };
+                self.take_leader_request(pending, router);
+            }
+            ApplyRequest::Leases { id, caller } => self.list_leases(id, &caller),
+            ApplyRequest::Pin { id } => self.commits.wait(Waiting::Pin(id)),
+            ApplyRequest::Defragment { id } => self.ask_defragment(id, router),
+        }
+    }
+
+    /// Makes the applied entries visible, then sends the replies to them.
+    fn publish(&mut self, router: &dyn Router) {
+        let replica = &mut self.replica;
+        if replica.unpublished > 0 {
+            replica.unpublished = 0;
+            if std::mem::take(&mut replica.cluster_info_changed) {
+                self.shared
+                    .set_cluster_info(ClusterInfo::of(&replica.machine, replica.storage_version));
+            }
+            failpoint!("beforeWritebackBuf" if replica.machine.store().pending().ops > 0);
+            let published = replica.machine.publish();
+            failpoint!("afterWritebackBuf" if replica.machine.store().pending().ops > 0);
+            self.shared.counters.note_store(replica.machine.store().counts());
+            let index = published.view.applied_index;
+            self.shared.set_applied(index);
+            let events = (!published.events.events.is_empty()).then_some(published.events);
+            for front in 0..self.shared.fronts {
+                if self.shared.wants_views(front) {
+                    router.to_front(
+                        front,
+                        ToFront::Published {
+                            view: published.view.clone(),
+                            events: events.clone(),
+                        },
+                    );
+                }
+            }
+            router.to_raft(ToRaft::Applied { index });
+        }
+        self.replies.send(router);
+    }
+
+    fn run_timers(&mut self, router: &dyn Router) {
+        if self.stopping {
+            return;
+        }
+        self.retry_attributes(router);
+        self.expire_proposals(router);
+        self.step_leader_requests(router);
+        self.step_leases(router);
+        self.step_compactor(router);
+        self.step_background_shrink(router);
+        self.check_space(router);
+        if self.versions.is_due(self.now) {
+            if self.is_leader() {
+                self.check_cluster_version(router);
+            }
+            self.check_storage_version(router);
+        }
+        if self.versions.is_downgrade_check_due(self.now) {
+            self.check_downgrade(router);
+        }
+        if self.purge_at <= self.now {
+            self.purge_at = self.now + PURGE_EVERY;
+            self.purge(router);
+            self.shrink_if_half_free(router);
+            self.check_retention(router);
+        }
+    }
+
+    fn purge(&mut self, router: &dyn Router) {
+        let (disk, config, shared) = (self.disk.clone(), self.config.clone(), self.shared.clone());
+        let data_file_bytes = self.replica.machine.store().db().size();
+        router.job(Job::new(JobKind::Purge, move |router: &dyn Router| {
+            let log = |removed: Result<Vec<std::path::PathBuf>, wal::Error>| match removed {
+                Ok(paths) => {
+                    for path in paths {
+                        router.log(LogLine::info("purged").with("path", path.display().to_string()));
+                    }
+                }
+                Err(error) => {
+                    router.log(LogLine::warn("failed to purge files").with("error", error.to_string()));
+                }
+            };
+            let wals_max = match config.wals_max {
+                0 => 0,
+                max => max.max(shared.needed_segments(&*disk, &config.wal_dir(), data_file_bytes)),
+            };
+            log(wal::purge(&*disk, &config.wal_dir(), wals_max));
+            log(wal::snapfile::purge(
+                &*disk,
+                &config.snap_dir(),
+                config.snapshots_max,
+            ));
+        }));
+    }
+
+    /// The last entry is applied: write everything to disk.
+    fn stop(&mut self) {
+        self.stopping = true;
+        self.commits.wait(Waiting::Stop);
+    }
+}

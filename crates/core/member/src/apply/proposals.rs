@@ -1,0 +1,186 @@
+//! Proposes for the member itself, and acts on the outcome. [`InternalProposals`] knows which proposals are under way.
+//!
+//! [`InternalProposals`]: super::internal_proposals::InternalProposals
+
+use api::error::{self, Status};
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::etcdserverpb::{AlarmRequest, AlarmType, InternalRaftRequest};
+use api::membershippb::{ClusterVersionSetRequest, DowngradeInfoSetRequest};
+use api::version::Version;
+use bytes::Bytes;
+use gocompat::log::LogLine;
+use state_machine::ReplyAfter;
+
+use super::ApplyStage;
+use super::internal_proposals::{Finished, InternalProposal};
+use crate::measure::Measure;
+use crate::message::ToRaft;
+use crate::router::Router;
+
+impl ApplyStage {
+    pub(super) fn propose(
+        &mut self,
+        proposal: InternalProposal,
+        request: InternalRaftRequest,
+        router: &dyn Router,
+    ) {
+        let request = self
+            .proposals
+            .propose(proposal, request, self.leadership.term, self.now);
+        router.to_raft(ToRaft::Requests(vec![request]));
+    }
+
+    /// As the leader, sets or changes the cluster version if that is due.
+    pub(super) fn check_cluster_version(&mut self, router: &dyn Router) {
+        let is_version =
+            |proposal: &InternalProposal| matches!(proposal, InternalProposal::ClusterVersion(_));
+        if self.proposals.contains(is_version) {
+            return;
+        }
+        let membership = self.replica.machine.membership();
+        let Some(version) = self
+            .versions
+            .cluster_version(membership, self.leadership.term, self.now)
+        else {
+            return;
+        };
+        router.log(match membership.version {
+            None => LogLine::info("setting up initial cluster version using v3 API")
+                .with("cluster-version", major_minor(version)),
+            Some(before) => LogLine::info("updating cluster version using v3 API")
+                .with("from", major_minor(before))
+                .with("to", major_minor(version)),
+        });
+        let request = InternalRaftRequest {
+            cluster_version_set: Some(ClusterVersionSetRequest {
+                ver: version.to_string(),
+            }),
+            ..InternalRaftRequest::default()
+        };
+        self.propose(InternalProposal::ClusterVersion(version), request, router);
+    }
+
+    /// As the leader, ends a downgrade if every member runs its target version.
+    pub(super) fn check_downgrade(&mut self, router: &dyn Router) {
+        let membership = self.replica.machine.membership();
+        if !self.is_leader()
+            || !self.versions.is_downgrade_complete(membership)
+            || self
+                .proposals
+                .contains(|proposal| *proposal == InternalProposal::CancelDowngrade)
+        {
+            return;
+        }
+        router.log(
+            LogLine::info("the cluster has been downgraded")
+                .with("cluster-version", membership.downgrade.target_version.clone()),
+        );
+        let request = InternalRaftRequest {
+            downgrade_info_set: Some(DowngradeInfoSetRequest::default()),
+            ..InternalRaftRequest::default()
+        };
+        self.propose(InternalProposal::CancelDowngrade, request, router);
+    }
+
+    /// Raises an alarm, unless the same proposal is under way already.
+    pub(super) fn raise_alarm(
+        &mut self,
+        proposal: InternalProposal,
+        alarm: (u64, AlarmType),
+        router: &dyn Router,
+    ) {
+        if !self.proposals.contains(|pending| *pending == proposal) {
+            self.change_alarm(proposal, AlarmAction::Activate, alarm, router);
+        }
+    }
+
+    pub(super) fn change_alarm(
+        &mut self,
+        proposal: InternalProposal,
+        action: AlarmAction,
+        (member_id, alarm): (u64, AlarmType),
+        router: &dyn Router,
+    ) {
+        let request = InternalRaftRequest {
+            alarm: Some(AlarmRequest {
+                action: action as i32,
+                member_id,
+                alarm: alarm as i32,
+            }),
+            ..InternalRaftRequest::default()
+        };
+        self.propose(proposal, request, router);
+    }
+
+    /// A proposal was applied, dropped or given up. Does nothing if the ID belongs to a client request.
+    pub(super) fn proposal_done(&mut self, id: u64, result: Result<Bytes, Status>, router: &dyn Router) {
+        let Some(Finished { proposal, op, took }) = self.proposals.finish(id, self.now) else {
+            return;
+        };
+        router.measure(Measure::InternalProposal {
+            op,
+            took,
+            answered: result != Err(error::TIMEOUT),
+        });
+        match (proposal, result) {
+            (InternalProposal::Attributes, result) => self.attributes_done(result, router),
+            (InternalProposal::ClusterVersion(version), Ok(_)) => {
+                self.versions.must_repeat = false;
+                router.log(
+                    LogLine::info("cluster version is updated").with("cluster-version", major_minor(version)),
+                );
+            }
+            (InternalProposal::ClusterVersion(_), Err(status)) => router.log(
+                LogLine::warn("failed to update cluster version").with("error", status.message.to_string()),
+            ),
+            (InternalProposal::CancelDowngrade, Ok(_)) => {}
+            (InternalProposal::CancelDowngrade, Err(status)) => router
+                .log(LogLine::warn("failed to cancel downgrade").with("error", status.message.to_string())),
+            (InternalProposal::RevokeLease(lease), result) => {
+                match result {
+                    Ok(_) => self.shared.counters.leases_expired.add(1),
+                    Err(status) => router.log(
+                        LogLine::warn("failed to revoke lease")
+                            .with("lease-id", format!("{lease:016x}"))
+                            .with("error", status.message.to_string()),
+                    ),
+                }
+                self.replica.lessor.revoke_finished(lease);
+            }
+            (
+                InternalProposal::Checkpoint
+                | InternalProposal::CorruptAlarm(_)
+                | InternalProposal::GuardCompaction
+                | InternalProposal::DisarmNoSpace,
+                _,
+            ) => {}
+            (InternalProposal::ClearCheckpoint { pending, lease }, Ok(_)) => {
+                self.renew(pending, lease, router);
+            }
+            (InternalProposal::ClearCheckpoint { pending, .. }, Err(_)) if !self.is_leader() => {
+                self.route(pending, router);
+            }
+            (InternalProposal::ClearCheckpoint { pending, .. }, Err(status)) => {
+                self.replies.push(pending.id, pending.refused(status));
+            }
+            (InternalProposal::Compaction(target), result) => {
+                self.compaction_answered(target, result.err(), router);
+            }
+            (InternalProposal::NoSpaceAlarm, _) => {
+                self.release_held(|after| matches!(after, ReplyAfter::NoSpaceAlarm), router);
+            }
+        }
+    }
+
+    /// Gives up the proposals whose time is over.
+    pub(super) fn expire_proposals(&mut self, router: &dyn Router) {
+        while let Some(id) = self.proposals.expired(self.now) {
+            self.proposal_done(id, Err(error::TIMEOUT), router);
+        }
+    }
+}
+
+/// etcd logs cluster versions without the patch.
+fn major_minor(version: Version) -> String {
+    format!("{}.{}", version.major, version.minor)
+}

@@ -1,0 +1,231 @@
+//! Snapshots between members: sent by a leader to a follower that lacks compacted entries, and installed by that
+//! follower. Never touches a socket.
+
+use std::sync::Arc;
+
+use disk::Disk;
+use failpoint::failpoint;
+use gocompat::human_bytes;
+use gocompat::log::LogLine;
+use mvcc::{Store, ViewSource};
+use state_machine::Machine;
+use wal::snapfile;
+
+use super::commit_schedule::Waiting;
+use super::data_file::log_space;
+use super::replica::Replica;
+use super::{ApplyStage, VersionWindow};
+use crate::config::Config;
+use crate::data_file_opening::{
+    db_options, find_free_pages, repair_received_membership, storage_version, store_options,
+};
+use crate::error::{ApplyError, Error, Fatal};
+use crate::message::{JobDone, JobResult, SnapshotTransfer, ToApply, ToFront, ToPeer, ToRaft, ToWal};
+use crate::router::{Job, JobKind, Router};
+use crate::shared::ClusterInfo;
+
+/// The progress of an installation.
+pub(super) enum Installing {
+    Idle,
+    /// Waits for the jobs that use the present data file.
+    Waiting(Box<raft::Snapshot>),
+    /// A job reads the new store.
+    Opening {
+        snapshot: Box<raft::Snapshot>,
+        /// A newer snapshot that has arrived since. It is installed instead, when the job has ended.
+        next: Option<Box<raft::Snapshot>>,
+    },
+}
+
+impl ApplyStage {
+    pub(super) fn send_snapshot(&mut self, message: Box<raft::Message>, router: &dyn Router) {
+        if self.stopping {
+            return router.to_raft(ToRaft::SnapshotSent {
+                id: message.to,
+                arrived: false,
+            });
+        }
+        self.commits.wait(Waiting::SendSnapshot(message));
+    }
+
+    /// The data file is at the index that the message names.
+    pub(super) fn send_filled_snapshot(&mut self, message: raft::Message, router: &dyn Router) {
+        let index = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+        let db = self.replica.machine.store().db().snapshot();
+        router.log(
+            LogLine::info("sending merged snapshot")
+                .with_id("from", self.shared.member_id)
+                .with_id("to", message.to)
+                .with("bytes", db.size())
+                .with("size", human_bytes(db.size()))
+                .with("snapshot-index", index),
+        );
+        router.to_peer(ToPeer::Snapshot(Box::new(SnapshotTransfer { message, db })));
+    }
+
+    pub(super) fn install(&mut self, snapshot: Box<raft::Snapshot>, router: &dyn Router) {
+        // The next start finds the snapshot record and the received data file, and installs them.
+        if self.stopping {
+            return;
+        }
+        router.log(
+            LogLine::info("applying snapshot")
+                .with(
+                    "current-applied-index",
+                    self.replica.machine.store().consistent().0,
+                )
+                .with("incoming-leader-snapshot-index", snapshot.index)
+                .with("incoming-leader-snapshot-term", snapshot.term),
+        );
+        self.shared.counters.snapshots_applied_now.set(1);
+        self.installing = match std::mem::replace(&mut self.installing, Installing::Idle) {
+            // One at a time. Two jobs could put their files in place in the wrong order.
+            Installing::Opening { snapshot: older, .. } => Installing::Opening {
+                snapshot: older,
+                next: Some(snapshot),
+            },
+            Installing::Idle | Installing::Waiting(_) => Installing::Waiting(snapshot),
+        };
+        self.commits.freeze(true);
+        self.step_install(router);
+    }
+
+    /// Opens the received data file when no job uses the present one any more.
+    pub(super) fn step_install(&mut self, router: &dyn Router) {
+        let is_busy = self.replica.machine.store().is_committing()
+            || self.defrag.is_stepping()
+            || self.replica.compaction.is_scanning();
+        if is_busy || !matches!(self.installing, Installing::Waiting(_)) {
+            return;
+        }
+        // It would keep the old file open.
+        self.defrag.end_background();
+        if let Installing::Waiting(snapshot) = std::mem::replace(&mut self.installing, Installing::Idle) {
+            self.open_received(snapshot, None, router);
+        }
+    }
+
+    /// `overtaken` is the store of an older snapshot, which will not be used.
+    fn open_received(
+        &mut self,
+        snapshot: Box<raft::Snapshot>,
+        overtaken: Option<Box<Machine>>,
+        router: &dyn Router,
+    ) {
+        let (disk, config) = (self.disk.clone(), self.config.clone());
+        let (views, options) = (self.views.clone(), self.replica.machine.options().clone());
+        let index = snapshot.index;
+        router.job(Job::new(JobKind::Install, move |router: &dyn Router| {
+            let machine = replace_data_file(&disk, &config, &views, options, index, overtaken).map(Box::new);
+            router.to_apply(ToApply::JobDone(JobDone(JobResult::Installed(machine))));
+        }));
+        self.installing = Installing::Opening { snapshot, next: None };
+    }
+
+    pub(super) fn installed(
+        &mut self,
+        machine: Result<Box<Machine>, Error>,
+        router: &dyn Router,
+    ) -> Result<(), ApplyError> {
+        let Installing::Opening { snapshot, next } =
+            std::mem::replace(&mut self.installing, Installing::Idle)
+        else {
+            return Ok(());
+        };
+        let mut machine = machine.map_err(|error| Fatal::new("snapshot of the leader", &error))?;
+        // The next entry to be applied is the one after the snapshot. If the file were older, the entries in between
+        // would be lost without notice (etcd: server.go, verifySnapshotIndex).
+        let index = machine.store().consistent().0;
+        if index != snapshot.index {
+            let reason = format!(
+                "the data file that the leader sent is at index {index}, and should be at {}",
+                snapshot.index
+            );
+            return Err(Fatal::new(&self.shared.data_file, &reason).into());
+        }
+        if let Some(next) = next {
+            router.log(
+                LogLine::info("a newer snapshot has come; it is applied instead of the previous one")
+                    .with("overtaken-snapshot-index", snapshot.index)
+                    .with("incoming-leader-snapshot-index", next.index),
+            );
+            self.open_received(next, Some(machine), router);
+            return Ok(());
+        }
+        repair_received_membership(&mut machine, &snapshot, router);
+        router.log(LogLine::info("applySnapshot: opened snapshot backend").with("consistent-index", index));
+        failpoint!("applyAfterOpenSnapshot");
+        let db = machine.store().db().clone();
+        let storage_version =
+            storage_version(&db, &self.config).map_err(|error| Fatal::new(&self.shared.data_file, &error))?;
+        let auth_was_enabled = self.replica.auth_enabled;
+        self.replica = Replica::new(
+            *machine,
+            VersionWindow::default(),
+            storage_version,
+            (&self.config, self.shared.member_id),
+            self.now,
+        );
+        router.job(find_free_pages(db, self.shared.clone()));
+        if self.commits.replaced(snapshot.index) {
+            log_space(router);
+        }
+        // The new file contains what these replies wait for.
+        self.release_held(|_| true, router);
+        self.log_auth_change(auth_was_enabled, router);
+        // Their users may have been deleted, or may have other passwords.
+        self.shared.tokens.revoke(None);
+        self.publish_replaced(&snapshot, router);
+        self.versions.check_at(self.now);
+        Ok(())
+    }
+
+    fn publish_replaced(&mut self, snapshot: &raft::Snapshot, router: &dyn Router) {
+        let machine = &mut self.replica.machine;
+        self.shared
+            .set_cluster_info(ClusterInfo::of(machine, self.replica.storage_version));
+        let published = machine.publish();
+        self.shared.set_applied(snapshot.index);
+        for front in 0..self.shared.fronts {
+            let view = published.view.clone();
+            router.to_front(front, ToFront::Replaced { view });
+        }
+        router.log(
+            LogLine::info("applied snapshot")
+                .with("current-snapshot-index", snapshot.index)
+                .with("current-applied-index", machine.store().consistent().0)
+                .with("incoming-leader-snapshot-index", snapshot.index)
+                .with("incoming-leader-snapshot-term", snapshot.term),
+        );
+        let index = snapshot.index;
+        router.to_raft(ToRaft::Installed { index });
+        router.to_wal(ToWal::Installed { index });
+        self.shared.counters.snapshots_applied_now.set(0);
+        self.shared.counters.snapshots_installed.add(1);
+    }
+}
+
+/// Moves the received data file to the name of the present one, and reads it. The old file lives on as long as a reader
+/// has it open.
+fn replace_data_file(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+    views: &ViewSource,
+    options: state_machine::Options,
+    index: u64,
+    overtaken: Option<Box<Machine>>,
+) -> Result<Machine, Error> {
+    let received = snapfile::db_path(&config.snap_dir(), index);
+    let path = config.db_path();
+    let damaged = |error: &dyn std::fmt::Display| Error::damaged(&received, error);
+    failpoint!("applyBeforeOpenSnapshot");
+    // Open and lock it before it is moved: otherwise another process could lock the directory in between.
+    let db = bbolt::Db::open(disk, &received, db_options(config)).map_err(|error| damaged(&error))?;
+    disk.rename(&received, &path)
+        .and_then(|()| disk::sync_parent(&**disk, &path))
+        .map_err(|error| Error::io(&path, error))?;
+    // Its lock has protected the directory until here. Free its memory before the next store is read.
+    drop(overtaken);
+    let store = Store::open_replacement(db, store_options(config), views).map_err(|error| damaged(&error))?;
+    Machine::restore(store, options).map_err(|error| damaged(&error))
+}

@@ -1,0 +1,62 @@
+//! Brings the storage version of the data file in line with the cluster version. Each member does so by itself (etcd:
+//! server/etcdserver/version/monitor.go, UpdateStorageVersionIfNeeded).
+
+use api::version::ReleaseLine;
+use gocompat::log::{Level, LogLine};
+
+use super::ApplyStage;
+use crate::router::Router;
+use crate::version_monitor;
+
+impl ApplyStage {
+    pub(super) fn check_storage_version(&mut self, router: &dyn Router) {
+        let (replica, line) = (&mut self.replica, self.config.line);
+        let membership = replica.machine.membership();
+        let stored = replica.storage_version;
+        let Some(target) = version_monitor::storage_version(membership, stored, line) else {
+            return;
+        };
+        let downgrade = version_monitor::downgrade_target(membership);
+        if let Some(stored) = stored {
+            router.log(
+                LogLine::info("cluster version differs from storage version.")
+                    .with("cluster-version", target.to_string())
+                    .with("storage-version", stored.to_string()),
+            );
+        }
+        let failed = |error: String| {
+            router.log(
+                LogLine::new(Level::Error, "failed to update storage version")
+                    .with("cluster-version", target.to_string())
+                    .with("error", error),
+            );
+        };
+        let from = stored.unwrap_or(ReleaseLine::V3_5.version());
+        let needed = replica.window.minimal_version(self.commits.snapshot_index());
+        if target < from && target < needed {
+            return failed(format!(
+                "cannot downgrade storage, WAL contains newer entries, as the target version ({target}) is lower than \
+                 the version ({needed}) detected from WAL logs"
+            ));
+        }
+        if target < from && self.commits.snapshot_index() < replica.window.version_set_at {
+            // An older etcd applies the entries after the snapshot again, and would exit at the higher cluster version. A
+            // full disk or a crash can prevent the snapshot that follows a lower one.
+            return self.commits.want_snapshot();
+        }
+        if let Err(error) = mvcc::schema::migrate(replica.machine.store().backend(), from, target, line) {
+            return failed(error.to_string());
+        }
+        replica.storage_version = Some(target);
+        replica.cluster_info_changed = true;
+        replica.unpublished += 1;
+        router.log(LogLine::info("updated storage version").with("new-storage-version", target.to_string()));
+        if let Some(downgrade) = downgrade {
+            router.log(
+                LogLine::info("The server is ready to downgrade")
+                    .with("target-version", downgrade.to_string())
+                    .with("server-version", line.release().to_string()),
+            );
+        }
+    }
+}

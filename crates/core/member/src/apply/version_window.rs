@@ -1,0 +1,82 @@
+//! The oldest release that can read the entries in the WAL after the newest snapshot. It decides whether the data file
+//! may be migrated to an older version.
+
+use std::collections::BTreeMap;
+
+use api::etcdserverpb::InternalRaftRequest;
+use api::version::Version;
+use bytes::Bytes;
+use prost::Message;
+use state_machine::EntryKind;
+
+/// The first byte of an entry that begins with its header. Only requests about authentication and the cluster do so,
+/// and only they may need a newer release.
+const HEADER_FIRST: u8 = 0xa2;
+
+/// The entries that keep an older release from starting.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct VersionWindow {
+    /// For each release, the last entry that needs it.
+    last_needed: BTreeMap<Version, u64>,
+    /// The last entry that sets the cluster version.
+    pub(crate) version_set_at: u64,
+}
+
+impl VersionWindow {
+    /// Records what an entry needs.
+    pub(crate) fn observe(&mut self, index: u64, kind: EntryKind, data: &Bytes) {
+        if data.first() != Some(&HEADER_FIRST) {
+            return;
+        }
+        let request = InternalRaftRequest::decode(data.clone());
+        if request.is_ok_and(|request| request.cluster_version_set.is_some()) {
+            self.version_set_at = index;
+        }
+        // An entry that cannot be decoded will be refused when it is applied.
+        if let Ok(version) = state_machine::minimal_version(index, kind, data) {
+            self.last_needed.insert(version.minor_only(), index);
+        }
+    }
+
+    /// The oldest release that can read all entries after `snapshot_index`
+    /// (etcd: server/storage/wal/version.go, MinimalEtcdVersion).
+    pub(crate) fn minimal_version(&self, snapshot_index: u64) -> Version {
+        let needed = self
+            .last_needed
+            .iter()
+            .rev()
+            .find(|&(_, &index)| index > snapshot_index);
+        needed.map_or(api::version::MIN_CLUSTER_VERSION, |(&version, _)| version)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use api::etcdserverpb::{DowngradeVersionTestRequest, PutRequest, RequestHeader};
+
+    #[test]
+    fn entries_before_the_snapshot_do_not_count() {
+        let header = Some(RequestHeader {
+            id: 1,
+            ..RequestHeader::default()
+        });
+        let test = InternalRaftRequest {
+            header: header.clone(),
+            downgrade_version_test: Some(DowngradeVersionTestRequest {
+                ver: "3.7.0".to_owned(),
+            }),
+            ..InternalRaftRequest::default()
+        };
+        let put = InternalRaftRequest {
+            header,
+            put: Some(PutRequest::default()),
+            ..InternalRaftRequest::default()
+        };
+        let mut window = VersionWindow::default();
+        window.observe(5, EntryKind::Normal, &test.encode_to_vec().into());
+        window.observe(6, EntryKind::Normal, &put.encode_to_vec().into());
+        assert_eq!(window.minimal_version(4), Version::new(3, 7, 0));
+        assert_eq!(window.minimal_version(5), Version::new(3, 0, 0));
+    }
+}

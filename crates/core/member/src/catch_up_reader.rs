@@ -1,0 +1,342 @@
+//! Reads old entries from the WAL for followers that need entries which are no longer in memory. Never writes, and
+//! reads only entries that were synced before the read was requested.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use disk::Disk;
+use raft::CatchUpRead;
+use wal::{Record, Records};
+
+use crate::convert::raft_entry;
+use crate::message::{CatchUpEntries, ToRaft};
+use crate::router::{Job, JobKind, Router};
+
+/// The number of followers whose position is kept. For any other follower, each read starts at the beginning of a
+/// segment.
+const POSITIONS_MAX: usize = 4;
+
+/// Reads the WAL for followers that catch up.
+pub(crate) struct CatchUpReader {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    positions: Arc<Mutex<Positions>>,
+}
+
+/// Where the last read for each follower ended. The next one usually continues there. `None` during a read.
+type Positions = BTreeMap<u64, Option<Position>>;
+
+/// A position in the WAL. It keeps the following segments open, even if they are purged.
+struct Position {
+    records: Records,
+    term: u64,
+    /// The last entry of that term before the position.
+    index: u64,
+}
+
+impl CatchUpReader {
+    pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf) -> CatchUpReader {
+        CatchUpReader {
+            disk,
+            dir,
+            positions: Arc::default(),
+        }
+    }
+
+    /// Drops the positions of all followers that have caught up.
+    pub(crate) fn release(&self, needs: impl Fn(u64) -> bool, router: &dyn Router) {
+        let mut released = Vec::new();
+        lock(&self.positions).retain(|id, position| {
+            let kept = needs(*id);
+            if !kept {
+                released.extend(position.take());
+            }
+            kept
+        });
+        if !released.is_empty() {
+            // Closing the last handle of a removed file frees its blocks, which may take long.
+            router.job(Job::new(JobKind::CatchUpRead, move |_: &dyn Router| {
+                drop(released)
+            }));
+        }
+    }
+
+    /// Reads entries in a job, and sends them to the raft stage.
+    pub(crate) fn fetch(&self, wanted: CatchUpRead, router: &dyn Router) {
+        let (disk, dir, positions) = (self.disk.clone(), self.dir.clone(), self.positions.clone());
+        let mut all = lock(&positions);
+        if all.len() < POSITIONS_MAX {
+            all.entry(wanted.id).or_default();
+        }
+        drop(all);
+        router.job(Job::new(JobKind::CatchUpRead, move |router: &dyn Router| {
+            let last = lock(&positions).get_mut(&wanted.id).and_then(Option::take);
+            let last = last.filter(|last| last.term == wanted.term && last.index == wanted.previous);
+            let mut found = last.and_then(|last| read(last, wanted));
+            if found.is_none() {
+                // The position does not cover segments that were created after it was opened. Open the files again.
+                let first = Records::open_from(&*disk, &dir, wanted.previous).ok();
+                found = first.and_then(|records| {
+                    let (term, index) = (wanted.term, wanted.previous);
+                    read(Position { records, term, index }, wanted)
+                });
+            }
+            let entries = found.map_or_else(Vec::new, |(next, entries)| {
+                // The position may have been released during the read.
+                if let Some(position) = lock(&positions).get_mut(&wanted.id) {
+                    *position = Some(next);
+                }
+                entries
+            });
+            router.to_raft(ToRaft::CatchUpEntries(Box::new(CatchUpEntries {
+                wanted,
+                entries,
+            })));
+        }));
+    }
+}
+
+fn lock(positions: &Mutex<Positions>) -> MutexGuard<'_, Positions> {
+    positions.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns at least one of the wanted entries, and the position after the last one. `None` if the WAL does not have
+/// them. A term has only one version of each entry.
+fn read(mut position: Position, wanted: CatchUpRead) -> Option<(Position, Vec<raft::Entry>)> {
+    let mut entries = Vec::new();
+    let mut bytes = 0;
+    while position.index < wanted.last && bytes < wanted.bytes_max {
+        let Ok(Some(record)) = position.records.next() else {
+            break;
+        };
+        let Ok(Record::Entry(entry)) = record.record() else {
+            continue;
+        };
+        if entry.term != wanted.term || entry.index <= position.index {
+            continue;
+        }
+        if entry.index != position.index + 1 {
+            return None;
+        }
+        position.index = entry.index;
+        let entry = raft_entry(entry);
+        bytes += entry.encoded_bytes();
+        entries.push(entry);
+    }
+    (!entries.is_empty()).then_some((position, entries))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::path::{Path, PathBuf};
+
+    use bytes::Bytes;
+    use disk::Disk;
+    use disk::mem::MemDisk;
+    use raft::CatchUpRead;
+    use wal::{Records, Wal};
+
+    use super::{CatchUpReader, POSITIONS_MAX, Position, read};
+    use crate::error::Fatal;
+    use crate::message::{ToApply, ToBackend, ToFront, ToPeer, ToRaft, ToWal};
+    use crate::router::{Job, Router};
+
+    /// Keeps jobs until they are run, and the entries that they have read.
+    #[derive(Default)]
+    struct Pool {
+        jobs: RefCell<Vec<Job>>,
+        found: RefCell<Vec<(u64, Vec<u64>)>>,
+    }
+
+    impl Pool {
+        fn run(&self) {
+            for job in self.jobs.take() {
+                job.run(self);
+            }
+        }
+    }
+
+    impl gocompat::log::Log for Pool {
+        fn log(&self, _line: gocompat::log::LogLine) {}
+    }
+
+    impl Router for Pool {
+        fn to_raft(&self, message: ToRaft) {
+            if let ToRaft::CatchUpEntries(found) = message {
+                let indexes = found.entries.iter().map(|entry| entry.index).collect();
+                self.found.borrow_mut().push((found.wanted.id, indexes));
+            }
+        }
+        fn to_wal(&self, _message: ToWal) {}
+        fn to_apply(&self, _message: ToApply) {}
+        fn to_backend(&self, _message: ToBackend) {}
+        fn to_front(&self, _front: usize, _message: ToFront) {}
+        fn to_peer(&self, _message: ToPeer) {}
+        fn job(&self, job: Job) {
+            self.jobs.borrow_mut().push(job);
+        }
+        fn fatal(&self, fatal: Fatal) {
+            panic!("{fatal:?}");
+        }
+        fn stopped(&self) {}
+    }
+
+    /// The indexes that a follower receives after `previous`.
+    fn fetch(reader: &CatchUpReader, pool: &Pool, id: u64, previous: u64) -> Vec<u64> {
+        let wanted = CatchUpRead {
+            id,
+            term: 1,
+            previous,
+            last: 10,
+            bytes_max: 150,
+        };
+        reader.fetch(wanted, pool);
+        pool.run();
+        let (to, found) = pool.found.borrow_mut().pop().unwrap();
+        assert_eq!(to, id);
+        found
+    }
+
+    /// A WAL of ten entries, one or two per segment.
+    fn reader() -> (MemDisk, CatchUpReader) {
+        let disk = MemDisk::new();
+        let dir = PathBuf::from("/wal");
+        let mut wal = Wal::create(&disk.shared(), &dir, b"").unwrap();
+        wal.set_segment_bytes(300);
+        for index in 1..=10 {
+            wal.save(None, &entries(1, index..=index)).unwrap();
+            wal.cut_if_full().unwrap();
+        }
+        wal.close().unwrap();
+        let reader = CatchUpReader::new(disk.shared(), dir);
+        (disk, reader)
+    }
+
+    fn remove_all(disk: &MemDisk) {
+        for entry in disk.list(Path::new("/wal")).unwrap() {
+            disk.remove_file(&Path::new("/wal").join(entry.name)).unwrap();
+        }
+    }
+
+    #[test]
+    fn each_follower_continues_where_its_last_read_ended() {
+        let (disk, reader) = reader();
+        let pool = Pool::default();
+        assert_eq!(fetch(&reader, &pool, 2, 1), [2, 3]);
+        assert_eq!(fetch(&reader, &pool, 3, 4), [5, 6]);
+        // Without the files, no read could start from the beginning.
+        remove_all(&disk);
+        assert_eq!(fetch(&reader, &pool, 2, 3), [4, 5]);
+        assert_eq!(fetch(&reader, &pool, 3, 6), [7, 8]);
+        assert_eq!(fetch(&reader, &pool, 2, 5), [6, 7]);
+        assert!(fetch(&reader, &pool, 4, 5).is_empty());
+    }
+
+    #[test]
+    fn a_follower_that_has_caught_up_keeps_no_file_open() {
+        let (disk, reader) = reader();
+        let pool = Pool::default();
+        for id in [2, 3] {
+            assert_eq!(fetch(&reader, &pool, id, 1), [2, 3]);
+        }
+        remove_all(&disk);
+        reader.release(|id| id == 3, &pool);
+        assert!(disk.used_bytes() > 0, "a job closes the files");
+        pool.run();
+        assert!(disk.used_bytes() > 0);
+        assert!(fetch(&reader, &pool, 2, 3).is_empty());
+        assert_eq!(fetch(&reader, &pool, 3, 3), [4, 5]);
+        // The position is released during a read.
+        let wanted = CatchUpRead {
+            id: 3,
+            term: 1,
+            previous: 5,
+            last: 10,
+            bytes_max: 150,
+        };
+        reader.fetch(wanted, &pool);
+        reader.release(|_| false, &pool);
+        pool.run();
+        assert_eq!(disk.used_bytes(), 0);
+    }
+
+    #[test]
+    fn positions_are_kept_for_a_limited_number_of_followers() {
+        let (disk, reader) = reader();
+        let pool = Pool::default();
+        let ids = 2..2 + POSITIONS_MAX as u64;
+        for id in ids.clone().chain([99]) {
+            assert_eq!(fetch(&reader, &pool, id, 1), [2, 3]);
+        }
+        assert_eq!(
+            fetch(&reader, &pool, 99, 3),
+            [4, 5],
+            "each read starts from the beginning"
+        );
+        remove_all(&disk);
+        assert!(fetch(&reader, &pool, 99, 5).is_empty());
+        for id in ids {
+            assert_eq!(fetch(&reader, &pool, id, 3), [4, 5]);
+        }
+    }
+
+    fn entries(term: u64, indexes: std::ops::RangeInclusive<u64>) -> Vec<wal::Entry> {
+        indexes
+            .map(|index| wal::Entry {
+                kind: wal::EntryKind::Normal,
+                term,
+                index,
+                data: Bytes::from(vec![b'x'; 100]),
+            })
+            .collect()
+    }
+
+    /// `expected`: the entries of term 2 after `previous`, up to entry 10 and to `bytes_max`.
+    fn check(previous: u64, bytes_max: u64, expected: Option<std::ops::RangeInclusive<u64>>) {
+        let disk = MemDisk::new().shared();
+        let dir = Path::new("/wal");
+        let mut wal = Wal::create(&disk, dir, b"").unwrap();
+        // A leader of term 2 replaces the entries from 4 on.
+        wal.save(None, &entries(1, 1..=6)).unwrap();
+        wal.save(None, &entries(2, 4..=9)).unwrap();
+        wal.save(None, &entries(2, 10..=12)).unwrap();
+        let records = Records::open_from(&*disk, dir, previous).unwrap();
+        let wanted = CatchUpRead {
+            id: 2,
+            term: 2,
+            previous,
+            last: 10,
+            bytes_max,
+        };
+        let position = Position {
+            records,
+            term: 2,
+            index: previous,
+        };
+        let found = read(position, wanted).map(|(position, entries)| {
+            assert!(entries.iter().all(|entry| entry.term == 2));
+            assert_eq!(entries.last().map(|entry| entry.index), Some(position.index));
+            entries.iter().map(|entry| entry.index).collect::<Vec<_>>()
+        });
+        assert_eq!(found, expected.map(Iterator::collect));
+    }
+
+    #[test]
+    fn only_entries_of_the_wanted_term_are_read() {
+        check(4, 1 << 20, Some(5..=10));
+        check(9, 1 << 20, Some(10..=10));
+    }
+
+    #[test]
+    fn a_read_ends_at_the_byte_limit() {
+        check(4, 150, Some(5..=6));
+        check(4, 1, Some(5..=5));
+    }
+
+    #[test]
+    fn a_gap_fails_the_read() {
+        check(1, 1 << 20, None);
+    }
+}

@@ -1,0 +1,238 @@
+//! The settings of a member. Never reads a flag or a file.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::auth::{NoSecrets, Secrets};
+use api::version::ReleaseLine;
+
+/// One member of `--initial-cluster`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InitialMember {
+    /// Its `--name`.
+    pub name: String,
+    /// Its advertised peer URLs as Go prints them.
+    pub peer_urls: Vec<String>,
+}
+
+/// The answer of a running cluster to a member that joins it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Join {
+    /// The cluster ID.
+    pub cluster_id: u64,
+    /// The members, including the new one.
+    pub members: Vec<state_machine::Member>,
+}
+
+/// `--auto-compaction-mode` and `--auto-compaction-retention`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AutoCompaction {
+    /// Retention 0.
+    #[default]
+    Off,
+    /// Keep this span of time.
+    Periodic(Duration),
+    /// Keep this many revisions.
+    Revision(i64),
+}
+
+/// The settings of one member. `Default` is etcd's default for each.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// `--name`.
+    pub name: String,
+    /// `--data-dir`.
+    pub data_dir: PathBuf,
+    /// `--wal-dir`; `None` for `member/wal` in the data directory.
+    pub wal_dir: Option<PathBuf>,
+    /// `--emulated-version`.
+    pub line: ReleaseLine,
+    /// `--initial-cluster`, used only for a new cluster.
+    pub initial_cluster: Vec<InitialMember>,
+    /// `--initial-cluster-token`.
+    pub initial_cluster_token: String,
+    /// `--initial-cluster-state=new`; false for `existing`.
+    pub new_cluster: bool,
+    /// `--initial-advertise-peer-urls`.
+    pub advertise_peer_urls: Vec<String>,
+    /// `--advertise-client-urls`.
+    pub advertise_client_urls: Vec<String>,
+    /// `--force-new-cluster`.
+    pub force_new_cluster: bool,
+    /// `--heartbeat-interval`: the length of a tick.
+    pub tick: Duration,
+    /// `--election-timeout` in ticks.
+    pub election_ticks: u32,
+    /// `--initial-election-tick-advance`.
+    pub initial_election_tick_advance: bool,
+    /// `--pre-vote`.
+    pub pre_vote: bool,
+    /// `--snapshot-count`.
+    pub snapshot_count: u64,
+    /// `--snapshot-catchup-entries`.
+    pub snapshot_catchup_entries: u64,
+    /// `--max-snapshots`; 0 keeps all.
+    pub snapshots_max: usize,
+    /// `--max-wals`; 0 keeps all.
+    pub wals_max: usize,
+    /// `--quota-backend-bytes`. 0 means the default of 2 GiB; a negative value means no quota.
+    pub quota_backend_bytes: i64,
+    /// `--backend-batch-interval`; 0 is the default.
+    pub backend_batch_interval: Duration,
+    /// `--backend-batch-limit`; 0 is the default.
+    pub backend_batch_limit: usize,
+    /// `--max-request-bytes`.
+    pub request_bytes_max: usize,
+    /// `--max-txn-ops`.
+    pub txn_ops_max: usize,
+    /// Whether the advertised peer URLs and those in `--initial-cluster` lead to the same addresses, although their
+    /// texts may differ.
+    pub advertised_urls_match: bool,
+    /// `--initial-cluster-state=existing`: the answer of the running cluster. Ignored if there is a WAL.
+    pub join: Option<Join>,
+    /// `--strict-reconfig-check`.
+    pub strict_reconfig_check: bool,
+    /// `--max-learners`.
+    pub learners_max: usize,
+    /// `--compaction-batch-limit`.
+    pub compaction_batch_limit: usize,
+    /// `--compaction-sleep-interval`.
+    pub compaction_sleep_interval: Duration,
+    /// `--auto-compaction-mode` with its retention.
+    pub auto_compaction: AutoCompaction,
+    /// `--warning-apply-duration`.
+    pub warning_apply_duration: Duration,
+    /// Feature gate `LeaseCheckpoint`.
+    pub lease_checkpoint: bool,
+    /// Feature gate `LeaseCheckpointPersist`.
+    pub lease_checkpoint_persist: bool,
+    /// `--corrupt-check-time`: the interval at which the leader compares the stores of the members; 0 means never.
+    pub corrupt_check_time: Duration,
+    /// `--compact-hash-check-time`, if the feature gate `CompactHashCheck` is on: the interval at which the leader
+    /// compares the hashes of compactions; 0 means never.
+    pub compact_hash_check_time: Duration,
+    /// `--downgrade-check-time`.
+    pub downgrade_check_time: Duration,
+    /// `--watch-progress-notify-interval`.
+    pub watch_progress_interval: Duration,
+    /// `--auto-shrink`: whether the data file shrinks in the background when more than half of it is free.
+    pub auto_shrink: bool,
+    /// `--auto-disarm`: whether this member removes its NOSPACE alarm when there is space again.
+    pub auto_disarm: bool,
+    /// `--auto-compaction-guard`: whether the leader compacts a store that is almost full. Only without `auto_compaction`.
+    pub auto_compaction_guard: bool,
+    /// `--bootstrap-defrag-threshold-megabytes`; 0 means that the member never defragments at the start.
+    pub bootstrap_defrag_threshold_megabytes: u64,
+    /// `--unsafe-no-fsync`.
+    pub unsafe_no_fsync: bool,
+    /// The bytes of data file pages that are kept in memory.
+    pub page_cache_bytes_max: usize,
+    /// The size at which a WAL segment ends. Only tests and the simulator differ from etcd's.
+    pub segment_bytes: u64,
+    /// The number of front threads.
+    pub fronts: usize,
+    /// Makes and checks passwords and tokens (`--auth-token`, `--bcrypt-cost`).
+    pub secrets: Arc<dyn Secrets>,
+    /// `--auth-token-ttl`: how long a simple token lives after its last use; 0 means the default of 300 s.
+    pub auth_token_ttl: Duration,
+}
+
+impl Config {
+    pub(crate) fn auth_token_ttl(&self) -> Duration {
+        match self.auth_token_ttl.is_zero() {
+            true => Duration::from_secs(300),
+            false => self.auth_token_ttl,
+        }
+    }
+
+    /// `member` in the data directory.
+    pub fn member_dir(&self) -> PathBuf {
+        self.data_dir.join("member")
+    }
+
+    /// The directory of the WAL segments.
+    pub fn wal_dir(&self) -> PathBuf {
+        self.wal_dir
+            .clone()
+            .unwrap_or_else(|| self.member_dir().join("wal"))
+    }
+
+    /// The directory of the snapshot files and the data file.
+    pub fn snap_dir(&self) -> PathBuf {
+        self.member_dir().join("snap")
+    }
+
+    /// The data file.
+    pub fn db_path(&self) -> PathBuf {
+        self.snap_dir().join("db")
+    }
+
+    /// The election timeout.
+    pub fn election_timeout(&self) -> Duration {
+        self.tick * self.election_ticks
+    }
+
+    /// How long a request may wait for consensus: 5 s and two election timeouts (etcd: server/config/config.go,
+    /// ReqTimeout).
+    pub fn request_timeout(&self) -> Duration {
+        Duration::from_secs(5) + 2 * self.election_timeout()
+    }
+}
+
+impl Default for Config {
+    fn default() -> Config {
+        Config {
+            name: "default".to_owned(),
+            data_dir: PathBuf::from("default.etcd"),
+            wal_dir: None,
+            line: ReleaseLine::default(),
+            initial_cluster: vec![InitialMember {
+                name: "default".to_owned(),
+                peer_urls: vec!["http://localhost:2380".to_owned()],
+            }],
+            initial_cluster_token: "etcd-cluster".to_owned(),
+            new_cluster: true,
+            advertise_peer_urls: vec!["http://localhost:2380".to_owned()],
+            advertise_client_urls: vec!["http://localhost:2379".to_owned()],
+            force_new_cluster: false,
+            tick: Duration::from_millis(100),
+            election_ticks: 10,
+            initial_election_tick_advance: true,
+            pre_vote: true,
+            snapshot_count: 10_000,
+            snapshot_catchup_entries: 5_000,
+            snapshots_max: 5,
+            wals_max: 5,
+            quota_backend_bytes: 0,
+            backend_batch_interval: Duration::from_millis(100),
+            backend_batch_limit: 10_000,
+            request_bytes_max: 1_572_864,
+            txn_ops_max: 128,
+            advertised_urls_match: false,
+            join: None,
+            strict_reconfig_check: true,
+            learners_max: 1,
+            compaction_batch_limit: 1_000,
+            compaction_sleep_interval: Duration::from_millis(10),
+            auto_compaction: AutoCompaction::Off,
+            warning_apply_duration: Duration::from_millis(100),
+            lease_checkpoint: false,
+            lease_checkpoint_persist: false,
+            corrupt_check_time: Duration::ZERO,
+            compact_hash_check_time: Duration::ZERO,
+            downgrade_check_time: Duration::from_secs(5),
+            watch_progress_interval: Duration::from_secs(600),
+            auto_shrink: true,
+            auto_disarm: true,
+            auto_compaction_guard: true,
+            bootstrap_defrag_threshold_megabytes: 0,
+            unsafe_no_fsync: false,
+            page_cache_bytes_max: 16 << 20,
+            segment_bytes: wal::SEGMENT_BYTES,
+            fronts: 1,
+            secrets: Arc::new(NoSecrets),
+            auth_token_ttl: Duration::from_secs(300),
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! How to open the data file of this member, and what has to be done each time: at the start, and when a snapshot is
+//! installed.
+
+use std::sync::Arc;
+
+use api::version::{ReleaseLine, Version};
+use gocompat::log::{Log, LogLine};
+use mvcc::{StoreOptions, schema};
+use state_machine::{Machine, MembershipRepair};
+
+use crate::config::Config;
+use crate::error::{Error, Fatal};
+use crate::router::{Job, JobKind, Router, fail};
+use crate::shared::Shared;
+
+pub(crate) fn db_options(config: &Config) -> bbolt::Options {
+    bbolt::Options {
+        cache_bytes_max: config.page_cache_bytes_max,
+        sync: !config.unsafe_no_fsync,
+        find_free_pages_later: true,
+        ..bbolt::Options::default()
+    }
+}
+
+pub(crate) fn store_options(config: &Config) -> StoreOptions {
+    StoreOptions {
+        compaction_batch: config.compaction_batch_limit.max(1),
+        ..StoreOptions::default()
+    }
+}
+
+/// The storage version in the data file. Release line 3.5 has none.
+pub(crate) fn storage_version(db: &bbolt::Db, config: &Config) -> Result<Option<Version>, Error> {
+    if config.line == ReleaseLine::V3_5 {
+        return Ok(None);
+    }
+    schema::storage_version(&db.snapshot()).map_err(|error| Error::damaged(&config.db_path(), error))
+}
+
+/// Searches a data file for free pages. Until this job has ended, the file grows instead of reusing pages. The search
+/// reads every page, so damage in any of them ends the member. etcd does not even open such a file (bbolt: db.go,
+/// freepages).
+pub(crate) fn find_free_pages(db: bbolt::Db, shared: Arc<Shared>) -> Job {
+    Job::new(JobKind::Read, move |router: &dyn Router| {
+        let error = match db.find_free_pages() {
+            Ok(()) => return,
+            Err(error @ bbolt::Error::Io { .. }) => error,
+            Err(error) => return fail(&shared, router, Fatal::new(&shared.data_file, &error)),
+        };
+        router.log(
+            LogLine::warn("failed to look for free pages; the file grows instead")
+                .with("error", error.to_string()),
+        );
+    })
+}
+
+/// Makes the members in the data file agree with the raft configuration, and logs it in etcd's words (etcd:
+/// membership/cluster.go, SyncLearnerPromotionIfNeeded and CleanupZombieMembersIfNeeded).
+pub(crate) fn repair_membership(machine: &mut Machine, repair: &MembershipRepair, log: &dyn Log) {
+    let words = [
+        ("Syncing member in v3store", &repair.promoted),
+        ("Removing zombie member from v3store", &repair.zombies),
+    ];
+    for (msg, ids) in words {
+        for id in ids {
+            log.log(LogLine::warn(msg).with_id("member", *id));
+        }
+    }
+    machine.repair_membership(repair);
+}
+
+/// As [`repair_membership`], for a received snapshot, which contains the raft configuration of the leader.
+pub(crate) fn repair_received_membership(machine: &mut Machine, snapshot: &raft::Snapshot, log: &dyn Log) {
+    if machine.store().consistent().0 > snapshot.index {
+        return;
+    }
+    let conf_state = &snapshot.conf_state;
+    let members = machine.membership().members.values();
+    let members = members.map(|member| (member.id, member.is_learner));
+    let of = |ids: &[u64]| ids.iter().copied().collect();
+    let repair = MembershipRepair::find(members, &of(&conf_state.voters), &of(&conf_state.learners));
+    repair_membership(machine, &repair, log);
+}

@@ -1,0 +1,167 @@
+//! The errors of a member that cannot start, and of one that must stop.
+
+use std::path::{Path, PathBuf};
+
+use api::version::Version;
+
+/// Why a member could not be opened. Each text names the file and the next step.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// Another process has locked the data directory. Try again; warn after 10 s, as etcd does.
+    #[error("{} is in use by another process", path.display())]
+    Locked {
+        /// The locked file.
+        path: PathBuf,
+    },
+    /// The directory is intact, but this member must not open it, or the configuration cannot be used. Nothing was
+    /// written. The text says why, and what to do.
+    #[error("{0}")]
+    Refused(String),
+    /// The cluster runs a newer release than this member emulates. Nothing was written.
+    #[error(
+        "{}: invalid downgrade; server version is lower than determined cluster version \
+         (current-server-version {server}, determined-cluster-version {}.{}): run a release of the cluster's version \
+         (--emulated-version), or downgrade the cluster first",
+        path.display(), cluster.major, cluster.minor
+    )]
+    BelowCluster {
+        /// The file that contains the cluster version.
+        path: PathBuf,
+        /// The release that this member emulates.
+        server: Version,
+        /// The cluster version.
+        cluster: Version,
+    },
+    /// The directory is damaged. Nothing was overwritten. Restore the member from a snapshot, or remove it and add it
+    /// again.
+    #[error("{}: {reason}", path.display())]
+    Damaged {
+        /// The damaged file.
+        path: PathBuf,
+        /// The damage, and the next step.
+        reason: String,
+    },
+    /// The WAL or a snapshot file cannot be read. Nothing was overwritten. The text names the file and says what to do.
+    #[error("{0}")]
+    Log(wal::Error),
+    /// A directory of the member cannot be created or written to.
+    #[error(
+        "cannot access data directory: {}: {source}; make it and let this user write to it, or choose another by --data-dir",
+        path.display()
+    )]
+    Directory {
+        /// The directory, or a file in it.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: std::io::Error,
+    },
+    /// The operating system refused an operation.
+    #[error("{}: {source}", path.display())]
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: std::io::Error,
+    },
+}
+
+/// Why a running member must stop. It acknowledges nothing more, and its process must exit with a code other than 0.
+/// The operation is never retried: after a failed sync, the content of the disk is unknown.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{what}: {reason}")]
+pub struct Fatal {
+    /// The file or the part of the member that failed.
+    pub what: String,
+    /// The reason.
+    pub reason: String,
+}
+
+impl Error {
+    /// The refusal of a file with keys of the v2 API. `place` is `WAL` or `content`, as in the error of etcd 3.6.
+    pub(crate) fn v2_data(path: &Path, place: &str) -> Error {
+        Error::Refused(format!(
+            "{} has keys or writes of the v2 API, which would be lost; delete all v2 keys with etcd 3.5, and then restart \
+             each member of etcd once with --snapshot-count=1 (detected disallowed v2 {place})",
+            path.display()
+        ))
+    }
+
+    pub(crate) fn io(path: &std::path::Path, source: std::io::Error) -> Error {
+        Error::Io {
+            path: path.to_path_buf(),
+            source,
+        }
+    }
+
+    /// An error of a file's reader, with the name of the file in front of it and the repair after it.
+    pub(crate) fn damaged(path: &std::path::Path, error: impl std::fmt::Display) -> Error {
+        let mut reason = without_name(&path.display().to_string(), &error);
+        if !reason.contains(bbolt::REPAIR) {
+            reason = format!("{reason}; if the file is damaged, {}", bbolt::REPAIR);
+        }
+        Error::Damaged {
+            path: path.to_path_buf(),
+            reason,
+        }
+    }
+}
+
+impl From<wal::Error> for Error {
+    /// These errors name their file themselves.
+    fn from(error: wal::Error) -> Error {
+        Error::Log(error)
+    }
+}
+
+impl Fatal {
+    /// `what` is the file or the part of the member that failed.
+    pub(crate) fn new(what: &str, error: &impl std::fmt::Display) -> Fatal {
+        Fatal {
+            what: what.to_owned(),
+            reason: without_name(what, error),
+        }
+    }
+}
+
+/// Why the apply stage cannot continue.
+pub(crate) enum ApplyError {
+    /// An entry cannot be applied, or the data file has failed.
+    State(state_machine::Error),
+    /// Another failure.
+    Other(Fatal),
+}
+
+impl ApplyError {
+    pub(crate) fn into_fatal(self, data_file: &str) -> Fatal {
+        match self {
+            ApplyError::State(state_machine::Error::Store(error)) => Fatal::new(data_file, &error),
+            ApplyError::State(error) => Fatal::new("apply", &error),
+            ApplyError::Other(fatal) => fatal,
+        }
+    }
+}
+
+impl From<state_machine::Error> for ApplyError {
+    fn from(error: state_machine::Error) -> ApplyError {
+        ApplyError::State(error)
+    }
+}
+
+impl From<mvcc::Error> for ApplyError {
+    fn from(error: mvcc::Error) -> ApplyError {
+        ApplyError::State(error.into())
+    }
+}
+
+impl From<Fatal> for ApplyError {
+    fn from(fatal: Fatal) -> ApplyError {
+        ApplyError::Other(fatal)
+    }
+}
+
+/// The text of an error. Some errors begin with the name of their file, which is printed in front anyway.
+fn without_name(name: &str, error: &impl std::fmt::Display) -> String {
+    let text = error.to_string();
+    let rest = text.strip_prefix(name).and_then(|rest| rest.strip_prefix(": "));
+    rest.map_or_else(|| text.clone(), str::to_owned)
+}

@@ -1,0 +1,323 @@
+//! The Auth service. Users and roles are in the replicated state. The frontend hashes and checks passwords before a
+//! request is proposed.
+//!
+//! Both are slow on purpose, so they run in jobs: one at a time per front thread. See [`password_queue`](super::password_queue)
+//! for their order.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use api::auth::{Claims, Secrets};
+use api::error::{self, Status};
+use api::etcdserverpb as pb;
+use api::method::Method;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use prost::Message;
+use state_machine::Caller;
+
+use super::calls::{Answer, decode};
+use super::identity::auth_of;
+use super::linearizable::Read;
+use super::{Context, Frontend, Outcome, Token, WaitFor};
+use crate::password_sources::Source;
+use crate::router::JobKind;
+
+/// bcrypt ignores all bytes after the 72nd.
+const PASSWORD_CHARS_MAX: usize = 72;
+
+/// Field numbers in an `InternalRaftRequest`.
+mod field {
+    pub(super) const AUTH_ENABLE: u32 = 1000;
+    pub(super) const AUTH_DISABLE: u32 = 1011;
+    pub(super) const AUTHENTICATE: u32 = 1012;
+    pub(super) const AUTH_STATUS: u32 = 1013;
+    pub(super) const USER_ADD: u32 = 1100;
+    pub(super) const USER_DELETE: u32 = 1101;
+    pub(super) const USER_GET: u32 = 1102;
+    pub(super) const USER_CHANGE_PASSWORD: u32 = 1103;
+    pub(super) const USER_GRANT_ROLE: u32 = 1104;
+    pub(super) const USER_REVOKE_ROLE: u32 = 1105;
+    pub(super) const USER_LIST: u32 = 1106;
+    pub(super) const ROLE_LIST: u32 = 1107;
+    pub(super) const ROLE_ADD: u32 = 1200;
+    pub(super) const ROLE_DELETE: u32 = 1201;
+    pub(super) const ROLE_GET: u32 = 1202;
+    pub(super) const ROLE_GRANT_PERMISSION: u32 = 1203;
+    pub(super) const ROLE_REVOKE_PERMISSION: u32 = 1204;
+}
+
+/// Work on a password or a token, done by a job.
+pub(super) enum Secret {
+    /// Hashes a password.
+    Hash { password: String },
+    /// Compares a password with a hash. Without a user there is no hash. An empty password is hashed then, which takes as
+    /// long, so that the time does not reveal which users exist.
+    Check { password: String, hash: Option<Bytes> },
+    /// Signs a token.
+    Sign(Claims),
+}
+
+/// The result of a [`Secret`].
+enum SecretResult {
+    /// The hash.
+    Hashed(Result<String, Status>),
+    /// If the password is right: the first part of a simple token, which is empty if tokens are signed.
+    Checked(Option<String>),
+    /// The token.
+    Signed(Result<String, Status>),
+}
+
+impl Secret {
+    fn run(self, secrets: &dyn Secrets) -> SecretResult {
+        match self {
+            Secret::Hash { password } => SecretResult::Hashed(secrets.hash_password(&password)),
+            Secret::Check { password, hash } => {
+                let is_right = match hash {
+                    Some(hash) => secrets.is_password(&password, &hash),
+                    None => {
+                        // A long password would be refused at once.
+                        let _ = secrets.hash_password("");
+                        false
+                    }
+                };
+                SecretResult::Checked(is_right.then(|| secrets.token_prefix().unwrap_or_default()))
+            }
+            Secret::Sign(claims) => SecretResult::Signed(secrets.sign(&claims)),
+        }
+    }
+}
+
+/// A request that waits for a job with a password or a token.
+#[derive(Debug)]
+pub(super) enum PasswordRequest {
+    /// UserAdd.
+    Add(pb::AuthUserAddRequest, Caller),
+    /// UserChangePassword.
+    Change(pb::AuthUserChangePasswordRequest, Caller),
+    /// Authenticate: checks the password.
+    Check(LoginAttempt),
+    /// Authenticate: signs the token. The response lacks it.
+    Sign(pb::AuthenticateResponse),
+}
+
+/// The user that a client claims to be, and the hash of the password when it was checked.
+#[derive(Clone, Debug)]
+pub(super) struct LoginAttempt {
+    name: String,
+    hash: Bytes,
+    source: Source,
+}
+
+impl Frontend {
+    /// Takes a call of the Auth service.
+    pub(super) fn auth_call(
+        &mut self,
+        token: Token,
+        method: Method,
+        raw: Bytes,
+        context: &Context,
+    ) -> Answer {
+        macro_rules! propose {
+            ($field:ident, $request:ident) => {
+                self.propose(token, field::$field, &decode::<pb::$request>(raw)?, context)
+            };
+        }
+        match method {
+            Method::AuthEnable => propose!(AUTH_ENABLE, AuthEnableRequest),
+            Method::AuthDisable => propose!(AUTH_DISABLE, AuthDisableRequest),
+            Method::AuthStatus => propose!(AUTH_STATUS, AuthStatusRequest),
+            Method::UserDelete => propose!(USER_DELETE, AuthUserDeleteRequest),
+            Method::UserGet => propose!(USER_GET, AuthUserGetRequest),
+            Method::UserList => propose!(USER_LIST, AuthUserListRequest),
+            Method::UserGrantRole => propose!(USER_GRANT_ROLE, AuthUserGrantRoleRequest),
+            Method::UserRevokeRole => propose!(USER_REVOKE_ROLE, AuthUserRevokeRoleRequest),
+            Method::RoleAdd => {
+                let request: pb::AuthRoleAddRequest = decode(raw)?;
+                state_machine::Auth::check_name(request.name.as_bytes())?;
+                self.propose(token, field::ROLE_ADD, &request, context)
+            }
+            Method::RoleDelete => propose!(ROLE_DELETE, AuthRoleDeleteRequest),
+            Method::RoleGet => propose!(ROLE_GET, AuthRoleGetRequest),
+            Method::RoleList => propose!(ROLE_LIST, AuthRoleListRequest),
+            Method::RoleGrantPermission => propose!(ROLE_GRANT_PERMISSION, AuthRoleGrantPermissionRequest),
+            Method::RoleRevokePermission => propose!(ROLE_REVOKE_PERMISSION, AuthRoleRevokePermissionRequest),
+            Method::Authenticate => {
+                let request: pb::AuthenticateRequest = decode(raw)?;
+                let read = Read::Authenticate(Box::new(request), context.client);
+                Ok(self.read_linearizable(token, read, context))
+            }
+            Method::UserAdd => {
+                let mut request: pb::AuthUserAddRequest = decode(raw)?;
+                state_machine::Auth::check_name(request.name.as_bytes())?;
+                if request.options.is_some_and(|options| options.no_password) {
+                    request.password.clear();
+                    return self.propose(token, field::USER_ADD, &request, context);
+                }
+                let password = std::mem::take(&mut request.password);
+                let login = PasswordRequest::Add(request, context.caller.clone());
+                self.hash(token, password, login, context)
+            }
+            Method::UserChangePassword => {
+                let mut request: pb::AuthUserChangePasswordRequest = decode(raw)?;
+                let password = std::mem::take(&mut request.password);
+                if password.is_empty() {
+                    return self.propose(token, field::USER_CHANGE_PASSWORD, &request, context);
+                }
+                let login = PasswordRequest::Change(request, context.caller.clone());
+                self.hash(token, password, login, context)
+            }
+            _ => Err(super::calls::not_implemented(method)),
+        }
+    }
+
+    /// Hashes a password. The caller must be allowed to change users; the entry is checked again when it is applied.
+    fn hash(&mut self, token: Token, password: String, login: PasswordRequest, context: &Context) -> Answer {
+        auth_of(&self.views.peek())?.check_root(&context.caller)?;
+        let user = String::from_utf8_lossy(&context.caller.user).into_owned();
+        let deadline = self.consensus_deadline(context);
+        let id = self.wait(token, WaitFor::PasswordRequest(Box::new(login)), deadline);
+        self.queue_password(&Source::new(context.client, user), id, Secret::Hash { password });
+        Ok(Outcome::Pending)
+    }
+
+    fn queue_password(&mut self, source: &Source, id: u64, secret: Secret) {
+        let sources = &self.shared.password_sources;
+        if let Some(refused) = self.passwords.push(sources, source, id, secret) {
+            self.finish(refused, Err(error::REQUEST_TOO_MANY_REQUESTS));
+        }
+        self.next_password();
+    }
+
+    /// Checks the password of a pending request. The view contains all users that existed when the request arrived.
+    pub(super) fn check_password(
+        &mut self,
+        id: u64,
+        request: pb::AuthenticateRequest,
+        client: Option<IpAddr>,
+    ) -> Result<(), Status> {
+        let view = self.views.peek();
+        let auth = auth_of(&view)?;
+        let found = auth.password_hash(request.name.as_bytes());
+        if found == Err(error::AUTH_NOT_ENABLED) {
+            return Err(error::AUTH_NOT_ENABLED);
+        }
+        // Authentication needs this user, so the error reveals no name. etcdctl uses it to warn of a lockout.
+        if request.name == "root" && auth.lacks_password(b"root") {
+            return Err(error::NO_PASSWORD_USER);
+        }
+        let hash = found.ok();
+        let user = match &hash {
+            Some(_) => request.name.clone(),
+            None => String::new(),
+        };
+        let source = Source::new(client, user);
+        let attempt = LoginAttempt {
+            name: request.name,
+            hash: hash.clone().unwrap_or_default(),
+            source: source.clone(),
+        };
+        if let Some(waiting) = self.waiting.get_mut(&id) {
+            waiting.what = WaitFor::PasswordRequest(Box::new(PasswordRequest::Check(attempt)));
+        }
+        // The queue keeps the password also after its call has ended.
+        let password = request.password.chars().take(PASSWORD_CHARS_MAX).collect();
+        self.queue_password(&source, id, Secret::Check { password, hash });
+        Ok(())
+    }
+
+    /// Starts the next job, unless one runs. Skips the requests whose clients have gone.
+    fn next_password(&mut self) {
+        while self.passwords.running.is_none()
+            && let Some((id, secret)) = self.passwords.pop()
+        {
+            if self.waiting.contains_key(&id) {
+                self.passwords.running = Some(id);
+                self.push_secret(id, secret);
+            }
+        }
+    }
+
+    fn push_secret(&mut self, id: u64, secret: Secret) {
+        let secrets = Arc::clone(&self.shared.secrets);
+        self.push_job(JobKind::Password, move || {
+            let done = secret.run(&*secrets);
+            move |frontend: &mut Frontend| frontend.secret_done(id, done)
+        });
+    }
+
+    /// A job with a password or a token has ended.
+    fn secret_done(&mut self, id: u64, done: SecretResult) {
+        if self.passwords.running == Some(id) {
+            self.passwords.running = None;
+            self.next_password();
+        }
+        let Some(waiting) = self.waiting.get_mut(&id) else {
+            return;
+        };
+        let WaitFor::PasswordRequest(login) = std::mem::replace(&mut waiting.what, WaitFor::Done) else {
+            return;
+        };
+        let proposed = match (*login, done) {
+            (PasswordRequest::Add(mut request, caller), SecretResult::Hashed(Ok(hash))) => {
+                request.hashed_password = STANDARD.encode(hash);
+                self.propose_waiting(id, field::USER_ADD, &request, &caller)
+            }
+            (PasswordRequest::Change(mut request, caller), SecretResult::Hashed(Ok(hash))) => {
+                request.hashed_password = STANDARD.encode(hash);
+                self.propose_waiting(id, field::USER_CHANGE_PASSWORD, &request, &caller)
+            }
+            (PasswordRequest::Check(attempt), SecretResult::Checked(Some(simple_token))) => {
+                self.shared.password_sources.succeeded(&attempt.source);
+                let request = pb::InternalAuthenticateRequest {
+                    name: attempt.name.clone(),
+                    simple_token,
+                    ..pb::InternalAuthenticateRequest::default()
+                };
+                waiting.what = WaitFor::Granted(Box::new(attempt));
+                self.propose_waiting(id, field::AUTHENTICATE, &request, &Caller::default())
+            }
+            (PasswordRequest::Sign(mut answer), SecretResult::Signed(Ok(token))) => {
+                answer.token = token;
+                return self.finish(id, Ok(answer.encode_to_vec().into()));
+            }
+            (_, SecretResult::Hashed(Err(status)) | SecretResult::Signed(Err(status))) => Err(status),
+            _ => Err(error::AUTH_FAILED),
+        };
+        if let Err(status) = proposed {
+            self.finish(id, Err(status));
+        }
+    }
+
+    /// The entry that grants a token is applied. If tokens are signed, the response still lacks the token.
+    pub(super) fn token_granted(&mut self, id: u64, attempt: &LoginAttempt, result: Result<Bytes, Status>) {
+        let result = result.and_then(|answer| {
+            let view = self.views.load();
+            let auth = auth_of(&view)?;
+            // The password was changed after it had been checked.
+            if auth.password_hash(attempt.name.as_bytes())? != attempt.hash {
+                return Err(error::AUTH_FAILED);
+            }
+            Ok((answer, auth.revision()))
+        });
+        let (answer, revision) = match result {
+            Ok(granted) => granted,
+            Err(status) => return self.finish_as(id, Err(status), true),
+        };
+        if !self.shared.signs_tokens {
+            return self.finish_as(id, Ok(answer), true);
+        }
+        let Ok(answer) = pb::AuthenticateResponse::decode(answer) else {
+            return self.finish_as(id, Err(error::AUTH_FAILED), true);
+        };
+        let claims = Claims {
+            user: attempt.name.clone(),
+            revision,
+        };
+        if let Some(waiting) = self.waiting.get_mut(&id) {
+            waiting.what = WaitFor::PasswordRequest(Box::new(PasswordRequest::Sign(answer)));
+            self.push_secret(id, Secret::Sign(claims));
+        }
+    }
+}

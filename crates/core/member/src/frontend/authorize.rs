@@ -1,0 +1,118 @@
+//! Which methods need which user. Each method has a rule here; a new method without one does not compile.
+//!
+//! Permissions on keys are checked elsewhere. For a write, each member checks them when it applies the entry. For a
+//! read, the frontend checks them by the view that it reads.
+
+use api::error::{self, Status};
+use api::etcdserverpb::AlarmRequest;
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::method::Method;
+use bytes::Bytes;
+use prost::Message;
+use state_machine::Caller;
+
+use super::Frontend;
+use super::identity::auth_of;
+
+/// The requirement of a method while authentication is on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rule {
+    /// None, because a client needs the method to authenticate.
+    Nothing,
+    /// Permissions on the keys in the request, or a role. They are checked when the view is read or the entry is
+    /// applied.
+    Permissions,
+    /// Any user.
+    User,
+    /// The root role.
+    Root,
+}
+
+impl Rule {
+    /// The rule for a method, as in etcd 3.7 (v3rpc/{key,lease,maintenance,member}.go, etcdserver/v3_server.go).
+    pub(super) fn of(method: Method, message: &Bytes) -> Rule {
+        match method {
+            Method::Authenticate | Method::AuthStatus => Rule::Nothing,
+            Method::Range
+            | Method::RangeStream
+            | Method::Put
+            | Method::DeleteRange
+            | Method::Txn
+            | Method::Watch
+            | Method::AuthEnable
+            | Method::AuthDisable
+            | Method::UserAdd
+            | Method::UserGet
+            | Method::UserList
+            | Method::UserDelete
+            | Method::UserChangePassword
+            | Method::UserGrantRole
+            | Method::UserRevokeRole
+            | Method::RoleAdd
+            | Method::RoleGet
+            | Method::RoleList
+            | Method::RoleDelete
+            | Method::RoleGrantPermission
+            | Method::RoleRevokePermission => Rule::Permissions,
+            // The permissions on the keys of a lease are checked as well.
+            Method::LeaseGrant
+            | Method::LeaseRevoke
+            | Method::LeaseKeepAlive
+            | Method::LeaseTimeToLive
+            | Method::LeaseLeases
+            | Method::MemberList
+            | Method::Status => Rule::User,
+            Method::Alarm => match AlarmRequest::decode(message.clone()) {
+                Ok(request) if request.action == AlarmAction::Get as i32 => Rule::User,
+                _ => Rule::Root,
+            },
+            Method::Compact
+            | Method::MemberAdd
+            | Method::MemberRemove
+            | Method::MemberUpdate
+            | Method::MemberPromote
+            | Method::Defragment
+            | Method::Hash
+            | Method::HashKv
+            | Method::Snapshot
+            | Method::MoveLeader
+            | Method::Downgrade => Rule::Root,
+        }
+    }
+
+    /// Whether a method with this rule neither proposes an entry nor shows keys of another member.
+    fn is_harmless(self, method: Method) -> bool {
+        match method {
+            Method::Alarm => self == Rule::User,
+            Method::Status | Method::MemberList | Method::LeaseKeepAlive => true,
+            Method::Snapshot | Method::Hash | Method::HashKv | Method::Defragment => true,
+            _ => false,
+        }
+    }
+}
+
+impl Frontend {
+    /// Whether this member serves clients although it has not caught up since its start.
+    pub(super) fn may_have_old_users(&self) -> bool {
+        self.shared.is_readable() && !self.shared.is_ready()
+    }
+
+    /// Whether the caller may use this method.
+    pub(super) fn authorize(&self, method: Method, message: &Bytes, caller: &Caller) -> Result<(), Status> {
+        let view = self.views.peek();
+        let auth = auth_of(&view)?;
+        let rule = Rule::of(method, message);
+        match rule {
+            Rule::Nothing | Rule::Permissions => Ok(()),
+            // No other member checks these rules.
+            _ if self.may_have_old_users() && !rule.is_harmless(method) => {
+                match self.shared.raft_status.a_disk_is_full() {
+                    true => Err(error::NO_SPACE),
+                    false => Err(error::NO_LEADER),
+                }
+            }
+            Rule::User => auth.check_user(caller),
+            Rule::Root => auth.check_root(caller),
+        }
+    }
+}

@@ -1,0 +1,551 @@
+//! Unary calls: checks in etcd's order, and then a read, a proposal, or a request to a stage.
+
+use api::authpb::permission::Type;
+use api::clock::Instant;
+use api::error::{self, Code, Status};
+use api::etcdserverpb::{
+    AlarmRequest, AlarmType, HashKvRequest, LeaseGrantRequest, LeaseLeasesResponse, LeaseStatus,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest, MoveLeaderRequest, PutRequest,
+    RangeRequest, TxnRequest,
+};
+use api::etcdserverpb::{CompactionRequest, alarm_request::AlarmAction};
+use api::etcdserverpb::{DeleteRangeRequest, DowngradeRequest, LeaseRevokeRequest};
+use api::method::{Method, Shape};
+use api::version::ReleaseLine;
+use bytes::Bytes;
+use prost::Message;
+use state_machine::Caller;
+
+use super::identity::{Identity, auth_of};
+use super::linearizable::Read;
+use super::write_queue::{Write, operations_of};
+use super::{
+    ApplyRequest, Context, Frontend, LeaderRequest, LeaseInfo, Origin, Outcome, RaftRequest, Token, WaitFor,
+    encode, member_calls, validate,
+};
+
+/// Proposals are refused while the commit index is this far ahead of the applied index (etcd: v3_server.go,
+/// maxGapBetweenApplyAndCommitIndex).
+const APPLY_LAG_MAX: u64 = 5_000;
+
+/// A longer request is not decoded if its user is refused. A client without a login must not cause much work.
+const FIRST_ERROR_BYTES_MAX: usize = 64 << 10;
+
+/// Field numbers in an `InternalRaftRequest`.
+mod field {
+    pub(super) const PUT: u32 = 4;
+    pub(super) const DELETE_RANGE: u32 = 5;
+    pub(super) const TXN: u32 = 6;
+    pub(super) const COMPACTION: u32 = 7;
+    pub(super) const LEASE_GRANT: u32 = 8;
+    pub(super) const LEASE_REVOKE: u32 = 9;
+    pub(super) const ALARM: u32 = 10;
+}
+
+/// Decodes a request. The errors have the texts of grpc-go.
+pub(super) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
+    M::decode(message).map_err(|error| {
+        let text = error.to_string();
+        // Only transactions nest this deeply. One that exceeds the limit of the decoder has too many operations.
+        if text.contains("recursion limit") {
+            return error::TOO_MANY_OPS;
+        }
+        undecodable(&text, "grpc: error unmarshalling request")
+    })
+}
+
+/// Appends the error text of Go's protobuf library to that of grpc-go.
+pub(super) fn undecodable(error: &str, what: &str) -> Status {
+    let reason = match error.contains("UTF-8") {
+        true => "string field contains invalid UTF-8",
+        false => "proto: cannot parse invalid wire-format data",
+    };
+    Status::with(Code::Internal, format!("{what}: {reason}"))
+}
+
+pub(super) type Answer = Result<Outcome, Status>;
+
+fn done(message: &impl Message) -> Answer {
+    Ok(Outcome::Done(Ok(message.encode_to_vec().into())))
+}
+
+impl Frontend {
+    /// Takes a unary call. `message` is the encoded request. The token must not be in use.
+    pub fn call(
+        &mut self,
+        token: Token,
+        method: Method,
+        message: Bytes,
+        context: Context,
+        now: Instant,
+    ) -> Outcome {
+        self.begin(now);
+        self.take_call(token, method, message, context, false)
+    }
+
+    /// `waited` is true if the call has already waited for the entry that grants its token.
+    pub(super) fn take_call(
+        &mut self,
+        token: Token,
+        method: Method,
+        message: Bytes,
+        mut context: Context,
+        waited: bool,
+    ) -> Outcome {
+        if method == Method::Authenticate {
+            // A client asks for a new token on a connection that still sends the old one.
+            context.credentials = None;
+        }
+        self.last_user.clear();
+        let checked = self.check_context(method, &message, &context);
+        let answer = match checked.and_then(|()| self.identify(&context, waited)) {
+            Ok(Identity::GrantedAt(index)) => {
+                return self.postpone_call(token, method, message, context, index);
+            }
+            Ok(Identity::Known(caller)) => {
+                context.caller = caller;
+                let answer = match self.authorize(method, &message, &context.caller) {
+                    Ok(()) => self.dispatch(token, method, message, &context),
+                    Err(status) => Err(self.first_error(method, &message).unwrap_or(status)),
+                };
+                self.last_user = context.caller.user;
+                answer
+            }
+            Err(status) => Err(self.first_error(method, &message).unwrap_or(status)),
+        };
+        answer.unwrap_or_else(|status| Outcome::Done(Err(status)))
+    }
+
+    /// The errors that etcd finds before it looks at the user (etcd: v3rpc/{key,member}.go).
+    pub(super) fn first_error(&self, method: Method, message: &Bytes) -> Option<Status> {
+        if message.len() > FIRST_ERROR_BYTES_MAX {
+            return None;
+        }
+        let raw = message.clone();
+        let checked = match method {
+            Method::Range => decode(raw).and_then(|request| validate::check_range(&request)),
+            Method::RangeStream => decode(raw).and_then(|request| validate::check_range_stream(&request)),
+            Method::Put => decode(raw).and_then(|request| validate::check_put(&request)),
+            Method::DeleteRange => decode(raw).and_then(|request| validate::check_delete(&request)),
+            Method::Txn => {
+                decode(raw).and_then(|request| validate::check_txn(&request, self.config.txn_ops_max))
+            }
+            Method::MemberAdd => decode(raw).and_then(|request| member_calls::peer_urls(&request).map(drop)),
+            _ => Ok(()),
+        };
+        checked.err()
+    }
+
+    /// The checks that apply to all methods (etcd: v3rpc/interceptor.go).
+    fn check_context(&self, method: Method, message: &Bytes, context: &Context) -> Result<(), Status> {
+        if self.shared.raft_status.is_learner()
+            && !context.is_health_check
+            && !serves_as_learner(method, message)
+        {
+            return Err(self.unmet_precondition(error::NOT_SUPPORTED_FOR_LEARNER));
+        }
+        self.check_leader_required(context)
+    }
+
+    /// An error whose code was `Unavailable` until 3.5. Clients of that release try another endpoint only with this code.
+    pub(super) fn unmet_precondition(&self, status: Status) -> Status {
+        match self.config.line {
+            ReleaseLine::V3_5 => Status::with(error::Code::Unavailable, status.message),
+            ReleaseLine::V3_6 | ReleaseLine::V3_7 => status,
+        }
+    }
+
+    pub(super) fn check_leader_required(&self, context: &Context) -> Result<(), Status> {
+        if context.require_leader && self.shared.raft_status.leader() == 0 {
+            return Err(error::NO_LEADER);
+        }
+        Ok(())
+    }
+
+    fn dispatch(&mut self, token: Token, method: Method, raw: Bytes, context: &Context) -> Answer {
+        match method {
+            Method::Range => self.range(token, raw, context),
+            Method::Put => self.put(token, raw, context),
+            Method::DeleteRange => {
+                let request: DeleteRangeRequest = decode(raw)?;
+                validate::check_delete(&request)?;
+                self.write(token, field::DELETE_RANGE, &request, 1, context)
+            }
+            Method::Txn => self.txn(token, raw, context),
+            Method::Compact => self.compact(token, raw, context),
+            Method::LeaseGrant => self.lease_grant(token, raw, context),
+            Method::LeaseRevoke => {
+                let request: LeaseRevokeRequest = decode(raw)?;
+                self.write(token, field::LEASE_REVOKE, &request, 1, context)
+            }
+            Method::LeaseTimeToLive => self.lease_time_to_live(token, raw, context),
+            Method::LeaseLeases => {
+                let deadline = self.consensus_deadline(context);
+                let id = self.wait(token, WaitFor::Leases, deadline);
+                let caller = context.caller.clone();
+                self.to_apply.push(ApplyRequest::Leases { id, caller });
+                Ok(Outcome::Pending)
+            }
+            Method::MemberList => match decode::<MemberListRequest>(raw)?.linearizable {
+                true => Ok(self.read_linearizable(token, Read::Members, context)),
+                false => Ok(Outcome::Done(Ok(self.members()))),
+            },
+            Method::MemberAdd => self.member_add(token, raw, context),
+            Method::MemberRemove => self.member_remove(token, raw, context),
+            Method::MemberUpdate => self.member_update(token, raw, context),
+            Method::MemberPromote => self.member_promote(token, raw, context),
+            Method::Alarm => {
+                let request: AlarmRequest = decode(raw)?;
+                // etcd proposes this request, too. As a read, it also works on a full disk.
+                if request.action == AlarmAction::Get as i32 {
+                    return Ok(self.read_linearizable(token, Read::Alarms(request.alarm), context));
+                }
+                self.propose(token, field::ALARM, &request, context)
+            }
+            Method::Status => done(&self.status()),
+            Method::Defragment => {
+                let id = self.wait(token, WaitFor::Done, Frontend::client_deadline(context));
+                self.to_apply.push(ApplyRequest::Defragment { id });
+                Ok(Outcome::Pending)
+            }
+            Method::Hash => {
+                let what = WaitFor::PinnedForHash(context.caller.clone());
+                let id = self.wait(token, what, Frontend::client_deadline(context));
+                self.to_apply.push(ApplyRequest::Pin { id });
+                Ok(Outcome::Pending)
+            }
+            Method::HashKv => {
+                let request: HashKvRequest = decode(raw)?;
+                self.hash_kv(token, request.revision, context)
+            }
+            Method::MoveLeader => {
+                self.move_leader(token, decode::<MoveLeaderRequest>(raw)?.target_id, context)
+            }
+            Method::Downgrade => self.downgrade(token, decode::<DowngradeRequest>(raw)?, context),
+            _ if method.shape() != Shape::Unary => {
+                Err(Status::new(Code::Internal, "mainstay: not a unary method"))
+            }
+            _ => self.auth_call(token, method, raw, context),
+        }
+    }
+
+    fn range(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
+        let request: RangeRequest = decode(raw)?;
+        validate::check_range(&request)?;
+        let serializable = request.serializable;
+        let read = Read::Range(Box::new(request));
+        Ok(match serializable {
+            true => self.read_now(token, read, context),
+            false => self.read_linearizable(token, read, context),
+        })
+    }
+
+    fn put(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
+        let request: PutRequest = decode(raw)?;
+        if !self.has_space(state_machine::put_cost(&request)) {
+            return self.raise_no_space(token, context);
+        }
+        validate::check_put(&request)?;
+        self.write(token, field::PUT, &request, 1, context)
+    }
+
+    fn txn(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
+        let request: TxnRequest = decode(raw)?;
+        if !self.has_space(state_machine::txn_cost(&request)) {
+            return self.raise_no_space(token, context);
+        }
+        validate::check_txn(&request, self.config.txn_ops_max)?;
+        if !validate::is_read_only(&request) {
+            return self.write(token, field::TXN, &request, operations_of(&request), context);
+        }
+        let serializable = validate::is_serializable(&request);
+        let read = Read::Txn(Box::new(request));
+        Ok(match serializable {
+            true => self.read_now(token, read, context),
+            false => self.read_linearizable(token, read, context),
+        })
+    }
+
+    fn compact(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
+        let request: CompactionRequest = decode(raw)?;
+        let what = match request.physical {
+            true => WaitFor::Compacted {
+                given_up: Frontend::client_deadline(context),
+            },
+            false => WaitFor::Done,
+        };
+        self.propose_for(token, field::COMPACTION, &request, what, context)
+    }
+
+    /// The entry of a physical compaction is applied. The reply follows when the last batch is committed, however long
+    /// that takes (etcd: v3_server.go, Compact).
+    pub(super) fn compacting(&mut self, id: u64) {
+        let Some(waiting) = self.waiting.get_mut(&id) else {
+            return;
+        };
+        let WaitFor::Compacted { given_up } = &mut waiting.what else {
+            return;
+        };
+        let given_up = given_up.take();
+        let was_proposed = std::mem::take(&mut waiting.proposed);
+        self.set_deadline(id, given_up);
+        if was_proposed {
+            self.counters().proposals_pending.sub(1);
+        }
+    }
+
+    fn lease_grant(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
+        let mut request: LeaseGrantRequest = decode(raw)?;
+        if !self.has_space(state_machine::lease_cost()) {
+            return self.raise_no_space(token, context);
+        }
+        while request.id == 0 {
+            request.id = (self.ids.next_id() & i64::MAX as u64) as i64;
+        }
+        self.write(token, field::LEASE_GRANT, &request, 1, context)
+    }
+
+    fn lease_time_to_live(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
+        let request: LeaseTimeToLiveRequest = decode(raw)?;
+        let lease = request.id;
+        let deadline = self.consensus_deadline(context);
+        let keys_for = request.keys.then(|| context.caller.clone());
+        let id = self.wait(token, WaitFor::Lease { lease, keys_for }, deadline);
+        self.to_apply.push(ApplyRequest::Leader {
+            id,
+            request: LeaderRequest::TimeToLive {
+                lease,
+                keys: request.keys,
+            },
+            origin: Origin::Client,
+            caller: Caller::default(),
+            auth_token: None,
+        });
+        Ok(Outcome::Pending)
+    }
+
+    pub(super) fn lease_known(&mut self, id: u64, result: Result<Option<LeaseInfo>, Status>) {
+        let lease = match self.waiting.get(&id).map(|waiting| &waiting.what) {
+            Some(WaitFor::Lease { lease, keys_for }) => {
+                // The leader's keys may differ from those that this member knew when the request arrived.
+                let permitted = result
+                    .as_ref()
+                    .map_or(Ok(()), |info| self.check_keys_of(info, keys_for));
+                if let Err(status) = permitted {
+                    return self.finish(id, Err(status));
+                }
+                *lease
+            }
+            Some(WaitFor::LeaseForPeer { lease }) => return self.lease_known_for_peer(id, *lease, result),
+            _ => return,
+        };
+        let header = self.header().with_revision(self.views.peek().revision);
+        let result = result.map(|info| {
+            let mut response = LeaseTimeToLiveResponse {
+                header: Some(header.to_message()),
+                id: lease,
+                ttl: -1,
+                ..LeaseTimeToLiveResponse::default()
+            };
+            if let Some(info) = info {
+                response.ttl = info.remaining_seconds;
+                response.granted_ttl = info.granted_seconds;
+                response.keys = info.keys;
+            }
+            response.encode_to_vec().into()
+        });
+        self.finish(id, result);
+    }
+
+    /// Whether the caller may read each key in the response.
+    fn check_keys_of(&self, info: &Option<LeaseInfo>, keys_for: &Option<Caller>) -> Result<(), Status> {
+        let (Some(info), Some(caller)) = (info, keys_for) else {
+            return Ok(());
+        };
+        let view = self.views.peek();
+        let auth = auth_of(&view)?;
+        auth.check_user(caller)?;
+        auth.check_lease_keys(caller, &info.keys, Type::Read)
+    }
+
+    pub(super) fn leases_known(&mut self, id: u64, result: Result<Vec<i64>, Status>) {
+        let header = self.header().with_revision(self.views.peek().revision);
+        let result = result.map(|leases| {
+            let response = LeaseLeasesResponse {
+                header: Some(header.to_message()),
+                leases: leases.iter().map(|id| LeaseStatus { id: *id }).collect(),
+            };
+            response.encode_to_vec().into()
+        });
+        self.finish(id, result);
+    }
+
+    fn has_space(&self, cost: u64) -> bool {
+        let occupied = self.views.peek().db.size_occupied();
+        occupied.is_none_or(|size| self.quota.available(size, cost))
+    }
+
+    /// Proposes the NOSPACE alarm of this member each time a request is refused for lack of space (etcd:
+    /// v3rpc/quota.go).
+    fn raise_no_space(&mut self, token: Token, context: &Context) -> Answer {
+        // A client without a login must not stop the writes of the cluster.
+        auth_of(&self.views.peek())?.check_user(&context.caller)?;
+        if self.may_have_old_users() {
+            return Err(error::NO_SPACE);
+        }
+        let alarm = AlarmRequest {
+            action: AlarmAction::Activate as i32,
+            member_id: self.config.member_id,
+            alarm: AlarmType::Nospace as i32,
+        };
+        self.propose_for(token, field::ALARM, &alarm, WaitFor::NoSpaceAlarm, context)
+            .map_err(|_| error::NO_SPACE)
+    }
+
+    /// Proposes a change of keys or leases. Under overload, it waits in the write queue first.
+    fn write(
+        &mut self,
+        token: Token,
+        field: u32,
+        request: &impl Message,
+        operations: usize,
+        context: &Context,
+    ) -> Answer {
+        if context.skips_queue {
+            return self.propose(token, field, request, context);
+        }
+        let id = self.ids.next_id();
+        let write = Write {
+            id,
+            connection: context.connection,
+            operations,
+            entry: self.proposal(field, request, id, &context.caller)?,
+        };
+        let admission = self.writes.push(write, self.now, &mut self.to_raft)?;
+        let waiting = self.wait_as(id, token, WaitFor::Done, self.consensus_deadline(context));
+        waiting.admission = Some(admission);
+        self.note_proposed(id);
+        Ok(Outcome::Pending)
+    }
+
+    pub(super) fn propose(
+        &mut self,
+        token: Token,
+        field: u32,
+        request: &impl Message,
+        context: &Context,
+    ) -> Answer {
+        self.propose_for(token, field, request, WaitFor::Done, context)
+    }
+
+    fn propose_for(
+        &mut self,
+        token: Token,
+        field: u32,
+        request: &impl Message,
+        what: WaitFor,
+        context: &Context,
+    ) -> Answer {
+        let deadline = self.consensus_deadline(context);
+        let id = self.ids.next_id();
+        let data = self.proposal(field, request, id, &context.caller)?;
+        self.wait_as(id, token, what, deadline);
+        self.note_proposed(id);
+        self.to_raft.push(RaftRequest::Propose { id, data });
+        Ok(Outcome::Pending)
+    }
+
+    /// Proposes on behalf of a request that is already pending. From now on, it has the deadline of a proposal.
+    pub(super) fn propose_waiting(
+        &mut self,
+        id: u64,
+        field: u32,
+        request: &impl Message,
+        caller: &Caller,
+    ) -> Result<(), Status> {
+        let data = self.proposal(field, request, id, caller)?;
+        let own = self.now + self.config.request_timeout;
+        let before = self
+            .waiting
+            .get(&id)
+            .and_then(|waiting| waiting.deadline.as_ref());
+        if before.is_none_or(|(at, _)| *at > own) {
+            self.set_deadline(id, Some((own, error::TIMEOUT)));
+        }
+        self.note_proposed(id);
+        self.to_raft.push(RaftRequest::Propose { id, data });
+        Ok(())
+    }
+
+    /// Encodes an entry, unless too many entries wait to be applied or it is too large (etcd: v3_server.go,
+    /// processInternalRaftRequestOnce).
+    pub(super) fn proposal(
+        &self,
+        field: u32,
+        request: &impl Message,
+        id: u64,
+        caller: &Caller,
+    ) -> Result<Bytes, Status> {
+        if self.stopped || self.shared.raft_status.is_stopped() {
+            return Err(error::STOPPED);
+        }
+        if self.shared.raft_status.committed() > self.shared.applied() + APPLY_LAG_MAX {
+            return Err(error::REQUEST_TOO_MANY_REQUESTS);
+        }
+        let data = encode::internal_request(field, request, id, caller);
+        if data.len() > self.config.request_bytes_max {
+            return Err(error::REQUEST_TOO_LARGE);
+        }
+        Ok(data)
+    }
+}
+
+/// Whether a learner answers this request. It only answers from its own store, without consensus.
+fn serves_as_learner(method: Method, message: &Bytes) -> bool {
+    match method {
+        Method::Status => true,
+        Method::Range => RangeRequest::decode(message.clone()).is_ok_and(|request| request.serializable),
+        _ => false,
+    }
+}
+
+/// The error for a method that is not implemented.
+pub(super) fn not_implemented(method: Method) -> Status {
+    Status::with(
+        Code::Unimplemented,
+        format!("mainstay: {} is not supported yet", method.path()),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A transaction with `depth` nested ones, as bytes. Encoding it from values would recurse as deeply.
+    fn nested(depth: usize) -> Bytes {
+        let mut inner = Vec::new();
+        for _ in 0..depth {
+            for tag in [0x22, 0x12] {
+                let mut outer = vec![tag];
+                prost::encoding::encode_varint(inner.len() as u64, &mut outer);
+                outer.extend_from_slice(&inner);
+                inner = outer;
+            }
+        }
+        inner.into()
+    }
+
+    #[test]
+    fn a_deeply_nested_txn_has_too_many_operations() {
+        assert!(decode::<TxnRequest>(nested(40)).is_ok());
+        for depth in [60, 200, 10_000] {
+            assert_eq!(
+                decode::<TxnRequest>(nested(depth)),
+                Err(error::TOO_MANY_OPS),
+                "{depth}"
+            );
+        }
+        let broken = decode::<TxnRequest>(Bytes::from_static(b"\xff"));
+        assert_eq!(broken.map_err(|status| status.code), Err(Code::Internal));
+    }
+}

@@ -1,0 +1,186 @@
+//! Identifies the user of a request by its token or by the certificate of its connection.
+//!
+//! A token may have been granted by an entry that this member has not applied yet. The request waits for that entry.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use api::error::{self, Code, Status};
+use api::method::Method;
+use bytes::Bytes;
+use mvcc::View;
+use state_machine::{Auth, Caller};
+
+use super::{Context, Ending, Frontend, Outcome, Output, Token, WaitFor};
+
+/// The credentials of a client.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Credentials {
+    /// The metadata `token`, or `authorization` without `Bearer`.
+    pub token: Option<String>,
+    /// The common name of the client certificate, if `--client-cert-auth` demands one. Ignored if there is a token.
+    pub common_name: Option<Arc<str>>,
+}
+
+/// At most this many verified tokens are remembered.
+const SIGNED_MAX: usize = 1024;
+
+/// The signed tokens that were verified within one second. They are not verified again in that second.
+#[derive(Debug, Default)]
+pub(super) struct VerifiedTokens {
+    second: u64,
+    callers: HashMap<String, Caller>,
+}
+
+/// The user of a request.
+pub(super) enum Identity {
+    Known(Caller),
+    /// The token may be granted by the entry at this index, which is not applied yet.
+    GrantedAt(u64),
+}
+
+/// A request that waits for the entry that grants its token.
+#[derive(Debug)]
+pub(super) struct Postponed {
+    /// `None` for a message of a stream.
+    call: Option<(Method, Context)>,
+    message: Bytes,
+}
+
+/// The users and roles in a view.
+pub(super) fn auth_of(view: &View) -> Result<&Auth, Status> {
+    const MISSING: Status = Status::new(Code::Internal, "mainstay: users are not known yet");
+    let shared = state_machine::Shared::of(view).ok_or(MISSING)?;
+    Ok(&shared.auth)
+}
+
+impl Frontend {
+    /// Identifies the user of a request. A client without credentials has no user name; whether it needs one is checked
+    /// elsewhere. `waited` is true if the request has already waited for its token.
+    pub(super) fn identify(&mut self, context: &Context, waited: bool) -> Result<Identity, Status> {
+        if context.credentials.is_none() {
+            return Ok(Identity::Known(Caller::default()));
+        }
+        let view = self.views.load();
+        self.identify_in(&view, context, waited)
+    }
+
+    /// As `identify`, with the users in `view`.
+    pub(super) fn identify_in(
+        &mut self,
+        view: &View,
+        context: &Context,
+        waited: bool,
+    ) -> Result<Identity, Status> {
+        let Some(credentials) = &context.credentials else {
+            return Ok(Identity::Known(Caller::default()));
+        };
+        let auth = auth_of(view)?;
+        if !auth.is_enabled() {
+            return Ok(Identity::Known(Caller::default()));
+        }
+        let revision = auth.revision();
+        let Some(token) = &credentials.token else {
+            let user = match &credentials.common_name {
+                // The name may be empty. No user has an empty name.
+                Some(name) => Bytes::copy_from_slice(name.as_bytes()),
+                None => return Ok(Identity::Known(Caller::default())),
+            };
+            return Ok(Identity::Known(Caller { user, revision }));
+        };
+        if self.shared.signs_tokens {
+            return self.verify(token).map(Identity::Known);
+        }
+        if let Some(user) = self.shared.tokens.use_token(token, self.now) {
+            // Members of 3.7 cannot decode an entry with such a name, and exit.
+            if std::str::from_utf8(&user).is_err() {
+                return Err(self.refuse_token(token));
+            }
+            return Ok(Identity::Known(Caller { user, revision }));
+        }
+        let before: Option<u64> = token.split_once('.').and_then(|(_, index)| index.parse().ok());
+        match before {
+            Some(before) if !waited && view.applied_index <= before => {
+                Ok(Identity::GrantedAt(before.saturating_add(1)))
+            }
+            _ => Err(self.refuse_token(token)),
+        }
+    }
+
+    fn refuse_token(&self, token: &str) -> Status {
+        self.shared.secrets.on_refused(token);
+        error::INVALID_AUTH_TOKEN
+    }
+
+    fn verify(&mut self, token: &str) -> Result<Caller, Status> {
+        let second = self.now.since_start().as_secs();
+        if self.verified.second != second || self.verified.callers.len() >= SIGNED_MAX {
+            self.verified.second = second;
+            self.verified.callers.clear();
+        }
+        if let Some(caller) = self.verified.callers.get(token) {
+            return Ok(caller.clone());
+        }
+        let claims = self.shared.secrets.verify(token);
+        let claims = claims.ok_or_else(|| self.refuse_token(token))?;
+        let caller = Caller {
+            user: claims.user.into(),
+            revision: claims.revision,
+        };
+        self.verified.callers.insert(token.to_owned(), caller.clone());
+        Ok(caller)
+    }
+
+    /// Lets a call wait for the entry at `index`, which may grant its token.
+    pub(super) fn postpone_call(
+        &mut self,
+        token: Token,
+        method: Method,
+        message: Bytes,
+        context: Context,
+        index: u64,
+    ) -> Outcome {
+        let call = Some((method, context));
+        self.postpone(token, Postponed { call, message }, index);
+        Outcome::Pending
+    }
+
+    /// Lets a message of a stream wait. The stream accepts no other message before that.
+    pub(super) fn postpone_message(&mut self, token: Token, message: Bytes, index: u64) {
+        let call = None;
+        self.postpone(token, Postponed { call, message }, index);
+    }
+
+    fn postpone(&mut self, token: Token, postponed: Postponed, index: u64) {
+        // If such an entry exists, this member receives it within an election timeout.
+        let until = (self.now + self.config.election_timeout, error::INVALID_AUTH_TOKEN);
+        let id = self.wait(token, WaitFor::Grant(Box::new(postponed)), Some(until));
+        self.wait_for_grant(id, index);
+        self.resume();
+        // The resumed requests may be those of other clients.
+        self.last_user.clear();
+    }
+
+    /// Continues the requests whose entry is applied, or whose time is over.
+    pub(super) fn resume(&mut self) {
+        while let Some(id) = self.granted.pop() {
+            let Some(waiting) = self.forget(id) else { continue };
+            let (WaitFor::Grant(postponed), token) = (waiting.what, waiting.caller) else {
+                continue;
+            };
+            let Postponed { call, message } = *postponed;
+            let Some((method, context)) = call else {
+                self.take_message(token, message, true);
+                self.outputs.push_back(Output::Wake(token));
+                continue;
+            };
+            if let Outcome::Done(result) = self.take_call(token, method, message, context, true) {
+                self.outputs.push_back(Output::Reply {
+                    token,
+                    result,
+                    ending: Ending::Other,
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,594 @@
+//! Linearizable reads: which index they wait for, and when it is applied.
+//!
+//! If this member is the only voter, it knows the commit index, and most reads are served at once. Otherwise, the reads
+//! that arrive while a read index request is in flight share the next one. Each request has a new ID, so that a late
+//! reply to an earlier one cannot be mistaken for its own (etcd issue 20418).
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use api::clock::Instant;
+use api::error::{self, Status};
+use api::etcdserverpb::{AuthenticateRequest, DowngradeRequest, RangeRequest, TxnRequest};
+use bytes::Bytes;
+use mvcc::{View, Wait};
+use state_machine::Caller;
+
+use super::identity::auth_of;
+use super::read::{Failure, Response};
+use super::read_queue::{Permit, SizeClass};
+use super::unsent::{COUNTED_BYTES_MIN, SMALL_BYTES_MAX};
+use super::{
+    Context, Frontend, FrontendJob, GIVEN_UP, Outcome, Output, Pieces, RaftRequest, Token, Unsent, WaitFor,
+    Waiting, read,
+};
+use crate::ids::IdMap;
+use crate::router::JobKind;
+
+/// How long to wait for a read index before the request is repeated (etcd: read.go, readIndexRetryTime).
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+/// A read that visits more keys than this runs on a pool thread, so that it does not delay other requests.
+const INLINE_KEYS_MAX: usize = 2_000;
+
+/// A pending read.
+#[derive(Debug)]
+pub(super) enum Read {
+    Range(Box<RangeRequest>),
+    Txn(Box<TxnRequest>),
+    Members,
+    /// The alarms of a kind, or all.
+    Alarms(i32),
+    Downgrade(DowngradeRequest),
+    /// The first chunk of a range stream. The stream knows the rest.
+    RangeStream,
+    /// A request of another member: whether a downgrade is under way.
+    DowngradeForPeer,
+    /// Authenticate, and the client's address. The user must be known before its password is checked.
+    Authenticate(Box<AuthenticateRequest>, Option<IpAddr>),
+}
+
+impl Read {
+    /// Whether the caller may read this, according to the users and roles in the view that is read.
+    fn check(&self, caller: &Caller, view: &View) -> Result<(), Status> {
+        let auth = auth_of(view)?;
+        match self {
+            Read::Range(range) => auth.check_read(caller, &range.key, &range.range_end),
+            Read::Txn(txn) => auth.check_read_txn(caller, txn),
+            Read::Members | Read::Alarms(_) => auth.check_user(caller),
+            Read::Downgrade(_) => auth.check_root(caller),
+            // Each chunk of a stream is checked by itself, and other members need no user.
+            Read::RangeStream | Read::DowngradeForPeer | Read::Authenticate(..) => Ok(()),
+        }
+    }
+}
+
+/// A response, or its outline and its pieces.
+type JobResult = Result<(Bytes, Option<Box<Pieces>>), Failure>;
+
+/// A read that waits for a pool thread. The job has only a weak reference, so the end of the call frees the request and
+/// the view.
+pub(super) struct QueuedRead(Mutex<Option<Box<dyn FnOnce() -> JobResult + Send>>>);
+
+impl QueuedRead {
+    fn run(&self) -> Option<JobResult> {
+        let read = self.0.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        Some(read())
+    }
+}
+
+impl std::fmt::Debug for QueuedRead {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("QueuedRead")
+    }
+}
+
+/// The result of an attempt to serve a read.
+enum Served {
+    Done(Result<Bytes, Status>),
+    /// A job reads, or a proposal is in flight.
+    Later,
+}
+
+/// The pending reads by the condition that they wait for.
+#[derive(Debug, Default)]
+pub(super) struct PendingReads {
+    /// Wait for the next read index request.
+    gathering: BTreeSet<u64>,
+    in_flight: Option<ReadIndexRequest>,
+    /// The requests that wait until an index is applied: index and request ID.
+    unapplied: BTreeSet<(u64, u64)>,
+    /// The index for each of those requests.
+    index_of: IdMap<u64, u64>,
+}
+
+#[derive(Debug)]
+struct ReadIndexRequest {
+    /// The IDs of all attempts, oldest first.
+    ids: Vec<u64>,
+    reads: BTreeSet<u64>,
+    retry_at: Instant,
+}
+
+impl PendingReads {
+    pub(super) fn wait_for_index(&self) -> bool {
+        !self.unapplied.is_empty()
+    }
+
+    pub(super) fn next_retry(&self) -> Option<Instant> {
+        self.in_flight.as_ref().map(|in_flight| in_flight.retry_at)
+    }
+
+    pub(super) fn forget(&mut self, id: u64) {
+        self.gathering.remove(&id);
+        if let Some(in_flight) = &mut self.in_flight {
+            in_flight.reads.remove(&id);
+        }
+        if let Some(index) = self.index_of.remove(&id) {
+            self.unapplied.remove(&(index, id));
+        }
+    }
+}
+
+impl Frontend {
+    /// Serves a read from the present view.
+    pub(super) fn read_now(&mut self, token: Token, read: Read, context: &Context) -> Outcome {
+        let view = self.views.load();
+        if let Err(status) = read.check(&context.caller, &view) {
+            return Outcome::Done(Err(status));
+        }
+        let job = match self.inline(&read, &view, context.unsent.as_ref()) {
+            Ok(result) => return Outcome::Done(result),
+            Err(job) => job,
+        };
+        let what = WaitFor::Read(
+            read,
+            context.caller.clone(),
+            context.unsent.clone(),
+            context.deadline,
+        );
+        let id = self.wait(token, what, Frontend::client_deadline(context));
+        match self.serve(id, &view, Some(job)) {
+            Served::Done(result) => {
+                self.forget(id);
+                Outcome::Done(result)
+            }
+            Served::Later => Outcome::Pending,
+        }
+    }
+
+    /// Serves a read from a view that contains everything that was committed when the request arrived.
+    pub(super) fn read_linearizable(&mut self, token: Token, read: Read, context: &Context) -> Outcome {
+        if self.stopped {
+            return Outcome::Done(Err(error::STOPPED));
+        }
+        let index = self.shared.raft_status.read_index();
+        if index.is_some_and(|index| self.views.peek().applied_index >= index) {
+            return self.read_now(token, read, context);
+        }
+        let deadline = match context.deadline {
+            Some(at) if at <= self.now + self.config.request_timeout => Frontend::client_deadline(context),
+            _ => Some((self.now + self.config.request_timeout, error::TIMEOUT)),
+        };
+        let what = WaitFor::Read(
+            read,
+            context.caller.clone(),
+            context.unsent.clone(),
+            context.deadline,
+        );
+        let id = self.wait(token, what, deadline);
+        match index {
+            Some(index) => self.wait_for_index(BTreeSet::from([id]), index),
+            None => {
+                self.reads.gathering.insert(id);
+                self.request_read_index();
+            }
+        }
+        Outcome::Pending
+    }
+
+    /// Whether the caller may still receive the result of a long read: no user or role has changed since it was checked
+    /// (etcd: v3_server.go, doSerialize).
+    fn check_unchanged(&self, id: u64) -> Result<(), Status> {
+        let checked_at = match self.waiting.get(&id).map(|waiting| &waiting.what) {
+            Some(WaitFor::Read(_, caller, ..)) if caller.revision != 0 => caller.revision,
+            _ => return Ok(()),
+        };
+        match auth_of(&self.views.peek())?.revision() == checked_at {
+            true => Ok(()),
+            false => Err(error::AUTH_OLD_REVISION),
+        }
+    }
+
+    /// Serves a read at once if it is small and its pages are in memory. Otherwise returns the kind of job that it needs.
+    fn inline(
+        &mut self,
+        read: &Read,
+        view: &Arc<View>,
+        unsent: Option<&Arc<Unsent>>,
+    ) -> Result<Result<Bytes, Status>, JobKind> {
+        if is_large(view, read) {
+            return Err(JobKind::LargeRead);
+        }
+        let (header, bytes_max) = (self.header(), Some(SMALL_BYTES_MAX));
+        let result = match read {
+            Read::Range(request) => read::range(view, request, header, Wait::Refuse, bytes_max),
+            Read::Txn(request) => read::txn(view, request, header, Wait::Refuse, bytes_max),
+            _ => return Err(JobKind::Read),
+        };
+        let result = match result {
+            Ok(Response::Whole(response)) => admit(response, unsent),
+            Ok(Response::Incomplete(_)) | Err(Failure::Store(mvcc::Error::OverBudget)) => {
+                return Err(JobKind::LargeRead);
+            }
+            Err(Failure::Store(mvcc::Error::WouldBlock)) => return Err(JobKind::Read),
+            Err(failure) => Err(failure),
+        };
+        self.count_read(read);
+        Ok(self.client_result(result))
+    }
+
+    /// Counts as etcd does: each comparison of a transaction is a range.
+    fn count_read(&self, read: &Read) {
+        let counters = self.counters();
+        let ranges = match read {
+            Read::Range(_) => 1,
+            Read::Txn(request) => {
+                let ops = request.success.len().max(request.failure.len());
+                (request.compare.len() + ops) as u64
+            }
+            _ => return,
+        };
+        counters.ranges.add(ranges);
+        counters.txns.add(u64::from(ranges > 1));
+    }
+
+    /// Lets a request wait for the entry that may grant its token. [`Frontend::resume`] continues it.
+    pub(super) fn wait_for_grant(&mut self, id: u64, index: u64) {
+        self.wait_for_index(BTreeSet::from([id]), index);
+    }
+
+    fn wait_for_index(&mut self, reads: BTreeSet<u64>, index: u64) {
+        for id in reads {
+            self.reads.unapplied.insert((index, id));
+            self.reads.index_of.insert(id, index);
+        }
+        self.want_views();
+        let view = self.views.load();
+        self.serve_applied(&view);
+    }
+
+    /// Serves the reads whose index is applied in `view`.
+    pub(super) fn serve_applied(&mut self, view: &Arc<View>) {
+        while let Some((index, id)) = self.reads.unapplied.first().copied() {
+            if index > view.applied_index {
+                return;
+            }
+            self.reads.unapplied.pop_first();
+            self.reads.index_of.remove(&id);
+            if self
+                .waiting
+                .get(&id)
+                .is_some_and(|waiting| matches!(waiting.what, WaitFor::Grant(_)))
+            {
+                self.granted.push(id);
+                continue;
+            }
+            if let Served::Done(result) = self.serve(id, view, None) {
+                self.finish(id, result);
+            }
+        }
+    }
+
+    /// Serves a pending read. `job` is the result of [`Frontend::inline`], if that was tried already.
+    fn serve(&mut self, id: u64, view: &Arc<View>, job: Option<JobKind>) -> Served {
+        let Some(Waiting {
+            what: WaitFor::Read(read, user, unsent, _),
+            caller,
+            ..
+        }) = self.waiting.get_mut(&id)
+        else {
+            return Served::Later;
+        };
+        let (token, unsent) = (*caller, unsent.take());
+        if let Err(status) = read.check(user, view) {
+            return Served::Done(Err(status));
+        }
+        let read = match read {
+            // The pending request keeps this value, because it says that another member has sent it.
+            Read::DowngradeForPeer => Read::DowngradeForPeer,
+            read => std::mem::replace(read, Read::Members),
+        };
+        let job = match job.map_or_else(|| self.inline(&read, view, unsent.as_ref()), Err) {
+            Ok(result) => return Served::Done(result),
+            Err(job) => job,
+        };
+        self.count_read(&read);
+        let class = (job == JobKind::LargeRead).then(|| SizeClass::of(pairs_of(view, &read)));
+        let (header, view) = (self.header(), Arc::clone(view));
+        match read {
+            Read::Range(request) => self.read_in_job(id, class, view, unsent, move |view, bytes_max| {
+                read::range(view, &request, header, Wait::Block, bytes_max)
+            }),
+            Read::Txn(request) => self.read_in_job(id, class, view, unsent, move |view, bytes_max| {
+                read::txn(view, &request, header, Wait::Block, bytes_max)
+            }),
+            Read::Members => Served::Done(Ok(self.members())),
+            Read::Alarms(kind) => Served::Done(Ok(self.alarms(kind, view.revision))),
+            Read::Downgrade(request) => self.downgrade_now(id, &request, &view),
+            Read::DowngradeForPeer => Served::Done(Ok(self.is_downgrading())),
+            Read::Authenticate(request, client) => match self.check_password(id, *request, client) {
+                Ok(()) => Served::Later,
+                Err(status) => Served::Done(Err(status)),
+            },
+            Read::RangeStream => {
+                self.forget(id);
+                self.range_stream_may_read(token);
+                Served::Later
+            }
+        }
+    }
+
+    /// Only a large read has a `class`.
+    fn read_in_job(
+        &mut self,
+        id: u64,
+        class: Option<SizeClass>,
+        view: Arc<View>,
+        unsent: Option<Arc<Unsent>>,
+        read: impl FnOnce(&View, Option<usize>) -> Result<Response, Failure> + Send + 'static,
+    ) -> Served {
+        let Some(Waiting {
+            what: WaitFor::Read(.., deadline),
+            queued_read,
+            ..
+        }) = self.waiting.get_mut(&id)
+        else {
+            return Served::Later;
+        };
+        let (deadline, connection) = (*deadline, unsent.clone());
+        let read = Box::new(move || read_within_memory(view, unsent.as_ref(), read));
+        *queued_read = Some(Arc::new(QueuedRead(Mutex::new(Some(read)))));
+        match (class, connection) {
+            (None, _) => self.start_read_job(id, JobKind::Read, None),
+            (Some(_), None) => self.start_read_job(id, JobKind::LargeRead, None),
+            (Some(class), Some(connection)) => {
+                if let Err(status) = self.large_reads.push(id, class, connection, deadline, self.now) {
+                    return Served::Done(Err(status));
+                }
+                // The member's timeout covers only the read index (etcd: v3_server.go, Range).
+                self.set_deadline(id, deadline.map(|at| (at, GIVEN_UP)));
+            }
+        }
+        Served::Later
+    }
+
+    /// Starts the large reads that get a permit, and refuses those of them that would miss their deadline.
+    pub(super) fn start_large_reads(&mut self) {
+        while let Some((id, arrival, permit)) = self.large_reads.pop() {
+            let is_too_late = |(deadline, _): &(Instant, Status)| {
+                self.large_reads
+                    .would_end_late(permit.class, arrival, *deadline, self.now)
+            };
+            match self.waiting.get(&id) {
+                Some(waiting) if !waiting.deadline.as_ref().is_some_and(is_too_late) => {
+                    self.start_read_job(id, JobKind::LargeRead, Some(permit));
+                }
+                _ => {
+                    self.large_reads.pace(permit.class).cancel();
+                    self.finish(id, Err(error::REQUEST_TOO_MANY_REQUESTS));
+                }
+            }
+        }
+    }
+
+    fn start_read_job(&mut self, id: u64, kind: JobKind, permit: Option<Permit>) {
+        let Some(waiting) = self.waiting.get(&id) else {
+            return;
+        };
+        let read = waiting.queued_read.as_ref().map(Arc::downgrade);
+        let mut job = FrontendJob::new(kind, move || {
+            let result = read.and_then(|read| read.upgrade()?.run());
+            move |frontend: &mut Frontend| frontend.read_job_done(id, result, permit)
+        });
+        job.reads_for = Some(waiting.caller);
+        self.outputs.push_back(Output::Job(job));
+    }
+
+    /// There is no `result` if the call has ended before the job began.
+    fn read_job_done(&mut self, id: u64, result: Option<JobResult>, permit: Option<Permit>) {
+        if let Some(permit) = &permit {
+            let pace = self.large_reads.pace(permit.class);
+            match result {
+                Some(_) => pace.finish(self.now),
+                None => pace.cancel(),
+            }
+        }
+        let Some(result) = result else { return };
+        let result = self.client_result(result);
+        match result.and_then(|response| self.check_unchanged(id).map(|()| response)) {
+            Ok((outline, Some(mut pieces))) => {
+                let Some(waiting) = self.forget(id) else { return };
+                pieces.permit = permit.filter(|permit| permit.class.covers(pieces.total_bytes()));
+                self.outputs.push_back(Output::LargeReply {
+                    token: waiting.caller,
+                    outline,
+                    pieces,
+                });
+            }
+            result => self.finish(id, result.map(|(response, _)| response)),
+        }
+    }
+
+    fn downgrade_now(&mut self, id: u64, request: &DowngradeRequest, view: &View) -> Served {
+        match self.downgrade_checked(request) {
+            Ok(Some(proposal)) => {
+                if let Some(waiting) = self.waiting.get_mut(&id) {
+                    waiting.what = WaitFor::Done;
+                }
+                self.propose_downgrade(id, &proposal);
+                Served::Later
+            }
+            Ok(None) => {
+                let cluster = self.shared.cluster_info().cluster_version;
+                Served::Done(Ok(self.downgrade_answer(cluster, view.revision)))
+            }
+            Err(status) => Served::Done(Err(status)),
+        }
+    }
+
+    /// Requests a read index for the gathered reads, unless a request is in flight.
+    fn request_read_index(&mut self) {
+        if self.reads.in_flight.is_some() || self.reads.gathering.is_empty() {
+            return;
+        }
+        let id = self.ids.next_id();
+        self.reads.in_flight = Some(ReadIndexRequest {
+            ids: vec![id],
+            reads: std::mem::take(&mut self.reads.gathering),
+            retry_at: self.now + RETRY_AFTER,
+        });
+        self.to_raft.push(RaftRequest::ReadIndex { id });
+    }
+
+    /// Repeats the present request with a new ID. If this member has become the only voter, it knows the index itself.
+    pub(super) fn repeat_read_index(&mut self) {
+        if let Some(index) = self.shared.raft_status.read_index() {
+            let mut reads = std::mem::take(&mut self.reads.gathering);
+            if let Some(in_flight) = self.reads.in_flight.take() {
+                reads.extend(in_flight.reads);
+            }
+            if !reads.is_empty() {
+                self.wait_for_index(reads, index);
+            }
+            return;
+        }
+        if let Some(in_flight) = &mut self.reads.in_flight {
+            let id = self.ids.next_id();
+            in_flight.ids.push(id);
+            in_flight.retry_at = self.now + RETRY_AFTER;
+            self.to_raft.push(RaftRequest::ReadIndex { id });
+        }
+    }
+
+    pub(super) fn retry_read_index(&mut self) {
+        let Some(in_flight) = &self.reads.in_flight else {
+            return;
+        };
+        if in_flight.reads.is_empty() {
+            // All reads have timed out or were cancelled.
+            self.counters().read_indexes_failed.add(1);
+            self.reads.in_flight = None;
+            self.request_read_index();
+        } else if in_flight.retry_at <= self.now {
+            self.counters().read_indexes_slow.add(1);
+            self.repeat_read_index();
+        }
+    }
+
+    pub(super) fn read_index_known(&mut self, id: u64, index: u64) {
+        // The index of an earlier request is too old for reads that arrived after it.
+        if !self
+            .reads
+            .in_flight
+            .as_ref()
+            .is_some_and(|in_flight| in_flight.ids.contains(&id))
+        {
+            return;
+        }
+        if let Some(in_flight) = self.reads.in_flight.take() {
+            self.wait_for_index(in_flight.reads, index);
+        }
+        self.request_read_index();
+    }
+}
+
+/// Counts a response as unsent, or refuses it.
+fn admit(response: Bytes, unsent: Option<&Arc<Unsent>>) -> Result<Bytes, Failure> {
+    match unsent.filter(|_| response.len() >= COUNTED_BYTES_MIN) {
+        Some(unsent) if unsent.is_full() => Err(Failure::Overloaded),
+        Some(unsent) => Ok(unsent.count(response)),
+        None => Ok(response),
+    }
+}
+
+/// Returns the response if the member has memory for it, and otherwise its outline and its pieces.
+fn read_within_memory(
+    view: Arc<View>,
+    unsent: Option<&Arc<Unsent>>,
+    read: impl FnOnce(&View, Option<usize>) -> Result<Response, Failure>,
+) -> JobResult {
+    match read(&view, unsent.map(|unsent| unsent.whole_bytes_max()))? {
+        Response::Whole(response) => Ok((admit(response, unsent)?, None)),
+        Response::Incomplete(results) => {
+            let unsent = unsent
+                .filter(|unsent| !unsent.is_full())
+                .ok_or(Failure::Overloaded)?;
+            let pieces = Pieces::measure(view, &results, unsent)?;
+            Ok((results.outline(), Some(Box::new(pieces))))
+        }
+    }
+}
+
+/// Whether a read would delay other requests for long.
+fn is_large(view: &View, read: &Read) -> bool {
+    let mut left = INLINE_KEYS_MAX + 1;
+    match read {
+        Read::Range(request) => left -= range_cost(view, request, left),
+        Read::Txn(request) => {
+            for compare in &request.compare {
+                left -= view.reader().visit_cost(&compare.key, &compare.range_end, left);
+            }
+            // The comparisons decide later which branch runs.
+            for range in read::ranges(&request.success).chain(read::ranges(&request.failure)) {
+                left -= range_cost(view, range, left);
+            }
+        }
+        _ => {}
+    }
+    left == 0
+}
+
+/// About how many pairs the response has. The index knows the number at its newest revision without a scan.
+fn pairs_of(view: &View, read: &Read) -> u64 {
+    let pairs = |range: &RangeRequest| {
+        let keys = view.reader().count(&range.key, &range.range_end, view.revision);
+        match range.limit {
+            _ if range.count_only => 0,
+            limit @ 1.. => keys.min(limit) as u64,
+            _ => keys as u64,
+        }
+    };
+    match read {
+        Read::Range(range) => pairs(range),
+        Read::Txn(txn) => u64::max(
+            read::ranges(&txn.success).map(pairs).sum(),
+            read::ranges(&txn.failure).map(pairs).sum(),
+        ),
+        _ => 0,
+    }
+}
+
+/// How many keys a range visits, at most `keys_max`.
+fn range_cost(view: &View, request: &RangeRequest, keys_max: usize) -> usize {
+    let reader = view.reader();
+    let (key, end) = (&request.key[..], &request.range_end[..]);
+    let Ok(at) = reader.check_revision(request.revision) else {
+        return 0;
+    };
+    if end.is_empty() {
+        return 1.min(keys_max);
+    }
+    let options = state_machine::read::range_options(request);
+    let counted = reader.count_cost(key, end, at, keys_max);
+    if request.count_only {
+        return counted;
+    }
+    let visited_max = match usize::try_from(request.limit) {
+        Ok(limit @ 1..) if options.is_default_order() && !options.has_filters() => limit,
+        _ => usize::MAX,
+    };
+    counted + reader.visit_cost(key, end, visited_max.min(keys_max - counted))
+}

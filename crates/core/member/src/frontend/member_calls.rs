@@ -1,0 +1,399 @@
+//! Calls about the cluster members. Changes that could cost the quorum are refused here, before they are proposed.
+//! Changes that contradict the membership are refused when they are applied.
+
+use std::time::Duration;
+
+use api::error::{self, Status};
+use api::etcdserverpb::{
+    Member, MemberAddRequest, MemberAddResponse, MemberListResponse, MemberPromoteRequest,
+    MemberPromoteResponse, MemberRemoveRequest, MemberUpdateRequest,
+};
+use api::raftpb::{ConfChange, ConfChangeType};
+use bytes::Bytes;
+use prost::Message;
+use state_machine::{Caller, ChangeContext, wire_member};
+
+use super::calls::{Answer, decode};
+use super::{ApplyRequest, Context, Frontend, LeaderRequest, Origin, Outcome, RaftRequest, Token, WaitFor};
+use crate::shared::{self, ClusterInfo};
+
+/// A member counts as healthy after it has been connected for this long (etcd: server.go, HealthInterval).
+const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A promotion whose result is not known yet.
+#[derive(Clone, Debug)]
+pub(super) struct Promotion {
+    learner: u64,
+    origin: Origin,
+    auth_token: Option<String>,
+}
+
+/// The peer URLs of a new member in the form in which they are stored.
+pub(super) fn peer_urls(request: &MemberAddRequest) -> Result<Vec<String>, Status> {
+    let urls = api::url::parse_all(request.peer_ur_ls.iter().map(String::as_str));
+    let urls = urls.map_err(|_| error::MEMBER_BAD_URLS)?;
+    Ok(urls.iter().map(ToString::to_string).collect())
+}
+
+impl Frontend {
+    /// The member list. Its header has no revision (etcd: v3rpc/member.go).
+    pub(super) fn members(&self) -> Bytes {
+        let members = self
+            .shared
+            .cluster_info()
+            .members
+            .iter()
+            .map(wire_member)
+            .collect();
+        let response = MemberListResponse {
+            header: Some(self.header().to_message()),
+            members,
+        };
+        response.encode_to_vec().into()
+    }
+
+    pub(super) fn member_add(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
+        let request: MemberAddRequest = decode(raw)?;
+        let peer_urls = peer_urls(&request)?;
+        let is_learner = request.is_learner;
+        if self.config.strict_reconfig_check && !is_learner && !may_add_voter(&self.shared.cluster_info()) {
+            return Err(error::MEMBER_NOT_ENOUGH_STARTED);
+        }
+        if self.config.strict_reconfig_check && !self.may_add() {
+            return Err(error::UNHEALTHY);
+        }
+        let member = state_machine::Member {
+            id: new_member_id(
+                &peer_urls,
+                self.unix_seconds(),
+                &self.shared.cluster_info().members,
+            ),
+            peer_urls: peer_urls.clone(),
+            is_learner,
+            ..state_machine::Member::default()
+        };
+        let kind = match is_learner {
+            true => ConfChangeType::ConfChangeAddLearnerNode,
+            false => ConfChangeType::ConfChangeAddNode,
+        };
+        let change = change(kind, &member, false);
+        let wants = WaitFor::Added {
+            member: Box::new(Member {
+                id: member.id,
+                peer_ur_ls: peer_urls,
+                is_learner,
+                ..Member::default()
+            }),
+        };
+        Ok(self.propose_change(token, change, wants, context))
+    }
+
+    pub(super) fn member_remove(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
+        let MemberRemoveRequest { id } = decode(raw)?;
+        let info = self.shared.cluster_info();
+        if self.config.strict_reconfig_check && !may_remove(&info, id) {
+            return Err(error::MEMBER_NOT_ENOUGH_STARTED);
+        }
+        if self.config.strict_reconfig_check && !self.may_do_without(&info, id) {
+            return Err(error::UNHEALTHY);
+        }
+        // A cluster cannot exist without a voter. etcd accepts this request, and its members panic at the entry, again
+        // at each start.
+        let mut voters = info.members.iter().filter(|member| !member.is_learner);
+        if voters.next().is_some_and(|member| member.id == id) && voters.next().is_none() {
+            return Err(error::MEMBER_NOT_ENOUGH_STARTED);
+        }
+        let change = ConfChange {
+            r#type: Some(ConfChangeType::ConfChangeRemoveNode as i32),
+            node_id: Some(id),
+            ..ConfChange::default()
+        };
+        Ok(self.propose_change(token, change, WaitFor::Done, context))
+    }
+
+    /// The number of healthy voters. This member always counts as healthy.
+    fn connected(&self, info: &ClusterInfo) -> usize {
+        let connected = |id: u64| {
+            let since = self.shared.active_since(id);
+            id == self.config.member_id || since.is_some_and(|since| since + HEALTH_INTERVAL < self.now)
+        };
+        let voters = info.members.iter().filter(|member| !member.is_learner);
+        voters.filter(|member| connected(member.id)).count()
+    }
+
+    /// Whether there is still a quorum after another voter is added that has not started yet (etcd: util.go,
+    /// isConnectedToQuorumAfterAddingNewMemberSince).
+    fn may_add(&self) -> bool {
+        let info = self.shared.cluster_info();
+        let (voters, _) = count(&info, None);
+        voters == 1 || self.connected(&info) >= quorum(voters + 1)
+    }
+
+    /// Whether there is still a quorum without this member, or it is not connected anyway (etcd: server.go,
+    /// mayRemoveMember).
+    fn may_do_without(&self, info: &ClusterInfo, id: u64) -> bool {
+        let mut learners = info.members.iter().filter(|member| member.is_learner);
+        if learners.any(|member| member.id == id)
+            || id != self.config.member_id && self.shared.active_since(id).is_none()
+        {
+            return true;
+        }
+        let (voters, _) = count(info, None);
+        self.connected(info) > 1 + voters.saturating_sub(1) / 2
+    }
+
+    pub(super) fn member_update(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
+        let request: MemberUpdateRequest = decode(raw)?;
+        // etcd accepts invalid URLs. Its members then panic at the entry, again at each start.
+        if api::url::parse_all(request.peer_ur_ls.iter().map(String::as_str)).is_err() {
+            let info = self.shared.cluster_info();
+            return Err(match info.members.iter().any(|member| member.id == request.id) {
+                true => error::MEMBER_BAD_URLS,
+                false => error::MEMBER_NOT_FOUND,
+            });
+        }
+        let member = state_machine::Member {
+            id: request.id,
+            peer_urls: request.peer_ur_ls,
+            ..state_machine::Member::default()
+        };
+        let change = change(ConfChangeType::ConfChangeUpdateNode, &member, false);
+        Ok(self.propose_change(token, change, WaitFor::Done, context))
+    }
+
+    pub(super) fn member_promote(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
+        let MemberPromoteRequest { id: learner } = decode(raw)?;
+        Ok(self.promote(token, learner, Origin::Client, context))
+    }
+
+    /// Asks the raft stage of this member first. It refuses if another member leads.
+    pub(super) fn promote(
+        &mut self,
+        token: Token,
+        learner: u64,
+        origin: Origin,
+        context: &Context,
+    ) -> Outcome {
+        let credentials = context.credentials.as_deref();
+        let promotion = Promotion {
+            learner,
+            origin,
+            auth_token: credentials.and_then(|credentials| credentials.token.clone()),
+        };
+        let id = self.wait(
+            token,
+            WaitFor::Promoted(promotion),
+            self.consensus_deadline(context),
+        );
+        self.propose_promotion(id, learner);
+        Outcome::Pending
+    }
+
+    fn propose_promotion(&mut self, id: u64, learner: u64) {
+        let allowed = !self.config.strict_reconfig_check || may_promote(&self.shared.cluster_info());
+        let refusal = (!allowed).then_some(error::MEMBER_NOT_ENOUGH_STARTED);
+        let member = state_machine::Member {
+            id: learner,
+            ..state_machine::Member::default()
+        };
+        let mut change = change(ConfChangeType::ConfChangeAddNode, &member, true);
+        change.id = Some(id);
+        self.to_raft.push(RaftRequest::Promote { id, change, refusal });
+    }
+
+    /// A promotion was applied or refused. If this member does not lead, the request is forwarded: only the leader
+    /// knows how far the learner has caught up (etcd: server.go, PromoteMember).
+    pub(super) fn promotion_done(&mut self, id: u64, promotion: Promotion, result: Result<Bytes, Status>) {
+        match result {
+            Err(status) if status == error::NOT_LEADER && promotion.origin == Origin::Client => {
+                self.to_apply.push(ApplyRequest::Leader {
+                    id,
+                    request: LeaderRequest::Promote {
+                        member: promotion.learner,
+                    },
+                    origin: Origin::Client,
+                    caller: Caller::default(),
+                    auth_token: promotion.auth_token,
+                });
+            }
+            result => self.finish_as(id, result, true),
+        }
+    }
+
+    /// The leader has answered a promotion.
+    pub(super) fn promoted(&mut self, id: u64, result: Result<Vec<shared::MemberInfo>, Status>) {
+        let Some(WaitFor::Promoted(promotion)) = self.waiting.get(&id).map(|waiting| &waiting.what) else {
+            return;
+        };
+        let member = promotion.learner;
+        match result {
+            // This member has become the leader.
+            Err(status) if status == error::NOT_LEADER => self.propose_promotion(id, member),
+            Err(status) => self.finish(id, Err(status)),
+            Ok(members) => {
+                let response = MemberPromoteResponse {
+                    header: Some(
+                        self.header()
+                            .with_revision(self.views.peek().revision)
+                            .to_message(),
+                    ),
+                    members: members.iter().map(wire_member).collect(),
+                };
+                self.finish_as(id, Ok(response.encode_to_vec().into()), true);
+            }
+        }
+    }
+
+    fn propose_change(
+        &mut self,
+        token: Token,
+        mut change: ConfChange,
+        wants: WaitFor,
+        context: &Context,
+    ) -> Outcome {
+        let id = self.ids.next_id();
+        change.id = Some(id);
+        self.wait_as(id, token, wants, self.consensus_deadline(context));
+        self.to_raft.push(RaftRequest::ProposeConfChange { id, change });
+        Outcome::Pending
+    }
+
+    /// The time of day. It only serves to make the IDs of new members unique.
+    fn unix_seconds(&self) -> i64 {
+        let millis = u128::from(self.config.start_unix_ms) + self.now.since_start().as_millis();
+        i64::try_from(millis / 1000).unwrap_or(i64::MAX)
+    }
+}
+
+/// The ID of a member that is added now. The low 15 bits of a member ID begin the lease IDs that the member chooses,
+/// and the low 16 bits its request IDs. If another member has the same bits, a later time is used.
+fn new_member_id(peer_urls: &[String], seconds: i64, members: &[shared::MemberInfo]) -> u64 {
+    const LOW: u64 = (1 << 15) - 1;
+    const LATER_MAX: i64 = 64;
+    let at = |later| state_machine::member_id(peer_urls, "", Some(seconds.saturating_add(later)));
+    // The same ID means the same member, added twice within a second. It is refused with etcd's text when it is
+    // applied.
+    let is_free = |id: &u64| {
+        let mut others = members.iter().filter(|member| member.id != *id);
+        others.all(|member| (member.id ^ id) & LOW != 0)
+    };
+    (0..LATER_MAX).map(at).find(is_free).unwrap_or_else(|| at(0))
+}
+
+/// A membership change with `member` as its context. The context of a promotion only has the ID.
+fn change(kind: ConfChangeType, member: &state_machine::Member, is_promote: bool) -> ConfChange {
+    let context = ChangeContext {
+        member: member.clone(),
+        is_promote,
+    };
+    ConfChange {
+        r#type: Some(kind as i32),
+        node_id: Some(member.id),
+        context: Some(context.to_json().into()),
+        ..ConfChange::default()
+    }
+}
+
+/// Makes a MemberAddResponse from the member list.
+pub(super) fn added_answer(member: &Member, members: Bytes) -> Bytes {
+    let list = MemberListResponse::decode(members).unwrap_or_default();
+    let response = MemberAddResponse {
+        header: list.header,
+        member: Some(member.clone()),
+        members: list.members,
+    };
+    response.encode_to_vec().into()
+}
+
+/// The number of voters, and of those that have started, without `except`.
+fn count(info: &ClusterInfo, except: Option<u64>) -> (usize, usize) {
+    let voters = info
+        .members
+        .iter()
+        .filter(|member| !member.is_learner && Some(member.id) != except);
+    let started = voters.clone().filter(|member| !member.name.is_empty()).count();
+    (voters.count(), started)
+}
+
+fn quorum(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
+/// Whether enough voters have started to add another one (etcd: membership/cluster.go, IsReadyToAddVotingMember). A
+/// cluster of one member always accepts a second one.
+fn may_add_voter(info: &ClusterInfo) -> bool {
+    let (voters, started) = count(info, None);
+    (voters, started) == (1, 1) || started >= quorum(voters + 1)
+}
+
+/// Whether enough voters have started without this one (etcd: IsReadyToRemoveVotingMember). A learner can always be
+/// removed.
+fn may_remove(info: &ClusterInfo, id: u64) -> bool {
+    let (voters, started) = count(info, Some(id));
+    let mut learners = info.members.iter().filter(|member| member.is_learner);
+    learners.any(|member| member.id == id) || started >= quorum(voters)
+}
+
+/// Whether enough voters have started to promote a learner (etcd: IsReadyToPromoteMember).
+fn may_promote(info: &ClusterInfo) -> bool {
+    let (voters, started) = count(info, None);
+    started + 1 >= quorum(voters + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `V` is a voter that has started, `v` one that has not, and `l` a learner. The IDs count from 1.
+    fn info(members: &str) -> ClusterInfo {
+        let members = members.bytes().zip(1..).map(|(kind, id)| shared::MemberInfo {
+            id,
+            name: if kind == b'V' { "x".into() } else { String::new() },
+            is_learner: kind == b'l',
+            ..shared::MemberInfo::default()
+        });
+        ClusterInfo {
+            members: members.collect(),
+            ..ClusterInfo::default()
+        }
+    }
+
+    #[test]
+    fn a_new_member_id_has_unique_low_bits() {
+        let urls = ["http://10.0.0.4:2380".to_owned()];
+        let id_at = |seconds| state_machine::member_id(&urls, "", Some(seconds));
+        let mut members = info("VV").members;
+        assert_eq!(new_member_id(&urls, 5, &members), id_at(5));
+        members[0].id = id_at(5) ^ 1 << 60;
+        assert_eq!(new_member_id(&urls, 5, &members), id_at(6));
+        members[1].id = id_at(6) ^ 1 << 15;
+        assert_eq!(new_member_id(&urls, 5, &members), id_at(7));
+        // The same member is added twice within a second.
+        members[1].id = id_at(7);
+        assert_eq!(new_member_id(&urls, 7, &members), id_at(7));
+    }
+
+    #[test]
+    fn changes_that_could_cost_the_quorum_are_found() {
+        for (members, add, remove_first, promote) in [
+            ("V", true, false, true),
+            ("v", false, false, false),
+            ("Vl", true, false, true),
+            ("VV", true, true, true),
+            ("Vv", false, false, true),
+            ("VVV", true, true, true),
+            ("VVv", false, false, true),
+            ("Vvv", false, false, false),
+            ("lV", true, true, true),
+        ] {
+            let info = info(members);
+            assert_eq!(may_add_voter(&info), add, "add to {members}");
+            assert_eq!(
+                may_remove(&info, 1),
+                remove_first,
+                "remove the first of {members}"
+            );
+            assert_eq!(may_promote(&info), promote, "promote in {members}");
+        }
+    }
+}

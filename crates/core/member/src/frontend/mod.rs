@@ -1,0 +1,906 @@
+//! The frontend: everything that happens to a client request before and after consensus.
+//!
+//! Each front thread has one [`Frontend`]. It validates requests, proposes them, reads, and serves watchers. It never
+//! opens a socket, reads a clock or waits: time is an argument, callers are tokens, and [`Frontend::poll`] returns what
+//! it needs from others.
+
+mod auth_calls;
+mod authorize;
+mod calls;
+mod encode;
+mod identity;
+mod jobs;
+mod linearizable;
+mod maintenance;
+mod member_calls;
+mod password_queue;
+mod peer_calls;
+mod pieces;
+mod read;
+mod read_pace;
+mod read_queue;
+mod snapshot;
+mod streams;
+#[cfg(test)]
+mod tests;
+mod unsent;
+mod validate;
+mod watch;
+mod write_queue;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::clock::Instant;
+use api::error::{self, Code, Status};
+use api::version::{ReleaseLine, Version};
+use bytes::Bytes;
+use mvcc::{EventBatch, View, ViewSource};
+use smallvec::SmallVec;
+use state_machine::Caller;
+
+use self::encode::Header;
+use self::linearizable::PendingReads;
+use self::read::Failure;
+use self::streams::Stream;
+use crate::counters::FrontCounters;
+use crate::error::Fatal;
+use crate::ids::{IdMap, RequestIds};
+use crate::router::JobKind;
+use crate::shared::Shared;
+
+pub use crate::message::{ApplyRequest, FrontendEvent, LeaderRequest, LeaseInfo, Origin, RaftRequest};
+pub use identity::Credentials;
+pub use jobs::{FrontendJob, FrontendJobDone};
+pub use peer_calls::PeerRequest;
+pub use pieces::Pieces;
+pub use unsent::Unsent;
+pub use validate::is_read_only;
+pub use watch::WatcherInfo;
+pub use write_queue::WriteLimits;
+
+/// Identifies a call or a stream. The caller chooses it; it must be unique among the open ones of a frontend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Token(pub u64);
+
+/// The circumstances of a request.
+#[derive(Clone, Debug, Default)]
+pub struct Context {
+    /// When the client stops waiting (`grpc-timeout`).
+    pub deadline: Option<Instant>,
+    /// Metadata `hasleader: true`: refuse requests and end streams while there is no leader.
+    pub require_leader: bool,
+    /// The number of the gRPC connection on this front thread, or 0 without one. Under overload, the writes of each
+    /// number get an equal share.
+    pub connection: u64,
+    /// The write is proposed at once, also under overload. Later writes of any connection then cannot overtake it.
+    pub skips_queue: bool,
+    /// The unsent responses of the connection. Only a call with this value can end with [`Output::LargeReply`].
+    pub unsent: Option<Arc<Unsent>>,
+    /// A health check of the member itself. Learners answer it too, because etcd's checks bypass the interceptors of
+    /// the server.
+    pub is_health_check: bool,
+    /// `None` if the client does not authenticate.
+    pub credentials: Option<Arc<Credentials>>,
+    /// The client's address; `None` on a unix socket.
+    pub client: Option<IpAddr>,
+    /// The user agent under which the server counts a call that has no gRPC connection. The frontend ignores it.
+    pub agent: Option<Arc<str>>,
+    /// The user to whom the credentials belong. The frontend sets it and ignores the given value.
+    pub caller: Caller,
+}
+
+/// The immediate result of a call.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Outcome {
+    /// The encoded response, or an error.
+    Done(Result<Bytes, Status>),
+    /// An [`Output::Reply`] follows.
+    Pending,
+}
+
+/// How a call that had to wait has ended. For the metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// A read of this member's own store.
+    Read,
+    /// Its entry was applied, successfully or not.
+    Applied,
+    /// Its proposal timed out.
+    Unanswered,
+    /// Anything else.
+    Other,
+}
+
+/// Something that the front thread must do.
+#[derive(Debug)]
+pub enum Output {
+    /// A call has ended. Its token is free again.
+    Reply {
+        /// The token of the call.
+        token: Token,
+        /// The encoded response, or an error.
+        result: Result<Bytes, Status>,
+        /// How the call has ended.
+        ending: Ending,
+    },
+    /// A read has ended with a response that must be sent in pieces. Its token is free again.
+    LargeReply {
+        /// The token of the call.
+        token: Token,
+        /// The response with an empty message in the place of each pair, for statistics. It must not reach the client.
+        outline: Bytes,
+        /// The response.
+        pieces: Box<Pieces>,
+    },
+    /// A stream has messages for `stream_poll`, or accepts further messages of its client.
+    Wake(Token),
+    /// Requests for the raft stage, to be sent as one batch.
+    Raft(Vec<RaftRequest>),
+    /// Requests for the apply stage, to be sent as one batch.
+    Apply(Vec<ApplyRequest>),
+    /// Work that may wait for the disk or take long. Run it on a pool thread, and pass the result to
+    /// [`Frontend::job_done`].
+    Job(FrontendJob),
+    /// The data file cannot be read, and the member must stop.
+    Fatal(Fatal),
+}
+
+/// An encoded message for a client, in parts that are sent one after the other.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Frame {
+    /// Short parts have been joined.
+    pub parts: SmallVec<[Bytes; 1]>,
+}
+
+impl Frame {
+    /// The length of the message.
+    pub fn len(&self) -> usize {
+        self.parts.iter().map(Bytes::len).sum()
+    }
+
+    /// Whether the message is empty. An empty message must be sent as well.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+impl From<Bytes> for Frame {
+    fn from(message: Bytes) -> Frame {
+        Frame {
+            parts: [message].into(),
+        }
+    }
+}
+
+/// The messages of a stream for its client.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct StreamPoll {
+    /// Messages, oldest first.
+    pub frames: Vec<Frame>,
+    /// If set, the stream ends after the frames with this status, and the token is free.
+    pub end: Option<Result<(), Status>>,
+    /// There are more messages. Poll again when these are sent, without waiting for a wake-up.
+    pub more: bool,
+    /// The content of the frames of a watch stream.
+    pub counts: FrameCounts,
+}
+
+/// The number of messages of each kind in the frames of a watch stream. For the metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FrameCounts {
+    /// Events.
+    pub events: u32,
+    /// Responses to requests.
+    pub controls: u32,
+    /// Progress notifications.
+    pub progress: u32,
+}
+
+/// The settings of a frontend.
+#[derive(Clone, Debug)]
+pub struct FrontendConfig {
+    /// The release line that this member emulates.
+    pub line: ReleaseLine,
+    /// For response headers.
+    pub cluster_id: u64,
+    /// For response headers.
+    pub member_id: u64,
+    /// The number of the front thread.
+    pub slot: usize,
+    /// Unix milliseconds at the start of the process.
+    pub start_unix_ms: u64,
+    /// `--max-request-bytes`.
+    pub request_bytes_max: usize,
+    /// `--max-txn-ops`.
+    pub txn_ops_max: usize,
+    /// `--strict-reconfig-check`: refuse membership changes that could cost the quorum.
+    pub strict_reconfig_check: bool,
+    /// `--quota-backend-bytes`: 0 means the default of 2 GiB; a negative value means no quota.
+    pub quota_bytes: i64,
+    /// How long a request may wait for consensus: 5 s and two election timeouts.
+    pub request_timeout: Duration,
+    /// The election timeout.
+    pub election_timeout: Duration,
+    /// `--watch-progress-notify-interval`: 10 minutes by default, and at least 100 ms.
+    pub progress_interval: Duration,
+    /// The source of randomness for jitter.
+    pub seed: u64,
+}
+
+/// The largest overhead of a gRPC message (etcd: embed, grpcOverheadBytes). Watch responses are split at the limit for
+/// requests plus this.
+const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
+
+/// The shortest interval between progress notifications.
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// Streams that require a leader end after this many election timeouts without one.
+const NO_LEADER_CHECKS: u32 = 3;
+
+/// The error after the client's deadline.
+const GIVEN_UP: Status = Status::new(Code::DeadlineExceeded, "context deadline exceeded");
+
+/// A request that waits for something.
+#[derive(Debug)]
+struct Waiting {
+    caller: Token,
+    what: WaitFor,
+    started: Instant,
+    /// When the request times out, and with which error.
+    deadline: Option<(Instant, Status)>,
+    /// Whether the request was proposed, so that the reply comes from consensus.
+    proposed: bool,
+    admission: Option<write_queue::Admission>,
+    queued_read: Option<Arc<linearizable::QueuedRead>>,
+}
+
+/// The condition that a request waits for.
+#[derive(Debug)]
+enum WaitFor {
+    /// A [`FrontendEvent::Done`], usually because its proposal is applied.
+    Done,
+    /// A physical compaction. `given_up` is the client's deadline, which counts once the entry is applied.
+    Compacted { given_up: Option<(Instant, Status)> },
+    /// The NOSPACE alarm. The request is refused when it is raised.
+    NoSpaceAlarm,
+    /// An index to be applied, or a page of the data file. The last field is the client's deadline.
+    Read(linearizable::Read, Caller, Option<Arc<Unsent>>, Option<Instant>),
+    /// A [`FrontendEvent::Lease`]. If the client requests the keys, `keys_for` is the user, who must be allowed to read
+    /// them.
+    Lease { lease: i64, keys_for: Option<Caller> },
+    /// A [`FrontendEvent::Leases`].
+    Leases,
+    /// A [`FrontendEvent::Renewed`] for a stream.
+    Renewed,
+    /// A [`FrontendEvent::Renewed`] for another member.
+    RenewedForPeer { lease: i64 },
+    /// A [`FrontendEvent::Lease`] for another member.
+    LeaseForPeer { lease: i64 },
+    /// The promotion of a learner. For a client, the request is forwarded if another member leads.
+    Promoted(member_calls::Promotion),
+    /// A [`FrontendEvent::Pinned`], to hash the file.
+    PinnedForHash(Caller),
+    /// A [`FrontendEvent::Pinned`], for a snapshot stream.
+    PinnedForStream(Caller),
+    /// The computation of a hash.
+    Hash,
+    /// The start or the end of a downgrade. The response names the cluster version before it.
+    Downgrade { before: Option<Version> },
+    /// The addition of a member.
+    Added { member: Box<api::etcdserverpb::Member> },
+    /// A leadership transfer.
+    Leader { to: u64 },
+    /// The entry that grants its token.
+    Grant(Box<identity::Postponed>),
+    /// A job that works on a password or a token.
+    PasswordRequest(Box<auth_calls::PasswordRequest>),
+    /// The entry that grants a token to a user.
+    Granted(Box<auth_calls::LoginAttempt>),
+}
+
+/// The frontend of one front thread. It receives requests, events of the stages and the time, and returns by
+/// [`Frontend::poll`] what the thread must do.
+pub struct Frontend {
+    config: FrontendConfig,
+    /// The time of the latest input.
+    now: Instant,
+    shared: Arc<Shared>,
+    views: ViewSource,
+    quota: state_machine::Quota,
+    ids: RequestIds,
+    /// By request ID.
+    waiting: IdMap<u64, Waiting>,
+    /// The pending unary calls.
+    calls: IdMap<Token, u64>,
+    deadlines: BTreeSet<(Instant, u64)>,
+    reads: PendingReads,
+    large_reads: read_queue::ReadQueues,
+    writes: write_queue::WriteQueue,
+    streams: IdMap<Token, Stream>,
+    streams_opened: u64,
+    /// The last request that had to wait.
+    last_wait: u64,
+    last_user: Bytes,
+    hub: watch::Hub,
+    outputs: VecDeque<Output>,
+    to_raft: Vec<RaftRequest>,
+    to_apply: Vec<ApplyRequest>,
+    views_wanted: bool,
+    leader: Leader,
+    /// Each input allows one step of catching up, so that neither watchers nor requests starve.
+    may_catch_up: bool,
+    stopped: bool,
+    /// Whether the data file cannot be read.
+    has_failed: bool,
+    /// Requests whose token was granted by an entry that is applied now.
+    granted: Vec<u64>,
+    verified: identity::VerifiedTokens,
+    passwords: password_queue::PasswordQueue,
+    /// Whether authentication was on when the watchers were checked last, and the auth revision.
+    checked_at: (bool, u64),
+}
+
+/// The leader, as far as this frontend knows.
+#[derive(Debug, Default)]
+struct Leader {
+    /// When this frontend noticed the present leader.
+    elected_at: Option<Instant>,
+    next_check: Instant,
+    absent_checks: u32,
+    /// The number of open streams that require a leader.
+    required_by: usize,
+    /// Leadership transfers that clients wait for.
+    transfers: BTreeSet<u64>,
+}
+
+impl Frontend {
+    /// The frontend of front thread `config.slot`.
+    pub fn new(config: FrontendConfig, shared: Arc<Shared>, views: ViewSource) -> Frontend {
+        let hub = watch::Hub::new(watch::Settings {
+            fragment_bytes: config.request_bytes_max.saturating_add(GRPC_OVERHEAD_BYTES),
+            progress_interval: config.progress_interval.max(PROGRESS_INTERVAL_MIN),
+            seed: config.seed,
+        });
+        Frontend {
+            ids: shared.ids(config.slot),
+            large_reads: read_queue::ReadQueues::new(shared.fronts),
+            writes: write_queue::WriteQueue::new(shared.queued_write_bytes.clone()),
+            quota: state_machine::Quota::from_config(config.quota_bytes),
+            config,
+            now: Instant::default(),
+            shared,
+            views,
+            waiting: IdMap::default(),
+            calls: IdMap::default(),
+            deadlines: BTreeSet::new(),
+            reads: PendingReads::default(),
+            streams: IdMap::default(),
+            streams_opened: 0,
+            last_wait: 0,
+            last_user: Bytes::new(),
+            hub,
+            outputs: VecDeque::new(),
+            to_raft: Vec::new(),
+            to_apply: Vec::new(),
+            views_wanted: false,
+            leader: Leader::default(),
+            may_catch_up: false,
+            stopped: false,
+            has_failed: false,
+            granted: Vec::new(),
+            verified: identity::VerifiedTokens::default(),
+            passwords: password_queue::PasswordQueue::default(),
+            checked_at: (false, 0),
+        }
+    }
+
+    /// Notes the time of an input, and allows one step of catching up.
+    fn begin(&mut self, now: Instant) {
+        self.now = now;
+        self.may_catch_up = true;
+    }
+
+    /// The settings.
+    pub fn config(&self) -> &FrontendConfig {
+        &self.config
+    }
+
+    /// Replaces the limits of the write queue, for the simulation.
+    pub fn set_write_limits(&mut self, limits: WriteLimits) {
+        self.writes.limits = limits;
+    }
+
+    /// Replaces the limit for the unsent watch responses of a connection, for the simulation.
+    pub fn set_watch_bytes_max(&mut self, bytes: usize) {
+        self.hub.set_connection_bytes_max(bytes);
+    }
+
+    /// The part of the write window that open calls use, and the bytes in the write queues of the member. The
+    /// simulation checks that both return to 0.
+    pub fn write_load(&self) -> (u64, usize) {
+        self.writes.load()
+    }
+
+    /// The data that all threads may read.
+    pub fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    /// Whether authentication is on.
+    pub fn is_auth_enabled(&self) -> bool {
+        identity::auth_of(&self.views.peek()).is_ok_and(state_machine::Auth::is_enabled)
+    }
+
+    /// The user of the last call or stream message. Empty if it has none, or if its token is not known yet.
+    pub fn last_user(&self) -> &[u8] {
+        &self.last_user
+    }
+
+    /// The number of all watchers, and up to `count_max` of them: those of `key`, or any. Watchers that are behind come
+    /// first.
+    pub fn watchers(&self, key: Option<&[u8]>, count_max: usize) -> (usize, Vec<WatcherInfo>) {
+        self.hub.list(key, count_max)
+    }
+
+    /// The caller of a pending call has gone. An entry that has reached a leader is applied nevertheless.
+    pub fn cancel(&mut self, token: Token) {
+        if let Some(id) = self.calls.remove(&token) {
+            self.withdraw(id);
+            self.forget(id);
+        }
+    }
+
+    /// The call has ended, so the raft stage must not send its proposal to the next leader.
+    fn withdraw(&mut self, id: u64) {
+        let is_in_flight = |waiting: &Waiting| {
+            waiting.proposed
+                && !waiting
+                    .admission
+                    .is_some_and(|admission| self.writes.is_queued(admission))
+        };
+        if self.waiting.get(&id).is_some_and(is_in_flight) {
+            self.to_raft.push(RaftRequest::Withdraw { id });
+        }
+    }
+
+    /// Takes a reply or a notification of a stage.
+    pub fn handle(&mut self, event: FrontendEvent, now: Instant) {
+        self.begin(now);
+        match event {
+            FrontendEvent::Done(id, result) => self.done(id, result),
+            FrontendEvent::Compacting { id } => self.compacting(id),
+            FrontendEvent::ReadIndex { id, index } => self.read_index_known(id, index),
+            FrontendEvent::Renewed(id, result) => self.renewed(id, result),
+            FrontendEvent::Lease(id, result) => self.lease_known(id, result),
+            FrontendEvent::Promoted(id, result) => self.promoted(id, result),
+            FrontendEvent::Leases(id, result) => self.leases_known(id, result),
+            FrontendEvent::Pinned(id, result) => self.pinned(id, result),
+            FrontendEvent::LeaderChanged => self.leader_changed(),
+            FrontendEvent::FirstCommitInTerm => self.repeat_read_index(),
+            FrontendEvent::Stopped => self.stop(),
+        }
+    }
+
+    /// A new view is published. Call this in the order of publication, and before the replies to the same batch.
+    pub fn published(&mut self, view: &Arc<View>, events: Option<&Arc<EventBatch>>, now: Instant) {
+        self.begin(now);
+        self.recheck_watchers();
+        if let Some(events) = events
+            && self.hub.has_watchers()
+        {
+            self.hub.publish(view, events);
+        }
+        self.serve_applied(view);
+        self.resume();
+    }
+
+    /// A snapshot of the leader has replaced the store. The batches before `view` are missing.
+    pub fn replaced(&mut self, view: &Arc<View>, now: Instant) {
+        self.begin(now);
+        self.recheck_watchers();
+        self.hub.replaced(view);
+        self.serve_applied(view);
+        self.resume();
+    }
+
+    /// A job has ended.
+    pub fn job_done(&mut self, done: FrontendJobDone, now: Instant) {
+        self.begin(now);
+        (done.0)(self);
+    }
+
+    /// When to call `tick`, if nothing else happens before.
+    pub fn next_tick(&self) -> Option<Instant> {
+        if self.hub.is_behind() && !self.has_failed {
+            return Some(Instant::default());
+        }
+        let leader_check = (self.leader.required_by > 0).then_some(self.leader.next_check);
+        [
+            self.deadlines.first().map(|(at, _)| *at),
+            self.reads.next_retry(),
+            self.large_reads.next_retry(self.now),
+            self.writes.next_release(),
+            self.hub.next_tick(),
+            leader_check,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+
+    /// Handles the deadlines, retries and progress notifications that are due.
+    pub fn tick(&mut self, now: Instant) {
+        self.begin(now);
+        while let Some((at, id)) = self.deadlines.first().copied() {
+            if at > now {
+                break;
+            }
+            self.deadlines.pop_first();
+            match self.waiting.get(&id).map(|waiting| &waiting.what) {
+                // Check the token again. It is refused if it was not granted in the meantime.
+                Some(WaitFor::Grant(_)) => self.granted.push(id),
+                _ => self.timed_out(id),
+            }
+        }
+        self.resume();
+        self.retry_read_index();
+        self.hub.tick(now);
+        self.check_leader();
+    }
+
+    /// The next thing to do; `None` if there is nothing before the next input.
+    pub fn poll(&mut self) -> Option<Output> {
+        if self.writes.next_release().is_some() {
+            let is_idle = self.shared.raft_status.committed() <= self.shared.applied();
+            self.writes.release(self.now, is_idle, &mut self.to_raft);
+        }
+        if !self.to_raft.is_empty() {
+            return Some(Output::Raft(std::mem::take(&mut self.to_raft)));
+        }
+        if !self.to_apply.is_empty() {
+            return Some(Output::Apply(std::mem::take(&mut self.to_apply)));
+        }
+        if self.outputs.is_empty() {
+            self.start_large_reads();
+        }
+        if self.outputs.is_empty() && self.may_catch_up && self.hub.is_behind() && !self.has_failed {
+            self.may_catch_up = false;
+            let view = self.views.load();
+            let step = self.hub.catch_up(&view);
+            self.caught_up(step);
+        }
+        self.outputs
+            .extend(self.hub.take_wakes().into_iter().map(Output::Wake));
+        let output = self.outputs.pop_front();
+        if output.is_none() {
+            self.hub.count(&self.shared.front_counters[self.config.slot]);
+        }
+        if output.is_none() && self.views_wanted && !self.needs_views() {
+            self.views_wanted = false;
+            self.shared.want_views(self.config.slot, false);
+        }
+        output
+    }
+
+    fn needs_views(&self) -> bool {
+        self.hub.has_watchers() || self.reads.wait_for_index()
+    }
+
+    /// Lets the apply stage send views to this front thread. Load the view after this call, not before.
+    fn want_views(&mut self) {
+        if !self.views_wanted {
+            self.views_wanted = true;
+            self.shared.want_views(self.config.slot, true);
+        }
+    }
+
+    fn caught_up(&mut self, step: watch::Step) {
+        match step {
+            watch::Step::Idle | watch::Step::More => {}
+            watch::Step::Job(job) => self.push_job(JobKind::Read, move || {
+                let result = job.run();
+                move |frontend: &mut Frontend| {
+                    let step = frontend.hub.history_done(&job, result);
+                    frontend.caught_up(step);
+                }
+            }),
+            watch::Step::Failed(error) => self.fail(&error),
+        }
+    }
+
+    /// Runs `work` on a pool thread, and then the closure that it returns on this thread.
+    fn push_job<D>(&mut self, kind: JobKind, work: impl FnOnce() -> D + Send + 'static)
+    where
+        D: FnOnce(&mut Frontend) + Send + 'static,
+    {
+        self.outputs.push_back(Output::Job(FrontendJob::new(kind, work)));
+    }
+
+    /// A response header without its revision.
+    fn header(&self) -> Header {
+        Header {
+            cluster_id: self.config.cluster_id,
+            member_id: self.config.member_id,
+            revision: 0,
+            raft_term: self.shared.raft_status.term(),
+        }
+    }
+
+    /// Converts the error of a read for the client. An error that is not the client's fault stops the member.
+    fn client_result<T>(&mut self, result: Result<T, impl Into<Failure>>) -> Result<T, Status> {
+        result.map_err(|error| match error.into() {
+            Failure::Store(mvcc::Error::Compacted) => error::COMPACTED,
+            Failure::Store(mvcc::Error::FutureRevision) => error::FUTURE_REV,
+            Failure::Store(error) => {
+                self.fail(&error);
+                Status::with(Code::Internal, format!("mainstay: {error}"))
+            }
+            Failure::Overloaded => error::REQUEST_TOO_MANY_REQUESTS,
+            Failure::TooLarge(len) => Status::with(
+                Code::ResourceExhausted,
+                // The text of grpc-go.
+                format!(
+                    "grpc: trying to send message larger than max ({len} vs. {})",
+                    read::ANSWER_BYTES_MAX
+                ),
+            ),
+        })
+    }
+
+    /// Stops the member by [`Output::Fatal`], because the data file cannot be read.
+    pub fn fail(&mut self, error: &mvcc::Error) {
+        self.has_failed = true;
+        let fatal = Fatal::new(&self.shared.data_file, error);
+        self.outputs.push_back(Output::Fatal(fatal));
+    }
+
+    /// Registers a pending request.
+    fn wait(&mut self, caller: Token, what: WaitFor, deadline: Option<(Instant, Status)>) -> u64 {
+        let id = self.ids.next_id();
+        self.wait_as(id, caller, what, deadline);
+        id
+    }
+
+    fn wait_as(
+        &mut self,
+        id: u64,
+        caller: Token,
+        what: WaitFor,
+        deadline: Option<(Instant, Status)>,
+    ) -> &mut Waiting {
+        self.last_wait = id;
+        if let Some((at, _)) = &deadline {
+            self.deadlines.insert((*at, id));
+        }
+        if !self.streams.contains_key(&caller) {
+            self.calls.insert(caller, id);
+        }
+        let waiting = Waiting {
+            caller,
+            what,
+            started: self.now,
+            deadline,
+            proposed: false,
+            admission: None,
+            queued_read: None,
+        };
+        self.waiting.entry(id).insert_entry(waiting).into_mut()
+    }
+
+    /// Marks a pending request as proposed.
+    fn note_proposed(&mut self, id: u64) {
+        if let Some(waiting) = self.waiting.get_mut(&id) {
+            waiting.proposed = true;
+            self.counters().proposals_pending.add(1);
+        }
+    }
+
+    fn counters(&self) -> &FrontCounters {
+        &self.shared.front_counters[self.config.slot]
+    }
+
+    fn set_deadline(&mut self, id: u64, deadline: Option<(Instant, Status)>) {
+        let Some(waiting) = self.waiting.get_mut(&id) else {
+            return;
+        };
+        if let Some((at, _)) = &deadline {
+            self.deadlines.insert((*at, id));
+        }
+        let before = std::mem::replace(&mut waiting.deadline, deadline);
+        if let Some((at, _)) = before
+            && waiting.deadline.as_ref().is_none_or(|(now, _)| *now != at)
+        {
+            self.deadlines.remove(&(at, id));
+        }
+    }
+
+    /// Removes a request and all references to it.
+    fn forget(&mut self, id: u64) -> Option<Waiting> {
+        let waiting = self.waiting.remove(&id)?;
+        if let Some((at, _)) = &waiting.deadline {
+            self.deadlines.remove(&(*at, id));
+        }
+        if self.calls.get(&waiting.caller) == Some(&id) {
+            self.calls.remove(&waiting.caller);
+        }
+        self.reads.forget(id);
+        if let Some(admission) = waiting.admission {
+            self.writes.abandon(id, admission, self.now);
+        }
+        self.leader.transfers.remove(&id);
+        if waiting.proposed {
+            self.counters().proposals_pending.sub(1);
+        }
+        Some(waiting)
+    }
+
+    /// Replies to a pending request, unless its caller has gone.
+    fn finish(&mut self, id: u64, result: Result<Bytes, Status>) {
+        self.finish_as(id, result, false);
+    }
+
+    fn finish_as(&mut self, id: u64, result: Result<Bytes, Status>, applied: bool) {
+        let Some(waiting) = self.forget(id) else {
+            return;
+        };
+        let token = waiting.caller;
+        let ending = match (&waiting.what, waiting.proposed, applied) {
+            (_, true, true) | (WaitFor::Compacted { .. }, false, true) => Ending::Applied,
+            (_, true, false) => Ending::Unanswered,
+            (WaitFor::Read(..), false, _) => Ending::Read,
+            _ => Ending::Other,
+        };
+        if ending == Ending::Unanswered {
+            self.counters().proposals_failed.add(1);
+        }
+        if self.streams.contains_key(&token) {
+            self.stream_failed(token, id, result.err());
+        } else {
+            self.outputs.push_back(Output::Reply {
+                token,
+                result,
+                ending,
+            });
+        }
+    }
+
+    fn done(&mut self, id: u64, result: Result<Bytes, Status>) {
+        let Some(waiting) = self.waiting.get_mut(&id) else {
+            return self.writes.finish(id, None);
+        };
+        self.writes.finish(id, waiting.admission.take());
+        if let WaitFor::Promoted(promotion) = &waiting.what {
+            let promotion = promotion.clone();
+            return self.promotion_done(id, promotion, result);
+        }
+        if let WaitFor::Granted(attempt) = &waiting.what {
+            let attempt = attempt.clone();
+            return self.token_granted(id, &attempt, result);
+        }
+        let result = match waiting.what {
+            WaitFor::NoSpaceAlarm => Err(error::NO_SPACE),
+            WaitFor::Downgrade { before } => {
+                result.map(|_| self.downgrade_answer(before, self.views.peek().revision))
+            }
+            WaitFor::Added { ref member } => {
+                result.map(|members| member_calls::added_answer(member, members))
+            }
+            _ => result,
+        };
+        self.finish_as(id, result, true);
+    }
+
+    fn timed_out(&mut self, id: u64) {
+        let Some(waiting) = self.waiting.get(&id) else {
+            return;
+        };
+        let status = match (&waiting.deadline, &waiting.what) {
+            (_, WaitFor::NoSpaceAlarm) => error::NO_SPACE,
+            (Some((_, status)), _) if *status == error::TIMEOUT => self.timeout_status(waiting.started),
+            (Some((_, status)), _) => status.clone(),
+            (None, _) => return,
+        };
+        self.withdraw(id);
+        self.finish(id, Err(status));
+    }
+
+    /// Why a request timed out (etcd: server.go, parseProposeCtxErr).
+    fn timeout_status(&self, started: Instant) -> Status {
+        let during_election = self.leader.elected_at.is_some_and(|elected| {
+            // The previous leader is assumed to have failed two election timeouts before the election.
+            let lost = elected
+                .since_start()
+                .saturating_sub(2 * self.config.election_timeout);
+            started > Instant::from_start(lost) && started < elected
+        });
+        match during_election {
+            true => error::TIMEOUT_DUE_TO_LEADER_FAIL,
+            false => error::TIMEOUT,
+        }
+    }
+
+    /// The deadline of a request that needs consensus: the member's timeout or the client's, whichever is earlier.
+    fn consensus_deadline(&self, context: &Context) -> Option<(Instant, Status)> {
+        let own = self.now + self.config.request_timeout;
+        let at = context.deadline.map_or(own, |client| client.min(own));
+        Some((at, error::TIMEOUT))
+    }
+
+    /// The deadline of a request that only its client may give up.
+    fn client_deadline(context: &Context) -> Option<(Instant, Status)> {
+        context.deadline.map(|at| (at, GIVEN_UP))
+    }
+
+    fn leader_changed(&mut self) {
+        let leader = self.shared.raft_status.leader();
+        if leader != 0 {
+            self.leader.elected_at = Some(self.now);
+            self.leader.absent_checks = 0;
+        }
+        for id in self.leader.transfers.clone() {
+            if let Some(Waiting {
+                what: WaitFor::Leader { to },
+                ..
+            }) = self.waiting.get(&id)
+                && *to == leader
+            {
+                self.finish(id, Ok(Bytes::new()));
+            }
+        }
+        self.repeat_read_index();
+    }
+
+    /// Ends the streams that require a leader after three election timeouts without one (etcd: v3rpc/interceptor.go,
+    /// monitorLeader).
+    fn check_leader(&mut self) {
+        if self.now < self.leader.next_check {
+            return;
+        }
+        self.leader.next_check = self.now + self.config.election_timeout;
+        if self.shared.raft_status.leader() != 0 {
+            self.leader.absent_checks = 0;
+            return;
+        }
+        self.leader.absent_checks += 1;
+        if self.leader.absent_checks < NO_LEADER_CHECKS {
+            return;
+        }
+        for token in self.streams_where(Stream::requires_leader) {
+            self.end_stream(token, Err(error::NO_LEADER));
+        }
+    }
+
+    /// The tokens of the matching streams, in ascending order.
+    fn streams_where(&self, matches: impl Fn(&Stream) -> bool) -> Vec<Token> {
+        let matching = self.streams.iter().filter(|(_, stream)| matches(stream));
+        let mut tokens: Vec<Token> = matching.map(|(token, _)| *token).collect();
+        tokens.sort_unstable();
+        tokens
+    }
+
+    /// The member acknowledges nothing any more.
+    fn stop(&mut self) {
+        self.stopped = true;
+        let mut ids: Vec<u64> = self.waiting.keys().copied().collect();
+        ids.sort_unstable();
+        for id in ids {
+            self.finish(id, Err(error::STOPPED));
+        }
+        for token in self.streams_where(|_| true) {
+            self.end_stream(token, Err(error::STOPPED));
+        }
+    }
+}
+
+impl std::fmt::Debug for Frontend {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Frontend")
+            .field("slot", &self.config.slot)
+            .field("waiting", &self.waiting.len())
+            .field("streams", &self.streams.len())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,124 @@
+//! Calls of other members. The responses are messages of the client API; the transport wraps them as etcd's peers
+//! expect.
+
+use api::clock::Instant;
+use api::error::{self, Status};
+use api::etcdserverpb::{LeaseKeepAliveResponse, LeaseTimeToLiveResponse, ResponseHeader};
+use api::method::Method;
+use bytes::Bytes;
+use prost::Message;
+use state_machine::Caller;
+
+use super::identity::Identity;
+use super::linearizable::Read;
+use super::{ApplyRequest, Context, Frontend, LeaderRequest, LeaseInfo, Origin, Outcome, Token, WaitFor};
+
+/// A request of another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerRequest {
+    /// A request of one of its clients. The other member takes this one for the leader. The response is a
+    /// `LeaseKeepAliveResponse`, `LeaseTimeToLiveResponse` or `MemberPromoteResponse`.
+    Leader(LeaderRequest),
+    /// The hash of the store up to a revision: `HashKVResponse`.
+    HashKv {
+        /// 0 means the newest revision.
+        revision: i64,
+    },
+    /// Whether a downgrade is under way: `true` or `false`.
+    DowngradeEnabled,
+}
+
+impl Frontend {
+    /// Answers another member. The call ends at the deadline of `context`.
+    pub fn peer_call(
+        &mut self,
+        token: Token,
+        request: PeerRequest,
+        context: &Context,
+        now: Instant,
+    ) -> Outcome {
+        self.begin(now);
+        let request = match request {
+            PeerRequest::Leader(request) => request,
+            PeerRequest::HashKv { revision } => {
+                return self
+                    .hash_kv(token, revision, context)
+                    .unwrap_or_else(|status| Outcome::Done(Err(status)));
+            }
+            PeerRequest::DowngradeEnabled => {
+                return self.read_linearizable(token, Read::DowngradeForPeer, context);
+            }
+        };
+        let deadline = self.consensus_deadline(context);
+        let what = match request {
+            LeaderRequest::Renew { lease } => WaitFor::RenewedForPeer { lease },
+            LeaderRequest::TimeToLive { lease, .. } => WaitFor::LeaseForPeer { lease },
+            LeaderRequest::Promote { member } => {
+                return match self.authorize_promotion(context) {
+                    Ok(()) => self.promote(token, member, Origin::Peer, context),
+                    Err(status) => Outcome::Done(Err(status)),
+                };
+            }
+        };
+        let id = self.wait(token, what, deadline);
+        self.to_apply.push(ApplyRequest::Leader {
+            id,
+            request,
+            origin: Origin::Peer,
+            caller: Caller::default(),
+            auth_token: None,
+        });
+        Outcome::Pending
+    }
+
+    /// A forwarded promotion needs the token of a user with the root role (etcd: server.go, promoteMember).
+    fn authorize_promotion(&mut self, context: &Context) -> Result<(), Status> {
+        match self.identify(context, false)? {
+            Identity::Known(caller) => self.authorize(Method::MemberPromote, &Bytes::new(), &caller),
+            // The follower repeats its request.
+            Identity::GrantedAt(_) => Err(error::INVALID_AUTH_TOKEN),
+        }
+    }
+
+    pub(super) fn renewed_for_peer(&mut self, id: u64, lease: i64, result: Result<Option<i64>, Status>) {
+        let result = result
+            .and_then(|ttl| ttl.ok_or(error::LEASE_NOT_FOUND))
+            .map(|ttl| {
+                let response = LeaseKeepAliveResponse {
+                    id: lease,
+                    ttl,
+                    ..LeaseKeepAliveResponse::default()
+                };
+                Bytes::from(response.encode_to_vec())
+            });
+        self.finish(id, result);
+    }
+
+    pub(super) fn lease_known_for_peer(
+        &mut self,
+        id: u64,
+        lease: i64,
+        result: Result<Option<LeaseInfo>, Status>,
+    ) {
+        let result = result
+            .and_then(|info| info.ok_or(error::LEASE_NOT_FOUND))
+            .map(|info| {
+                let response = LeaseTimeToLiveResponse {
+                    header: Some(ResponseHeader::default()),
+                    id: lease,
+                    ttl: info.remaining_seconds,
+                    granted_ttl: info.granted_seconds,
+                    keys: info.keys,
+                };
+                Bytes::from(response.encode_to_vec())
+            });
+        self.finish(id, result);
+    }
+
+    pub(super) fn is_downgrading(&self) -> Bytes {
+        match self.shared.cluster_info().downgrade_target {
+            Some(_) => Bytes::from_static(b"true"),
+            None => Bytes::from_static(b"false"),
+        }
+    }
+}

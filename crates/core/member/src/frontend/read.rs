@@ -1,0 +1,338 @@
+//! Reads of one view: ranges, read-only transactions and chunks of a range stream, as encoded responses. Front threads
+//! call these functions with [`Wait::Refuse`], pool threads with [`Wait::Block`].
+
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
+use bytes::Bytes;
+use mvcc::{RangeOptions, RangeResult, Reader, Record, View, Wait};
+use state_machine::read::{check_range, compare, range_options};
+use state_machine::wire::message_len;
+
+use super::encode::{self, Header, RangeTail};
+
+/// The longest message that gRPC can send (etcd: v3rpc/grpc.go, maxSendBytes).
+pub(super) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
+
+/// The ranges of a transaction may have this many more pairs than the store has keys. Each needs memory until it is sent.
+const REPEATED_PAIRS_MAX: u64 = 1 << 20;
+
+/// A front thread reads this much of the data file for one request. A comparison or a sort reads far more than it returns.
+const INLINE_FILE_BYTES_MAX: usize = 512 << 10;
+
+/// Why a read has no response.
+#[derive(Debug)]
+pub(super) enum Failure {
+    /// The error of the store.
+    Store(mvcc::Error),
+    /// The response would be longer than a message may be.
+    TooLarge(usize),
+    /// The response needs too much memory, alone or with earlier ones that the client has not received.
+    Overloaded,
+}
+
+impl From<mvcc::Error> for Failure {
+    fn from(error: mvcc::Error) -> Failure {
+        Failure::Store(error)
+    }
+}
+
+/// Refuses a response that is too long before memory is allocated for it.
+fn check_len(results: &[RangeResult], len_max: usize) -> Result<(), Failure> {
+    let pairs = results.iter().flat_map(|result| &result.kvs);
+    let len: usize = pairs.map(|kv| message_len(2, kv.len())).sum();
+    match len > len_max {
+        true => Err(Failure::TooLarge(len)),
+        false => Ok(()),
+    }
+}
+
+/// The result of a read with a limit on its bytes.
+pub(super) enum Response {
+    Whole(Bytes),
+    Incomplete(Box<Incomplete>),
+}
+
+/// The results of a read that has left pairs unread.
+pub(super) struct Incomplete {
+    pub(super) header: Header,
+    /// The result of the comparisons of a transaction. `None` for a range request, which has one result.
+    pub(super) succeeded: Option<bool>,
+    pub(super) results: Vec<RangeResult>,
+    /// For each result, whether its request leaves out the values.
+    pub(super) keys_only: Vec<bool>,
+    /// The oldest revision at which a range was read.
+    pub(super) oldest_revision: i64,
+}
+
+impl Incomplete {
+    /// The response with an empty message in the place of each pair.
+    pub(super) fn outline(&self) -> Bytes {
+        let empty_pair = encode::range_response(&[Bytes::new()], &RangeTail::default());
+        let txn = self
+            .succeeded
+            .map(|succeeded| encode::read_txn_response(self.header, succeeded, &[]));
+        let mut out = Vec::from(txn.unwrap_or_default());
+        for result in &self.results {
+            let fields = encode::range_response(&[], &self.tail_of(result));
+            let pairs = empty_pair.repeat(result.kvs.len() + result.unread.len());
+            if self.succeeded.is_some() {
+                encode::put_range_op_prefix(&mut out, fields.len() + pairs.len());
+            }
+            out.extend_from_slice(&fields);
+            out.extend_from_slice(&pairs);
+        }
+        out.into()
+    }
+
+    /// The other fields of the response to one range. In a transaction, its header has only the revision.
+    pub(super) fn tail_of(&self, result: &RangeResult) -> RangeTail {
+        RangeTail::of(self.succeeded.map_or(self.header, |_| Header::default()), result)
+    }
+}
+
+/// The reader for one request.
+fn reader(view: &View, wait: Wait) -> Reader<'_> {
+    match wait {
+        Wait::Refuse => view.reader().with_file_budget(INLINE_FILE_BYTES_MAX),
+        Wait::Block => view.reader(),
+    }
+}
+
+/// The response to a range request.
+pub(super) fn range(
+    view: &View,
+    request: &RangeRequest,
+    header: Header,
+    wait: Wait,
+    bytes_max: Option<usize>,
+) -> Result<Response, Failure> {
+    let result = reader(view, wait).range(
+        &RangeOptions {
+            bytes_max,
+            ..range_options(request)
+        },
+        wait,
+    )?;
+    if !result.unread.is_empty() {
+        return Ok(Response::Incomplete(Box::new(Incomplete {
+            header,
+            succeeded: None,
+            results: vec![result],
+            keys_only: vec![request.keys_only],
+            oldest_revision: view.reader().check_revision(request.revision)?,
+        })));
+    }
+    check_len(std::slice::from_ref(&result), ANSWER_BYTES_MAX)?;
+    let tail = RangeTail::of(header, &result);
+    Ok(Response::Whole(encode::range_response(&result.kvs, &tail)))
+}
+
+/// The response to a read-only transaction. All its ranges share `bytes_max`.
+pub(super) fn txn(
+    view: &View,
+    request: &TxnRequest,
+    header: Header,
+    wait: Wait,
+    mut bytes_max: Option<usize>,
+) -> Result<Response, Failure> {
+    let reader = reader(view, wait);
+    let succeeded = compare(&reader, request, wait)?;
+    let ops = match succeeded {
+        true => &request.success,
+        false => &request.failure,
+    };
+    // All revisions are checked before the first read (etcd: txn.go, checkTxn).
+    for range in ranges(ops) {
+        check_range(&reader, range)?;
+    }
+    let (mut results, mut unread) = (Vec::with_capacity(ops.len()), 0);
+    for range in ranges(ops) {
+        let result = reader.range(
+            &RangeOptions {
+                bytes_max,
+                ..range_options(range)
+            },
+            wait,
+        )?;
+        bytes_max = bytes_max.map(|max| max.saturating_sub(result.kvs.iter().map(Bytes::len).sum()));
+        unread += result.unread.len() as u64;
+        if unread > view.keys() + REPEATED_PAIRS_MAX && !results.is_empty() {
+            return Err(Failure::Overloaded);
+        }
+        results.push(result);
+    }
+    check_len(&results, ANSWER_BYTES_MAX)?;
+    let header = header.with_revision(view.revision);
+    if unread == 0 {
+        return Ok(Response::Whole(encode::read_txn_response(
+            header, succeeded, &results,
+        )));
+    }
+    let revisions = ranges(ops).map(|range| range.revision).filter(|&at| at > 0);
+    Ok(Response::Incomplete(Box::new(Incomplete {
+        header,
+        succeeded: Some(succeeded),
+        results,
+        keys_only: ranges(ops).map(|range| range.keys_only).collect(),
+        oldest_revision: revisions.min().unwrap_or(view.revision),
+    })))
+}
+
+/// The range requests among the operations.
+pub(super) fn ranges(ops: &[RequestOp]) -> impl Iterator<Item = &RangeRequest> {
+    ops.iter().filter_map(|op| match &op.request {
+        Some(Request::RequestRange(range)) => Some(range),
+        _ => None,
+    })
+}
+
+/// The number of pairs in the first chunk of a range stream. The size of the next ones adapts (etcd: v3_server.go).
+const FIRST_CHUNK: i64 = 10;
+
+/// The position of a range stream. Each chunk reads the newest view at the revision of the first chunk. So a slow
+/// client pins no pages, but that revision may be compacted before the stream ends.
+#[derive(Debug)]
+pub(super) struct Chunk {
+    request: RangeRequest,
+    header: Header,
+    /// The current revision at the first chunk; 0 before it.
+    header_revision: i64,
+    count: i64,
+    total_limit: i64,
+    chunk_bytes: usize,
+    last_message_bytes: usize,
+    finished: bool,
+}
+
+impl Chunk {
+    pub(super) fn new(mut request: RangeRequest, header: Header, chunk_bytes: usize) -> Chunk {
+        let total_limit = match request.limit {
+            limit if limit > 0 => limit,
+            _ => i64::MAX,
+        };
+        request.limit = FIRST_CHUNK.min(total_limit);
+        Chunk {
+            request,
+            header,
+            header_revision: 0,
+            count: 0,
+            total_limit,
+            chunk_bytes,
+            last_message_bytes: 0,
+            finished: false,
+        }
+    }
+
+    /// The rest of the range.
+    pub(super) fn range(&self) -> (&Bytes, &Bytes) {
+        (&self.request.key, &self.request.range_end)
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.finished
+    }
+
+    /// Reads the next message. Only the last one has the header, `more` and the count. After an error, the position is
+    /// the same as before.
+    pub(super) fn read(&mut self, view: &View, wait: Wait) -> Result<Bytes, mvcc::Error> {
+        if wait == Wait::Refuse && self.last_message_bytes > INLINE_FILE_BYTES_MAX {
+            return Err(mvcc::Error::OverBudget);
+        }
+        let options = RangeOptions {
+            skip_total: !self.request.count_only,
+            ..range_options(&self.request)
+        };
+        let result = reader(view, wait).range(&options, wait)?;
+        let header_revision = match self.header_revision {
+            0 => result.revision,
+            pinned => pinned,
+        };
+        let last = RangeTail {
+            header: Some(self.header.with_revision(header_revision)),
+            more: false,
+            count: result.count,
+        };
+        if self.request.count_only {
+            self.finished = true;
+            return Ok(encode::range_stream_response(&[], &last));
+        }
+        let revision = match self.request.revision {
+            at if at > 0 => at,
+            _ => header_revision,
+        };
+        let count = self.count + result.kvs.len() as i64;
+        let done = !result.more || count >= self.total_limit;
+        let next_key = match result.kvs.last() {
+            Some(kv) if result.more => key_after(kv)?,
+            _ => Bytes::new(),
+        };
+        let mut tail = RangeTail::default();
+        if done {
+            let remaining = match result.more {
+                true => view.reader().count(&next_key, &self.request.range_end, revision),
+                false => 0,
+            };
+            tail = RangeTail {
+                more: result.more,
+                count: count + remaining,
+                ..last
+            };
+        }
+        let message = encode::range_stream_response(&result.kvs, &tail);
+        self.finished = done;
+        self.count = count;
+        self.header_revision = header_revision;
+        self.request.revision = revision;
+        self.request.key = next_key;
+        self.last_message_bytes = message.len();
+        self.adapt(message.len());
+        Ok(message)
+    }
+
+    /// Doubles the chunk if the message was shorter than half the target size, and halves it if the message was longer
+    /// than twice that.
+    fn adapt(&mut self, size: usize) {
+        if size < self.chunk_bytes / 2 {
+            self.request.limit = self.request.limit.saturating_mul(2);
+        } else if size > self.chunk_bytes * 2 {
+            self.request.limit /= 2;
+        }
+        self.request.limit = self
+            .request
+            .limit
+            .clamp(1, (self.total_limit - self.count).max(1));
+    }
+}
+
+/// The smallest key after that of an encoded pair.
+fn key_after(kv: &[u8]) -> Result<Bytes, mvcc::Error> {
+    let record = Record::decode(kv).ok_or_else(|| mvcc::Error::Corrupt {
+        bucket: "key",
+        key: format!("{} bytes", kv.len()),
+        why: "is not an encoded pair".to_owned(),
+    })?;
+    let mut key = Vec::with_capacity(record.key.len() + 1);
+    key.extend_from_slice(record.key);
+    key.push(0);
+    Ok(key.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A response with many references to the same value is refused by its length, before it is encoded.
+    #[test]
+    fn a_response_longer_than_a_grpc_message_is_refused() {
+        let value = Bytes::from(vec![0; 1 << 20]);
+        let result = |pairs| RangeResult {
+            kvs: vec![value.clone(); pairs],
+            ..RangeResult::default()
+        };
+        assert!(check_len(&[result(2047)], ANSWER_BYTES_MAX).is_ok());
+        for results in [vec![result(2048)], vec![result(1024), result(1024)]] {
+            let refused = check_len(&results, ANSWER_BYTES_MAX);
+            assert!(matches!(refused, Err(Failure::TooLarge(len)) if len > ANSWER_BYTES_MAX));
+        }
+    }
+}

@@ -1,0 +1,740 @@
+//! Streams: each is opened, receives messages, is polled for frames, and ends. Each method has its own state machine.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use api::clock::Instant;
+use api::error::{self, Code, Status};
+use api::etcdserverpb::watch_request::RequestUnion;
+use api::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, SnapshotRequest, WatchRequest,
+};
+use api::method::Method;
+use api::version::ReleaseLine;
+use bytes::Bytes;
+use mvcc::{View, Wait};
+use prost::Message;
+use state_machine::Caller;
+
+use super::calls::undecodable;
+use super::encode::Header;
+use super::identity::{Identity, auth_of};
+use super::linearizable::Read;
+use super::read::Chunk;
+use super::snapshot::SnapshotReader;
+use super::{
+    ApplyRequest, Context, Frame, Frontend, LeaderRequest, Origin, Outcome, Output, StreamPoll, Token,
+    WaitFor, validate,
+};
+use crate::router::JobKind;
+
+/// The number of bytes that a stream reads ahead of its client.
+const READ_AHEAD_BYTES: usize = 512 * 1024;
+
+/// The number of renewals of a stream that may be pending.
+const RENEWALS_MAX: usize = 256;
+
+/// An open stream.
+#[derive(Debug)]
+pub(super) struct Stream {
+    context: Context,
+    /// The final status, once it is known. The queued messages are sent first.
+    end: Option<Result<(), Status>>,
+    /// Distinguishes this stream from earlier ones with the same token, because a job may end late.
+    serial: u64,
+    /// The pending request of the stream, if it waits for an index or a pinned file.
+    wait: Option<u64>,
+    /// The user of the last message.
+    caller: Caller,
+    /// Whether a message waits for the entry that grants its token.
+    is_held: bool,
+    kind: Kind,
+}
+
+enum Kind {
+    /// The hub has its queue.
+    Watch,
+    KeepAlive(KeepAlive),
+    RangeStream(Source<Chunk>),
+    Snapshot(Source<SnapshotReader>),
+}
+
+impl std::fmt::Debug for Kind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Kind::Watch => "Watch",
+            Kind::KeepAlive(_) => "KeepAlive",
+            Kind::RangeStream(_) => "RangeStream",
+            Kind::Snapshot(_) => "Snapshot",
+        })
+    }
+}
+
+/// The renewals in the order of their requests, which is also the order of the responses.
+#[derive(Default)]
+struct KeepAlive {
+    renewals: VecDeque<Renewal>,
+    /// Whether the client sends no more requests.
+    finished: bool,
+}
+
+struct Renewal {
+    id: u64,
+    lease: i64,
+    /// The header is made before the renewal. Otherwise its revision could be that of a later revocation (etcd:
+    /// v3rpc/lease.go).
+    header: Header,
+    ttl: Option<i64>,
+}
+
+/// A source that is read in chunks, up to a limited number of bytes ahead of the client.
+struct Source<R> {
+    /// Whether the request has arrived.
+    started: bool,
+    /// `None` while a job reads, and before the source is available.
+    reader: Option<Box<R>>,
+    queue: VecDeque<Bytes>,
+    queued_bytes: usize,
+}
+
+impl<R> Default for Source<R> {
+    fn default() -> Source<R> {
+        Source {
+            started: false,
+            reader: None,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+        }
+    }
+}
+
+impl<R> Source<R> {
+    fn push(&mut self, message: Bytes) {
+        self.queued_bytes += message.len();
+        self.queue.push_back(message);
+    }
+
+    fn pop(&mut self, bytes_max: usize) -> Vec<Frame> {
+        let mut frames = Vec::new();
+        let mut bytes = 0;
+        while bytes < bytes_max {
+            let Some(message) = self.queue.pop_front() else {
+                break;
+            };
+            bytes += message.len();
+            frames.push(Frame::from(message));
+        }
+        self.queued_bytes -= bytes;
+        frames
+    }
+
+    /// Takes the reader if it should read more now.
+    fn take_to_read(&mut self) -> Option<Box<R>> {
+        match self.queued_bytes < READ_AHEAD_BYTES {
+            true => self.reader.take(),
+            false => None,
+        }
+    }
+}
+
+impl Stream {
+    fn method(&self) -> Method {
+        match self.kind {
+            Kind::Watch => Method::Watch,
+            Kind::KeepAlive(_) => Method::LeaseKeepAlive,
+            Kind::RangeStream(_) => Method::RangeStream,
+            Kind::Snapshot(_) => Method::Snapshot,
+        }
+    }
+
+    pub(super) fn requires_leader(&self) -> bool {
+        self.context.require_leader && self.end.is_none()
+    }
+}
+
+impl Frontend {
+    /// Opens a stream. After an error, the call has ended and the token is free.
+    pub fn stream_open(
+        &mut self,
+        token: Token,
+        method: Method,
+        context: Context,
+        now: Instant,
+    ) -> Result<(), Status> {
+        self.begin(now);
+        if self.stopped {
+            return Err(error::STOPPED);
+        }
+        if self.shared.raft_status.is_learner() && method != Method::Snapshot {
+            return Err(self.unmet_precondition(error::NOT_SUPPORTED_FOR_LEARNER));
+        }
+        self.check_leader_required(&context)?;
+        let kind = match method {
+            Method::Watch => {
+                self.hub.open(token, context.connection, now);
+                Kind::Watch
+            }
+            Method::LeaseKeepAlive => Kind::KeepAlive(KeepAlive::default()),
+            Method::RangeStream if self.config.line < ReleaseLine::V3_7 => {
+                // The text of grpc-go for a method that the release does not have.
+                return Err(Status::new(
+                    Code::Unimplemented,
+                    "unknown method RangeStream for service etcdserverpb.KV",
+                ));
+            }
+            Method::RangeStream => Kind::RangeStream(Source::default()),
+            Method::Snapshot => Kind::Snapshot(Source::default()),
+            _ => return Err(Status::new(Code::Internal, "mainstay: not a streaming method")),
+        };
+        if context.require_leader {
+            if self.leader.required_by == 0 {
+                self.leader.next_check = now + self.config.election_timeout;
+            }
+            self.leader.required_by += 1;
+        }
+        self.streams_opened += 1;
+        let stream = Stream {
+            context,
+            end: None,
+            serial: self.streams_opened,
+            wait: None,
+            caller: Caller::default(),
+            is_held: false,
+            kind,
+        };
+        self.streams.insert(token, stream);
+        Ok(())
+    }
+
+    /// Whether the stream accepts the next message of its client. If not, hold the message back and check again after
+    /// each `stream_poll`: the client sends requests faster than it reads the responses, or faster than they can be
+    /// answered.
+    pub fn stream_is_ready(&self, token: Token) -> bool {
+        match self.streams.get(&token) {
+            Some(Stream { is_held: true, .. }) => false,
+            Some(Stream {
+                kind: Kind::Watch, ..
+            }) => self.hub.is_ready(token),
+            Some(Stream {
+                kind: Kind::KeepAlive(keep_alive),
+                ..
+            }) => keep_alive.renewals.len() < RENEWALS_MAX,
+            _ => true,
+        }
+    }
+
+    /// Takes a message of the client. Errors are returned by `stream_poll`.
+    pub fn stream_message(&mut self, token: Token, message: Bytes, now: Instant) {
+        self.begin(now);
+        self.last_user.clear();
+        self.take_message(token, message, false);
+    }
+
+    /// `waited` is true if the message has already waited for the entry that grants its token.
+    pub(super) fn take_message(&mut self, token: Token, message: Bytes, waited: bool) {
+        let Some(stream) = self.streams.get_mut(&token) else {
+            return;
+        };
+        stream.is_held = false;
+        if stream.end.is_some() {
+            return;
+        }
+        let method = stream.method();
+        let context = stream.context.clone();
+        let caller = match self.identify(&context, waited) {
+            Ok(Identity::GrantedAt(index)) => {
+                if let Some(stream) = self.streams.get_mut(&token) {
+                    stream.is_held = true;
+                }
+                return self.postpone_message(token, message, index);
+            }
+            Ok(Identity::Known(caller)) => {
+                self.last_user = caller.user.clone();
+                self.authorize(method, &message, &caller).map(|()| caller)
+            }
+            Err(status) => Err(status),
+        };
+        let result = match (method, caller) {
+            (Method::Watch, caller) => {
+                decode(message).map(|request| self.watch_request(token, request, caller))
+            }
+            (_, Err(status)) => Err(self.first_error(method, &message).unwrap_or(status)),
+            (_, Ok(caller)) => self.take_request(token, message, caller),
+        };
+        if let Err(status) = result {
+            self.end_stream(token, Err(status));
+        }
+    }
+
+    /// Takes a message of a stream other than a watch.
+    fn take_request(&mut self, token: Token, message: Bytes, caller: Caller) -> Result<(), Status> {
+        let Some(stream) = self.streams.get_mut(&token) else {
+            return Ok(());
+        };
+        stream.caller = caller;
+        match stream.kind {
+            Kind::Watch => Ok(()),
+            Kind::KeepAlive(_) => decode(message).map(|request| self.keep_alive(token, &request)),
+            Kind::RangeStream(_) => decode(message).and_then(|request| self.range_stream(token, request)),
+            Kind::Snapshot(_) => decode(message).map(|request| self.snapshot(token, &request)),
+        }
+    }
+
+    /// The client sends no more messages (half-close). A watch continues.
+    pub fn stream_finished(&mut self, token: Token, _now: Instant) {
+        let Some(stream) = self.streams.get_mut(&token) else {
+            return;
+        };
+        match &mut stream.kind {
+            Kind::Watch => {}
+            Kind::KeepAlive(keep_alive) => {
+                keep_alive.finished = true;
+                self.outputs.push_back(Output::Wake(token));
+            }
+            Kind::RangeStream(Source { started, .. }) | Kind::Snapshot(Source { started, .. })
+                if *started || stream.is_held => {}
+            Kind::RangeStream(_) | Kind::Snapshot(_) => {
+                const NO_REQUEST: Status = Status::new(
+                    Code::Internal,
+                    "cardinality violation: received no request message from non-client-streaming RPC",
+                );
+                self.end_stream(token, Err(NO_REQUEST));
+            }
+        }
+    }
+
+    /// The next frames for the client, about `bytes_max` bytes, but at least one frame if there is any. Call this after
+    /// [`Output::Wake`], and again after the frames are sent if `more` is set.
+    pub fn stream_poll(&mut self, token: Token, bytes_max: usize, now: Instant) -> StreamPoll {
+        self.begin(now);
+        let header = self.header();
+        let Some(stream) = self.streams.get_mut(&token) else {
+            return StreamPoll::default();
+        };
+        let mut poll = StreamPoll::default();
+        match &mut stream.kind {
+            Kind::Watch => {
+                (poll.frames, poll.more, poll.counts) = self.hub.poll(token, bytes_max.max(1), header);
+            }
+            Kind::KeepAlive(keep_alive) => {
+                poll.frames = keep_alive.pop();
+                if keep_alive.finished && keep_alive.renewals.is_empty() && !stream.is_held {
+                    stream.end.get_or_insert(Ok(()));
+                }
+            }
+            Kind::RangeStream(source) => poll.frames = source.pop(bytes_max.max(1)),
+            Kind::Snapshot(source) => poll.frames = source.pop(bytes_max.max(1)),
+        }
+        self.read_ahead(token);
+        if let Some(stream) = self.streams.get_mut(&token) {
+            poll.more |= match &stream.kind {
+                Kind::RangeStream(source) => !source.queue.is_empty(),
+                Kind::Snapshot(source) => !source.queue.is_empty(),
+                Kind::Watch | Kind::KeepAlive(_) => false,
+            };
+            if !poll.more
+                && let Some(end) = stream.end.take()
+            {
+                poll.end = Some(end);
+                self.stream_close(token);
+            }
+        }
+        poll
+    }
+
+    /// The client has gone. Frees the stream and its token.
+    pub fn stream_close(&mut self, token: Token) {
+        let Some(stream) = self.streams.remove(&token) else {
+            return;
+        };
+        if stream.context.require_leader {
+            self.leader.required_by -= 1;
+        }
+        if let Some(id) = stream.wait {
+            self.forget(id);
+        }
+        match stream.kind {
+            Kind::Watch => self.hub.close(token),
+            Kind::KeepAlive(keep_alive) => {
+                for renewal in keep_alive.renewals {
+                    self.forget(renewal.id);
+                }
+            }
+            // A running job will not find a stream with this serial number, and its result is dropped.
+            Kind::RangeStream(_) | Kind::Snapshot(_) => {}
+        }
+    }
+
+    fn stream_of(&mut self, token: Token, serial: u64) -> Option<&mut Stream> {
+        self.streams
+            .get_mut(&token)
+            .filter(|stream| stream.serial == serial)
+    }
+
+    /// Ends a stream after the queued messages.
+    pub(super) fn end_stream(&mut self, token: Token, end: Result<(), Status>) {
+        if let Some(stream) = self.streams.get_mut(&token) {
+            stream.end.get_or_insert(end);
+            if matches!(stream.kind, Kind::Watch) {
+                // Without this, a busy store could delay the end forever.
+                self.hub.cancel_all(token);
+            }
+            self.outputs.push_back(Output::Wake(token));
+        }
+    }
+
+    /// A pending request of a stream has failed or timed out.
+    pub(super) fn stream_failed(&mut self, token: Token, _id: u64, error: Option<Status>) {
+        if let Some(status) = error {
+            self.end_stream(token, Err(status));
+        }
+    }
+
+    /// A refused watcher does not end its stream, whatever the reason (etcd: v3rpc/watch.go, recvLoop).
+    fn watch_request(&mut self, token: Token, request: WatchRequest, caller: Result<Caller, Status>) {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => {
+                self.want_views();
+                // Watchers that are behind may now read up to this view, too.
+                let view = self.recheck_watchers();
+                let permitted = caller.and_then(|caller| {
+                    auth_of(&view)?.check_read(&caller, &watched_key(&create.key), &create.range_end)?;
+                    Ok(caller)
+                });
+                match permitted {
+                    Ok(caller) => {
+                        if let Some(stream) = self.streams.get_mut(&token) {
+                            stream.caller = caller;
+                        }
+                        self.hub.create(token, create, &view);
+                    }
+                    Err(_) if create.start_revision < 0 => self.hub.create(token, create, &view),
+                    // The text includes the status code, because clients need both to decide to fetch a new token.
+                    Err(status) => self.hub.refuse(token, status.to_string(), &view),
+                }
+            }
+            Some(RequestUnion::CancelRequest(cancel)) => {
+                let view = self.views.load();
+                self.hub.cancel(token, cancel.watch_id, &view);
+            }
+            Some(RequestUnion::ProgressRequest(_)) => self.hub.request_progress(token),
+            // etcd ignores unknown requests.
+            None => {}
+        }
+    }
+
+    /// Cancels the watchers whose users may no longer read the watched keys. etcd lets them continue until their
+    /// streams end. Returns the newest view, whose permissions count: the view that is being published may be older
+    /// than a watcher.
+    pub(super) fn recheck_watchers(&mut self) -> Arc<View> {
+        let view = self.views.load();
+        let Ok(auth) = auth_of(&view) else {
+            return view;
+        };
+        let checked_at = (auth.is_enabled(), auth.revision());
+        if std::mem::replace(&mut self.checked_at, checked_at) == checked_at || !auth.is_enabled() {
+            return view;
+        }
+        for token in self.streams_where(|stream| matches!(stream.kind, Kind::Watch)) {
+            let stream = &self.streams[&token];
+            let (context, known) = (stream.context.clone(), stream.caller.clone());
+            // Authentication may have been off when the stream began. If the token has expired since, the last known
+            // user counts, as it does between the messages of any stream.
+            let caller = match self.identify_in(&view, &context, true) {
+                Ok(Identity::Known(caller)) if !caller.user.is_empty() => caller,
+                _ => known,
+            };
+            let revision = match caller.user.is_empty() {
+                true => 0,
+                false => auth.revision(),
+            };
+            let caller = Caller { revision, ..caller };
+            self.hub.cancel_unless(token, &view, |key, range_end| {
+                auth.check_read(&caller, key, range_end)
+            });
+        }
+        view
+    }
+
+    fn keep_alive(&mut self, token: Token, request: &LeaseKeepAliveRequest) {
+        let header = self.header().with_revision(self.views.peek().revision);
+        let deadline = Some((self.now + self.config.request_timeout, error::TIMEOUT));
+        let id = self.wait(token, WaitFor::Renewed, deadline);
+        if let Some(Stream {
+            kind: Kind::KeepAlive(keep_alive),
+            ..
+        }) = self.streams.get_mut(&token)
+        {
+            keep_alive.renewals.push_back(Renewal {
+                id,
+                lease: request.id,
+                header,
+                ttl: None,
+            });
+        }
+        let caller = self.streams.get(&token).map(|stream| stream.caller.clone());
+        self.to_apply.push(ApplyRequest::Leader {
+            id,
+            request: LeaderRequest::Renew { lease: request.id },
+            origin: Origin::Client,
+            caller: caller.unwrap_or_default(),
+            auth_token: None,
+        });
+    }
+
+    pub(super) fn renewed(&mut self, id: u64, result: Result<Option<i64>, Status>) {
+        if let Some(WaitFor::RenewedForPeer { lease }) = self.waiting.get(&id).map(|waiting| &waiting.what) {
+            return self.renewed_for_peer(id, *lease, result);
+        }
+        let Some(waiting) = self.forget(id) else {
+            return;
+        };
+        let token = waiting.caller;
+        let Some(Stream {
+            kind: Kind::KeepAlive(keep_alive),
+            ..
+        }) = self.streams.get_mut(&token)
+        else {
+            return;
+        };
+        match result {
+            Ok(ttl) => {
+                if let Some(renewal) = keep_alive.renewals.iter_mut().find(|renewal| renewal.id == id) {
+                    // A lease that does not exist has no time left.
+                    renewal.ttl = Some(ttl.unwrap_or(0));
+                }
+                if keep_alive.renewals.front().is_some_and(|first| first.id == id) {
+                    self.outputs.push_back(Output::Wake(token));
+                }
+            }
+            Err(status) => self.end_stream(token, Err(status)),
+        }
+    }
+
+    fn range_stream(&mut self, token: Token, request: RangeRequest) -> Result<(), Status> {
+        validate::check_range_stream(&request)?;
+        let (header, serializable) = (self.header(), request.serializable);
+        let chunk = Box::new(Chunk::new(request, header, self.config.request_bytes_max));
+        let Some(Stream {
+            kind: Kind::RangeStream(source),
+            context,
+            caller,
+            ..
+        }) = self.streams.get_mut(&token)
+        else {
+            return Ok(());
+        };
+        let stream_caller = caller.clone();
+        if source.started {
+            return Err(Status::new(Code::Internal, "mainstay: more than one request"));
+        }
+        source.started = true;
+        source.reader = Some(chunk);
+        let context = Context {
+            caller: stream_caller,
+            ..context.clone()
+        };
+        if serializable {
+            self.range_stream_may_read(token);
+            return Ok(());
+        }
+        match self.read_linearizable(token, Read::RangeStream, &context) {
+            Outcome::Done(Err(status)) => return Err(status),
+            Outcome::Done(Ok(_)) => {}
+            Outcome::Pending => self.note_wait(token),
+        }
+        Ok(())
+    }
+
+    /// Remembers the last pending request as the one of this stream.
+    fn note_wait(&mut self, token: Token) {
+        let id = self.last_wait;
+        if self.waiting.contains_key(&id)
+            && let Some(stream) = self.streams.get_mut(&token)
+        {
+            stream.wait = Some(id);
+        }
+    }
+
+    /// The index that the stream has waited for is applied.
+    pub(super) fn range_stream_may_read(&mut self, token: Token) {
+        if let Some(stream) = self.streams.get_mut(&token) {
+            stream.wait = None;
+        }
+        self.read_ahead(token);
+    }
+
+    /// Reads ahead of the client as far as allowed: here if the pages are in memory, otherwise in a job.
+    fn read_ahead(&mut self, token: Token) {
+        let Some(stream) = self.streams.get_mut(&token) else {
+            return;
+        };
+        if stream.end.is_some() {
+            return;
+        }
+        let serial = stream.serial;
+        match &mut stream.kind {
+            // The stream may be polled before its read index is known.
+            Kind::RangeStream(_) if stream.wait.is_some() => {}
+            Kind::RangeStream(source) => {
+                let Some(mut chunk) = source.take_to_read() else {
+                    return;
+                };
+                let view = self.views.load();
+                let (key, range_end) = chunk.range();
+                let permitted =
+                    auth_of(&view).and_then(|auth| auth.check_read(&stream.caller, key, range_end));
+                if let Err(status) = permitted {
+                    return self.end_stream(token, Err(status));
+                }
+                let kind = match chunk.read(&view, Wait::Refuse) {
+                    Err(mvcc::Error::WouldBlock) => JobKind::Read,
+                    Err(mvcc::Error::OverBudget) => JobKind::LargeRead,
+                    result => return self.range_chunk_read(token, serial, chunk, result),
+                };
+                self.push_job(kind, move || {
+                    let result = chunk.read(&view, Wait::Block);
+                    move |frontend: &mut Frontend| frontend.range_chunk_read(token, serial, chunk, result)
+                });
+            }
+            Kind::Snapshot(source) => {
+                if let Some(mut reader) = source.take_to_read() {
+                    self.push_job(JobKind::SnapshotStream, move || {
+                        let result = reader.read();
+                        move |frontend: &mut Frontend| {
+                            frontend.snapshot_read(token, serial, reader, result);
+                        }
+                    });
+                }
+            }
+            Kind::Watch | Kind::KeepAlive(_) => {}
+        }
+    }
+
+    fn range_chunk_read(
+        &mut self,
+        token: Token,
+        serial: u64,
+        chunk: Box<Chunk>,
+        result: Result<Bytes, mvcc::Error>,
+    ) {
+        self.counters().ranges.add(1);
+        let result = self.client_result(result);
+        let Some(Stream {
+            kind: Kind::RangeStream(source),
+            end,
+            ..
+        }) = self.stream_of(token, serial)
+        else {
+            return;
+        };
+        match result {
+            Ok(message) => {
+                source.push(message);
+                match chunk.is_finished() {
+                    true => *end = Some(Ok(())),
+                    false => source.reader = Some(chunk),
+                }
+            }
+            Err(status) => *end = Some(Err(status)),
+        }
+        self.outputs.push_back(Output::Wake(token));
+    }
+
+    fn snapshot(&mut self, token: Token, _request: &SnapshotRequest) {
+        let Some(Stream {
+            kind: Kind::Snapshot(source),
+            context,
+            caller,
+            ..
+        }) = self.streams.get_mut(&token)
+        else {
+            return;
+        };
+        let what = WaitFor::PinnedForStream(caller.clone());
+        if std::mem::replace(&mut source.started, true) {
+            return;
+        }
+        let deadline = Frontend::client_deadline(context);
+        let id = self.wait(token, what, deadline);
+        self.note_wait(token);
+        self.to_apply.push(ApplyRequest::Pin { id });
+    }
+
+    pub(super) fn snapshot_ready(&mut self, token: Token, reader: Box<SnapshotReader>) {
+        if let Some(Stream {
+            kind: Kind::Snapshot(source),
+            ..
+        }) = self.streams.get_mut(&token)
+        {
+            source.reader = Some(reader);
+            self.read_ahead(token);
+        }
+    }
+
+    fn snapshot_read(
+        &mut self,
+        token: Token,
+        serial: u64,
+        reader: Box<SnapshotReader>,
+        result: Result<Vec<Bytes>, mvcc::Error>,
+    ) {
+        let result = self.client_result(result);
+        let Some(Stream {
+            kind: Kind::Snapshot(source),
+            end,
+            ..
+        }) = self.stream_of(token, serial)
+        else {
+            return;
+        };
+        match result {
+            Ok(messages) => {
+                messages.into_iter().for_each(|message| source.push(message));
+                match reader.is_finished() {
+                    true => *end = Some(Ok(())),
+                    false => source.reader = Some(reader),
+                }
+            }
+            Err(status) => *end = Some(Err(status)),
+        }
+        self.outputs.push_back(Output::Wake(token));
+        self.read_ahead(token);
+    }
+}
+
+/// An empty key means the smallest one. The range end must be checked as it is in the request: a version that replaced
+/// it before the check only checked the first key of an unbounded range (CVE-2026-73499).
+fn watched_key(key: &Bytes) -> Bytes {
+    match key.is_empty() {
+        true => Bytes::from_static(&[0]),
+        false => key.clone(),
+    }
+}
+
+fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
+    let what = "grpc: failed to unmarshal the received message";
+    M::decode(message).map_err(|error| undecodable(&error.to_string(), what))
+}
+
+impl KeepAlive {
+    fn pop(&mut self) -> Vec<Frame> {
+        let mut frames = Vec::new();
+        while let Some(Renewal {
+            lease,
+            header,
+            ttl: Some(ttl),
+            ..
+        }) = self.renewals.front()
+        {
+            let response = LeaseKeepAliveResponse {
+                header: Some(header.to_message()),
+                id: *lease,
+                ttl: *ttl,
+            };
+            frames.push(Frame::from(Bytes::from(response.encode_to_vec())));
+            self.renewals.pop_front();
+        }
+        frames
+    }
+}

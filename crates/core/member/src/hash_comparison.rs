@@ -1,0 +1,276 @@
+//! Compares the hashes of the members' stores, to find corrupt data. Decides; never requests, reads or writes.
+//!
+//! etcd: server/etcdserver/corrupt.go.
+
+use std::collections::BTreeMap;
+
+use gocompat::log::{Level, LogLine};
+use mvcc::KeyValueHash;
+
+/// The hash of another member's store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerHash {
+    /// The current revision of the store.
+    pub current_revision: i64,
+    /// The compaction on which the hash is based.
+    pub compact_revision: i64,
+    /// The hash at the requested revision.
+    pub hash: u32,
+}
+
+/// The response to [`crate::ToPeer::HashRequest`]. It always arrives.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerHashResponse {
+    /// The member.
+    pub from: u64,
+    /// The requested revision.
+    pub revision: i64,
+    /// `None` if the member could not be reached, or has no hash for the revision.
+    pub hash: Option<PeerHash>,
+}
+
+/// The hashes of all other members.
+pub(crate) type PeerHashes = BTreeMap<u64, Option<PeerHash>>;
+
+/// The result of a comparison.
+#[derive(Debug, Default)]
+pub(crate) struct Finding {
+    /// For the server log.
+    pub(crate) lines: Vec<LogLine>,
+    /// The members whose data is corrupt; 0 if they cannot be identified.
+    pub(crate) alarms: Vec<u64>,
+    /// Whether all members were compared or an alarm is raised, so that older hashes need no comparison.
+    pub(crate) is_final: bool,
+}
+
+/// Compares a hash of the leader's store with those of the other members at the same revision. `again` is a second hash
+/// of the leader, made after a linearizable read that followed the responses.
+pub(crate) fn compare(
+    leader: u64,
+    first: KeyValueHash,
+    again: KeyValueHash,
+    current: i64,
+    hashes: &PeerHashes,
+) -> Finding {
+    let mut finding = Finding::default();
+    // Raises only one alarm per round. The next round finds the other corrupt members.
+    let mut alarm = |lines: &mut Vec<LogLine>, id: u64, line: LogLine| {
+        lines.push(line);
+        if finding.alarms.is_empty() {
+            finding.alarms.push(id);
+        }
+    };
+    let lines = &mut finding.lines;
+    let is_same_question =
+        (again.revision, again.compact_revision) == (first.revision, first.compact_revision);
+    if is_same_question && again.hash != first.hash {
+        alarm(
+            lines,
+            leader,
+            LogLine::warn("found hash mismatch")
+                .with("revision-1", first.revision)
+                .with("compact-revision-1", first.compact_revision)
+                .with("hash-1", u64::from(first.hash))
+                .with("revision-2", again.revision)
+                .with("compact-revision-2", again.compact_revision)
+                .with("hash-2", u64::from(again.hash)),
+        );
+    }
+    let mut checked = 0;
+    for (id, hash) in hashes {
+        let (Some(peer), hex) = (hash, format!("{id:x}")) else {
+            continue;
+        };
+        checked += 1;
+        if peer.current_revision > current {
+            alarm(
+                lines,
+                *id,
+                LogLine::warn("revision from follower must be less than or equal to leader's")
+                    .with("leader-revision", current)
+                    .with("follower-revision", peer.current_revision)
+                    .with("follower-peer-id", hex.clone()),
+            );
+        }
+        if peer.compact_revision > again.compact_revision {
+            alarm(
+                lines,
+                *id,
+                LogLine::warn("compact revision from follower must be less than or equal to leader's")
+                    .with("leader-compact-revision", again.compact_revision)
+                    .with("follower-compact-revision", peer.compact_revision)
+                    .with("follower-peer-id", hex.clone()),
+            );
+        }
+        if peer.compact_revision == first.compact_revision && peer.hash != first.hash {
+            alarm(
+                lines,
+                *id,
+                LogLine::warn("same compact revision then hashes must match")
+                    .with("leader-compact-revision", again.compact_revision)
+                    .with("leader-hash", u64::from(first.hash))
+                    .with("follower-compact-revision", peer.compact_revision)
+                    .with("follower-hash", u64::from(peer.hash))
+                    .with("follower-peer-id", hex),
+            );
+        }
+    }
+    finding.lines.push(
+        LogLine::info("finished peer corruption check").with("number-of-peers-checked", checked as u64),
+    );
+    finding.is_final = true;
+    finding
+}
+
+/// Compares the hash of a compaction with the hashes of the other members for the same compaction.
+pub(crate) fn compare_compaction(leader: u64, own: KeyValueHash, hashes: &PeerHashes) -> Finding {
+    let mut finding = Finding::default();
+    let leader_id = format!("{leader:x}");
+    let mut groups: BTreeMap<u32, Vec<u64>> = [(own.hash, vec![leader])].into();
+    let mut checked = 0;
+    for (id, hash) in hashes {
+        let reason = match hash {
+            None => "no response".to_owned(),
+            Some(peer) if peer.compact_revision != own.compact_revision => format!(
+                "the peer's CompactRevision {} doesn't match leader's CompactRevision {}",
+                peer.compact_revision, own.compact_revision
+            ),
+            Some(peer) => {
+                checked += 1;
+                groups.entry(peer.hash).or_default().push(*id);
+                continue;
+            }
+        };
+        finding.lines.push(
+            LogLine::warn("Skipped peer's hash")
+                .with("number-of-peers", hashes.len() as u64)
+                .with("leader-id", leader_id.clone())
+                .with_id("peer-id", *id)
+                .with("reason", reason),
+        );
+    }
+    if groups.len() == 1 {
+        finding.is_final = checked == hashes.len();
+        let line = match finding.is_final {
+            true => LogLine::info("successfully checked hash on whole cluster")
+                .with("number-of-peers-checked", checked as u64),
+            false => {
+                LogLine::warn("skipped revision in compaction hash check; was not able to check all peers")
+                    .with("number-of-peers-checked", checked as u64)
+                    .with("number-of-peers", hashes.len() as u64)
+            }
+        };
+        finding.lines.push(
+            line.with("revision", own.revision)
+                .with("compactRevision", own.compact_revision),
+        );
+        return finding;
+    }
+    finding.is_final = true;
+    let quorum = hashes.len().div_ceil(2) + 1;
+    let healthy = groups
+        .iter()
+        .find(|(_, ids)| ids.len() >= quorum)
+        .map(|(hash, _)| *hash);
+    let leaders = |line: LogLine| {
+        line.with("leader-id", leader_id.clone())
+            .with("leader-revision", own.revision)
+            .with("leader-compact-revision", own.compact_revision)
+            .with("leader-hash", u64::from(own.hash))
+    };
+    match healthy {
+        Some(hash) => drop(groups.remove(&hash)),
+        None => {
+            finding.lines.push(leaders(LogLine::new(
+                Level::Error,
+                "Detected compaction hash mismatch but cannot identify the corrupted members, so intentionally set the memberID as 0",
+            )));
+            finding.alarms.push(0);
+        }
+    }
+    for (hash, ids) in groups {
+        let names: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();
+        finding.lines.push(
+            leaders(LogLine::new(Level::Error, "Detected compaction hash mismatch"))
+                .with("peer-hash", u64::from(hash))
+                .with("peer-ids", names.join(","))
+                .with("quorum-exist", healthy.is_some()),
+        );
+        if healthy.is_some() {
+            finding.alarms.extend(ids);
+        }
+    }
+    finding
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NONE: [u64; 0] = [];
+
+    const OWN: KeyValueHash = KeyValueHash {
+        hash: 7,
+        compact_revision: 10,
+        revision: 20,
+    };
+
+    fn peer(hash: u32, compact_revision: i64, current_revision: i64) -> Option<PeerHash> {
+        Some(PeerHash {
+            current_revision,
+            compact_revision,
+            hash,
+        })
+    }
+
+    fn alarms(again: KeyValueHash, hashes: &[(u64, Option<PeerHash>)]) -> Vec<u64> {
+        let hashes = hashes.iter().copied().collect();
+        compare(1, OWN, again, again.revision, &hashes).alarms
+    }
+
+    #[test]
+    fn a_member_with_a_different_hash_is_corrupt() {
+        let good = peer(7, 10, 20);
+        assert_eq!(alarms(OWN, &[(2, good), (3, good)]), NONE);
+        assert_eq!(alarms(OWN, &[(2, good), (3, peer(8, 10, 20))]), [3]);
+        // Hashes that are based on an older compaction cannot be compared. A member that does not respond is skipped.
+        assert_eq!(alarms(OWN, &[(2, peer(8, 9, 20)), (3, None)]), NONE);
+        // No member can be ahead of a leader that has just been confirmed.
+        assert_eq!(alarms(OWN, &[(2, peer(7, 10, 21))]), [2]);
+        assert_eq!(alarms(OWN, &[(2, peer(7, 11, 20))]), [2]);
+        let later = KeyValueHash {
+            revision: 21,
+            hash: 9,
+            ..OWN
+        };
+        assert_eq!(alarms(later, &[(2, peer(7, 10, 21))]), NONE);
+        // The leader's own hash differs from its first one at the same revision.
+        assert_eq!(alarms(KeyValueHash { hash: 9, ..OWN }, &[(2, good)]), [1]);
+        // Only one alarm per round.
+        assert_eq!(alarms(OWN, &[(2, peer(8, 10, 20)), (3, peer(8, 10, 20))]), [2]);
+    }
+
+    fn compaction(hashes: &[(u64, Option<PeerHash>)]) -> (Vec<u64>, bool) {
+        let hashes = hashes.iter().copied().collect();
+        let finding = compare_compaction(1, OWN, &hashes);
+        (finding.alarms, finding.is_final)
+    }
+
+    #[test]
+    fn without_a_majority_the_corrupt_members_are_unknown() {
+        let (good, bad) = (peer(7, 10, 20), peer(8, 10, 20));
+        assert_eq!(compaction(&[(2, good), (3, good)]), (vec![], true));
+        assert_eq!(compaction(&[(2, good), (3, None)]), (vec![], false));
+        assert_eq!(compaction(&[(2, good), (3, peer(8, 9, 20))]), (vec![], false));
+        assert_eq!(compaction(&[(2, good), (3, bad)]), (vec![3], true));
+        // The leader itself may be corrupt.
+        assert_eq!(compaction(&[(2, bad), (3, bad)]), (vec![1], true));
+        assert_eq!(compaction(&[(2, bad)]), (vec![0], true));
+        assert_eq!(compaction(&[(2, bad), (3, peer(9, 10, 20))]), (vec![0], true));
+        assert_eq!(
+            compaction(&[(2, bad), (3, good), (4, good), (5, bad)]),
+            (vec![2, 5], true)
+        );
+        assert_eq!(compaction(&[]), (vec![], true));
+    }
+}

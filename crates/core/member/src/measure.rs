@@ -1,0 +1,104 @@
+//! Reports of the stages about their work. The stages do not read the clock, so the driver timestamps the reports.
+//! Never changes what a stage does.
+
+use std::time::Duration;
+
+use api::error::Status;
+use bytes::Bytes;
+use state_machine::OpKind;
+
+/// Work with a beginning and an end. The same thread reports both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Work {
+    /// Applying entries. Each [`Measure::Applied`] ends one and begins the next.
+    Applying,
+    /// A transaction of the data file.
+    Commit,
+    /// Copying the data file to defragment it.
+    Defragment,
+    /// Removing old revisions of some keys from the index.
+    CompactIndex,
+    /// Scanning and deleting a batch of rows for a compaction.
+    CompactRows,
+    /// Encoding the content of a snapshot file.
+    MarshalSnapshot,
+    /// Writing a snapshot file and its snapshot record.
+    SaveSnapshot,
+}
+
+/// A report.
+#[derive(Debug)]
+pub enum Measure<'a> {
+    /// The work begins now.
+    Begins(Work),
+    /// The work has ended now, successfully or not.
+    Ends(Work),
+    /// An entry was applied now.
+    Applied(AppliedEntry<'a>),
+    /// A batch of entries was applied now. Its replies have not been sent yet.
+    AppliedBatch(AppliedBatch<'a>),
+    /// A compaction has ended.
+    Compacted {
+        /// The time since it was scheduled, including the pauses between its steps.
+        took: Duration,
+    },
+    /// A proposal of the member itself has a reply, or will have none.
+    InternalProposal {
+        /// The kind of request.
+        op: OpKind,
+        /// The time since it was proposed.
+        took: Duration,
+        /// Whether a reply came.
+        answered: bool,
+    },
+}
+
+/// A batch of entries that was just applied.
+#[derive(Debug)]
+pub struct AppliedBatch<'a> {
+    /// The index of the last entry.
+    pub index: u64,
+    /// The revision of the store after it.
+    pub revision: i64,
+    /// The authors of the new revisions, in order.
+    pub authors: &'a [Author],
+}
+
+/// The author of consecutive revisions.
+#[derive(Debug)]
+pub struct Author {
+    /// The first revision.
+    pub first: i64,
+    /// The last revision.
+    pub last: i64,
+    /// Empty without authentication.
+    pub user: Bytes,
+    /// Why the keys have changed.
+    pub cause: Cause,
+}
+
+/// Why keys have changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// A put, a deletion or a transaction.
+    Request,
+    /// Their lease has expired.
+    LeaseExpired,
+    /// A client has revoked their lease.
+    LeaseRevoked,
+    /// Their lease has expired or was revoked.
+    LeaseEnded,
+}
+
+/// An entry that was just applied.
+#[derive(Debug)]
+pub struct AppliedEntry<'a> {
+    /// The kind of request.
+    pub op: OpKind,
+    /// The encoded entry, for the warning about slow requests.
+    pub data: &'a [u8],
+    /// Bytes of the reply, if a client of this member waits for it.
+    pub answer_bytes: Option<usize>,
+    /// Why the request was refused.
+    pub refused: Option<&'a Status>,
+}

@@ -1,0 +1,163 @@
+//! The messages between the front threads and the stages.
+
+use api::error::Status;
+use bytes::Bytes;
+use state_machine::Caller;
+
+use super::LeaderRequest;
+use crate::shared::MemberInfo;
+
+/// A request for the raft stage.
+#[derive(Clone, Debug, PartialEq)]
+pub enum RaftRequest {
+    /// Append an encoded `InternalRaftRequest` to the raft log.
+    ///
+    /// A [`FrontendEvent::Done`] with `id` follows: from the apply stage when the entry is applied, or from the raft
+    /// stage if the proposal will certainly not be appended. If its fate is unknown, no event follows, and the request
+    /// times out.
+    Propose {
+        /// The request ID in the header.
+        id: u64,
+        /// The encoded request.
+        data: Bytes,
+    },
+    /// As `Propose`, but dropped unless this member leads in `term`. It is never forwarded to another leader: the
+    /// decision of a former leader, such as the expiry of a lease, may be outdated.
+    ProposeAsLeader {
+        /// The request ID in the header.
+        id: u64,
+        /// The term in which the leader decided.
+        term: u64,
+        /// The encoded request.
+        data: Bytes,
+    },
+    /// As `Propose`, for a membership change.
+    ProposeConfChange {
+        /// The request ID in the change.
+        id: u64,
+        /// The change.
+        change: api::raftpb::ConfChange,
+    },
+    /// As `ProposeConfChange`, for the promotion of a learner. Only a leader proposes it, after the learner has caught
+    /// up.
+    Promote {
+        /// The request ID in the change.
+        id: u64,
+        /// The change.
+        change: api::raftpb::ConfChange,
+        /// Set if the promotion must be refused even if the learner has caught up.
+        refusal: Option<Status>,
+    },
+    /// The call of a proposal has ended. Drop the proposal if it still waits for a leader: its client may have written again
+    /// through another member.
+    Withdraw {
+        /// The request ID of the proposal.
+        id: u64,
+    },
+    /// Confirm that this member leads, and report the index that linearizable reads must wait for:
+    /// [`FrontendEvent::ReadIndex`]. The request may be lost; the front thread then repeats it with a new `id`.
+    ReadIndex {
+        /// Unique among all front threads and attempts (etcd issue 20418).
+        id: u64,
+    },
+    /// Transfer leadership to another voter. No event follows; the front thread observes the leader.
+    TransferLeader {
+        /// The member that is to lead.
+        to: u64,
+    },
+}
+
+/// A request for the apply stage.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ApplyRequest {
+    /// A request that only the leader can answer: [`FrontendEvent::Renewed`], [`FrontendEvent::Lease`] or
+    /// [`FrontendEvent::Promoted`].
+    Leader {
+        /// Repeated in the event.
+        id: u64,
+        /// The request.
+        request: LeaderRequest,
+        /// Whether it may be forwarded to another member.
+        origin: Origin,
+        /// The user of a client that renews a lease. The user must be allowed to write the keys of the lease.
+        caller: Caller,
+        /// The token of a client that promotes a learner. The leader checks it again.
+        auth_token: Option<String>,
+    },
+    /// List all leases: [`FrontendEvent::Leases`].
+    Leases {
+        /// Repeated in the event.
+        id: u64,
+        /// The user, who must be allowed to read the keys of all leases.
+        caller: Caller,
+    },
+    /// Commit all applied entries to the data file, and pin its content: [`FrontendEvent::Pinned`]. `Snapshot` and
+    /// `Hash` read the file itself.
+    Pin {
+        /// Repeated in the event.
+        id: u64,
+    },
+    /// Defragment the data file: [`FrontendEvent::Done`] with an empty message.
+    Defragment {
+        /// Repeated in the event.
+        id: u64,
+    },
+}
+
+/// Where a request comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// A client of this member. If another member leads, the request is forwarded to it.
+    Client,
+    /// Another member, which takes this one for the leader. The request is not forwarded again.
+    Peer,
+}
+
+/// A lease, as in a `LeaseTimeToLiveResponse`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LeaseInfo {
+    /// Whole seconds. Negative if the lease has expired and is not revoked yet.
+    pub remaining_seconds: i64,
+    /// The time to live that was granted.
+    pub granted_seconds: i64,
+    /// Sorted. Empty unless the request asked for the keys.
+    pub keys: Vec<Bytes>,
+}
+
+/// A reply to a request, or a notification, for a front thread.
+#[derive(Clone)]
+pub enum FrontendEvent {
+    /// The reply to a proposal: the request ID, and the encoded response message of the client API with its header.
+    Done(u64, Result<Bytes, Status>),
+    /// The entry of a physical compaction is applied. `Done` follows when all compacted revisions are deleted.
+    Compacting {
+        /// The request ID.
+        id: u64,
+    },
+    /// The reply to [`RaftRequest::ReadIndex`].
+    ReadIndex {
+        /// The ID of the request.
+        id: u64,
+        /// Reads can be served when this index is applied.
+        index: u64,
+    },
+    /// The reply to [`LeaderRequest::Renew`]: the request ID, and the new time to live in seconds. `None` if there is no
+    /// such lease.
+    Renewed(u64, Result<Option<i64>, Status>),
+    /// The reply to [`LeaderRequest::TimeToLive`]: the request ID, and the lease. `None` if there is no such lease.
+    Lease(u64, Result<Option<LeaseInfo>, Status>),
+    /// The reply to [`LeaderRequest::Promote`]: the request ID, and the members after the promotion. `NOT_LEADER` means
+    /// that this member leads now and must propose the promotion itself.
+    Promoted(u64, Result<Vec<MemberInfo>, Status>),
+    /// The reply to [`ApplyRequest::Leases`]: the request ID, and the lease IDs in the order of expiry.
+    Leases(u64, Result<Vec<i64>, Status>),
+    /// The reply to [`ApplyRequest::Pin`]: the request ID, and the data file with everything that was applied when the
+    /// request arrived, even if the disk is too full to commit it.
+    Pinned(u64, Result<bbolt::Stream, Status>),
+    /// The leader or the term changed. [`crate::Shared`] has the new values.
+    LeaderChanged,
+    /// The first entry of the current term is applied. Front threads repeat the read index requests that wait.
+    FirstCommitInTerm,
+    /// The member stops or has failed. All pending requests are refused.
+    Stopped,
+}

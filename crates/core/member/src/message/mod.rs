@@ -1,0 +1,286 @@
+//! The messages between the stages, the front threads and the other members. Plain data; one message may carry a batch.
+//!
+//! ```text
+//! front ──Requests──▶ raft ──Save──▶ WAL ──Persisted──▶ raft ──Committed──▶ apply ──Published, Events──▶ front
+//!                                     ▲                                        │
+//!                                     └────────────── Snapshot ────────────────┤
+//!                                                       backend ◀── Commit ────┘
+//! ```
+
+mod frontend;
+mod peer;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use api::clock::Instant;
+use api::version::Version;
+use bytes::Bytes;
+use mvcc::{EventBatch, HashKv, KeyValueHash, View};
+use state_machine::Machine;
+
+use crate::hash_comparison::PeerHashResponse;
+
+pub use frontend::{ApplyRequest, FrontendEvent, LeaseInfo, Origin, RaftRequest};
+pub use peer::{LeaderRequest, LeaderResponse, SnapshotTransfer, ToPeer};
+
+/// A message for the raft stage.
+pub enum ToRaft {
+    /// Requests of front threads, and of the apply stage for the member itself. Proposals go to the raft log in this
+    /// order.
+    Requests(Vec<RaftRequest>),
+    /// One heartbeat interval has passed.
+    Tick,
+    /// All writes up to this number are durable.
+    Persisted {
+        /// The number that raft gave the write.
+        write: u64,
+    },
+    /// All entries up to this index are applied.
+    Applied {
+        /// The index.
+        index: u64,
+    },
+    /// The apply stage has accepted or refused a membership change. These arrive in the order of the raft log.
+    ConfApplied {
+        /// The index of the entry.
+        index: u64,
+        /// The change. It names no member if it was refused.
+        change: raft::ConfChange,
+    },
+    /// An applied entry has lowered the cluster version.
+    ClusterVersionLowered,
+    /// Whether a disk is full. Proposals are refused while one is.
+    DiskFull(FullDisk, bool),
+    /// Whether too many applied bytes wait for the data file. Proposals are refused while they do, because those bytes
+    /// are held in memory.
+    Overloaded(bool),
+    /// A message of another member. The data file of a snapshot has been accepted before.
+    Peer(Box<raft::Message>),
+    /// A message to a member was dropped, or the connection to it broke.
+    Unreachable {
+        /// The member.
+        id: u64,
+    },
+    /// A proposal for the leader of which no part was sent, because the leader could not be reached.
+    Unsent(Box<raft::Message>),
+    /// The transfer of a snapshot has ended.
+    SnapshotSent {
+        /// The receiver.
+        id: u64,
+        /// Whether all of it arrived.
+        arrived: bool,
+    },
+    /// Entries from the WAL for a follower that lags behind.
+    CatchUpEntries(Box<CatchUpEntries>),
+    /// A snapshot of the leader is installed.
+    Installed {
+        /// The index of the snapshot.
+        index: u64,
+    },
+    /// Begin the orderly stop: take no more proposals, apply what is committed, write everything to disk.
+    Stop,
+}
+
+/// Which disk is full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FullDisk {
+    /// The disk of the WAL.
+    Wal,
+    /// The disk of the data file.
+    DataFile,
+}
+
+/// Entries from the WAL for a follower that lags behind.
+pub struct CatchUpEntries {
+    pub(crate) wanted: raft::CatchUpRead,
+    pub(crate) entries: Vec<raft::Entry>,
+}
+
+impl CatchUpEntries {
+    /// Whether the WAL holds none of the wanted entries.
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+}
+
+/// A message for the WAL stage.
+pub enum ToWal {
+    /// Entries and hard state to append.
+    Save(SaveBatch),
+    /// Write a snapshot file and its snapshot record, then remove what is older.
+    Snapshot(SnapshotFile),
+    /// A snapshot of the leader is installed: remove what is older.
+    Installed {
+        /// The index of the snapshot.
+        index: u64,
+    },
+    /// A segment was preallocated, or could not be.
+    Spare(Result<wal::Spare, wal::Error>),
+    /// The member stops. From now on, writes that a full disk refuses are given up. A leader may still transfer
+    /// leadership first.
+    Stopping {
+        /// When the time for the leadership transfer ends.
+        until: Instant,
+    },
+    /// The last message: write what is pending, then call [`crate::Router::stopped`].
+    Stop,
+}
+
+/// A batch that raft wants appended to the WAL.
+#[derive(Clone, Debug)]
+pub struct SaveBatch {
+    /// The number to report in [`ToRaft::Persisted`].
+    pub(crate) write: Option<u64>,
+    pub(crate) hard_state: Option<wal::HardState>,
+    pub(crate) entries: Vec<wal::Entry>,
+    /// A snapshot of the leader. Its file and its snapshot record are written before the entries.
+    pub(crate) snapshot: Option<Box<raft::Snapshot>>,
+    /// Messages to other members that may leave only when this batch and all before it are durable.
+    pub(crate) messages: Vec<raft::Message>,
+}
+
+impl SaveBatch {
+    /// The index of the last entry, if there is one.
+    pub fn last_index(&self) -> Option<u64> {
+        self.entries.last().map(|entry| entry.index)
+    }
+
+    /// Whether something waits for this batch. A commit index alone is not urgent: the driver need not wake the WAL
+    /// thread for it.
+    pub fn is_urgent(&self) -> bool {
+        self.write.is_some() || !self.messages.is_empty()
+    }
+}
+
+/// The content of a `.snap` file.
+#[derive(Clone, Debug)]
+pub struct SnapshotFile {
+    pub(crate) index: u64,
+    pub(crate) term: u64,
+    pub(crate) conf_state: api::raftpb::ConfState,
+    /// The v2 store as JSON.
+    pub(crate) data: Bytes,
+}
+
+/// A message for the apply stage.
+pub enum ToApply {
+    /// Committed entries, in the order of the raft log.
+    Committed(CommittedBatch),
+    /// Another member leads, or the term changed.
+    Leadership(Leadership),
+    /// Requests of front threads.
+    Requests(Vec<ApplyRequest>),
+    /// The data file holds a batch, or the disk refused it.
+    FileCommitted(mvcc::CommitDone),
+    /// A job of the apply stage has ended.
+    JobDone(JobDone),
+    /// A proposal of the member itself was dropped before it reached the raft log.
+    Dropped {
+        /// The request ID.
+        id: u64,
+    },
+    /// The WAL stage has finished writing a snapshot file and its snapshot record.
+    SnapshotSaved {
+        /// The index of the snapshot.
+        index: u64,
+        /// False if the disk was full, or if the WAL could not start from this snapshot.
+        saved: bool,
+    },
+    /// A follower needs a snapshot instead of entries: fill this message and send it.
+    SendSnapshot(Box<raft::Message>),
+    /// Install a snapshot of the leader. Its snapshot record is durable.
+    Install(Box<raft::Snapshot>),
+    /// The versions of the other members that have answered.
+    PeerVersions(BTreeMap<u64, Version>),
+    /// The leader has answered a request ([`ToPeer::LeaderRequest`]).
+    LeaderResponse {
+        /// The ID of the request.
+        id: u64,
+        /// The answer.
+        response: LeaderResponse,
+    },
+    /// Another member has answered a request for its hash ([`ToPeer::HashRequest`]).
+    PeerHash(PeerHashResponse),
+    /// The answer to a read index request of the apply stage: this member leads.
+    ReadConfirmed {
+        /// The ID of the request.
+        id: u64,
+        /// The commit index when the request was made.
+        index: u64,
+    },
+    /// The WAL of this member is durable up to the index that `Shared::ask_durable` named.
+    Durable,
+    /// Begin the orderly stop. No `Committed` follows.
+    Stop,
+}
+
+/// Committed entries, in the order of the raft log.
+#[derive(Clone, Debug)]
+pub struct CommittedBatch {
+    pub(crate) entries: Vec<raft::Entry>,
+}
+
+impl CommittedBatch {
+    /// The entries to apply.
+    pub fn entries(&self) -> &[raft::Entry] {
+        &self.entries
+    }
+}
+
+/// Which member leads in which term.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Leadership {
+    pub(crate) term: u64,
+    /// 0 if no leader is known.
+    pub(crate) leader: u64,
+}
+
+/// The result of a job of the apply stage.
+pub struct JobDone(pub(crate) JobResult);
+
+pub(crate) enum JobResult {
+    /// A batch of rows was read for a compaction.
+    Scanned(Box<mvcc::CompactionScan>, Result<(), mvcc::Error>),
+    /// A step of a defragmentation has ended.
+    Shrunk(Result<Box<bbolt::Shrink>, bbolt::Error>),
+    Hashed(Hashed),
+    /// The store of a received snapshot was read.
+    Installed(Result<Box<Machine>, crate::error::Error>),
+}
+
+/// A step in the computation of this member's hash.
+pub(crate) struct Hashed {
+    pub(crate) hash: Box<HashKv>,
+    /// `None` if there are more rows.
+    pub(crate) result: Result<Option<KeyValueHash>, mvcc::Error>,
+    /// The number of the comparison. Results of an abandoned one are ignored.
+    pub(crate) round: u64,
+}
+
+/// A message for the thread that writes the data file.
+pub enum ToBackend {
+    /// One transaction.
+    Commit(mvcc::CommitJob),
+}
+
+/// A message for a front thread.
+#[derive(Clone)]
+pub enum ToFront {
+    /// Applied entries became visible. Sent before the replies to them, and only to front threads that want it
+    /// (`Shared::want_views`). The front thread calls `Frontend::published`.
+    Published {
+        /// The store after the batch.
+        view: Arc<View>,
+        /// The events for watchers; `None` if no key changed.
+        events: Option<Arc<EventBatch>>,
+    },
+    /// A snapshot of the leader replaced the store. Watchers read the events that they miss from the new store. The
+    /// front thread calls `Frontend::replaced`.
+    Replaced {
+        /// The new store.
+        view: Arc<View>,
+    },
+    /// Replies and notifications, in order.
+    Events(Vec<FrontendEvent>),
+}

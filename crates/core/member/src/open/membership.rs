@@ -1,0 +1,483 @@
+//! The cluster members at the start, according to the files.
+//!
+//! As in etcd 3.7, the members in the data file count, as of its consistent index. The data file may have none: it is
+//! from a release before 3.5, or its creation was interrupted. Then the members in the snapshot file count, and every
+//! entry after it is applied again, as in 3.5 and 3.6.
+//!
+//! Releases of 3.5 have left data files whose members differ from the raft configuration. The raft configuration
+//! decides then: that of the newest snapshot record, changed by the entries after it.
+
+use std::collections::BTreeSet;
+
+use api::raftpb;
+use api::version::ReleaseLine;
+use bbolt::Db;
+use bytes::Bytes;
+use disk::Disk;
+use mvcc::schema;
+use prost::Message;
+use state_machine::{ChangeContext, Membership, MembershipRepair};
+use wal::{HardState, SnapshotRecord, snapfile};
+
+use crate::config::Config;
+use crate::error::Error;
+
+/// The members according to the files.
+pub(super) struct KnownMembers {
+    /// The consistent index and term of the data file.
+    pub(super) applied: u64,
+    pub(super) applied_term: u64,
+    /// Entries after this one are applied, some of them again.
+    pub(super) deliver_after: u64,
+    /// The raft configuration as of `deliver_after`.
+    pub(super) conf_state: raft::ConfState,
+    /// The members for a data file that has none.
+    pub(super) seed: Option<Membership>,
+    /// The repair of the members in the data file.
+    pub(super) repair: MembershipRepair,
+    /// The voters and learners of raft at the snapshot record. `None` if the files do not say.
+    at_start: Option<(BTreeSet<u64>, BTreeSet<u64>)>,
+    /// The former members.
+    removed: BTreeSet<u64>,
+}
+
+/// Reads the files. Writes nothing.
+pub(super) fn read_members(
+    disk: &dyn Disk,
+    config: &Config,
+    db: &Db,
+    start: &SnapshotRecord,
+) -> Result<KnownMembers, Error> {
+    let path = config.db_path();
+    let damaged = |error: mvcc::Error| Error::damaged(&path, error);
+    let rows = db.snapshot();
+    let (applied, applied_term) = schema::consistent_index(&rows).map_err(damaged)?;
+    let members = schema::members(&rows).map_err(damaged)?;
+    let removed = schema::removed_members(&rows).map_err(damaged)?;
+    let snapshot = read_snapshot(disk, config, start)?;
+    if members.is_empty() && applied.max(start.index) > 0 {
+        return from_snapshot(config, start, snapshot, (applied, applied_term));
+    }
+    let at_start = counted_at(start, snapshot.as_ref().map(|(snapshot, _)| &snapshot.conf_state));
+    let ids = |learners: bool| {
+        let of_kind = members.iter().filter(move |member| member.is_learner == learners);
+        let mut ids: Vec<u64> = of_kind.map(|member| member.id).collect();
+        ids.sort_unstable();
+        ids
+    };
+    Ok(KnownMembers {
+        applied,
+        applied_term,
+        deliver_after: applied.max(start.index),
+        conf_state: raft::ConfState {
+            voters: ids(false),
+            learners: ids(true),
+            ..raft::ConfState::default()
+        },
+        seed: None,
+        repair: MembershipRepair::default(),
+        at_start,
+        removed: removed.into_iter().collect(),
+    })
+}
+
+/// The raft configuration at a snapshot record. The record contains it since 3.5, and the snapshot file always does.
+/// Before the first record, there were no members.
+fn counted_at(
+    start: &SnapshotRecord,
+    of_snapshot: Option<&raftpb::ConfState>,
+) -> Option<(BTreeSet<u64>, BTreeSet<u64>)> {
+    let of = |ids: &[u64]| ids.iter().copied().collect();
+    let mut states = start.conf_state.iter().chain(of_snapshot);
+    match states.find(|state| !state.voters.is_empty()) {
+        Some(state) => Some((of(&state.voters), of(&state.learners))),
+        None => (start.index == 0).then(Default::default),
+    }
+}
+
+/// The snapshot file that belongs to the record.
+fn read_snapshot(
+    disk: &dyn Disk,
+    config: &Config,
+    start: &SnapshotRecord,
+) -> Result<Option<(snapfile::Snapshot, state_machine::v2store::Parsed)>, Error> {
+    if start.index == 0 {
+        return Ok(None);
+    }
+    let path = config
+        .snap_dir()
+        .join(format!("{:016x}-{:016x}.snap", start.term, start.index));
+    let found = disk.metadata(&path).map_err(|error| Error::io(&path, error))?;
+    if found.is_none() {
+        return Ok(None);
+    }
+    let snapshot = match snapfile::read(disk, &path) {
+        Ok(snapshot) => snapshot,
+        // Members of 3.7 do not need the snapshot file, so a damaged one does not prevent the start.
+        Err(_) if config.line == ReleaseLine::V3_7 => return Ok(None),
+        Err(error) => return Err(error.into()),
+    };
+    let parsed =
+        state_machine::v2store::parse(&snapshot.data).map_err(|error| Error::damaged(&path, error))?;
+    if parsed.has_user_data {
+        return Err(Error::v2_data(&path, "content"));
+    }
+    Ok(Some((snapshot, parsed)))
+}
+
+fn from_snapshot(
+    config: &Config,
+    start: &SnapshotRecord,
+    snapshot: Option<(snapfile::Snapshot, state_machine::v2store::Parsed)>,
+    (applied, applied_term): (u64, u64),
+) -> Result<KnownMembers, Error> {
+    let (conf_state, seed) = match snapshot {
+        Some((snapshot, parsed)) => (raft_conf_state(&snapshot.conf_state), parsed.membership),
+        None if start.index == 0 => (raft::ConfState::default(), Membership::default()),
+        None => {
+            return Err(Error::Damaged {
+                path: config.db_path(),
+                reason: format!(
+                    "it names no members, and {} has no readable snapshot file of index {}: \
+                     replace the member (mainstay recover --join), or restore the whole cluster from a snapshot",
+                    config.snap_dir().display(),
+                    start.index
+                ),
+            });
+        }
+    };
+    Ok(KnownMembers {
+        applied,
+        applied_term,
+        deliver_after: start.index,
+        conf_state,
+        repair: MembershipRepair::default(),
+        at_start: None,
+        removed: seed.removed.clone(),
+        seed: Some(seed),
+    })
+}
+
+fn raft_conf_state(state: &raftpb::ConfState) -> raft::ConfState {
+    raft::ConfState {
+        voters: state.voters.clone(),
+        learners: state.learners.clone(),
+        ..raft::ConfState::default()
+    }
+}
+
+/// The membership changes among the entries. An entry that cannot be decoded will be refused when it is applied.
+fn changes(entries: &[wal::Entry]) -> impl Iterator<Item = raftpb::ConfChange> {
+    let changes = entries
+        .iter()
+        .filter(|entry| entry.kind == wal::EntryKind::ConfChange);
+    changes.filter_map(|entry| raftpb::ConfChange::decode(entry.data.clone()).ok())
+}
+
+/// Whether an entry removes a member.
+pub(super) fn removes(entry: &wal::Entry, member_id: u64) -> bool {
+    changes(std::slice::from_ref(entry)).any(|change| {
+        change.node_id() == member_id && change.r#type() == raftpb::ConfChangeType::ConfChangeRemoveNode
+    })
+}
+
+/// Whether an added member is a learner that is promoted.
+fn is_promotion(change: &raftpb::ConfChange) -> bool {
+    let context = change.context.as_deref().unwrap_or_default();
+    ChangeContext::from_json(context).is_ok_and(|context| context.is_promote)
+}
+
+/// The voters and learners after some changes. Leaves out the changes that will be refused because of the IDs alone
+/// (etcd: membership/cluster.go, ValidateConfigurationChange).
+fn changed(
+    (mut voters, mut learners): (BTreeSet<u64>, BTreeSet<u64>),
+    entries: &[wal::Entry],
+) -> (BTreeSet<u64>, BTreeSet<u64>) {
+    use raftpb::ConfChangeType as Type;
+    for change in changes(entries) {
+        let id = change.node_id();
+        match change.r#type() {
+            Type::ConfChangeAddNode => {
+                if is_promotion(&change) == learners.contains(&id) {
+                    learners.remove(&id);
+                    voters.insert(id);
+                }
+            }
+            Type::ConfChangeAddLearnerNode => {
+                if !voters.contains(&id) {
+                    learners.insert(id);
+                }
+            }
+            Type::ConfChangeRemoveNode => {
+                voters.remove(&id);
+                learners.remove(&id);
+            }
+            Type::ConfChangeUpdateNode => {}
+        }
+    }
+    (voters, learners)
+}
+
+impl KnownMembers {
+    /// Compares the members in the data file with the raft configuration as of the same entry, and continues with the
+    /// latter. `entries` are those after the snapshot record.
+    pub(super) fn repair(&mut self, entries: &[wal::Entry]) {
+        let Some(at_start) = self.at_start.take() else {
+            return;
+        };
+        let applied = entries.partition_point(|entry| entry.index <= self.deliver_after);
+        let (voters, learners) = changed(at_start, &entries[..applied]);
+        let state = &mut self.conf_state;
+        let of_file = state.voters.iter().map(|id| (*id, false));
+        let of_file = of_file.chain(state.learners.iter().map(|id| (*id, true)));
+        let mut repair = MembershipRepair::find(of_file, &voters, &learners);
+        // A data file of 3.4 may be ahead of its own consistent index.
+        let comes = |id: &u64| changes(&entries[applied..]).any(|change| change.node_id() == *id);
+        repair.zombies.retain(|id| !comes(id));
+        state.learners.retain(|id| !repair.promoted.contains(id));
+        state.voters.extend(&repair.promoted);
+        state.voters.sort_unstable();
+        for ids in [&mut state.voters, &mut state.learners] {
+            ids.retain(|id| !repair.zombies.contains(id));
+        }
+        self.removed.extend(&repair.zombies);
+        self.repair = repair;
+    }
+
+    /// The voters and learners after all `entries`.
+    fn after(&self, entries: &[wal::Entry]) -> (BTreeSet<u64>, BTreeSet<u64>) {
+        let first = entries.partition_point(|entry| entry.index <= self.deliver_after);
+        let of = |ids: &[u64]| ids.iter().copied().collect();
+        let known = (of(&self.conf_state.voters), of(&self.conf_state.learners));
+        changed(known, &entries[first..])
+    }
+
+    /// Whether this is a new member that stopped before its WAL contained its own addition. Its WAL then names all
+    /// members in the data file. It may also name members whose addition was refused.
+    fn joins(&self, entries: &[wal::Entry], start: &SnapshotRecord) -> bool {
+        let state = start.conf_state.iter();
+        let named = state.flat_map(|state| state.voters.iter().chain(&state.learners).copied());
+        let named: BTreeSet<u64> = named
+            .chain(changes(entries).map(|change| change.node_id()))
+            .collect();
+        let mut members = self.conf_state.voters.iter().chain(&self.conf_state.learners);
+        members.all(|id| named.contains(id))
+    }
+
+    fn was_removed(&self, member_id: u64, entries: &[wal::Entry]) -> bool {
+        self.removed.contains(&member_id) || entries.iter().any(|entry| removes(entry, member_id))
+    }
+
+    /// Refuses the directory of a removed member, and files that belong to different members. `entries` are the
+    /// committed ones after the snapshot record.
+    pub(super) fn check_member(
+        &self,
+        member_id: u64,
+        entries: &[wal::Entry],
+        start: &SnapshotRecord,
+        config: &Config,
+    ) -> Result<(), Error> {
+        let (voters, learners) = self.after(entries);
+        let known = voters.contains(&member_id) || learners.contains(&member_id);
+        let joins = !self.was_removed(member_id, entries) && self.joins(entries, start);
+        if !(known || joins) {
+            return Err(Error::Refused(format!(
+                "{}: member {member_id:x} of the WAL is not a member of the cluster in {}: \
+                 it was removed, or the files belong to different members; \
+                 to add it again, move its data away and start it with --join",
+                config.wal_dir().display(),
+                config.db_path().display()
+            )));
+        }
+        Ok(())
+    }
+
+    /// The commit index if this member is the only voter. All entries in its WAL are committed then, up to the first
+    /// one that gives another member a vote.
+    pub(super) fn committed_alone(&self, member_id: u64, entries: &[wal::Entry], committed: u64) -> u64 {
+        let first = entries.partition_point(|entry| entry.index <= committed);
+        let mut members = self.after(&entries[..first]);
+        let mut committed = committed;
+        for entry in &entries[first..] {
+            if !members.0.iter().eq([&member_id]) {
+                break;
+            }
+            committed = entry.index;
+            members = changed(members, std::slice::from_ref(entry));
+        }
+        committed
+    }
+
+    /// For `--force-new-cluster`: the entries that remove all other members (etcd: server/storage/util.go,
+    /// CreateConfigChangeEnts). They follow `entries`, which are all committed. The hard state commits the new ones as
+    /// well.
+    pub(super) fn force_single(
+        &self,
+        member_id: u64,
+        hard_state: &mut HardState,
+        entries: &[wal::Entry],
+    ) -> Vec<wal::Entry> {
+        let (voters, learners) = self.after(entries);
+        let mut changes = Vec::new();
+        if !voters.contains(&member_id) {
+            let is_promote = learners.contains(&member_id);
+            let peer_urls = match is_promote {
+                true => Vec::new(),
+                false => vec!["http://localhost:2380".to_owned()],
+            };
+            let context = ChangeContext {
+                member: state_machine::Member {
+                    id: member_id,
+                    peer_urls,
+                    ..state_machine::Member::default()
+                },
+                is_promote,
+            };
+            let context = Some(Bytes::from(context.to_json()));
+            changes.push((raftpb::ConfChangeType::ConfChangeAddNode, member_id, context));
+        }
+        for &id in voters.iter().chain(&learners).filter(|&&id| id != member_id) {
+            changes.push((raftpb::ConfChangeType::ConfChangeRemoveNode, id, None));
+        }
+        let forced: Vec<wal::Entry> = changes
+            .into_iter()
+            .zip(hard_state.commit + 1..)
+            .map(|((kind, node_id, context), index)| wal::Entry {
+                kind: wal::EntryKind::ConfChange,
+                term: hard_state.term,
+                index,
+                data: Bytes::from(
+                    raftpb::ConfChange {
+                        id: None,
+                        r#type: Some(kind as i32),
+                        node_id: Some(node_id),
+                        context,
+                    }
+                    .encode_to_vec(),
+                ),
+            })
+            .collect();
+        hard_state.commit += forced.len() as u64;
+        forced
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raftpb::ConfChangeType as Type;
+
+    /// `context` follows the ID in the JSON text.
+    fn change(kind: Type, id: u64, context: &str) -> wal::Entry {
+        let change = raftpb::ConfChange {
+            r#type: Some(kind as i32),
+            node_id: Some(id),
+            context: Some(format!("{{\"id\":{id},\"peerURLs\":null{context}}}").into()),
+            ..raftpb::ConfChange::default()
+        };
+        wal::Entry {
+            kind: wal::EntryKind::ConfChange,
+            term: 1,
+            index: 0,
+            data: Bytes::from(change.encode_to_vec()),
+        }
+    }
+
+    const PROMOTE: &str = ",\"isPromote\":true";
+
+    /// The repair of a data file at entry 12 with the voters 1 and 9 and the learners 2 and 3. At entry 10, raft had
+    /// the voters 1 and 2 and the learner 3.
+    fn repaired(entries: Vec<wal::Entry>, at_start: bool) -> (Vec<u64>, Vec<u64>, raft::ConfState) {
+        let mut entries = entries;
+        for (entry, index) in entries.iter_mut().zip(11..) {
+            entry.index = index;
+        }
+        let mut known = KnownMembers {
+            applied: 12,
+            applied_term: 1,
+            deliver_after: 12,
+            conf_state: raft::ConfState {
+                voters: vec![1, 9],
+                learners: vec![2, 3],
+                ..raft::ConfState::default()
+            },
+            seed: None,
+            repair: MembershipRepair::default(),
+            at_start: at_start.then(|| ([1, 2].into(), [3].into())),
+            removed: BTreeSet::new(),
+        };
+        known.repair(&entries);
+        (known.repair.promoted, known.repair.zombies, known.conf_state)
+    }
+
+    #[test]
+    fn members_are_compared_with_raft_as_of_the_consistent_index() {
+        use Type::*;
+        let idle = || change(ConfChangeUpdateNode, 1, "");
+        let check = |entries: Vec<wal::Entry>, promoted: &[u64], zombies: &[u64]| {
+            let found = repaired(entries, true);
+            assert_eq!((&found.0[..], &found.1[..]), (promoted, zombies));
+            found.2
+        };
+        let state = check(vec![idle(), idle()], &[2], &[9]);
+        assert_eq!((state.voters, state.learners), (vec![1, 2], vec![3]));
+        let state = check(vec![change(ConfChangeAddNode, 3, PROMOTE), idle()], &[2, 3], &[9]);
+        assert_eq!((state.voters, state.learners), (vec![1, 2, 3], vec![]));
+        // The promotion comes after the consistent index of the data file.
+        check(
+            vec![idle(), idle(), change(ConfChangeAddNode, 3, PROMOTE)],
+            &[2],
+            &[9],
+        );
+        // Refused, because it is a member already.
+        check(vec![change(ConfChangeAddNode, 3, ""), idle()], &[2], &[9]);
+        check(vec![change(ConfChangeAddLearnerNode, 2, ""), idle()], &[2], &[9]);
+        // The snapshot record is about a former member with the same ID.
+        check(
+            vec![
+                change(ConfChangeRemoveNode, 2, ""),
+                change(ConfChangeAddLearnerNode, 2, ""),
+            ],
+            &[],
+            &[9],
+        );
+        // Members that were or will be added after the snapshot record. A data file of 3.4 may contain them already.
+        check(vec![change(ConfChangeAddNode, 9, ""), idle()], &[2], &[]);
+        check(vec![idle(), idle(), change(ConfChangeAddNode, 9, "")], &[2], &[]);
+        // It is unknown whether this addition was refused.
+        check(vec![change(ConfChangeAddNode, 8, ""), idle()], &[2], &[]);
+    }
+
+    #[test]
+    fn members_are_kept_if_the_raft_configuration_is_unknown() {
+        let (promoted, zombies, state) = repaired(Vec::new(), false);
+        assert!(promoted.is_empty() && zombies.is_empty());
+        assert_eq!((state.voters, state.learners), (vec![1, 9], vec![2, 3]));
+    }
+
+    #[test]
+    fn the_raft_configuration_comes_from_the_snapshot_record_or_the_snapshot_file() {
+        let state = |voters: &[u64], learners: &[u64]| raftpb::ConfState {
+            voters: voters.to_vec(),
+            learners: learners.to_vec(),
+            ..raftpb::ConfState::default()
+        };
+        let start = |index: u64, conf_state: Option<raftpb::ConfState>| SnapshotRecord {
+            index,
+            term: 1,
+            conf_state,
+        };
+        let of = |voters: &[u64], learners: &[u64]| {
+            let of = |ids: &[u64]| ids.iter().copied().collect::<BTreeSet<u64>>();
+            Some((of(voters), of(learners)))
+        };
+        let file = state(&[1], &[2]);
+        let full = start(5, Some(state(&[1, 2], &[])));
+        assert_eq!(counted_at(&full, Some(&file)), of(&[1, 2], &[]));
+        for silent in [start(5, None), start(5, Some(state(&[], &[])))] {
+            assert_eq!(counted_at(&silent, Some(&file)), of(&[1], &[2]));
+            assert_eq!(counted_at(&silent, None), None);
+        }
+        assert_eq!(counted_at(&start(0, None), None), of(&[], &[]));
+    }
+}

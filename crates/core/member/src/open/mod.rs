@@ -1,0 +1,262 @@
+//! Opens a member from its data directory and its configuration.
+//!
+//! ```text
+//! directories ─▶ data file (locked) ─▶ WAL, read ─▶ checks that refuse ─▶ WAL, locked and repaired ─▶ stages
+//!                                                   └── nothing is written above this line
+//! ```
+
+mod dirs;
+mod membership;
+mod snapshot_records;
+mod start_file;
+mod wal_dir;
+
+use std::sync::Arc;
+
+use api::clock::Instant;
+use disk::Disk;
+use gocompat::log::Log;
+use mvcc::{Store, ViewSource};
+use raft::Raft;
+use state_machine::Machine;
+
+use crate::apply::{ApplyStage, Parts, defrag};
+use crate::backend_stage::BackendStage;
+use crate::catch_up_reader::CatchUpReader;
+use crate::config::Config;
+use crate::data_file_opening::{find_free_pages, repair_membership, storage_version, store_options};
+use crate::error::Error;
+use crate::frontend::FrontendConfig;
+use crate::ids::IdSource;
+use crate::message::ToRaft;
+use crate::raft_stage::RaftStage;
+use crate::router::Router;
+use crate::shared::{ClusterInfo, Shared};
+use crate::wal_stage::WalStage;
+
+pub use start_file::release_line;
+use wal_dir::OpenedWal;
+pub use wal_dir::release_line_in_wal;
+
+/// The arguments of a [`crate::frontend::Frontend`].
+pub struct FrontendParts {
+    /// The number of the front thread.
+    pub front: usize,
+    /// The settings.
+    pub config: FrontendConfig,
+    /// The data that all threads may read.
+    pub shared: Arc<Shared>,
+    /// The newest view.
+    pub views: ViewSource,
+}
+
+/// A member that is ready to run. The driver gives each stage a thread or a turn, and begins with [`Member::start`].
+pub struct Member {
+    /// The raft stage.
+    pub raft: RaftStage,
+    /// The WAL stage.
+    pub wal: WalStage,
+    /// The apply stage.
+    pub apply: ApplyStage,
+    /// The backend stage.
+    pub backend: BackendStage,
+    /// One for each of `Config::fronts`.
+    pub fronts: Vec<FrontendParts>,
+    /// The data that all threads may read.
+    pub shared: Arc<Shared>,
+    /// The newest view.
+    pub views: ViewSource,
+    db: bbolt::Db,
+}
+
+impl Member {
+    /// Checks the committed part of the data file against the rules of its format. For tests.
+    pub fn check_file(&mut self) -> Vec<bbolt::Violation> {
+        self.apply.data_file().check()
+    }
+
+    /// The leases as of the newest view. For tests.
+    pub fn leases(&self) -> &state_machine::Leases {
+        self.apply.leases()
+    }
+
+    /// Sends the first messages: committed entries that are not applied yet, and the election of a lone voter. The
+    /// queues of the driver must exist.
+    pub fn start(&mut self, now: Instant, router: &dyn Router) {
+        router.job(find_free_pages(self.db.clone(), self.shared.clone()));
+        let mut nothing: Vec<ToRaft> = Vec::new();
+        self.raft.handle(&mut nothing, now, router);
+    }
+}
+
+/// Opens the member of `config`, or creates it: locks its files, repairs an incomplete end of the WAL, checks versions,
+/// and reads the raft log. `unix_ms` is the time of day in milliseconds. `seed` is the source of randomness.
+///
+/// # Errors [`Error::Locked`] if another process has locked the directory: wait and try again. After any other error,
+/// nothing in the directory was overwritten, and another attempt would not help.
+pub fn open(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+    now: Instant,
+    unix_ms: u64,
+    seed: u64,
+    log: &dyn Log,
+) -> Result<Member, Error> {
+    dirs::prepare(&**disk, config, log)?;
+    let has_joined = config.join.is_some() && wal::awaits_join(&**disk, &config.wal_dir());
+    let have_log = !has_joined && wal::exists(&**disk, &config.wal_dir())?;
+    let (db, opened_log) = match have_log {
+        true => {
+            let (db, newest) = start_file::open_with_log(disk, config, log)?;
+            let mut opened_log = wal_dir::open(disk, config, &db, &newest, log)?;
+            // An earlier process may have started at the same time of day without leaving one of its IDs in the WAL.
+            opened_log.newest_id.get_or_insert(IdSource::number_at(unix_ms));
+            (db, opened_log)
+        }
+        false => {
+            let new = wal_dir::plan_new(config)?;
+            let db = start_file::open_new(disk, config)?;
+            (db, wal_dir::create(disk, config, new, log)?)
+        }
+    };
+    dirs::remove_leftovers(&**disk, config, log)?;
+    defrag::at_start(config, &db, log)?;
+    assemble(disk, config, db, opened_log, (now, unix_ms, seed), log)
+}
+
+/// Checks that a new member could be created in a directory without a WAL. Creates missing directories.
+///
+/// # Errors
+/// If a directory is not writable, or the data file has data: `--wal-dir` may be wrong then.
+pub fn check_empty(disk: &Arc<dyn Disk>, config: &Config, log: &dyn Log) -> Result<(), Error> {
+    dirs::prepare(&**disk, config, log)?;
+    start_file::open_new(disk, config).map(drop)
+}
+
+fn assemble(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+    db: bbolt::Db,
+    log: OpenedWal,
+    (now, unix_ms, seed): (Instant, u64, u64),
+    logger: &dyn Log,
+) -> Result<Member, Error> {
+    let path = config.db_path();
+    let (store, views) =
+        Store::open(db.clone(), store_options(config)).map_err(|error| Error::damaged(&path, error))?;
+    let mut machine = Machine::restore(
+        store,
+        state_machine::Options {
+            line: config.line,
+            cluster_id: log.cluster_id,
+            member_id: log.member_id,
+            quota: state_machine::Quota::from_config(config.quota_backend_bytes),
+            min_ttl: crate::lessor::min_ttl_seconds(config.election_ticks, config.tick),
+            checkpoint_persist: config.lease_checkpoint_persist,
+            learners_max: config.learners_max,
+            seed: log.seed,
+        },
+    )
+    .map_err(|error| Error::damaged(&path, error))?;
+    repair_membership(&mut machine, &log.repair, logger);
+    // Readers check permissions by the users in the view, even before an entry is applied.
+    machine.publish();
+    let leases = machine.leases().iter().map(|(id, _)| id);
+    let shared = Shared::new(
+        config.line,
+        (log.cluster_id, log.member_id),
+        config.fronts,
+        IdSource::new(log.member_id, unix_ms, log.newest_id, seed).above_leases(leases),
+        (config.secrets.clone(), config.auth_token_ttl()),
+    );
+    let shared = Arc::new(shared.with_data_file(&config.db_path()));
+    let storage_version = storage_version(&db, config)?;
+    shared.set_cluster_info(ClusterInfo::of(&machine, storage_version));
+    shared.set_applied(log.restored.applied);
+    let raft = Raft::new(raft_config(config, log.member_id, seed), log.restored)
+        .map_err(|error| Error::damaged(&config.wal_dir(), error))?;
+    shared.raft_status.set_committed(raft.commit_index());
+    shared.set_durable(raft.durable_index());
+    shared.raft_status.set_leader(raft.term(), raft::NONE);
+    let config = Arc::new(config.clone());
+    let apply = ApplyStage::new(
+        Parts {
+            machine,
+            views: views.clone(),
+            shared: shared.clone(),
+            config: config.clone(),
+            disk: disk.clone(),
+            window: log.window,
+            storage_version,
+            snapshot_index: log.snapshot_index,
+            is_restored: log.is_restored,
+            applied_bytes: log.applied_bytes,
+        },
+        now,
+    );
+    let dirs = (config.wal_dir(), config.snap_dir());
+    let catch_up_reader = CatchUpReader::new(disk.clone(), config.wal_dir());
+    let fronts =
+        (0..config.fronts).map(|front| frontend_parts(front, &config, &shared, &views, (unix_ms, seed)));
+    Ok(Member {
+        raft: RaftStage::new(raft, catch_up_reader, shared.clone(), &config, log.applied_bytes),
+        wal: WalStage::new(disk.clone(), dirs, shared.clone(), log.wal),
+        apply,
+        backend: BackendStage {
+            inflight_commit: shared.inflight_commit.clone(),
+        },
+        fronts: fronts.collect(),
+        shared,
+        views,
+        db,
+    })
+}
+
+fn raft_config(config: &Config, member_id: u64, seed: u64) -> raft::Config {
+    raft::Config {
+        election_ticks: config.election_ticks,
+        pre_vote: config.pre_vote,
+        // Members that start at the same moment, each as the first process of its container, get the same seed.
+        ..raft::Config::new(member_id, seed ^ member_id)
+    }
+}
+
+fn frontend_parts(
+    front: usize,
+    config: &Config,
+    shared: &Arc<Shared>,
+    views: &ViewSource,
+    (unix_ms, seed): (u64, u64),
+) -> FrontendParts {
+    FrontendParts {
+        front,
+        config: FrontendConfig {
+            line: config.line,
+            cluster_id: shared.cluster_id,
+            member_id: shared.member_id,
+            slot: front,
+            start_unix_ms: unix_ms,
+            request_bytes_max: config.request_bytes_max,
+            txn_ops_max: config.txn_ops_max,
+            strict_reconfig_check: config.strict_reconfig_check,
+            quota_bytes: config.quota_backend_bytes,
+            request_timeout: config.request_timeout(),
+            election_timeout: config.election_timeout(),
+            progress_interval: config.watch_progress_interval,
+            seed: seed ^ (front as u64 + 1),
+        },
+        shared: shared.clone(),
+        views: views.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_with_the_same_seed_have_different_election_timeouts() {
+        let seed_of = |member_id| raft_config(&Config::default(), member_id, 7).seed;
+        assert_ne!(seed_of(1), seed_of(2));
+    }
+}

@@ -1,0 +1,280 @@
+//! Opens the data file at the start: compares it with the WAL, and refuses it if another release or cluster must open
+//! it.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use api::version::{MIN_CLUSTER_VERSION, ReleaseLine, Version};
+use bbolt::Db;
+use disk::Disk;
+use gocompat::log::{Log, LogLine};
+use mvcc::schema;
+use wal::{SnapshotRecord, snapfile};
+
+use super::snapshot_records::{earlier_snapshot_record, newest_snapshot_record};
+use crate::config::Config;
+use crate::data_file_opening::db_options;
+use crate::error::Error;
+
+/// The data file of a directory without a WAL. It must be new as well.
+pub(super) fn open_new(disk: &Arc<dyn Disk>, config: &Config) -> Result<Db, Error> {
+    let db = open_db(disk, config)?;
+    let path = config.db_path();
+    let (index, _) =
+        schema::consistent_index(&db.snapshot()).map_err(|error| Error::damaged(&path, error))?;
+    if index > 0 {
+        return Err(Error::Refused(format!(
+            "{} holds data up to index {index}, but there is no WAL in {}: set the right --wal-dir, \
+             replace the member (mainstay recover --join), or restore the whole cluster from a snapshot",
+            path.display(),
+            config.wal_dir().display()
+        )));
+    }
+    Ok(db)
+}
+
+/// The data file of a directory with a WAL. A missing data file is created only if the WAL reaches back to the first
+/// entry. Also returns the newest snapshot record, because the search for it reads the whole WAL.
+pub(super) fn open_with_log(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+    log: &dyn Log,
+) -> Result<(Db, SnapshotRecord), Error> {
+    let path = config.db_path();
+    // An empty file counts as missing, because opening it would initialize it.
+    let exists = disk
+        .metadata(&path)
+        .map_err(|error| Error::io(&path, error))?
+        .is_some_and(|found| found.len > 0);
+    if !exists && wal::awaits_join(&**disk, &config.member_dir().join("wal")) {
+        return Err(Error::Refused(format!(
+            "the data file is missing, and 'mainstay recover --join' has once run without --wal-dir, so {} may have \
+             the old member; run it again with that flag",
+            config.wal_dir().display()
+        )));
+    }
+    // Lock the data file first: another process may be writing to the WAL.
+    let held = exists.then(|| open_db(disk, config)).transpose()?;
+    let start = newest_snapshot_record(&**disk, config)?;
+    let received = snapfile::db_path(&config.snap_dir(), start.index);
+    let index = match &held {
+        Some(db) => {
+            schema::consistent_index(&db.snapshot())
+                .map_err(|error| Error::damaged(&path, error))?
+                .0
+        }
+        None => 0,
+    };
+    if start.index > index {
+        let has_received = disk
+            .metadata(&received)
+            .map_err(|error| Error::io(&received, error))?
+            .is_some();
+        if !has_received && let Some(behind) = earlier_snapshot_record(&**disk, config, &start, index)? {
+            log.log(
+                LogLine::warn("the data file is older than the newest snapshot; the missing entries are read from the WAL")
+                    .with("consistent-index", index)
+                    .with("snapshot-index", start.index),
+            );
+            return Ok((open_checked(disk, config, held, &behind)?, start));
+        }
+        if !has_received {
+            return Err(Error::Damaged {
+                path: path.clone(),
+                reason: format!(
+                    "failed to find database snapshot file (snap: snapshot file doesn't exist): the data \
+                     file is at index {index}, the newest snapshot at {}; replace the member \
+                     (mainstay recover --join), or restore the whole cluster from a snapshot",
+                    start.index
+                ),
+            });
+        }
+        check_received(disk, &received, start.index)?;
+        drop(held);
+        log.log(
+            LogLine::info("Recovering from snapshot backend")
+                .with("snapshot-index", start.index)
+                .with("path", received.display().to_string()),
+        );
+        disk.rename(&received, &path)
+            .and_then(|()| disk::sync_parent(&**disk, &path))
+            .map_err(|error| Error::io(&received, error))?;
+        let db = open_db(disk, config)?;
+        check(&db, config)?;
+        return Ok((db, start));
+    }
+    Ok((open_checked(disk, config, held, &start)?, start))
+}
+
+/// The data file, if this release may open it. A new one if there is none and the WAL after `start` can be read.
+fn open_checked(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+    held: Option<Db>,
+    start: &SnapshotRecord,
+) -> Result<Db, Error> {
+    match held {
+        Some(db) => {
+            check(&db, config)?;
+            Ok(db)
+        }
+        None => {
+            super::wal_dir::read_wal(&**disk, config, start)?;
+            open_db(disk, config)
+        }
+    }
+}
+
+/// Refuses a received data file that is older than its snapshot record, before it replaces anything. Entries are
+/// applied from the record on, so those in between would be lost without notice (etcd: server/etcdserver/bootstrap.go,
+/// recoverSnapshot).
+fn check_received(disk: &Arc<dyn Disk>, received: &Path, start_index: u64) -> Result<(), Error> {
+    let options = bbolt::Options {
+        read_only: true,
+        ..bbolt::Options::default()
+    };
+    let db = Db::open(disk, received, options).map_err(|error| open_error(received, error))?;
+    let (index, _) =
+        schema::consistent_index(&db.snapshot()).map_err(|error| Error::damaged(received, error))?;
+    if index < start_index {
+        return Err(Error::Damaged {
+            path: received.to_path_buf(),
+            reason: format!(
+                "database file ({} index {index}) does not match with snapshot (index {start_index}): the entries \
+                 between them are missing; replace the member (mainstay recover --join), or restore the whole cluster from a snapshot",
+                received.display()
+            ),
+        });
+    }
+    Ok(())
+}
+
+fn open_db(disk: &Arc<dyn Disk>, config: &Config) -> Result<Db, Error> {
+    let path = config.db_path();
+    Db::open(disk, &path, db_options(config)).map_err(|error| open_error(&path, error))
+}
+
+fn open_error(path: &Path, error: bbolt::Error) -> Error {
+    match error {
+        bbolt::Error::Locked { .. } => Error::Locked {
+            path: path.to_path_buf(),
+        },
+        bbolt::Error::Io { source, file, .. } => Error::Io { path: file, source },
+        error => Error::damaged(path, error),
+    }
+}
+
+/// The release line that the member in `data_dir` belongs to, by the cluster version and the storage version in its data
+/// file. `None` if there is neither.
+///
+/// # Errors
+/// [`Error::Locked`] if another process has locked the directory: wait and try again.
+pub fn release_line(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<Option<ReleaseLine>, Error> {
+    let path = data_dir.join("member/snap/db");
+    let found = disk.metadata(&path).map_err(|error| Error::io(&path, error))?;
+    if found.is_none_or(|file| file.len == 0) {
+        return Ok(None);
+    }
+    let options = bbolt::Options {
+        read_only: true,
+        ..bbolt::Options::default()
+    };
+    let db = match Db::open(disk, &path, options) {
+        Ok(db) => db,
+        Err(bbolt::Error::Locked { .. }) => return Err(Error::Locked { path }),
+        // `open` repairs the file, or says what is wrong with it.
+        Err(_) => return Ok(None),
+    };
+    let rows = db.snapshot();
+    // A new cluster has the lowest version until its members know each other.
+    let cluster = schema::cluster_version(&rows).ok().flatten();
+    let cluster = cluster.filter(|version| *version > MIN_CLUSTER_VERSION);
+    // The storage version is higher than the cluster version while a downgrade is under way.
+    let stored = schema::stored_version(&rows).ok().flatten();
+    let downgrade = schema::downgrade(&rows).ok().flatten();
+    // etcd 3.5 ignores the storage version, and leaves it in the restored file of a newer release.
+    let is_left_over =
+        cluster == Some(ReleaseLine::V3_5.version()) && !downgrade.is_some_and(|it| it.enabled);
+    let stored = stored.filter(|_| !is_left_over);
+    Ok(cluster.max(stored).map(ReleaseLine::of))
+}
+
+/// Refuses a data file that a newer release wrote, or that this release must not open during a downgrade.
+fn check(db: &Db, config: &Config) -> Result<(), Error> {
+    let path = config.db_path();
+    let rows = db.snapshot();
+    let damaged = |error: mvcc::Error| Error::damaged(&path, error);
+    let server = config.line.release();
+    if config.line != ReleaseLine::V3_5
+        && let Some(stored) = schema::storage_version(&rows).map_err(damaged)?
+        && let Err(unsupported) = schema::migration(stored, config.line.version(), config.line)
+    {
+        return Err(Error::Refused(format!(
+            "{}: {unsupported}: the data was written by a newer release than {server}; \
+             run that release, or let it downgrade the storage first",
+            path.display()
+        )));
+    }
+    if let Some(cluster) = schema::cluster_version(&rows).map_err(damaged)?
+        && cluster.minor_only() > config.line.version()
+    {
+        return Err(Error::BelowCluster {
+            path,
+            server,
+            cluster,
+        });
+    }
+    if config.line == ReleaseLine::V3_5
+        && let Some(downgrade) = schema::downgrade(&rows).map_err(damaged)?
+        && downgrade.enabled
+        && downgrade.target_version.parse().map(Version::minor_only) != Ok(config.line.version())
+    {
+        return Err(Error::Refused(format!(
+            "{}: invalid downgrade; server version is not allowed to join when downgrade is enabled \
+             (current-server-version {server}, target-cluster-version {})",
+            path.display(),
+            downgrade.target_version
+        )));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bbolt::Batch;
+
+    #[test]
+    fn the_release_of_a_directory_is_that_of_its_cluster() {
+        let found = |cluster: &'static str, stored: &'static str| {
+            let disk = disk::mem::MemDisk::new().shared();
+            disk.create_dir_all(Path::new("/member/snap")).unwrap();
+            let db = Db::open(&disk, Path::new("/member/snap/db"), bbolt::Options::default()).unwrap();
+            let mut batch = Batch::new();
+            for (bucket, key, value) in [
+                (schema::CLUSTER, "clusterVersion", cluster),
+                (schema::META, "storageVersion", stored),
+            ] {
+                batch.create_bucket(bucket.as_bytes());
+                if !value.is_empty() {
+                    batch.put(bucket.as_bytes(), key.into(), value.into());
+                }
+            }
+            db.commit(&batch).unwrap();
+            drop(db);
+            release_line(&disk, Path::new("/")).unwrap()
+        };
+        assert_eq!(found("3.5.0", ""), Some(ReleaseLine::V3_5));
+        assert_eq!(found("3.6.0", "3.6.0"), Some(ReleaseLine::V3_6));
+        assert_eq!(found("3.7.0", "3.7.0"), Some(ReleaseLine::V3_7));
+        // A downgrade has lowered only the cluster version so far.
+        assert_eq!(found("3.6.0", "3.7.0"), Some(ReleaseLine::V3_7));
+        // etcd 3.5 has run on a restored snapshot of 3.6.
+        assert_eq!(found("3.5.0", "3.6.0"), Some(ReleaseLine::V3_5));
+        // A new cluster that does not know all of its members yet.
+        assert_eq!(found("3.0.0", ""), None);
+        assert_eq!(found("", ""), None);
+        let empty = disk::mem::MemDisk::new().shared();
+        assert_eq!(release_line(&empty, Path::new("/")).unwrap(), None);
+    }
+}

@@ -1,0 +1,99 @@
+//! Sends raft messages to other members, and checks the snapshots that they send. The transport is not trusted:
+//! everything that arrives is validated here and in `raft`.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use disk::Disk;
+use mvcc::schema;
+use wal::snapfile;
+
+use crate::error::Error;
+use crate::message::{ToApply, ToPeer};
+use crate::router::Router;
+
+/// Sends a raft message. The apply stage fills in a snapshot first, because raft does not know the store.
+pub(crate) fn send(message: raft::Message, router: &dyn Router) {
+    match message.kind {
+        raft::MessageKind::Snapshot => router.to_apply(ToApply::SendSnapshot(Box::new(message))),
+        _ => router.to_peer(ToPeer::Message(Box::new(message))),
+    }
+}
+
+/// Checks and keeps the data file of a received snapshot. `received` is complete and synced. Afterwards, pass the
+/// message of the snapshot on as [`crate::ToRaft::Peer`].
+///
+/// # Errors If the file does not match the message, or the snapshot has keys of the v2 API.
+/// The file is removed, and the sender has to start again.
+pub fn accept_snapshot(
+    disk: &Arc<dyn Disk>,
+    received: &std::path::Path,
+    message: &raft::Message,
+    config: &crate::Config,
+) -> Result<PathBuf, Error> {
+    let index = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+    let checked = check_v2_store(received, message).and_then(|()| look_at(disk, received, index));
+    let result = checked.and_then(|()| {
+        let path = snapfile::db_path(&config.snap_dir(), index);
+        let failed = |error| Error::io(&path, error);
+        let names = disk.open_dir(&disk::parent(&path)).map_err(failed)?;
+        // The same snapshot has arrived before, and may be under installation already. The file of that name must not
+        // be replaced then (etcd: snap/db.go, SaveDBFrom).
+        if disk.metadata(&path).map_err(failed)?.is_some() {
+            drop(disk.remove_file(received));
+            // The process that renamed it may have been killed before it synced the directory.
+            names.sync().map_err(failed)?;
+            return Ok(path);
+        }
+        disk.rename(received, &path).map_err(failed)?;
+        if let Err(error) = names.sync() {
+            // It is unknown whether the name survives a crash, so the next attempt must not find it.
+            drop(disk.remove_file(&path));
+            return Err(Error::io(&path, error));
+        }
+        Ok(path)
+    });
+    if result.is_err() {
+        // If the file cannot be removed now, the next start removes it.
+        drop(disk.remove_file(received));
+    }
+    result
+}
+
+/// Refuses a snapshot with keys of the v2 API. The next snapshot file of this member would lack them.
+fn check_v2_store(received: &std::path::Path, message: &raft::Message) -> Result<(), Error> {
+    match message
+        .snapshot
+        .as_ref()
+        .map(|snapshot| state_machine::v2store::parse(&snapshot.data))
+    {
+        Some(Ok(parsed)) if parsed.has_user_data => Err(Error::v2_data(received, "content")),
+        _ => Ok(()),
+    }
+}
+
+fn look_at(disk: &Arc<dyn Disk>, received: &std::path::Path, index: u64) -> Result<(), Error> {
+    let options = bbolt::Options {
+        read_only: true,
+        ..bbolt::Options::default()
+    };
+    let db = bbolt::Db::open(disk, received, options).map_err(|error| Error::damaged(received, error))?;
+    // The sender may not have noticed damage in its own data file. It must not spread.
+    if let Some(violation) = db.check().first() {
+        return Err(Error::damaged(
+            received,
+            format!("the received snapshot is damaged: {violation}"),
+        ));
+    }
+    let (has, _) =
+        schema::consistent_index(&db.snapshot()).map_err(|error| Error::damaged(received, error))?;
+    match has == index && index > 0 {
+        true => Ok(()),
+        false => Err(Error::Damaged {
+            path: received.to_path_buf(),
+            reason: format!(
+                "the data file of the received snapshot is at index {has}, and should be at {index}"
+            ),
+        }),
+    }
+}

@@ -1,0 +1,805 @@
+//! The raft stage. Proposals, ticks and acknowledgements come in; entries to save and committed entries go out. Never
+//! does I/O, so a tick never waits for a disk.
+
+mod gathering;
+mod leadership_transfer;
+mod unsent;
+mod wal_holds;
+mod warnings;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::clock::Instant;
+use api::error::{self, Status};
+use api::raftpb;
+use bytes::Bytes;
+use failpoint::failpoint;
+use gocompat::log::{Level, LogLine};
+use prost::Message;
+use raft::Raft;
+
+use crate::catch_up_reader::CatchUpReader;
+use crate::config::Config;
+use crate::convert::{wal_entry, wal_hard_state};
+use crate::error::Fatal;
+use crate::heartbeats::Heartbeats;
+use crate::inflight_writes::{self, InflightWrites};
+use crate::message::{
+    CommittedBatch, FrontendEvent, FullDisk, Leadership, RaftRequest, SaveBatch, ToApply, ToFront, ToRaft,
+    ToWal,
+};
+use crate::peer;
+use crate::router::{Router, fail};
+use crate::shared::Shared;
+
+use gathering::{Gathering, LeaderLog};
+use leadership_transfer::DiskFullTransfer;
+use unsent::UnsentProposals;
+use wal_holds::WalHolds;
+use warnings::Warnings;
+
+/// When this many proposals wait for a leader, new ones are refused.
+const WAITING_MAX: usize = 10_000;
+
+/// The share of the leader's raft log, in percent, that a learner must have before it may become a voter (etcd:
+/// server.go, readyPercentThreshold).
+const LEARNER_READY_PERCENT: u64 = 90;
+
+/// The bytes of proposals that may wait for a leader or for the WAL of this member. In a cluster, the disks of the
+/// other members may commit entries that this member has not written yet: without this limit, a leader with a frozen
+/// disk would fill its memory.
+const INFLIGHT_BYTES_MAX: u64 = 128 << 20;
+
+/// A cluster of one member keeps only this many applied entries in memory, because no follower needs them.
+const LONE_ENTRIES_KEPT: u64 = 64;
+
+/// A promotion waits for a learner that lacks at most this many entries.
+const LEARNER_LAG_MAX: u64 = 64;
+
+/// How long a promotion waits for such a learner.
+const LEARNER_PATIENCE: Duration = Duration::from_millis(500);
+
+/// Applied entries are dropped from memory after this many new ones, or after each snapshot if snapshots are more
+/// frequent.
+const COMPACT_EVERY_MAX: u64 = 1024;
+
+/// Applied entries are also dropped after this many bytes of new ones.
+const COMPACT_EVERY_BYTES: u64 = 4 << 20;
+
+/// The raft stage.
+pub struct RaftStage {
+    raft: Raft,
+    catch_up_reader: CatchUpReader,
+    shared: Arc<Shared>,
+    wal_holds: WalHolds,
+    /// Names the WAL in fatal errors of raft.
+    fatal_source: String,
+    /// How long a proposal may wait for a leader.
+    request_timeout: Duration,
+    /// `request_timeout` in ticks.
+    request_ticks: u64,
+    tick: Duration,
+    election_ticks: u64,
+    /// Entries kept in memory for slow followers.
+    catchup_entries: u64,
+    /// Compact the entries in memory after this many new ones.
+    compact_every: u64,
+    /// The size of the entries that were committed since applied entries were last dropped.
+    committed_bytes: u64,
+    /// Whether the raft log has an entry with a higher cluster version than the current one.
+    was_downgraded: bool,
+    heartbeats: Heartbeats,
+    /// The role and the term that were logged last.
+    logged_role: (raft::Role, u64),
+    waiting: VecDeque<Waiting>,
+    gathering: Gathering,
+    unsent: UnsentProposals,
+    /// A lone voter campaigns as soon as it has applied all entries up to this index, which were committed when it
+    /// started.
+    campaign_at: Option<u64>,
+    /// The leader that was announced last.
+    leader: u64,
+    wal_full: bool,
+    file_full: bool,
+    overloaded: bool,
+    inflight_writes: InflightWrites,
+    disk_full_transfer: DiskFullTransfer,
+    warnings: Warnings,
+    /// Promotions that wait for their learner.
+    promotions: Vec<Promotion>,
+    /// The proposals whose calls have ended, and when each is forgotten. The transport may still return them as unsent.
+    withdrawn: BTreeMap<u64, Instant>,
+    /// Bytes of proposals that raft has not accepted yet.
+    pending_bytes: u64,
+    stop_state: StopState,
+}
+
+struct Proposal {
+    id: u64,
+    kind: raft::EntryKind,
+    data: Bytes,
+    /// Drop the proposal if this member does not lead.
+    as_leader: bool,
+}
+
+impl Proposal {
+    fn normal(id: u64, data: Bytes) -> Proposal {
+        Proposal {
+            id,
+            kind: raft::EntryKind::Normal,
+            data,
+            as_leader: false,
+        }
+    }
+
+    fn conf_change(id: u64, change: &raftpb::ConfChange) -> Proposal {
+        Proposal {
+            kind: raft::EntryKind::ConfChange,
+            ..Proposal::normal(id, change.encode_to_vec().into())
+        }
+    }
+}
+
+/// A promotion that waits for its learner to catch up.
+struct Promotion {
+    id: u64,
+    change: raftpb::ConfChange,
+    refusal: Option<Status>,
+    until: Instant,
+}
+
+/// A proposal that waits for a leader.
+struct Waiting {
+    proposal: Proposal,
+    until: Instant,
+}
+
+/// The progress of the orderly stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StopState {
+    Running,
+    /// Proposals are refused. Another voter is asked to lead.
+    Transferring {
+        until: Instant,
+        transferee: Option<u64>,
+    },
+    /// Proposals are refused. The stage waits until the WAL holds all entries.
+    Draining,
+    /// The apply stage has received its last entry.
+    Done,
+}
+
+impl RaftStage {
+    /// `committed_bytes` is the size of the applied entries that `raft` holds.
+    pub(crate) fn new(
+        mut raft: Raft,
+        catch_up_reader: CatchUpReader,
+        shared: Arc<Shared>,
+        config: &Config,
+        committed_bytes: u64,
+    ) -> RaftStage {
+        let campaign_at = Some(raft.commit_index());
+        raft.enable_catch_up_reads();
+        RaftStage {
+            raft,
+            catch_up_reader,
+            shared,
+            wal_holds: WalHolds::default(),
+            fatal_source: format!("raft, WAL in {}", config.wal_dir().display()),
+            request_timeout: config.request_timeout(),
+            request_ticks: (config.request_timeout().as_nanos() / config.tick.as_nanos().max(1)).max(1)
+                as u64,
+            tick: config.tick,
+            election_ticks: u64::from(config.election_ticks),
+            catchup_entries: config.snapshot_catchup_entries,
+            compact_every: config.snapshot_count.clamp(1, COMPACT_EVERY_MAX),
+            committed_bytes,
+            was_downgraded: false,
+            heartbeats: Heartbeats::new(config.tick),
+            logged_role: (raft::Role::Follower, 0),
+            waiting: VecDeque::new(),
+            gathering: Gathering::default(),
+            unsent: UnsentProposals::default(),
+            campaign_at,
+            leader: raft::NONE,
+            wal_full: false,
+            file_full: false,
+            overloaded: false,
+            inflight_writes: InflightWrites::default(),
+            disk_full_transfer: DiskFullTransfer::new(u64::from(config.election_ticks)),
+            warnings: Warnings::default(),
+            promotions: Vec::new(),
+            withdrawn: BTreeMap::new(),
+            pending_bytes: 0,
+            stop_state: StopState::Running,
+        }
+    }
+
+    /// Takes a batch of messages, and sends what follows from them. `inputs` is drained. It may be empty if only time
+    /// has passed.
+    pub fn handle(&mut self, inputs: &mut Vec<ToRaft>, now: Instant, router: &dyn Router) {
+        let mut proposals = Vec::new();
+        let last_index = self.raft.last_index();
+        for input in inputs.drain(..) {
+            for input in self.gathering.push(input) {
+                self.take(input, &mut proposals, now, router);
+            }
+        }
+        for input in self.gathering.take_due(self.leader_log(), now) {
+            self.take(input, &mut proposals, now, router);
+        }
+        self.promote_waiting(&mut proposals, now, router);
+        let leader = self.raft.soft_state().leader;
+        proposals.extend(self.unsent.take_for(leader, self.raft.term()));
+        self.propose(&mut proposals, now, router);
+        if let Some(log) = self.leader_log().filter(|log| log.last_index > last_index) {
+            self.gathering.appended(log.last_index, now);
+        }
+        self.campaign();
+        self.transfer_before_stop(now, router);
+        self.drain_outputs(now, router);
+        self.compact();
+        self.finish_stop(router);
+    }
+
+    /// Whether proposals wait for the commit of earlier entries. The simulation counts this.
+    pub fn is_gathering(&self) -> bool {
+        self.gathering.has_proposals()
+    }
+
+    fn take(&mut self, input: ToRaft, proposals: &mut Vec<Proposal>, now: Instant, router: &dyn Router) {
+        if !matches!(input, ToRaft::Requests(_)) {
+            self.propose(proposals, now, router);
+        }
+        match input {
+            ToRaft::Requests(requests) => {
+                for request in requests {
+                    self.take_request(request, proposals, now, router);
+                }
+            }
+            ToRaft::Tick => {
+                self.raft.tick();
+                self.expire(now, router);
+                self.inflight_writes.tick();
+                self.transfer_from_stalled_disk(router);
+                self.transfer_from_unwritable_data_file(router);
+                self.warn(router);
+                let raft = &self.raft;
+                self.catch_up_reader
+                    .release(|id| raft.needs_catch_up_reads(id), router);
+                let oldest = self.wal_holds.update(raft.catch_up_indexes(), now);
+                self.shared.hold_wal_for_follower(oldest);
+            }
+            ToRaft::Persisted { write } => {
+                self.raft.persisted(write);
+                self.inflight_writes.ended(write);
+                if self.shared.set_durable(self.raft.durable_index()) {
+                    router.to_apply(ToApply::Durable);
+                }
+            }
+            ToRaft::Applied { index } => self.raft.applied(index),
+            ToRaft::ConfApplied { index, change } => {
+                if let Err(error) = self.raft.apply_conf_change(index, change) {
+                    self.fail(&error, router);
+                }
+                // If this member was promoted, it may serve clients from now on.
+                self.publish();
+            }
+            ToRaft::ClusterVersionLowered => self.was_downgraded = true,
+            ToRaft::Peer(message) => self.take_message(*message, router),
+            ToRaft::Unreachable { id } => self.raft.report_unreachable(id),
+            ToRaft::Unsent(message) if self.stop_state == StopState::Running => {
+                let (term, timeout) = (self.raft.term(), self.request_timeout);
+                self.pending_bytes += self.unsent.keep(*message, term, now, timeout);
+            }
+            // The clients of a member that stops get an error.
+            ToRaft::Unsent(_) => {}
+            ToRaft::SnapshotSent { id, arrived } => self.raft.report_snapshot(id, arrived),
+            ToRaft::CatchUpEntries(fetched) => self.raft.catch_up_read_done(fetched.wanted, fetched.entries),
+            ToRaft::Installed { index } => self.raft.snapshot_installed(index),
+            ToRaft::DiskFull(disk, full) => {
+                match disk {
+                    FullDisk::Wal => self.wal_full = full,
+                    FullDisk::DataFile => self.file_full = full,
+                }
+                let status = &self.shared.raft_status;
+                status.set_full_disks(self.wal_full, self.file_full);
+            }
+            ToRaft::Overloaded(overloaded) => self.overloaded = overloaded,
+            ToRaft::Stop => {
+                if self.stop_state == StopState::Running {
+                    let until = now + self.request_timeout;
+                    self.stop_state = StopState::Transferring {
+                        until,
+                        transferee: None,
+                    };
+                    router.to_wal(ToWal::Stopping { until });
+                    let waiting = std::mem::take(&mut self.waiting);
+                    let mut refused: Vec<Proposal> =
+                        waiting.into_iter().map(|waiting| waiting.proposal).collect();
+                    refused.extend(self.unsent.take_all());
+                    for proposal in refused {
+                        self.pending_bytes -= cost(&proposal.data);
+                        self.refuse(proposal.id, error::STOPPED, router);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Takes a message of another member. An invalid message is dropped, but one that shows that the cluster is broken
+    /// ends this member.
+    fn take_message(&mut self, message: raft::Message, router: &dyn Router) {
+        let from = message.from;
+        // Drop a forwarded proposal without a reply. The client is connected to the member that forwarded it, and its
+        // request times out there.
+        if message.kind == raft::MessageKind::Propose && self.refusal().is_some() {
+            return;
+        }
+        // Further entries would stay in memory. The leader sends them again, or a snapshot.
+        if message.kind == raft::MessageKind::Append && self.overloaded {
+            return;
+        }
+        if let Some(term) = message.transfer_term() {
+            self.shared.raft_status.set_transfer_term(term);
+        }
+        match self.raft.step(message) {
+            Ok(()) => {}
+            Err(error) if error.is_fatal() => self.fail(&error, router),
+            Err(raft::Error::PeerMisbehaved { .. }) => router
+                .log(LogLine::warn("dropped a message that makes no sense").with_id("remote-peer-id", from)),
+            // This is normal around elections and removals. The sender repeats the message or gives up.
+            Err(_) => {}
+        }
+    }
+
+    fn fail(&self, error: &impl std::fmt::Display, router: &dyn Router) {
+        fail(&self.shared, router, Fatal::new(&self.fatal_source, error));
+    }
+
+    fn take_request(
+        &mut self,
+        request: RaftRequest,
+        proposals: &mut Vec<Proposal>,
+        now: Instant,
+        router: &dyn Router,
+    ) {
+        match request {
+            RaftRequest::Propose { id, data } => {
+                self.admit(Proposal::normal(id, data), proposals, router);
+            }
+            RaftRequest::ProposeAsLeader { id, term, data } => {
+                if !self.leads() || self.raft.term() != term {
+                    return self.refuse(id, error::NOT_LEADER, router);
+                }
+                let proposal = Proposal {
+                    as_leader: true,
+                    ..Proposal::normal(id, data)
+                };
+                self.admit(proposal, proposals, router);
+            }
+            RaftRequest::ProposeConfChange { id, change } => {
+                self.admit(Proposal::conf_change(id, &change), proposals, router);
+            }
+            RaftRequest::Promote { id, change, refusal } => {
+                let until = now + LEARNER_PATIENCE;
+                self.promotions.push(Promotion {
+                    id,
+                    change,
+                    refusal,
+                    until,
+                });
+            }
+            // A leader has appended its proposals, except during a leadership transfer.
+            RaftRequest::Withdraw { .. }
+                if self.leads()
+                    && self.waiting.is_empty()
+                    && self.unsent.is_empty()
+                    && proposals.is_empty() => {}
+            RaftRequest::Withdraw { id } => drop(self.withdrawn.insert(id, now + 2 * self.request_timeout)),
+            // If raft drops the request, the front thread repeats it.
+            RaftRequest::ReadIndex { id } => drop(self.raft.read_index(id)),
+            RaftRequest::TransferLeader { to } => self.raft.transfer(to),
+        }
+    }
+
+    fn admit(&mut self, proposal: Proposal, proposals: &mut Vec<Proposal>, router: &dyn Router) {
+        match self.refusal() {
+            Some(status) => self.refuse(proposal.id, status, router),
+            None => {
+                self.pending_bytes += cost(&proposal.data);
+                proposals.push(proposal);
+            }
+        }
+    }
+
+    /// The members that raft counts, as of one of the entries in the range. The simulator compares them with the raft
+    /// log.
+    pub fn members(&self) -> (raft::ConfState, std::ops::RangeInclusive<u64>) {
+        // After a received snapshot, which may not be applied yet, raft counts the members of that snapshot.
+        let before = self.raft.first_index().saturating_sub(1);
+        let from = self.raft.applied_index().max(before);
+        (self.raft.conf_state(), from..=self.raft.commit_index())
+    }
+
+    fn leads(&self) -> bool {
+        self.raft.soft_state().role == raft::Role::Leader
+    }
+
+    fn leader_log(&self) -> Option<LeaderLog> {
+        (self.leads() && self.raft.lone_commit().is_none()).then(|| LeaderLog {
+            commit_index: self.raft.commit_index(),
+            last_index: self.raft.last_index(),
+        })
+    }
+
+    /// If this member leads: the last index of its raft log, and the last index that member `id` has acknowledged.
+    fn progress_of(&self, id: u64) -> Option<(u64, u64)> {
+        let status = self.raft.status();
+        let matched = |id| {
+            status
+                .peers
+                .iter()
+                .find(|peer| peer.id == id)
+                .map(|peer| peer.matched)
+        };
+        let has = matched(id).filter(|_| self.leads())?;
+        Some((matched(status.id).unwrap_or_default(), has))
+    }
+
+    /// Whether a learner is behind, but will have caught up when it has acknowledged the messages in flight. In a short
+    /// raft log, an entry or two are more than a tenth.
+    fn is_nearly_ready(&self, learner: u64) -> bool {
+        self.progress_of(learner).is_some_and(|(all, has)| {
+            has > 0 && has * 100 < all * LEARNER_READY_PERCENT && all - has <= LEARNER_LAG_MAX
+        })
+    }
+
+    /// Proposes or refuses the promotions whose learner has caught up or whose time is over.
+    fn promote_waiting(&mut self, proposals: &mut Vec<Proposal>, now: Instant, router: &dyn Router) {
+        for promotion in std::mem::take(&mut self.promotions) {
+            let learner = promotion.change.node_id();
+            if promotion.until > now && self.is_nearly_ready(learner) {
+                self.promotions.push(promotion);
+                continue;
+            }
+            let Promotion {
+                id, change, refusal, ..
+            } = promotion;
+            match self.refuse_promotion(learner, refusal, router) {
+                Some(status) => self.refuse(id, status, router),
+                None => {
+                    let proposal = Proposal {
+                        as_leader: true,
+                        ..Proposal::conf_change(id, &change)
+                    };
+                    self.admit(proposal, proposals, router);
+                }
+            }
+        }
+    }
+
+    /// Why a learner may not become a voter now (etcd: server.go, isLearnerReady). `otherwise` is the result if it has
+    /// caught up.
+    fn refuse_promotion(
+        &self,
+        learner: u64,
+        otherwise: Option<Status>,
+        router: &dyn Router,
+    ) -> Option<Status> {
+        if !self.leads() {
+            return Some(error::NOT_LEADER);
+        }
+        let Some((all, has)) = self.progress_of(learner) else {
+            return Some(error::MEMBER_NOT_FOUND);
+        };
+        if has * 100 < all * LEARNER_READY_PERCENT {
+            router.log(
+                LogLine::new(Level::Error, "rejecting promote learner: learner is not ready")
+                    .with("learner-match", has)
+                    .with("leader-match", all)
+                    .with("ready-percent-threshold", LEARNER_READY_PERCENT),
+            );
+            return Some(error::LEARNER_NOT_READY);
+        }
+        otherwise
+    }
+
+    /// Why proposals are refused now; `None` if they are accepted.
+    fn refusal(&self) -> Option<Status> {
+        if self.stop_state != StopState::Running {
+            Some(error::STOPPED)
+        } else if self.wal_full || self.file_full {
+            Some(error::NO_SPACE)
+        } else if self.overloaded || self.inflight_writes.bytes() + self.pending_bytes > INFLIGHT_BYTES_MAX {
+            Some(error::REQUEST_TOO_MANY_REQUESTS)
+        } else {
+            None
+        }
+    }
+
+    /// Passes a batch of proposals to raft. Without a leader, they wait for one.
+    fn propose(&mut self, proposals: &mut Vec<Proposal>, now: Instant, router: &dyn Router) {
+        proposals.retain(|proposal| self.is_wanted(proposal, router));
+        if proposals.is_empty() {
+            return;
+        }
+        if self.waiting.is_empty() {
+            self.submit(proposals);
+        }
+        for proposal in proposals.drain(..) {
+            let status = match proposal.as_leader {
+                // A leader accepts no proposals during a leadership transfer. NOT_LEADER would be wrong: the front
+                // thread would look for the leader, find this member, and send the request again at once.
+                true if self.leads() => Some(error::LEADER_CHANGED),
+                true => Some(error::NOT_LEADER),
+                false if self.waiting.len() >= WAITING_MAX => Some(error::REQUEST_TOO_MANY_REQUESTS),
+                false => None,
+            };
+            if let Some(status) = status {
+                self.pending_bytes -= cost(&proposal.data);
+                self.refuse(proposal.id, status, router);
+                continue;
+            }
+            let until = now + self.request_timeout;
+            self.waiting.push_back(Waiting { proposal, until });
+        }
+    }
+
+    /// Refuses a proposal if it is withdrawn. Returns false in that case.
+    fn is_wanted(&mut self, proposal: &Proposal, router: &dyn Router) -> bool {
+        let is_withdrawn = self.withdrawn.remove(&proposal.id).is_some();
+        if is_withdrawn {
+            self.pending_bytes -= cost(&proposal.data);
+            self.refuse(proposal.id, error::TIMEOUT, router);
+        }
+        !is_withdrawn
+    }
+
+    /// Removes the proposals that raft accepts. Consecutive proposals of the same kind are passed on together.
+    fn submit(&mut self, proposals: &mut Vec<Proposal>) {
+        let mut taken = 0;
+        while taken < proposals.len() {
+            let normal = |proposal: &&Proposal| proposal.kind == raft::EntryKind::Normal;
+            let data: Vec<Bytes> = proposals[taken..]
+                .iter()
+                .take_while(normal)
+                .map(|proposal| proposal.data.clone())
+                .collect();
+            let count = data.len().max(1);
+            let result = match data.is_empty() {
+                true => self.raft.propose_conf_change(proposals[taken].data.clone()),
+                false => self.raft.propose(data),
+            };
+            if result.is_err() {
+                break;
+            }
+            taken += count;
+        }
+        for proposal in proposals.drain(..taken) {
+            self.pending_bytes -= cost(&proposal.data);
+        }
+    }
+
+    /// Refuses the proposals that have waited too long for a leader.
+    fn expire(&mut self, now: Instant, router: &dyn Router) {
+        self.withdrawn.retain(|_, until| *until > now);
+        let mut expired = self.unsent.take_expired(now);
+        while self.waiting.front().is_some_and(|waiting| waiting.until <= now) {
+            let waiting = self.waiting.pop_front().expect("just looked at");
+            expired.push(waiting.proposal);
+        }
+        for proposal in expired {
+            self.pending_bytes -= cost(&proposal.data);
+            self.refuse(proposal.id, error::TIMEOUT, router);
+        }
+    }
+
+    /// Replies that a proposal will never be in the raft log.
+    fn refuse(&self, id: u64, status: Status, router: &dyn Router) {
+        for front in self.shared.fronts_of(id) {
+            let result = Err(status.clone());
+            router.to_front(front, ToFront::Events(vec![FrontendEvent::Done(id, result)]));
+        }
+        if self.shared.is_own(id) {
+            router.to_apply(ToApply::Dropped { id });
+        }
+    }
+
+    /// A lone voter does not need to wait for an election timeout. But first it has to apply the entries that were
+    /// committed at the start: a membership change among them may have added another voter.
+    fn campaign(&mut self) {
+        let Some(commit) = self.campaign_at else { return };
+        if self.raft.applied_index() >= commit && self.raft.conf_state().voters == [self.raft.id()] {
+            self.campaign_at = None;
+            self.raft.campaign();
+        }
+    }
+
+    /// Sends everything that raft has for others.
+    fn drain_outputs(&mut self, now: Instant, router: &dyn Router) {
+        loop {
+            while let Some(output) = self.raft.poll() {
+                self.dispatch(output, now, router);
+            }
+            for wanted in self.raft.take_catch_up_reads() {
+                self.catch_up_reader.fetch(wanted, router);
+            }
+            if self.waiting.is_empty() || self.raft.soft_state().leader == raft::NONE {
+                return;
+            }
+            let waiting = std::mem::take(&mut self.waiting).into_iter();
+            let waiting = waiting.filter(|waiting| self.is_wanted(&waiting.proposal, router));
+            let (mut proposals, mut untils): (Vec<Proposal>, Vec<Instant>) =
+                waiting.map(|waiting| (waiting.proposal, waiting.until)).unzip();
+            self.submit(&mut proposals);
+            // Raft has accepted the first ones. The others keep their deadlines.
+            let untils = untils.split_off(untils.len() - proposals.len());
+            let left = proposals.into_iter().zip(untils);
+            self.waiting = left
+                .map(|(proposal, until)| Waiting { proposal, until })
+                .collect();
+            if !self.waiting.is_empty() {
+                return;
+            }
+        }
+    }
+
+    fn dispatch(&mut self, output: raft::Output, now: Instant, router: &dyn Router) {
+        // The commit index must be visible before any reply that depends on it leaves this stage.
+        self.publish();
+        if let Some(soft_state) = output.soft_state {
+            self.heartbeats.reset();
+            self.announce(soft_state, router);
+        }
+        failpoint!("raftBeforeLeaderSend" if self.leads());
+        let mut waiting = Vec::new();
+        for raft::Outgoing { message, after } in output.messages {
+            if message.kind == raft::MessageKind::Heartbeat
+                && let Some(late) = self.heartbeats.sent(message.to, now)
+            {
+                self.shared.counters.heartbeats_late.add(1);
+                router.log(late);
+            }
+            match after {
+                0 => peer::send(message, router),
+                _ => waiting.push(message),
+            }
+        }
+        failpoint!("raftBeforeSave");
+        if let Some(write) = output.write {
+            self.inflight_writes.began(write, &output.entries);
+        }
+        if output.write.is_some() || output.hard_state.is_some() || !waiting.is_empty() {
+            let batch = SaveBatch {
+                write: output.write,
+                hard_state: output.hard_state.map(wal_hard_state),
+                entries: output.entries.into_iter().map(wal_entry).collect(),
+                snapshot: output.snapshot.map(Box::new),
+                messages: waiting,
+            };
+            router.to_wal(ToWal::Save(batch));
+        }
+        if !output.committed.is_empty() {
+            let entries = output.committed;
+            self.committed_bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
+            router.to_apply(ToApply::Committed(CommittedBatch { entries }));
+        }
+        for read in output.read_states {
+            let (id, index) = (read.context, read.index);
+            for front in self.shared.fronts_of(id) {
+                router.to_front(
+                    front,
+                    ToFront::Events(vec![FrontendEvent::ReadIndex { id, index }]),
+                );
+            }
+            if self.shared.is_own(id) {
+                router.to_apply(ToApply::ReadConfirmed { id, index });
+            }
+        }
+        failpoint!("raftBeforeAdvance");
+    }
+
+    fn publish(&self) {
+        let raft_status = &self.shared.raft_status;
+        raft_status.set_leader(self.raft.term(), self.raft.soft_state().leader);
+        raft_status.set_committed(self.raft.commit_index());
+        raft_status.set_read_gate(self.raft.lone_commit().is_some());
+        raft_status.set_learner(self.raft.is_learner());
+        // The durable index goes down when a new leader replaces entries. A commit of the data file must then wait for
+        // the new ones.
+        self.shared.set_durable(self.raft.durable_index());
+    }
+
+    fn announce(&mut self, soft_state: raft::SoftState, router: &dyn Router) {
+        let (id, term, leader) = (self.raft.id(), self.raft.term(), soft_state.leader);
+        let before = std::mem::replace(&mut self.leader, leader);
+        if leader != raft::NONE && leader != before {
+            self.shared.counters.leader_changes.add(1);
+        }
+        self.log_role(soft_state.role, router);
+        // The texts of etcd's raft/node.go.
+        let change = match (before, leader) {
+            _ if before == leader => None,
+            (raft::NONE, _) => Some(format!("elected leader {leader:x}")),
+            (_, raft::NONE) => Some(format!("lost leader {before:x}")),
+            _ => Some(format!("changed leader from {before:x} to {leader:x}")),
+        };
+        if let Some(change) = change {
+            let text = format!("raft.node: {id:x} {change} at term {term}");
+            router.log(LogLine::info(text).with("logger", "raft"));
+        }
+        router.to_apply(ToApply::Leadership(Leadership { term, leader }));
+        for front in 0..self.shared.fronts {
+            router.to_front(front, ToFront::Events(vec![FrontendEvent::LeaderChanged]));
+        }
+    }
+
+    /// The texts of etcd's raft/raft.go. A role that lasted only for a part of one step is not logged.
+    fn log_role(&mut self, role: raft::Role, router: &dyn Router) {
+        let (id, term) = (self.raft.id(), self.raft.term());
+        let before = std::mem::replace(&mut self.logged_role, (role, term));
+        if before == self.logged_role {
+            return;
+        }
+        let line = |text: String| router.log(LogLine::info(text).with("logger", "raft"));
+        let name = match role {
+            raft::Role::Follower => "follower",
+            raft::Role::PreCandidate => "pre-candidate",
+            raft::Role::Candidate => "candidate",
+            raft::Role::Leader => "leader",
+        };
+        if matches!(role, raft::Role::PreCandidate | raft::Role::Candidate)
+            && before.0 == raft::Role::Follower
+        {
+            line(format!("{id:x} is starting a new election at term {}", before.1));
+        }
+        line(format!("{id:x} became {name} at term {term}"));
+    }
+
+    /// Drops applied entries from memory.
+    fn compact(&mut self) {
+        let (applied, first) = (self.raft.applied_index(), self.raft.first_index());
+        if self.was_downgraded && first == 1 {
+            // A new member of the lower release would exit at the entry of the higher version. Without entry 1, it gets a
+            // snapshot, as in etcd.
+            self.raft.compact(1);
+        }
+        if applied < first + self.compact_every && self.committed_bytes < COMPACT_EVERY_BYTES {
+            return;
+        }
+        if applied == self.raft.commit_index() {
+            self.committed_bytes = 0;
+        }
+        let state = self.raft.conf_state();
+        let alone = state.voters.len() == 1 && state.learners.is_empty();
+        let kept = if alone {
+            LONE_ENTRIES_KEPT
+        } else {
+            self.catchup_entries
+        };
+        let target = applied.saturating_sub(kept);
+        if target >= first {
+            self.raft.compact(target);
+        }
+    }
+
+    /// Ends the stream of committed entries when no entry is in flight. In a larger cluster that may never happen; the
+    /// other members have the entries that are missing here.
+    fn finish_stop(&mut self, router: &dyn Router) {
+        if self.stop_state != StopState::Draining {
+            return;
+        }
+        let alone = self.raft.conf_state().voters == [self.raft.id()];
+        if !alone || self.raft.commit_index() == self.raft.last_index() {
+            self.stop_state = StopState::Done;
+            router.to_apply(ToApply::Stop);
+        }
+    }
+}
+
+fn cost(data: &Bytes) -> u64 {
+    inflight_writes::cost(data.len())
+}

@@ -1,0 +1,352 @@
+//! Leadership transfer: a leader asks another member to lead if a disk stalls, if its data file has no space, or
+//! if it stops. Never decides who leads; the election does.
+
+use std::collections::BTreeMap;
+
+use api::clock::Instant;
+use api::error;
+use gocompat::log::LogLine;
+
+use super::{RaftStage, StopState};
+use crate::router::Router;
+
+/// Minimum time between two attempts, in election timeouts. A failed attempt takes one election timeout, in which the
+/// leader accepts no proposals.
+const ATTEMPT_TIMEOUTS: u64 = 3;
+
+/// How many election timeouts a leader waits for space for its data file before it transfers leadership. The whole
+/// cluster takes no writes in this time, so it is no longer than the election after a crash.
+const FULL_TIMEOUTS: u64 = 1;
+
+/// Minimum time, in election timeouts, before a leader with a full disk may pick the same transferee again. The
+/// previous leader counts as already picked, because it may have transferred leadership for the same reason. If every
+/// member's disk is full, this is also how often leadership moves.
+const RETRY_TIMEOUTS: u64 = 100;
+
+/// Decides when a leader whose data file has no space transfers leadership. It does not know how full the disks of the
+/// other members are, so it tries one after the other. Time is counted in ticks.
+#[derive(Debug)]
+pub(super) struct DiskFullTransfer {
+    election_ticks: u64,
+    now: u64,
+    /// When the disk became full. `None` unless this member leads.
+    full_since: Option<u64>,
+    /// The last other leader.
+    previous_leader: Option<u64>,
+    /// Whether an attempt has begun whose outcome is not known yet.
+    is_attempting: bool,
+    /// No attempt begins before this tick.
+    next_attempt: u64,
+    /// A member is not picked before its tick.
+    not_before: BTreeMap<u64, u64>,
+}
+
+impl DiskFullTransfer {
+    pub(super) fn new(election_ticks: u64) -> DiskFullTransfer {
+        DiskFullTransfer {
+            election_ticks,
+            now: 0,
+            full_since: None,
+            previous_leader: None,
+            is_attempting: false,
+            next_attempt: 0,
+            not_before: BTreeMap::new(),
+        }
+    }
+
+    /// One tick has passed. `leader` is the present leader, if any. `leads` says whether it is this member.
+    fn tick(&mut self, leader: Option<u64>, leads: bool, full: bool) {
+        self.now += 1;
+        let later = self.now + RETRY_TIMEOUTS * self.election_ticks;
+        if !leads {
+            self.full_since = None;
+            self.previous_leader = leader.or(self.previous_leader);
+            if std::mem::take(&mut self.is_attempting) {
+                self.next_attempt = later;
+            }
+            return;
+        }
+        // It may have transferred leadership for the same reason.
+        if let Some(before) = self.previous_leader.take() {
+            self.not_before.insert(before, later);
+        }
+        self.is_attempting &= full;
+        self.full_since = full.then(|| self.full_since.unwrap_or(self.now));
+    }
+
+    /// Whether to transfer leadership now.
+    fn is_due(&self) -> bool {
+        let timeout = FULL_TIMEOUTS * self.election_ticks;
+        self.now >= self.next_attempt && self.full_since.is_some_and(|since| self.now - since > timeout)
+    }
+
+    fn may_pick(&self, id: u64) -> bool {
+        self.not_before.get(&id).is_none_or(|until| *until <= self.now)
+    }
+
+    /// Leadership is transferred to this member.
+    fn begin(&mut self, id: u64) {
+        self.not_before.retain(|_, until| *until > self.now);
+        let later = self.now + RETRY_TIMEOUTS * self.election_ticks;
+        self.not_before.insert(id, later);
+        self.is_attempting = true;
+        self.next_attempt = self.now + ATTEMPT_TIMEOUTS * self.election_ticks;
+    }
+}
+
+/// The voter that can lead at once: it was active recently, and has the longest raft log. A voter that loses messages
+/// is the last choice, because a member that has just crashed counts as active until the next quorum check.
+fn pick_transferee(status: &raft::Status, may: impl Fn(&raft::PeerStatus) -> bool) -> Option<u64> {
+    let others = status.peers.iter().filter(|peer| peer.id != status.id);
+    others
+        .filter(|peer| !peer.learner && peer.recent_active && may(peer))
+        .max_by_key(|peer| (peer.state == raft::PeerState::Replicate, peer.matched))
+        .map(|peer| peer.id)
+}
+
+impl RaftStage {
+    /// Transfers leadership if a WAL write of this member does not return. Its heartbeats would otherwise keep the
+    /// other members from electing a leader whose disk works (etcd issue 13527). This requires that the other disks
+    /// have committed entries that this one has not: only then can the other members elect a leader without this one.
+    pub(super) fn transfer_from_stalled_disk(&mut self, router: &dyn Router) {
+        if self.stop_state != StopState::Running
+            || !self.leads()
+            || !self.inflight_writes.is_stalled(self.election_ticks)
+        {
+            return;
+        }
+        let (durable, status) = (self.raft.durable_index(), self.raft.status());
+        if status.transferee != raft::NONE {
+            // A transfer is under way already.
+            return;
+        }
+        let transferee = pick_transferee(&status, |peer| peer.matched > durable);
+        let Some(transferee) = transferee.filter(|_| status.hard_state.commit > durable) else {
+            return;
+        };
+        router.log(
+            LogLine::warn("the disk of the log is stuck; leadership transfer starting")
+                .with_id("local-member-id", status.id)
+                .with_id("transferee-member-id", transferee)
+                .with("durable-index", durable)
+                .with("commit-index", status.hard_state.commit),
+        );
+        self.inflight_writes
+            .snooze(ATTEMPT_TIMEOUTS * self.election_ticks);
+        self.raft.transfer(transferee);
+    }
+
+    /// Transfers leadership if the data file has no space. This member would accept no proposals as a leader, although
+    /// others may have space. As a follower, it keeps the entries that it applies in memory, as a leader does.
+    ///
+    /// A stalled data file counts as full: the leader would refuse all proposals once its changes fill their memory.
+    pub(super) fn transfer_from_unwritable_data_file(&mut self, router: &dyn Router) {
+        let soft_state = self.raft.soft_state();
+        let leader = Some(soft_state.leader).filter(|id| *id != raft::NONE);
+        let is_unwritable = self.file_full || self.shared.raft_status.data_file_is_stalled();
+        self.disk_full_transfer.tick(leader, self.leads(), is_unwritable);
+        if self.stop_state != StopState::Running || !self.disk_full_transfer.is_due() {
+            return;
+        }
+        let status = self.raft.status();
+        if status.transferee != raft::NONE {
+            // A transfer is under way already.
+            return;
+        }
+        let Some(transferee) = pick_transferee(&status, |peer| self.disk_full_transfer.may_pick(peer.id))
+        else {
+            return;
+        };
+        let text = match self.file_full {
+            true => "no space for the data file; leadership transfer starting",
+            false => "the disk of the data file is stuck; leadership transfer starting",
+        };
+        router.log(
+            LogLine::warn(text)
+                .with_id("local-member-id", status.id)
+                .with_id("transferee-member-id", transferee),
+        );
+        self.disk_full_transfer.begin(transferee);
+        self.raft.transfer(transferee);
+    }
+
+    /// Transfers leadership before the member stops, if another voter can lead (etcd: server.go,
+    /// TryTransferLeadershipOnShutdown).
+    pub(super) fn transfer_before_stop(&mut self, now: Instant, router: &dyn Router) {
+        let StopState::Transferring {
+            until,
+            transferee: asked,
+        } = self.stop_state
+        else {
+            return;
+        };
+        let status = self.raft.status();
+        match pick_transferee(&status, |_| true) {
+            Some(transferee) if status.soft_state.role == raft::Role::Leader && now < until => {
+                if asked.is_none() {
+                    router.log(
+                        LogLine::info("leadership transfer starting")
+                            .with_id("local-member-id", status.id)
+                            .with_id("current-leader-member-id", status.id)
+                            .with_id("transferee-member-id", transferee),
+                    );
+                    self.raft.transfer(transferee);
+                    self.stop_state = StopState::Transferring {
+                        until,
+                        transferee: Some(transferee),
+                    };
+                }
+            }
+            _ => {
+                self.log_transfer_outcome(asked, router);
+                self.stop_state = StopState::Draining;
+            }
+        }
+    }
+
+    fn log_transfer_outcome(&self, transferee: Option<u64>, router: &dyn Router) {
+        let own = format!("{:x}", self.raft.id());
+        let soft_state = self.raft.soft_state();
+        let leads = soft_state.role == raft::Role::Leader;
+        // The new leader may not have sent a message yet.
+        let leader = match (soft_state.leader, transferee) {
+            (raft::NONE, Some(transferee)) => transferee,
+            (leader, _) => leader,
+        };
+        let leader = format!("{leader:x}");
+        router.log(match (transferee.is_some(), leads) {
+            (true, false) => LogLine::info("leadership transfer finished")
+                .with("local-member-id", own.clone())
+                .with("old-leader-member-id", own)
+                .with("new-leader-member-id", leader),
+            (true, true) => LogLine::warn("leadership transfer failed")
+                .with("local-member-id", own)
+                .with("error", error::TIMEOUT.message.to_string()),
+            (false, false) => LogLine::info("skipped leadership transfer; local server is not leader")
+                .with("local-member-id", own)
+                .with("current-leader-member-id", leader),
+            (false, true) if self.raft.conf_state().voters.len() < 2 => {
+                LogLine::info("skipped leadership transfer for single voting member cluster")
+                    .with("local-member-id", own)
+                    .with("current-leader-member-id", leader)
+            }
+            (false, true) => LogLine::warn("leadership transfer failed")
+                .with("local-member-id", own)
+                .with("error", error::UNHEALTHY.message.to_string()),
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: u64 = 1;
+    const ELECTION_TICKS: u64 = 1;
+
+    fn pass(transfer: &mut DiskFullTransfer, ticks: u64, leader: u64, full: bool) {
+        let known = (leader != raft::NONE).then_some(leader);
+        (0..ticks).for_each(|_| transfer.tick(known, leader == OWN, full));
+    }
+
+    #[test]
+    fn a_voter_that_loses_messages_is_the_last_choice() {
+        let peer = |id: u64, matched: u64, state: raft::PeerState| raft::PeerStatus {
+            id,
+            learner: false,
+            matched,
+            next: matched + 1,
+            state,
+            recent_active: true,
+            paused: false,
+            pending_snapshot: 0,
+            inflight_messages: 0,
+        };
+        let (gets, lost) = (raft::PeerState::Replicate, raft::PeerState::Probe);
+        let mut status = raft::Status {
+            id: OWN,
+            hard_state: raft::HardState::default(),
+            soft_state: raft::SoftState::default(),
+            applied: 0,
+            last_index: 9,
+            transferee: raft::NONE,
+            election_timeout: 10,
+            peers: vec![
+                peer(OWN, 9, gets),
+                peer(2, 7, gets),
+                peer(3, 8, gets),
+                peer(4, 8, lost),
+            ],
+        };
+        assert_eq!(pick_transferee(&status, |_| true), Some(3));
+        assert_eq!(
+            pick_transferee(&status, |peer| peer.id > 3),
+            Some(4),
+            "no other voter may be picked"
+        );
+        status.peers[2].learner = true;
+        assert_eq!(pick_transferee(&status, |_| true), Some(2));
+        status.peers[1].recent_active = false;
+        assert_eq!(pick_transferee(&status, |_| true), Some(4));
+        assert_eq!(pick_transferee(&status, |_| false), None);
+    }
+
+    #[test]
+    fn only_a_leader_whose_disk_stays_full_transfers_leadership() {
+        let mut transfer = DiskFullTransfer::new(ELECTION_TICKS);
+        pass(&mut transfer, 50, OWN, false);
+        pass(&mut transfer, 50, 2, true);
+        assert!(!transfer.is_due(), "another member leads");
+        pass(&mut transfer, FULL_TIMEOUTS + 1, OWN, true);
+        assert!(!transfer.is_due());
+        pass(&mut transfer, 1, OWN, false);
+        pass(&mut transfer, FULL_TIMEOUTS + 1, OWN, true);
+        assert!(!transfer.is_due(), "the disk had space in between");
+        pass(&mut transfer, 1, OWN, true);
+        assert!(transfer.is_due());
+    }
+
+    #[test]
+    fn a_member_is_not_picked_twice_in_a_row() {
+        let mut transfer = DiskFullTransfer::new(ELECTION_TICKS);
+        pass(&mut transfer, 10, OWN, true);
+        transfer.begin(2);
+        pass(&mut transfer, ATTEMPT_TIMEOUTS - 1, OWN, true);
+        assert!(!transfer.is_due());
+        pass(&mut transfer, 1, OWN, true);
+        assert!(transfer.is_due());
+        assert_eq!([2, 3].map(|id| transfer.may_pick(id)), [false, true]);
+        transfer.begin(3);
+        pass(&mut transfer, RETRY_TIMEOUTS - ATTEMPT_TIMEOUTS, OWN, true);
+        assert_eq!([2, 3].map(|id| transfer.may_pick(id)), [true, false]);
+    }
+
+    #[test]
+    fn a_member_that_leads_again_waits_before_the_next_transfer() {
+        let mut transfer = DiskFullTransfer::new(ELECTION_TICKS);
+        pass(&mut transfer, 10, OWN, true);
+        transfer.begin(2);
+        pass(&mut transfer, 1, 2, true);
+        pass(&mut transfer, 1, raft::NONE, true);
+        pass(&mut transfer, RETRY_TIMEOUTS - 2, OWN, true);
+        assert!(!transfer.is_due());
+        pass(&mut transfer, 1, OWN, true);
+        assert!(transfer.is_due());
+        // Member 2 led before this one, and was picked before that.
+        assert!(!transfer.may_pick(2));
+        pass(&mut transfer, 2, OWN, true);
+        assert!(transfer.may_pick(2));
+    }
+
+    /// The disk had space again before the leader changed, so member 3 was elected for another reason.
+    #[test]
+    fn a_change_of_leader_after_a_failed_attempt_is_not_a_transfer() {
+        let mut transfer = DiskFullTransfer::new(ELECTION_TICKS);
+        pass(&mut transfer, 10, OWN, true);
+        transfer.begin(2);
+        pass(&mut transfer, 10, OWN, false);
+        pass(&mut transfer, 1, 3, false);
+        pass(&mut transfer, FULL_TIMEOUTS + 2, OWN, true);
+        assert!(transfer.is_due());
+    }
+}

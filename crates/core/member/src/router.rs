@@ -1,0 +1,94 @@
+//! The interface between a member and the driver that runs it.
+
+use gocompat::log::Log;
+
+use crate::error::Fatal;
+use crate::measure::Measure;
+use crate::message::{FrontendEvent, ToApply, ToBackend, ToFront, ToPeer, ToRaft, ToWal};
+use crate::shared::Shared;
+
+/// Passes the messages of all stages on to their queues. A driver implements it with threads, the simulator with turns.
+///
+/// No method waits, and none may run a stage before the caller's `handle` has returned.
+pub trait Router: Log {
+    /// To the raft stage.
+    fn to_raft(&self, message: ToRaft);
+    /// To the WAL stage.
+    fn to_wal(&self, message: ToWal);
+    /// To the apply stage.
+    fn to_apply(&self, message: ToApply);
+    /// To the backend stage.
+    fn to_backend(&self, message: ToBackend);
+    /// To a front thread, counted from 0.
+    fn to_front(&self, front: usize, message: ToFront);
+    /// To another member. If the queue is full, the message is dropped and reported as [`ToPeer`] demands.
+    fn to_peer(&self, message: ToPeer);
+    /// To the thread pool.
+    fn job(&self, job: Job);
+    /// The member has failed, and already acknowledges nothing more. End the process with a non-zero exit code.
+    fn fatal(&self, fatal: Fatal);
+    /// The orderly stop is complete: everything is on disk.
+    fn stopped(&self);
+    /// A stage begins or ends a piece of work. The driver timestamps it for the metrics.
+    fn measure(&self, _measure: Measure<'_>) {}
+}
+
+/// Ends the member: it acknowledges nothing any more, and the process must exit.
+pub(crate) fn fail(shared: &Shared, router: &dyn Router, fatal: Fatal) {
+    shared.raft_status.set_stopped();
+    for front in 0..shared.fronts {
+        router.to_front(front, ToFront::Events(vec![FrontendEvent::Stopped]));
+    }
+    router.fatal(fatal);
+}
+
+/// The kind of a job. A driver may limit the threads of each kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum JobKind {
+    /// A read that needs pages from the disk. A client waits for it.
+    Read,
+    /// A read of many keys or bytes, or a piece of its response. It must not delay small reads.
+    LargeRead,
+    /// A batch of a compaction.
+    Compact,
+    /// A hash of the store.
+    Hash,
+    /// A password hash or a signature, which needs tens of milliseconds of CPU time.
+    Password,
+    /// A part of a snapshot for a client.
+    SnapshotStream,
+    /// A copy of the data file.
+    Defragment,
+    /// Opening the data file of a received snapshot.
+    Install,
+    /// A read of the WAL for a follower, which waits for it.
+    CatchUpRead,
+    /// The preallocation of a WAL segment.
+    Spare,
+    /// The removal of files that are no longer needed.
+    Purge,
+}
+
+type Work = Box<dyn FnOnce(&dyn Router) + Send>;
+
+/// Work that may wait for the disk or take long. It runs on the thread pool.
+pub struct Job {
+    /// The kind of work.
+    pub kind: JobKind,
+    work: Work,
+}
+
+impl Job {
+    /// A job that sends its result through the router.
+    pub fn new(kind: JobKind, work: impl FnOnce(&dyn Router) + Send + 'static) -> Job {
+        Job {
+            kind,
+            work: Box::new(work),
+        }
+    }
+
+    /// Does the work.
+    pub fn run(self, router: &dyn Router) {
+        (self.work)(router);
+    }
+}

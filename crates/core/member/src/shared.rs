@@ -1,0 +1,342 @@
+//! The data of a member that all threads may read: IDs, term, leader, commit index, members, versions. Reading never
+//! blocks.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
+use std::time::Duration;
+
+use api::auth::Secrets;
+use api::clock::Instant;
+use api::etcdserverpb::{AlarmMember, AlarmType};
+use api::version::{ReleaseLine, Version};
+use arc_swap::ArcSwap;
+use state_machine::Machine;
+pub use state_machine::Member as MemberInfo;
+
+use crate::counters::{FrontCounters, StageCounters};
+use crate::ids::{IdOrigin, IdSource, RequestIds};
+use crate::inflight_commit::InflightCommit;
+use crate::password_sources::PasswordSources;
+use crate::raft_status::RaftStatus;
+use crate::tokens::Tokens;
+use crate::version_monitor;
+
+/// The leader keeps this much WAL for a follower, or twice its data file.
+const FOLLOWER_HOLD_BYTES_MIN: u64 = 1 << 30;
+
+/// Members, versions and alarms as of the newest applied entries. Replaced as a whole before the view of the same
+/// entries is published: a reader that has waited for an index finds information that is at least as new.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterInfo {
+    /// The members in ascending order of ID.
+    pub members: Vec<MemberInfo>,
+    /// The IDs of former members, ascending. They can never be used again.
+    pub removed: Vec<u64>,
+    /// `None` until the leader has set it.
+    pub cluster_version: Option<Version>,
+    /// The version in the data file. `None` before the first migration, and always for release line 3.5.
+    pub storage_version: Option<Version>,
+    /// The target of a downgrade that is under way.
+    pub downgrade_target: Option<Version>,
+    /// The raised alarms, sorted.
+    pub alarms: Vec<AlarmMember>,
+}
+
+impl ClusterInfo {
+    pub(crate) fn of(machine: &Machine, storage_version: Option<Version>) -> ClusterInfo {
+        let membership = machine.membership();
+        let alarms = machine.alarms().list(AlarmType::None as i32);
+        ClusterInfo {
+            members: membership.members.values().cloned().collect(),
+            removed: membership.removed.iter().copied().collect(),
+            cluster_version: membership.version,
+            storage_version,
+            downgrade_target: version_monitor::downgrade_target(membership),
+            alarms: alarms.collect(),
+        }
+    }
+}
+
+/// The data of a member that all threads may read.
+pub struct Shared {
+    /// The release line that this member emulates.
+    pub line: ReleaseLine,
+    /// The path of the data file, for errors.
+    pub(crate) data_file: String,
+    pub(crate) inflight_commit: Arc<InflightCommit>,
+    /// The cluster ID.
+    pub cluster_id: u64,
+    /// The ID of this member.
+    pub member_id: u64,
+    /// Term, leader and commit index.
+    pub raft_status: Arc<RaftStatus>,
+    /// The counters of the stages.
+    pub counters: StageCounters,
+    /// The counters of each front thread.
+    pub front_counters: Vec<FrontCounters>,
+    /// The memory of the writes that the front threads have not proposed yet.
+    pub(crate) queued_write_bytes: Arc<AtomicUsize>,
+    /// The number of front threads.
+    pub fronts: usize,
+    /// The simple tokens that were granted.
+    pub tokens: Tokens,
+    /// The clients that have sent passwords.
+    pub(crate) password_sources: PasswordSources,
+    pub(crate) secrets: Arc<dyn Secrets>,
+    /// Whether tokens are signed instead of simple.
+    pub(crate) signs_tokens: bool,
+    ids: Arc<IdSource>,
+    cluster_info: ArcSwap<ClusterInfo>,
+    applied: AtomicU64,
+    durable: AtomicU64,
+    durable_wanted: AtomicU64,
+    held_index: AtomicU64,
+    held_bytes_max: AtomicU64,
+    /// The oldest entry that a follower needs from the WAL, or 0.
+    follower_index: AtomicU64,
+    ready: AtomicBool,
+    readable: AtomicBool,
+    wants_views: Vec<AtomicBool>,
+    active: ArcSwap<BTreeMap<u64, Instant>>,
+}
+
+impl Shared {
+    /// Since when this member has been connected to another one; `None` if it is not.
+    pub fn active_since(&self, id: u64) -> Option<Instant> {
+        self.active.load().get(&id).copied()
+    }
+
+    /// Makes and checks passwords and tokens.
+    pub fn secrets(&self) -> &dyn Secrets {
+        &*self.secrets
+    }
+
+    /// The transport reports which members are connected, and since when.
+    pub fn set_active(&self, since: BTreeMap<u64, Instant>) {
+        self.active.store(Arc::new(since));
+    }
+
+    pub(crate) fn new(
+        line: ReleaseLine,
+        (cluster_id, member_id): (u64, u64),
+        fronts: usize,
+        ids: IdSource,
+        (secrets, token_ttl): (Arc<dyn Secrets>, Duration),
+    ) -> Shared {
+        Shared {
+            tokens: Tokens::new(token_ttl),
+            password_sources: PasswordSources::default(),
+            signs_tokens: secrets.token_prefix().is_none(),
+            secrets,
+            line,
+            data_file: "data file".to_owned(),
+            inflight_commit: Arc::default(),
+            cluster_id,
+            member_id,
+            raft_status: Arc::new(RaftStatus::default()),
+            counters: StageCounters::default(),
+            queued_write_bytes: Arc::default(),
+            front_counters: (0..fronts).map(|_| FrontCounters::default()).collect(),
+            fronts,
+            ids: Arc::new(ids),
+            cluster_info: ArcSwap::from_pointee(ClusterInfo::default()),
+            applied: AtomicU64::new(0),
+            durable: AtomicU64::new(0),
+            durable_wanted: AtomicU64::new(0),
+            held_index: AtomicU64::new(0),
+            held_bytes_max: AtomicU64::new(0),
+            follower_index: AtomicU64::new(0),
+            ready: AtomicBool::new(false),
+            readable: AtomicBool::new(false),
+            active: ArcSwap::default(),
+            wants_views: (0..fronts).map(|_| AtomicBool::new(false)).collect(),
+        }
+    }
+
+    pub(crate) fn with_data_file(mut self, path: &Path) -> Shared {
+        self.data_file = path.display().to_string();
+        self
+    }
+
+    /// The request IDs of a front thread. The number after the last front thread belongs to the member itself.
+    pub fn ids(&self, thread: usize) -> RequestIds {
+        RequestIds::new(self.ids.clone(), thread)
+    }
+
+    /// Whether this process made a request ID, so that a call may wait for the reply.
+    pub fn is_local(&self, id: u64) -> bool {
+        self.ids.origin(id).is_some()
+    }
+
+    /// The front threads that may wait for the reply to a request. All of them if it is no longer known which one made
+    /// the ID.
+    pub fn fronts_of(&self, id: u64) -> Range<usize> {
+        match self.ids.origin(id) {
+            Some(IdOrigin::Thread(thread)) if thread < self.fronts => thread..thread + 1,
+            Some(IdOrigin::AnyThread) => 0..self.fronts,
+            Some(IdOrigin::Thread(_)) | None => 0..0,
+        }
+    }
+
+    /// Whether the member itself may wait for the reply to a request.
+    pub(crate) fn is_own(&self, id: u64) -> bool {
+        match self.ids.origin(id) {
+            Some(IdOrigin::Thread(thread)) => thread == self.fronts,
+            Some(IdOrigin::AnyThread) => true,
+            None => false,
+        }
+    }
+
+    /// The WAL of this member is durable up to `index`. Returns whether the apply stage waits for that.
+    pub(crate) fn set_durable(&self, index: u64) -> bool {
+        self.durable.store(index, Ordering::SeqCst);
+        let wanted = self.durable_wanted.load(Ordering::SeqCst);
+        wanted != 0 && wanted <= index
+    }
+
+    /// Whether the WAL of this member is durable up to `index`. If not, a [`crate::ToApply::Durable`] follows when it
+    /// is. In a cluster, the disks of the other members may commit an entry first.
+    pub(crate) fn ask_durable(&self, index: u64) -> bool {
+        self.durable_wanted.store(index, Ordering::SeqCst);
+        let is_durable = self.durable.load(Ordering::SeqCst) >= index;
+        if is_durable {
+            self.durable_wanted.store(0, Ordering::SeqCst);
+        }
+        is_durable
+    }
+
+    /// Members, versions and alarms as of the newest applied entries.
+    pub fn cluster_info(&self) -> Arc<ClusterInfo> {
+        self.cluster_info.load_full()
+    }
+
+    /// The index up to which the WAL of this member is synced.
+    pub fn durable(&self) -> u64 {
+        self.durable.load(Ordering::SeqCst)
+    }
+
+    /// Keeps the WAL segments with the entries from `index` on, as far as they fit into `bytes_max`.
+    pub fn hold_wal(&self, index: u64, bytes_max: u64) {
+        self.held_index.store(index, Ordering::SeqCst);
+        self.held_bytes_max.store(bytes_max, Ordering::SeqCst);
+    }
+
+    /// The number of WAL segments that [`Shared::hold_wal`] asks for. Lists the directory.
+    pub fn held_segments(&self, disk: &dyn disk::Disk, wal_dir: &Path) -> usize {
+        let max = (self.held_bytes_max.load(Ordering::SeqCst) / wal::SEGMENT_BYTES) as usize;
+        if max == 0 {
+            return 0;
+        }
+        wal::segments_since(disk, wal_dir, self.held_index.load(Ordering::SeqCst))
+            .map_or(max, |count| count.min(max))
+    }
+
+    /// Keeps the WAL segments from this index on, for a follower that receives a snapshot.
+    pub(crate) fn hold_wal_for_follower(&self, index: Option<u64>) {
+        self.follower_index.store(index.unwrap_or(0), Ordering::SeqCst);
+    }
+
+    /// The number of WAL segments that the log archive and the followers need. Lists the directory. A full disk keeps none,
+    /// because a gap in the log archive or another snapshot is better than refused writes.
+    pub(crate) fn needed_segments(
+        &self,
+        disk: &dyn disk::Disk,
+        wal_dir: &Path,
+        data_file_bytes: u64,
+    ) -> usize {
+        if self.raft_status.a_disk_is_full() {
+            return 0;
+        }
+        let max = FOLLOWER_HOLD_BYTES_MIN.max(2 * data_file_bytes) / wal::SEGMENT_BYTES;
+        let for_follower = match self.follower_index.load(Ordering::SeqCst) {
+            0 => None,
+            index => wal::segments_since(disk, wal_dir, index).ok(),
+        };
+        let for_follower = for_follower.filter(|count| *count as u64 <= max);
+        self.held_segments(disk, wal_dir).max(for_follower.unwrap_or(0))
+    }
+
+    /// The highest applied index, 0 before the first entry.
+    pub fn applied(&self) -> u64 {
+        self.applied.load(Ordering::SeqCst)
+    }
+
+    /// Whether the member has published its attributes: etcd's "ready to serve client requests".
+    pub fn is_ready(&self) -> bool {
+        self.ready.load(Ordering::SeqCst)
+    }
+
+    /// Whether clients may read although the member is not ready. It has data of an earlier process, and has been
+    /// without a leader or without disk space for a while.
+    pub fn is_readable(&self) -> bool {
+        self.readable.load(Ordering::SeqCst)
+    }
+
+    /// A front thread wants [`crate::ToFront::Published`] while it has watchers, or reads that wait for an index.
+    ///
+    /// No view is missed if the front thread calls this first and loads the view afterwards: either it loads the new
+    /// view, or the apply stage sees the flag.
+    pub fn want_views(&self, front: usize, wanted: bool) {
+        if let Some(flag) = self.wants_views.get(front) {
+            flag.store(wanted, Ordering::SeqCst);
+            // The load of the view must not move before the store of the flag. `wants_views` has the other fence.
+            fence(Ordering::SeqCst);
+        }
+    }
+
+    pub(crate) fn wants_views(&self, front: usize) -> bool {
+        // The load of the flag must not move before the exchange of the view.
+        fence(Ordering::SeqCst);
+        self.wants_views[front].load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_cluster_info(&self, info: ClusterInfo) {
+        self.cluster_info.store(Arc::new(info));
+    }
+
+    pub(crate) fn set_applied(&self, index: u64) {
+        self.applied.store(index, Ordering::SeqCst);
+    }
+
+    pub(crate) fn set_readable(&self) {
+        self.readable.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn set_ready(&self) {
+        self.ready.store(true, Ordering::SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use api::auth::NoSecrets;
+
+    #[test]
+    fn segments_are_held_within_their_limits_unless_a_disk_is_full() {
+        let (ids, secrets) = (IdSource::new(1, 0, None, 0), Arc::new(NoSecrets));
+        let shared = Shared::new(ReleaseLine::V3_7, (0, 1), 1, ids, (secrets, Duration::ZERO));
+        let (disk, dir) = (disk::mem::MemDisk::new().shared(), Path::new("/wal"));
+        disk.create_dir_all(dir).unwrap();
+        for number in 0..20 {
+            let name = format!("{number:016x}-{:016x}.wal", number * 100);
+            disk.open(&dir.join(name), disk::Open::CreateNew).unwrap();
+        }
+        shared.hold_wal(0, 3 * wal::SEGMENT_BYTES);
+        for (follower, data_file_bytes, (is_wal_full, is_file_full), expected) in [
+            (None, 0, (false, false), 3),
+            (Some(1050), 0, (false, false), 10),
+            (Some(50), 0, (false, false), 3),
+            (Some(50), 1 << 30, (false, false), 20),
+            (Some(1050), 0, (true, false), 0),
+            (Some(1050), 0, (false, true), 0),
+        ] {
+            shared.hold_wal_for_follower(follower);
+            shared.raft_status.set_full_disks(is_wal_full, is_file_full);
+            assert_eq!(shared.needed_segments(&*disk, dir, data_file_bytes), expected);
+        }
+    }
+}

@@ -1,0 +1,824 @@
+//! The WAL stage: appends batches, syncs each once, and reports it. Never decides anything, and never retries a failed
+//! sync.
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::clock::Instant;
+use disk::Disk;
+use failpoint::failpoint;
+use gocompat::log::{Level, LogLine};
+use wal::{SnapshotRecord, SpareJob, Wal, snapfile};
+
+use crate::error::Fatal;
+use crate::measure::{Measure, Work};
+use crate::message::{FullDisk, SaveBatch, SnapshotFile, ToApply, ToRaft, ToWal};
+use crate::peer;
+use crate::router::{Job, JobKind, Router, fail};
+use crate::shared::Shared;
+
+/// How long to wait before the next attempt on a full disk.
+const FULL_RETRY: Duration = Duration::from_millis(500);
+
+/// How long the WAL does without a spare or new segment after one could not be created.
+const SPARE_RETRY: Duration = Duration::from_secs(1);
+
+/// The WAL stage.
+pub struct WalStage {
+    disk: Arc<dyn Disk>,
+    wal_dir: PathBuf,
+    snap_dir: PathBuf,
+    shared: Arc<Shared>,
+    /// `None` after the stop or a failure. From then on, nothing is acknowledged.
+    wal: Option<Wal>,
+    /// Batches that a full disk has refused, in order.
+    refused: VecDeque<SaveBatch>,
+    /// The next attempt; `Some` while the disk is full.
+    retry_at: Option<Instant>,
+    /// Set when the member stops. Until then, the stage waits for space on a full disk, so that a leader can transfer
+    /// leadership.
+    stopping: Option<Instant>,
+    /// Whether a job creates a spare segment.
+    spare_in_progress: bool,
+    /// No spare segment is created before this moment.
+    spare_at: Instant,
+    /// No new segment is begun before this moment.
+    segment_at: Instant,
+    failures: Failures,
+    /// The number of the last write that was appended and is not synced yet.
+    unsynced: Option<u64>,
+    /// Messages that leave after the sync.
+    messages: Vec<raft::Message>,
+    /// A snapshot that is installed after the sync.
+    snapshot: Option<Box<raft::Snapshot>>,
+    /// The index of the newest snapshot that the leader has sent.
+    received: u64,
+}
+
+/// The failures that have been logged. Each action is retried often, and its failure is logged once until it succeeds.
+#[derive(Debug, Default)]
+struct Failures {
+    segment: bool,
+    spare: bool,
+    snapshot: bool,
+}
+
+impl WalStage {
+    pub(crate) fn new(
+        disk: Arc<dyn Disk>,
+        (wal_dir, snap_dir): (PathBuf, PathBuf),
+        shared: Arc<Shared>,
+        wal: Wal,
+    ) -> WalStage {
+        WalStage {
+            disk,
+            wal_dir,
+            snap_dir,
+            shared,
+            wal: Some(wal),
+            refused: VecDeque::new(),
+            retry_at: None,
+            stopping: None,
+            spare_in_progress: false,
+            spare_at: Instant::default(),
+            segment_at: Instant::default(),
+            failures: Failures::default(),
+            unsynced: None,
+            messages: Vec::new(),
+            snapshot: None,
+            received: 0,
+        }
+    }
+
+    /// Takes a batch of messages, writes it with one sync, and sends what follows from it. `inputs` is drained. Waits
+    /// for the disk.
+    pub fn handle(&mut self, inputs: &mut Vec<ToWal>, now: Instant, router: &dyn Router) {
+        if self.retry_at.is_some_and(|at| at <= now) {
+            self.retry(now, router);
+        }
+        for input in inputs.drain(..) {
+            match input {
+                ToWal::Save(batch) => self.save(batch, now, router),
+                ToWal::Snapshot(file) => {
+                    self.sync(now, router);
+                    self.save_snapshot(&file, router);
+                }
+                ToWal::Installed { index } => self.release(index, router),
+                ToWal::Spare(done) => self.take_spare(done, now, router),
+                ToWal::Stopping { until } => {
+                    self.stopping = Some(until);
+                    if self.retry_at.is_some() {
+                        self.retry(now, router);
+                    }
+                }
+                ToWal::Stop => {
+                    self.sync(now, router);
+                    self.stop(router);
+                }
+            }
+        }
+        self.sync(now, router);
+        if self.retry_at.is_some() && self.stopping.is_some_and(|until| self.gives_up(until, now)) {
+            self.give_up(router);
+        }
+        self.grow(now, router);
+    }
+
+    /// When to call `handle` even if no message has come.
+    pub fn next_wake(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
+    /// Appends a batch. While the disk is full, the batch waits behind the others: the order must be kept.
+    fn save(&mut self, batch: SaveBatch, now: Instant, router: &dyn Router) {
+        if self.retry_at.is_some() {
+            self.refused.push_back(batch);
+            return;
+        }
+        if let Err(batch) = self.append(batch, router) {
+            self.refused.push_back(batch);
+            self.wait_for_space(now, router);
+        }
+    }
+
+    fn wait_for_space(&mut self, now: Instant, router: &dyn Router) {
+        if self.retry_at.replace(now + FULL_RETRY).is_none() {
+            router.log(
+                LogLine::warn("no space for the log; requests are refused until there is")
+                    .with("path", self.wal_dir.display().to_string()),
+            );
+            router.to_raft(ToRaft::DiskFull(FullDisk::Wal, true));
+        }
+    }
+
+    /// Whether to give up a full disk: the member stops, and either does not lead or has no follower that could take
+    /// over.
+    fn gives_up(&self, until: Instant, now: Instant) -> bool {
+        let leads = self.shared.raft_status.leader() == self.shared.member_id;
+        let is_alone = self.shared.cluster_info().members.len() < 2;
+        !leads || is_alone || now >= until
+    }
+
+    /// Closes the WAL without the batches that a full disk refuses. They were never acknowledged, because they were not
+    /// synced.
+    fn give_up(&mut self, router: &dyn Router) {
+        router.log(
+            LogLine::warn("stopping without space for the log; the refused writes were never acknowledged")
+                .with("path", self.wal_dir.display().to_string())
+                .with("refused-writes", self.refused.len() as u64),
+        );
+        self.forget();
+        self.stop(router);
+    }
+
+    /// Appends a batch. Returns it if the disk is full.
+    fn append(&mut self, mut batch: SaveBatch, router: &dyn Router) -> Result<(), SaveBatch> {
+        if let Some(snapshot) = &batch.snapshot {
+            match self.save_received(snapshot, batch.hard_state.as_ref()) {
+                Ok(()) => {}
+                Err(error) if error.is_no_space() || error.is_no_descriptor() => return Err(batch),
+                Err(error) => {
+                    self.fail(&error, router);
+                    return Ok(());
+                }
+            }
+        }
+        let Some(wal) = &mut self.wal else { return Ok(()) };
+        match wal.append(batch.hard_state.as_ref(), &batch.entries) {
+            Ok(_) => {
+                self.unsynced = batch.write.or(self.unsynced);
+                self.messages.append(&mut batch.messages);
+                self.snapshot = batch.snapshot.take().or(self.snapshot.take());
+                Ok(())
+            }
+            Err(error) if error.is_no_space() => Err(batch),
+            Err(error) => {
+                self.fail(&error, router);
+                Ok(())
+            }
+        }
+    }
+
+    fn retry(&mut self, now: Instant, router: &dyn Router) {
+        self.retry_at = Some(now + FULL_RETRY);
+        if !self.sync(now, router) {
+            return;
+        }
+        while let Some(batch) = self.refused.pop_front() {
+            if let Err(batch) = self.append(batch, router) {
+                self.refused.push_front(batch);
+                return;
+            }
+        }
+        self.retry_at = None;
+        router.log(LogLine::info("there is space for the log again"));
+        router.to_raft(ToRaft::DiskFull(FullDisk::Wal, false));
+    }
+
+    /// Syncs the appended batches, and only then reports them. Returns `false` if the disk is full; then nothing is
+    /// reported.
+    fn sync(&mut self, now: Instant, router: &dyn Router) -> bool {
+        if let (Some(write), Some(wal)) = (self.unsynced, &mut self.wal) {
+            failpoint!("walBeforeSync");
+            match wal.sync() {
+                Ok(()) => failpoint!("walAfterSync"),
+                Err(error) if error.is_no_space() => {
+                    self.wait_for_space(now, router);
+                    return false;
+                }
+                Err(error) => {
+                    self.fail(&error, router);
+                    return false;
+                }
+            }
+            self.unsynced = None;
+            failpoint!("raftAfterSave");
+            // Send the messages before the report: the other members wait for them, and this member waits for the
+            // replies.
+            self.send(router);
+            router.to_raft(ToRaft::Persisted { write });
+        } else {
+            self.send(router);
+        }
+        if let Some(snapshot) = self.snapshot.take() {
+            failpoint!("raftBeforeApplySnap");
+            router.to_apply(ToApply::Install(snapshot));
+            failpoint!("raftAfterApplySnap");
+        }
+        true
+    }
+
+    fn send(&mut self, router: &dyn Router) {
+        failpoint!("raftBeforeFollowerSend" if !self.messages.is_empty());
+        for message in self.messages.drain(..) {
+            peer::send(message, router);
+        }
+    }
+
+    /// Writes the snapshot file and the snapshot record of a received snapshot, before any entry that follows it. The
+    /// data file has been received already, under a name of its own; a start from this record finds it there.
+    fn save_received(
+        &mut self,
+        snapshot: &raft::Snapshot,
+        hard_state: Option<&wal::HardState>,
+    ) -> Result<(), wal::Error> {
+        let Some(wal) = &mut self.wal else { return Ok(()) };
+        let conf_state = api::raftpb::ConfState {
+            voters: snapshot.conf_state.voters.clone(),
+            learners: snapshot.conf_state.learners.clone(),
+            auto_leave: Some(false),
+            ..api::raftpb::ConfState::default()
+        };
+        let file = snapfile::Snapshot {
+            index: snapshot.index,
+            term: snapshot.term,
+            conf_state: conf_state.clone(),
+            data: snapshot.data.clone(),
+        };
+        failpoint!("raftBeforeSaveSnap");
+        snapfile::write(&*self.disk, &self.snap_dir, &file)?;
+        failpoint!("raftBeforeWALSaveSnaphot");
+        self.received = snapshot.index;
+        wal.save_snapshot_record(&SnapshotRecord {
+            index: snapshot.index,
+            term: snapshot.term,
+            conf_state: Some(conf_state),
+        })?;
+        failpoint!("raftAfterSaveSnap");
+        // Persist the hard state as well. On restart, a snapshot record beyond the commit index is ignored, and the
+        // entries after it would then look like a gap: the member would refuse to start.
+        wal.append(hard_state, &[])?;
+        wal.sync()
+    }
+
+    /// Begins a new segment if this one is full, and has the next one created in advance.
+    fn grow(&mut self, now: Instant, router: &dyn Router) {
+        let Some(wal) = &mut self.wal else { return };
+        let cut = match now < self.segment_at {
+            true => Ok(false),
+            false => wal.cut_if_full(),
+        };
+        match cut {
+            Ok(false) => {}
+            Ok(true) => {
+                self.failures.segment = false;
+                router.log(LogLine::info("created a new WAL segment"));
+            }
+            Err(error) if error.is_poison() => return self.fail(&error, router),
+            // The old segment continues to grow. A later batch tries again.
+            Err(error) => {
+                self.segment_at = now + SPARE_RETRY;
+                warn_once(&mut self.failures.segment, router, || {
+                    LogLine::warn("failed to begin a new WAL segment").with("error", error.to_string())
+                });
+            }
+        }
+        let Some(wal) = &mut self.wal else { return };
+        if self.spare_in_progress || now < self.spare_at {
+            return;
+        }
+        if let Some(job) = wal.spare_job() {
+            self.spare_in_progress = true;
+            router.job(Job::new(JobKind::Spare, move |router: &dyn Router| {
+                router.to_wal(ToWal::Spare(SpareJob::run(job)));
+            }));
+        }
+    }
+
+    fn take_spare(&mut self, made: Result<wal::Spare, wal::Error>, now: Instant, router: &dyn Router) {
+        self.spare_in_progress = false;
+        let Some(wal) = &mut self.wal else { return };
+        match made {
+            Ok(spare) => {
+                self.failures.spare = false;
+                wal.put_spare(spare);
+            }
+            Err(error) => {
+                wal.spare_failed();
+                self.spare_at = now + SPARE_RETRY;
+                warn_once(&mut self.failures.spare, router, || {
+                    LogLine::warn("failed to preallocate a WAL segment").with("error", error.to_string())
+                });
+            }
+        }
+    }
+
+    /// Writes the snapshot file and the snapshot record, and then releases older files, in etcd's order. The data file
+    /// has been committed up to the index before (etcd: server/storage/storage.go, SaveSnap and Release).
+    fn save_snapshot(&mut self, file: &SnapshotFile, router: &dyn Router) {
+        if self.wal.is_none() {
+            return;
+        }
+        // Refuse the snapshot in two cases. (1) A newer snapshot was received and is not installed yet. The WAL
+        // continues from that one, so a start from this record would find a gap. (2) The commit index of the WAL is
+        // lower, because a full disk has refused the newer one. A start would ignore this record, but the files that it
+        // replaces would be gone.
+        let commit = self.wal.as_ref().map_or(0, |wal| wal.hard_state().commit);
+        if file.index <= self.received || file.index > commit {
+            return router.to_apply(ToApply::SnapshotSaved {
+                index: file.index,
+                saved: false,
+            });
+        }
+        router.measure(Measure::Begins(Work::SaveSnapshot));
+        let result = self.write_snapshot(file);
+        router.measure(Measure::Ends(Work::SaveSnapshot));
+        let saved = result.is_ok();
+        match result {
+            Ok(()) => {
+                self.failures.snapshot = false;
+                router.log(LogLine::info("saved snapshot to disk").with("snapshot-index", file.index));
+            }
+            Err(error) if error.is_no_space() || error.is_no_descriptor() => {
+                let what = match error.is_no_space() {
+                    true => "no space for a snapshot; it is tried again later",
+                    false => "no file descriptor for a snapshot; it is tried again later",
+                };
+                warn_once(&mut self.failures.snapshot, router, || {
+                    LogLine::warn(what)
+                        .with("snapshot-index", file.index)
+                        .with("error", error.to_string())
+                });
+            }
+            Err(error) => return self.fail(&error, router),
+        }
+        router.to_apply(ToApply::SnapshotSaved {
+            index: file.index,
+            saved,
+        });
+    }
+
+    fn write_snapshot(&mut self, file: &SnapshotFile) -> Result<(), wal::Error> {
+        let Some(wal) = &mut self.wal else { return Ok(()) };
+        let snapshot = snapfile::Snapshot {
+            index: file.index,
+            term: file.term,
+            conf_state: file.conf_state.clone(),
+            data: file.data.clone(),
+        };
+        snapfile::write(&*self.disk, &self.snap_dir, &snapshot)?;
+        failpoint!("raftBeforeWALSaveSnaphot");
+        wal.save_snapshot_record(&SnapshotRecord {
+            index: file.index,
+            term: file.term,
+            conf_state: Some(file.conf_state.clone()),
+        })?;
+        wal.release_to(file.index);
+        snapfile::release_db(&*self.disk, &self.snap_dir, file.index)?;
+        Ok(())
+    }
+
+    /// A received snapshot is installed, so older files are no longer needed.
+    fn release(&mut self, index: u64, router: &dyn Router) {
+        let Some(wal) = &mut self.wal else { return };
+        wal.release_to(index);
+        if let Err(error) = snapfile::release_db(&*self.disk, &self.snap_dir, index) {
+            router.log(LogLine::warn("failed to remove files").with("error", error.to_string()));
+        }
+        failpoint!("raftAfterWALRelease");
+    }
+
+    fn stop(&mut self, router: &dyn Router) {
+        let Some(wal) = self.wal.take() else { return };
+        match wal.close() {
+            Ok(()) => router.stopped(),
+            // The disk had no space for a commit index, which the WAL can do without, or for a copy of an incomplete
+            // record at the end, which the next start removes.
+            Err(error) if error.is_no_space() => {
+                router.log(LogLine::warn("no space to close the WAL").with("error", error.to_string()));
+                router.stopped();
+            }
+            Err(error) => self.fail(&error, router),
+        }
+    }
+
+    /// Drops everything that is not synced. Nothing is written or reported any more.
+    fn forget(&mut self) {
+        self.refused.clear();
+        self.retry_at = None;
+        self.unsynced = None;
+        self.messages.clear();
+        self.snapshot = None;
+    }
+
+    fn fail(&mut self, error: &wal::Error, router: &dyn Router) {
+        self.wal = None;
+        self.forget();
+        router.log(LogLine::new(Level::Error, "failed to write the WAL").with("error", error.to_string()));
+        let fatal = Fatal::new(&self.wal_dir.display().to_string(), error);
+        fail(&self.shared, router, fatal);
+    }
+}
+
+/// Logs a failure unless it was logged before.
+fn warn_once(was_logged: &mut bool, router: &dyn Router, line: impl FnOnce() -> LogLine) {
+    if !std::mem::replace(was_logged, true) {
+        router.log(line());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::cell::{Cell, RefCell};
+    use std::path::Path;
+
+    use api::version::ReleaseLine;
+    use disk::mem::MemDisk;
+
+    use super::*;
+    use crate::ids::IdSource;
+    use crate::message::{ToBackend, ToFront, ToPeer};
+    use api::auth::NoSecrets;
+
+    /// Keeps the messages to the apply stage and to other members, the fatal errors, and the number of reported stops.
+    #[derive(Default)]
+    struct Kept {
+        to_apply: RefCell<Vec<ToApply>>,
+        to_peers: RefCell<Vec<ToPeer>>,
+        errors: RefCell<Vec<Fatal>>,
+        stops: Cell<usize>,
+    }
+
+    impl gocompat::log::Log for Kept {
+        fn log(&self, _line: LogLine) {}
+    }
+
+    impl Router for Kept {
+        fn to_raft(&self, _message: ToRaft) {}
+        fn to_wal(&self, _message: ToWal) {}
+        fn to_apply(&self, message: ToApply) {
+            self.to_apply.borrow_mut().push(message);
+        }
+        fn to_backend(&self, _message: ToBackend) {}
+        fn to_front(&self, _front: usize, _message: ToFront) {}
+        fn to_peer(&self, message: ToPeer) {
+            self.to_peers.borrow_mut().push(message);
+        }
+        fn job(&self, _job: Job) {}
+        fn fatal(&self, fatal: Fatal) {
+            self.errors.borrow_mut().push(fatal);
+        }
+        fn stopped(&self) {
+            self.stops.set(self.stops.get() + 1);
+        }
+    }
+
+    const WAL: &str = "/data/wal";
+
+    fn entry(index: u64) -> wal::Entry {
+        wal::Entry {
+            kind: wal::EntryKind::Normal,
+            term: 2,
+            index,
+            data: bytes::Bytes::new(),
+        }
+    }
+
+    fn persist(disk: &MemDisk) -> WalStage {
+        disk.shared().create_dir_all(Path::new("/data/snap")).unwrap();
+        let wal = Wal::create(&disk.shared(), Path::new(WAL), b"").unwrap();
+        disk.settle();
+        let shared = Arc::new(Shared::new(
+            ReleaseLine::V3_7,
+            (1, 1),
+            1,
+            IdSource::new(1, 0, None, 0),
+            (Arc::new(NoSecrets), Duration::ZERO),
+        ));
+        let dirs = (PathBuf::from(WAL), PathBuf::from("/data/snap"));
+        WalStage::new(disk.shared(), dirs, shared, wal)
+    }
+
+    fn received(index: u64) -> Option<Box<raft::Snapshot>> {
+        Some(Box::new(raft::Snapshot {
+            index,
+            term: 2,
+            conf_state: raft::ConfState::default(),
+            data: bytes::Bytes::new(),
+        }))
+    }
+
+    fn installed(messages: &[ToApply]) -> usize {
+        let install = |messages: &&ToApply| matches!(messages, ToApply::Install(_));
+        messages.iter().filter(install).count()
+    }
+
+    /// Whichever write finds the disk full: the data file must not be replaced before the WAL can start from the
+    /// snapshot.
+    #[test]
+    fn a_snapshot_is_installed_only_after_the_wal_can_start_from_it() {
+        let mut refused = 0;
+        // The WAL holds back a new commit index until the sync, but not a new term.
+        for (term, step) in (1..20).flat_map(|step| [(0, step), (2, step)]) {
+            let disk = MemDisk::new();
+            let mut persist = persist(&disk);
+            disk.fail_at(disk.steps() + step, 28);
+            let batch = SaveBatch {
+                write: Some(1),
+                hard_state: Some(wal::HardState {
+                    term,
+                    vote: 0,
+                    commit: 297,
+                }),
+                entries: Vec::new(),
+                snapshot: received(297),
+                messages: Vec::new(),
+            };
+            let router = Kept::default();
+            let mut now = Instant::default();
+            let mut inputs = vec![ToWal::Save(batch)];
+            for _ in 0..3 {
+                persist.handle(&mut inputs, now, &router);
+                now = now + FULL_RETRY;
+                if installed(&router.to_apply.borrow()) == 0 {
+                    refused += 1;
+                    continue;
+                }
+                let left = disk.crash(1, disk::mem::CrashMode::LoseUnsynced);
+                let (marks, _) = wal::valid_snapshot_records(&left, Path::new(WAL)).unwrap();
+                assert_eq!(marks.last().map(|mark| mark.index), Some(297), "step {step}");
+            }
+            // After a failed sync, the content of the disk is unknown.
+            let ended = router.errors.borrow();
+            assert!(ended.iter().all(|fatal| fatal.reason.contains("a sync failed")));
+            assert_eq!(
+                installed(&router.to_apply.borrow()) + ended.len(),
+                1,
+                "step {step}"
+            );
+        }
+        assert!(refused > 3, "{refused} writes found the disk full");
+    }
+
+    fn batch(commit: u64, entries: Vec<wal::Entry>, snapshot: Option<Box<raft::Snapshot>>) -> ToWal {
+        let batch = SaveBatch {
+            write: Some(1),
+            hard_state: Some(wal::HardState {
+                term: 2,
+                vote: 0,
+                commit,
+            }),
+            entries,
+            snapshot,
+            messages: Vec::new(),
+        };
+        ToWal::Save(batch)
+    }
+
+    #[test]
+    fn messages_to_other_members_leave_in_their_order() {
+        let mut persist = persist(&MemDisk::new());
+        let router = Kept::default();
+        let message = |index: u64| raft::Message {
+            index,
+            ..raft::Message::new(raft::MessageKind::Append, 2, 1, 2)
+        };
+        let save = |write: u64| {
+            ToWal::Save(SaveBatch {
+                write: Some(write),
+                hard_state: None,
+                entries: vec![entry(write)],
+                snapshot: None,
+                messages: (3 * write - 2..=3 * write).map(message).collect(),
+            })
+        };
+        persist.handle(&mut vec![save(1), save(2)], Instant::default(), &router);
+        let sent = router.to_peers.borrow();
+        let index = |sent: &ToPeer| match sent {
+            ToPeer::Message(message) => message.index,
+            _ => 0,
+        };
+        assert_eq!(sent.iter().map(index).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6]);
+    }
+
+    /// Power fails while a snapshot and the first entries after it are written.
+    #[test]
+    fn the_wal_opens_after_a_power_failure_at_any_write_of_a_received_snapshot() {
+        // Larger than one write of a device.
+        let large = |index| wal::Entry {
+            data: vec![7; 700].into(),
+            ..entry(index)
+        };
+        for (step, seed) in (1..24).flat_map(|step| (0..20).map(move |seed| (step, seed))) {
+            let disk = MemDisk::new();
+            let mut persist = persist(&disk);
+            let router = Kept::default();
+            let own = vec![entry(1), entry(2)];
+            persist.handle(&mut vec![batch(2, own, None)], Instant::default(), &router);
+            disk.stop_at(disk.steps() + step);
+            let mut inputs = vec![
+                batch(297, Vec::new(), received(297)),
+                batch(300, (298..=300).map(large).collect(), None),
+            ];
+            persist.handle(&mut inputs, Instant::default(), &router);
+            let left = disk.crash(seed, disk::mem::CrashMode::Any);
+            let (marks, _) = wal::valid_snapshot_records(&left, Path::new(WAL)).unwrap();
+            let mark = marks.into_iter().next_back().unwrap_or_default();
+            let opened = Wal::open(&left.shared(), Path::new(WAL), &mark);
+            let found = opened.map(|(_, found)| found.entries.len());
+            assert!(found.is_ok(), "step {step}, seed {seed}: {found:?}");
+        }
+    }
+
+    /// The commit index waits for space on the disk.
+    #[test]
+    fn a_snapshot_beyond_the_commit_index_of_the_wal_is_refused() {
+        let disk = MemDisk::new();
+        let mut persist = persist(&disk);
+        let router = Kept::default();
+        disk.fail_at(disk.steps() + 1, 28);
+        let own = SnapshotFile {
+            index: 2,
+            term: 2,
+            conf_state: api::raftpb::ConfState::default(),
+            data: bytes::Bytes::new(),
+        };
+        let mut inputs = vec![batch(2, vec![entry(1), entry(2)], None), ToWal::Snapshot(own)];
+        persist.handle(&mut inputs, Instant::default(), &router);
+        let messages = router.to_apply.borrow();
+        assert!(matches!(
+            messages[..],
+            [ToApply::SnapshotSaved {
+                index: 2,
+                saved: false
+            }]
+        ));
+    }
+
+    /// A WAL of two entries on a full disk. Entries 3 and 4 are refused; 4 must not be written without 3.
+    fn full(disk: &MemDisk, router: &Kept) -> WalStage {
+        let mut persist = persist(disk);
+        let own = vec![entry(1), entry(2)];
+        persist.handle(&mut vec![batch(2, own, None)], Instant::default(), router);
+        disk.set_copy_on_write(true);
+        disk.set_space(Some(0));
+        let mut inputs = vec![batch(2, vec![entry(3)], None), batch(2, vec![entry(4)], None)];
+        persist.handle(&mut inputs, Instant::default(), router);
+        assert!(persist.next_wake().is_some());
+        persist
+    }
+
+    fn entries_left(disk: &MemDisk) -> usize {
+        let left = disk.crash(0, disk::mem::CrashMode::LoseUnsynced);
+        let (_, found) = Wal::open(&left.shared(), Path::new(WAL), &SnapshotRecord::default()).unwrap();
+        found.entries.len()
+    }
+
+    #[test]
+    fn a_stop_does_not_wait_for_a_full_disk() {
+        for room in [false, true] {
+            let (disk, router) = (MemDisk::new(), Kept::default());
+            let mut persist = full(&disk, &router);
+            if room {
+                disk.set_space(None);
+            }
+            let until = Instant::default();
+            persist.handle(&mut vec![ToWal::Stopping { until }], until, &router);
+            assert_eq!(persist.next_wake(), None);
+            assert_eq!(
+                router.stops.get(),
+                usize::from(!room),
+                "with space it stops in order"
+            );
+            persist.handle(&mut vec![ToWal::Stop], until, &router);
+            assert!(router.errors.borrow().is_empty());
+            assert_eq!(router.stops.get(), 1);
+            assert_eq!(entries_left(&disk), if room { 4 } else { 2 });
+        }
+    }
+
+    /// The disk becomes full after the stop has begun.
+    #[test]
+    fn a_stop_does_not_wait_for_a_disk_that_becomes_full() {
+        let (disk, router) = (MemDisk::new(), Kept::default());
+        let mut persist = persist(&disk);
+        let until = Instant::default();
+        persist.handle(&mut vec![ToWal::Stopping { until }], until, &router);
+        assert_eq!(router.stops.get(), 0);
+        disk.fail_at(disk.steps() + 1, 28);
+        persist.handle(&mut vec![batch(1, vec![entry(1)], None)], until, &router);
+        assert_eq!(router.stops.get(), 1);
+        assert_eq!(entries_left(&disk), 0);
+    }
+
+    #[test]
+    fn a_stopping_leader_with_a_full_disk_has_time_to_transfer_leadership() {
+        for hands_over in [false, true] {
+            let (disk, router) = (MemDisk::new(), Kept::default());
+            let mut persist = full(&disk, &router);
+            let member = |id| crate::shared::MemberInfo {
+                id,
+                name: String::new(),
+                peer_urls: Vec::new(),
+                client_urls: Vec::new(),
+                is_learner: false,
+            };
+            persist.shared.set_cluster_info(crate::shared::ClusterInfo {
+                members: vec![member(1), member(2)],
+                ..crate::shared::ClusterInfo::default()
+            });
+            persist.shared.raft_status.set_leader(2, 1);
+            let until = Instant::default() + FULL_RETRY * 3;
+            persist.handle(&mut vec![ToWal::Stopping { until }], Instant::default(), &router);
+            let mut waited = 0;
+            while router.stops.get() == 0 {
+                let now = persist.next_wake().unwrap();
+                waited += 1;
+                if hands_over && waited == 2 {
+                    persist.shared.raft_status.set_leader(3, 2);
+                }
+                persist.handle(&mut Vec::new(), now, &router);
+            }
+            assert_eq!(waited, if hands_over { 2 } else { 3 });
+            assert_eq!(entries_left(&disk), 2);
+        }
+    }
+
+    /// The member created its own snapshot file while a newer snapshot of the leader was being received.
+    #[test]
+    fn a_snapshot_older_than_a_received_one_is_refused() {
+        let disk = MemDisk::new();
+        let mut persist = persist(&disk);
+        let batch = SaveBatch {
+            write: Some(1),
+            hard_state: None,
+            entries: vec![entry(298)],
+            snapshot: received(297),
+            messages: Vec::new(),
+        };
+        let own = SnapshotFile {
+            index: 222,
+            term: 2,
+            conf_state: api::raftpb::ConfState::default(),
+            data: bytes::Bytes::new(),
+        };
+        let router = Kept::default();
+        let mut inputs = vec![ToWal::Save(batch), ToWal::Snapshot(own), ToWal::Stop];
+        persist.handle(&mut inputs, Instant::default(), &router);
+
+        assert!(router.errors.borrow().is_empty());
+        let messages = router.to_apply.into_inner();
+        let refused = |messages: &ToApply| {
+            matches!(
+                messages,
+                ToApply::SnapshotSaved {
+                    index: 222,
+                    saved: false
+                }
+            )
+        };
+        assert!(messages.iter().any(refused));
+        let mark = SnapshotRecord {
+            index: 297,
+            term: 2,
+            conf_state: None,
+        };
+        let (_, found) = Wal::open(&disk.shared(), Path::new(WAL), &mark).unwrap();
+        assert!(found.snapshot_record_found);
+        assert_eq!(found.entries, [entry(298)]);
+    }
+}

@@ -1,0 +1,214 @@
+//! A leader whose data file has no space or is stalled: which member leads then, and which errors clients receive.
+
+use std::time::Duration;
+
+use api::error;
+use api::etcdserverpb::{InternalRaftRequest, PutRequest};
+
+use crate::driver::trio::Trio;
+
+const ELECTION: Duration = Duration::from_secs(1);
+
+const FULL: &str = "no space for the data file; requests are refused until there is";
+const TRANSFERS: &str = "no space for the data file; leadership transfer starting";
+const STALLED: &str = "the disk of the data file does not answer; changes wait in memory";
+const STALLED_TRANSFERS: &str = "the disk of the data file is stuck; leadership transfer starting";
+
+fn put(key: &str, bytes: usize) -> InternalRaftRequest {
+    InternalRaftRequest {
+        put: Some(PutRequest {
+            key: key.to_owned().into(),
+            value: vec![b'x'; bytes].into(),
+            ..PutRequest::default()
+        }),
+        ..InternalRaftRequest::default()
+    }
+}
+
+/// The WAL segments have reserved their space, so only the data file finds the disk full.
+fn start() -> Trio {
+    Trio::start(|config| config.segment_bytes = wal::SEGMENT_BYTES)
+}
+
+fn others(at: usize) -> [usize; 2] {
+    [(at + 1) % 3, (at + 2) % 3]
+}
+
+fn transfers(trio: &Trio) -> [usize; 3] {
+    [0, 1, 2].map(|at| trio.logged(at, TRANSFERS))
+}
+
+/// Fills the disks of these members, and writes until their data files have noticed it.
+fn fill(trio: &mut Trio, full: &[usize]) {
+    let leader = trio.leader();
+    for &at in full {
+        let disk = &trio.disks[at];
+        disk.set_space(Some(disk.used_bytes() + 40_000));
+    }
+    trio.until("the disks are full", |trio| {
+        trio.members[leader].propose(put("large", 500_000));
+        trio.settle();
+        trio.pass(ELECTION / 20);
+        full.iter().all(|&at| trio.logged(at, FULL) == 1)
+    });
+}
+
+/// Writes through a member.
+fn write(trio: &mut Trio, at: usize) -> Result<(), error::Status> {
+    let id = trio.members[at].propose(put("small", 10));
+    trio.until("an answer", |trio| trio.members[at].answers.contains_key(&id));
+    trio.members[at].answers.remove(&id).unwrap().map(drop)
+}
+
+fn has_led_on(trio: &Trio, before: usize) -> bool {
+    let now = trio.leader_of(before);
+    now != Some(before) && now.is_some() && (0..3).all(|at| trio.leader_of(at) == now)
+}
+
+#[test]
+fn a_leader_with_a_full_disk_transfers_leadership_to_a_member_with_space() {
+    let mut trio = start();
+    let full = trio.leader();
+    fill(&mut trio, &[full]);
+    assert_eq!(write(&mut trio, full), Err(error::NO_SPACE));
+    trio.pass(ELECTION / 2);
+    assert_eq!(trio.leader(), full, "there may be space again soon");
+    trio.pass(ELECTION);
+    assert!(has_led_on(&trio, full));
+    for at in others(full) {
+        assert_eq!(write(&mut trio, at), Ok(()));
+    }
+    // Clients of the full member receive an error. The member follows the new leader, and reads are served.
+    assert_eq!(write(&mut trio, full), Err(error::NO_SPACE));
+    let asked = trio.ask_read(full);
+    trio.settle();
+    let index = trio.read_index(full, asked).expect("the read is answered");
+    assert_eq!(trio.members[full].member.shared.applied(), index);
+    trio.pass(ELECTION * 200);
+    assert!(has_led_on(&trio, full));
+    assert_eq!(transfers(&trio).iter().sum::<usize>(), 1);
+
+    trio.disks[full].set_space(None);
+    trio.pass(ELECTION * 2);
+    assert_eq!(write(&mut trio, full), Ok(()));
+    trio.pass(ELECTION);
+    let revisions = [0, 1, 2].map(|at| trio.members[at].member.views.load().revision);
+    assert_eq!(revisions, [revisions[0]; 3]);
+}
+
+#[test]
+fn the_member_with_space_is_found() {
+    let mut trio = start();
+    let leader = trio.leader();
+    let [other, last] = others(leader);
+    for full in [[leader, other], [leader, last]] {
+        let mut trio = start();
+        assert_eq!(trio.leader(), leader);
+        fill(&mut trio, &full);
+        let free = (0..3).find(|at| !full.contains(at)).unwrap();
+        trio.until("the member with space leads", |trio| {
+            has_led_on(trio, leader) && trio.leader_of(free) == Some(free)
+        });
+        assert_eq!(write(&mut trio, free), Ok(()));
+        trio.pass(ELECTION * 200);
+        assert_eq!(trio.leader(), free);
+    }
+}
+
+/// The members try one after the other to lead. Then leadership stays for long.
+#[test]
+fn leadership_rarely_moves_if_all_disks_are_full() {
+    let mut trio = start();
+    let leader = trio.leader();
+    fill(&mut trio, &[0, 1, 2]);
+    trio.pass(ELECTION * 50);
+    assert_eq!(transfers(&trio), [1, 1, 1]);
+    let leader_now = trio.leader();
+    assert_eq!(leader_now, leader, "each was asked once, and the first one stays");
+    for rounds in 2..5 {
+        trio.pass(ELECTION * 100);
+        let most = transfers(&trio).into_iter().max();
+        assert!(most <= Some(rounds), "{:?}", transfers(&trio));
+    }
+    let reader = trio.leader();
+    for at in 0..3 {
+        let asked = trio.ask_read(at);
+        trio.settle();
+        assert!(trio.read_index(at, asked).is_some(), "led by {reader}");
+    }
+    // A member has space again.
+    let free = others(reader)[0];
+    trio.disks[free].set_space(None);
+    trio.until("it leads", |trio| {
+        (0..3).all(|at| trio.leader_of(at) == Some(free))
+    });
+    assert_eq!(write(&mut trio, free), Ok(()));
+    trio.pass(ELECTION * 200);
+    assert_eq!(trio.leader(), free);
+}
+
+/// The message that starts the election is lost. Each member is picked once, and the leader continues when it has
+/// space.
+#[test]
+fn a_failed_transfer_does_no_harm() {
+    let mut trio = start();
+    let leader = trio.leader();
+    fill(&mut trio, &[leader]);
+    trio.lost = Some(raft::MessageKind::TimeoutNow);
+    trio.pass(ELECTION * 50);
+    assert_eq!(trio.logged(leader, TRANSFERS), 2);
+    assert_eq!(trio.leader(), leader);
+    trio.disks[leader].set_space(None);
+    trio.pass(ELECTION * 2);
+    assert_eq!(write(&mut trio, leader), Ok(()));
+    trio.lost = None;
+    trio.pass(ELECTION * 200);
+    assert_eq!(trio.leader(), leader);
+    assert_eq!(transfers(&trio).iter().sum::<usize>(), 2);
+}
+
+#[test]
+fn a_leader_with_a_stalled_data_file_warns_and_transfers_leadership() {
+    let mut trio = start();
+    let leader = trio.leader();
+    for _ in 0..3 {
+        trio.members[leader].file_is_frozen = false;
+        trio.settle();
+        trio.members[leader].file_is_frozen = true;
+        assert_eq!(write(&mut trio, leader), Ok(()));
+        trio.pass(ELECTION * 5);
+    }
+    assert_eq!(trio.logged(leader, STALLED), 0, "slow commits do not add up");
+    trio.until("another member leads", |trio| has_led_on(trio, leader));
+    assert_eq!(write(&mut trio, leader), Ok(()));
+    trio.members[leader].file_is_frozen = false;
+    trio.pass(ELECTION * 20);
+    for text in [
+        STALLED,
+        STALLED_TRANSFERS,
+        "the disk of the data file answers again",
+    ] {
+        assert_eq!(trio.logged(leader, text), 1, "{text}");
+    }
+}
+
+#[test]
+fn a_commit_that_waits_for_the_wal_does_not_count_as_stalled() {
+    let mut trio = start();
+    let leader = trio.leader();
+    trio.members[leader].wal_is_frozen = true;
+    assert_eq!(write(&mut trio, leader), Ok(()));
+    trio.pass(ELECTION * 20);
+    assert_eq!(trio.logged(leader, STALLED), 0);
+}
+
+#[test]
+fn leadership_rarely_moves_if_all_data_files_are_stalled() {
+    let mut trio = start();
+    let leader = trio.leader();
+    (0..3).for_each(|at| trio.members[at].file_is_frozen = true);
+    assert_eq!(write(&mut trio, leader), Ok(()));
+    trio.pass(ELECTION * 90);
+    assert_eq!([0, 1, 2].map(|at| trio.logged(at, STALLED_TRANSFERS)), [1, 1, 1]);
+    assert_eq!(write(&mut trio, leader), Ok(()));
+}

@@ -1,0 +1,372 @@
+//! Data directories that etcd has created: they are opened, compared with etcd's responses, written to, or refused.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::etcdserverpb::{InternalRaftRequest, Metadata, PutRequest};
+use api::raftpb::{ConfChange, ConfChangeType};
+use api::version::ReleaseLine;
+use disk::mem::MemDisk;
+use disk::{Disk, Open};
+use member::Config;
+use member::frontend::{ApplyRequest, FrontendEvent};
+use prost::Message;
+
+use crate::driver::Driver;
+
+fn config(line: ReleaseLine) -> Config {
+    Config {
+        data_dir: PathBuf::from("/data"),
+        line,
+        ..Config::default()
+    }
+}
+
+/// Copies a golden directory to a disk in memory.
+fn load(name: &str) -> MemDisk {
+    let disk = MemDisk::new();
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/golden")
+        .join(name);
+    for part in ["snap", "wal"] {
+        let to = Path::new("/data/member").join(part);
+        disk.create_dir_all(&to).unwrap();
+        for entry in std::fs::read_dir(golden.join(part)).unwrap() {
+            let entry = entry.unwrap();
+            let file = disk.open(&to.join(entry.file_name()), Open::CreateNew).unwrap();
+            file.write_at(&std::fs::read(entry.path()).unwrap(), 0).unwrap();
+        }
+    }
+    disk.settle();
+    disk
+}
+
+/// All files with their content, without trailing zeros.
+fn files(disk: &dyn Disk) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for dir in ["/data/member/snap", "/data/member/wal"] {
+        for entry in disk.list(Path::new(dir)).unwrap() {
+            let path = Path::new(dir).join(entry.name);
+            let file = disk.open(&path, Open::Read).unwrap();
+            let mut bytes = vec![0; file.len().unwrap() as usize];
+            file.read_at(&mut bytes, 0).unwrap();
+            files.insert(path, bytes);
+        }
+    }
+    files
+}
+
+/// etcd's response about the directory: revision, hash and compact revision.
+fn hash_of(name: &str) -> (i64, u32, i64) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/golden")
+        .join(name)
+        .join("hashkv.json");
+    let json: serde_json::Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+    let answer = &json[0]["HashKV"];
+    (
+        answer["header"]["revision"].as_i64().unwrap(),
+        answer["hash"].as_u64().unwrap() as u32,
+        answer["compact_revision"].as_i64().unwrap_or(-1),
+    )
+}
+
+fn hash(driver: &Driver, revision: i64) -> (i64, u32, i64) {
+    let mut hash = driver.member.views.load().hash_kv(revision).unwrap();
+    loop {
+        if let Some(hash) = hash.step(100, mvcc::Wait::Block).unwrap() {
+            return (hash.revision, hash.hash, hash.compact_revision);
+        }
+    }
+}
+
+fn put(key: &str) -> InternalRaftRequest {
+    InternalRaftRequest {
+        put: Some(PutRequest {
+            key: key.to_owned().into(),
+            value: "ours".into(),
+            ..PutRequest::default()
+        }),
+        ..InternalRaftRequest::default()
+    }
+}
+
+fn leases(driver: &mut Driver) -> Vec<i64> {
+    driver.ask(|id| ApplyRequest::Leases {
+        id,
+        caller: state_machine::Caller::default(),
+    });
+    let mut found = None;
+    driver.advance_until(|driver| {
+        for event in driver.events.drain(..) {
+            if let FrontendEvent::Leases(_, Ok(leases)) = event {
+                found = Some(leases);
+            }
+        }
+        found.is_some()
+    });
+    found.unwrap()
+}
+
+/// Opens the directory as `line`, compares it, writes to it and stops, twice. Returns the cluster version and the
+/// storage version at the end.
+fn check_opens(name: &str, line: ReleaseLine) -> (Option<String>, Option<String>) {
+    let disk = load(name);
+    let shared: Arc<dyn Disk> = disk.shared();
+    let mut versions = (None, None);
+    for round in 1..=2 {
+        let mut driver = Driver::open(&shared, &config(line), round).unwrap();
+        driver.until_ready();
+        let expected = hash_of(name);
+        assert_eq!(hash(&driver, expected.0), expected, "{name} as {line:?}");
+        assert_eq!(leases(&mut driver).len(), 1);
+        let info = driver.member.shared.cluster_info();
+        assert_eq!(info.members.len(), 1);
+        assert_eq!(info.members[0].name, "default");
+        driver.call(put("new")).unwrap().unwrap();
+        driver.advance(Duration::from_secs(5));
+        let info = driver.member.shared.cluster_info();
+        let text = |version: Option<api::version::Version>| version.map(|version| version.to_string());
+        versions = (text(info.cluster_version), text(info.storage_version));
+        driver.stop();
+    }
+    let db = bbolt::Db::open(
+        &shared,
+        Path::new("/data/member/snap/db"),
+        bbolt::Options::default(),
+    )
+    .unwrap();
+    assert_eq!(db.check(), []);
+    wal::check(&*shared, Path::new("/data/member/wal")).unwrap();
+    versions
+}
+
+#[test]
+fn directories_of_etcd_can_be_opened() {
+    let versions = |cluster: &str, storage: &str| (Some(cluster.to_owned()), Some(storage.to_owned()));
+    for how in ["kill", "term", "snap"] {
+        let name = format!("3.5-{how}");
+        assert_eq!(
+            check_opens(&name, ReleaseLine::V3_5),
+            (Some("3.5.0".to_owned()), None)
+        );
+        assert_eq!(check_opens(&name, ReleaseLine::V3_6), versions("3.6.0", "3.6.0"));
+        assert_eq!(check_opens(&name, ReleaseLine::V3_7), versions("3.7.0", "3.7.0"));
+    }
+    for how in ["kill", "snap"] {
+        let name = format!("3.6-{how}");
+        assert_eq!(check_opens(&name, ReleaseLine::V3_6), versions("3.6.0", "3.6.0"));
+        assert_eq!(check_opens(&name, ReleaseLine::V3_7), versions("3.7.0", "3.7.0"));
+        assert_eq!(
+            check_opens(&format!("3.7-{how}"), ReleaseLine::V3_7),
+            versions("3.7.0", "3.7.0")
+        );
+    }
+}
+
+/// The directory must be refused with these texts, and no byte may change.
+fn check_refused(name: &str, config: &Config, expected: &[&str]) {
+    let disk = load(name);
+    let before = files(&disk);
+    let error = match Driver::open(&disk.shared(), config, 1) {
+        Ok(_) => panic!("{name} opens as {:?}", config.line),
+        Err(error) => error,
+    };
+    let text = error.to_string();
+    for part in expected {
+        assert!(text.contains(part), "{name} as {:?}: {text}", config.line);
+    }
+    assert!(
+        files(&disk) == before,
+        "{name} as {:?}: something was written",
+        config.line
+    );
+}
+
+#[test]
+fn a_directory_for_another_release_is_refused() {
+    for how in ["kill", "snap"] {
+        check_refused(
+            &format!("3.7-{how}"),
+            &config(ReleaseLine::V3_6),
+            &["version \"3.7.0\" is not supported", "/data/member/snap/db"],
+        );
+        for name in [format!("3.6-{how}"), format!("3.7-{how}")] {
+            let words = "invalid downgrade; server version is lower than determined cluster version";
+            check_refused(
+                &name,
+                &config(ReleaseLine::V3_5),
+                &[words, "/data/member/snap/db"],
+            );
+        }
+    }
+    // A member of a larger cluster opens, and waits for the others.
+    let waiting = Driver::open(&load("3.7-three").shared(), &config(ReleaseLine::V3_7), 1);
+    assert!(waiting.is_ok());
+}
+
+#[test]
+fn force_new_cluster_continues_with_one_of_three_members() {
+    let disk = load("3.7-three");
+    let forced = Config {
+        force_new_cluster: true,
+        ..config(ReleaseLine::V3_7)
+    };
+    let mut driver = Driver::open(&disk.shared(), &forced, 1).unwrap();
+    driver.until_ready();
+    let expected = hash_of("3.7-three");
+    assert_eq!(hash(&driver, expected.0), expected);
+    driver.call(put("alone")).unwrap().unwrap();
+    let info = driver.member.shared.cluster_info();
+    assert_eq!(info.members.len(), 1);
+    assert_eq!(info.members[0].id, 11_662_769_606_973_678_950);
+    driver.stop();
+    let mut driver = Driver::open(&disk.shared(), &config(ReleaseLine::V3_7), 2).unwrap();
+    driver.until_ready();
+    driver.call(put("again")).unwrap().unwrap();
+    driver.stop();
+}
+
+/// The other members agreed to remove this one before they were lost, and it did not learn that. The entries after the
+/// removal may have been acknowledged.
+#[test]
+fn force_new_cluster_ignores_the_removal_of_the_remaining_member() {
+    let disk = load("3.7-three");
+    let wal_dir = Path::new("/data/member/wal");
+    let (mut wal, found) = wal::Wal::open(&disk.shared(), wal_dir, &wal::SnapshotRecord::default()).unwrap();
+    let member_id = Metadata::decode(found.metadata).unwrap().node_id();
+    let removal = ConfChange {
+        r#type: Some(ConfChangeType::ConfChangeRemoveNode as i32),
+        node_id: Some(member_id),
+        ..ConfChange::default()
+    };
+    let mut acknowledged = put("acknowledged");
+    acknowledged.header.get_or_insert_default().id = 1;
+    let last = found.entries.last().unwrap();
+    let entry = |ahead, kind, data: Vec<u8>| wal::Entry {
+        kind,
+        term: last.term,
+        index: last.index + ahead,
+        data: data.into(),
+    };
+    let entries = [
+        entry(1, wal::EntryKind::ConfChange, removal.encode_to_vec()),
+        entry(2, wal::EntryKind::Normal, acknowledged.encode_to_vec()),
+    ];
+    wal.save(None, &entries).unwrap();
+    wal.close().unwrap();
+    let forced = Config {
+        force_new_cluster: true,
+        ..config(ReleaseLine::V3_7)
+    };
+    for config in [forced, config(ReleaseLine::V3_7)] {
+        let mut driver = Driver::open(&disk.shared(), &config, 1).unwrap();
+        assert!(driver.until_ready());
+        let members = &driver.member.shared.cluster_info().members;
+        assert_eq!(
+            members.iter().map(|member| member.id).collect::<Vec<_>>(),
+            [member_id]
+        );
+        assert_eq!(driver.member.views.load().revision, hash_of("3.7-three").0 + 1);
+        driver.stop();
+    }
+}
+
+/// Damages a directory of 3.7. It must be refused with this text, and must not be changed.
+fn check_damaged(name: &str, damage: impl FnOnce(&MemDisk), expected: &str) {
+    let disk = load(name);
+    damage(&disk);
+    disk.settle();
+    let before = files(&disk);
+    let error = match Driver::open(&disk.shared(), &config(ReleaseLine::V3_7), 1) {
+        Ok(_) => panic!("{name} opens: {expected}"),
+        Err(error) => error.to_string(),
+    };
+    assert!(error.contains(expected), "{error}");
+    assert!(files(&disk) == before, "{expected}: something was written");
+}
+
+fn segment() -> PathBuf {
+    PathBuf::from("/data/member/wal/0000000000000000-0000000000000000.wal")
+}
+
+/// The offset of the n-th record from the end.
+fn record_from_end(disk: &MemDisk, n: usize) -> u64 {
+    let mut records = wal::Records::open(disk, Path::new("/data/member/wal")).unwrap();
+    let mut offsets = Vec::new();
+    while let Some(located) = records.next().unwrap() {
+        offsets.push(located.offset);
+    }
+    offsets[offsets.len() - n]
+}
+
+fn cut(disk: &MemDisk, path: &Path, len: u64) {
+    disk.open(path, Open::Write).unwrap().set_len(len).unwrap();
+}
+
+#[test]
+fn a_missing_data_file_is_created_from_a_complete_wal() {
+    let disk = load("3.7-snap");
+    cut(&disk, Path::new("/data/member/snap/db"), 0);
+    let mut driver = Driver::open(&disk.shared(), &config(ReleaseLine::V3_7), 1).unwrap();
+    driver.until_ready();
+    let expected = hash_of("3.7-snap");
+    assert_eq!(hash(&driver, expected.0), expected);
+}
+
+#[test]
+fn damaged_directories_are_refused_and_not_changed() {
+    let db = Path::new("/data/member/snap/db");
+    // At the boundary of two records, the WAL seems to be complete. Within a record, it seems to have an incomplete
+    // end, which could be repaired.
+    for (beyond, expected) in [
+        (0, "exceeds the last WAL entry index"),
+        (
+            20,
+            "etcdutl snapshot restore /data/member/snap/db --skip-hash-check",
+        ),
+    ] {
+        check_damaged(
+            "3.7-kill",
+            |disk| cut(disk, &segment(), record_from_end(disk, 6) + beyond),
+            expected,
+        );
+    }
+    check_damaged(
+        "3.7-kill",
+        |disk| disk.flip(&segment(), record_from_end(disk, 6) + 30, 1).unwrap(),
+        "0000000000000000-0000000000000000.wal",
+    );
+    check_damaged("3.7-snap", |disk| cut(disk, db, 5000), "/data/member/snap/db");
+    check_damaged(
+        "3.7-snap",
+        |disk| disk.remove_file(&segment()).unwrap(),
+        "there is no WAL",
+    );
+    check_damaged(
+        "3.7-three",
+        |disk| {
+            let other = load("3.7-kill");
+            let bytes = files(&other).remove(&segment()).unwrap();
+            let file = disk.open(&segment(), Open::Truncate).unwrap();
+            file.write_at(&bytes, 0).unwrap();
+        },
+        "/data/member/",
+    );
+}
+
+#[test]
+fn the_wal_names_the_release_line() {
+    for (name, line) in [
+        ("3.5-kill", ReleaseLine::V3_5),
+        ("3.6-kill", ReleaseLine::V3_6),
+        ("3.7-kill", ReleaseLine::V3_7),
+    ] {
+        assert_eq!(
+            member::release_line_in_wal(&load(name), &config(line).wal_dir()),
+            Some(line)
+        );
+    }
+}

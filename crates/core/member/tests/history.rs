@@ -1,0 +1,588 @@
+//! Defects of etcd between members, replayed step by step with three members: stalled leaders and disks, and leases
+//! after a leader change. Each test is named after its etcd issue. docs/bug-history.md lists all of them.
+
+use std::time::Duration;
+
+use api::error::NOT_LEADER;
+use api::etcdserverpb::{InternalRaftRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
+use disk::Disk;
+use member::frontend::{ApplyRequest, RaftRequest};
+use member::{Router, ToRaft};
+use prost::Message;
+
+use crate::driver;
+use crate::driver::trio::Trio;
+
+const ELECTION: Duration = Duration::from_secs(1);
+
+const STALLED: &str = "the disk of the log is stuck; leadership transfer starting";
+
+fn put(key: &str) -> InternalRaftRequest {
+    InternalRaftRequest {
+        put: Some(PutRequest {
+            key: key.to_owned().into(),
+            ..PutRequest::default()
+        }),
+        ..InternalRaftRequest::default()
+    }
+}
+
+fn grant(id: i64, ttl: i64) -> InternalRaftRequest {
+    InternalRaftRequest {
+        lease_grant: Some(LeaseGrantRequest { id, ttl }),
+        ..InternalRaftRequest::default()
+    }
+}
+
+fn revoke(id: i64) -> InternalRaftRequest {
+    InternalRaftRequest {
+        lease_revoke: Some(LeaseRevokeRequest { id }),
+        ..InternalRaftRequest::default()
+    }
+}
+
+fn others(at: usize) -> [usize; 2] {
+    [(at + 1) % 3, (at + 2) % 3]
+}
+
+#[test]
+fn etcd_13527_a_leader_with_a_stalled_disk_transfers_leadership() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    trio.call(leader, put("before"));
+    trio.members[leader].wal_is_frozen = true;
+    // The disks of the other members are enough to commit this write.
+    trio.call(leader, put("during"));
+    trio.pass(ELECTION / 2);
+    assert_eq!(trio.leader(), leader, "a short stall is no reason");
+    trio.until("another member leads", |trio| {
+        others(leader)
+            .iter()
+            .all(|&at| trio.leader_of(at).is_some_and(|now| now != leader))
+    });
+    trio.pass(ELECTION);
+    let successor = trio.leader_of(others(leader)[0]).unwrap();
+    trio.call(successor, put("after"));
+    assert_eq!(trio.leader_of(leader), Some(successor), "it follows");
+    assert_eq!(trio.logged(leader, STALLED), 1);
+    // The disk works again, and no write is lost.
+    trio.members[leader].wal_is_frozen = false;
+    trio.call(leader, put("again"));
+    trio.pass(ELECTION);
+    let revisions: Vec<i64> = trio
+        .members
+        .iter()
+        .map(|driver| driver.member.views.load().revision)
+        .collect();
+    assert_eq!(revisions, [5, 5, 5]);
+}
+
+/// A stalled leader stays if no other member could lead, or if their disks are stalled as well.
+#[test]
+fn etcd_13527_a_stalled_leader_stays_if_all_disks_are_stalled() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    for at in 0..3 {
+        trio.members[at].wal_is_frozen = true;
+    }
+    let id = trio.members[leader].propose(put("a"));
+    trio.pass(ELECTION * 3);
+    assert_eq!(trio.leader(), leader);
+    assert!(!trio.members[leader].answers.contains_key(&id));
+    for at in 0..3 {
+        trio.members[at].wal_is_frozen = false;
+    }
+    trio.settle();
+    assert!(trio.members[leader].answers[&id].is_ok());
+}
+
+/// Each attempt costs an election timeout without proposals, so there is a pause between them.
+#[test]
+fn etcd_13527_a_failed_transfer_is_repeated_at_equal_intervals() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    trio.lost = Some(raft::MessageKind::TimeoutNow);
+    trio.members[leader].wal_is_frozen = true;
+    trio.call(leader, put("during"));
+    let mut moments = Vec::new();
+    for count in 1..=5 {
+        trio.until("an attempt", |trio| trio.logged(leader, STALLED) == count);
+        moments.push(trio.now);
+    }
+    let distances: Vec<Duration> = moments.windows(2).map(|pair| pair[1] - pair[0]).collect();
+    assert!(
+        distances.iter().all(|distance| *distance == distances[0]),
+        "{distances:?}"
+    );
+    assert!(
+        distances[0] >= ELECTION * 3 && distances[0] < ELECTION * 4,
+        "{distances:?}"
+    );
+    assert_eq!(trio.leader(), leader);
+    trio.lost = None;
+    trio.until("another member leads", |trio| {
+        trio.leader_of(others(leader)[0]) != Some(leader)
+    });
+}
+
+/// A member is elected only after its disk has written everything from its time as a follower. Those writes must not
+/// count as a stall of the new leader.
+#[test]
+fn etcd_13527_writes_from_before_the_election_do_not_count_as_stalled() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    let [successor, _] = others(leader);
+    trio.members[successor].wal_is_frozen = true;
+    for _ in 0..30 {
+        trio.call(leader, put("during"));
+        trio.pass(ELECTION / 10);
+    }
+    trio.paused.insert(leader);
+    let (to, from) = (trio.id(successor), trio.id(leader));
+    let term = trio.members[successor].member.shared.raft_status.term();
+    let now = raft::Message::new(raft::MessageKind::TimeoutNow, to, from, term);
+    trio.members[successor].queues.hear(now);
+    trio.pass(ELECTION / 2);
+    assert_eq!(
+        trio.leader_of(successor),
+        None,
+        "its own vote is on the way to the disk"
+    );
+    trio.members[successor].wal_is_frozen = false;
+    assert_eq!(trio.leader(), successor);
+    trio.paused.remove(&leader);
+    for _ in 0..30 {
+        trio.call(successor, put("after"));
+        trio.pass(ELECTION / 10);
+    }
+    assert_eq!(trio.leader(), successor);
+    assert_eq!(trio.logged(successor, STALLED), 0);
+}
+
+/// The entries that were written during a snapshot transfer are read from the leader's WAL. When the follower has
+/// caught up, no file may remain open.
+#[test]
+fn purged_segments_are_closed_after_a_follower_has_caught_up() {
+    let mut trio = Trio::start(|config| {
+        config.snapshot_count = 10;
+        config.snapshot_catchup_entries = 5;
+        config.segment_bytes = 2_000;
+        config.wals_max = 1;
+    });
+    let leader = trio.leader();
+    let [far, _] = others(leader);
+    let links = |trio: &mut Trio, whole: bool| {
+        trio.cut.clear();
+        if !whole {
+            trio.cut.extend((0..3).flat_map(|at| [(at, far), (far, at)]));
+        }
+    };
+    let write = |trio: &mut Trio| (0..60).for_each(|_| trio.call(leader, put("key")));
+    links(&mut trio, false);
+    write(&mut trio);
+    // The follower receives a snapshot, and does not install it yet.
+    trio.members[far].apply_is_frozen = true;
+    links(&mut trio, true);
+    let snapshots = |trio: &Trio| {
+        let names = trio.disks[far].list(&trio.configs[far].snap_dir()).unwrap();
+        names
+            .iter()
+            .filter(|entry| entry.name.ends_with(".snap.db"))
+            .count()
+    };
+    trio.until("a snapshot is there", |trio| snapshots(trio) > 0);
+    trio.paused.insert(far);
+    write(&mut trio);
+    trio.paused.remove(&far);
+    trio.members[far].apply_is_frozen = false;
+    trio.until("it has all", |trio| {
+        let applied = |at: usize| trio.members[at].member.shared.applied();
+        applied(far) == applied(leader)
+    });
+    write(&mut trio);
+    trio.pass(Duration::from_secs(40));
+    assert!(
+        trio.members[leader]
+            .log_texts()
+            .iter()
+            .any(|line| line == "purged")
+    );
+    assert_eq!(trio.disks[leader].removed_bytes(), 0);
+}
+
+#[test]
+fn etcd_22214_a_blocked_wal_write_does_not_block_linearizable_reads() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    let follower = others(leader)[0];
+    for stalled in [leader, follower] {
+        trio.members[stalled].wal_is_frozen = true;
+        trio.call(leader, put("a"));
+        // The read needs only a round trip, so no time passes.
+        for at in [leader, follower] {
+            let asked = trio.ask_read(at);
+            trio.settle();
+            let index = trio.read_index(at, asked).expect("the read is answered");
+            assert_eq!(
+                trio.members[at].member.shared.applied(),
+                index,
+                "and can be served"
+            );
+        }
+        trio.members[stalled].wal_is_frozen = false;
+        trio.settle();
+    }
+}
+
+/// A leader that was stalled continues where it stopped. Its decisions about leases must not count any more.
+#[test]
+fn etcd_15247_a_stalled_leader_revokes_no_lease() {
+    let mut trio = Trio::start(|_| {});
+    let old = trio.leader();
+    trio.call(old, grant(7, 10));
+    trio.paused.insert(old);
+    let new = trio.leader();
+    assert_ne!(new, old);
+    // The new leader renews the lease for much longer than the old leader knows.
+    for _ in 0..4 {
+        trio.pass(Duration::from_secs(5));
+        let asked = trio.ask_renewal(new, 7);
+        trio.until("the renewal", |trio| trio.renewal(new, asked).is_some());
+        assert_eq!(trio.renewal(new, asked), Some(Ok(Some(10))));
+    }
+    // When the old leader continues, the lease has expired by its own clock. Its apply stage decides to revoke the
+    // lease before it learns of the new leader. The proposal reaches the raft stage after the message of the new
+    // leader.
+    trio.members[old].raft_is_frozen = true;
+    trio.members[old].apply_is_frozen = true;
+    trio.paused.remove(&old);
+    trio.pass(Duration::from_millis(500));
+    trio.members[old].apply_is_frozen = false;
+    trio.settle();
+    trio.members[old].raft_is_frozen = false;
+    trio.pass(Duration::from_secs(2));
+    assert_eq!(trio.leader_of(old), Some(new));
+    assert_eq!(trio.remaining(new, 7).map(|left| left > 5), Some(true));
+    for driver in &trio.members {
+        assert_eq!(
+            driver.member.views.load().applied_index,
+            driver.member.shared.applied()
+        );
+    }
+}
+
+/// Another leader may have renewed the lease in a term between the two.
+#[test]
+fn etcd_15247_a_leader_drops_its_decisions_of_an_earlier_term() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    let driver = &mut trio.members[leader];
+    let (id, term) = (driver.next_id(), driver.member.shared.raft_status.term() - 1);
+    let data = revoke(7).encode_to_vec().into();
+    let request = RaftRequest::ProposeAsLeader { id, term, data };
+    driver.queues.to_raft(ToRaft::Requests(vec![request]));
+    trio.settle();
+    assert_eq!(trio.members[leader].answers.get(&id), Some(&Err(NOT_LEADER)));
+}
+
+/// The snapshot may contain a deleted user, or a changed password.
+#[test]
+fn a_snapshot_from_the_leader_ends_simple_tokens() {
+    let mut trio = Trio::start(|config| {
+        config.snapshot_count = 10;
+        config.snapshot_catchup_entries = 2;
+    });
+    let leader = trio.leader();
+    let behind = others(leader)[0];
+    let shared = trio.members[behind].member.shared.clone();
+    shared.tokens.grant("user".into(), "token".into(), trio.now);
+    trio.paused.insert(behind);
+    (0..40).for_each(|_| trio.call(leader, put("key")));
+    trio.paused.remove(&behind);
+    assert!(shared.tokens.use_token("token", trio.now).is_some());
+    trio.until("the snapshot is installed", |trio| {
+        trio.logged(behind, "applied snapshot") > 0
+    });
+    assert_eq!(shared.tokens.use_token("token", trio.now), None);
+}
+
+/// The lease is revoked, but the old leader does not know it yet. It must not answer that it has renewed the lease.
+#[test]
+fn etcd_20615_a_stalled_leader_does_not_renew_a_revoked_lease() {
+    let mut trio = Trio::start(|_| {});
+    let old = trio.leader();
+    trio.call(old, grant(7, 600));
+    trio.paused.insert(old);
+    let new = trio.leader();
+    trio.call(new, revoke(7));
+    trio.paused.remove(&old);
+    // The renewal arrives before anything else.
+    let asked = trio.ask_renewal(old, 7);
+    trio.cut.extend(others(old).map(|at| (old, at)));
+    trio.settle();
+    assert_eq!(trio.renewal(old, asked), None, "it asks the others first");
+    trio.cut.clear();
+    trio.pass(Duration::from_secs(10));
+    let answer = trio.renewal(old, asked);
+    assert!(
+        !matches!(answer, Some(Ok(Some(_)))),
+        "a lease was renewed that was gone: {answer:?}"
+    );
+}
+
+#[test]
+fn one_round_trip_confirms_all_renewals_that_arrived_before_it() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    trio.call(leader, grant(7, 600));
+    let asked: Vec<u64> = (0..50).map(|_| trio.ask_renewal(leader, 7)).collect();
+    // The first renewal begins a round trip, which says nothing about the later ones.
+    for expected in [0, 1, 50] {
+        for is_leaders_turn in [true, false] {
+            (0..3).for_each(|at| trio.members[at].raft_is_frozen = (at == leader) != is_leaders_turn);
+            trio.settle();
+        }
+        let is_renewed = |id: &&u64| trio.renewal(leader, **id) == Some(Ok(Some(600)));
+        assert_eq!(asked.iter().filter(is_renewed).count(), expected);
+    }
+}
+
+#[test]
+fn a_renewal_does_not_wait_for_entries_that_are_committed_after_it_arrived() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    trio.call(leader, grant(7, 600));
+    let status = trio.members[leader].member.shared.raft_status.clone();
+    let asked = trio.ask_renewal(leader, 7);
+    for _ in 0..3 {
+        // Under load, the commit index is ahead whenever the apply stage runs.
+        status.set_committed(status.committed() + 1);
+        (
+            trio.members[leader].raft_is_frozen,
+            trio.members[leader].apply_is_frozen,
+        ) = (true, false);
+        trio.settle();
+        (
+            trio.members[leader].raft_is_frozen,
+            trio.members[leader].apply_is_frozen,
+        ) = (false, true);
+        trio.members[leader].propose(put("load"));
+        trio.settle();
+    }
+    assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(600))));
+}
+
+/// A leader repeats the request to the quorum every 500 ms. The replies to an earlier attempt must count as well:
+/// otherwise no lease could be renewed if a round trip always takes longer.
+#[test]
+fn a_slow_quorum_confirms_a_renewal() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    trio.call(leader, grant(7, 600));
+    for at in others(leader) {
+        trio.members[at].raft_is_frozen = true;
+    }
+    let asked = trio.ask_renewal(leader, 7);
+    trio.settle();
+    // The first attempt has reached the other members, and the second one does not.
+    trio.cut.extend(others(leader).map(|at| (leader, at)));
+    trio.pass(Duration::from_millis(600));
+    assert_eq!(trio.renewal(leader, asked), None);
+    for at in others(leader) {
+        trio.members[at].raft_is_frozen = false;
+    }
+    trio.settle();
+    assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(600))));
+}
+
+/// The grant is committed and not applied yet. A renewal waits for it.
+#[test]
+fn etcd_13932_a_renewal_waits_for_a_grant_that_is_not_applied() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    trio.members[leader].apply_is_frozen = true;
+    let granted = trio.members[leader].propose(grant(7, 600));
+    trio.settle();
+    let asked = trio.ask_renewal(leader, 7);
+    trio.settle();
+    assert_eq!(trio.renewal(leader, asked), None);
+    trio.members[leader].apply_is_frozen = false;
+    trio.settle();
+    assert!(trio.members[leader].answers[&granted].is_ok());
+    assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(600))));
+}
+
+/// The same for a lone voter, which needs no confirmation. The renewal must see all entries that are committed when the
+/// apply stage takes it, although they arrive there later.
+#[test]
+fn etcd_13932_a_renewal_on_a_lone_voter_waits_as_well() {
+    let config = member::Config {
+        data_dir: "/data".into(),
+        ..member::Config::default()
+    };
+    let mut driver = driver::Driver::open(&disk::mem::MemDisk::new().shared(), &config, 1).unwrap();
+    assert!(driver.until_ready());
+    driver.apply_is_frozen = true;
+    let asked = driver.ask_renewal(7);
+    let granted = driver.propose(grant(7, 600));
+    driver.settle();
+    driver.apply_is_frozen = false;
+    driver.settle();
+    assert!(driver.answers[&granted].is_ok());
+    assert_eq!(driver.renewal(asked), Some(Ok(Some(600))));
+}
+
+/// A recorded remaining time survives leader changes, and a renewal clears it.
+#[test]
+fn etcd_13508_a_recorded_remaining_time_survives_leader_changes() {
+    let mut trio = Trio::start(|config| {
+        config.lease_checkpoint = true;
+        config.lease_checkpoint_persist = true;
+    });
+    let first = trio.leader();
+    trio.call(first, grant(7, 1000));
+    trio.pass(Duration::from_secs(620));
+    let mut leader = first;
+    // After two leader changes, the leader knows the remaining time only from the raft log.
+    for _ in 0..2 {
+        let (from, to) = (leader, others(leader)[0]);
+        let to_id = trio.id(to);
+        let ask = member::ToRaft::Requests(vec![member::frontend::RaftRequest::TransferLeader { to: to_id }]);
+        member::Router::to_raft(&trio.members[from].queues, ask);
+        trio.until("the next one leads", |trio| {
+            (0..3).all(|at| trio.leader_of(at) == Some(to))
+        });
+        trio.pass(Duration::from_secs(1));
+        leader = to;
+        let left = trio.remaining(leader, 7).expect("the lease is there");
+        assert!((300..=450).contains(&left), "{left} of 1000 s after 620 s");
+    }
+    let asked = trio.ask_renewal(leader, 7);
+    trio.until("the renewal", |trio| trio.renewal(leader, asked).is_some());
+    assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(1000))));
+    assert!(trio.remaining(leader, 7).unwrap() > 990);
+}
+
+/// A snapshot arrives at any moment of a defragmentation.
+#[test]
+fn etcd_20271_a_snapshot_may_arrive_during_a_defragmentation() {
+    let mut met = 0;
+    for seed in 0..30 {
+        let mut trio = Trio::start_with(seed, |config| {
+            config.snapshot_count = 10;
+            config.snapshot_catchup_entries = 2;
+        });
+        let leader = trio.leader();
+        let behind = others(leader)[0];
+        trio.call(leader, put("early"));
+        trio.paused.insert(behind);
+        for n in 0..40 {
+            trio.call(leader, put(&format!("k{n}")));
+        }
+        trio.paused.remove(&behind);
+        // The seed decides how far the defragmentation is when the snapshot arrives. Then it pauses for a while.
+        let asked = trio.members[behind].ask(|id| ApplyRequest::Defragment { id });
+        for _ in 0..seed % 8 {
+            trio.members[behind].now = trio.now;
+            trio.members[behind].turn();
+        }
+        trio.members[behind].jobs_are_frozen = true;
+        trio.pass(ELECTION);
+        let done = |trio: &Trio| trio.members[behind].answers.contains_key(&asked);
+        met += usize::from(!done(&trio));
+        trio.members[behind].jobs_are_frozen = false;
+        trio.until("it catches up", |trio| {
+            let index = |at: usize| trio.members[at].member.shared.applied();
+            index(behind) == index(leader) && done(trio)
+        });
+        assert!(trio.logged(behind, "applied snapshot") > 0, "seed {seed}");
+        trio.call(behind, put("after"));
+        trio.pass(ELECTION);
+        let views = [leader, behind].map(|at| trio.members[at].member.views.load());
+        assert_eq!(views[0].revision, views[1].revision, "seed {seed}");
+        assert_eq!(hash(&views[0]), hash(&views[1]), "seed {seed}");
+        let disk = trio.disks[behind].clone();
+        let path = trio.configs[behind].db_path();
+        drop((views, trio));
+        let db = bbolt::Db::open(&disk.shared(), &path, bbolt::Options::default()).unwrap();
+        assert!(db.check().is_empty(), "seed {seed}");
+    }
+    assert!(met > 10, "defragmentations were over before: {met}");
+}
+
+fn hash(view: &mvcc::View) -> u32 {
+    let mut hash = view.hash_kv(0).unwrap();
+    loop {
+        if let Some(hash) = hash.step(100, mvcc::Wait::Block).unwrap() {
+            return hash.hash;
+        }
+    }
+}
+
+/// A proposal that its leader lost would delay the start of the member until the proposal times out.
+#[test]
+fn a_starting_member_publishes_its_urls_again_after_a_leader_change() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    let [one, _] = others(leader);
+    trio.lost = Some(raft::MessageKind::Propose);
+    trio.restart(one);
+    trio.until("the member knows the leader", |trio| {
+        trio.leader_of(one) == Some(leader)
+    });
+    assert!(!trio.members[one].member.shared.is_ready());
+    trio.lost = None;
+    trio.paused.insert(leader);
+    trio.until("the member is ready", |trio| {
+        trio.members[one].member.shared.is_ready()
+    });
+    let failed = "failed to publish local member to cluster through raft";
+    assert_eq!(trio.logged(one, failed), 0);
+}
+
+#[test]
+fn a_slow_entry_does_not_end_a_lease_that_was_renewed_in_time() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    for lease in [1, 2] {
+        trio.call(leader, grant(lease, 3));
+    }
+    trio.pass(Duration::from_secs(1));
+    trio.members[leader].apply_is_frozen = true;
+    trio.pass(Duration::from_secs(1));
+    let in_time = trio.members[leader].ask_renewal(1);
+    trio.pass(Duration::from_secs(2));
+    trio.members[leader].apply_is_frozen = false;
+    trio.pass(Duration::from_secs(2));
+    assert_eq!(trio.members[leader].renewal(in_time), Some(Ok(Some(3))));
+    let too_late = trio.members[leader].ask_renewal(2);
+    trio.pass(Duration::from_secs(1));
+    assert_eq!(trio.members[leader].renewal(too_late), Some(Ok(None)));
+}
+
+/// Clients with several endpoints would use it.
+#[test]
+fn a_restarted_member_accepts_no_clients_while_it_may_catch_up() {
+    let mut trio = Trio::start(|_| {});
+    let follower = others(trio.leader())[0];
+    trio.pass(Duration::from_secs(1));
+    trio.restart(follower);
+    trio.lost = Some(raft::MessageKind::Append);
+    // The clock of the member jumps to that of the others, so it must hear of the leader first.
+    trio.members[follower].apply_is_frozen = true;
+    trio.pass(Duration::from_millis(500));
+    trio.members[follower].apply_is_frozen = false;
+    trio.pass(Duration::from_secs(12));
+    let shared = trio.members[follower].member.shared.clone();
+    assert!(!shared.is_ready() && !shared.is_readable());
+    // It makes no progress, as with a leader whose disk is full.
+    trio.pass(Duration::from_secs(20));
+    assert!(shared.is_readable());
+    trio.paused.extend(others(follower));
+    trio.restart(follower);
+    trio.pass(Duration::from_secs(6));
+    assert!(
+        trio.members[follower].member.shared.is_readable(),
+        "it has no leader"
+    );
+}

@@ -1,0 +1,17 @@
+//! The integration tests of `member`, in one program so that they are compiled and linked only once.
+#![allow(clippy::unwrap_used)]
+
+mod crash;
+mod descriptors;
+mod disk_full_transfer;
+mod driver;
+mod faults;
+mod first_cluster_version;
+mod go_dirs;
+mod history;
+mod learner_promotion;
+mod membership_repair;
+mod retention;
+mod single_member;
+mod snapshot_install;
+mod unsent_proposals;

@@ -1,0 +1,91 @@
+//! Writes through a follower whose leader has died, and entries that a follower has no memory for.
+
+use std::time::Duration;
+
+use api::error;
+use api::etcdserverpb::{InternalRaftRequest, PutRequest};
+use member::frontend::RaftRequest;
+use member::{Router, ToRaft};
+
+use crate::driver::trio::Trio;
+
+fn put() -> InternalRaftRequest {
+    InternalRaftRequest {
+        put: Some(PutRequest {
+            key: "k".into(),
+            ..PutRequest::default()
+        }),
+        ..InternalRaftRequest::default()
+    }
+}
+
+fn revision(trio: &Trio, at: usize) -> i64 {
+    trio.members[at].member.views.load().revision
+}
+
+/// Proposes a write through a follower, and returns its result.
+fn write(trio: &mut Trio, at: usize) -> Result<(), error::Status> {
+    let id = trio.members[at].propose(put());
+    trio.until("an answer", |trio| trio.members[at].answers.contains_key(&id));
+    trio.members[at].answers.remove(&id).unwrap().map(drop)
+}
+
+#[test]
+fn a_write_that_did_not_reach_a_dead_leader_goes_to_the_next_one() {
+    let mut trio = Trio::start(|_| ());
+    let dead = trio.leader();
+    let follower = (dead + 1) % 3;
+    let before = revision(&trio, follower);
+    trio.paused.insert(dead);
+    assert_eq!(write(&mut trio, follower), Ok(()));
+    assert_eq!(revision(&trio, follower), before + 1);
+    // The old leader has not received it either.
+    trio.paused.clear();
+    trio.pass(Duration::from_secs(20));
+    assert_eq!([0, 1, 2].map(|at| revision(&trio, at)), [before + 1; 3]);
+}
+
+#[test]
+fn a_write_whose_call_has_ended_does_not_go_to_the_next_leader() {
+    let mut trio = Trio::start(|_| ());
+    let dead = trio.leader();
+    let follower = (dead + 1) % 3;
+    let before = revision(&trio, follower);
+    trio.paused.insert(dead);
+    let id = trio.members[follower].propose(put());
+    trio.pass(Duration::from_millis(300));
+    let withdraw = ToRaft::Requests(vec![RaftRequest::Withdraw { id }]);
+    trio.members[follower].queues.to_raft(withdraw);
+    assert_eq!(write(&mut trio, follower), Ok(()));
+    assert_eq!(revision(&trio, follower), before + 1);
+}
+
+#[test]
+fn a_write_that_timed_out_without_being_sent_is_never_stored() {
+    let mut trio = Trio::start(|_| ());
+    let dead = trio.leader();
+    let follower = (dead + 1) % 3;
+    let before = revision(&trio, follower);
+    trio.paused.extend([dead, (dead + 2) % 3]);
+    assert_eq!(write(&mut trio, follower), Err(error::TIMEOUT));
+    trio.paused.clear();
+    trio.pass(Duration::from_secs(20));
+    assert_eq!(revision(&trio, follower), before);
+}
+
+#[test]
+fn a_follower_without_memory_receives_its_entries_later() {
+    let mut trio = Trio::start(|_| ());
+    let leader = trio.leader();
+    let follower = (leader + 1) % 3;
+    let before = revision(&trio, follower);
+    trio.members[follower].queues.to_raft(ToRaft::Overloaded(true));
+    assert_eq!(write(&mut trio, leader), Ok(()));
+    trio.pass(Duration::from_secs(20));
+    assert_eq!(
+        (revision(&trio, follower), trio.leader_of(follower)),
+        (before, Some(leader))
+    );
+    trio.members[follower].queues.to_raft(ToRaft::Overloaded(false));
+    trio.until("the entry", |trio| revision(trio, follower) == before + 1);
+}

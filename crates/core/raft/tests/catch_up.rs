@@ -1,0 +1,247 @@
+//! Catch-up reads: a follower that was sent a snapshot gets the entries that were written during the transfer from the
+//! leader's WAL. It gets another snapshot only if the WAL no longer has them.
+
+use bytes::Bytes;
+use raft::{CatchUpRead, ConfState, Config, Entry, Message, MessageKind, Raft, Restored};
+
+/// A leader that is the lone voter, with learner 2 and all entries that it ever wrote.
+struct Leader {
+    raft: Raft,
+    disk: Vec<Entry>,
+    sent: Vec<Message>,
+}
+
+impl Leader {
+    fn new() -> Leader {
+        let conf_state = ConfState {
+            voters: vec![1],
+            learners: vec![2],
+            ..ConfState::default()
+        };
+        let restored = Restored {
+            conf_state,
+            ..Restored::default()
+        };
+        let mut raft = Raft::new(Config::new(1, 7), restored).unwrap();
+        raft.enable_catch_up_reads();
+        raft.campaign();
+        let mut leader = Leader {
+            raft,
+            disk: Vec::new(),
+            sent: Vec::new(),
+        };
+        leader.settle();
+        leader
+    }
+
+    fn settle(&mut self) {
+        while let Some(output) = self.raft.poll() {
+            self.disk.extend(output.entries);
+            if let Some(write) = output.write {
+                self.raft.persisted(write);
+            }
+            if let Some(last) = output.committed.last() {
+                self.raft.applied(last.index);
+            }
+            let messages = output.messages.into_iter().map(|outgoing| outgoing.message);
+            self.sent
+                .extend(messages.filter(|message| message.kind != MessageKind::Heartbeat));
+        }
+    }
+
+    /// Writes entries up to this index, and keeps the last two in memory.
+    fn write_to(&mut self, index: u64) {
+        while self.raft.last_index() < index {
+            self.raft.propose(vec![Bytes::from_static(b"data")]).unwrap();
+            self.settle();
+        }
+        self.raft.compact(index - 2);
+    }
+
+    fn hear(&mut self, index: u64, reject: bool) {
+        let mut answer = Message::new(MessageKind::AppendResponse, 1, 2, self.raft.term());
+        answer.index = index;
+        answer.reject = reject;
+        self.raft.step(answer).unwrap();
+        self.settle();
+    }
+
+    /// Answers the catch-up read with the entries up to this index.
+    fn fetch(&mut self, upto: u64) -> CatchUpRead {
+        let wanted = self.raft.take_catch_up_reads();
+        assert_eq!(wanted.len(), 1, "{wanted:?}");
+        let found = self.disk.iter();
+        let found = found.filter(|entry| entry.index > wanted[0].previous && entry.index <= upto);
+        self.raft.catch_up_read_done(wanted[0], found.cloned().collect());
+        self.settle();
+        wanted[0]
+    }
+
+    fn sent(&mut self) -> Vec<(MessageKind, u64, Vec<u64>)> {
+        let sent = std::mem::take(&mut self.sent);
+        sent.into_iter()
+            .map(|message| {
+                let indexes = message.entries.iter().map(|entry| entry.index).collect();
+                (message.kind, message.index, indexes)
+            })
+            .collect()
+    }
+}
+
+/// A leader whose learner has just installed a snapshot at index 10. In the meantime, 20 more entries were written.
+fn behind_a_snapshot() -> Leader {
+    let mut leader = Leader::new();
+    leader.write_to(10);
+    leader.sent();
+    // The in-flight messages are lost, and the entries that the learner needs are compacted.
+    leader.hear(leader.raft.last_index(), true);
+    leader.hear(0, true);
+    leader.raft.report_unreachable(2);
+    leader.hear(1, true);
+    let snapshots = leader.sent();
+    assert!(
+        snapshots.iter().any(|sent| sent.0 == MessageKind::Snapshot),
+        "{snapshots:?}"
+    );
+    leader.write_to(30);
+    assert_eq!(Vec::from_iter(leader.raft.catch_up_indexes()), [(2, 10)]);
+    leader.raft.report_snapshot(2, true);
+    leader.hear(10, false);
+    leader
+}
+
+#[test]
+fn entries_written_during_a_snapshot_transfer_come_from_the_wal() {
+    let mut leader = behind_a_snapshot();
+    assert_eq!(leader.sent(), []);
+    let wanted = leader.fetch(20);
+    assert_eq!((wanted.id, wanted.previous, wanted.last), (2, 10, 28));
+    assert_eq!(leader.sent(), [(MessageKind::Append, 10, (11..=20).collect())]);
+    // The next read follows at once. After it, the entries in memory continue.
+    let wanted = leader.fetch(28);
+    assert_eq!(wanted.previous, 20);
+    assert_eq!(
+        leader.sent(),
+        [
+            (MessageKind::Append, 20, (21..=28).collect()),
+            (MessageKind::Append, 28, vec![29, 30]),
+        ]
+    );
+    assert_eq!(leader.raft.take_catch_up_reads(), []);
+}
+
+#[test]
+fn catch_up_reads_end_where_the_entries_in_memory_begin() {
+    let mut leader = behind_a_snapshot();
+    assert!(leader.raft.needs_catch_up_reads(2));
+    assert!(!leader.raft.needs_catch_up_reads(1), "itself");
+    assert!(!leader.raft.needs_catch_up_reads(3), "no member");
+    leader.fetch(20);
+    assert!(leader.raft.needs_catch_up_reads(2));
+    leader.fetch(28);
+    assert!(!leader.raft.needs_catch_up_reads(2));
+    // Entries that were lost on the way are needed again.
+    leader.hear(20, true);
+    assert!(leader.raft.needs_catch_up_reads(2));
+    let newer = Message::new(MessageKind::Heartbeat, 1, 2, leader.raft.term() + 1);
+    leader.raft.step(newer).unwrap();
+    assert!(!leader.raft.needs_catch_up_reads(2), "it is no longer the leader");
+}
+
+#[test]
+fn lost_catch_up_entries_are_sent_again() {
+    let mut leader = behind_a_snapshot();
+    // All messages that may be in flight, and all of them are lost.
+    for upto in 11..=14 {
+        leader.fetch(upto);
+    }
+    leader.sent();
+    assert_eq!(leader.raft.take_catch_up_reads(), []);
+    let heard = Message::new(MessageKind::HeartbeatResponse, 1, 2, leader.raft.term());
+    leader.raft.step(heard).unwrap();
+    leader.settle();
+    assert_eq!(leader.sent(), [(MessageKind::Append, 14, vec![])]);
+    // The empty message is not repeated with each proposal.
+    leader.write_to(31);
+    assert_eq!(leader.sent(), []);
+    leader.hear(14, true);
+    assert_eq!(leader.fetch(20).previous, 10);
+}
+
+#[test]
+fn entries_that_are_not_in_the_wal_need_another_snapshot() {
+    let mut leader = behind_a_snapshot();
+    leader.fetch(0);
+    assert_eq!(leader.sent(), [(MessageKind::Snapshot, 0, vec![])]);
+    assert_eq!(leader.raft.take_catch_up_reads(), []);
+}
+
+#[test]
+fn outdated_catch_up_reads_are_ignored() {
+    let mut leader = behind_a_snapshot();
+    let wanted = leader.raft.take_catch_up_reads()[0];
+    for stale in [
+        CatchUpRead {
+            term: wanted.term + 1,
+            ..wanted
+        },
+        CatchUpRead {
+            previous: wanted.previous + 1,
+            ..wanted
+        },
+        CatchUpRead { id: 3, ..wanted },
+    ] {
+        leader
+            .raft
+            .catch_up_read_done(stale, leader.disk[20..22].to_vec());
+        leader.settle();
+        assert_eq!(leader.sent(), []);
+    }
+}
+
+#[test]
+fn a_new_leader_waits_briefly_for_an_entry_of_its_term_before_it_sends_a_snapshot() {
+    let restored = Restored {
+        conf_state: ConfState {
+            voters: vec![1, 2],
+            ..ConfState::default()
+        },
+        hard_state: raft::HardState {
+            term: 1,
+            vote: 0,
+            commit: 10,
+        },
+        snapshot_index: 10,
+        snapshot_term: 1,
+        applied: 10,
+        ..Restored::default()
+    };
+    let mut config = Config::new(1, 7);
+    config.pre_vote = false;
+    let ticks = config.election_ticks / 2;
+    let mut leader = Leader {
+        raft: Raft::new(config, restored).unwrap(),
+        disk: Vec::new(),
+        sent: Vec::new(),
+    };
+    leader.raft.enable_catch_up_reads();
+    leader.raft.campaign();
+    leader.settle();
+    leader
+        .raft
+        .step(Message::new(MessageKind::VoteResponse, 1, 2, 2))
+        .unwrap();
+    leader.settle();
+    leader.hear(10, true);
+    // The first entry cannot be committed without this follower.
+    for _ in 0..ticks {
+        assert!(leader.sent().iter().all(|sent| sent.0 != MessageKind::Snapshot));
+        leader.raft.tick();
+        leader
+            .raft
+            .step(Message::new(MessageKind::HeartbeatResponse, 1, 2, 2))
+            .unwrap();
+        leader.settle();
+    }
+    assert!(leader.sent().iter().any(|sent| sent.0 == MessageKind::Snapshot));
+}

@@ -1,0 +1,196 @@
+//! Connections to several endpoints, which receive the calls in turn. A call moves on to another endpoint only as long as
+//! it has sent no message, so no request is repeated.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use api::error::{Code, Status};
+use mutex::lock;
+use tls::ClientSide;
+use tokio::time::Instant;
+
+use crate::BoxFuture;
+use crate::config::Config;
+use crate::connect::Client;
+use crate::dial::DialError;
+use crate::error::Error;
+use crate::stream::Stream;
+
+/// How long a failed endpoint is left alone.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The behaviour of a call whose connection has as many open calls as the server allows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum WhenFull {
+    /// It waits for the end of another call.
+    Wait,
+    /// It opens another connection. This is for calls that may never end.
+    Connect,
+}
+
+/// Connections to several endpoints. It must be used within one runtime.
+pub struct Pool {
+    config: Arc<Config>,
+    tls: Option<Arc<ClientSide>>,
+    endpoints: Mutex<Arc<[Arc<Endpoint>]>>,
+    /// The number of calls. It selects the endpoint to begin with.
+    calls: AtomicUsize,
+    when_full: WhenFull,
+}
+
+struct Endpoint {
+    url: String,
+    when_full: WhenFull,
+    connected: Mutex<Option<Arc<Client>>>,
+    /// The last failure. A call holds this lock while it connects.
+    failed: tokio::sync::Mutex<Option<(Instant, String)>>,
+}
+
+impl Pool {
+    /// Makes a pool for the endpoints of `config`, and connects to none of them yet. Ignores the user in `config`.
+    ///
+    /// # Errors
+    /// If the TLS settings cannot be used.
+    pub fn new(config: Config, when_full: WhenFull) -> Result<Pool, Error> {
+        let tls = config.security.for_endpoints(&config.endpoints, "h2")?;
+        let endpoints = config
+            .endpoints
+            .iter()
+            .map(|url| Endpoint::new(url, when_full))
+            .collect();
+        Ok(Pool {
+            config: Arc::new(config),
+            tls,
+            endpoints: Mutex::new(endpoints),
+            calls: AtomicUsize::new(0),
+            when_full,
+        })
+    }
+
+    /// The current endpoints.
+    pub fn endpoints(&self) -> Vec<String> {
+        let endpoints = lock(&self.endpoints).clone();
+        endpoints.iter().map(|endpoint| endpoint.url.clone()).collect()
+    }
+
+    /// Replaces the endpoints. Connections to those that stay are kept. The TLS settings do not change.
+    pub fn set_endpoints(&self, urls: &[String]) {
+        let mut endpoints = lock(&self.endpoints);
+        let known = |url: &String| endpoints.iter().find(|endpoint| endpoint.url == *url).cloned();
+        let new = urls
+            .iter()
+            .map(|url| known(url).unwrap_or_else(|| Endpoint::new(url, self.when_full)))
+            .collect();
+        *endpoints = new;
+    }
+
+    /// Opens a call at the next endpoint. This sends only the headers.
+    ///
+    /// # Errors
+    /// If no endpoint can be reached. No endpoint has received anything then.
+    pub fn stream<'a>(
+        &'a self,
+        method: &'a str,
+        metadata: &'a [(&'a str, &'a str)],
+    ) -> BoxFuture<'a, Result<Stream, Status>> {
+        Box::pin(self.open(method, metadata))
+    }
+
+    async fn open(&self, method: &str, metadata: &[(&str, &str)]) -> Result<Stream, Status> {
+        let endpoints = lock(&self.endpoints).clone();
+        let first = self.calls.fetch_add(1, Ordering::Relaxed);
+        let count = endpoints.len();
+        let in_turn = (0..count).map(|at| &endpoints[first.wrapping_add(at) % count]);
+        let in_turn: Vec<&Arc<Endpoint>> = in_turn.collect();
+        for endpoint in &in_turn {
+            match endpoint.client() {
+                Some(client) => match client.stream(method, metadata).await {
+                    Ok(stream) => return Ok(stream),
+                    Err(_) => endpoint.forget(&client),
+                },
+                None => self.connect_in_background(endpoint),
+            }
+        }
+        let mut last = "there are no endpoints".to_owned();
+        for endpoint in in_turn {
+            let connected = endpoint.connect(&self.config, self.tls.as_deref()).await;
+            match connected {
+                Ok(client) => match client.stream(method, metadata).await {
+                    Ok(stream) => return Ok(stream),
+                    Err(status) => {
+                        endpoint.forget(&client);
+                        last = format!("{}: {}", endpoint.url, status.message);
+                    }
+                },
+                Err(error) => last = format!("{}: {error}", endpoint.url),
+            }
+        }
+        Err(Status::with(
+            Code::Unavailable,
+            format!("no endpoint can be reached, the last error is: {last}"),
+        ))
+    }
+
+    fn connect_in_background(&self, endpoint: &Arc<Endpoint>) {
+        // Another call is connecting.
+        if endpoint.failed.try_lock().is_err() {
+            return;
+        }
+        let (endpoint, config, tls) = (endpoint.clone(), self.config.clone(), self.tls.clone());
+        tokio::spawn(async move { endpoint.connect(&config, tls.as_deref()).await.is_ok() });
+    }
+}
+
+impl Endpoint {
+    fn new(url: &str, when_full: WhenFull) -> Arc<Endpoint> {
+        Arc::new(Endpoint {
+            url: url.to_owned(),
+            when_full,
+            connected: Mutex::new(None),
+            failed: tokio::sync::Mutex::new(None),
+        })
+    }
+
+    fn client(&self) -> Option<Arc<Client>> {
+        // A connection that is replaced stays open until its last call ends.
+        let client = lock(&self.connected).clone();
+        client.filter(|client| self.when_full == WhenFull::Wait || !client.is_full())
+    }
+
+    /// Connects, or waits for the attempt of another call.
+    async fn connect(&self, config: &Config, tls: Option<&ClientSide>) -> Result<Arc<Client>, String> {
+        let mut failed = self.failed.lock().await;
+        if let Some(client) = self.client() {
+            return Ok(client);
+        }
+        if let Some((at, error)) = &*failed
+            && at.elapsed() < RETRY_PAUSE
+        {
+            return Err(error.clone());
+        }
+        match Client::dial(config, &self.url, tls).await {
+            Ok(client) => {
+                let client = Arc::new(client);
+                *lock(&self.connected) = Some(client.clone());
+                *failed = None;
+                Ok(client)
+            }
+            Err(DialError::Permanent(error) | DialError::Temporary(error)) => {
+                *failed = Some((Instant::now(), error.clone()));
+                Err(error)
+            }
+        }
+    }
+
+    /// Drops a connection that has ended, unless there is a new one.
+    fn forget(&self, client: &Arc<Client>) {
+        let mut connected = lock(&self.connected);
+        if connected
+            .as_ref()
+            .is_some_and(|current| Arc::ptr_eq(current, client))
+        {
+            *connected = None;
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Another member as this one reaches it: its URLs, the queues of messages to it, and whether it is active.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use api::url::Url;
+use gocompat::log::LogLine;
+use mutex::lock;
+use raft::{Message, MessageKind};
+
+use crate::callbacks::{Count, RaftHandler};
+use crate::send_queue::{PipelineQueue, Pushed, StreamQueue};
+
+/// The most messages in the queue of a stream: rafthttp/stream.go, streamBufSize.
+const STREAM_MESSAGES_MAX: usize = 4096;
+/// The most messages in the queue of the pipeline: rafthttp/pipeline.go, pipelineBufSize.
+const PIPELINE_MESSAGES_MAX: usize = 64;
+
+/// The pipeline's name in the server log.
+pub(crate) const PIPELINE: &str = "pipeline";
+
+/// The two kinds of streams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StreamKind {
+    /// Appends only.
+    MsgAppV2,
+    /// Messages of all kinds.
+    Message,
+}
+
+impl StreamKind {
+    pub(crate) const ALL: [StreamKind; 2] = [StreamKind::MsgAppV2, StreamKind::Message];
+
+    /// The name in the server log.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            StreamKind::MsgAppV2 => "stream MsgApp v2",
+            StreamKind::Message => "stream Message",
+        }
+    }
+
+    /// The path at which a member opens such a stream. The member's ID follows.
+    pub(crate) fn path(self) -> &'static str {
+        match self {
+            StreamKind::MsgAppV2 => "/raft/stream/msgapp/",
+            StreamKind::Message => "/raft/stream/message/",
+        }
+    }
+}
+
+/// Another member.
+pub(crate) struct Peer {
+    pub(crate) id: u64,
+    /// Whether it is not known as a member of the cluster (yet). A remote gets its messages by the pipeline alone.
+    pub(crate) is_remote: bool,
+    local_id: u64,
+    handler: Arc<dyn RaftHandler>,
+    msgapp_queue: StreamQueue,
+    message_queue: StreamQueue,
+    pub(crate) pipeline: PipelineQueue,
+    urls: Mutex<Urls>,
+    /// The handler is notified under this lock, so that it gets the changes in order.
+    activity: Mutex<Activity>,
+    /// Messages that were dropped because a queue was full.
+    dropped: AtomicU64,
+}
+
+#[derive(Default)]
+struct Activity {
+    since: Option<Instant>,
+    /// The peer was replaced or removed. Its last requests must not change what the handler knows about its ID.
+    is_forgotten: bool,
+}
+
+/// The URLs of a member, and the index of the one to try next.
+struct Urls {
+    all: Vec<Url>,
+    next: usize,
+}
+
+impl Peer {
+    /// Makes an inactive peer. `urls` must not be empty. `local` is the ID of this member, and its callbacks.
+    pub(crate) fn new(
+        id: u64,
+        urls: Vec<Url>,
+        is_remote: bool,
+        (local_id, handler): (u64, Arc<dyn RaftHandler>),
+    ) -> Peer {
+        Peer {
+            id,
+            is_remote,
+            local_id,
+            handler,
+            msgapp_queue: StreamQueue::new(STREAM_MESSAGES_MAX),
+            message_queue: StreamQueue::new(STREAM_MESSAGES_MAX),
+            pipeline: PipelineQueue::new(PIPELINE_MESSAGES_MAX),
+            urls: Mutex::new(Urls { all: urls, next: 0 }),
+            activity: Mutex::default(),
+            dropped: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) fn stream_queue(&self, kind: StreamKind) -> &StreamQueue {
+        match kind {
+            StreamKind::MsgAppV2 => &self.msgapp_queue,
+            StreamKind::Message => &self.message_queue,
+        }
+    }
+
+    /// The URL to try next.
+    pub(crate) fn url(&self) -> Url {
+        let urls = lock(&self.urls);
+        urls.all[urls.next].clone()
+    }
+
+    /// Notes that a URL did not work, so that the next one is tried.
+    pub(crate) fn failed(&self, url: &Url) {
+        let mut urls = lock(&self.urls);
+        if urls.all[urls.next] == *url {
+            urls.next = (urls.next + 1) % urls.all.len();
+        }
+    }
+
+    /// Replaces the URLs. Returns whether they differ from the old ones.
+    pub(crate) fn set_urls(&self, all: Vec<Url>) -> bool {
+        let mut urls = lock(&self.urls);
+        let differ = urls.all != all;
+        if differ {
+            *urls = Urls { all, next: 0 };
+        }
+        differ
+    }
+
+    pub(crate) fn urls(&self) -> Vec<Url> {
+        lock(&self.urls).all.clone()
+    }
+
+    /// Since when the peer is active; `None` if it is not.
+    pub(crate) fn active_since(&self) -> Option<Instant> {
+        lock(&self.activity).since
+    }
+
+    /// Marks the peer as active: a connection to it works.
+    pub(crate) fn activate(&self) {
+        let mut activity = lock(&self.activity);
+        if activity.since.is_some() || activity.is_forgotten {
+            return;
+        }
+        activity.since = Some(Instant::now());
+        self.handler
+            .log(LogLine::info("peer became active").with_id("peer-id", self.id));
+        self.handler.count(Count::Active(self.id, true));
+    }
+
+    /// Marks the peer as inactive: `action` on `source` failed.
+    pub(crate) fn deactivate(&self, source: &str, action: &str, reason: &str) {
+        let mut activity = lock(&self.activity);
+        if activity.since.take().is_none() {
+            return;
+        }
+        let error = format!("failed to {action} {:x} on {source} ({reason})", self.id);
+        self.handler.log(
+            LogLine::warn("peer became inactive (message send to peer failed)")
+                .with_id("peer-id", self.id)
+                .with("error", error),
+        );
+        self.handler.count(Count::Active(self.id, false));
+        self.handler.count(Count::Disconnected(self.id));
+    }
+
+    /// Removes the peer from the number of active peers, because it is no longer a peer.
+    pub(crate) fn forget(&self) {
+        let mut activity = lock(&self.activity);
+        activity.is_forgotten = true;
+        if activity.since.take().is_some() {
+            self.handler.count(Count::Active(self.id, false));
+        }
+    }
+
+    /// Gives proposals back to raft, because no part of them was sent. Drops other messages.
+    pub(crate) fn give_back(&self, messages: impl IntoIterator<Item = Message>) {
+        for message in messages {
+            if message.kind == MessageKind::Propose {
+                self.handler.unsent(message);
+            }
+        }
+    }
+
+    /// Queues a message for the best channel to the peer: rafthttp/peer.go, pick. If the queue is full, the message is
+    /// dropped and raft is notified.
+    pub(crate) fn send(&self, message: Box<Message>) {
+        let kind = message.kind;
+        let (pushed, channel) = self.push(message);
+        match pushed {
+            Pushed::Queued => return,
+            Pushed::Full(message) | Pushed::Closed(message) => self.give_back([*message]),
+        }
+        self.handler.unreachable(self.id);
+        self.handler.count(Count::SendFailed(self.id));
+        // Log at 1, 2, 4, 8 ... dropped messages, so that a lasting problem does not flood the server log.
+        let dropped = self.dropped.fetch_add(1, Ordering::Relaxed) + 1;
+        if dropped.is_power_of_two() {
+            self.handler.log(
+                LogLine::warn("dropped internal Raft message since sending buffer is full")
+                    .with("message-type", kind.name())
+                    .with_id("local-member-id", self.local_id)
+                    .with_id("from", self.local_id)
+                    .with_id("remote-peer-id", self.id)
+                    .with("remote-peer-name", channel)
+                    .with("remote-peer-active", self.active_since().is_some())
+                    .with("dropped", dropped),
+            );
+        }
+    }
+
+    fn push(&self, mut message: Box<Message>) -> (Pushed, &'static str) {
+        if !self.is_remote {
+            if message.kind == MessageKind::Append {
+                match self.msgapp_queue.push(message) {
+                    Pushed::Closed(back) => message = back,
+                    pushed => return (pushed, "streamMsgAppV2"),
+                }
+            }
+            match self.message_queue.push(message) {
+                Pushed::Closed(back) => message = back,
+                pushed => return (pushed, "streamMsg"),
+            }
+        }
+        (self.pipeline.push(message), PIPELINE)
+    }
+}

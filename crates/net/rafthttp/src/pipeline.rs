@@ -1,0 +1,173 @@
+//! Sends each message as a POST request of its own, while a peer has no stream open (rafthttp/pipeline.go).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use gocompat::log::{Level, LogLine};
+use http::{HeaderMap, Method, StatusCode};
+use raft::{Message, MessageKind};
+
+use crate::body::{self, Outbound};
+use crate::callbacks::Count;
+use crate::client::{self, HttpConnection, IDLE_TIMEOUT, ResponseHead};
+use crate::headers::{self, CLUSTER_ID, CLUSTER_MISMATCH, INCOMPATIBLE_VERSION};
+use crate::io::READ_TIMEOUT;
+use crate::peer::{PIPELINE, Peer};
+use crate::protobuf;
+use crate::shared::Shared;
+
+/// Connections of one pipeline: rafthttp/pipeline.go, connPerPipeline.
+pub(crate) const CONNECTIONS: usize = 4;
+/// The largest response.
+const RESPONSE_BYTES_MAX: u64 = 64 << 10;
+/// The path for messages.
+pub(crate) const PATH: &str = "/raft";
+
+/// Sends messages on one of the connections, until the task is aborted or the queue is closed and empty.
+pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
+    let mut connection = None;
+    while let Some(message) = next(&peer, &mut connection).await {
+        let bytes = Bytes::from(protobuf::encode(&message));
+        let len = bytes.len() as u64;
+        let url = peer.url();
+        if message.kind == MessageKind::Propose {
+            // A proposal that is sent twice may be applied twice. It gets a new connection, because a request on a
+            // reused one is repeated if it fails. Go repeats no request of which a part was sent.
+            connection = None;
+        }
+        match post(&shared, &peer, &url, bytes, &mut connection).await {
+            Ok(()) => {
+                // If the queue is closed, a new peer has replaced this one, and that peer records whether the member is
+                // active.
+                if !peer.pipeline.is_closed() {
+                    peer.activate();
+                }
+                shared.count(Count::Sent(peer.id, len));
+            }
+            Err((reason, progress)) => {
+                if progress == Progress::Nothing {
+                    peer.give_back([message]);
+                }
+                connection = None;
+                peer.failed(&url);
+                peer.deactivate(PIPELINE, "write", &reason);
+                shared.handler.unreachable(peer.id);
+                shared.count(Count::SendFailed(peer.id));
+            }
+        }
+    }
+}
+
+/// Waits for the next message. Closes the connection if it stays idle for too long.
+async fn next(peer: &Peer, connection: &mut Option<HttpConnection>) -> Option<Message> {
+    if connection.is_some() {
+        if let Ok(next) = tokio::time::timeout(IDLE_TIMEOUT, peer.pipeline.next()).await {
+            return next;
+        }
+        *connection = None;
+    }
+    peer.pipeline.next().await
+}
+
+/// How much of a message was sent before an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Progress {
+    /// No part of it.
+    Nothing,
+    /// Perhaps all of it.
+    Unknown,
+}
+
+async fn post(
+    shared: &Shared,
+    peer: &Peer,
+    url: &api::url::Url,
+    bytes: Bytes,
+    kept: &mut Option<HttpConnection>,
+) -> Result<(), (String, Progress)> {
+    let unknown = |reason| (reason, Progress::Unknown);
+    let attempt = async |connection: &mut HttpConnection| {
+        let body = Outbound::full(bytes.clone());
+        let headers = client::with_content_type(identity_headers(shared), "application/protobuf");
+        let request = client::request(Method::POST, url, PATH, headers, body)?;
+        let mut response = connection.send_within(request, READ_TIMEOUT).await?;
+        let text = body::read_all(response.body_mut(), RESPONSE_BYTES_MAX).await;
+        let text = text.map_err(|error| error.to_string())?;
+        Ok::<_, String>((response, text))
+    };
+    // The peer closes idle connections, perhaps just now. If the request fails on a reused connection, a new one is
+    // tried.
+    let mut progress = Progress::Nothing;
+    let reused = match kept.take().filter(HttpConnection::is_fresh) {
+        Some(mut connection) => {
+            progress = Progress::Unknown;
+            let exchange = attempt(&mut connection).await;
+            exchange.ok().map(|exchange| (connection, exchange))
+        }
+        None => None,
+    };
+    let (connection, (response, text)) = match reused {
+        Some(exchange) => exchange,
+        None => {
+            let opened = HttpConnection::open(&shared.dialer, url, READ_TIMEOUT).await;
+            let mut connection = opened.map_err(|reason| (reason, progress))?;
+            let exchange = attempt(&mut connection).await.map_err(unknown)?;
+            (connection, exchange)
+        }
+    };
+    check_response(shared, peer, url, PATH, &response, &text).map_err(unknown)?;
+    *kept = Some(connection);
+    Ok(())
+}
+
+/// The headers that identify this member.
+pub(crate) fn identity_headers(shared: &Shared) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    shared.identity.write(&mut headers);
+    headers
+}
+
+/// Checks the response to a POST request (rafthttp/util.go, checkPostResponse). A 403 does not mean that this member
+/// was removed: it learns that from its streams.
+pub(crate) fn check_response(
+    shared: &Shared,
+    peer: &Peer,
+    url: &api::url::Url,
+    path: &str,
+    response: &ResponseHead,
+    body: &[u8],
+) -> Result<(), String> {
+    let text = String::from_utf8_lossy(body);
+    match (response.status(), text.strip_suffix('\n').unwrap_or(&text)) {
+        (StatusCode::NO_CONTENT, _) => Ok(()),
+        (StatusCode::PRECONDITION_FAILED, INCOMPATIBLE_VERSION) => {
+            shared.log(
+                LogLine::new(Level::Error, "request sent was ignored by peer")
+                    .with_id("remote-peer-id", peer.id),
+            );
+            Err(INCOMPATIBLE_VERSION.to_owned())
+        }
+        (StatusCode::PRECONDITION_FAILED, CLUSTER_MISMATCH) => {
+            let theirs = headers::get(response.headers(), CLUSTER_ID);
+            shared.log(
+                LogLine::new(
+                    Level::Error,
+                    "request sent was ignored due to cluster ID mismatch",
+                )
+                .with_id("remote-peer-id", peer.id)
+                .with("remote-peer-cluster-id", theirs.unwrap_or_default())
+                .with_id("local-member-cluster-id", shared.identity.cluster_id),
+            );
+            Err(CLUSTER_MISMATCH.to_owned())
+        }
+        (StatusCode::PRECONDITION_FAILED, text) => {
+            Err(format!("unhandled error {text:?} when precondition failed"))
+        }
+        (status, _) => {
+            let reason = status.canonical_reason().unwrap_or_default();
+            Err(format!(
+                "unexpected http status {reason} while posting to \"{url}{path}\""
+            ))
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! Calls to other members: keeps idle connections for the next call, and limits the calls in flight. A call goes to one
+//! URL. It is sent again only if no byte of it was sent.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use api::url::Url;
+use tokio::sync::Semaphore;
+use tokio::task::{LocalSet, spawn_local};
+use tokio::time::timeout;
+
+use crate::callbacks::HttpResponse;
+use crate::client::{self, Call, CallError, HttpConnection, IDLE_TIMEOUT, Purpose};
+use crate::dial::Dialer;
+use crate::io::READ_TIMEOUT;
+use crate::permit::Permit;
+
+/// The most calls in flight for one purpose and URL, and so the most connections for them. Calls for clients begin with this limit.
+const IN_FLIGHT_MAX: usize = 16;
+/// While calls for clients wait, their limit rises by one in this time. A distant leader needs hundreds of connections, and as many
+/// TLS handshakes at once would delay the heartbeats on this thread.
+const GROWTH_INTERVAL: Duration = Duration::from_millis(10);
+/// A leader responds in batches, so one response may make up for this many intervals.
+const GROWTH_STEP_MAX: usize = 32;
+/// The most idle connections, to all members together, in addition to those of a risen limit.
+const IDLE_CONNECTIONS_MAX: usize = 64;
+/// The most lease renewals for one URL, in flight or waiting. A member may have as many of them waiting for its leader.
+const RENEWALS_MAX: usize = 10_000;
+/// The same limit for calls of another purpose.
+const OTHER_CALLS_MAX: usize = 256;
+
+/// See the module. It is used on the transport's thread only.
+#[derive(Default)]
+pub(crate) struct Pool {
+    idle: Rc<IdleConnections>,
+    limiters: RefCell<BTreeMap<(Purpose, Url), Rc<Limiter>>>,
+}
+
+/// Limits the calls of one purpose to one URL, so that a member that does not respond blocks only these.
+struct Limiter {
+    in_flight: Semaphore,
+    /// Calls that are in flight or wait for a permit.
+    admitted: AtomicUsize,
+    /// The permits above [`IN_FLIGHT_MAX`].
+    added: Cell<usize>,
+    grown_at: Cell<Instant>,
+    used_at: Cell<Instant>,
+}
+
+impl Default for Limiter {
+    fn default() -> Limiter {
+        Limiter {
+            in_flight: Semaphore::new(IN_FLIGHT_MAX),
+            admitted: AtomicUsize::new(0),
+            added: Cell::new(0),
+            grown_at: Cell::new(Instant::now()),
+            used_at: Cell::new(Instant::now()),
+        }
+    }
+}
+
+impl Limiter {
+    /// Adds permits if calls wait for one.
+    fn grow(&self, added_max: usize, now: Instant) {
+        let added = self.added.get();
+        let waiting = self
+            .admitted
+            .load(Ordering::SeqCst)
+            .saturating_sub(IN_FLIGHT_MAX + added);
+        let due = (now - self.grown_at.get()).div_duration_f32(GROWTH_INTERVAL) as usize;
+        let more = due.min(GROWTH_STEP_MAX).min(waiting).min(added_max - added);
+        if more > 0 {
+            self.added.set(added + more);
+            self.grown_at.set(now);
+            self.in_flight.add_permits(more);
+        }
+    }
+
+    /// A risen limit stays for as long as its connections do.
+    fn is_in_use(&self) -> bool {
+        self.admitted.load(Ordering::SeqCst) > 0 || self.used_at.get().elapsed() < IDLE_TIMEOUT
+    }
+}
+
+/// Connections that wait for the next call.
+#[derive(Default)]
+struct IdleConnections {
+    /// The connection that was used last is at the end.
+    connections: RefCell<VecDeque<(Url, HttpConnection)>>,
+    is_sweeping: Cell<bool>,
+    /// How many connections the calls of one purpose may have above [`IN_FLIGHT_MAX`].
+    added_max: usize,
+}
+
+impl IdleConnections {
+    fn put(self: &Rc<IdleConnections>, url: Url, connection: HttpConnection) {
+        {
+            let mut connections = self.connections.borrow_mut();
+            connections.retain(|(_, connection)| connection.may_be_kept());
+            if connections.len() >= IDLE_CONNECTIONS_MAX + self.added_max {
+                connections.pop_front();
+            }
+            connections.push_back((url, connection));
+        }
+        if !self.is_sweeping.replace(true) {
+            spawn_local(self.clone().sweep());
+        }
+    }
+
+    /// Takes the connection to `url` that was used last.
+    fn take(&self, url: &Url) -> Option<HttpConnection> {
+        let mut connections = self.connections.borrow_mut();
+        connections.retain(|(_, connection)| connection.may_be_kept());
+        let at = connections.iter().rposition(|(other, _)| other == url)?;
+        connections.remove(at).map(|(_, connection)| connection)
+    }
+
+    /// Closes connections that have been idle for too long. The task ends with the last idle connection, so that it
+    /// does not wake a member that makes no calls.
+    async fn sweep(self: Rc<IdleConnections>) {
+        loop {
+            tokio::time::sleep(IDLE_TIMEOUT).await;
+            let mut connections = self.connections.borrow_mut();
+            connections.retain(|(_, connection)| connection.may_be_kept());
+            if connections.is_empty() {
+                self.is_sweeping.set(false);
+                return;
+            }
+        }
+    }
+}
+
+impl Pool {
+    pub(crate) fn new(calls_in_flight_max: usize) -> Pool {
+        Pool {
+            idle: Rc::new(IdleConnections {
+                added_max: calls_in_flight_max.saturating_sub(IN_FLIGHT_MAX),
+                ..IdleConnections::default()
+            }),
+            ..Pool::default()
+        }
+    }
+
+    /// Sends a call to `url`. The timeout of the call includes the wait for a permit.
+    pub(crate) async fn call(
+        &self,
+        dialer: &Dialer,
+        url: &Url,
+        call: Call,
+    ) -> Result<HttpResponse, CallError> {
+        let key = (call.purpose, url.clone());
+        let limiter = {
+            let mut limiters = self.limiters.borrow_mut();
+            limiters.retain(|_, limiter| limiter.is_in_use());
+            limiters.entry(key).or_default().clone()
+        };
+        let response = self.call_within(&limiter, dialer, url, call).await;
+        limiter.used_at.set(Instant::now());
+        response
+    }
+
+    async fn call_within(
+        &self,
+        limiter: &Limiter,
+        dialer: &Dialer,
+        url: &Url,
+        call: Call,
+    ) -> Result<HttpResponse, CallError> {
+        let admitted_max = match call.purpose {
+            Purpose::Renewal => RENEWALS_MAX,
+            Purpose::ClientRequest | Purpose::Internal => OTHER_CALLS_MAX,
+        };
+        let Some(_admission) = Permit::take(&limiter.admitted, admitted_max) else {
+            return Err(CallError::Busy);
+        };
+        let (may_grow, wait_max) = (call.purpose != Purpose::Internal, call.timeout * 3 / 4);
+        let response = timeout(call.timeout, async {
+            // A call that begins just before its timeout would only close a connection.
+            let permit = timeout(wait_max, limiter.in_flight.acquire()).await;
+            let _permit = permit.map_err(|_| CallError::Timeout)?;
+            self.exchange(dialer, url, call).await.map_err(CallError::Failed)
+        });
+        let response = response.await.map_err(|_| CallError::Timeout)??;
+        if may_grow {
+            limiter.grow(self.idle.added_max, Instant::now());
+        }
+        Ok(response)
+    }
+
+    async fn exchange(&self, dialer: &Dialer, url: &Url, call: Call) -> Result<HttpResponse, String> {
+        let mut request = client::request_for(url, call)?;
+        while let Some(mut connection) = self.idle.take(url) {
+            match connection.try_send(request).await {
+                Ok(response) => return self.finish(url, connection, response).await,
+                Err(error) => match error.unsent {
+                    // The peer closed the idle connection.
+                    Some(unsent) => request = unsent,
+                    None => return Err(error.reason),
+                },
+            }
+        }
+        let mut connection = HttpConnection::open(dialer, url, READ_TIMEOUT).await?;
+        let response = connection.send(request).await?;
+        self.finish(url, connection, response).await
+    }
+
+    async fn finish(
+        &self,
+        url: &Url,
+        connection: HttpConnection,
+        response: client::ResponseHead,
+    ) -> Result<HttpResponse, String> {
+        let response = client::read_response(response).await?;
+        self.idle.put(url.clone(), connection);
+        Ok(response)
+    }
+}
+
+/// Sends a call to `url` and blocks until it has a response. A member uses this before it has a transport.
+///
+/// # Errors
+/// If there is no response.
+pub fn call_and_wait(dialer: &Dialer, url: &Url, call: Call) -> Result<HttpResponse, CallError> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .enable_time()
+        .build()
+        .map_err(|error| CallError::Failed(error.to_string()))?;
+    let response =
+        LocalSet::new().block_on(&runtime, async { Pool::default().call(dialer, url, call).await });
+    runtime.shutdown_background();
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_rises_with_the_time_and_not_with_the_number_of_responses() {
+        let limiter = Limiter::default();
+        let start = limiter.grown_at.get();
+        for (millis, admitted, permits) in [
+            (5, 500, 16),
+            (155, 500, 31),
+            (156, 500, 31),
+            (900, 33, 33),
+            (2000, 500, 65),
+            (3000, 500, 76),
+        ] {
+            limiter.admitted.store(admitted, Ordering::SeqCst);
+            limiter.grow(60, start + Duration::from_millis(millis));
+            assert_eq!(limiter.in_flight.available_permits(), permits, "{millis}");
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Limits the memory for requests that have not arrived as a whole. Each sender has its own budget, so that a sender
+//! that never finishes its requests cannot block the others. This module only does the accounting.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Mutex;
+
+use mutex::lock;
+
+/// The sender of a request. The header that names a member is believed, as in Go. Client certificates are the way to
+/// check it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Sender {
+    /// A known member of the cluster.
+    Member(u64),
+    /// A sender that claims to belong to this cluster, and is not known as a member.
+    UnknownMember(Option<IpAddr>),
+    /// The sender of a request to a path outside of `/raft`. Such requests do not name their sender.
+    Unidentified(Option<IpAddr>),
+}
+
+/// Senders that also share a budget.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Class {
+    Member(u64),
+    UnknownMembers,
+    Unidentified,
+}
+
+impl Sender {
+    fn class(self) -> Class {
+        match self {
+            Sender::Member(id) => Class::Member(id),
+            Sender::UnknownMember(_) => Class::UnknownMembers,
+            Sender::Unidentified(_) => Class::Unidentified,
+        }
+    }
+
+    /// The budget of one sender. A member sends four messages at a time (rafthttp/pipeline.go, connPerPipeline).
+    fn bytes_max(self) -> u64 {
+        match self {
+            Sender::Member(_) => 4 * NORMAL_REQUEST_BYTES_MAX,
+            Sender::UnknownMember(_) => 2 * NORMAL_REQUEST_BYTES_MAX,
+            Sender::Unidentified(_) => NORMAL_REQUEST_BYTES_MAX / 2,
+        }
+    }
+}
+
+impl Class {
+    fn bytes_max(self) -> u64 {
+        match self {
+            Class::Member(_) | Class::UnknownMembers => 4 * NORMAL_REQUEST_BYTES_MAX,
+            Class::Unidentified => 2 * NORMAL_REQUEST_BYTES_MAX,
+        }
+    }
+}
+
+/// A request with more bytes is large. Each class may have one large request at a time, outside of its budget, because
+/// a single message may have up to 512 MiB.
+const NORMAL_REQUEST_BYTES_MAX: u64 = 32 << 20;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct ReceiveBudget(Mutex<Reserved>);
+
+#[derive(Debug, Default)]
+struct Reserved {
+    bytes: BTreeMap<Sender, u64>,
+    /// The classes with a large request.
+    large: Vec<Class>,
+}
+
+impl Reserved {
+    fn by_class(&self, class: Class) -> u64 {
+        let in_class = self.bytes.iter().filter(|(sender, _)| sender.class() == class);
+        in_class.map(|(_, bytes)| bytes).sum()
+    }
+}
+
+/// The part of the budget that one unfinished request has reserved. Dropping it releases the bytes.
+pub(crate) struct Reservation<'a> {
+    budget: &'a ReceiveBudget,
+    sender: Sender,
+    /// Bytes of the request so far.
+    request_bytes: u64,
+    /// Bytes of the budget that are reserved. Fewer than the request has if it is large.
+    reserved_bytes: u64,
+    is_large: bool,
+}
+
+impl<'a> Reservation<'a> {
+    pub(crate) fn new(budget: &'a ReceiveBudget, sender: Sender) -> Reservation<'a> {
+        Reservation {
+            budget,
+            sender,
+            request_bytes: 0,
+            reserved_bytes: 0,
+            is_large: false,
+        }
+    }
+
+    /// Reserves more bytes. Returns `false` if the budget does not allow it.
+    pub(crate) fn grow(&mut self, bytes: u64) -> bool {
+        self.request_bytes += bytes;
+        if self.is_large {
+            return true;
+        }
+        let class = self.sender.class();
+        let mut reserved = lock(&self.budget.0);
+        if self.request_bytes > NORMAL_REQUEST_BYTES_MAX {
+            self.is_large = !reserved.large.contains(&class);
+            if self.is_large {
+                reserved.large.push(class);
+            }
+            return self.is_large;
+        }
+        if reserved.by_class(class) + bytes > class.bytes_max() {
+            return false;
+        }
+        let by_sender = reserved.bytes.entry(self.sender).or_default();
+        if *by_sender + bytes > self.sender.bytes_max() {
+            return false;
+        }
+        *by_sender += bytes;
+        self.reserved_bytes += bytes;
+        true
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        let mut reserved = lock(&self.budget.0);
+        if self.is_large {
+            let class = self.sender.class();
+            reserved.large.retain(|large| *large != class);
+        }
+        if let Some(by_sender) = reserved.bytes.get_mut(&self.sender) {
+            *by_sender -= self.reserved_bytes;
+            if *by_sender == 0 {
+                reserved.bytes.remove(&self.sender);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn at(last: u8) -> Option<IpAddr> {
+        Some(Ipv4Addr::new(10, 0, 0, last).into())
+    }
+
+    /// Opens requests of `each` bytes until one is refused, and returns the number of the others.
+    fn fill<'a>(
+        budget: &'a ReceiveBudget,
+        sender: Sender,
+        each: u64,
+        held: &mut Vec<Reservation<'a>>,
+    ) -> u64 {
+        for count in 0.. {
+            let mut reservation = Reservation::new(budget, sender);
+            if !reservation.grow(each) {
+                return count;
+            }
+            held.push(reservation);
+        }
+        unreachable!("the budget has no limit");
+    }
+
+    #[test]
+    fn unfinished_requests_do_not_block_other_senders() {
+        let budget = ReceiveBudget::default();
+        let mut held = Vec::new();
+        for (sender, count) in [
+            (Sender::UnknownMember(at(1)), 64),
+            (Sender::UnknownMember(at(2)), 64),
+            // All unknown members together have the budget of one member.
+            (Sender::UnknownMember(at(3)), 0),
+            (Sender::UnknownMember(None), 0),
+            (Sender::Member(1), 128),
+            (Sender::Member(2), 128),
+            (Sender::Unidentified(at(1)), 16),
+            (Sender::Unidentified(at(2)), 16),
+            (Sender::Unidentified(None), 16),
+        ] {
+            assert_eq!(fill(&budget, sender, MIB, &mut held), count, "{sender:?}");
+        }
+        held.clear();
+        let reserved = lock(&budget.0);
+        assert!(
+            reserved.bytes.is_empty() && reserved.large.is_empty(),
+            "{reserved:?}"
+        );
+    }
+
+    #[test]
+    fn each_class_may_have_one_large_request_beyond_its_budget() {
+        let budget = ReceiveBudget::default();
+        let sender = Sender::Member(1);
+        let mut large = Reservation::new(&budget, sender);
+        assert!((0..500).all(|_| large.grow(MIB)), "a message may be large");
+        let mut usual: Vec<_> = (0..3).map(|_| Reservation::new(&budget, sender)).collect();
+        assert!(
+            usual.iter_mut().all(|reservation| reservation.grow(32 * MIB)),
+            "the member's other messages go on"
+        );
+        assert!(!usual[0].grow(1), "there is a large request already");
+        assert!(Reservation::new(&budget, Sender::UnknownMember(None)).grow(500 * MIB));
+        drop(large);
+        let mut next = Reservation::new(&budget, sender);
+        assert!(next.grow(32 * MIB) && next.grow(MIB));
+    }
+}

@@ -1,0 +1,53 @@
+//! Remotes: senders of requests that this member does not know as members of the cluster yet (rafthttp/remote.go). It
+//! sends its responses to the URLs in the headers of their requests.
+
+use std::sync::Arc;
+
+use api::url::Url;
+use gocompat::log::LogLine;
+
+use crate::peer::Peer;
+use crate::shared::Shared;
+
+/// The most remotes at a time. Each has a few tasks, and any sender of a request can add one.
+const REMOTES_MAX: usize = 32;
+
+/// Adds remotes, from any thread.
+#[derive(Clone)]
+pub(crate) struct Remotes {
+    shared: Arc<Shared>,
+    /// Starts the tasks of a peer on the transport's thread.
+    start: Arc<dyn Fn(Arc<Peer>) + Send + Sync>,
+}
+
+impl Remotes {
+    pub(crate) fn new(shared: Arc<Shared>, start: impl Fn(Arc<Peer>) + Send + Sync + 'static) -> Remotes {
+        Remotes {
+            shared,
+            start: Arc::new(start),
+        }
+    }
+
+    /// Adds a remote, unless the ID is known. The remote stays until it becomes a member or the transport stops
+    /// (rafthttp/transport.go, AddRemote).
+    pub(crate) fn add(&self, id: u64, urls: Vec<Url>) {
+        let texts: Vec<String> = urls.iter().map(Url::to_string).collect();
+        let peer = {
+            let mut peers = self.shared.peers_mut();
+            let remotes = peers.values().filter(|peer| peer.is_remote).count();
+            if peers.contains_key(&id) || remotes >= REMOTES_MAX || urls.is_empty() {
+                return;
+            }
+            let peer = self.shared.new_peer(id, urls, true);
+            peers.insert(id, peer.clone());
+            peer
+        };
+        (self.start)(peer);
+        self.shared.log(
+            LogLine::info("added new remote peer")
+                .with_id("local-member-id", self.shared.identity.id)
+                .with_id("remote-peer-id", id)
+                .with("remote-peer-urls", texts),
+        );
+    }
+}

@@ -1,0 +1,105 @@
+//! The errors of backups.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// Why a backup could not be made or read.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A setting or an argument is wrong. The text says what is allowed.
+    #[error("{0}")]
+    Settings(String),
+    /// The target has failed, or has refused a request.
+    #[error("cannot {action} {path}: {}", gocompat::of_system(.source))]
+    Target {
+        /// `list`, `read`, `write` or `delete`. After a refusal, this is the missing permission.
+        action: &'static str,
+        /// The URL of the file or folder.
+        path: String,
+        /// The error of the target.
+        source: io::Error,
+    },
+    /// A file in the target is not as it was written.
+    #[error("{path} is damaged: {reason}")]
+    Damaged {
+        /// The URL of the file.
+        path: String,
+        /// The difference.
+        reason: String,
+    },
+    /// A local file could not be written or read.
+    #[error("cannot keep a copy of the data in {}: {}", .dir.display(), gocompat::of_system(.source))]
+    WorkDir {
+        /// The directory of the file.
+        dir: PathBuf,
+        /// The error of the system.
+        source: io::Error,
+    },
+    /// The member did not deliver a valid snapshot.
+    #[error("cannot copy the data of the member: {0}")]
+    Source(String),
+    /// None of the given private keys decrypts the backup. The field has the public keys from the manifest.
+    #[error("the backup is encrypted; give --identity a file with the private key of {}", .0.join(" or "))]
+    NoKey(Vec<String>),
+    /// A log file does not continue the backup or the log file before it.
+    #[error("the history has forked: the log file {file} follows another entry {index}")]
+    Fork {
+        /// The index with two different entries.
+        index: u64,
+        /// The name of the file.
+        file: String,
+    },
+    /// An entry is invalid, or has another result than it had in the cluster.
+    #[error("cannot replay the raft log: {0}")]
+    Replay(String),
+    /// The local data file of a replay has failed.
+    #[error("cannot use the local copy of the data: {0}")]
+    Store(String),
+    /// The target does not have a moment. The text names the closest one.
+    #[error("{0}")]
+    Unreachable(String),
+}
+
+impl From<mvcc::Error> for Error {
+    fn from(error: mvcc::Error) -> Error {
+        Error::Store(error.to_string())
+    }
+}
+
+impl From<state_machine::Error> for Error {
+    fn from(error: state_machine::Error) -> Error {
+        match error {
+            state_machine::Error::Store(error) => error.into(),
+            error => Error::Replay(error.to_string()),
+        }
+    }
+}
+
+impl Error {
+    /// Whether the content of the target is the cause, so that another attempt would fail too.
+    pub fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            Error::Damaged { .. } | Error::Fork { .. } | Error::Replay(_) | Error::Unreachable(_)
+        )
+    }
+
+    /// One word for the cause, without names of files or hosts. Metrics have it as a label.
+    pub fn cause(&self) -> &'static str {
+        match self {
+            Error::Target { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => "denied",
+            Error::Target { .. } => "target",
+            Error::Damaged { .. } => "read-back",
+            Error::WorkDir { .. } | Error::Store(_) => "work-dir",
+            Error::Source(_) | Error::Fork { .. } | Error::Replay(_) | Error::Unreachable(_) => "data",
+            Error::Settings(_) | Error::NoKey(_) => "settings",
+        }
+    }
+
+    pub(crate) fn work_dir(dir: &Path) -> impl Fn(io::Error) -> Error {
+        move |source| Error::WorkDir {
+            dir: dir.to_owned(),
+            source,
+        }
+    }
+}

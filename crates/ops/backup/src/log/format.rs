@@ -1,0 +1,165 @@
+//! The content of a log file. It is compressed with gzip, and then encrypted. Numbers are big-endian.
+//!
+//! ```text
+//! "MSTYLOG1"
+//! u32 length, JSON of the header
+//! for each entry: u8 kind, u64 term, u32 length, data
+//! ```
+
+use std::io::{self, BufReader, ErrorKind, Read, Write};
+
+use aws_lc_rs::digest::{Context, SHA256};
+use flate2::read::GzDecoder;
+use serde::{Deserialize, Serialize};
+use wal::{Entry, EntryKind};
+
+use crate::point::Point;
+use crate::replayer::Rules;
+
+const MAGIC: &[u8; 8] = b"MSTYLOG1";
+const HEADER_BYTES_MAX: u32 = 1 << 20;
+/// Members accept no larger raft message from each other.
+const ENTRY_BYTES_MAX: u32 = 512 << 20;
+/// The number of time marks in one file. It keeps the header small, and divides a backlog into several files.
+pub const FILE_MARKS_MAX: usize = 600;
+
+/// A time mark: the last entry that a member had applied before a second began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mark {
+    /// The second.
+    pub time: i64,
+    /// The index of the entry.
+    pub index: u64,
+    /// The term of the entry.
+    pub term: u64,
+    /// The revision after the entry.
+    pub revision: i64,
+    /// Whether the entries since the previous mark may be much older, for example because the member was down.
+    pub is_late: bool,
+}
+
+/// The description of the entries in a log file.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Header {
+    /// The state before the first entry.
+    pub from: Point,
+    /// At most [`FILE_MARKS_MAX`] marks, ascending. The last one belongs to the last entry.
+    pub marks: Vec<Mark>,
+    /// The settings of the member that has written the file.
+    pub rules: Rules,
+}
+
+impl Header {
+    /// The state after the last entry, which has this fingerprint.
+    pub(crate) fn end(&self, fingerprint: u64) -> Point {
+        self.marks.last().map_or(self.from, |mark| Point {
+            index: mark.index,
+            revision: mark.revision,
+            time: mark.time,
+            fingerprint,
+        })
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let json = serde_json::to_vec(self).expect("a header has only numbers");
+        [&MAGIC[..], &(json.len() as u32).to_be_bytes(), &json].concat()
+    }
+}
+
+/// A number of 48 bits that distinguishes the entries of two histories with the same index. File names contain it, so
+/// it covers the request ID and no key or value.
+pub fn fingerprint(entry: &Entry) -> u64 {
+    let mut context = Context::new(&SHA256);
+    context.update(&entry.index.to_be_bytes());
+    context.update(&entry.term.to_be_bytes());
+    match entry.kind {
+        EntryKind::Normal => {
+            context.update(&state_machine::request_id(&entry.data).unwrap_or(0).to_be_bytes())
+        }
+        EntryKind::ConfChange | EntryKind::ConfChangeV2 => context.update(&entry.data),
+    }
+    context.finish().as_ref()[..6]
+        .iter()
+        .fold(0, |number, byte| number << 8 | u64::from(*byte))
+}
+
+pub(crate) fn write_entry(entry: &Entry, to: &mut impl Write) -> io::Result<()> {
+    // A reader of the target could use the token of a login on the running cluster.
+    let redacted = state_machine::without_token(&entry.data).filter(|_| entry.kind == EntryKind::Normal);
+    let data = redacted.as_deref().unwrap_or(&entry.data);
+    if data.len() > ENTRY_BYTES_MAX as usize {
+        return Err(io::Error::other(format!(
+            "the entry {} is too large",
+            entry.index
+        )));
+    }
+    to.write_all(&[entry.kind as u8])?;
+    to.write_all(&entry.term.to_be_bytes())?;
+    to.write_all(&(data.len() as u32).to_be_bytes())?;
+    to.write_all(data)
+}
+
+/// Decodes a log file, with one entry in memory at a time.
+pub struct Decoder {
+    input: BufReader<GzDecoder<Box<dyn Read>>>,
+    pub(crate) header: Header,
+    /// The index of the last entry that was read.
+    pub(crate) index: u64,
+}
+
+impl Decoder {
+    /// Reads the header. Fails if it is damaged or has an unknown format.
+    pub fn new(compressed: Box<dyn Read>) -> io::Result<Decoder> {
+        let mut input = BufReader::new(GzDecoder::new(compressed));
+        if read_array(&mut input)? != *MAGIC {
+            return Err(invalid("its format is unknown, and may need a newer Mainstay"));
+        }
+        let header: Header = serde_json::from_slice(&read_block(&mut input, HEADER_BYTES_MAX)?)?;
+        let index = header.from.index;
+        let indexes = [index]
+            .into_iter()
+            .chain(header.marks.iter().map(|mark| mark.index));
+        if !indexes.is_sorted_by(|a, b| a < b) {
+            return Err(invalid("its time marks are out of order"));
+        }
+        Ok(Decoder { input, header, index })
+    }
+
+    /// The next entry, and the first mark at or after it.
+    pub fn next_entry(&mut self) -> io::Result<Option<(Entry, Mark)>> {
+        let marks = &self.header.marks;
+        let Some(mark) = marks.get(marks.partition_point(|mark| mark.index <= self.index)) else {
+            return Ok(None);
+        };
+        self.index += 1;
+        let entry = Entry {
+            index: self.index,
+            kind: match read_array(&mut self.input)? {
+                [0] => EntryKind::Normal,
+                [1] => EntryKind::ConfChange,
+                _ => return Err(invalid("an entry has an unknown kind")),
+            },
+            term: u64::from_be_bytes(read_array(&mut self.input)?),
+            data: read_block(&mut self.input, ENTRY_BYTES_MAX)?.into(),
+        };
+        Ok(Some((entry, *mark)))
+    }
+}
+
+fn read_array<const N: usize>(input: &mut impl Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    input.read_exact(&mut bytes).map(|()| bytes)
+}
+
+fn read_block(input: &mut impl Read, bytes_max: u32) -> io::Result<Vec<u8>> {
+    let length = u32::from_be_bytes(read_array(input)?);
+    let mut bytes = Vec::with_capacity(length.min(HEADER_BYTES_MAX) as usize);
+    match length <= bytes_max && input.take(length.into()).read_to_end(&mut bytes)? == length as usize {
+        true => Ok(bytes),
+        false => Err(invalid("a length in it is wrong")),
+    }
+}
+
+fn invalid(text: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, text)
+}

@@ -1,0 +1,187 @@
+//! Applies entries to a data file that no member uses. It runs the state machine of the apply stage, and has no clock:
+//! a lease ends only by the entry that has ended it in the cluster.
+
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+
+use api::version::{MIN_CLUSTER_VERSION, ReleaseLine};
+use disk::RealDisk;
+use mvcc::{CompactionNext, EventBatch, Store, schema};
+use serde::{Deserialize, Serialize};
+use state_machine::{Committed, Machine};
+use wal::{Entry, EntryKind};
+
+use crate::error::Error;
+
+/// The changes in memory that cause a commit.
+const PENDING_BYTES_MAX: usize = 16 << 20;
+const PENDING_OPS_MAX: usize = 20_000;
+
+/// The settings of a member that decide what an entry does. [`state_machine::Options`] explains them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs)]
+pub struct Rules {
+    pub min_ttl: i64,
+    pub checkpoint_persist: bool,
+    pub learners_max: usize,
+}
+
+impl Default for Rules {
+    /// The rules of a member with default flags.
+    fn default() -> Rules {
+        Rules {
+            min_ttl: 2,
+            checkpoint_persist: false,
+            learners_max: 1,
+        }
+    }
+}
+
+/// A data file that takes further entries. Its memory is the key index, and a bounded amount of pages and changes.
+/// After an error or a crash, the file must be discarded.
+pub struct Replayer {
+    machine: Machine,
+    file: File,
+}
+
+impl Replayer {
+    /// Opens an existing data file, which is then changed in place.
+    pub fn open(data_file: &Path, rules: Rules) -> Result<Replayer, Error> {
+        let file = File::open(data_file).map_err(Error::work_dir(data_file))?;
+        let options = bbolt::Options {
+            sync: false,
+            ..Default::default()
+        };
+        let db = bbolt::Db::open(&RealDisk::shared(), data_file, options).map_err(mvcc::Error::Backend)?;
+        let options = state_machine::Options {
+            // The cluster version in the data decides where the release lines differ.
+            line: ReleaseLine::default(),
+            cluster_id: 0,
+            member_id: 0,
+            // The quota changes only responses. Its alarm is an entry.
+            quota: state_machine::Quota::from_config(-1),
+            min_ttl: rules.min_ttl,
+            checkpoint_persist: rules.checkpoint_persist,
+            learners_max: rules.learners_max,
+            seed: None,
+        };
+        let machine = Machine::restore(Store::open(db, Default::default())?.0, options)?;
+        Ok(Replayer { machine, file })
+    }
+
+    /// Applies the entries that the file does not have yet. Each call starts a thread, so pass many entries at once.
+    ///
+    /// # Errors
+    /// [`Error::Replay`] if an entry is missing or invalid, and [`Error::Store`] if the file fails.
+    pub fn apply(&mut self, entries: &[Entry]) -> Result<(), Error> {
+        self.apply_until(entries, i64::MAX).map(drop)
+    }
+
+    /// Applies entries until the store has this revision. Returns their events.
+    pub(crate) fn apply_until(&mut self, entries: &[Entry], revision: i64) -> Result<Arc<EventBatch>, Error> {
+        let apply = || {
+            for entry in entries {
+                if self.machine.store().revision() < revision {
+                    self.apply_entry(entry)?;
+                }
+            }
+            let (events, store) = (self.machine.publish().events, self.machine.store());
+            let pending = store.pending();
+            if store.is_compacting() || pending.bytes > PENDING_BYTES_MAX || pending.ops > PENDING_OPS_MAX {
+                self.commit()?;
+            }
+            Ok(events)
+        };
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().stack_size(state_machine::APPLY_STACK_BYTES);
+            let thread = thread
+                .spawn_scoped(scope, apply)
+                .map_err(|error| Error::Store(error.to_string()))?;
+            thread
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
+    fn apply_entry(&mut self, entry: &Entry) -> Result<(), Error> {
+        let (applied, _) = self.machine.store().consistent();
+        match entry.index.saturating_sub(applied) {
+            0 => return Ok(()),
+            1 => {}
+            _ => return Err(Error::Replay(format!("the entry {} is missing", applied + 1))),
+        }
+        let committed = Committed {
+            index: entry.index,
+            term: entry.term,
+            data: entry.data.clone(),
+            kind: match entry.kind {
+                EntryKind::Normal => state_machine::EntryKind::Normal,
+                EntryKind::ConfChange => state_machine::EntryKind::ConfChange,
+                EntryKind::ConfChangeV2 => state_machine::EntryKind::ConfChangeV2,
+            },
+        };
+        self.machine.apply(&committed, |_| false)?;
+        Ok(())
+    }
+
+    pub(crate) fn set_rules(&mut self, rules: Rules) {
+        let options = self.machine.options_mut();
+        options.min_ttl = rules.min_ttl;
+        options.checkpoint_persist = rules.checkpoint_persist;
+        options.learners_max = rules.learners_max;
+    }
+
+    /// The index and the term of the last applied entry, and the revision.
+    pub(crate) fn position(&mut self) -> (u64, u64, i64) {
+        let store = self.machine.store();
+        (store.consistent().0, store.consistent().1, store.revision())
+    }
+
+    /// The state after the last applied entry.
+    pub(crate) fn machine(&mut self) -> &mut Machine {
+        &mut self.machine
+    }
+
+    /// Writes all changes, syncs the file and closes it.
+    pub fn finish(mut self) -> Result<(), Error> {
+        self.flush()?;
+        self.file
+            .sync_all()
+            .map_err(|error| Error::Store(error.to_string()))
+    }
+
+    /// Writes all changes without a sync, and returns the content of the file.
+    pub(crate) fn flush(&mut self) -> Result<bbolt::Snapshot, Error> {
+        // A member lowers the storage version without an entry, and an older etcd refuses a file with a higher one.
+        let stored = schema::stored_version(&self.machine.store().db().snapshot())?;
+        if let (Some(from), Some(to)) = (stored, self.machine.membership().version)
+            && MIN_CLUSTER_VERSION < to
+            && to < from
+        {
+            let migrated = schema::migrate(self.machine.store().backend(), from, to, ReleaseLine::default());
+            migrated.map_err(|error| Error::Replay(error.to_string()))?;
+        }
+        self.commit()?;
+        Ok(self.machine.store().db().snapshot())
+    }
+
+    /// Commits all changes, and finishes all compactions.
+    fn commit(&mut self) -> Result<(), mvcc::Error> {
+        let store = self.machine.store();
+        loop {
+            if let Some(job) = store.take_commit(true) {
+                store.committed(job.run())?;
+                // The previous view holds the replaced pages.
+                store.publish();
+            }
+            if !store.is_compacting() {
+                return Ok(());
+            }
+            if let CompactionNext::Scan(mut scan) = store.compaction_next() {
+                scan.run()?;
+                store.compaction_scanned(*scan)?;
+            }
+        }
+    }
+}

@@ -1,0 +1,310 @@
+//! The user of a request, and the ways in which a handler reaches the member.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use ::state_machine::{Auth, Caller};
+use api::authpb::permission::Type;
+use api::method::Method;
+use bytes::Bytes;
+use config::{ConsoleMode, ConsoleSettings};
+use doctor::Severity;
+use gocompat::log::LogLine;
+use http::HeaderMap;
+use mutex::lock;
+use prost::Message;
+use serde::de::DeserializeOwned;
+
+use crate::error::{Error, Kind};
+use crate::events::EventKind;
+use crate::guard::{cookie, header};
+use crate::peers::PeerReport;
+use crate::sessions::Grant;
+use crate::source::{Connection, Member};
+use crate::state::State;
+use crate::wire::escape;
+
+/// The header with the token for editing. Unlike a cookie, it belongs to one tab.
+pub(crate) const EDITING_HEADER: &str = "x-mainstay-editing";
+
+/// The requirement of a route. While authentication is off, each client is signed in and is root, as in gRPC.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Right {
+    /// None, because the client needs the route to sign in.
+    Nothing,
+    /// Any user. The handler checks the permissions on keys.
+    SignedIn,
+    /// The root role.
+    Root,
+    /// A user who has switched editing on. The member checks the permissions on keys.
+    Editing,
+}
+
+/// The circumstances of one request.
+pub(crate) struct Context<'a> {
+    pub member: &'a dyn Member,
+    pub settings: &'a ConsoleSettings,
+    pub state: &'a State,
+    pub connection: &'a Connection,
+    pub view: Arc<mvcc::View>,
+    /// The users and roles in `view`.
+    pub auth: Arc<Auth>,
+    pub caller: Caller,
+    pub now_ms: u64,
+    pub session: Option<Grant>,
+    /// Empty without a session.
+    pub session_token: &'a str,
+    /// As the client has sent it.
+    pub editing_token: &'a str,
+    /// The `Set-Cookie` header of the response.
+    pub new_cookie: OnceLock<String>,
+    right: Right,
+}
+
+impl<'a> Context<'a> {
+    /// Identifies the user, and fails unless it has the right. This is the only way to make a context.
+    pub fn authorize(
+        state: &'a State,
+        member: &'a dyn Member,
+        connection: &'a Connection,
+        headers: &'a HeaderMap,
+        right: Right,
+    ) -> Result<Context<'a>, Error> {
+        let view = member.view();
+        let auth = ::state_machine::Shared::of(&view).map(|shared| shared.auth.clone());
+        let auth = auth.ok_or_else(|| Error::new(Kind::Unavailable, "The member is starting. Try again."))?;
+        let session_token = cookie(headers, &cookie_name(member, connection)).unwrap_or_default();
+        let extends = !headers.contains_key("x-mainstay-idle");
+        let session = lock(&state.sessions)
+            .signed_in
+            .find(session_token, extends, Instant::now());
+        // Each hash has a new salt, so this also ends the session of a user that was deleted and added again.
+        let session = session.filter(|session| {
+            let user = session.user.as_deref().unwrap_or_default();
+            auth.password_hash(user.as_bytes())
+                .is_ok_and(|hash| hash == session.basis)
+        });
+        let mut context = Context {
+            member,
+            settings: &member.config().console,
+            state,
+            connection,
+            view,
+            auth,
+            caller: Caller::default(),
+            now_ms: member.now_ms(),
+            session_token: if session.is_some() { session_token } else { "" },
+            session,
+            editing_token: header(headers, EDITING_HEADER).unwrap_or_default(),
+            new_cookie: OnceLock::new(),
+            right,
+        };
+        context.caller = context.caller_of(context.user().as_deref());
+        context.check_right()?;
+        Ok(context)
+    }
+
+    fn check_right(&self) -> Result<(), Error> {
+        match self.right {
+            Right::Nothing => Ok(()),
+            _ if self.auth.check_user(&self.caller).is_err() => {
+                Err(Error::new(Kind::SignIn, "Sign in to continue."))
+            }
+            Right::SignedIn => Ok(()),
+            Right::Root if self.is_root() => Ok(()),
+            Right::Root => Err(self.denied("does not have the role root")),
+            Right::Editing => {
+                self.check_writable()?;
+                let off = || {
+                    Error::new(
+                        Kind::ReadOnly,
+                        "Editing is off in this tab. Switch it on, and try again.",
+                    )
+                };
+                self.editing().map(drop).ok_or_else(off)
+            }
+        }
+    }
+
+    /// Checks that the settings and the state of the cluster allow editing.
+    pub fn check_writable(&self) -> Result<(), Error> {
+        if self.settings.mode != ConsoleMode::ReadWrite {
+            return Err(Error::new(
+                Kind::ReadOnly,
+                "The console is read-only. To edit, start the member with --console=read-write.",
+            ));
+        }
+        if self.member.shared().raft_status.leader() == 0 {
+            return Err(Error::new(
+                Kind::Unavailable,
+                "The console is read-only until this member has a leader. See Overview.",
+            ));
+        }
+        Ok(())
+    }
+
+    /// The grant for editing, if it belongs to this user and this session.
+    pub fn editing(&self) -> Option<Grant> {
+        let grant = lock(&self.state.sessions)
+            .editing
+            .find(self.editing_token, false, Instant::now());
+        grant.filter(|grant| grant.user == self.user() && grant.basis == self.session_token)
+    }
+
+    /// `None` if the client is not signed in, or authentication is off.
+    pub fn user(&self) -> Option<Arc<str>> {
+        self.user_of(self.session.as_ref())
+    }
+
+    /// A session takes precedence over the certificate, as a token does in gRPC.
+    pub fn user_of(&self, session: Option<&Grant>) -> Option<Arc<str>> {
+        let name = session.map_or(&self.connection.common_name, |session| &session.user);
+        name.clone()
+            .filter(|name| self.auth.is_enabled() && self.auth.roles_of(name.as_bytes()).is_ok())
+    }
+
+    pub fn caller_of(&self, user: Option<&str>) -> Caller {
+        user.map_or_else(Caller::default, |user| Caller {
+            user: user.to_owned().into(),
+            revision: self.auth.revision(),
+        })
+    }
+
+    pub fn is_root(&self) -> bool {
+        self.auth.check_root(&self.caller).is_ok()
+    }
+
+    fn denied(&self, reason: &str) -> Error {
+        Error::new(
+            Kind::Denied,
+            format!("The user {} {reason}.", escape(&self.caller.user)),
+        )
+    }
+
+    /// Checks that the user may read a range, given as in a range request.
+    pub fn check_read(&self, key: &Bytes, range_end: &Bytes) -> Result<(), Error> {
+        // gRPC refuses an empty key before this check, which would take it for the greatest key.
+        let key = if key.is_empty() {
+            &Bytes::from_static(&[0])
+        } else {
+            key
+        };
+        let checked = self.auth.check_read(&self.caller, key, range_end);
+        checked.map_err(|status| {
+            self.denied("has no permission to read this")
+                .with_detail(status.message)
+        })
+    }
+
+    /// The ranges that the user may read, sorted and disjoint. Each excludes its end; `None` stands for no end.
+    pub fn readable(&self) -> Vec<(Bytes, Option<Bytes>)> {
+        if self.is_root() {
+            return vec![(Bytes::new(), None)];
+        }
+        let roles = self.auth.roles_of(&self.caller.user).unwrap_or_default();
+        let permissions = roles
+            .iter()
+            .flat_map(|role| self.auth.permissions_of(role).unwrap_or_default());
+        let ranges = permissions
+            .filter(|permission| {
+                matches!(
+                    Type::try_from(permission.perm_type),
+                    Ok(Type::Read | Type::Readwrite)
+                )
+            })
+            // Old releases of etcd have stored permissions with an empty key, which permit nothing.
+            .filter(|permission| !permission.key.is_empty())
+            .map(|permission| {
+                let end = match &permission.range_end[..] {
+                    [] => Some([&permission.key[..], &[0]].concat().into()),
+                    [0] => None,
+                    _ => Some(permission.range_end),
+                };
+                (permission.key, end)
+            });
+        merge(ranges.collect())
+    }
+
+    /// Runs a unary call as the user. Only a route with [`Right::Editing`] can change anything.
+    pub fn call<R: Message + Default>(&self, method: Method, request: &impl Message) -> Result<R, Error> {
+        let only_reads = matches!(
+            method,
+            Method::Range | Method::LeaseTimeToLive | Method::LeaseLeases
+        );
+        if !only_reads && self.right != Right::Editing {
+            return Err(Error::new(
+                Kind::ReadOnly,
+                "This request must not change anything.",
+            ));
+        }
+        let response = self
+            .member
+            .call(self.user(), method, request.encode_to_vec().into())?;
+        R::decode(response)
+            .map_err(|error| Error::new(Kind::Internal, "The response is malformed.").with_detail(error))
+    }
+
+    /// The address of the client, for the server log.
+    pub fn address(&self) -> String {
+        self.connection
+            .address
+            .map_or("a unix socket".to_owned(), |address| address.to_string())
+    }
+
+    /// Adds an action such as "saved" to the server log and to the events. `subject` must not contain a value.
+    pub fn record(&self, action: &str, subject: &str, revision: i64) {
+        let (user, address) = (escape(&self.caller.user), self.address());
+        let line = LogLine::info("console action")
+            .with("action", action)
+            .with("subject", subject);
+        self.member.log(
+            line.with("revision", revision)
+                .with("user", &*user)
+                .with("remote-addr", &*address),
+        );
+        let actor = if user.is_empty() { "A client" } else { &user };
+        let text = format!("{actor} {action} {subject} at revision {revision}.");
+        let cause = format!("The request came from {address} through the console.");
+        lock(&self.state.events).add(self.now_ms, EventKind::Console, Severity::Note, &text, &cause);
+    }
+
+    /// The report with this name from each other member.
+    pub fn ask_peers<R: DeserializeOwned>(&self, name: &'static str) -> Vec<PeerReport<R>> {
+        self.state.peers.ask(self.member, name)
+    }
+}
+
+/// The name has the member ID, because all ports of a host share their cookies.
+pub(crate) fn cookie_name(member: &dyn Member, connection: &Connection) -> String {
+    let prefix = if connection.tls { "__Host-" } else { "" };
+    format!("{prefix}mainstay-{:x}", member.shared().member_id)
+}
+
+fn merge(mut ranges: Vec<(Bytes, Option<Bytes>)>) -> Vec<(Bytes, Option<Bytes>)> {
+    ranges.retain(|(start, end)| end.as_ref().is_none_or(|end| start < end));
+    ranges.sort();
+    ranges.dedup_by(|(start, end), (_, last_end)| {
+        let touches = last_end.as_ref().is_none_or(|last_end| *start <= *last_end);
+        if touches {
+            *last_end = last_end.take().zip(end.take()).map(|(one, other)| one.max(other));
+        }
+        touches
+    });
+    ranges
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merged_ranges_cover_the_same_keys() {
+        let ranges = |text: &'static str| -> Vec<(Bytes, Option<Bytes>)> {
+            let pairs = text.split(' ').map(|range| range.split_at(1));
+            pairs
+                .map(|(start, end)| (start.into(), (!end.is_empty()).then(|| end.into())))
+                .collect()
+        };
+        assert_eq!(merge(ranges("de bc ad fg kh xy r ps")), ranges("ae fg p"));
+    }
+}

@@ -1,0 +1,248 @@
+//! The call `space`. A row counts only if the user may read its whole prefix, and totals need the right to read all keys.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use usage_stats::{Census, Period, RankedKey, Tally, prefix};
+
+use super::names;
+use crate::cache::Cached;
+use crate::context::Context;
+use crate::error::{Error, Kind};
+
+const ROWS_MAX: usize = 200;
+/// Less than this is not worth an advice.
+const ADVICE_BYTES_MIN: u64 = 1 << 20;
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct SpaceRequest {
+    by: Option<By>,
+    open: Option<String>,
+    sort: Option<Sort>,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
+#[serde(rename_all = "snake_case")]
+enum By {
+    Prefix,
+    Kind,
+    Namespace,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Sort {
+    Total,
+    Keys,
+    Bytes,
+    OldBytes,
+    GrowthHour,
+    GrowthDay,
+}
+
+/// The sum of some prefixes of the census.
+#[derive(Default)]
+struct Row<'a> {
+    name: String,
+    prefix: Option<&'a [u8]>,
+    /// Set if the row has parts.
+    open: Option<&'a [u8]>,
+    tally: Tally,
+}
+
+pub(crate) fn space(context: &Context<'_>, request: SpaceRequest) -> Result<Cached, Error> {
+    let open = request
+        .open
+        .as_ref()
+        .map(|open| URL_SAFE_NO_PAD.decode(open))
+        .transpose();
+    let open =
+        open.map_err(|error| Error::new(Kind::Invalid, "The row to open is malformed.").with_detail(error))?;
+    let make = || respond(context, &request, open.as_deref());
+    Ok(context.state.figures.get(&context.caller, &request, make))
+}
+
+fn respond(context: &Context<'_>, request: &SpaceRequest, open: Option<&[u8]>) -> Value {
+    let usage = context.member.usage();
+    let (space, empty) = (usage.space(), Census::default());
+    let counted = space.census.as_deref();
+    let census = counted.unwrap_or(&empty);
+    let reads_all = may_read(context, &[], true);
+    let visible = census.prefixes().filter(|(prefix, tally)| {
+        (tally.total() > 0 || tally.growth(Period::Hour) != 0)
+            && (reads_all || may_read(context, prefix, true))
+    });
+    let visible: Vec<_> = visible.collect();
+    let mut rows = group(&visible, request.by.unwrap_or(By::Prefix), open);
+    rows.sort_by_key(|row| Reverse(measure(&row.tally, request.sort.unwrap_or(Sort::Total))));
+    let mut others = Row {
+        name: "(others)".to_owned(),
+        ..Row::default()
+    };
+    rows.drain(ROWS_MAX.min(rows.len())..)
+        .for_each(|row| others.tally.add(&row.tally));
+    if reads_all && open.is_none() {
+        others.tally.add(&census.others);
+    }
+    let (file, advice) = counted
+        .filter(|_| reads_all)
+        .map(|census| file(context, census))
+        .unzip();
+    json!({
+        "at": context.now_ms,
+        "counted_at": counted.map(|census| usage.unix_ms(census.at)),
+        "revision": counted.map(|census| census.revision),
+        "progress": space.progress,
+        "restricted": !reads_all,
+        "kubernetes": visible.iter().any(|(prefix, _)| prefix::kubernetes(prefix).is_some()),
+        "file": file,
+        "advice": advice.unwrap_or_default(),
+        "hour_since": counted.map(|census| usage.unix_ms(census.since(Period::Hour))),
+        "day_since": counted.map(|census| usage.unix_ms(census.since(Period::Day))),
+        "rows": rows.iter().map(|row| describe(context, row)).collect::<Value>(),
+        "others": (others.tally.total() > 0).then(|| describe(context, &others)),
+        "largest": ranked(context, census.largest(), "bytes"),
+        "most_revised": ranked(context, census.most_revised(), "revisions"),
+    })
+}
+
+fn may_read(context: &Context<'_>, key: &[u8], is_prefix: bool) -> bool {
+    let range_end = if is_prefix {
+        prefix::range_end(key)
+    } else {
+        Vec::new()
+    };
+    context
+        .check_read(&Bytes::copy_from_slice(key), &range_end.into())
+        .is_ok()
+}
+
+/// The group of a prefix. Names in parentheses are not valid in Kubernetes.
+fn group_of<'a>(prefix: &'a [u8], tally: &Tally, by: By) -> &'a [u8] {
+    match (by, prefix::kubernetes(prefix)) {
+        (By::Prefix, _) => prefix::two_segments(prefix),
+        (_, None) => b"(not Kubernetes)",
+        (By::Kind, Some((resource, _))) => resource,
+        (By::Namespace, _) if tally.is_folded() => b"(too many namespaces to count)",
+        (By::Namespace, Some((_, []))) => b"(no namespace)",
+        (By::Namespace, Some((_, namespace))) => namespace,
+    }
+}
+
+/// One row for each group, or for each prefix in the group `open`.
+fn group<'a>(prefixes: &[(&'a [u8], &Tally)], by: By, open: Option<&[u8]>) -> Vec<Row<'a>> {
+    let mut rows = BTreeMap::<&[u8], Row<'a>>::new();
+    for &(prefix, tally) in prefixes {
+        let name = match (group_of(prefix, tally, by), open) {
+            (group, None) => group,
+            (group, Some(open)) if group == open => prefix,
+            _ => continue,
+        };
+        let row = rows.entry(name).or_insert_with(|| Row {
+            name: names::prefix_name(name),
+            prefix: (by == By::Prefix || open.is_some()).then_some(name),
+            ..Row::default()
+        });
+        row.tally.add(tally);
+        if name != prefix {
+            row.open = Some(name);
+        }
+    }
+    let mut rows: Vec<Row<'a>> = rows.into_values().collect();
+    for at in 1..rows.len() {
+        if let (Some(outer @ [_, ..]), Some(next)) = (rows[at - 1].prefix, rows[at].prefix)
+            && next.starts_with(outer)
+        {
+            rows[at - 1].name += " (without longer prefixes)";
+        }
+    }
+    rows
+}
+
+fn measure(tally: &Tally, sort: Sort) -> i64 {
+    match sort {
+        Sort::Total => tally.total() as i64,
+        Sort::Keys => tally.keys as i64,
+        Sort::Bytes => tally.bytes as i64,
+        Sort::OldBytes => tally.old_bytes as i64,
+        Sort::GrowthHour => tally.growth(Period::Hour),
+        Sort::GrowthDay => tally.growth(Period::Day),
+    }
+}
+
+fn describe(context: &Context<'_>, row: &Row<'_>) -> Value {
+    let tally = &row.tally;
+    let origin = context.member.usage().origin(tally.last_revision);
+    let by = origin.by.map(|by| {
+        if context.is_root() {
+            by.to_string()
+        } else {
+            by.user
+        }
+    });
+    json!({
+        "name": row.name,
+        "prefix": row.prefix.map(names::key),
+        "open": row.open.map(|open| URL_SAFE_NO_PAD.encode(open)),
+        "keys": tally.keys,
+        "bytes": tally.bytes,
+        "old_revisions": tally.old_revisions,
+        "old_bytes": tally.old_bytes,
+        "total": tally.total(),
+        "growth_hour": tally.growth(Period::Hour),
+        "growth_day": tally.growth(Period::Day),
+        "last_write": {"time": origin.time, "by": by.as_deref().or(origin.cause).and_then(names::text)},
+    })
+}
+
+fn ranked(context: &Context<'_>, keys: &[RankedKey], measure: &str) -> Value {
+    let visible = keys
+        .iter()
+        .filter(|ranked| may_read(context, &ranked.key, ranked.is_cut));
+    let rows = visible.map(|ranked| {
+        let key = match ranked.is_cut {
+            true => json!({"text": names::key_text(&ranked.key) + "…", "b64": null}),
+            false => names::key(&ranked.key),
+        };
+        json!({"key": key, measure: ranked.value})
+    });
+    rows.collect()
+}
+
+/// The parts of the data file, and what would make it smaller.
+fn file(context: &Context<'_>, census: &Census) -> (Value, Vec<String>) {
+    let (db, total) = (&context.view.db, census.total());
+    // The file and the census have different ages.
+    let live = total.bytes.min(db.size_in_use());
+    let old = total.old_bytes.min(db.size_in_use() - live);
+    let free = db.size().saturating_sub(db.size_in_use());
+    let is_worth = |bytes: u64| bytes >= ADVICE_BYTES_MIN.max(db.size() / 10);
+    let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
+    let mut advice = Vec::new();
+    if is_worth(old) {
+        advice.push(format!(
+            "A compaction frees about {:.1} MiB for new data.",
+            mebibytes(old)
+        ));
+    }
+    if is_worth(free) {
+        advice.push(format!(
+            "A defragmentation returns about {:.1} MiB to the file system.",
+            mebibytes(free)
+        ));
+    }
+    let parts = json!({
+        "quota": state_machine::Quota::from_config(context.member.config().quota_backend_bytes).bytes_max(),
+        "size": db.size(),
+        "live": live,
+        "old": old,
+        "overhead": db.size_in_use() - live - old,
+        "free": free,
+    });
+    (parts, advice)
+}

@@ -1,0 +1,180 @@
+//! The changes of one key or of a prefix. The page polls by revision, so the member keeps no state for it.
+
+use std::collections::BTreeMap;
+
+use console_values::Format;
+use serde::Deserialize;
+use serde_json::{Value as Json, json};
+
+use super::parts;
+use super::store::{Change, Store};
+use crate::context::Context;
+use crate::error::{Error, Kind};
+use crate::wire::{Key, escape};
+
+const HISTORY_ROWS_MAX: usize = 50;
+/// The most events in one response, and the most bytes of their keys. Further events are only counted.
+const EVENTS_MAX: usize = 2000;
+const EVENT_KEY_BYTES_MAX: usize = 256 << 10;
+/// The most events of one response that get a summary.
+const SUMMARIES_MAX: usize = 100;
+/// The most prefixes by which events are counted, and the length of the longest one.
+const COUNTED_PREFIXES_MAX: usize = 50;
+const COUNTED_PREFIX_BYTES_MAX: usize = 512;
+
+#[derive(Deserialize)]
+pub(crate) struct HistoryRequest {
+    key: Key,
+    /// The cursor of the previous response.
+    before: Option<i64>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct CompareRequest {
+    key: Key,
+    from: i64,
+    to: Option<i64>,
+    /// An edited text in place of the value at `to`.
+    text: Option<String>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct WatchRequest {
+    prefix: Option<Key>,
+    key: Option<Key>,
+    /// The first revision. Without it, the watch begins after the current one.
+    from: Option<i64>,
+}
+
+/// The stored changes of a key, newest first.
+pub(crate) fn history(context: &Context<'_>, request: HistoryRequest) -> Result<Json, Error> {
+    let store = Store::new(context);
+    let mut rows = Vec::new();
+    let mut next = Some(request.before.unwrap_or(0));
+    while let Some(at) = next.take_if(|_| rows.len() < HISTORY_ROWS_MAX && !store.is_exhausted()) {
+        if let Some(change) = store.change(&request.key.0, Some(at))? {
+            next = store.older(&change);
+            rows.push(row(context, &store, &change, true)?);
+        }
+    }
+    let compacted = Some(store.compact_revision()).filter(|revision| *revision > 0);
+    let compacted = compacted.map(|at| json!({"revision": at, "time": parts::origin(context, at)["time"]}));
+    Ok(json!({"rows": rows, "cursor": next, "compacted": compacted}))
+}
+
+pub(crate) fn compare(context: &Context<'_>, request: CompareRequest) -> Result<Json, Error> {
+    let store = Store::new(context);
+    let key = &request.key.0;
+    let value_at = |revision| -> Result<_, Error> {
+        let put = store.change(key, revision)?.filter(Change::is_put);
+        Ok(put.map_or_else(|| store.decode(b"", b""), |put| store.value(&put)))
+    };
+    let old = value_at(Some(request.from))?;
+    let mut warnings = Vec::new();
+    let new = if let Some(text) = &request.text {
+        // A comparison with a masked value would say whether a guess is right.
+        let source = old.editable().map_err(|why| Error::new(Kind::Invalid, why))?;
+        if old.format() == Format::Json
+            && let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text)
+        {
+            warnings.push(format!("The text is not valid JSON: {error}."));
+        }
+        if source.ends_with('\n') != text.ends_with('\n') {
+            let verb = if text.ends_with('\n') {
+                "adds a"
+            } else {
+                "removes the"
+            };
+            warnings.push(format!("The change {verb} line break at the end."));
+        }
+        let new = store.decode(key, text.as_bytes());
+        if old.format() == Format::Yaml && new.format() != Format::Yaml {
+            warnings.push("The console no longer recognizes the text as YAML.".to_owned());
+        }
+        warnings.extend(new.editable().err().map(str::to_owned));
+        new
+    } else {
+        value_at(request.to)?
+    };
+    let mut response = json!(console_values::compare(&old, &new));
+    response["warnings"] = json!(warnings);
+    Ok(response)
+}
+
+/// The changes from a revision on, oldest first. Each one is listed, counted in `omitted`, or inside `gap`.
+pub(crate) fn watch(context: &Context<'_>, request: WatchRequest) -> Result<Json, Error> {
+    let store = Store::new(context);
+    request.key.iter().try_for_each(|key| store.check_key(&key.0))?;
+    let is_single = request.key.is_some();
+    let prefix = request.key.or(request.prefix).unwrap_or_default().0;
+    let asked = request
+        .from
+        .filter(|from| *from > 0)
+        .unwrap_or(store.revision() + 1);
+    let from = asked.max(store.compact_revision());
+    let (mut listed, mut key_bytes, mut omitted) = (0, 0, BTreeMap::new());
+    let (changes, next) = store.changes(from, i64::MAX, |key| {
+        if !key.starts_with(&prefix) || is_single && key != prefix {
+            return false;
+        }
+        if listed == EVENTS_MAX || key_bytes >= EVENT_KEY_BYTES_MAX {
+            count_by_prefix(&mut omitted, key, &prefix);
+            return false;
+        }
+        listed += 1;
+        key_bytes += key.len();
+        true
+    })?;
+    let mut events = Vec::new();
+    for change in changes.iter().rev() {
+        let mut event = row(
+            context,
+            &store,
+            change,
+            events.len() < SUMMARIES_MAX && !store.is_exhausted(),
+        )?;
+        event["key"] = json!(parts::key(&change.key));
+        event["title"] = json!(console_values::title(&change.key));
+        events.push(event);
+    }
+    events.reverse();
+    let omitted = omitted
+        .iter()
+        .map(|(prefix, count)| json!({"prefix": escape(prefix), "count": count}));
+    Ok(json!({
+        "next": next,
+        "more": next <= store.revision(),
+        "gap": (asked < from).then(|| json!({"from": asked, "to": from - 1})),
+        "events": events,
+        "omitted": omitted.collect::<Vec<_>>(),
+    }))
+}
+
+/// Counts a key one level below the watched prefix.
+fn count_by_prefix(counts: &mut BTreeMap<Vec<u8>, u64>, key: &[u8], watched: &[u8]) {
+    let end = parts::folder_end(key, watched.len() + 1, b"/").filter(|end| *end <= COUNTED_PREFIX_BYTES_MAX);
+    let prefix = end.map(|end| &key[..end]);
+    let prefix = prefix.filter(|prefix| counts.len() < COUNTED_PREFIXES_MAX || counts.contains_key(*prefix));
+    *counts.entry(prefix.unwrap_or(watched).to_vec()).or_default() += 1;
+}
+
+fn row(context: &Context<'_>, store: &Store<'_>, change: &Change, has_summary: bool) -> Result<Json, Error> {
+    let older = store.older(change);
+    let previous = match older {
+        Some(_) if has_summary && change.version > 1 => store.change(&change.key, older)?,
+        _ => None,
+    };
+    let kind = match change.version {
+        0 => "delete",
+        1 => "create",
+        _ => "update",
+    };
+    Ok(json!({
+        "revision": change.revision,
+        "kind": kind,
+        "bytes": change.bytes(),
+        "origin": parts::origin(context, change.revision),
+        "summary": previous.map(|previous| console_values::summary(&store.value(&previous), &store.value(change))),
+        "older": older,
+    }))
+}

@@ -1,0 +1,275 @@
+//! Leases, and the locks and elections that their keys form.
+//!
+//! The keys come from the local store. A request for the keys of a lease would have no size limit, and would run in
+//! the apply stage of the leader.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use api::etcdserverpb as pb;
+use api::method::Method;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value as Json, json};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use super::parts;
+use super::store::{Change, SENT_BYTE_COST, Span, Store};
+use crate::context::Context;
+use crate::error::Error;
+use crate::wire::{Id, Key, escape};
+
+const ROWS_MAX: usize = 100;
+const LEASE_KEYS_MAX: usize = 5;
+const WAITERS_MAX: usize = 20;
+/// One call sends at most this many requests to the leader, and none after this time.
+const LIFETIME_REQUESTS_MAX: usize = 300;
+const LIFETIME_DURATION_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Deserialize)]
+pub(crate) struct LeasesRequest {
+    cursor: Option<Id>,
+}
+
+/// Asks the leader how long leases last.
+pub(super) struct Lifetimes<'a> {
+    context: &'a Context<'a>,
+    started: Option<Instant>,
+    requests: usize,
+    has_failed: bool,
+}
+
+/// The times of a lease in seconds, if the leader has reported them.
+#[derive(Serialize)]
+pub(super) struct Lifetime {
+    id: Id,
+    ttl: Option<i64>,
+    remaining: Option<i64>,
+}
+
+impl<'a> Lifetimes<'a> {
+    pub fn new(context: &'a Context<'a>) -> Lifetimes<'a> {
+        let has_failed = context.member.shared().raft_status.leader() == 0;
+        Lifetimes {
+            context,
+            started: None,
+            requests: 0,
+            has_failed,
+        }
+    }
+
+    pub fn of(&mut self, id: i64) -> Lifetime {
+        let elapsed = self.started.get_or_insert_with(Instant::now).elapsed();
+        let mut response: Option<pb::LeaseTimeToLiveResponse> = None;
+        if !self.has_failed && self.requests < LIFETIME_REQUESTS_MAX && elapsed < LIFETIME_DURATION_MAX {
+            let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+            response = self.context.call(Method::LeaseTimeToLive, &request).ok();
+            self.requests += 1;
+            self.has_failed = response.is_none();
+        }
+        Lifetime {
+            id: Id(id as u64),
+            ttl: response
+                .as_ref()
+                .map(|lease| lease.granted_ttl)
+                .filter(|ttl| *ttl > 0),
+            remaining: response.map(|lease| lease.ttl.max(0)),
+        }
+    }
+}
+
+/// The leases of the readable keys, by ID. Root also sees leases without keys.
+pub(crate) fn leases(context: &Context<'_>, request: LeasesRequest) -> Result<Json, Error> {
+    let store = Store::new(context);
+    let mut lifetimes = Lifetimes::new(context);
+    let first = request.cursor.unwrap_or_default();
+    // Has the count and the first keys of each lease of this page, and of the first lease after it.
+    let mut page: BTreeMap<Id, (usize, Vec<Key>)> = BTreeMap::new();
+    let mut add = |lease: i64, key: Option<&[u8]>| {
+        if Id(lease as u64) >= first {
+            let (count, keys) = page.entry(Id(lease as u64)).or_default();
+            *count += usize::from(key.is_some());
+            keys.extend(key.filter(|_| *count <= LEASE_KEYS_MAX).map(parts::key));
+        }
+        if page.len() > ROWS_MAX + 1 {
+            page.pop_last();
+        }
+    };
+    let all = context
+        .is_root()
+        .then(|| context.call(Method::LeaseLeases, &pb::LeaseLeasesRequest {}));
+    let all: Option<pb::LeaseLeasesResponse> = all.and_then(Result::ok);
+    all.iter()
+        .flat_map(|all| &all.leases)
+        .for_each(|lease| add(lease.id, None));
+    let unread = store.visit(&Span::of(b""), store.revision(), |entry| {
+        if entry.info.leased {
+            store.spend(entry.key.len());
+            add(entry.read()?.lease, Some(entry.key));
+        }
+        Ok(true)
+    })?;
+    let rows = page.iter().take(ROWS_MAX).map(|(id, (count, keys))| {
+        let Lifetime { ttl, remaining, .. } = lifetimes.of(id.0 as i64);
+        let note = match unread {
+            Some(_) => Some("may have more keys"),
+            None => (*count == 0).then_some("no keys"),
+        };
+        json!({"id": id, "ttl": ttl, "remaining": remaining, "count": count, "keys": keys, "note": note})
+    });
+    let rows: Vec<Json> = rows.collect();
+    Ok(json!({
+        "count": all.map(|all| all.leases.len()),
+        "uncertain": lifetimes.has_failed,
+        "cut": unread.is_some(),
+        "rows": rows,
+        "cursor": page.keys().nth(ROWS_MAX),
+    }))
+}
+
+/// The keys of one lock or election.
+#[derive(Default)]
+struct Queue {
+    /// The first parties by their create revisions. The first one holds the lock.
+    parties: Vec<Party>,
+    length: usize,
+}
+
+struct Party {
+    key: Key,
+    created: i64,
+    lease: i64,
+    /// The start of the masked value. The key of a lock has none.
+    name: Option<String>,
+}
+
+/// Locks and elections of etcd's clients, leader keys of Patroni, and Lease objects of Kubernetes.
+pub(crate) fn locks(context: &Context<'_>, _: IgnoredAny) -> Result<Json, Error> {
+    let store = Store::new(context);
+    let mut rows = Vec::new();
+    let mut is_cut = false;
+    for root in console_values::KUBERNETES_ROOTS {
+        // The leases of nodes are heartbeats, not locks.
+        let heartbeats = format!("{root}leases/kube-node-lease/");
+        let unread = store.visit(
+            &Span::of(format!("{root}leases/").as_bytes()),
+            store.revision(),
+            |entry| {
+                if !entry.key.starts_with(heartbeats.as_bytes()) {
+                    rows.extend(kubernetes_row(context, &store, &entry.read()?));
+                }
+                Ok(rows.len() < ROWS_MAX)
+            },
+        )?;
+        is_cut |= unread.is_some();
+    }
+    let mut lifetimes = Lifetimes::new(context);
+    for (name, queue) in queues(context, &store, &mut is_cut)? {
+        let kind = match queue.parties.first() {
+            Some(holder) if holder.key.0 == name => "patroni",
+            Some(holder) if holder.name.is_some() => "election",
+            _ => "lock",
+        };
+        let mut parties = queue.parties.into_iter().map(|party| {
+            let Lifetime { id, ttl, remaining } = lifetimes.of(party.lease);
+            let origin = parts::origin(context, party.created);
+            let who = party.name.as_deref().or(origin["by"].as_str());
+            json!({"key": party.key, "who": who, "since": origin["time"], "lease": id, "ttl": ttl, "remaining": remaining})
+        });
+        rows.push(json!({
+            "kind": kind,
+            "name": escape(name.strip_suffix(b"/").unwrap_or(&name)),
+            "holder": parties.next(),
+            "waiters": parties.collect::<Vec<_>>(),
+            "waiting": queue.length - 1,
+        }));
+    }
+    Ok(json!({"uncertain": lifetimes.has_failed, "cut": is_cut, "rows": rows}))
+}
+
+/// The queues by their prefixes. A client waits with the key `PREFIX/LEASE` (etcd: client/v3/concurrency/mutex.go).
+fn queues(
+    context: &Context<'_>,
+    store: &Store<'_>,
+    is_cut: &mut bool,
+) -> Result<BTreeMap<Vec<u8>, Queue>, Error> {
+    let mut queues: BTreeMap<Vec<u8>, Queue> = BTreeMap::new();
+    let unread = store.visit(&Span::of(b""), store.revision(), |entry| {
+        let slash = entry
+            .info
+            .leased
+            .then(|| entry.key.iter().rposition(|byte| *byte == b'/'));
+        let Some(slash) = slash.flatten() else {
+            return Ok(true);
+        };
+        let (prefix, last) = entry.key.split_at(slash + 1);
+        let lease = str::from_utf8(last)
+            .ok()
+            .and_then(|last| i64::from_str_radix(last, 16).ok());
+        let is_patroni = last == b"leader"
+            && store.count(&Span::of(&[prefix, b"members/"].concat()), store.revision()) > 0;
+        if lease.is_none() && !is_patroni {
+            return Ok(true);
+        }
+        let put = entry.read()?;
+        if is_patroni || lease == Some(put.lease) {
+            store.spend(entry.key.len() * SENT_BYTE_COST);
+            let name = (put.bytes() != Some(0))
+                .then(|| console_values::shorten(&store.value(&put).text().replace('\n', " "), 80));
+            let queue = queues
+                .entry(if is_patroni { entry.key } else { prefix }.to_vec())
+                .or_default();
+            queue.length += 1;
+            queue.parties.push(Party {
+                key: Key(put.key),
+                created: put.created,
+                lease: put.lease,
+                name,
+            });
+            queue.parties.sort_by_key(|party| party.created);
+            queue.parties.truncate(1 + WAITERS_MAX);
+        }
+        Ok(queues.len() <= ROWS_MAX)
+    })?;
+    *is_cut |= unread.is_some();
+    // A part of a queue could show a waiter as the holder.
+    queues.retain(|prefix, _| {
+        let is_readable = || {
+            context
+                .check_read(&prefix.clone().into(), &client::prefix_end(prefix).into())
+                .is_ok()
+        };
+        !prefix.ends_with(b"/")
+            || is_readable() && !unread.as_ref().is_some_and(|key| key.starts_with(prefix))
+    });
+    Ok(queues)
+}
+
+fn kubernetes_row(context: &Context<'_>, store: &Store<'_>, put: &Change) -> Option<Json> {
+    let value = store.value(put);
+    let spec = |name| value.field(&["spec", name]);
+    let seconds = |name| {
+        Some(
+            OffsetDateTime::parse(&spec(name)?, &Rfc3339)
+                .ok()?
+                .unix_timestamp(),
+        )
+    };
+    let ttl = spec("leaseDurationSeconds")
+        .and_then(|ttl| ttl.parse::<u32>().ok())
+        .map(i64::from);
+    let age = seconds("renewTime").map(|renewed| (context.now_ms / 1000) as i64 - renewed);
+    let holder = json!({
+        "key": parts::key(&put.key),
+        "who": spec("holderIdentity").filter(|holder| !holder.is_empty())?,
+        "since": seconds("acquireTime").map(|acquired| acquired * 1000),
+        "lease": null,
+        "ttl": ttl,
+        "remaining": ttl.zip(age).map(|(ttl, age)| (ttl - age).clamp(0, ttl)),
+    });
+    let name = console_values::title(&put.key)?;
+    Some(
+        json!({"kind": "kubernetes", "name": name.strip_prefix("Lease "), "holder": holder, "waiters": [], "waiting": 0}),
+    )
+}

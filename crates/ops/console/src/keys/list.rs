@@ -1,0 +1,195 @@
+//! Lists and searches keys. Each call returns a part, and a cursor for the rest.
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value as Json, json};
+
+use super::parts;
+use super::store::{Change, SENT_BYTE_COST, Span, Store, shortest_after};
+use crate::context::Context;
+use crate::error::{Error, Kind};
+use crate::wire::{Key, escape};
+
+const ROWS_DEFAULT: usize = 200;
+const ROWS_MAX: usize = 500;
+const SEPARATOR_BYTES_MAX: usize = 16;
+const QUERY_BYTES_MAX: usize = 512;
+/// The characters of an excerpt, and how many of them may stand before the match.
+const EXCERPT_CHARS: usize = 160;
+const EXCERPT_LEAD_CHARS: usize = 40;
+
+#[derive(Deserialize)]
+pub(crate) struct ListRequest {
+    prefix: Option<Key>,
+    /// `/` by default. An empty one gives a flat list.
+    separator: Option<String>,
+    revision: Option<i64>,
+    cursor: Option<String>,
+    limit: Option<usize>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct SearchRequest {
+    /// A part of the name or the value. `*` stands for any text, and the case of ASCII letters does not count.
+    query: String,
+    prefix: Option<Key>,
+    values: Option<bool>,
+    revision: Option<i64>,
+    cursor: Option<String>,
+}
+
+/// A key, or a prefix with the `count` of its keys.
+#[derive(Default, Serialize)]
+struct Row {
+    key: Key,
+    name: String,
+    title: Option<String>,
+    count: Option<i64>,
+    bytes: Option<usize>,
+    revision: Option<i64>,
+    version: Option<i64>,
+    leased: bool,
+    excerpt: Option<String>,
+}
+
+impl Row {
+    fn named(store: &Store<'_>, key: &[u8], name_start: usize) -> Row {
+        store.spend(key.len() * SENT_BYTE_COST);
+        Row {
+            key: parts::key(key),
+            name: escape(&key[name_start..]),
+            ..Row::default()
+        }
+    }
+
+    fn of(store: &Store<'_>, put: &Change, name_start: usize) -> Row {
+        Row {
+            title: console_values::title(&put.key),
+            bytes: put.bytes(),
+            revision: Some(put.revision),
+            version: Some(put.version),
+            leased: put.lease != 0,
+            ..Row::named(store, &put.key, name_start)
+        }
+    }
+}
+
+/// One level of the tree. The index has the counts, so the keys below a row are not read.
+pub(crate) fn list(context: &Context<'_>, request: ListRequest) -> Result<Json, Error> {
+    let store = Store::new(context);
+    let at = store.resolve(request.revision)?;
+    let prefix = request.prefix.unwrap_or_default().0;
+    let separator = request.separator.as_deref().unwrap_or("/").as_bytes();
+    check_length("separator", separator.len(), SEPARATOR_BYTES_MAX)?;
+    let limit = request.limit.unwrap_or(ROWS_DEFAULT).clamp(1, ROWS_MAX);
+    let mut rows = Vec::new();
+    let mut next = Some(read_cursor(request.cursor)?);
+    while let Some(start) = next.take_if(|_| rows.len() < limit && !store.is_exhausted()) {
+        let mut folder = None;
+        next = store.visit(&Span::of(&prefix).starting_at(start), at, |entry| {
+            folder =
+                parts::folder_end(entry.key, prefix.len(), separator).map(|end| Span::of(&entry.key[..end]));
+            if folder.is_none() {
+                rows.push(Row::of(&store, &entry.read()?, prefix.len()));
+            }
+            Ok(folder.is_none() && rows.len() < limit)
+        })?;
+        if let Some(folder) = folder {
+            rows.push(Row {
+                count: Some(store.count(&folder, at)),
+                ..Row::named(&store, &folder.start, prefix.len())
+            });
+            next = None;
+            if let Some(end) = folder.end {
+                store.visit(&Span::of(&prefix).starting_at(end), at, |entry| {
+                    next = Some(shortest_after(&folder.start, entry.key));
+                    Ok(false)
+                })?;
+            }
+        }
+    }
+    let whole = Span::of(&prefix);
+    Ok(json!({
+        "revision": at,
+        "count": store.count(&whole, at),
+        "restricted": context.check_read(&prefix, &whole.range_end().to_vec().into()).is_err(),
+        "path": parts::path(&prefix, separator),
+        "rows": rows,
+        "cursor": next.map(|key| BASE64_URL_SAFE_NO_PAD.encode(key)),
+    }))
+}
+
+/// Searches names, or the masked text of values.
+pub(crate) fn search(context: &Context<'_>, request: SearchRequest) -> Result<Json, Error> {
+    let store = Store::new(context);
+    let at = store.resolve(request.revision)?;
+    let prefix = request.prefix.unwrap_or_default().0;
+    check_length("search text", request.query.len(), QUERY_BYTES_MAX)?;
+    let query = request.query.to_ascii_lowercase();
+    let pattern: Vec<&str> = query.split('*').filter(|piece| !piece.is_empty()).collect();
+    let (mut rows, mut searched) = (Vec::new(), 0);
+    let rest = Span::of(&prefix).starting_at(read_cursor(request.cursor)?);
+    let next = store.visit(&rest, at, |entry| {
+        searched += 1;
+        store.spend(6 + (entry.key.len() + query.len()) / 16);
+        if request.values == Some(true) {
+            let put = entry.read()?;
+            let text = store.value(&put).searchable_text();
+            if let Some(offset) = find(&text, &pattern) {
+                rows.push(Row {
+                    excerpt: Some(excerpt(&text, offset)),
+                    ..Row::of(&store, &put, 0)
+                });
+            }
+        } else if find(&String::from_utf8_lossy(entry.key), &pattern).is_some() {
+            rows.push(Row::of(&store, &entry.read()?, 0));
+        }
+        Ok(rows.len() < ROWS_DEFAULT)
+    })?;
+    Ok(json!({
+        "revision": at,
+        "rows": rows,
+        "searched": searched,
+        "count": store.count(&Span::of(&prefix), at),
+        "cursor": next.map(|key| BASE64_URL_SAFE_NO_PAD.encode(key)),
+    }))
+}
+
+/// The offset of the first piece, if the text has all pieces in their order.
+fn find(text: &str, pieces: &[&str]) -> Option<usize> {
+    let text = text.to_ascii_lowercase();
+    let (mut first, mut end) = (None, 0);
+    for piece in pieces {
+        let start = end + text[end..].find(piece)?;
+        first.get_or_insert(start);
+        end = start + piece.len();
+    }
+    first.or(Some(0))
+}
+
+fn excerpt(text: &str, offset: usize) -> String {
+    let lead = text[..offset].char_indices().rev().take(EXCERPT_LEAD_CHARS);
+    let start = lead
+        .take_while(|(_, c)| *c != '\n')
+        .last()
+        .map_or(offset, |(at, _)| at);
+    console_values::shorten(
+        text[start..].trim_start().lines().next().unwrap_or_default(),
+        EXCERPT_CHARS,
+    )
+}
+
+fn read_cursor(cursor: Option<String>) -> Result<Vec<u8>, Error> {
+    let key = BASE64_URL_SAFE_NO_PAD.decode(cursor.unwrap_or_default());
+    key.map_err(|_| Error::new(Kind::Invalid, "The cursor is malformed. Load the list again."))
+}
+
+fn check_length(name: &str, bytes: usize, bytes_max: usize) -> Result<(), Error> {
+    match bytes <= bytes_max {
+        true => Ok(()),
+        false => Err(Error::new(
+            Kind::Invalid,
+            format!("The {name} may have at most {bytes_max} bytes."),
+        )),
+    }
+}

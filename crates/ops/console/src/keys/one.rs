@@ -1,0 +1,100 @@
+//! One key at one revision.
+
+use serde::Deserialize;
+use serde_json::{Value as Json, json};
+
+use super::leases::Lifetimes;
+use super::parts::{self, SHOWN_BYTES_MAX};
+use super::store::{Change, Store};
+use crate::context::Context;
+use crate::error::{Error, Kind};
+use crate::wire::{Key, escape};
+
+const WATCHERS_MAX: usize = 20;
+const KUBERNETES_WARNING: &str = "This change bypasses the Kubernetes API server: it runs no validation and no \
+    finalizers. Use kubectl if it still works.";
+
+#[derive(Deserialize)]
+pub(crate) struct KeyRequest {
+    key: Key,
+    revision: Option<i64>,
+    /// Asks for the whole text of a long value.
+    all: Option<bool>,
+}
+
+pub(crate) fn key(context: &Context<'_>, request: KeyRequest) -> Result<Json, Error> {
+    let store = Store::new(context);
+    let (key, is_whole) = (&request.key.0, request.all == Some(true));
+    let latest = store.change(key, None)?.filter(Change::is_put);
+    let change = store.change(key, request.revision)?;
+    let change = change.as_ref();
+    let put = change.filter(|change| change.is_put());
+    let older = change.and_then(|change| store.older(change));
+    let value = match (put, older) {
+        (Some(put), _) => Some(store.value(put).with_revision(put.revision)),
+        // The last value of a deleted key shows whether it belongs to Kubernetes.
+        (None, Some(_)) => store.change(key, older)?.map(|last| store.value(&last)),
+        (None, None) => None,
+    };
+    let value = value.unwrap_or_else(|| store.decode(key, b""));
+    let source = value.editable().and_then(|text| match put {
+        None => Ok(""),
+        Some(_) if is_whole || text.len() <= SHOWN_BYTES_MAX => Ok(text),
+        Some(_) => Err("Load the whole value before you edit it."),
+    });
+    Ok(json!({
+        "key": request.key,
+        "title": console_values::title(key),
+        "path": parts::path(key, b"/"),
+        "store_revision": store.revision(),
+        "latest": latest.map_or(0, |latest| latest.revision),
+        "value": put.map(|put| parts::value(&value, put.bytes(), is_whole)),
+        "revision": change.map(|change| change.revision),
+        "origin": change.map(|change| parts::origin(context, change.revision)),
+        "created": put.map(|put| put.created),
+        "version": put.map(|put| put.version),
+        "older": older,
+        "newer": change.and_then(|change| store.newer(change)),
+        "lease": put.filter(|put| put.lease != 0).map(|put| Lifetimes::new(context).of(put.lease)),
+        "watchers": context.is_root().then(|| watchers(context, key)),
+        "command": command(key, request.revision.filter(|at| *at > 0).map(|at| at.max(store.compact_revision()))),
+        "source": source.ok(),
+        "not_editable": source.err(),
+        "warning": value.is_kubernetes().then_some(KUBERNETES_WARNING),
+    }))
+}
+
+pub(crate) fn reveal(context: &Context<'_>, request: KeyRequest) -> Result<Json, Error> {
+    let store = Store::new(context);
+    let put = store
+        .change(&request.key.0, request.revision)?
+        .filter(Change::is_put);
+    let put = put.ok_or_else(|| Error::new(Kind::NotFound, "The key has no value at this revision."))?;
+    let value = store.reveal(&put)?.with_revision(put.revision);
+    Ok(json!({"value": parts::value(&value, put.bytes(), true)}))
+}
+
+fn watchers(context: &Context<'_>, key: &[u8]) -> Vec<Json> {
+    let groups = context
+        .member
+        .usage()
+        .watchers(Some(key))
+        .groups
+        .into_iter()
+        .take(WATCHERS_MAX);
+    groups
+        .map(|group| json!({"client": escape(group.client.to_string().as_bytes()), "count": group.count}))
+        .collect()
+}
+
+/// The command that reads a key. Any client can choose a name, so a name that a shell could interpret has none.
+fn command(key: &[u8], revision: Option<i64>) -> Option<String> {
+    let is_plain = !key.starts_with(b"-")
+        && key
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"/-_.:".contains(byte));
+    let flag = revision
+        .map(|revision| format!(" --rev={revision}"))
+        .unwrap_or_default();
+    is_plain.then(|| format!("etcdctl get {}{flag}", escape(key)))
+}

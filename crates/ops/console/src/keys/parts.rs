@@ -1,0 +1,83 @@
+//! JSON that the responses of several calls contain.
+
+use console_values::Value;
+use serde_json::{Value as Json, json};
+
+use super::store::{Change, Store};
+use crate::context::Context;
+use crate::wire::{Key, escape};
+
+/// The text of a value ends here, unless the user asks for all of it.
+pub(super) const SHOWN_BYTES_MAX: usize = 64 << 10;
+/// The text of a value always ends here.
+const WHOLE_BYTES_MAX: usize = 4 << 20;
+const CUT_NOTE: &str = "The console shows only the first 4 MiB of the text. Use etcdctl get.";
+/// The most prefixes in a path, and the length of the longest one.
+const PATH_STEPS_MAX: usize = 32;
+const PATH_BYTES_MAX: usize = 4096;
+
+pub(super) fn key(bytes: &[u8]) -> Key {
+    Key(bytes.to_vec().into())
+}
+
+/// A value of `bytes` stored bytes.
+pub(super) fn value(value: &Value, bytes: Option<usize>, is_whole: bool) -> Json {
+    let mut text = value.text();
+    let bytes_max = if is_whole {
+        WHOLE_BYTES_MAX
+    } else {
+        SHOWN_BYTES_MAX
+    };
+    let end = (bytes_max..text.len()).find(|end| text.is_char_boundary(*end));
+    text.truncate(end.unwrap_or(text.len()));
+    json!({
+        "format": value.format(),
+        "label": value.label(),
+        "text": text,
+        "bytes": bytes,
+        "cut": end.is_some(),
+        "masked": value.masked_count(),
+        "note": if is_whole && end.is_some() { Some(CUT_NOTE) } else { value.note() },
+    })
+}
+
+/// The value of a put.
+pub(super) fn value_of(store: &Store<'_>, change: &Change) -> Option<Json> {
+    change
+        .is_put()
+        .then(|| value(&store.value(change), change.bytes(), false))
+}
+
+/// The time, the author and the cause of a revision. Only root sees addresses.
+pub(super) fn origin(context: &Context<'_>, revision: i64) -> Json {
+    let origin = context.member.usage().origin(revision);
+    let by = origin.by.map(|client| {
+        if context.is_root() {
+            client.to_string()
+        } else {
+            client.user
+        }
+    });
+    let by = by.filter(|by| !by.is_empty()).map(|by| escape(by.as_bytes()));
+    json!({"time": origin.time, "by": by, "cause": origin.cause})
+}
+
+/// The offset after the first separator in `key[from..]`. An empty separator is never found.
+pub(super) fn folder_end(key: &[u8], from: usize, separator: &[u8]) -> Option<usize> {
+    let at = key
+        .get(from..)?
+        .windows(separator.len().max(1))
+        .position(|window| window == separator)?;
+    Some(from + at + separator.len())
+}
+
+/// The prefixes of a key that end with the separator.
+pub(super) fn path(whole: &[u8], separator: &[u8]) -> Vec<Json> {
+    let mut start = 0;
+    let steps = std::iter::from_fn(|| {
+        let end = folder_end(whole, start, separator).filter(|end| *end <= PATH_BYTES_MAX)?;
+        let name = escape(&whole[std::mem::replace(&mut start, end)..end]);
+        Some(json!({"name": name, "key": key(&whole[..end])}))
+    });
+    steps.take(PATH_STEPS_MAX).collect()
+}

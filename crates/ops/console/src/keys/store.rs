@@ -1,0 +1,463 @@
+//! The keys that one user may read, and the budget of one call. The bytes of a value never leave this file unmasked,
+//! except through [`Store::reveal`].
+
+use std::cell::Cell;
+
+use api::etcdserverpb::{self as pb, compare, request_op, response_op};
+use api::method::Method;
+use bytes::Bytes;
+use console_values::{Mask, SECRET_NAME_PREFIXES, Value};
+use mvcc::{HistoryLimits, KeyInfo, Record, Rev, Wait};
+
+use crate::context::Context;
+use crate::error::{Error, Kind};
+use crate::wire::escape;
+
+/// The work of one call. One unit is a step in the key index, or the decoding of one byte: some tens of nanoseconds.
+const BUDGET: usize = 3_000_000;
+/// The cost of one byte of a key in a response. It keeps a response near 1 MiB.
+pub(super) const SENT_BYTE_COST: usize = 12;
+/// The part of the history that one call reads.
+const HISTORY_LIMITS: HistoryLimits = HistoryLimits {
+    bytes_max: 4 << 20,
+    rows_max: 50_000,
+};
+
+/// The local store, as the user of a request may see it.
+pub(super) struct Store<'a> {
+    context: &'a Context<'a>,
+    reader: mvcc::Reader<'a>,
+    mask: Mask,
+    /// Sorted and disjoint.
+    readable: Vec<Span>,
+    spent: Cell<usize>,
+}
+
+/// A put or a deletion of a key.
+pub(super) struct Change {
+    pub key: Bytes,
+    pub revision: i64,
+    pub created: i64,
+    /// 0 for a deletion.
+    pub version: i64,
+    pub lease: i64,
+    value: Bytes,
+}
+
+/// A change that the user asks for.
+#[derive(Clone, Copy)]
+pub(super) enum Write<'a> {
+    Text(&'a str),
+    Again(&'a Change),
+    Delete,
+}
+
+/// The result of [`Store::write`].
+pub(super) enum Written {
+    At(i64),
+    /// Nothing was written. Has the last change of the key, if it is known.
+    Conflict(Option<Change>),
+}
+
+impl<'a> Store<'a> {
+    pub fn new(context: &'a Context<'a>) -> Store<'a> {
+        // Secret names are left out, not masked: prefixes, cursors and counts would let a user guess them.
+        let mut public = Vec::new();
+        let mut start = Vec::new();
+        for prefix in SECRET_NAME_PREFIXES {
+            public.push(Span {
+                start,
+                end: Some(prefix.into()),
+            });
+            start = client::prefix_end(prefix.as_bytes());
+        }
+        public.push(Span { start, end: None });
+        let mut readable = Vec::new();
+        for (start, end) in context.readable() {
+            let permitted = Span {
+                start: start.into(),
+                end: end.map(Vec::from),
+            };
+            readable.extend(public.iter().filter_map(|span| span.intersect(&permitted)));
+        }
+        Store {
+            context,
+            reader: context.view.reader(),
+            mask: Mask::new(&context.settings.mask_prefixes, &context.settings.mask_fields),
+            readable,
+            spent: Cell::new(0),
+        }
+    }
+
+    pub fn spend(&self, units: usize) {
+        self.spent.set(self.spent.get().saturating_add(units));
+    }
+
+    /// Whether the call has to stop. A handler checks this between its steps, so each call makes progress.
+    pub fn is_exhausted(&self) -> bool {
+        self.spent.get() >= BUDGET
+    }
+
+    pub fn revision(&self) -> i64 {
+        self.reader.revision()
+    }
+
+    /// The revision of the last compaction, or -1.
+    pub fn compact_revision(&self) -> i64 {
+        self.reader.compact_revision()
+    }
+
+    /// The revision that a request asks for. `None` and 0 mean the current one.
+    pub fn resolve(&self, revision: Option<i64>) -> Result<i64, Error> {
+        self.reader
+            .check_revision(revision.unwrap_or(0))
+            .map_err(|error| match error {
+                mvcc::Error::Compacted => self.compacted(),
+                other => other.into(),
+            })
+    }
+
+    fn compacted(&self) -> Error {
+        let oldest = self.compact_revision();
+        Error::new(
+            Kind::Compacted,
+            format!("A compaction has removed this revision. The oldest one is {oldest}."),
+        )
+    }
+
+    fn may_read(&self, key: &[u8]) -> bool {
+        let after = self.readable.partition_point(|span| span.start.as_slice() <= key);
+        self.readable[..after]
+            .last()
+            .is_some_and(|span| span.contains(key))
+    }
+
+    pub fn check_key(&self, key: &[u8]) -> Result<(), Error> {
+        if key.is_empty() {
+            return Err(Error::new(Kind::Invalid, "The key is empty. Enter its name."));
+        }
+        if self.may_read(key) {
+            return Ok(());
+        }
+        self.context
+            .check_read(&Bytes::copy_from_slice(key), &Bytes::new())?;
+        Err(Error::new(
+            Kind::Denied,
+            "The console does not show keys whose names are tokens.",
+        ))
+    }
+
+    fn readable_parts(&self, span: &Span) -> impl Iterator<Item = Span> {
+        self.spend(self.readable.len());
+        self.readable
+            .iter()
+            .filter_map(|readable| readable.intersect(span))
+    }
+
+    /// The number of readable keys at revision `at`.
+    pub fn count(&self, span: &Span, at: i64) -> i64 {
+        let counts = self.readable_parts(span).map(|part| {
+            self.spend(self.reader.count_cost(&part.start, part.range_end(), at, BUDGET));
+            self.reader.count(&part.start, part.range_end(), at)
+        });
+        counts.sum()
+    }
+
+    /// Calls `found` with each readable key at revision `at`, until it returns `false` or the budget is spent. Returns
+    /// the start of the keys that `found` did not get. It is as short as possible, because a request has to carry it.
+    pub fn visit(
+        &self,
+        span: &Span,
+        at: i64,
+        mut found: impl FnMut(&Entry<'_>) -> Result<bool, Error>,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let (mut wants_more, mut next) = (Ok(true), None);
+        let mut last = Vec::new();
+        for part in self.readable_parts(span) {
+            self.reader.visit(&part.start, part.range_end(), at, |key, info| {
+                if matches!(wants_more, Ok(true)) {
+                    self.spend(1);
+                    wants_more = found(&Entry {
+                        key,
+                        info,
+                        store: self,
+                    })
+                    .map(|more| more && !self.is_exhausted());
+                    if matches!(wants_more, Ok(false)) {
+                        last = key.to_vec();
+                    }
+                } else {
+                    next = Some(shortest_after(&last, key));
+                }
+                next.is_none()
+            });
+            if next.is_some() {
+                break;
+            }
+        }
+        wants_more.map(|_| next)
+    }
+
+    /// The last change of a key up to a revision, where `None` and 0 mean the current one. A put that a compaction
+    /// has kept is found by its own revision too.
+    pub fn change(&self, key: &[u8], revision: Option<i64>) -> Result<Option<Change>, Error> {
+        self.check_key(key)?;
+        let wanted = revision
+            .filter(|revision| *revision > 0)
+            .unwrap_or(self.revision());
+        let at = self.resolve(Some(wanted.max(self.compact_revision())))?;
+        match self
+            .reader
+            .last_change(key, at)
+            .filter(|found| found.rev.main <= wanted)
+        {
+            None if wanted < at => Err(self.compacted()),
+            None => Ok(None),
+            Some(found) if found.tombstone => Change::decode(
+                &Record {
+                    key,
+                    modified: found.rev.main,
+                    ..Record::default()
+                }
+                .to_bytes(),
+            )
+            .map(Some),
+            Some(found) => self.read(found.rev).map(Some),
+        }
+    }
+
+    fn read(&self, rev: Rev) -> Result<Change, Error> {
+        let record = self.reader.record(rev, Wait::Block)?;
+        self.spend(64 + record.len() / 32);
+        Change::decode(&record)
+    }
+
+    /// The revision of the stored change of the same key before this one.
+    pub fn older(&self, change: &Change) -> Option<i64> {
+        let before = Some(change.revision - 1).filter(|before| *before >= self.compact_revision())?;
+        Some(self.reader.last_change(&change.key, before)?.rev.main)
+    }
+
+    /// The revision of the change of the same key after this one.
+    pub fn newer(&self, change: &Change) -> Option<i64> {
+        let up_to = |at| {
+            Some(self.reader.last_change(&change.key, at)?.rev.main).filter(|main| *main > change.revision)
+        };
+        let (mut low, mut high) = (
+            change.revision.max(self.compact_revision()),
+            up_to(self.revision())?,
+        );
+        while high - low > 1 {
+            let middle = low.midpoint(high);
+            match up_to(middle) {
+                Some(found) => high = found,
+                None => low = middle,
+            }
+        }
+        Some(high)
+    }
+
+    /// The changes of the readable keys that are `wanted` in `from..=to`, and the first revision that was not read.
+    pub fn changes(
+        &self,
+        from: i64,
+        to: i64,
+        mut wanted: impl FnMut(&[u8]) -> bool,
+    ) -> Result<(Vec<Change>, i64), Error> {
+        let mut wanted = |key: &[u8]| self.may_read(key) && wanted(key);
+        let history = self
+            .context
+            .view
+            .history(from, to, HISTORY_LIMITS, &mut wanted, Wait::Block)?;
+        let changes = history.events.iter().map(|event| Change::decode(event.kv()));
+        Ok((changes.collect::<Result<_, _>>()?, history.next))
+    }
+
+    /// The masked value. That of a deletion is empty.
+    pub fn value(&self, change: &Change) -> Value {
+        self.decode(&change.key, &change.value)
+    }
+
+    /// Masks bytes as if they were stored under this key.
+    pub fn decode(&self, key: &[u8], bytes: &[u8]) -> Value {
+        let value = Value::new(&self.mask, key, bytes);
+        self.spend(64 + key.len() + value.cost());
+        value
+    }
+
+    /// The value with its secrets, if the operator allows that. The server log records it.
+    pub fn reveal(&self, change: &Change) -> Result<Value, Error> {
+        if !self.context.settings.reveal {
+            return Err(Error::new(
+                Kind::Denied,
+                "This member reveals no secrets. To allow it, start it with --console-reveal.",
+            ));
+        }
+        self.context
+            .record("revealed", &escape(&change.key), change.revision);
+        Ok(Value::revealed(&change.key, &change.value))
+    }
+
+    /// Changes a key if its mod revision is `expected`, where 0 means that it does not exist. A key that exists keeps
+    /// its lease. A deleted key that is written again gets the lease that it had.
+    pub fn write(&self, key: &Bytes, expected: i64, write: Write<'_>) -> Result<Written, Error> {
+        self.check_key(key)?;
+        let put = |value, lease| {
+            request_op::Request::RequestPut(pb::PutRequest {
+                key: key.clone(),
+                value,
+                lease: if expected == 0 { lease } else { 0 },
+                ignore_lease: expected != 0,
+                ..Default::default()
+            })
+        };
+        let (action, operation) = match write {
+            Write::Text(text) => ("saved", put(text.to_owned().into(), 0)),
+            Write::Again(old) => ("put back", put(old.value.clone(), old.lease)),
+            Write::Delete => {
+                let delete = pb::DeleteRangeRequest {
+                    key: key.clone(),
+                    ..Default::default()
+                };
+                ("deleted", request_op::Request::RequestDeleteRange(delete))
+            }
+        };
+        let request = compare_and_swap(key, expected, operation);
+        let response: pb::TxnResponse = self.context.call(Method::Txn, &request).inspect_err(|error| {
+            if error.kind == Kind::Unavailable {
+                self.context
+                    .record(&format!("may have {action}"), &escape(key), self.revision());
+            }
+        })?;
+        if response.succeeded {
+            let revision = response.header.map_or(0, |header| header.revision);
+            self.context.record(action, &escape(key), revision);
+            return Ok(Written::At(revision));
+        }
+        let current = response
+            .responses
+            .into_iter()
+            .find_map(|operation| match operation.response? {
+                response_op::Response::ResponseRange(mut range) => range.kvs.pop(),
+                _ => None,
+            });
+        Ok(Written::Conflict(match current {
+            Some(pair) => Some(Change::decode(&prost::Message::encode_to_vec(&pair).into())?),
+            None => self.change(key, None)?.filter(|change| !change.is_put()),
+        }))
+    }
+}
+
+/// The shortest prefix of `next` that is greater than `last`, which must be less than `next`.
+pub(super) fn shortest_after(last: &[u8], next: &[u8]) -> Vec<u8> {
+    let common = last.iter().zip(next).take_while(|(a, b)| a == b).count();
+    next.iter().take(common + 1).copied().collect()
+}
+
+/// A transaction that runs `operation` if the key has the expected mod revision, and reads the key otherwise.
+fn compare_and_swap(key: &Bytes, expected: i64, operation: request_op::Request) -> pb::TxnRequest {
+    let read = pb::RangeRequest {
+        key: key.clone(),
+        ..Default::default()
+    };
+    let only = |request| {
+        vec![pb::RequestOp {
+            request: Some(request),
+        }]
+    };
+    pb::TxnRequest {
+        compare: vec![pb::Compare {
+            key: key.clone(),
+            target: compare::CompareTarget::Mod.into(),
+            target_union: Some(compare::TargetUnion::ModRevision(expected)),
+            ..Default::default()
+        }],
+        success: only(operation),
+        failure: only(request_op::Request::RequestRange(read)),
+    }
+}
+
+impl Change {
+    fn decode(encoded: &Bytes) -> Result<Change, Error> {
+        let damaged = || {
+            Error::new(
+                Kind::Internal,
+                "A row of the data file is damaged. Replace this member.",
+            )
+        };
+        let record = Record::decode(encoded).ok_or_else(damaged)?;
+        Ok(Change {
+            key: Bytes::copy_from_slice(record.key),
+            revision: record.modified,
+            created: record.create,
+            version: record.version,
+            lease: record.lease,
+            value: encoded.slice_ref(record.value),
+        })
+    }
+
+    pub fn is_put(&self) -> bool {
+        self.version != 0
+    }
+
+    /// The size of the value. `None` for a deletion.
+    pub fn bytes(&self) -> Option<usize> {
+        self.is_put().then_some(self.value.len())
+    }
+}
+
+/// A readable key in the index.
+pub(super) struct Entry<'a> {
+    pub key: &'a [u8],
+    pub info: &'a KeyInfo,
+    store: &'a Store<'a>,
+}
+
+impl Entry<'_> {
+    /// Reads the put of the key, which may need the disk.
+    pub fn read(&self) -> Result<Change, Error> {
+        self.store.read(self.info.modified)
+    }
+}
+
+/// The keys from `start` up to, but without, `end`.
+pub(super) struct Span {
+    pub start: Vec<u8>,
+    /// `None` if there is no end.
+    pub end: Option<Vec<u8>>,
+}
+
+impl Span {
+    /// All keys with a prefix.
+    pub fn of(prefix: &[u8]) -> Span {
+        Span {
+            start: prefix.to_vec(),
+            end: Some(client::prefix_end(prefix)).filter(|end| *end != [0]),
+        }
+    }
+
+    /// Leaves out the keys before `start`.
+    pub fn starting_at(self, start: Vec<u8>) -> Span {
+        Span {
+            start: start.max(self.start),
+            end: self.end,
+        }
+    }
+
+    /// The end as a range request has it.
+    pub fn range_end(&self) -> &[u8] {
+        self.end.as_deref().unwrap_or(&[0])
+    }
+
+    fn contains(&self, key: &[u8]) -> bool {
+        self.start.as_slice() <= key && self.end.as_deref().is_none_or(|end| key < end)
+    }
+
+    fn intersect(&self, other: &Span) -> Option<Span> {
+        let start = (&self.start).max(&other.start);
+        (self.contains(start) && other.contains(start)).then(|| Span {
+            start: start.clone(),
+            end: self.end.iter().chain(&other.end).min().cloned(),
+        })
+    }
+}

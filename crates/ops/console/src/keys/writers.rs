@@ -1,0 +1,96 @@
+//! The programs behind the writes of Kubernetes. The client is always an API server, but the objects name their writer.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use super::store::Store;
+use crate::context::Context;
+
+const PREFIXES_MAX: usize = 5;
+/// The history is read backwards in steps. A step takes only a few changes of each prefix, which spreads the sample.
+const STEPS_MAX: usize = 10;
+const STEP_REVISIONS: i64 = 100;
+const STEP_CHANGES_MAX: usize = 5;
+
+/// The most frequent writer of a prefix. It has made `writes` of the `sampled` puts.
+#[derive(Serialize)]
+pub(crate) struct Writer {
+    name: String,
+    writes: usize,
+    sampled: usize,
+}
+
+/// The main writers of the Kubernetes prefixes with the most writes.
+pub(crate) fn of_busiest<'a>(
+    context: &Context<'_>,
+    writes: impl Iterator<Item = (&'a [u8], u64)>,
+) -> BTreeMap<&'a [u8], Writer> {
+    let mut busiest: Vec<_> = writes
+        .filter(|(prefix, count)| *count > 0 && usage_stats::prefix::kubernetes(prefix).is_some())
+        .collect();
+    busiest.sort_by_key(|(_, count)| Reverse(*count));
+    let prefixes: Vec<_> = busiest
+        .iter()
+        .take(PREFIXES_MAX)
+        .map(|(prefix, _)| *prefix)
+        .collect();
+    let samples = sample(&Store::new(context), &prefixes);
+    let writers = prefixes
+        .into_iter()
+        .zip(samples)
+        .filter_map(|(prefix, mut names)| {
+            names.sort();
+            let groups = names.chunk_by(|a, b| a == b);
+            let (writes, name) = groups
+                .filter_map(|group| Some((group.len(), group[0].clone()?)))
+                .max()?;
+            Some((
+                prefix,
+                Writer {
+                    name,
+                    writes,
+                    sampled: names.len(),
+                },
+            ))
+        });
+    writers.collect()
+}
+
+/// The writers of some recent puts, for each prefix. A read error ends the sample, as Traffic must work without a disk.
+fn sample(store: &Store<'_>, prefixes: &[&[u8]]) -> Vec<Vec<Option<String>>> {
+    let index_of = |key: &[u8]| {
+        let prefix = usage_stats::prefix::of(key);
+        prefixes.iter().position(|known| *known == prefix)
+    };
+    let mut samples = vec![Vec::new(); prefixes.len()];
+    let mut to = store.revision();
+    for _ in 0..STEPS_MAX {
+        let from = (to - STEP_REVISIONS + 1).max(store.compact_revision()).max(1);
+        if prefixes.is_empty() || from > to || store.is_exhausted() {
+            break;
+        }
+        let mut seen = vec![0; prefixes.len()];
+        let wanted = |key: &[u8]| {
+            store.spend(key.len());
+            index_of(key).is_some_and(|index| {
+                seen[index] += 1;
+                seen[index] <= STEP_CHANGES_MAX
+            })
+        };
+        let Ok((changes, _)) = store.changes(from, to, wanted) else {
+            break;
+        };
+        for put in changes
+            .iter()
+            .filter(|change| change.is_put() && !store.is_exhausted())
+        {
+            if let Some(index) = index_of(&put.key) {
+                samples[index].push(store.value(put).writer());
+            }
+        }
+        to = from - 1;
+    }
+    samples
+}

@@ -1,0 +1,108 @@
+//! All calls of the API, `POST /console/api/NAME`, and all reports for other members.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use usage_stats::Window;
+
+use crate::context::{Context, Right};
+use crate::error::{Error, Kind};
+use crate::figures::{space, traffic};
+use crate::keys;
+use crate::sign_in;
+use crate::source::Member;
+use crate::state::State;
+use crate::status;
+
+macro_rules! route {
+    ($name:literal, $right:expr, $handler:path) => {
+        route!($name, $right, $handler, Lane::Data)
+    };
+    ($name:literal, $right:expr, $handler:path, $lane:expr) => {
+        Route {
+            name: $name,
+            right: $right,
+            lane: $lane,
+            run: |context, body| run($handler, context, body),
+        }
+    };
+}
+
+pub(crate) const ROUTES: &[Route] = &[
+    route!("session", Right::Nothing, sign_in::session, Lane::Quick),
+    route!("sign-in", Right::Nothing, sign_in::sign_in, Lane::Password),
+    route!("sign-out", Right::Nothing, sign_in::sign_out, Lane::Quick),
+    route!("health", Right::SignedIn, status::health, Lane::Status),
+    route!("overview", Right::SignedIn, status::overview, Lane::Status),
+    route!("cluster", Right::SignedIn, status::cluster, Lane::Status),
+    route!("events", Right::SignedIn, status::events, Lane::Status),
+    route!("editing", Right::SignedIn, sign_in::editing, Lane::Quick),
+    route!("keys", Right::SignedIn, keys::list::list),
+    route!("search", Right::SignedIn, keys::list::search),
+    route!("key", Right::SignedIn, keys::one::key),
+    route!("reveal", Right::SignedIn, keys::one::reveal),
+    route!("history", Right::SignedIn, keys::history::history),
+    route!("compare", Right::SignedIn, keys::history::compare),
+    route!("watch", Right::SignedIn, keys::history::watch),
+    route!("leases", Right::SignedIn, keys::leases::leases),
+    route!("locks", Right::SignedIn, keys::leases::locks),
+    // Unlike `compare`, this route accepts a request of the size of a value.
+    route!("preview", Right::Editing, keys::history::compare),
+    route!("save", Right::Editing, keys::edit::save),
+    route!("delete", Right::Editing, keys::edit::delete),
+    route!("put-back", Right::Editing, keys::edit::put_back),
+    route!("space", Right::SignedIn, space::space),
+    route!("traffic", Right::Root, traffic::traffic),
+];
+
+/// The reports for other members. The member that asks checks the rights of its user.
+pub(crate) const PEER_ROUTES: &[(&str, PeerHandler)] = &[
+    (status::REPORT, status::report),
+    ("traffic-10s", |_, member| {
+        json!(member.usage().traffic(Window::Seconds))
+    }),
+    ("traffic-1m", |_, member| {
+        json!(member.usage().traffic(Window::Minute))
+    }),
+    ("traffic-1h", |_, member| {
+        json!(member.usage().traffic(Window::Hour))
+    }),
+    ("traffic-1d", |_, member| {
+        json!(member.usage().traffic(Window::Day))
+    }),
+    ("slow", |_, member| traffic::slow_report(member)),
+    ("watchers", |_, member| traffic::watchers_report(member)),
+];
+
+type PeerHandler = fn(&State, &dyn Member) -> serde_json::Value;
+
+pub(crate) struct Route {
+    pub name: &'static str,
+    pub right: Right,
+    pub lane: Lane,
+    pub run: fn(&Context<'_>, &[u8]) -> Result<Vec<u8>, Error>,
+}
+
+/// A class of requests with its own threads, so that neither searches nor guessed passwords delay Overview.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// Files, sessions and reports for other members. They never wait for another member.
+    Quick,
+    /// The state of the cluster.
+    Status,
+    /// Reads and changes of the store.
+    Data,
+    /// Password checks.
+    Password,
+}
+
+fn run<Q: DeserializeOwned, R: Serialize>(
+    handler: fn(&Context<'_>, Q) -> Result<R, Error>,
+    context: &Context<'_>,
+    body: &[u8],
+) -> Result<Vec<u8>, Error> {
+    let request = serde_json::from_slice(body)
+        .map_err(|error| Error::new(Kind::Invalid, "The request is malformed.").with_detail(error))?;
+    serde_json::to_vec(&handler(context, request)?)
+        .map_err(|error| Error::new(Kind::Internal, "The response cannot be encoded.").with_detail(error))
+}

@@ -1,0 +1,141 @@
+//! The path of a request: the checks of host, origin and user, and then a file or a handler.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use http::header::{LOCATION, SET_COOKIE};
+use http::request::Parts;
+use http::{HeaderValue, Method, Response, StatusCode};
+use mutex::lock;
+
+use crate::context::{Context, EDITING_HEADER, Right};
+use crate::error::{Error, Kind};
+use crate::routes::{Lane, PEER_ROUTES, ROUTES, Route};
+use crate::source::{Connection, Member, PeerState};
+use crate::state::State;
+use crate::status::{self, Observer};
+use crate::{assets, guard};
+
+const BODY_BYTES_MAX: usize = 64 << 10;
+
+/// The console of one member.
+#[derive(Default)]
+pub struct Console {
+    state: State,
+}
+
+/// Whether a path belongs to the console.
+pub fn is_console(path: &str) -> bool {
+    path == "/console" || path.starts_with("/console/")
+}
+
+fn route(request: &Parts) -> Option<&'static Route> {
+    let name = request.uri.path().strip_prefix("/console/api/")?;
+    ROUTES.iter().find(|route| route.name == name)
+}
+
+impl Console {
+    /// The threads that should run a request.
+    pub fn lane(request: &Parts) -> Lane {
+        route(request).map_or(Lane::Quick, |route| route.lane)
+    }
+
+    /// The largest body of a request. Only a client that is editing may send a large value. Does not block.
+    pub fn body_bytes_max(&self, config: &config::Config, request: &Parts) -> usize {
+        let token = guard::header(&request.headers, EDITING_HEADER);
+        match token.and_then(|token| {
+            lock(&self.state.sessions)
+                .editing
+                .find(token, false, Instant::now())
+        }) {
+            Some(_) => config
+                .max_request_bytes
+                .saturating_mul(2)
+                .saturating_add(BODY_BYTES_MAX),
+            None => BODY_BYTES_MAX,
+        }
+    }
+
+    /// Responds to a request of a client. May wait for the disk and for other members.
+    pub fn respond(
+        &self,
+        member: &dyn Member,
+        connection: &Connection,
+        request: &Parts,
+        body: &[u8],
+    ) -> Response<Bytes> {
+        let result = guard::check_host(member, request).and_then(|()| {
+            let Some(route) = route(request) else {
+                return file(request)
+                    .ok_or_else(|| Error::new(Kind::NotFound, "The console has nothing at this address."));
+            };
+            guard::check_origin(request, connection.tls)?;
+            let context = Context::authorize(&self.state, member, connection, &request.headers, route.right)?;
+            let body = (route.run)(&context, body)?;
+            // Overview has to work under any load, and a change that was made must not look refused.
+            let mut response = match route.lane == Lane::Data && route.right != Right::Editing {
+                true => guard::json(
+                    self.state
+                        .unsent
+                        .admit((connection.address, context.user()), body)?,
+                ),
+                false => guard::json(body),
+            };
+            if let Some(Ok(cookie)) = context.new_cookie.get().map(HeaderValue::try_from) {
+                response.headers_mut().insert(SET_COOKIE, cookie);
+            }
+            Ok(response)
+        });
+        result.map_or_else(|error| guard::refusal(&error), guard::protect)
+    }
+
+    /// Records events and time series. Call it after each [`Observer::PAUSE`].
+    pub fn observe(&self, member: &dyn Member, observer: &mut Observer) {
+        observer.observe(&self.state, member);
+    }
+
+    /// The lasting growth of the used part of the data file. `None` in the first 18 minutes.
+    pub fn growth_bytes_per_second(&self) -> Option<f64> {
+        lock(&self.state.series).growth_bytes_per_second()
+    }
+
+    /// A report in JSON for the console of another member.
+    ///
+    /// # Errors
+    /// [`PeerState::NotReported`] if the name is not known, or [`PeerState::Refused`].
+    pub fn report(&self, member: &dyn Member, name: &str) -> Result<Bytes, PeerState> {
+        let found = PEER_ROUTES.iter().find(|(known, _)| *known == name);
+        let (_, handler) = found.ok_or(PeerState::NotReported)?;
+        if name != status::REPORT && !may_send_names(member) {
+            return Err(PeerState::Refused);
+        }
+        Ok(handler(&self.state, member).to_string().into())
+    }
+}
+
+/// Whether the peer URLs may carry names of keys and users: either peers need a certificate, or clients need no credentials.
+fn may_send_names(member: &dyn Member) -> bool {
+    let config = member.config();
+    let has_tls = config
+        .listen_peer_urls
+        .iter()
+        .all(|url| url.scheme() == config::Scheme::Https);
+    let needs_login =
+        ::state_machine::Shared::of(&member.view()).is_none_or(|shared| shared.auth.is_enabled());
+    (has_tls && config.demands_peer_certificates())
+        || !(needs_login || config.client_tls.demands_certificates())
+}
+
+fn file(request: &Parts) -> Option<Response<Bytes>> {
+    if !matches!(request.method, Method::GET | Method::HEAD) {
+        return None;
+    }
+    match request.uri.path().strip_prefix("/console/") {
+        Some(path) => assets::respond(path, &request.headers),
+        None => Response::builder()
+            .status(StatusCode::FOUND)
+            .header(LOCATION, "console/")
+            .body(Bytes::new())
+            .ok(),
+    }
+}

@@ -1,0 +1,174 @@
+//! Signing in and out, and switching editing on. Passwords are checked against this member's copy of the users, so that an
+//! operator can sign in without a quorum.
+
+use std::time::{Duration, Instant};
+
+use api::auth::Claims;
+use bytes::Bytes;
+use config::ConsoleMode;
+use gocompat::log::LogLine;
+use mutex::lock;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+use crate::context::{Context, cookie_name};
+use crate::error::{Error, Kind};
+use crate::sessions::{EDITING_MAX, Grant, SESSION_MAX};
+use crate::wire::{Id, escape};
+
+#[derive(Deserialize)]
+pub(crate) struct SignIn {
+    user: String,
+    password: String,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Editing {
+    on: bool,
+}
+
+pub(crate) fn session(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Error> {
+    Ok(describe(
+        context,
+        context.session.as_ref(),
+        context.editing().as_ref(),
+    ))
+}
+
+pub(crate) fn sign_in(context: &Context<'_>, request: SignIn) -> Result<Value, Error> {
+    if !context.auth.is_enabled() {
+        return Ok(describe(context, None, None));
+    }
+    if !is_password_allowed(context) {
+        return Err(Error::new(
+            Kind::Denied,
+            "This connection is not encrypted. Use HTTPS or an SSH tunnel, or start the member with --console-insecure-sign-in.",
+        ));
+    }
+    let (sessions, address) = (&context.state.sessions, context.connection.address);
+    if !lock(sessions)
+        .attempts
+        .admit(address, &request.user, Instant::now())
+    {
+        return Err(Error::new(
+            Kind::Busy,
+            "Too many attempts have failed. Try again in a minute.",
+        ));
+    }
+    // An unknown name stays out of the server log: it may be a password in the wrong field.
+    let name = context
+        .auth
+        .roles_of(request.user.as_bytes())
+        .map_or("", |_| &request.user);
+    let log = |line: LogLine| {
+        context
+            .member
+            .log(line.with("user", name).with("remote-addr", context.address()))
+    };
+    let Some(hash) = verify(context, &request) else {
+        log(LogLine::warn("console sign-in failed"));
+        return Err(Error::new(
+            Kind::SignIn,
+            "The user name or the password is wrong.",
+        ));
+    };
+    log(LogLine::info("console sign-in"));
+    let (mut sessions, now) = (lock(sessions), Instant::now());
+    sessions.attempts.succeeded(address, name);
+    sessions.signed_in.revoke(context.session_token);
+    let token = sessions
+        .signed_in
+        .grant(Some(name.into()), hash, SESSION_MAX, now);
+    set_cookie(context, &token);
+    Ok(describe(
+        context,
+        sessions.signed_in.find(&token, false, now).as_ref(),
+        None,
+    ))
+}
+
+/// Returns the stored hash if the call `Authenticate` would accept the password.
+fn verify(context: &Context<'_>, request: &SignIn) -> Option<Bytes> {
+    let secrets = context.member.shared().secrets();
+    let Ok(hash) = context.auth.password_hash(request.user.as_bytes()) else {
+        // This takes as long as a comparison, so the time does not reveal which users exist.
+        let _ = secrets.hash_password("");
+        return None;
+    };
+    // A member whose `--auth-token` cannot make tokens accepts no passwords.
+    let claims = Claims {
+        user: request.user.clone(),
+        revision: context.auth.revision(),
+    };
+    let makes_tokens = || secrets.token_prefix().is_some() || secrets.sign(&claims).is_ok();
+    (secrets.is_password(&request.password, &hash) && makes_tokens()).then_some(hash)
+}
+
+pub(crate) fn sign_out(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Error> {
+    let mut sessions = lock(&context.state.sessions);
+    sessions.signed_in.revoke(context.session_token);
+    sessions.editing.revoke(context.editing_token);
+    set_cookie(context, "");
+    Ok(describe(context, None, None))
+}
+
+pub(crate) fn editing(context: &Context<'_>, request: Editing) -> Result<Value, Error> {
+    let tokens = &mut lock(&context.state.sessions).editing;
+    tokens.revoke(context.editing_token);
+    if !request.on {
+        return Ok(json!({"token": null, "until_ms": null}));
+    }
+    context.check_writable()?;
+    let session = context.session_token.to_owned().into();
+    let token = tokens.grant(context.user(), session, EDITING_MAX, Instant::now());
+    Ok(json!({"token": token, "until_ms": after(context, EDITING_MAX)}))
+}
+
+fn is_password_allowed(context: &Context<'_>) -> bool {
+    context.connection.is_private() || context.settings.insecure_sign_in
+}
+
+/// An empty token deletes the cookie.
+fn set_cookie(context: &Context<'_>, token: &str) {
+    let name = cookie_name(context.member, context.connection);
+    // The prefix `__Host-` demands this path. Without a path, the browser sends the cookie only to the API.
+    let scope = if context.connection.tls {
+        "; Secure; Path=/"
+    } else {
+        ""
+    };
+    let age = if token.is_empty() { "; Max-Age=0" } else { "" };
+    let _ = context
+        .new_cookie
+        .set(format!("{name}={token}; HttpOnly; SameSite=Strict{scope}{age}"));
+}
+
+fn after(context: &Context<'_>, span: Duration) -> u64 {
+    context.now_ms + span.as_millis() as u64
+}
+
+fn describe(context: &Context<'_>, session: Option<&Grant>, editing: Option<&Grant>) -> Value {
+    let (settings, shared) = (context.settings, context.member.shared());
+    let user = context.user_of(session);
+    let caller = context.caller_of(user.as_deref());
+    let end_ms = |grant: &Grant| after(context, grant.remaining(Instant::now()));
+    json!({
+        "signed_in": context.auth.check_user(&caller).is_ok(),
+        "auth_enabled": context.auth.is_enabled(),
+        "user": user.as_ref().map(|user| escape(user.as_bytes())),
+        "via": user.map(|_| if session.is_some() { "password" } else { "certificate" }),
+        "root": context.auth.check_root(&caller).is_ok(),
+        "expires_ms": session.map(end_ms),
+        "password_allowed": is_password_allowed(context),
+        "mode": if settings.mode == ConsoleMode::ReadWrite { "read-write" } else { "read-only" },
+        "reveal": settings.reveal,
+        "editing_until_ms": editing.map(end_ms),
+        "label": settings.label,
+        "color": settings.color,
+        "now_ms": context.now_ms,
+        "member": {"id": Id(shared.member_id), "name": context.member.config().name},
+        "cluster_id": Id(shared.cluster_id),
+        "version": env!("CARGO_PKG_VERSION"),
+    })
+}

@@ -1,0 +1,150 @@
+//! The interface between the console and the server.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use api::error::Status;
+use api::method::Method;
+use bytes::Bytes;
+use gocompat::log::LogLine;
+use member::MemberInfo;
+use serde::{Deserialize, Serialize};
+
+/// The member that serves the console. The methods may block, and only [`Member::call`] checks permissions.
+pub trait Member: Sync {
+    /// The settings of the server.
+    fn config(&self) -> &config::Config;
+
+    /// IDs, the state of raft, the member list and counters.
+    fn shared(&self) -> &member::Shared;
+
+    /// The newest local view. It needs no quorum, so it may be old.
+    fn view(&self) -> Arc<mvcc::View>;
+
+    /// The figures by prefix and client.
+    fn usage(&self) -> &usage_stats::Usage;
+
+    /// Milliseconds since 1970.
+    fn now_ms(&self) -> u64;
+
+    /// Writes to the server log.
+    fn log(&self, line: LogLine);
+
+    /// The facts from the last run of this member's own checks. `None` if that was long ago.
+    fn examined(&self) -> Option<Examined>;
+
+    /// The offset of a member's clock from that of this member.
+    fn clock_of(&self, id: u64) -> Option<doctor::ClockOffset>;
+
+    /// The current values for the time series.
+    fn reading(&self) -> Reading;
+
+    /// The copies of the store that this member knows of.
+    fn snapshots(&self) -> Snapshots;
+
+    /// Whether the certificate for clients is valid for a host name.
+    fn has_certificate_for(&self, host: &str) -> bool;
+
+    /// Runs a unary call with the checks of gRPC, for a user that the console has authenticated.
+    ///
+    /// # Errors
+    /// Those of the call. It fails at once without a leader.
+    fn call(&self, user: Option<Arc<str>>, method: Method, request: Bytes) -> Result<Bytes, Status>;
+
+    /// Asks another member for the result of its [`crate::Console::report`].
+    ///
+    /// # Errors
+    /// If it has no console, refuses, or does not respond in time.
+    fn ask_peer(&self, peer: &MemberInfo, name: &str) -> Result<Bytes, PeerState>;
+}
+
+/// The facts about one member that the checks of `doctor` read.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Examined {
+    /// Its machine and its settings.
+    pub host: doctor::Host,
+    /// Its metrics now, and about a minute ago.
+    pub metrics: doctor::Window,
+}
+
+/// Counters since the start of the member, and current amounts.
+#[derive(Clone, Debug, Default)]
+pub struct Reading {
+    /// The durations of the puts, deletes and writing transactions of its clients.
+    pub writes: doctor::Buckets,
+    /// The number of their ranges and read-only transactions.
+    pub reads: u64,
+    /// The durations of WAL syncs.
+    pub wal_syncs: doctor::Buckets,
+    /// The part of the data file that counts for the quota.
+    pub used_bytes: u64,
+    /// The number of watchers.
+    pub watchers: u64,
+    /// Resident memory.
+    pub memory_bytes: u64,
+}
+
+/// See [`Member::snapshots`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Snapshots {
+    /// The number of snapshots that clients have received completely.
+    pub sent: u64,
+    /// The time of the newest backup in `--backup-target`.
+    pub last_backup_ms: Option<u64>,
+}
+
+/// The facts about a client that come from its connection, never from a header.
+#[derive(Clone, Debug, Default)]
+pub struct Connection {
+    /// Whether the connection is encrypted.
+    pub tls: bool,
+    /// `None` on a unix socket.
+    pub address: Option<IpAddr>,
+    /// The common name of the verified client certificate, with `--client-cert-auth`.
+    pub common_name: Option<Arc<str>>,
+}
+
+impl Connection {
+    /// Whether a password on this connection is hidden from the network.
+    pub(crate) fn is_private(&self) -> bool {
+        self.tls
+            || self
+                .address
+                .is_none_or(|address| address.to_canonical().is_loopback())
+    }
+}
+
+/// The outcome of the last request to another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PeerState {
+    /// It sent its figures.
+    Reported,
+    /// It runs etcd, or its console is off.
+    NotReported,
+    /// It keeps names of keys and users from peer URLs that need no certificate.
+    Refused,
+    /// It did not respond.
+    Unreachable,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_remote_connection_is_private_only_with_tls() {
+        for (address, tls, is_private) in [
+            ("10.0.0.1", false, false),
+            ("10.0.0.1", true, true),
+            ("::ffff:127.0.0.1", false, true),
+        ] {
+            let connection = Connection {
+                tls,
+                address: Some(address.parse().unwrap()),
+                common_name: None,
+            };
+            assert_eq!(connection.is_private(), is_private, "{address}");
+        }
+    }
+}

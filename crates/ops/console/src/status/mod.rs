@@ -1,0 +1,117 @@
+//! Overview, Cluster and the events. Any user may see them: apart from the names of keys and users, which need root, they show
+//! only facts that `/metrics` and `/doctor` publish without a login.
+
+mod observer;
+mod survey;
+mod verdict;
+
+use std::time::Instant;
+
+use mutex::lock;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::error::Error;
+use crate::events::EventKind;
+use crate::peers::CACHE_AGE_MAX;
+use crate::series::Period;
+pub use observer::Observer;
+pub(crate) use survey::{REPORT, report};
+
+const OVERVIEW_EVENTS: usize = 8;
+const EVENTS_DEFAULT: usize = 100;
+const EVENTS_MAX: usize = 500;
+
+#[derive(Deserialize)]
+pub(crate) struct ClusterRequest {
+    period: Option<Period>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct EventsRequest {
+    kind: Option<EventKind>,
+    from_ms: Option<u64>,
+    /// The ID of the oldest event that the page already has.
+    before: Option<u64>,
+    limit: Option<usize>,
+}
+
+/// The named fields of the survey that all consoles share.
+fn surveyed(context: &Context<'_>, fields: &[&str]) -> Value {
+    let mut cached = lock(&context.state.survey);
+    cached.take_if(|(ended, _)| ended.elapsed() >= CACHE_AGE_MAX);
+    let (_, survey) = cached.get_or_insert_with(|| {
+        let survey = survey::survey(context.state, context.member);
+        (Instant::now(), survey)
+    });
+    ["checked_ms", "verdict"]
+        .iter()
+        .chain(fields)
+        .map(|field| (*field, survey[field].clone()))
+        .collect()
+}
+
+pub(crate) fn health(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Error> {
+    Ok(surveyed(context, &["role", "finding", "consoles"]))
+}
+
+pub(crate) fn overview(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Error> {
+    let mut page = surveyed(context, &["findings", "passed", "endpoints", "space", "members"]);
+    if context.is_root() {
+        add_growth(&mut page["findings"], &surveyed(context, &["growth"])["growth"]);
+    }
+    page["is_empty"] = json!(context.is_root() && context.view.keys() == 0);
+    let (figures, series) = {
+        let series = lock(&context.state.series);
+        (series.newest(), series.columns(Period::Hour))
+    };
+    (page["figures"], page["series"]) = (figures, series);
+    let events = lock(&context.state.events);
+    let mut newest = events.visible(context.is_root());
+    // With Kubernetes, compactions would soon be the only events here.
+    let compaction = newest
+        .iter()
+        .find(|event| event.kind == EventKind::Compaction)
+        .map(|event| event.id);
+    newest.retain(|event| event.kind != EventKind::Compaction || Some(event.id) == compaction);
+    newest.truncate(OVERVIEW_EVENTS);
+    page["events"] = json!(newest);
+    Ok(page)
+}
+
+/// Adds the growth to the worst finding about space.
+fn add_growth(findings: &mut Value, growth: &Value) -> Option<()> {
+    let finding = findings
+        .as_array_mut()?
+        .iter_mut()
+        .find(|finding| finding["page"] == "space")?;
+    finding["growth"] = growth.get("evidence")?.clone();
+    finding["steps"].as_array_mut()?.insert(0, growth["step"].clone());
+    Some(())
+}
+
+pub(crate) fn cluster(context: &Context<'_>, request: ClusterRequest) -> Result<Value, Error> {
+    let mut page = surveyed(
+        context,
+        &["members", "term", "latency_verdict", "last_backup_ms", "settings"],
+    );
+    page["series"] = lock(&context.state.series).columns(request.period.unwrap_or_default());
+    Ok(page)
+}
+
+pub(crate) fn events(context: &Context<'_>, request: EventsRequest) -> Result<Value, Error> {
+    let all = lock(&context.state.events);
+    let mut events = all.visible(context.is_root());
+    let since_ms = events.last().map(|event| event.at_ms);
+    events.retain(|event| {
+        request.kind.is_none_or(|kind| event.kind == kind)
+            && request.from_ms.is_none_or(|from_ms| event.at_ms >= from_ms)
+            && request.before.is_none_or(|id| event.id < id)
+    });
+    let limit = request.limit.unwrap_or(EVENTS_DEFAULT).min(EVENTS_MAX);
+    let more = events.len() > limit;
+    events.truncate(limit);
+    Ok(json!({"since_ms": since_ms, "more": more, "events": events}))
+}

@@ -1,0 +1,310 @@
+//! Derives events and time series from the state that the member publishes anyway, so that they add nothing to the path of a
+//! request. A state that begins and ends between two observations leaves no event.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::etcdserverpb::{AlarmMember, AlarmType};
+use doctor::Severity::{self, Note, Warning};
+use member::ClusterInfo;
+use mutex::lock;
+
+use crate::events::EventKind;
+use crate::series::STEP_MS;
+use crate::source::{Member, Reading, Snapshots};
+use crate::state::State;
+
+/// The memory of [`crate::Console::observe`] between two calls.
+#[derive(Default)]
+pub struct Observer {
+    last: Option<Observation>,
+    /// The last observation with a leader.
+    led: Option<Observation>,
+    reading: Option<(Instant, Reading)>,
+}
+
+#[derive(Clone, Default)]
+struct Observation {
+    own: u64,
+    term: u64,
+    leader: u64,
+    transfer_term: u64,
+    info: Arc<ClusterInfo>,
+    /// The connected members, each with the start of its connection.
+    connected: BTreeMap<u64, api::clock::Instant>,
+    compact_revision: i64,
+    snapshots: Snapshots,
+    installed: u64,
+}
+
+/// Takes the kind, the severity, the text and the cause of an event.
+type Add<'a> = &'a dyn Fn(EventKind, Severity, &str, &str);
+
+impl Observer {
+    /// The time between two observations.
+    pub const PAUSE: Duration = Duration::from_millis(250);
+
+    pub(crate) fn observe(&mut self, state: &State, member: &dyn Member) {
+        let (now, now_ms) = (Observation::of(member), member.now_ms());
+        let add: Add<'_> =
+            &|kind, severity, text, cause| lock(&state.events).add(now_ms, kind, severity, text, cause);
+        let before = self.last.replace(now.clone()).unwrap_or_else(|| {
+            let text = format!(
+                "{} started with Mainstay {}.",
+                member.config().name,
+                env!("CARGO_PKG_VERSION")
+            );
+            add(EventKind::Start, Note, &text, "");
+            now.clone()
+        });
+        now.connections(&before, &mut lock(&state.down_since_ms), now_ms, add);
+        // A starting member applies old entries again, and does not know the names of new members yet.
+        if member.shared().is_ready() || member.shared().is_readable() {
+            if self.led.is_some() {
+                now.membership(&before, add);
+                now.store(&before, add);
+            }
+            self.elections(&before, now, add);
+        }
+        if self
+            .reading
+            .as_ref()
+            .is_none_or(|(at, _)| at.elapsed() >= Duration::from_millis(STEP_MS) - Self::PAUSE / 2)
+        {
+            let reading = member.reading();
+            if let Some((at, before)) = &self.reading {
+                lock(&state.series).add(now_ms, at.elapsed().as_secs_f64(), before, &reading);
+            }
+            self.reading = Some((Instant::now(), reading));
+        }
+    }
+
+    fn elections(&mut self, before: &Observation, now: Observation, add: Add<'_>) {
+        let (leader, term) = (now.name(now.leader), now.term);
+        if now.leader == 0 {
+            if before.leader != 0 && now.transfer_term != term {
+                add(
+                    EventKind::Election,
+                    Warning,
+                    &format!("{} has no leader.", now.name(now.own)),
+                    &now.cause(before),
+                );
+            }
+            return;
+        }
+        match &self.led {
+            Some(led) if led.term != term => {
+                let severity = if now.transfer_term == term { Note } else { Warning };
+                add(
+                    EventKind::Election,
+                    severity,
+                    &format!("{leader} became the leader in term {term}."),
+                    &now.cause(led),
+                );
+            }
+            Some(_) if before.leader == now.leader => {}
+            _ => add(
+                EventKind::Election,
+                Note,
+                &format!("{leader} is the leader in term {term}."),
+                "",
+            ),
+        }
+        self.led = Some(now);
+    }
+}
+
+impl Observation {
+    fn of(member: &dyn Member) -> Observation {
+        let shared = member.shared();
+        let info = shared.cluster_info();
+        let connected = info
+            .members
+            .iter()
+            .filter_map(|peer| Some((peer.id, shared.active_since(peer.id)?)));
+        Observation {
+            own: shared.member_id,
+            leader: shared.raft_status.leader(),
+            term: shared.raft_status.term(),
+            transfer_term: shared.raft_status.transfer_term(),
+            connected: connected.collect(),
+            info,
+            compact_revision: member.view().compact_revision,
+            snapshots: member.snapshots(),
+            installed: shared.counters.snapshots_installed.get(),
+        }
+    }
+
+    fn find(&self, id: u64) -> Option<&member::MemberInfo> {
+        self.info.members.iter().find(|member| member.id == id)
+    }
+
+    fn name(&self, id: u64) -> String {
+        let named = self.find(id).filter(|member| !member.name.is_empty());
+        named.map_or_else(|| format!("Member {id:x}"), |member| member.name.clone())
+    }
+
+    /// Why the leader of `led` has lost its leadership, as far as this member can know.
+    fn cause(&self, led: &Observation) -> String {
+        let old = led.name(led.leader);
+        let connection = self.connected.get(&led.leader);
+        if self.transfer_term.checked_sub(led.term) == Some(1) {
+            format!(
+                "{old} transferred its leadership. A leader does this when it stops, on move-leader, or if its disk fails."
+            )
+        } else if self.find(led.leader).is_none() {
+            format!("The previous leader {old} was removed from the cluster.")
+        } else if led.leader == self.own {
+            format!("The previous leader {old} lost contact with a quorum, or its process was paused.")
+        } else if connection.is_none() || connection != led.connected.get(&led.leader) {
+            format!("The connection to the previous leader {old} was lost.")
+        } else if self.find(self.own).is_some_and(|own| own.is_learner) {
+            // A learner receives no vote requests, so it cannot rule out a transfer.
+            String::new()
+        } else {
+            format!(
+                "The heartbeats of the previous leader {old} stopped, although its connection was open. Check its machine and its network."
+            )
+        }
+    }
+
+    fn connections(
+        &self,
+        before: &Observation,
+        down_since_ms: &mut BTreeMap<u64, u64>,
+        now_ms: u64,
+        add: Add<'_>,
+    ) {
+        down_since_ms.retain(|id, _| self.find(*id).is_some());
+        for id in self.info.members.iter().map(|member| member.id) {
+            let (old, new) = (before.connected.get(&id), self.connected.get(&id));
+            if old.is_some() && old != new {
+                down_since_ms.insert(id, now_ms);
+                add(
+                    EventKind::Connection,
+                    Warning,
+                    &format!("{} is disconnected.", self.name(id)),
+                    "",
+                );
+            }
+            if new.is_some() && down_since_ms.remove(&id).is_some() {
+                add(
+                    EventKind::Connection,
+                    Note,
+                    &format!("{} is connected again.", self.name(id)),
+                    "",
+                );
+            }
+        }
+    }
+
+    fn membership(&self, before: &Observation, add: Add<'_>) {
+        for old in before
+            .info
+            .members
+            .iter()
+            .filter(|old| self.find(old.id).is_none())
+        {
+            add(
+                EventKind::Membership,
+                Note,
+                &format!("{} was removed.", before.name(old.id)),
+                "",
+            );
+        }
+        for new in &self.info.members {
+            let change = match before.find(new.id) {
+                None if new.is_learner => "was added as a learner",
+                None => "was added as a voter",
+                Some(old) if old.is_learner && !new.is_learner => "was promoted to a voter",
+                Some(old) if old.peer_urls != new.peer_urls => "has new peer URLs",
+                Some(_) => continue,
+            };
+            add(
+                EventKind::Membership,
+                Note,
+                &format!("{} ({}) {change}.", self.name(new.id), new.peer_urls.join(", ")),
+                "",
+            );
+        }
+        if let (Some(old), Some(new)) = (before.info.cluster_version, self.info.cluster_version)
+            && old != new
+        {
+            add(
+                EventKind::Version,
+                Note,
+                &format!("The cluster version is now {}.{}.", new.major, new.minor),
+                "",
+            );
+        }
+    }
+
+    fn store(&self, before: &Observation, add: Add<'_>) {
+        let text = |alarm: &AlarmMember, change| {
+            format!(
+                "The alarm {} of {} was {change}.",
+                alarm.alarm().as_str_name(),
+                self.name(alarm.member_id)
+            )
+        };
+        for alarm in self
+            .info
+            .alarms
+            .iter()
+            .filter(|alarm| !before.info.alarms.contains(alarm))
+        {
+            let cause = match alarm.alarm() {
+                AlarmType::Corrupt => "Its data differs from that of other members.",
+                _ => "A write would have exceeded its quota.",
+            };
+            add(EventKind::Alarm, Severity::Error, &text(alarm, "raised"), cause);
+        }
+        for alarm in before
+            .info
+            .alarms
+            .iter()
+            .filter(|alarm| !self.info.alarms.contains(alarm))
+        {
+            add(EventKind::Alarm, Note, &text(alarm, "disarmed"), "");
+        }
+        if self.compact_revision > before.compact_revision {
+            add(
+                EventKind::Compaction,
+                Note,
+                &format!(
+                    "The history before revision {} was compacted.",
+                    self.compact_revision
+                ),
+                "",
+            );
+        }
+        if self.installed > before.installed {
+            add(
+                EventKind::Snapshot,
+                Warning,
+                "This member installed a snapshot of the leader.",
+                "The leader no longer had the entries that it was missing.",
+            );
+        }
+        if self.snapshots.sent > before.snapshots.sent {
+            add(
+                EventKind::Snapshot,
+                Note,
+                "A client saved a snapshot of this member.",
+                "",
+            );
+        }
+        // The first listing of the target finds old backups.
+        if before.snapshots.last_backup_ms.is_some()
+            && self.snapshots.last_backup_ms > before.snapshots.last_backup_ms
+        {
+            add(
+                EventKind::Snapshot,
+                Note,
+                "The backup target has a new backup.",
+                "",
+            );
+        }
+    }
+}

@@ -1,0 +1,397 @@
+//! Collects the reports of all members, and runs the checks of `doctor` on them. All users share the result.
+
+use std::collections::BTreeMap;
+
+use api::etcdserverpb::{AlarmType, ResponseHeader, StatusResponse};
+use doctor::{Cluster, Finding, Scope, Severity};
+use member::MemberInfo;
+use mutex::lock;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::verdict::verdict;
+use crate::peers::PeerReport;
+use crate::source::{Examined, Member, PeerState};
+use crate::state::State;
+use crate::wire::{Id, Key, escape};
+
+/// The name of [`report`] for other members.
+pub(crate) const REPORT: &str = "status";
+
+/// The facts of one member. Missing fields have defaults, because it may run another release.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Report {
+    version: String,
+    mainstay_version: String,
+    console_url: Option<String>,
+    leader: u64,
+    applied: u64,
+    revision: i64,
+    used_bytes: u64,
+    file_bytes: u64,
+    quota_bytes: Option<u64>,
+    /// The mean time of a write in each stage.
+    stages: Vec<Stage>,
+    examined: Option<Examined>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Stage {
+    name: String,
+    ms: f64,
+}
+
+/// A member with its last known report.
+struct Row<'a> {
+    info: &'a MemberInfo,
+    report: PeerReport<Report>,
+    /// The committed entries that it has not applied.
+    behind: Option<u64>,
+}
+
+pub(crate) fn report(_: &State, member: &dyn Member) -> Value {
+    json!(own_report(member))
+}
+
+fn own_report(member: &dyn Member) -> Report {
+    let (config, shared, view) = (member.config(), member.shared(), member.view());
+    let [writes, _] = member.usage().latency(usage_stats::Window::Minute);
+    // With separate HTTP URLs, the advertised URLs serve only gRPC.
+    let url = config
+        .advertise_client_urls
+        .first()
+        .filter(|_| config.listen_client_http_urls.is_empty());
+    Report {
+        version: shared.line.release().to_string(),
+        mainstay_version: env!("CARGO_PKG_VERSION").to_owned(),
+        console_url: url.map(|url| format!("{url}/console/")),
+        leader: shared.raft_status.leader(),
+        applied: shared.applied(),
+        revision: view.revision,
+        used_bytes: view.db.size_in_use(),
+        file_bytes: view.db.size(),
+        quota_bytes: match config.quota_backend_bytes {
+            0 => Some(::state_machine::QUOTA_DEFAULT_BYTES),
+            given => u64::try_from(given).ok(),
+        },
+        stages: writes
+            .iter()
+            .map(|(stage, took)| Stage {
+                name: stage.label().to_owned(),
+                ms: took.as_secs_f64() * 1e3,
+            })
+            .collect(),
+        examined: member.examined(),
+    }
+}
+
+pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
+    let shared = member.shared();
+    let info = shared.cluster_info();
+    let (rows, committed) = collect(state, member, &info.members);
+    let alarms = info
+        .alarms
+        .iter()
+        .filter_map(|alarm| Some((alarm.member_id, AlarmType::try_from(alarm.alarm).ok()?)));
+    let cluster = Cluster {
+        members: rows.iter().map(|row| row.facts(member, committed)).collect(),
+        alarms: Some(alarms.collect()),
+        needs_login: ::state_machine::Shared::of(&member.view()).map(|shared| shared.auth.is_enabled()),
+        ..Cluster::default()
+    };
+    let checked = doctor::examine(&cluster, Scope::Cluster);
+    let leader = shared.raft_status.leader();
+    let own = rows.iter().find(|row| row.info.id == shared.member_id);
+    let report = own.and_then(Row::current);
+    let others = rows.iter().filter(|row| row.info.id != shared.member_id);
+    let consoles = others.filter_map(|row| Some(json!({"name": row.info.name, "url": row.console_url()?})));
+    let members = rows
+        .iter()
+        .zip(&cluster.members)
+        .map(|(row, facts)| row.describe(facts, own, leader, state));
+    let full_in = cluster
+        .members
+        .iter()
+        .filter_map(doctor::seconds_until_full)
+        .reduce(f64::min);
+    json!({
+        "checked_ms": member.now_ms(),
+        "verdict": verdict(&cluster, shared.member_id, leader, &checked.findings),
+        "role": own.map(|own| own.role(leader)),
+        "term": shared.raft_status.term(),
+        "finding": checked.findings.first().filter(|finding| finding.severity > Severity::Note).map(describe),
+        "findings": checked.findings.iter().map(describe).collect::<Value>(),
+        "growth": growth(member, &checked.findings),
+        "passed": checked.passed,
+        "members": members.collect::<Value>(),
+        "consoles": consoles.collect::<Value>(),
+        "endpoints": info.members.iter().flat_map(|member| &member.client_urls).collect::<Vec<_>>(),
+        "space": {
+            "used_bytes": report.map(|report| report.used_bytes),
+            "file_bytes": report.map(|report| report.file_bytes),
+            "quota_bytes": report.and_then(|report| report.quota_bytes),
+            "full_in_ms": full_in.map(|seconds| (seconds * 1e3) as u64),
+        },
+        "latency_verdict": latency_verdict(&rows, &checked.findings),
+        "last_backup_ms": member.snapshots().last_backup_ms,
+        "settings": settings(&rows),
+    })
+}
+
+/// Also returns the highest index that is known to be committed.
+fn collect<'a>(state: &State, member: &dyn Member, members: &'a [MemberInfo]) -> (Vec<Row<'a>>, u64) {
+    let shared = member.shared();
+    // Each member is compared with an index from before its report. Otherwise the delay of a request would count as its lag.
+    let before = shared.raft_status.committed();
+    let mut reports: Vec<PeerReport<Report>> = state.peers.ask(member, REPORT);
+    let newest = reports
+        .iter()
+        .filter_map(|report| Some(report.value.as_ref()?.applied))
+        .fold(before, u64::max);
+    reports.push(PeerReport {
+        id: shared.member_id,
+        name: member.config().name.clone(),
+        value: Some(own_report(member)),
+        at_ms: Some(member.now_ms()),
+        state: PeerState::Reported,
+    });
+    reports.sort_by(|one, other| one.name.cmp(&other.name));
+    let rows = reports.into_iter().filter_map(|report| {
+        let info = members.iter().find(|info| info.id == report.id)?;
+        let committed = if info.id == shared.member_id {
+            newest
+        } else {
+            before
+        };
+        let mut row = Row {
+            info,
+            report,
+            behind: None,
+        };
+        row.behind = row
+            .current()
+            .map(|report| committed.saturating_sub(report.applied));
+        Some(row)
+    });
+    (rows.collect(), newest)
+}
+
+impl Row<'_> {
+    /// The report, unless it is from an earlier survey.
+    fn current(&self) -> Option<&Report> {
+        self.report
+            .value
+            .as_ref()
+            .filter(|_| self.report.state == PeerState::Reported)
+    }
+
+    fn examined(&self) -> Option<&Examined> {
+        self.report.value.as_ref()?.examined.as_ref()
+    }
+
+    fn console_url(&self) -> Option<&str> {
+        let url = self.report.value.as_ref()?.console_url.as_deref();
+        url.filter(|url| url.starts_with("http://") || url.starts_with("https://"))
+    }
+
+    fn role(&self, leader: u64) -> &'static str {
+        match self.info {
+            info if info.id == leader => "leader",
+            info if info.is_learner => "learner",
+            _ => "follower",
+        }
+    }
+
+    /// The member as the checks read it.
+    fn facts(&self, local: &dyn Member, committed: u64) -> doctor::Member {
+        let (id, examined) = (self.info.id, self.current().and(self.examined()));
+        let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
+        doctor::Member {
+            id,
+            name: self.report.name.clone(),
+            peer_urls: self.info.peer_urls.clone(),
+            client_urls: self.info.client_urls.clone(),
+            is_learner: self.info.is_learner,
+            status: self.current().map(|report| StatusResponse {
+                header: Some(ResponseHeader {
+                    revision: report.revision,
+                    ..ResponseHeader::default()
+                }),
+                version: report.version.clone(),
+                leader: report.leader,
+                raft_applied_index: committed - self.behind.unwrap_or(0),
+                db_size: signed(report.file_bytes),
+                db_size_in_use: signed(report.used_bytes),
+                db_size_quota: report.quota_bytes.map_or(-1, signed),
+                ..StatusResponse::default()
+            }),
+            error: format!("{} has no connection to it", local.config().name),
+            is_connected: local.shared().active_since(id).is_some(),
+            clock: local.clock_of(id),
+            metrics: examined.map(|examined| examined.metrics.clone()),
+            host: examined.map(|examined| examined.host.clone()),
+            ..doctor::Member::default()
+        }
+    }
+
+    fn quantile_ms(&self, histogram: &str, label: &str, share: f64) -> Option<f64> {
+        Some(self.examined()?.metrics.quantile(histogram, label, share)? * 1e3)
+    }
+
+    fn describe(&self, facts: &doctor::Member, own: Option<&Row<'_>>, leader: u64, state: &State) -> Value {
+        let (id, report) = (self.info.id, self.report.value.as_ref());
+        let metric = |name| self.examined()?.metrics.now(name);
+        let round_trip = |own: &Row<'_>| {
+            own.quantile_ms(
+                "etcd_network_peer_round_trip_time_seconds",
+                &format!("To=\"{id:x}\""),
+                0.5,
+            )
+        };
+        let certificates = self
+            .examined()
+            .into_iter()
+            .flat_map(|examined| &examined.host.certificates);
+        let presence = match facts.is_up() {
+            true => "up",
+            false if facts.name.is_empty() => "unstarted",
+            false => "down",
+        };
+        json!({
+            "id": Id(id),
+            "name": facts.label(),
+            "is_self": own.is_some_and(|own| own.info.id == id),
+            "role": self.role(leader),
+            "state": presence,
+            "down_since_ms": lock(&state.down_since_ms).get(&id).filter(|_| !facts.is_up()),
+            "report": self.report.state,
+            "reported_ms": self.report.at_ms,
+            "version": report.map(|report| &report.version),
+            "mainstay_version": report.map(|report| &report.mainstay_version),
+            "peer_urls": facts.peer_urls,
+            "client_urls": facts.client_urls,
+            "console_url": self.console_url(),
+            "started_ms": metric("process_start_time_seconds").map(|seconds| (seconds * 1e3) as u64),
+            "behind": self.behind,
+            "round_trip_ms": own.filter(|_| facts.is_up()).and_then(round_trip),
+            "wal_sync_p99_ms": self.quantile_ms("etcd_disk_wal_fsync_duration_seconds", "", 0.99),
+            "commit_p99_ms": self.quantile_ms("etcd_disk_backend_commit_duration_seconds", "", 0.99),
+            "used_bytes": report.map(|report| report.used_bytes),
+            "file_bytes": report.map(|report| report.file_bytes),
+            "quota_bytes": report.and_then(|report| report.quota_bytes),
+            "memory_bytes": metric("process_resident_memory_bytes"),
+            "certificate_expires_ms": certificates.filter_map(|file| file.expiry?.checked_mul(1000)).min(),
+            "stages": report.map_or(&[][..], |report| &report.stages),
+        })
+    }
+}
+
+/// Adds the page that has the details of a finding.
+fn describe(finding: &Finding) -> Value {
+    let mut described = json!(finding);
+    described["growth"] = Value::Null;
+    described["page"] = json!(page(finding));
+    described
+}
+
+fn page(finding: &Finding) -> &'static str {
+    match finding.check {
+        "alarm" if finding.text.contains("NOSPACE") => "space",
+        "quota" | "quota-forecast" | "compaction" | "fragmented" => "space",
+        "failed-calls" | "slow-calls" | "watchers" | "one-sided" => "traffic",
+        _ => "cluster",
+    }
+}
+
+/// The prefix that grew most and the step that stops it, if a finding is about space. Only root may see this.
+fn growth(member: &dyn Member, findings: &[Finding]) -> Option<Value> {
+    findings.iter().find(|finding| page(finding) == "space")?;
+    let growth = member
+        .usage()
+        .grew_most()
+        .filter(|growth| !growth.prefix.is_empty())?;
+    let writer = growth.by.map(|client| {
+        format!(
+            " The last write came from {}.",
+            escape(client.to_string().as_bytes())
+        )
+    });
+    // A deletion that bypasses the API server skips finalizers.
+    let tool = if usage_stats::prefix::kubernetes(&growth.prefix).is_some() {
+        " with kubectl"
+    } else {
+        ""
+    };
+    let (prefix, writer) = (escape(&growth.prefix), writer.unwrap_or_default());
+    let text =
+        format!("Stop the clients that write to {prefix}, and delete unneeded data there{tool}.{writer}");
+    Some(json!({
+        "evidence": {"prefix": Key(growth.prefix.into()), "bytes": growth.bytes, "since_ms": growth.since},
+        "step": {"command": "", "text": text},
+    }))
+}
+
+/// The worst finding about a disk or the network. Without one, the longest stage of the slowest member.
+fn latency_verdict(rows: &[Row<'_>], findings: &[Finding]) -> Option<String> {
+    let is_cause = |finding: &&Finding| {
+        finding.severity > Severity::Note && matches!(finding.check, "disk-sync" | "round-trip")
+    };
+    if let Some(finding) = findings.iter().find(is_cause) {
+        let part = if finding.check == "disk-sync" {
+            "disk"
+        } else {
+            "network"
+        };
+        return Some(format!(
+            "The {part} of {} is slow. {}",
+            finding.member, finding.text
+        ));
+    }
+    let timed = rows.iter().filter_map(|row| {
+        let stages = &row.current()?.stages;
+        let longest = stages.iter().max_by(|one, other| one.ms.total_cmp(&other.ms))?;
+        Some((
+            stages.iter().map(|stage| stage.ms).sum::<f64>(),
+            &row.report.name,
+            longest,
+        ))
+    });
+    let (ms, name, stage) = timed.max_by(|one, other| one.0.total_cmp(&other.0))?;
+    let percent = stage.ms / ms * 100.0;
+    (ms > 0.0).then(|| format!("A write through {name} takes {ms:.1} ms on average. Its longest stage is \"{}\", with {percent:.0} %.", stage.name))
+}
+
+fn settings(rows: &[Row<'_>]) -> Value {
+    let mut by_name: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
+    for (row, report) in rows
+        .iter()
+        .filter_map(|row| Some((row, row.report.value.as_ref()?)))
+    {
+        let flags = report
+            .examined
+            .iter()
+            .flat_map(|examined| &examined.host.settings);
+        let mut own: BTreeMap<&str, &String> = flags.map(|(name, value)| (name.as_str(), value)).collect();
+        // The flag may be 0 for the default.
+        let quota = report
+            .quota_bytes
+            .map_or("none".to_owned(), |bytes| bytes.to_string());
+        own.extend([
+            ("quota-backend-bytes", &quota),
+            ("emulated-version", &report.version),
+            ("version", &report.mainstay_version),
+        ]);
+        for (name, value) in own {
+            by_name
+                .entry(name)
+                .or_default()
+                .push(json!({"member": row.report.name, "value": value}));
+        }
+    }
+    let settings = by_name.into_iter().map(|(name, values)| {
+        let differs = values.windows(2).any(|pair| pair[0]["value"] != pair[1]["value"]);
+        json!({"name": name, "differs": differs, "values": values})
+    });
+    settings.collect()
+}

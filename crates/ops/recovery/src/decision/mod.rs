@@ -1,0 +1,286 @@
+//! Decides whether a recovery is safe, and from which data. Does no I/O.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use crate::local::{Files, Local};
+use crate::members::{Members, label};
+
+/// All observations about the old cluster.
+#[derive(Default)]
+pub struct Situation {
+    /// The ID of the old cluster, if it is known.
+    pub cluster_id: Option<u64>,
+    /// The member on this machine.
+    pub local: Local,
+    /// The peer URLs in the settings of this machine. The old member with one of them has run here.
+    pub peer_urls: Vec<String>,
+    /// The members according to the local files, the backups and the members that respond.
+    pub members: Members,
+    /// One for each URL at which a member may listen.
+    pub probes: Vec<Probe>,
+    /// The commit index of the leader among [`Situation::urls_with_leader`], after a linearizable read.
+    pub leader_commit: Option<u64>,
+    /// URLs of which the operator says that another program has them now.
+    pub unrelated_urls: Vec<String>,
+    /// The index and the term of the last entry in the restored backup.
+    pub backup: Option<(u64, u64)>,
+    /// The Unix time, in seconds, before which that entry was committed.
+    pub backup_time: i64,
+    /// Whether the operator has selected that backup.
+    pub backup_is_selected: bool,
+    /// The IDs of the clusters that earlier recoveries have made from the old one.
+    pub successors: Vec<u64>,
+}
+
+/// The result of a request to one URL.
+#[derive(Clone, Debug)]
+pub struct Probe {
+    /// The [`label`] of the member that had the URL.
+    pub member: String,
+    /// A peer URL or a client URL.
+    pub url: String,
+    /// The result.
+    pub response: Response,
+}
+
+/// The response to a [`Probe`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Response {
+    /// There was no connection, for this reason.
+    None(String),
+    /// A process has accepted the connection, and the request has failed for this reason.
+    Unclear(String),
+    /// A member has responded.
+    Member {
+        /// Only a peer URL reports it.
+        cluster_id: Option<u64>,
+        /// Only a client URL reports it.
+        member_id: Option<u64>,
+        /// Whether the member has a leader.
+        has_leader: bool,
+    },
+}
+
+impl Response {
+    /// Whether it comes from a member with a leader.
+    pub fn has_leader(&self) -> bool {
+        matches!(self, Response::Member { has_leader: true, .. })
+    }
+}
+
+/// The origin of the data of the new cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// The local data file and all entries in the WAL.
+    Survivor,
+    /// The restored backup.
+    Backup,
+}
+
+/// A recovery that the observations allow. It still needs the [`Answers`] of the operator.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// The ID of the old cluster.
+    pub cluster_id: u64,
+    /// The origin of the data.
+    pub source: Source,
+    /// The labels of all other members. A learner counts, because it may have been promoted.
+    pub others: BTreeSet<String>,
+    /// The IDs of the clusters from earlier recoveries, in hexadecimal.
+    pub successors: BTreeSet<String>,
+}
+
+/// The statements of the operator.
+#[derive(Debug, Default)]
+pub struct Answers {
+    /// All other members and all successors. Their data will neither be started nor recovered again.
+    pub gone: BTreeSet<String>,
+    /// The ID of the cluster that the statement is about.
+    pub cluster_id: Option<u64>,
+}
+
+/// Why nothing may be changed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs)] // The texts describe the cases.
+pub enum Refusal {
+    #[error("the cluster has a leader")]
+    HasLeader,
+    #[error(
+        "the running members have lost data: their leader is at entry {leader}, and this member has committed entry {local}"
+    )]
+    DataLost { local: u64, leader: u64 },
+    #[error("a quorum of the members runs, although it has no leader")]
+    HasQuorum,
+    #[error("these members still run: {0}")]
+    Running(String),
+    #[error("a member runs on the data directory")]
+    InUse,
+    #[error("a process listens at {0}, and it may be a member")]
+    Unclear(String),
+    #[error("another cluster responds at {0}, so a recovery may have been made already")]
+    OtherCluster(String),
+    #[error("this member is the only voter of its cluster, and its files are intact")]
+    OnlyVoter,
+    #[error("the files of this member are damaged")]
+    Damaged,
+    #[error("the backup has more entries than this member, but this member has newer ones")]
+    Forked,
+    #[error("there is neither data on this machine nor a backup")]
+    NoData,
+    #[error("an earlier recovery has made the cluster {0} from this one")]
+    Recovered(String),
+    #[error("the answer must name exactly the other members, and the ID of the cluster")]
+    Unconfirmed,
+}
+
+impl Situation {
+    /// Refuses if any member of the old cluster, or of a successor, may be running.
+    pub fn check_stopped(&self) -> Result<(), Refusal> {
+        let (mut running, mut unclear, mut any_leader) = (BTreeSet::new(), None, false);
+        for probe in &self.probes {
+            match probe.response {
+                Response::None(_) => {}
+                _ if self.unrelated_urls.contains(&probe.url) && !self.is_old_member(&probe.response) => {}
+                Response::Unclear(_) => unclear = Some(probe.url.clone()),
+                Response::Member {
+                    cluster_id: Some(id), ..
+                } if self.cluster_id.is_some_and(|old| old != id) => {
+                    return Err(Refusal::OtherCluster(probe.url.clone()));
+                }
+                Response::Member { has_leader, .. } => {
+                    any_leader |= has_leader;
+                    running.insert(probe.member.as_str());
+                }
+            }
+        }
+        let voters = || self.members.iter().filter(|member| !member.is_learner);
+        let running_voters = voters().filter(|voter| running.contains(label(voter).as_str()));
+        if any_leader {
+            self.check_leader()?;
+            Err(Refusal::HasLeader)
+        } else if running_voters.count() > voters().count() / 2 {
+            Err(Refusal::HasQuorum)
+        } else if let Some(url) = unclear {
+            Err(Refusal::Unclear(url))
+        } else if !running.is_empty() {
+            Err(Refusal::Running(Vec::from_iter(running).join(", ")))
+        } else if self.local.files == Files::InUse {
+            Err(Refusal::InUse)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Refuses if the leader lacks entries that this member has committed. In Raft, that happens only after a quorum has
+    /// started without its data, or with older data.
+    pub fn check_leader(&self) -> Result<(), Refusal> {
+        match (&self.local.files, self.leader_commit) {
+            (Files::Intact(survivor), Some(leader)) if survivor.commit > leader => Err(Refusal::DataLost {
+                local: survivor.commit,
+                leader,
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// The client URLs of the old members that have a leader. A restore can keep the ID of a member and change that of
+    /// the cluster, so a member does not count if its peer URL reports another cluster than the local files.
+    pub fn urls_with_leader(&self) -> impl Iterator<Item = &str> {
+        let is_foreign = |member: &str| {
+            self.probes.iter().any(|probe| {
+                probe.member == member
+                    && matches!(probe.response, Response::Member { cluster_id: id @ Some(_), .. } if id != self.local.cluster_id)
+            })
+        };
+        let found = self.probes.iter().filter(move |probe| match probe.response {
+            Response::Member {
+                member_id: Some(id),
+                has_leader: true,
+                ..
+            } => self
+                .members
+                .iter()
+                .any(|member| member.id == id && !is_foreign(&label(member))),
+            _ => false,
+        });
+        found.map(|probe| probe.url.as_str())
+    }
+
+    /// Whether a response certainly comes from the old cluster.
+    pub fn is_old_member(&self, response: &Response) -> bool {
+        let Response::Member {
+            cluster_id,
+            member_id,
+            ..
+        } = *response
+        else {
+            return false;
+        };
+        (cluster_id.is_some() && cluster_id == self.cluster_id)
+            || self.members.iter().any(|member| Some(member.id) == member_id)
+    }
+
+    /// Whether a backup that ends at this index may have entries that the local files lack.
+    pub fn needs_backup(&self, index: u64) -> bool {
+        !matches!(&self.local.files, Files::Intact(survivor) if index <= survivor.commit)
+    }
+
+    /// Chooses the source that has all entries which are known to be committed, unless the operator has selected one.
+    pub fn plan(&self) -> Result<Plan, Refusal> {
+        self.check_stopped()?;
+        let source = match (&self.local.files, self.backup) {
+            (_, Some(_)) if self.backup_is_selected => Source::Backup,
+            (Files::Damaged(_), _) => return Err(Refusal::Damaged),
+            (Files::Intact(survivor), backup) if backup.is_none_or(|last| survivor.has(last)) => {
+                Source::Survivor
+            }
+            // A restore begins the indexes again, so the history from before it can be longer.
+            (Files::Intact(survivor), _) if survivor.has_request_after(self.backup_time) => {
+                return Err(Refusal::Forked);
+            }
+            (_, Some(_)) => Source::Backup,
+            (_, None) => return Err(Refusal::NoData),
+        };
+        let voters = self.members.iter().filter(|member| !member.is_learner);
+        let successors = self
+            .successors
+            .iter()
+            .filter(|id| Some(**id) != self.local.cluster_id);
+        let successors: BTreeSet<String> = successors.map(|id| format!("{id:x}")).collect();
+        if source == Source::Survivor
+            && successors.is_empty()
+            && voters.map(|voter| voter.id).eq(self.local.member_id)
+        {
+            return Err(Refusal::OnlyVoter);
+        }
+        let others = self.members.iter().filter(|member| {
+            Some(member.id) != self.local.member_id
+                && !member.peer_urls.iter().any(|url| self.peer_urls.contains(url))
+        });
+        // A snapshot file has no cluster ID. This is the right one unless the members have changed.
+        let derived = || state_machine::cluster_id(self.members.iter().map(|member| member.id));
+        Ok(Plan {
+            cluster_id: self.cluster_id.unwrap_or_else(derived),
+            source,
+            others: others.map(label).collect(),
+            successors,
+        })
+    }
+}
+
+impl Plan {
+    /// Checks that the answers cover every copy of the data from which a second cluster could arise. An unknown name is
+    /// refused, too: it may be this member, so that the same command line would also succeed on another machine.
+    pub fn accept(&self, answers: &Answers) -> Result<(), Refusal> {
+        if let Some(successor) = self.successors.difference(&answers.gone).next() {
+            return Err(Refusal::Recovered(successor.clone()));
+        }
+        match answers.gone == &self.others | &self.successors && answers.cluster_id == Some(self.cluster_id) {
+            true => Ok(()),
+            false => Err(Refusal::Unconfirmed),
+        }
+    }
+}

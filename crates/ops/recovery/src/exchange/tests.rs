@@ -1,0 +1,146 @@
+//! A recovery on a disk in memory that stops at each of its steps.
+
+use bbolt::Db;
+use disk::mem::{CrashMode, MemDisk};
+use mvcc::schema;
+
+use super::*;
+use crate::{Files, Local, Members, new_cluster};
+
+const OLD: u64 = 1;
+const NEW: u64 = 2;
+
+/// The result of starting a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Start {
+    Member(u64),
+    EmptyCluster,
+    OnlyWithJoin,
+    Refused,
+}
+
+fn directories(disk: &MemDisk, wal: Option<&str>) -> Directories {
+    Directories {
+        disk: disk.shared(),
+        data: "/data".into(),
+        wal: wal.map(PathBuf::from),
+    }
+}
+
+/// Does the steps of the command. The revision of each member is its ID.
+fn recover(dirs: &Directories, aim: Start) -> Result<Vec<PathBuf>, Error> {
+    if !dirs.is_committed()? {
+        dirs.prepare()?;
+        if let Start::Member(id) = aim {
+            let db = Db::open(
+                &dirs.disk,
+                &dirs.staged_snap_dir().join("db"),
+                bbolt::Options::default(),
+            )?;
+            new_cluster::clear(&db, &schema::BUCKETS)?;
+            new_cluster::stage(
+                dirs,
+                &db,
+                &state_machine::Member {
+                    id,
+                    ..Default::default()
+                },
+                id as i64,
+            )?;
+        } else {
+            dirs.stage_join()?;
+        }
+        dirs.commit("old")?;
+    }
+    dirs.finish()
+}
+
+fn start(dirs: &Directories) -> Start {
+    if !wal::exists(&*dirs.disk, &dirs.wal_dir()).unwrap() {
+        return Start::EmptyCluster;
+    }
+    // etcd creates a missing data file before it reads the WAL.
+    dirs.create(&disk::parent(&dirs.data_file())).unwrap();
+    Db::open(&dirs.disk, &dirs.data_file(), bbolt::Options::default()).unwrap();
+    match wal::check(&*dirs.disk, &dirs.wal_dir()) {
+        Err(wal::Error::Exchanging(_)) => return Start::Refused,
+        Err(wal::Error::MustJoin(_)) => return Start::OnlyWithJoin,
+        checked => checked.unwrap(),
+    };
+    let local = Local::read(dirs, &mut Members::default(), &mut |_| ()).unwrap();
+    assert!(matches!(local.files, Files::Intact(_)));
+    let id = local.member_id.unwrap();
+    assert_eq!(
+        new_cluster::revision_of(&local.db.unwrap().snapshot()).unwrap(),
+        id as i64
+    );
+    Start::Member(id)
+}
+
+fn check(wal: Option<&str>, before: Start, aim: Start) {
+    let initial = MemDisk::new();
+    if before != Start::EmptyCluster {
+        recover(&directories(&initial, wal), before).unwrap();
+    }
+    for step in 1.. {
+        let disk = initial.crash(0, CrashMode::KeepAll);
+        disk.stop_at(step);
+        let is_done = recover(&directories(&disk, wal), aim).is_ok();
+        assert!(is_done || disk.stopped());
+        for mode in CrashMode::ALL {
+            let case = format!("{wal:?}, {before:?} to {aim:?}, step {step}, {mode:?}");
+            let dirs = directories(&disk.crash(step, mode), wal);
+            let found = start(&dirs);
+            if found != aim {
+                assert!(
+                    !is_done && [before, Start::Refused].contains(&found),
+                    "{case}: {found:?}"
+                );
+                recover(&dirs, aim).expect(&case);
+                assert_eq!(start(&dirs), aim, "{case}");
+            }
+            let old = Directories {
+                data: dirs.data.join("old"),
+                wal: dirs.next_to_wal("old"),
+                disk: dirs.disk,
+            };
+            assert_eq!(start(&old), before, "{case}");
+        }
+        if is_done {
+            return;
+        }
+    }
+}
+
+#[test]
+fn after_a_crash_at_any_step_a_member_has_the_old_files_or_the_new_ones_or_does_not_start() {
+    for wal in [None, Some("/fast/wal/")] {
+        check(wal, Start::Member(OLD), Start::Member(NEW));
+        check(wal, Start::Member(OLD), Start::OnlyWithJoin);
+        check(wal, Start::EmptyCluster, Start::Member(NEW));
+    }
+}
+
+#[test]
+fn an_exchange_waits_for_a_running_member_and_needs_its_staged_files() {
+    let dirs = directories(&MemDisk::new(), None);
+    recover(&dirs, Start::Member(OLD)).unwrap();
+    let running = Db::open(&dirs.disk, &dirs.data_file(), bbolt::Options::default()).unwrap();
+    assert!(matches!(recover(&dirs, Start::Member(NEW)), Err(Error::InUse(_))));
+    drop(running);
+    dirs.discard().unwrap();
+    assert!(
+        dirs.exists(&dirs.staged_snap_dir()).unwrap(),
+        "no file was moved or deleted"
+    );
+    dirs.disk.remove_dir_all(&dirs.data.join(STAGING)).unwrap();
+    assert!(matches!(dirs.finish(), Err(Error::Damaged(_))));
+    assert_eq!(start(&dirs), Start::Refused);
+}
+
+#[test]
+fn old_files_never_replace_older_ones() {
+    let dirs = directories(&MemDisk::new(), None);
+    let kept = [1, 2, 3].map(|id| recover(&dirs, Start::Member(id)).unwrap());
+    assert_eq!(kept.concat(), ["/data/old", "/data/old.2"].map(PathBuf::from));
+}

@@ -1,0 +1,262 @@
+//! Examines the files of the member on this machine. Changes nothing.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use api::etcdserverpb::{InternalRaftRequest, Metadata};
+use bbolt::Db;
+use mvcc::schema;
+use prost::Message;
+use wal::{Entry, EntryKind, Record, Records, snapfile};
+
+use crate::error::Error;
+use crate::exchange::Directories;
+use crate::members::Members;
+
+/// The member on this machine, as far as its files can be read.
+#[derive(Default)]
+pub struct Local {
+    /// The state of the files.
+    pub files: Files,
+    /// The cluster ID in the WAL.
+    pub cluster_id: Option<u64>,
+    /// The member ID in the WAL.
+    pub member_id: Option<u64>,
+    /// The ID of a cluster that an interrupted recovery has staged and not committed. It has never run.
+    pub abandoned_id: Option<u64>,
+    /// The data file. No member can start while it is open.
+    pub db: Option<Db>,
+}
+
+/// The state of the files of a member.
+#[derive(Default, PartialEq, Eq)]
+pub enum Files {
+    /// There is no data.
+    #[default]
+    Empty,
+    /// A process has locked the data file.
+    InUse,
+    /// A member could not start with them, for this reason.
+    Damaged(String),
+    /// The data file and the WAL are valid, and belong together.
+    Intact(Survivor),
+}
+
+/// The data of a stopped member with intact files.
+#[derive(Default, PartialEq, Eq)]
+pub struct Survivor {
+    /// The data file, or a newer one that was received from the leader and not installed yet.
+    pub data_file: PathBuf,
+    /// The consistent index of that file, and its term.
+    pub applied: (u64, u64),
+    /// The highest index that is known to be committed.
+    pub commit: u64,
+    /// All later entries than those of the data file. Those after `commit` may have been acknowledged, too.
+    pub entries: Vec<Entry>,
+    /// The ID of the last committed request in the WAL.
+    pub last_request_id: Option<u64>,
+}
+
+impl Survivor {
+    /// The index and the term of the last entry.
+    pub fn last(&self) -> (u64, u64) {
+        self.entries
+            .last()
+            .map_or(self.applied, |entry| (entry.index, entry.term))
+    }
+
+    /// Whether the last committed request comes from a process that has started after this Unix time, in seconds. Bits 8 to
+    /// 47 of a request ID begin at the time of that start, in milliseconds (etcd: pkg/idutil/id.go).
+    pub(crate) fn has_request_after(&self, seconds: i64) -> bool {
+        let time = (seconds as u64).wrapping_mul(1000) << 8;
+        // The shift drops the member's bits, and lets the difference wrap around as the IDs do.
+        self.last_request_id
+            .is_some_and(|id| (id.wrapping_sub(time) << 16) as i64 > 0)
+    }
+
+    /// Whether the member has this committed entry. By the log matching property of Raft, it then has all earlier ones.
+    pub(crate) fn has(&self, (index, term): (u64, u64)) -> bool {
+        index <= self.commit
+            || self
+                .entries
+                .iter()
+                .any(|entry| (entry.index, entry.term) == (index, term))
+    }
+}
+
+impl Local {
+    /// Checks all pages of the data file and all records of the WAL, and adds the members that they name to `members`.
+    /// `progress` receives the number of bytes of each step.
+    ///
+    /// # Errors
+    /// If this user may not read the files. Damage is not an error.
+    pub fn read(
+        dirs: &Directories,
+        members: &mut Members,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<Local, Error> {
+        let path = dirs.data_file();
+        if let Err(error) = dirs.disk.open(&path, disk::Open::Read)
+            && error.kind() == ErrorKind::PermissionDenied
+        {
+            return Err(Error::Io(path, error));
+        }
+        let abandoned_id = identity(dirs, &dirs.staged_wal_dir()).and_then(|staged| staged.cluster_id);
+        let identity = identity(dirs, &dirs.wal_dir()).unwrap_or_default();
+        let mut local = Local {
+            cluster_id: identity.cluster_id,
+            member_id: identity.node_id,
+            abandoned_id,
+            ..Local::default()
+        };
+        local.files = match local.examine(dirs, members, progress) {
+            Ok(files) => files,
+            Err(Error::Pages(bbolt::Error::Locked { .. })) => Files::InUse,
+            Err(error) => {
+                // The last part of such a text is advice for a cluster with a quorum.
+                let mut text = error.to_string();
+                text.truncate(text.rfind("; ").unwrap_or(text.len()));
+                Files::Damaged(text)
+            }
+        };
+        Ok(local)
+    }
+
+    /// Whether the member may have changes of keys after the state with this index and revision. A write that is only in
+    /// the WAL counts, although it may change nothing.
+    pub fn has_writes_after(&self, index: u64, revision: i64) -> bool {
+        let is_write = |request: InternalRaftRequest| {
+            request.put.is_some()
+                || request.delete_range.is_some()
+                || request.txn.is_some()
+                || request.lease_revoke.is_some()
+        };
+        let is_later_write = |entry: &Entry| {
+            entry.index > index
+                && entry.kind == EntryKind::Normal
+                && InternalRaftRequest::decode(entry.data.clone()).is_ok_and(is_write)
+        };
+        let stored = self
+            .db
+            .as_ref()
+            .and_then(|db| crate::new_cluster::revision_of(&db.snapshot()).ok());
+        stored > Some(revision)
+            || matches!(&self.files, Files::Intact(survivor) if survivor.entries.iter().any(is_later_write))
+    }
+
+    fn examine(
+        &mut self,
+        dirs: &Directories,
+        members: &mut Members,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<Files, Error> {
+        let (disk, wal_dir, mut path) = (&*dirs.disk, dirs.wal_dir(), dirs.data_file());
+        self.db = open(dirs, &path)?;
+        let mut applied = read_rows(self.db.as_ref(), members)?;
+        if !wal::exists(disk, &wal_dir)? || dirs.exists(&wal_dir.join(wal::JOIN_MARKER))? {
+            return Ok(match applied.0 {
+                0 => Files::Empty,
+                _ => Files::Damaged(format!(
+                    "there is no WAL in {} (check --wal-dir)",
+                    wal_dir.display()
+                )),
+            });
+        }
+        let (records, _) = wal::valid_snapshot_records(disk, &wal_dir)?;
+        let newest = records.last().map_or(0, |record| record.index);
+        let mut db = self.db.clone();
+        let received = snapfile::db_path(&disk::parent(&path), newest);
+        if newest > applied.0 && dirs.exists(&received)? {
+            db = open(dirs, &received)?;
+            (applied, path) = (read_rows(db.as_ref(), members)?, received);
+        }
+        let damaged = |text: &str| Error::Damaged(format!("{} {text}", path.display()));
+        let start = wal::snapshot_record_before(disk, &wal_dir, applied.0)?;
+        let db = db.ok_or_else(|| damaged("is missing"))?;
+        let start =
+            start.ok_or_else(|| damaged("ends before the WAL begins, or a restore lies between the two"))?;
+        let wal::Recovered {
+            mut entries,
+            hard_state,
+            ..
+        } = wal::read(disk, &wal_dir, &start)?;
+        let rows = schema::members(&db.snapshot())?;
+        let in_file: Vec<u64> = rows.iter().map(|row| row.id).collect();
+        if applied.0 > 0 && wal::has_other_members(&start, &entries, &in_file) {
+            return Err(damaged("belongs to another cluster than the WAL"));
+        }
+        let commit = hard_state
+            .commit
+            .min(entries.last().map_or(0, |entry| entry.index))
+            .max(applied.0);
+        let last_request_id = entries
+            .iter()
+            .rev()
+            .filter(|entry| entry.index <= commit && entry.kind == EntryKind::Normal)
+            .find_map(|entry| Some(InternalRaftRequest::decode(entry.data.clone()).ok()?.header?.id));
+        let later = entries.split_off(entries.partition_point(|entry| entry.index <= applied.0));
+        members.add_entries(&later, commit);
+        // Data files of etcd 3.5 may lack members, or have a voter as a learner.
+        for id in start.conf_state.iter().flat_map(|state| &state.voters) {
+            members.add(state_machine::Member {
+                id: *id,
+                ..state_machine::Member::default()
+            });
+        }
+        let in_wal = entries
+            .last()
+            .map_or((start.index, start.term), |entry| (entry.index, entry.term));
+        if in_wal.0 != applied.0 || ![0, in_wal.1].contains(&applied.1) {
+            return Err(damaged("has entries that the WAL lacks"));
+        }
+        if let Some(violation) = db.check_from(None, progress).first() {
+            return Err(damaged(&format!("is invalid at {violation}")));
+        }
+        if applied.0 == 0 && later.is_empty() {
+            // A new member has not received anything yet.
+            return Ok(Files::Empty);
+        }
+        Ok(Files::Intact(Survivor {
+            data_file: path,
+            applied: in_wal,
+            commit,
+            entries: later,
+            last_request_id,
+        }))
+    }
+}
+
+/// Opens a data file for reading, unless it is missing or empty.
+fn open(dirs: &Directories, path: &Path) -> Result<Option<Db>, Error> {
+    if dirs
+        .disk
+        .metadata(path)
+        .map_err(Error::at(path))?
+        .is_none_or(|file| file.len == 0)
+    {
+        return Ok(None);
+    }
+    let options = bbolt::Options {
+        read_only: true,
+        ..bbolt::Options::default()
+    };
+    Ok(Some(Db::open(&dirs.disk, path, options)?))
+}
+
+/// Returns the consistent index and its term.
+fn read_rows(db: Option<&Db>, members: &mut Members) -> Result<(u64, u64), Error> {
+    let Some(rows) = db.map(Db::snapshot) else {
+        return Ok((0, 0));
+    };
+    members.add_file(&rows)?;
+    Ok(schema::consistent_index(&rows)?)
+}
+
+fn identity(dirs: &Directories, wal_dir: &Path) -> Option<Metadata> {
+    let mut records = Records::open(&*dirs.disk, wal_dir).ok()?;
+    loop {
+        if let Record::Metadata(bytes) = records.next().ok()??.record().ok()? {
+            return Metadata::decode(bytes).ok();
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! The members that the old cluster may have. Each source can be stale, so a member counts if any source names it, until
+//! a source proves its removal.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::raftpb::{ConfChange, ConfChangeType};
+use mvcc::schema;
+use prost::Message;
+use state_machine::{ChangeContext, Member};
+use wal::{Entry, EntryKind};
+
+/// The union of several member lists. A member has the URLs of all lists, and is a voter if any list says so.
+#[derive(Clone, Debug, Default)]
+pub struct Members {
+    named: BTreeMap<u64, Member>,
+    removed: BTreeSet<u64>,
+}
+
+impl Members {
+    /// The members in the order of their IDs.
+    pub fn iter(&self) -> impl Iterator<Item = &Member> {
+        self.named.values().filter(|member| !self.is_removed(member.id))
+    }
+
+    /// Whether the removal of a member was committed.
+    pub fn is_removed(&self, id: u64) -> bool {
+        self.removed.contains(&id)
+    }
+
+    /// Adds a member, or more facts about a known one.
+    pub fn add(&mut self, member: Member) {
+        let known = self.named.entry(member.id).or_insert_with(|| member.clone());
+        known.is_learner &= member.is_learner;
+        if known.name.is_empty() {
+            known.name = member.name;
+        }
+        for (urls, more) in [
+            (&mut known.peer_urls, member.peer_urls),
+            (&mut known.client_urls, member.client_urls),
+        ] {
+            urls.extend(more);
+            urls.sort_unstable();
+            urls.dedup();
+        }
+    }
+
+    /// Adds the members and the removals in a data file.
+    pub fn add_file(&mut self, rows: &bbolt::Snapshot) -> Result<(), mvcc::Error> {
+        for row in schema::members(rows)? {
+            self.add(Member::from_row(row));
+        }
+        self.removed.extend(schema::removed_members(rows)?);
+        Ok(())
+    }
+
+    /// Adds the membership changes and the client URLs among `entries`. The outcome of those after the index `commit` is
+    /// unknown, so their additions count and their removals do not.
+    pub(crate) fn add_entries(&mut self, entries: &[Entry], commit: u64) {
+        for entry in entries {
+            if entry.kind != EntryKind::ConfChange {
+                self.add_attributes(entry);
+                continue;
+            }
+            let Ok(change) = ConfChange::decode(entry.data.clone()) else {
+                continue;
+            };
+            let (id, kind) = (change.node_id(), change.r#type());
+            if kind == ConfChangeType::ConfChangeRemoveNode {
+                self.removed.extend((entry.index <= commit).then_some(id));
+                continue;
+            }
+            let context = ChangeContext::from_json(change.context());
+            self.add(Member {
+                id,
+                is_learner: kind != ConfChangeType::ConfChangeAddNode,
+                ..context.map(|context| context.member).unwrap_or_default()
+            });
+        }
+    }
+
+    fn add_attributes(&mut self, entry: &Entry) {
+        if let Some((id, attributes)) = state_machine::published_attributes(&entry.data)
+            && let Some(known) = self.named.get(&id)
+        {
+            self.add(Member {
+                name: attributes.name,
+                client_urls: attributes.client_urls,
+                ..known.clone()
+            });
+        }
+    }
+}
+
+/// The word for a member in questions and answers: its name, or its ID if it has no name that can be typed in a list.
+pub fn label(member: &Member) -> String {
+    match member.name.is_empty() || member.name.contains([',', ' ']) {
+        true => format!("{:x}", member.id),
+        false => member.name.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::etcdserverpb::{InternalRaftRequest, RequestHeader};
+    use api::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+
+    use super::*;
+
+    #[test]
+    fn a_client_url_that_is_only_in_the_wal_is_known() {
+        let client_urls = vec!["http://m2:2379".to_owned()];
+        let request = InternalRaftRequest {
+            header: Some(RequestHeader {
+                id: 1,
+                ..RequestHeader::default()
+            }),
+            cluster_member_attr_set: Some(ClusterMemberAttrSetRequest {
+                member_id: 2,
+                member_attributes: Some(Attributes {
+                    name: "m2".to_owned(),
+                    client_urls: client_urls.clone(),
+                }),
+            }),
+            ..InternalRaftRequest::default()
+        };
+        let entry = Entry {
+            index: 5,
+            term: 1,
+            kind: EntryKind::Normal,
+            data: request.encode_to_vec().into(),
+        };
+        let mut members = Members::default();
+        members.add(Member {
+            id: 2,
+            ..Member::default()
+        });
+        members.add_entries(&[entry], 4);
+        assert_eq!(members.named[&2].client_urls, client_urls);
+    }
+}

@@ -1,0 +1,184 @@
+//! Turns a copy of a data file into the files of a new cluster. `snapshot restore` shares these steps.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use api::raftpb::ConfChange;
+use api::version::{ReleaseLine, Version};
+use bbolt::{Batch, Db, Wait};
+use bytes::Bytes;
+use disk::Disk;
+use mvcc::schema::{self, Rows};
+use prost::Message;
+use state_machine::{Member, Membership};
+use wal::{Entry, EntryKind, HardState, SnapshotRecord, Wal};
+
+use crate::error::Error;
+use crate::exchange::Directories;
+
+const TERM: u64 = 1;
+
+/// The step that etcd's guide to disaster recovery recommends for Kubernetes.
+const REVISION_STEP: i64 = 1_000_000_000;
+/// No cluster is expected to exceed this rate on average since 2026-01-01, which is given in seconds since 1970.
+const REVISIONS_PER_SECOND: i64 = 10_000;
+const REVISION_EPOCH: i64 = 1_767_225_600;
+
+/// A revision above all that clients of the old cluster have seen. `known` is the highest revision in the remaining
+/// data, whose age is often unknown. `now` is in seconds since 1970.
+pub fn first_revision(known: i64, now: i64) -> i64 {
+    known
+        .saturating_add(REVISION_STEP)
+        .max((now - REVISION_EPOCH).saturating_mul(REVISIONS_PER_SECOND))
+}
+
+/// The revision of a data file. A compaction may have deleted the rows of the last revisions.
+pub fn revision_of(rows: &bbolt::Snapshot) -> Result<i64, Error> {
+    let last = rows.cursor(schema::KEY.as_bytes(), Wait::Block)?.last()?;
+    let last = last.map(|(row, _)| mvcc::RevKey::decode(&row)).transpose()?;
+    let compactions = schema::compactions(rows)?;
+    Ok(last
+        .map(|key| key.rev.main)
+        .max(compactions.scheduled)
+        .max(compactions.finished)
+        .unwrap_or(0))
+}
+
+/// Makes `member` the only member in the staged data file `db`, and stages its WAL. The cluster begins at `revision`,
+/// without alarms: these belong to members that no longer exist. Keys, leases, users and the cluster version stay.
+pub fn stage(dirs: &Directories, db: &Db, member: &Member, revision: i64) -> Result<(), Error> {
+    let membership = Membership {
+        members: [(member.id, member.clone())].into(),
+        version: version_for_snapshot_file(db)?,
+        ..Membership::default()
+    };
+    clear(db, &[schema::MEMBERS, schema::MEMBERS_REMOVED, schema::ALARM])?;
+    let mut batch = Batch::new();
+    raise_revision(&mut batch, revision);
+    let conf_state = schema::encode_conf_state(&schema::ConfState {
+        voters: vec![member.id],
+        ..Default::default()
+    });
+    batch.put(schema::META.as_bytes(), "confState".into(), conf_state.into());
+    write_wal(
+        &dirs.disk,
+        &membership,
+        member.id,
+        &dirs.staged_wal_dir(),
+        &dirs.staged_snap_dir(),
+    )?;
+    put_members(&mut batch, &membership);
+    db.commit(&batch)?;
+    Ok(())
+}
+
+/// The cluster version that the snapshot file of a new cluster needs. Only etcd 3.5 reads it there.
+pub fn version_for_snapshot_file(db: &Db) -> Result<Option<Version>, Error> {
+    let version = schema::cluster_version(&db.snapshot())?;
+    Ok(version.filter(|version| *version == ReleaseLine::V3_5.version()))
+}
+
+/// Deletes all rows of these buckets, and creates the missing buckets.
+pub fn clear(db: &Db, buckets: &[&'static str]) -> Result<(), Error> {
+    let rows = db.snapshot();
+    let existing = rows.buckets(Wait::Block)?;
+    let mut batch = Batch::new();
+    for bucket in buckets {
+        if !existing.iter().any(|name| name == bucket.as_bytes()) {
+            batch.create_bucket(bucket.as_bytes());
+            continue;
+        }
+        for (key, _) in rows.rows(bucket)? {
+            batch.delete(bucket.as_bytes(), key);
+        }
+    }
+    db.commit(&batch)?;
+    Ok(())
+}
+
+/// Raises the revision of the store, and marks all earlier revisions as compacted. Clients never see the same revision
+/// twice, and their watches end with an error.
+pub fn raise_revision(batch: &mut Batch, revision: i64) {
+    let row = Bytes::from([&revision.to_be_bytes()[..], b"_", &[0; 8]].concat());
+    batch.put(schema::KEY.as_bytes(), row.clone(), Bytes::new());
+    batch.put(schema::META.as_bytes(), "scheduledCompactRev".into(), row);
+}
+
+/// Stores the members, and the consistent index that fits the result of [`write_wal`].
+pub fn put_members(batch: &mut Batch, membership: &Membership) {
+    for member in membership.members.values() {
+        batch.put(
+            schema::MEMBERS.as_bytes(),
+            schema::member_id_text(member.id).into(),
+            member.to_json().into(),
+        );
+    }
+    for (key, value) in [
+        ("consistent_index", membership.members.len() as u64),
+        ("term", TERM),
+    ] {
+        batch.put(
+            schema::META.as_bytes(),
+            key.into(),
+            Bytes::copy_from_slice(&value.to_be_bytes()),
+        );
+    }
+}
+
+/// Writes the WAL of a new cluster: a committed entry for each member, and a snapshot record at the last one.
+pub fn write_wal(
+    disk: &Arc<dyn Disk>,
+    membership: &Membership,
+    own_id: u64,
+    wal_dir: &Path,
+    snap_dir: &Path,
+) -> Result<(), wal::Error> {
+    let metadata = api::etcdserverpb::Metadata {
+        node_id: Some(own_id),
+        cluster_id: Some(state_machine::cluster_id(membership.members.keys().copied())),
+    };
+    let mut log = Wal::create(disk, wal_dir, &metadata.encode_to_vec())?;
+    let entries: Vec<Entry> = membership
+        .members
+        .values()
+        .zip(1..)
+        .map(|(member, index)| {
+            let change = ConfChange {
+                id: None,
+                r#type: Some(api::raftpb::ConfChangeType::ConfChangeAddNode.into()),
+                node_id: Some(member.id),
+                context: Some(member.to_json().into()),
+            };
+            Entry {
+                kind: EntryKind::ConfChange,
+                term: TERM,
+                index,
+                data: change.encode_to_vec().into(),
+            }
+        })
+        .collect();
+    let commit = entries.len() as u64;
+    let vote = membership.members.keys().next().copied().unwrap_or(0);
+    log.save(
+        Some(&HardState {
+            term: TERM,
+            vote,
+            commit,
+        }),
+        &entries,
+    )?;
+    let conf_state = membership.conf_state();
+    let snapshot = wal::snapfile::Snapshot {
+        index: commit,
+        term: TERM,
+        conf_state: conf_state.clone(),
+        data: state_machine::v2store::document(membership).into(),
+    };
+    wal::snapfile::write(disk.as_ref(), snap_dir, &snapshot)?;
+    log.save_snapshot_record(&SnapshotRecord {
+        index: commit,
+        term: TERM,
+        conf_state: Some(conf_state),
+    })?;
+    log.close()
+}

@@ -1,0 +1,148 @@
+//! Finds keys and revisions in encoded requests and responses, without allocation. Never returns a value or a password.
+
+use api::method::Method;
+use prost::encoding::decode_varint;
+use serde::{Deserialize, Serialize};
+
+use crate::client::cut;
+use crate::prefix;
+
+/// Stored keys are cut to this length.
+pub(crate) const KEY_BYTES_MAX: usize = 256;
+/// Transactions are searched up to this depth.
+const DEPTH_MAX: usize = 3;
+/// The keys of a larger response are not counted, because that would delay other requests.
+const COUNTED_BYTES_MAX: usize = 64 << 20;
+
+/// The keys of a request or a watcher. Long keys are cut.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum KeyRange {
+    /// One key.
+    Key(Vec<u8>),
+    /// All keys with a prefix, which may be empty.
+    Prefix(Vec<u8>),
+    /// All keys from this one on.
+    From(Vec<u8>),
+    /// The keys from the first to before the second.
+    Between(Vec<u8>, Vec<u8>),
+}
+
+impl KeyRange {
+    pub(crate) fn new(key: &[u8], range_end: &[u8]) -> KeyRange {
+        let key = cut(key, KEY_BYTES_MAX).to_vec();
+        match range_end {
+            [] => KeyRange::Key(key),
+            [0] if key == [0] => KeyRange::Prefix(Vec::new()),
+            [0] => KeyRange::From(key),
+            end if end == prefix::range_end(&key) => KeyRange::Prefix(key),
+            end => KeyRange::Between(key, cut(end, KEY_BYTES_MAX).to_vec()),
+        }
+    }
+}
+
+/// The fields of a message: their number, and a varint or bytes. Ends at the first field of another type.
+fn fields(mut rest: &[u8]) -> impl Iterator<Item = (u64, u64, &[u8])> {
+    std::iter::from_fn(move || {
+        // An error of the decoder would allocate.
+        rest.first()?;
+        let (tag, number) = (decode_varint(&mut rest).ok()?, decode_varint(&mut rest).ok()?);
+        let bytes = match tag & 7 {
+            0 => &[],
+            2 => rest.split_off(..usize::try_from(number).ok()?)?,
+            _ => return None,
+        };
+        Some((tag >> 3, number, bytes))
+    })
+}
+
+fn bytes(message: &[u8], field: u64) -> &[u8] {
+    fields(message)
+        .find(|found| found.0 == field)
+        .map_or(&[], |found| found.2)
+}
+
+fn number(message: &[u8], field: u64) -> u64 {
+    fields(message)
+        .find(|found| found.0 == field)
+        .map_or(0, |found| found.1)
+}
+
+/// The operations in the fields `lists` of a transaction or its response.
+fn operations(txn: &[u8], lists: [u64; 2]) -> impl Iterator<Item = (Method, &[u8])> {
+    let listed = fields(txn).filter(move |field| lists.contains(&field.0));
+    listed.filter_map(|field| match fields(field.2).next()? {
+        (1, _, message) => Some((Method::Range, message)),
+        (2, _, message) => Some((Method::Put, message)),
+        (3, _, message) => Some((Method::DeleteRange, message)),
+        (4, _, message) => Some((Method::Txn, message)),
+        _ => None,
+    })
+}
+
+/// The operation under which a request is counted. For a transaction, it is the first write, or else the first read.
+#[derive(Clone, Copy)]
+pub(crate) struct Operation<'a>(Method, &'a [u8]);
+
+impl<'a> Operation<'a> {
+    pub(crate) fn of(method: Method, request: &'a [u8], depth: usize) -> Operation<'a> {
+        let mut first = None;
+        if method == Method::Txn && depth < DEPTH_MAX {
+            for (method, request) in operations(request, [2, 3]) {
+                let operation = Operation::of(method, request, depth + 1);
+                if operation.is_write() {
+                    return operation;
+                }
+                first.get_or_insert(operation);
+            }
+        }
+        first.unwrap_or(Operation(method, request))
+    }
+
+    pub(crate) fn is_write(self) -> bool {
+        use Method::{Compact, DeleteRange, LeaseGrant, LeaseRevoke, Put};
+        matches!(self.0, Put | DeleteRange | Compact | LeaseGrant | LeaseRevoke)
+    }
+
+    pub(crate) fn key(self) -> Option<&'a [u8]> {
+        use Method::{DeleteRange, Put, Range, RangeStream};
+        matches!(self.0, Range | RangeStream | Put | DeleteRange).then(|| bytes(self.1, 1))
+    }
+
+    pub(crate) fn range(self) -> Option<KeyRange> {
+        // The second field of a put is its value.
+        let range_end = if self.0 == Method::Put {
+            &[]
+        } else {
+            bytes(self.1, 2)
+        };
+        Some(KeyRange::new(self.key()?, range_end))
+    }
+}
+
+/// The revision in the header of a response.
+pub(crate) fn revision(response: &[u8]) -> i64 {
+    number(bytes(response, 1), 3) as i64
+}
+
+/// Whether the request has created the revision in its response.
+pub(crate) fn has_written(method: Method, response: &[u8], depth: usize) -> bool {
+    match method {
+        Method::Put => true,
+        Method::DeleteRange => number(response, 2) > 0,
+        Method::Txn if depth < DEPTH_MAX => {
+            operations(response, [3, 3]).any(|(method, response)| has_written(method, response, depth + 1))
+        }
+        _ => false,
+    }
+}
+
+/// The number of keys that a request has returned or deleted.
+pub(crate) fn keys(method: Method, response: &[u8]) -> Option<u64> {
+    match method {
+        Method::Range if response.len() <= COUNTED_BYTES_MAX => {
+            Some(fields(response).filter(|field| field.0 == 2).count() as u64)
+        }
+        Method::DeleteRange => Some(number(response, 2)),
+        _ => None,
+    }
+}

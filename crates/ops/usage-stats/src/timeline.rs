@@ -1,0 +1,164 @@
+//! The times at which recent batches of entries were synced, committed and applied.
+//!
+//! Requests carry no timestamps. The revision in a response leads to its batch, and only slow or sampled requests look
+//! it up. The stages take the lock once per batch.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use api::clock::Instant;
+use member::{AppliedBatch, Cause};
+use mutex::lock;
+
+use crate::client::{NAME_BYTES_MAX, cut};
+use crate::stages::{Stage, Stages};
+
+/// This many batches of each stage are remembered.
+const BATCHES_MAX: usize = 512;
+/// The author may change this often between two collections. Further revisions only have a time.
+const AUTHORS_MAX: usize = 4096;
+
+/// The reports of the stages.
+#[derive(Default)]
+pub struct Timeline(Mutex<Reports>);
+
+#[derive(Default)]
+struct Reports {
+    /// The WAL write in progress: its last index and its start.
+    syncing: Option<(u64, Instant)>,
+    syncs: VecDeque<Sync>,
+    /// The last index of each committed batch, and the time of the commit.
+    commits: VecDeque<(u64, Instant)>,
+    applied: VecDeque<Applied>,
+    authors: Vec<Authored>,
+}
+
+struct Sync {
+    index: u64,
+    start: Instant,
+    end: Instant,
+}
+
+struct Applied {
+    index: u64,
+    revision: i64,
+    at: Instant,
+}
+
+/// Consecutive revisions of one user.
+pub(crate) struct Authored {
+    pub revisions: RangeInclusive<i64>,
+    pub at: Option<Instant>,
+    pub cause: Cause,
+    user: [u8; NAME_BYTES_MAX],
+    user_len: usize,
+}
+
+impl Authored {
+    pub(crate) fn user(&self) -> &[u8] {
+        &self.user[..self.user_len]
+    }
+}
+
+impl Timeline {
+    /// The WAL stage begins to write the entries up to `index`.
+    pub fn sync_begins(&self, index: u64, now: Instant) {
+        lock(&self.0).syncing = Some((index, now));
+    }
+
+    /// The WAL stage has synced its entries.
+    pub fn sync_ends(&self, end: Instant) {
+        let mut reports = lock(&self.0);
+        if let Some((index, start)) = reports.syncing.take() {
+            // A new leader may replace entries.
+            while reports.syncs.back().is_some_and(|sync| sync.index >= index) {
+                reports.syncs.pop_back();
+            }
+            push(&mut reports.syncs, Sync { index, start, end });
+        }
+    }
+
+    /// The entries up to `index` are committed.
+    pub fn committed(&self, index: u64, now: Instant) {
+        push(&mut lock(&self.0).commits, (index, now));
+    }
+
+    /// A batch is applied. Before a member is ready, its entries may be of any age, so their revisions get no time.
+    pub fn applied(&self, batch: &AppliedBatch<'_>, is_ready: bool, at: Instant) {
+        let reports = &mut *lock(&self.0);
+        let (index, revision) = (batch.index, batch.revision);
+        push(&mut reports.applied, Applied { index, revision, at });
+        for author in batch.authors {
+            let (user, cause) = match reports.authors.len() + 1 < AUTHORS_MAX {
+                true => (cut(&author.user, NAME_BYTES_MAX), author.cause),
+                false => (&[][..], Cause::Request),
+            };
+            if let Some(last) = reports.authors.last_mut()
+                && last.revisions.end() + 1 == author.first
+                && (last.user(), last.cause, last.at.is_some()) == (user, cause, is_ready)
+            {
+                last.revisions = *last.revisions.start()..=author.last;
+            } else if reports.authors.len() < AUTHORS_MAX {
+                let mut padded = [0; NAME_BYTES_MAX];
+                padded[..user.len()].copy_from_slice(user);
+                reports.authors.push(Authored {
+                    revisions: author.first..=author.last,
+                    at: is_ready.then_some(at),
+                    cause,
+                    user: padded,
+                    user_len: user.len(),
+                });
+            }
+        }
+    }
+
+    pub(crate) fn take_authors(&self) -> Vec<Authored> {
+        std::mem::take(&mut lock(&self.0).authors)
+    }
+
+    /// The stages of a write whose response has `revision`. `None` if its batch is forgotten.
+    ///
+    /// A write that creates no revision could be in any batch that ends with this one. The last of them counts.
+    pub(crate) fn stages(&self, revision: i64, is_new: bool, start: Instant, end: Instant) -> Option<Stages> {
+        let reports = lock(&self.0);
+        let batches = &reports.applied;
+        let mut position = batches.partition_point(|batch| batch.revision < revision || batch.at < start);
+        if !is_new {
+            let after = batches.partition_point(|batch| batch.revision <= revision && batch.at <= end);
+            position = position.max(after.saturating_sub(1));
+        }
+        let batch = batches.get(position)?;
+        let commit = reports.commits.partition_point(|(index, _)| *index < batch.index);
+        if commit == 0 && reports.commits.len() == BATCHES_MAX {
+            return None;
+        }
+        let applied = batch.at.min(end).max(start);
+        let committed = reports.commits.get(commit)?.1.clamp(start, applied);
+        let own = reports.syncs.partition_point(|sync| sync.index < batch.index);
+        let wal = match reports.syncs.get(own) {
+            // The entry has also waited for the sync before its own.
+            Some(sync) if sync.end <= committed => {
+                let both = reports.syncs.range(own.saturating_sub(1)..=own);
+                both.map(|sync| sync.end.saturating_since(sync.start.max(start)))
+                    .sum()
+            }
+            // The disks of other members have committed the entry.
+            _ => Duration::ZERO,
+        };
+        Some(Stages::of(&[
+            (Stage::Wal, wal),
+            (Stage::Replication, committed.saturating_since(start + wal)),
+            (Stage::Apply, applied.saturating_since(committed)),
+            (Stage::Respond, end.saturating_since(applied)),
+        ]))
+    }
+}
+
+fn push<T>(batches: &mut VecDeque<T>, batch: T) {
+    if batches.len() == BATCHES_MAX {
+        batches.pop_front();
+    }
+    batches.push_back(batch);
+}

@@ -1,0 +1,117 @@
+//! Generates docs/flags.md from the table of flags, and checks that the file is up to date.
+
+use std::fmt::Write;
+use std::path::Path;
+
+use super::env::variable;
+use super::table::{self, FLAGS, FlagSupport, RETIRED, Replacement};
+use super::value::{self, ALL_GATES};
+
+const HEAD: &str = "\
+# Flags
+
+Every flag of etcd 3.7 is accepted, with etcd's precedence and errors (see [running.md](running.md)). Each flag belongs to a class:
+
+- **works**: it has the same effect as in etcd, or the behaviour that it selects is always active.
+- **no effect**: it is accepted. If its value differs from the default, the server logs a warning.
+- **refused**: its feature does not exist yet, and ignoring it would be unsafe. Giving it is an error.
+- **ignored**: etcd itself ignores it with a warning.
+
+The environment variable of a flag is `ETCD_` and its name in capitals, with `_` for `-`: `ETCD_SNAPSHOT_COUNT` for
+`--snapshot-count`. If a flag is given several times, the last value is used. This page is generated from the table of flags in the
+program, and a test checks that it is up to date.
+";
+
+fn class(support: FlagSupport) -> &'static str {
+    match support {
+        FlagSupport::Used => "works",
+        FlagSupport::NoEffect => "no effect",
+        FlagSupport::Refused => "refused",
+        FlagSupport::Ignored => "ignored",
+    }
+}
+
+fn cell(text: &str) -> String {
+    text.replace('|', "\\|").replace('<', "&lt;").replace('*', "\\*")
+}
+
+fn page() -> String {
+    let mut out = String::from(HEAD);
+    let mut section = None;
+    for flag in &FLAGS {
+        if section != Some(flag.section) {
+            section = Some(flag.section);
+            let title = if flag.section.is_empty() {
+                "Removed in early releases"
+            } else {
+                flag.section
+            };
+            let _ = write!(
+                out,
+                "\n## {title}\n\n| flag | default | class | effect |\n|---|---|---|---|\n"
+            );
+        }
+        let default = match flag.default {
+            "" => String::new(),
+            default => format!("`{default}`"),
+        };
+        let instead = match flag.support {
+            FlagSupport::Refused => format!(" Not supported: {}.", table::alternative(flag.name)),
+            _ => String::new(),
+        };
+        let (class, help) = (class(flag.support), cell(&format!("{}{instead}", flag.help)));
+        let _ = writeln!(out, "| `--{}` | {default} | {class} | {help} |", flag.name);
+    }
+    out.push_str(
+        "\n## Flags of 3.5 and 3.6\n\nThese flags are accepted with a warning, and their values are passed to the \
+         replacement. If both are given, the value of the replacement is used.\n\n| flag | replacement |\n|---|---|\n",
+    );
+    for (name, _, replacement) in RETIRED {
+        let now = match replacement {
+            Replacement::Flag(flag) => format!("`--{flag}`"),
+            Replacement::Gate(gate) => format!("`--feature-gates={gate}=…`"),
+            Replacement::None => "none".to_string(),
+            Replacement::Removed { harmless: "", advice } => format!("none. It is refused: {advice}"),
+            Replacement::Removed { harmless, advice } => {
+                format!("none. `{harmless}` has no effect, other values are refused: {advice}")
+            }
+        };
+        let _ = writeln!(out, "| `--{name}` | {now} |");
+    }
+    out.push_str(
+        "\n## Feature gates\n\n`--feature-gates=Name=true,Other=false`. An unknown name is an error. `AllAlpha` and `AllBeta` set all \
+         gates of their stage that have no setting of their own.\n\n| gate | stage | default | support |\n|---|---|---|---|\n",
+    );
+    let on = value::gates_on(&[]);
+    for gate in ALL_GATES {
+        let support = match gate.name {
+            "AllAlpha" | "AllBeta" | "LeaseCheckpoint" | "LeaseCheckpointPersist" => "works",
+            "CompactHashCheck" | "InitialCorruptCheck" | "SetMemberLocalAddr" => {
+                "works in clusters with several members"
+            }
+            "FastLeaseKeepAlive" => {
+                "no effect: renewals wait for earlier entries, and a slow entry delays the expiry"
+            }
+            "StopGRPCServiceOnDefrag" => "no effect: requests continue during a defragmentation",
+            _ => "no effect",
+        };
+        let (stage, default) = (gate.maturity.label(), on.contains(&gate.name));
+        let _ = writeln!(out, "| `{}` | {stage} | {default} | {support} |", gate.name);
+    }
+    out
+}
+
+/// To update the page, run `MAINSTAY_WRITE_DOCS=1 cargo test -p config the_page_of_flags`.
+#[test]
+fn the_page_of_flags_is_up_to_date() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/flags.md");
+    if std::env::var_os("MAINSTAY_WRITE_DOCS").is_some() {
+        std::fs::write(&path, page()).unwrap();
+    }
+    let found = std::fs::read_to_string(&path).unwrap_or_default();
+    assert!(
+        found == page(),
+        "docs/flags.md is out of date. Run MAINSTAY_WRITE_DOCS=1 cargo test -p config the_page_of_flags"
+    );
+    assert_eq!(variable("snapshot-count"), "ETCD_SNAPSHOT_COUNT");
+}

@@ -1,0 +1,656 @@
+//! etcdctl: its commands, and their connection, timeout and printer.
+
+mod auth;
+mod check;
+mod cluster;
+mod connection;
+mod examples;
+pub(crate) mod kv;
+mod lease;
+mod lock;
+mod member;
+mod mirror;
+mod password;
+pub(crate) mod print;
+mod queue;
+pub(crate) mod snapshot;
+mod txn;
+mod watch;
+
+use std::future::Future;
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use api::error::{Code, USER_NOT_FOUND};
+use api::etcdserverpb::{StatusRequest, StatusResponse};
+use client::{Client, Config, Identity, Keepalive, Security, prefix_end, srv};
+use tokio::time::Instant;
+
+use crate::completion::{self, COMPLETION};
+use crate::flags::{Command, Kind, Parsed, Tool, WRITE_OUT, command, flag, switch, text_flag};
+use crate::ops::{backup, console, doctor, recover, replace, top};
+use crate::text::duration;
+use crate::{EXIT_ERROR, Failure, utl};
+use print::Printer;
+
+const RECEIVE_BYTES_MAX: usize = i32::MAX as usize;
+
+/// The second member of `mainstay dev`. It runs if the first one was stopped as a trial.
+const DEV_ENDPOINT: (&str, u16) = ("localhost", 22379);
+
+/// How long a long-running command waits before it connects again (etcd: client/v3/lease.go retryConnWait).
+const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
+
+pub(crate) static TOOL: Tool = Tool {
+    name: "etcdctl",
+    about: "Reads, writes and watches the keys of a cluster, and administers it",
+    examples: examples::EXAMPLES,
+    synonyms: &[
+        ("ls", "get \"\" --prefix --keys-only"),
+        ("list", "get \"\" --prefix --keys-only"),
+        ("keys", "get \"\" --prefix --keys-only"),
+        ("set", "put"),
+        ("mk", "put"),
+        ("update", "put"),
+        ("rm", "del"),
+        ("delete", "del"),
+        ("remove", "del"),
+        ("status", "endpoint status"),
+        ("health", "endpoint health"),
+    ],
+    env_prefix: Some("ETCDCTL"),
+    sibling: &utl::TOOL,
+    globals: &[
+        flag(
+            "endpoints",
+            Kind::List,
+            "127.0.0.1:2379",
+            "gRPC endpoints, comma separated",
+        ),
+        WRITE_OUT,
+        switch("hex", "print byte strings as hex encoded strings"),
+        flag(
+            "dial-timeout",
+            Kind::Duration,
+            "2s",
+            "dial timeout for client connections",
+        ),
+        flag(
+            "command-timeout",
+            Kind::Duration,
+            "5s",
+            "timeout for short running command (excluding dial timeout)",
+        ),
+        flag(
+            "keepalive-time",
+            Kind::Duration,
+            "2s",
+            "keepalive time for client connections",
+        ),
+        flag(
+            "keepalive-timeout",
+            Kind::Duration,
+            "6s",
+            "keepalive timeout for client connections",
+        ),
+        flag(
+            "max-request-bytes",
+            Kind::Int,
+            "0",
+            "client-side request send limit in bytes",
+        ),
+        flag(
+            "max-recv-bytes",
+            Kind::Int,
+            "0",
+            "client-side response receive limit in bytes",
+        ),
+        switch("debug", "enable client-side debug logging"),
+        flag(
+            "insecure-transport",
+            Kind::Bool,
+            "true",
+            "disable transport security for client connections",
+        ),
+        flag(
+            "insecure-discovery",
+            Kind::Bool,
+            "true",
+            "accept insecure SRV records describing cluster endpoints",
+        ),
+        switch("insecure-skip-tls-verify", "skip server certificate verification"),
+        text_flag("cert", "identify secure client using this TLS certificate file"),
+        text_flag("key", "identify secure client using this TLS key file"),
+        text_flag(
+            "cacert",
+            "verify certificates of TLS-enabled secure servers using this CA bundle",
+        ),
+        text_flag("auth-jwt-token", "JWT token used for authentication"),
+        text_flag("user", "username[:password] for authentication"),
+        text_flag("password", "password for authentication"),
+        text_flag(
+            "discovery-srv",
+            "domain name to query for SRV records describing cluster endpoints",
+        )
+        .short('d'),
+        text_flag(
+            "discovery-srv-name",
+            "service name to query when using DNS discovery",
+        ),
+    ],
+    commands: &[
+        kv::GET,
+        kv::PUT,
+        kv::DEL,
+        txn::TXN,
+        kv::COMPACTION,
+        watch::WATCH,
+        lease::GRANT,
+        lease::REVOKE,
+        lease::TIME_TO_LIVE,
+        lease::LIST,
+        lease::KEEP_ALIVE,
+        lock::LOCK,
+        lock::ELECT,
+        cluster::ALARM_LIST,
+        cluster::ALARM_DISARM,
+        cluster::DEFRAG,
+        cluster::HEALTH,
+        cluster::STATUS,
+        cluster::HASHKV,
+        cluster::MOVE_LEADER,
+        cluster::DOWNGRADE_VALIDATE,
+        cluster::DOWNGRADE_ENABLE,
+        cluster::DOWNGRADE_CANCEL,
+        member::LIST,
+        member::ADD,
+        member::REMOVE,
+        member::UPDATE,
+        member::PROMOTE,
+        replace::REPLACE,
+        snapshot::SAVE,
+        utl::STATUS,
+        utl::restore::RESTORE,
+        backup::NOW,
+        backup::LIST,
+        backup::VERIFY,
+        backup::PRUNE,
+        backup::DELETE,
+        backup::EXPORT,
+        backup::FIND,
+        backup::GET,
+        backup::KEYGEN,
+        mirror::MAKE_MIRROR,
+        auth::ENABLE,
+        auth::DISABLE,
+        auth::STATUS,
+        auth::USER_ADD,
+        auth::USER_DELETE,
+        auth::USER_GET,
+        auth::USER_LIST,
+        auth::USER_PASSWD,
+        auth::USER_GRANT_ROLE,
+        auth::USER_REVOKE_ROLE,
+        auth::ROLE_ADD,
+        auth::ROLE_DELETE,
+        auth::ROLE_GET,
+        auth::ROLE_LIST,
+        auth::ROLE_GRANT,
+        auth::ROLE_REVOKE,
+        check::PERF,
+        check::DATASCALE,
+        console::CONSOLE,
+        doctor::DOCTOR,
+        top::TOP,
+        recover::RECOVER,
+        COMPLETION,
+        OPTIONS,
+        VERSION,
+    ],
+};
+
+const VERSION: Command = command(&["version"], "", "Prints the version of etcdctl");
+
+const OPTIONS: Command = command(&["options"], "", "Prints the global command-line options");
+
+/// Runs one command line.
+pub(crate) fn run(program: &str, args: &[String]) -> Result<(), Failure> {
+    let parsed = TOOL.parse(program, args)?;
+    if parsed.command.path == VERSION.path {
+        TOOL.say_version();
+        return Ok(());
+    }
+    if parsed.command.path == OPTIONS.path {
+        let page = "The following options can be passed to any command:\n\n{options}";
+        TOOL.clap(program, true).help_template(page).print_help()?;
+        return Ok(());
+    }
+    if parsed.command.path == COMPLETION.path {
+        return completion::print(TOOL.clap(TOOL.name, true), &parsed.args);
+    }
+    // etcdctl 3.5 has these commands of etcdutl, and scripts for recoveries use them.
+    let path = parsed.command.path;
+    if matches!(path, ["snapshot", "status" | "restore"])
+        || (path == ["defrag"] && !parsed.text("data-dir").is_empty())
+    {
+        return utl::execute(program, &parsed);
+    }
+    warn_of_star(program, &parsed);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let context = Context {
+        program: program.to_owned(),
+        printer: Printer::new(&parsed)?,
+        security: security(&parsed)?,
+        identity: identity(&parsed)?,
+        endpoints: endpoints(&parsed)?,
+        parsed,
+    };
+    let done = match context.parsed.command.path {
+        ["backup", command] => backup::run(&context, &runtime, command),
+        ["recover"] => recover::run(&context, &runtime),
+        _ => runtime.block_on(dispatch(&context)),
+    };
+    done.map_err(|failure| {
+        let is_of_certificate = context.identity.is_none() && context.has_certificate();
+        if is_of_certificate
+            && failure.text == USER_NOT_FOUND.message
+            && context.parsed.command.path[0] != "user"
+        {
+            return failure
+                .with_tip("without --user, the user is the common name of the certificate in --cert");
+        }
+        failure.with_help(program, &context.parsed.command)
+    })
+}
+
+/// Explains on a terminal that `*` does not stand for other characters.
+fn warn_of_star(program: &str, parsed: &Parsed) {
+    let key = match (parsed.command.path, parsed.args.as_slice()) {
+        (["get" | "del" | "watch"], [key]) => key,
+        (["role", "grant-permission"], [_, _, key]) => key,
+        _ => return,
+    };
+    if let Some(prefix) = key.strip_suffix('*')
+        && std::io::stderr().is_terminal()
+    {
+        note!(
+            "{key:?} is one key, because * is an ordinary character. For all keys that begin with {prefix:?}: {program} {} ... {prefix:?} --prefix",
+            parsed.command.path.join(" ")
+        );
+    }
+}
+
+async fn dispatch(context: &Context) -> Result<(), Failure> {
+    match context.parsed.command.path {
+        ["get"] => kv::get(context).await,
+        ["put"] => kv::put(context).await,
+        ["del"] => kv::del(context).await,
+        ["txn"] => txn::txn(context).await,
+        ["compaction"] => kv::compaction(context).await,
+        ["watch"] => watch::watch(context).await,
+        ["lease", "grant"] => lease::grant(context).await,
+        ["lease", "revoke"] => lease::revoke(context).await,
+        ["lease", "timetolive"] => lease::time_to_live(context).await,
+        ["lease", "list"] => lease::list(context).await,
+        ["lease", "keep-alive"] => lease::keep_alive(context).await,
+        ["lock"] => lock::lock(context).await,
+        ["elect"] => lock::elect(context).await,
+        ["alarm", "list"] => cluster::alarm_list(context).await,
+        ["alarm", "disarm"] => cluster::alarm_disarm(context).await,
+        ["defrag"] => cluster::defrag(context).await,
+        ["endpoint", "health"] => cluster::health(context).await,
+        ["endpoint", "status"] => cluster::status(context).await,
+        ["endpoint", "hashkv"] => cluster::hashkv(context).await,
+        ["move-leader"] => cluster::move_leader(context).await,
+        ["downgrade", _] => cluster::downgrade(context).await,
+        ["member", "list"] => member::list(context).await,
+        ["member", "add"] => member::add(context).await,
+        ["member", "remove"] => member::remove(context).await,
+        ["member", "update"] => member::update(context).await,
+        ["member", "promote"] => member::promote(context).await,
+        ["member", "replace"] => replace::replace(context).await,
+        ["snapshot", "save"] => snapshot::save(context).await,
+        ["make-mirror"] => mirror::make_mirror(context).await,
+        ["auth", what] => auth::auth(context, what).await,
+        ["user", what] => auth::user(context, what).await,
+        ["role", what] => auth::role(context, what).await,
+        ["check", "perf"] => check::perf(context).await,
+        ["check", "datascale"] => check::datascale(context).await,
+        ["console"] => console::console(context).await,
+        ["doctor"] => doctor::doctor(context).await,
+        ["top"] => top::top(context).await,
+        path => Err(Failure::new(EXIT_ERROR, format!("no command {path:?}"))),
+    }
+}
+
+/// The parts that all commands share.
+#[derive(Clone)]
+pub(crate) struct Context {
+    /// The name that the user typed: `etcdctl` or `mainstay ctl`.
+    pub(crate) program: String,
+    pub(crate) parsed: Parsed,
+    pub(crate) printer: Printer,
+    security: Security,
+    pub(crate) identity: Option<Identity>,
+    pub(crate) endpoints: Vec<String>,
+}
+
+/// How well a member can serve requests, from worst to best.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+enum Fitness {
+    Unavailable,
+    Learner,
+    NoLeader,
+    Serves,
+}
+
+/// The TLS settings from the flags.
+fn security(parsed: &Parsed) -> Result<Security, Failure> {
+    for name in ["cert", "key", "cacert"] {
+        if parsed.given(name) && parsed.text(name).is_empty() {
+            return Err(Failure::bad_args(format!(
+                "empty string is passed to --{name} option"
+            )));
+        }
+    }
+    let text = |name: &str| parsed.text(name).to_string();
+    // DNS records are not authenticated, so servers must have a certificate for the domain.
+    let server_name = match parsed.is("insecure-discovery") {
+        true => String::new(),
+        false => text("discovery-srv"),
+    };
+    Ok(Security {
+        info: tls::Info {
+            cert_file: text("cert"),
+            key_file: text("key"),
+            trusted_ca_file: text("cacert"),
+            insecure_skip_verify: parsed.is("insecure-skip-tls-verify"),
+            server_name,
+            ..tls::Info::default()
+        },
+        insecure_transport: parsed.is("insecure-transport"),
+    })
+}
+
+/// The endpoints from the SRV records of `--discovery-srv`. Without a domain, or if it has no records, those of
+/// `--endpoints`.
+fn endpoints(parsed: &Parsed) -> Result<Vec<String>, Failure> {
+    let mut found = Vec::new();
+    let domain = parsed.text("discovery-srv");
+    if !domain.is_empty() {
+        let answer = srv::clients(domain, parsed.text("discovery-srv-name"));
+        found = answer.map_err(|error| Failure::new(EXIT_ERROR, error))?.endpoints;
+        if !parsed.is("insecure-discovery") {
+            found = secure_only(found);
+        }
+    }
+    if found.is_empty() {
+        let given = parsed.list("endpoints");
+        found = given.iter().map(|endpoint| endpoint.trim().to_string()).collect();
+    }
+    Ok(found)
+}
+
+/// Removes endpoints without TLS, and names them in a warning.
+fn secure_only(endpoints: Vec<String>) -> Vec<String> {
+    let (plain, secure): (Vec<String>, Vec<String>) = endpoints
+        .into_iter()
+        .partition(|endpoint| endpoint.starts_with("http://"));
+    for endpoint in plain {
+        note!("ignoring discovered insecure endpoint {endpoint:?}");
+    }
+    secure
+}
+
+/// The user or token from `--user`, `--password` and `--auth-jwt-token`.
+fn identity(parsed: &Parsed) -> Result<Option<Identity>, Failure> {
+    match (parsed.text("user"), parsed.text("auth-jwt-token")) {
+        (user, "") => password::identity(user, parsed.text("password"), "Password: "),
+        (_, token) => Ok(Some(Identity::Token(token.to_string()))),
+    }
+}
+
+impl Context {
+    pub(crate) fn args(&self) -> &[String] {
+        &self.parsed.args
+    }
+
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.endpoints.clone()
+    }
+
+    pub(crate) fn config(&self, endpoints: Vec<String>) -> Config {
+        let receive = usize::try_from(self.parsed.int("max-recv-bytes")).unwrap_or(0);
+        Config {
+            endpoints,
+            dial_timeout: self.parsed.duration("dial-timeout"),
+            keepalive: Keepalive {
+                time: self.parsed.duration("keepalive-time"),
+                timeout: self.parsed.duration("keepalive-timeout"),
+                without_calls: true,
+            },
+            security: self.security.clone(),
+            identity: self.identity.clone(),
+            receive_bytes_max: if receive == 0 { RECEIVE_BYTES_MAX } else { receive },
+        }
+    }
+
+    /// Whether the command authenticates with a client certificate.
+    fn has_certificate(&self) -> bool {
+        !self.security.info.cert_file.is_empty()
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        self.parsed.duration("command-timeout")
+    }
+
+    /// Connects to the first endpoint with the best [`Fitness`].
+    pub(crate) async fn connect(&self) -> Result<Client, Failure> {
+        let mut best = self.connect_to(self.endpoints()).await?;
+        let mut fitness = self.fitness(&best).await;
+        let mut untried = self.endpoints_after(&best);
+        untried.pop();
+        while fitness != Fitness::Serves && !untried.is_empty() {
+            let config = self.config(untried.clone());
+            let Ok(Ok(other)) = tokio::time::timeout(self.timeout(), Client::connect(&config, None)).await
+            else {
+                break;
+            };
+            untried.retain(|endpoint| endpoint != other.endpoint());
+            let other_fitness = self.fitness(&other).await;
+            if other_fitness > fitness {
+                (best, fitness) = (other, other_fitness);
+            }
+        }
+        Ok(best)
+    }
+
+    /// Like [`Context::connect`], for a long-running command. It waits for a connection without a limit, as in etcd, unless
+    /// `--command-timeout` or a password is given.
+    async fn wait_for_member(&self) -> Result<Client, Failure> {
+        let has_password = matches!(self.identity, Some(Identity::User(..)));
+        let is_patient = !has_password && !self.parsed.given("command-timeout");
+        loop {
+            match self.connect().await {
+                Err(failure) if is_patient && failure.text.starts_with(&timed_out().text) => {}
+                connected => return connected,
+            }
+        }
+    }
+
+    /// All endpoints, beginning after that of a client.
+    fn endpoints_after(&self, client: &Client) -> Vec<String> {
+        let mut endpoints = self.endpoints();
+        let next = endpoints
+            .iter()
+            .position(|url| url == client.endpoint())
+            .map_or(0, |own| own + 1);
+        endpoints.rotate_left(next);
+        endpoints
+    }
+
+    pub(crate) async fn connect_to(&self, endpoints: Vec<String>) -> Result<Client, Failure> {
+        let (config, span) = (self.config(endpoints), self.timeout());
+        let deadline = Instant::now() + span;
+        let connected = within(span, async {
+            match Client::connect(&config, None).await {
+                // The next attempts may take until the timeout of the command, so the user should know the reason.
+                Err(client::Error::TimedOut { last }) => {
+                    let hint = match self.parsed.given("endpoints") {
+                        true => "",
+                        false if std::net::TcpStream::connect(DEV_ENDPOINT).is_ok() => {
+                            ". The second member of 'mainstay dev' runs: try --endpoints=localhost:22379"
+                        }
+                        false => {
+                            ". If no server runs there, 'mainstay' starts one with the data in ./default.etcd"
+                        }
+                    };
+                    note!("{last}; trying again for {}{hint}", duration(span));
+                }
+                connected => return Ok(connected?),
+            }
+            Ok(Client::connect(&config, Some(deadline)).await?)
+        })
+        .await;
+        connected.map_err(|failure| match self.identity {
+            Some(Identity::User(..)) if failure == timed_out() => login_timed_out(),
+            _ => failure,
+        })
+    }
+
+    /// Connects until a member answers. The lost one is tried last, because it may be cut off and still accept connections.
+    /// Waits before the first attempt, because that member may refuse the request at once.
+    async fn reconnect(&self, lost: &Client) -> Client {
+        let mut config = self.config(self.endpoints_after(lost));
+        loop {
+            tokio::time::sleep(RECONNECT_PAUSE).await;
+            let deadline = Instant::now() + self.timeout();
+            if let Ok(client) = Client::connect(&config, Some(deadline)).await
+                && self.fitness(&client).await == Fitness::Serves
+            {
+                return client;
+            }
+            config.endpoints.rotate_left(1);
+        }
+    }
+
+    /// A member is asked only if there is a choice. A timeout, or an error other than `Unavailable`, counts as serving.
+    async fn fitness(&self, client: &Client) -> Fitness {
+        if self.endpoints.len() == 1 {
+            return Fitness::Serves;
+        }
+        let call = client.unary("/etcdserverpb.Maintenance/Status", &StatusRequest {});
+        let answer = match tokio::time::timeout(self.timeout(), call).await {
+            Ok(Ok(answer)) => answer,
+            // A proxy that reaches no member returns this code.
+            Ok(Err(status)) if status.code == Code::Unavailable => return Fitness::Unavailable,
+            Ok(Err(_)) | Err(_) => return Fitness::Serves,
+        };
+        match decode::<StatusResponse>(&answer) {
+            Ok(status) if status.is_learner => Fitness::Learner,
+            Ok(status) if status.leader == 0 => Fitness::NoLeader,
+            Ok(_) | Err(_) => Fitness::Serves,
+        }
+    }
+
+    /// Connects to any endpoint and sends a request.
+    pub(crate) async fn ask(
+        &self,
+        method: &str,
+        message: &impl prost::Message,
+    ) -> Result<bytes::Bytes, Failure> {
+        self.call(&self.connect().await?, method, message).await
+    }
+
+    /// Connects to this endpoint and sends a request.
+    pub(crate) async fn ask_at(
+        &self,
+        endpoint: &str,
+        method: &str,
+        message: &impl prost::Message,
+    ) -> Result<bytes::Bytes, Failure> {
+        let client = self.connect_to(vec![endpoint.to_string()]).await?;
+        self.call(&client, method, message).await
+    }
+
+    /// Sends a request within the timeout of the command. `method` is `KV/Range` or another of the API.
+    pub(crate) async fn call(
+        &self,
+        client: &Client,
+        method: &str,
+        message: &impl prost::Message,
+    ) -> Result<bytes::Bytes, Failure> {
+        let (method, span) = (format!("/etcdserverpb.{method}"), self.timeout());
+        match tokio::time::timeout(span, client.unary(&method, message)).await {
+            Ok(answer) => Ok(answer?),
+            Err(_) => {
+                let tip = format!(
+                    "{} did not respond within {}: it hangs, or its cluster has no leader",
+                    client.authority(),
+                    duration(span)
+                );
+                Err(timed_out().with_tip(tip))
+            }
+        }
+    }
+}
+
+pub(crate) async fn within<T>(
+    span: Duration,
+    future: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    match tokio::time::timeout(span, future).await {
+        Ok(result) => result,
+        Err(_) => Err(timed_out()),
+    }
+}
+
+fn timed_out() -> Failure {
+    Failure::new(EXIT_ERROR, "context deadline exceeded")
+}
+
+/// A member responded to the connection, and not to the login.
+pub(crate) fn login_timed_out() -> Failure {
+    timed_out().with_tip(
+        "a login with a password needs a cluster with a leader. Without one, use a certificate whose common name is the user",
+    )
+}
+
+/// Decodes a response.
+pub(crate) fn decode<M: prost::Message + Default>(answer: &[u8]) -> Result<M, Failure> {
+    M::decode(answer)
+        .map_err(|error| Failure::new(EXIT_ERROR, format!("the answer cannot be decoded: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(line: &str) -> Parsed {
+        let args: Vec<String> = line.split_whitespace().map(str::to_string).collect();
+        TOOL.parse("mainstay ctl", &args).unwrap()
+    }
+
+    #[test]
+    fn servers_from_dns_need_a_certificate_for_the_domain() {
+        let name = |line: &str| security(&parsed(line)).unwrap().info.server_name;
+        assert_eq!(name("get a --discovery-srv=example.com"), "");
+        assert_eq!(
+            name("get a --discovery-srv=example.com --insecure-discovery=false"),
+            "example.com"
+        );
+        assert_eq!(name("get a --insecure-discovery=false"), "");
+    }
+
+    #[test]
+    fn endpoints_without_tls_are_left_out() {
+        let found = vec!["http://a.:1".to_string(), "https://b.:1".to_string()];
+        assert_eq!(secure_only(found), ["https://b.:1"]);
+        assert_eq!(
+            endpoints(&parsed("get a --endpoints=x:1,y:2")).unwrap(),
+            ["x:1", "y:2"]
+        );
+    }
+}

@@ -1,0 +1,261 @@
+//! etcdctl, the online client, and etcdutl, the offline tool.
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+/// Prints a line to standard output. Unlike `println!`, exits quietly if the reader has closed the pipe.
+macro_rules! say {
+    ($($arg:tt)*) => { $crate::say_line(format_args!($($arg)*)) };
+}
+
+/// Prints a line to standard error. Unlike `eprintln!`, ignores a failure, which must not end the renewals of a lock.
+macro_rules! note {
+    ($($arg:tt)*) => { $crate::note_line(format_args!($($arg)*)) };
+}
+
+mod completion;
+mod ctl;
+mod flags;
+mod json;
+mod log;
+mod moment;
+mod ops;
+mod progress;
+mod table;
+mod text;
+mod utl;
+
+use std::io::{self, StdoutLock, Write};
+use std::process::ExitCode;
+
+/// Runs `etcdctl`. `program` is the name that the user typed: `etcdctl` or `mainstay ctl`.
+pub fn ctl(program: &str, args: &[String]) -> ExitCode {
+    finish(check_arguments().and_then(|()| ctl::run(program, args)))
+}
+
+/// Runs `etcdutl`. `program` is the name that the user typed: `etcdutl` or `mainstay utl`.
+pub fn utl(program: &str, args: &[String]) -> ExitCode {
+    finish(check_arguments().and_then(|()| utl::run(program, args)))
+}
+
+/// The commands take text. With replaced bytes, they would write or delete another key.
+fn check_arguments() -> Result<(), Failure> {
+    match std::env::args_os().skip(1).all(|arg| arg.to_str().is_some()) {
+        true => Ok(()),
+        false => Err(Failure::bad_args("an argument is not UTF-8")
+            .with_tip("'put' reads a binary value from standard input. Binary keys need a client library or the JSON gateway")),
+    }
+}
+
+/// `ctl` and `utl` as subcommands of `mainstay`, for its help and completion.
+pub fn commands() -> [clap::Command; 2] {
+    [
+        ctl::TOOL.clap("mainstay ctl", true).name("ctl"),
+        utl::TOOL.clap("mainstay utl", true).name("utl"),
+    ]
+}
+
+/// Prints the completion script of a program for the shell that `args` name.
+pub fn complete(program: clap::Command, args: &[String]) -> ExitCode {
+    finish(completion::print(program, args))
+}
+
+/// The exit code of a program that SIGPIPE ends: 128 plus the number of the signal.
+const EXIT_PIPE: i32 = 141;
+
+fn say_line(line: std::fmt::Arguments<'_>) {
+    write_stdout(|stdout| {
+        stdout.write_fmt(line)?;
+        stdout.write_all(b"\n")
+    });
+}
+
+fn note_line(line: std::fmt::Arguments<'_>) {
+    let _ = writeln!(io::stderr(), "{line}");
+}
+
+/// Prints a line that need not be UTF-8.
+fn say_bytes(line: &[u8]) {
+    write_stdout(|stdout| {
+        stdout.write_all(line)?;
+        stdout.write_all(b"\n")
+    });
+}
+
+/// Writes to standard output, or ends the program. It ends quietly if the reader has closed the pipe.
+fn write_stdout(write: impl FnOnce(&mut StdoutLock<'_>) -> io::Result<()>) {
+    progress::clear();
+    let mut stdout = io::stdout().lock();
+    match write(&mut stdout).and_then(|()| stdout.flush()) {
+        Ok(()) => {}
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(EXIT_PIPE),
+        Err(error) => {
+            note!("Error: standard output: {}", text::of_system(&error));
+            std::process::exit(EXIT_ERROR.into());
+        }
+    }
+}
+
+fn finish(result: Result<(), Failure>) -> ExitCode {
+    let Err(failure) = result else {
+        return ExitCode::SUCCESS;
+    };
+    if !failure.text.is_empty() {
+        note!("Error: {}", failure.text);
+    }
+    if !failure.tip.is_empty() {
+        note!("\n  tip: {}", failure.tip);
+    }
+    ExitCode::from(failure.code)
+}
+
+/// The error of a command: its text and the exit code (etcd: pkg/cobrautl/error.go), and the user's next step.
+#[derive(Debug, PartialEq, Eq)]
+struct Failure {
+    code: u8,
+    text: String,
+    /// Printed on a line of its own, unless it is empty.
+    tip: String,
+}
+
+const EXIT_ERROR: u8 = 1;
+const EXIT_BAD_CONNECTION: u8 = 2;
+const EXIT_INVALID_INPUT: u8 = 3;
+const EXIT_BAD_FEATURE: u8 = 4;
+const EXIT_INTERRUPTED: u8 = 5;
+const EXIT_BAD_ARGS: u8 = 128;
+
+impl Failure {
+    fn new(code: u8, text: impl Into<String>) -> Failure {
+        Failure {
+            code,
+            text: text.into(),
+            tip: String::new(),
+        }
+    }
+
+    fn with_tip(self, tip: impl Into<String>) -> Failure {
+        Failure {
+            tip: tip.into(),
+            ..self
+        }
+    }
+
+    fn unsupported_format() -> Failure {
+        Failure::new(EXIT_BAD_FEATURE, "unsupported output format")
+            .with_tip("the formats are simple, table, fields, json and protobuf")
+    }
+
+    /// Adds where the usage of a command is explained, if the user gave it wrong arguments or input.
+    fn with_help(self, program: &str, command: &flags::Command) -> Failure {
+        // `lock` exits with the code of the command that it ran.
+        let is_about_usage = match command.path {
+            ["lock"] => self.code == EXIT_BAD_ARGS,
+            _ => [EXIT_BAD_ARGS, EXIT_INVALID_INPUT].contains(&self.code),
+        };
+        if !self.tip.is_empty() || !is_about_usage {
+            return self;
+        }
+        let path = command.path.join(" ");
+        self.with_tip(format!("'{program} {path} --help' shows how to use it"))
+    }
+
+    fn bad_args(text: impl Into<String>) -> Failure {
+        Failure::new(EXIT_BAD_ARGS, text)
+    }
+
+    /// An error of the operating system, with the name of its file.
+    fn of_file(path: &std::path::Path, error: &std::io::Error) -> Failure {
+        let error = gocompat::of_system(error);
+        Failure::new(EXIT_ERROR, format!("{}: {error}", path.display()))
+    }
+
+    /// Replaces the exit code.
+    fn with_code(self, code: u8) -> Failure {
+        Failure { code, ..self }
+    }
+
+    /// Adds a prefix and a suffix to the text.
+    fn wrapped(self, prefix: &str, suffix: &str) -> Failure {
+        Failure {
+            text: format!("{prefix}{}{suffix}", self.text),
+            ..self
+        }
+    }
+}
+
+/// The next step after an error of the server, or an empty text.
+fn tip(message: &str) -> &'static str {
+    use api::error::{
+        INVALID_AUTH_MGMT, NO_SPACE, REQUEST_TOO_LARGE, TOO_MANY_LEARNERS, UNHEALTHY, USER_EMPTY,
+    };
+    let tips = [
+        (USER_EMPTY, "log in with --user=NAME"),
+        (
+            NO_SPACE,
+            "the quota or the disk of a member is full; the command 'doctor' says which, and how to continue",
+        ),
+        (
+            REQUEST_TOO_LARGE,
+            "the server's limit is --max-request-bytes, 1.5 MiB by default",
+        ),
+        (
+            UNHEALTHY,
+            "the running members must have been connected for 5 seconds, so try again; remove a lost member before you add another one",
+        ),
+        (
+            TOO_MANY_LEARNERS,
+            "promote or remove the learner that 'member list -w table' shows",
+        ),
+        (
+            INVALID_AUTH_MGMT,
+            "this would lock out all users; disable authentication first",
+        ),
+    ];
+    let found = tips.into_iter().find(|(status, _)| status.message == message);
+    found.map_or("", |(_, tip)| tip)
+}
+
+impl From<api::error::Status> for Failure {
+    /// Prints etcd's own errors as plain text, and all others as gRPC clients do.
+    fn from(status: api::error::Status) -> Failure {
+        if api::error::from_message(&status.message).is_some() {
+            let tip = tip(&status.message);
+            Failure::new(EXIT_ERROR, status.message.into_owned()).with_tip(tip)
+        } else {
+            Failure::new(EXIT_ERROR, status.to_string())
+        }
+    }
+}
+
+impl From<client::Error> for Failure {
+    fn from(error: client::Error) -> Failure {
+        match error {
+            client::Error::Settings(text) => {
+                Failure::bad_args(text).with_tip("the settings for TLS are --cacert, --cert and --key")
+            }
+            client::Error::Unreachable(text) => Failure::new(EXIT_BAD_CONNECTION, text),
+            client::Error::Identity(status) => Failure::from(status).with_code(EXIT_BAD_CONNECTION),
+            client::Error::Failed(text) => Failure::new(EXIT_ERROR, text),
+            client::Error::TimedOut { ref last } => Failure::new(EXIT_ERROR, format!("{error}: {last}")),
+        }
+    }
+}
+
+impl From<clap::Error> for Failure {
+    /// A request for help is printed here and is no error.
+    fn from(error: clap::Error) -> Failure {
+        if !error.use_stderr() {
+            let _ = error.print();
+            return Failure::new(0, "");
+        }
+        // `finish` adds a prefix of its own.
+        let text = error.render().to_string();
+        Failure::new(EXIT_ERROR, text.trim_start_matches("error: ").trim_end())
+    }
+}
+
+impl From<std::io::Error> for Failure {
+    fn from(error: std::io::Error) -> Failure {
+        Failure::new(EXIT_ERROR, text::of_system(&error))
+    }
+}

@@ -1,0 +1,374 @@
+//! The backup commands that work on whole files: `list`, `verify`, `prune`, `delete`, `export` and `keygen`.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use backup::age::Identity;
+use backup::{Archive, Entry, Error, Policy, Reason, State, format_time};
+use serde_json::{Value, json};
+
+use super::log_archive::{self, describe_restored};
+use super::{
+    Backups, CLUSTER_ID, EXIT_UNVERIFIED, FROM, IDENTITY, TARGET, WORK_DIR, failed, print, print_rows,
+};
+use crate::Failure;
+use crate::ctl::Context;
+use crate::ctl::print::Format;
+use crate::flags::{Command, command, switch, text_flag};
+use crate::moment::{AT, BEFORE, BEFORE_CHANGE, REVISION};
+use crate::text::bytes;
+
+pub(crate) const LIST: Command = command(
+    &["backup", "list"],
+    "[options]",
+    "Lists the backups and the time spans that can be restored",
+)
+.flags(&[TARGET, CLUSTER_ID]);
+pub(crate) const VERIFY: Command = command(
+    &["backup", "verify"],
+    "[options] [backup]",
+    "Checks the latest backup and replays the log archive, or checks the given backup or moment",
+)
+.flags(&[
+    TARGET,
+    CLUSTER_ID,
+    IDENTITY,
+    WORK_DIR,
+    switch("all", "check all backups and the whole log archive"),
+    AT,
+    REVISION,
+    BEFORE,
+    BEFORE_CHANGE,
+]);
+pub(crate) const PRUNE: Command = command(
+    &["backup", "prune"],
+    "[options]",
+    "Deletes the backups and log files that have expired",
+)
+.flags(&[
+    TARGET,
+    CLUSTER_ID,
+    switch("dry-run", "only show which backups would be deleted"),
+    text_flag(
+        "backup-retention",
+        "keep all backups of this time span, such as 7d (default: the setting of the members)",
+    ),
+    text_flag(
+        "backup-keep",
+        "older backups to keep, such as daily=14, or none (default: the setting of the members)",
+    ),
+]);
+pub(crate) const DELETE: Command = command(
+    &["backup", "delete"],
+    "[options] <backup>",
+    "Deletes one backup, by its ID or name",
+)
+.flags(&[
+    TARGET,
+    CLUSTER_ID,
+    switch("yes", "delete it even if no other verified backup exists"),
+]);
+pub(crate) const EXPORT: Command = command(
+    &["backup", "export"],
+    "[options] <filename>",
+    "Writes a backup or a past state to a new file, checked and decrypted, for 'snapshot restore'",
+)
+.flags(&[
+    TARGET,
+    CLUSTER_ID,
+    IDENTITY,
+    WORK_DIR,
+    FROM,
+    AT,
+    REVISION,
+    BEFORE,
+    BEFORE_CHANGE,
+]);
+pub(crate) const KEYGEN: Command = command(
+    &["backup", "keygen"],
+    "<filename>",
+    "Writes a private key to a new file, and prints its public key",
+);
+
+/// The state of a backup in one word, and the problem if it has one.
+fn state(entry: &Entry) -> (&'static str, String) {
+    match &entry.state {
+        State::Complete(manifest) if manifest.comparison.verified => ("verified", String::new()),
+        State::Complete(manifest) => ("unverified", manifest.comparison.problems()),
+        State::Unfinished => ("unfinished", "the manifest is missing".to_owned()),
+        State::Damaged(reason) => ("damaged", reason.clone()),
+    }
+}
+
+/// The JSON of a backup.
+pub(super) fn describe(archive: &Archive, entry: &Entry) -> Value {
+    let (state, problem) = state(entry);
+    json!({
+        "kind": "backup",
+        "id": entry.id.short(),
+        "time": format_time(entry.id.time),
+        "revision": entry.id.revision,
+        "state": state,
+        "problem": problem,
+        "url": entry.manifest().map(|manifest| archive.url(&manifest.file())),
+        "manifest": entry.manifest(),
+    })
+}
+
+/// Prints backups with the reasons to keep them. `expired` stands for no reason. `log` has JSON and sentences
+/// about the log archive.
+fn print_plan(backups: &Backups<'_>, plan: &[(&Entry, Vec<Reason>)], expired: &str, log: &[(Value, String)]) {
+    let row = |(entry, reasons): &(&Entry, Vec<Reason>)| {
+        let mut value = describe(&backups.archive, entry);
+        value["kept_as"] = json!(reasons);
+        let cells = vec![
+            entry.id.short(),
+            format_time(entry.id.time),
+            entry.id.revision.to_string(),
+            entry
+                .manifest()
+                .map(|manifest| bytes(manifest.stored_bytes))
+                .unwrap_or_default(),
+            state(entry).0.to_owned(),
+            entry.name().unwrap_or_default().to_owned(),
+            if reasons.is_empty() {
+                expired.to_owned()
+            } else {
+                reasons.join(", ")
+            },
+        ];
+        (value, cells)
+    };
+    let head = ["id", "time", "revision", "size", "state", "name", "kept as"];
+    let log_rows = log.iter().map(|(value, _)| (value.clone(), Vec::new()));
+    print_rows(
+        backups.context,
+        &head,
+        plan.iter().rev().map(row).chain(log_rows).collect(),
+    );
+    if backups.context.printer.format != Format::Json {
+        for (_, text) in log {
+            say!("{text}");
+        }
+    }
+}
+
+pub(super) fn list(backups: &Backups<'_>) -> Result<(), Failure> {
+    let catalog = &backups.inventory.catalog;
+    let plan = match catalog.policy() {
+        Some(policy) => catalog.plan(policy, backup::now()),
+        None => catalog
+            .entries
+            .iter()
+            .map(|entry| (entry, vec!["no-policy"]))
+            .collect(),
+    };
+    print_plan(backups, &plan, "(expired)", &log_archive::summary(backups));
+    for entry in &catalog.entries {
+        let (state, problem) = state(entry);
+        if !problem.is_empty() {
+            note!("{} is {state}: {problem}", entry.id.short());
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn verify(backups: &Backups<'_>) -> Result<(), Failure> {
+    let context = backups.context;
+    if let Some(moment) = backups.moment()? {
+        if !context.args().is_empty() {
+            return Err(Failure::bad_args("give either a backup or a moment"));
+        }
+        let restored = backups.restore(&moment)?;
+        print(
+            context,
+            &describe_restored(&restored),
+            &format!("The state of {} can be restored", restored.point()),
+        );
+        return match backups
+            .inventory
+            .catalog
+            .select(&restored.base.to_string())?
+            .warning()
+        {
+            Some(_) => Err(Failure::new(EXIT_UNVERIFIED, "its backup is not verified")),
+            None => Ok(()),
+        };
+    }
+    let selected = backups
+        .inventory
+        .catalog
+        .select(context.args().first().map_or("latest", String::as_str))?;
+    let entries = backups.inventory.catalog.entries.iter().rev();
+    let mut rows = Vec::new();
+    for entry in entries.filter(|entry| context.parsed.is("all") || entry.id == selected.id) {
+        let (state, problem) = match backups.fetch(entry) {
+            Ok(_) => state(entry),
+            // An upload that is running must not fail a check of all backups.
+            Err(_) if matches!(entry.state, State::Unfinished) && entry.id != selected.id => state(entry),
+            Err(Error::Damaged { reason, .. }) => ("damaged", reason),
+            Err(error @ Error::NoKey(_)) => ("unverified", format!("its checksum is right, but {error}")),
+            Err(error) => return Err(error.into()),
+        };
+        let mut value = describe(&backups.archive, entry);
+        (value["state"], value["problem"]) = (json!(state), json!(problem));
+        rows.push((
+            value,
+            vec![
+                entry.id.short(),
+                format_time(entry.id.time),
+                state.to_owned(),
+                problem,
+            ],
+        ));
+    }
+    let has = |rows: &[(Value, _)], state: &str| rows.iter().any(|(value, _)| value["state"] == state);
+    let has_damaged_backup = has(&rows, "damaged");
+    if context.args().is_empty() || context.parsed.is("all") {
+        rows.extend(log_archive::verify(backups, context.parsed.is("all"))?);
+    }
+    print_rows(context, &["id", "time", "state", "problem"], rows.clone());
+    if has_damaged_backup {
+        let tip = "make a new one with 'backup now', and then remove the damaged one with 'backup delete ID'";
+        return Err(failed("a backup is damaged").with_tip(tip));
+    }
+    if has(&rows, "damaged") {
+        let tip = "save the present data with 'backup now'; the seconds after the next scheduled backup are not affected";
+        return Err(failed("the log archive is damaged").with_tip(tip));
+    }
+    match has(&rows, "unverified") {
+        true => Err(Failure::new(EXIT_UNVERIFIED, "a backup is not verified")),
+        false => Ok(()),
+    }
+}
+
+pub(super) fn prune(backups: &Backups<'_>) -> Result<(), Failure> {
+    let parsed = &backups.context.parsed;
+    let policy = match (
+        parsed.text("backup-retention"),
+        parsed.text("backup-keep"),
+        backups.inventory.catalog.policy(),
+    ) {
+        ("", "", Some(policy)) => policy.clone(),
+        ("", _, _) | (_, "", _) => {
+            return Err(Failure::bad_args("give both --backup-retention and --backup-keep")
+                .with_tip("for example --backup-retention=7d --backup-keep=daily=14; a target with scheduled backups needs neither"));
+        }
+        (retention, keep, _) => Policy::parse(retention, keep)?,
+    };
+    let plan = backups.inventory.catalog.plan(&policy, backup::now());
+    let files = backups.inventory.expired_log(&policy, backup::now());
+    let outcome = if parsed.is("dry-run") {
+        "would be deleted"
+    } else {
+        "deleted"
+    };
+    if !parsed.is("dry-run") {
+        for (entry, _) in plan.iter().filter(|(_, reasons)| reasons.is_empty()) {
+            backups.archive.delete(entry)?;
+        }
+        backups.archive.delete_log(&files)?;
+    }
+    let log = files.last().map(|last| {
+        (
+            json!({"kind": "expired-log", "files": files.len()}),
+            format!("{} log files up to {}: {outcome}", files.len(), last.to),
+        )
+    });
+    print_plan(backups, &plan, &format!("({outcome})"), log.as_slice());
+    Ok(())
+}
+
+pub(super) fn delete(backups: &Backups<'_>, wanted: &str) -> Result<(), Failure> {
+    let entry = backups.inventory.catalog.select(wanted)?;
+    let has_other = backups
+        .inventory
+        .catalog
+        .complete()
+        .any(|(other, manifest)| other.id != entry.id && manifest.comparison.verified);
+    if !has_other && !backups.context.parsed.is("yes") {
+        return Err(
+            failed("no verified backup would remain").with_tip("run 'backup now' first, or add --yes")
+        );
+    }
+    if backups.inventory.depends_on(entry) && !backups.context.parsed.is("yes") {
+        let tip = "wait for the next scheduled backup. Or add --yes, and then restart a member, which saves one at once";
+        return Err(
+            failed("the log archive needs this backup; one of 'backup now' cannot replace it").with_tip(tip),
+        );
+    }
+    backups.archive.delete(entry)?;
+    let text = format!(
+        "Deleted the backup {} of {}",
+        entry.id.short(),
+        format_time(entry.id.time)
+    );
+    print(backups.context, &describe(&backups.archive, entry), &text);
+    Ok(())
+}
+
+pub(super) fn export(backups: &Backups<'_>, path: &str) -> Result<(), Failure> {
+    refuse_existing(path)?;
+    if let Some(moment) = backups.moment_or_latest()? {
+        let restored = backups.restore(&moment)?;
+        create(path, &mut restored.snapshot.reader()?)?;
+        print(
+            backups.context,
+            &describe_restored(&restored),
+            &format!("Wrote {path}: the state of {}", restored.point()),
+        );
+        return Ok(());
+    }
+    let entry = backups
+        .inventory
+        .catalog
+        .select(backups.context.parsed.text(FROM.name))?;
+    create(path, &mut backups.fetch_for_use(entry)?.reader()?)?;
+    let text = format!(
+        "Wrote {path}: the backup {} of {}, at revision {}",
+        entry.id.short(),
+        format_time(entry.id.time),
+        entry.id.revision
+    );
+    print(backups.context, &describe(&backups.archive, entry), &text);
+    Ok(())
+}
+
+pub(super) fn keygen(context: &Context, path: &str) -> Result<(), Failure> {
+    refuse_existing(path)?;
+    let identity = Identity::generate()?;
+    create(path, &mut identity.to_file().as_bytes())?;
+    let public = identity.recipient().to_string();
+    note!(
+        "The private key is in {path:?}. Keep it away from the members. Without it, no backup can be read.\nThe public key, for ETCD_BACKUP_ENCRYPT_TO:"
+    );
+    print(context, &json!({ "public_key": public }), &public);
+    Ok(())
+}
+
+fn refuse_existing(path: &str) -> Result<(), Failure> {
+    match Path::new(path).exists() {
+        true => {
+            Err(failed(format!("{path} exists"))
+                .with_tip("choose another name; this command replaces no file"))
+        }
+        false => Ok(()),
+    }
+}
+
+/// Creates a file with mode 0600. It appears only when it is complete, and never replaces another one.
+fn create(path: &str, content: &mut impl Read) -> Result<(), Failure> {
+    let (path, dir) = (Path::new(path), disk::parent(Path::new(path)));
+    let mut write = || {
+        let mut file = tempfile::Builder::new()
+            .prefix(path.file_name().unwrap_or_default())
+            .suffix(".part")
+            .tempfile_in(&dir)?;
+        io::copy(content, file.as_file_mut())?;
+        file.as_file().sync_all()?;
+        file.persist_noclobber(path)?;
+        File::open(&dir)?.sync_all()
+    };
+    write().map_err(|error| Failure::of_file(path, &error))
+}

@@ -1,0 +1,331 @@
+//! The commands `backup find` and `backup get`, which read keys from backups. They never change a key that exists.
+
+use api::etcdserverpb as pb;
+use api::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use api::mvccpb::KeyValue;
+use backup::{Change, ChangeKind, Entry, Moment, Snapshot, format_time};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use client::Client;
+use prost::Message;
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use super::{Backups, CLUSTER_ID, FROM, IDENTITY, TARGET, WORK_DIR, failed, print_rows};
+use crate::Failure;
+use crate::ctl::kv::key_range;
+use crate::ctl::{Context, decode};
+use crate::flags::{Command, Flag, Kind, command, flag, switch};
+use crate::moment::{AT, BEFORE, BEFORE_CHANGE, REVISION};
+use crate::progress::Progress;
+use crate::text::quote;
+
+/// The rows of `find` wait in memory, with about a kilobyte each.
+const CHANGES_MAX: usize = 500_000;
+
+const PREFIX: Flag = switch("prefix", "all keys that begin with the given one");
+
+pub(crate) const FIND: Command = command(
+    &["backup", "find"],
+    "[options] <key> [range_end]",
+    "Lists the changes of keys in the target, each with its time and the revision for 'backup get'",
+)
+.flags(&[
+    TARGET,
+    CLUSTER_ID,
+    IDENTITY,
+    WORK_DIR,
+    PREFIX,
+    switch("deleted", "list only deletions"),
+    flag(
+        "since",
+        Kind::Text,
+        "1d",
+        "list the changes of this time span, or since a time such as 2026-12-18T09:30:00Z",
+    ),
+]);
+pub(crate) const GET: Command = command(
+    &["backup", "get"],
+    "[options] <key> [range_end]",
+    "Reads keys from a backup or a past state, and can write the missing ones to the cluster",
+)
+.flags(&[
+    TARGET,
+    CLUSTER_ID,
+    IDENTITY,
+    WORK_DIR,
+    PREFIX,
+    FROM,
+    AT,
+    REVISION,
+    BEFORE,
+    BEFORE_CHANGE,
+    flag(
+        "rev",
+        Kind::Int,
+        "0",
+        "as --revision, and can be combined with --from",
+    ),
+    switch("print-value-only", "print only the values"),
+    switch("put", "show which of the keys are missing in the cluster"),
+    switch("yes", "with --put: create the missing keys, without leases"),
+]);
+
+pub(super) fn find(backups: &Backups<'_>, key: &str) -> Result<(), Failure> {
+    let parsed = &backups.context.parsed;
+    let (start, end) = key_range(parsed, key)?;
+    let since = backup::parse_time(parsed.text("since"), backup::now())
+        .map_err(|error| Failure::bad_args(error.to_string()))?;
+    let (only_deleted, mut rows) = (parsed.is("deleted"), Vec::new());
+    let damage = backups.with_restorer(|restorer| {
+        restorer.find((&start, &end), since, &mut |time, change| {
+            if rows.len() <= CHANGES_MAX && (change.kind == ChangeKind::Delete || !only_deleted) {
+                rows.push(change_row(time, &change));
+            }
+        })
+    })?;
+    if rows.len() > CHANGES_MAX {
+        return Err(failed(format!("there are more than {CHANGES_MAX} changes"))
+            .with_tip("use a longer prefix, --deleted, or a shorter --since"));
+    }
+    for gap in backups.inventory.gaps().iter().filter(|gap| gap.to.time >= since) {
+        note!("Changes may be missing {gap}.");
+    }
+    if let Some(newest) = backups
+        .inventory
+        .newest()
+        .filter(|_| rows.is_empty() && damage.is_empty())
+    {
+        note!(
+            "No change was found up to {newest}. For a later one, run 'backup now' first. For an older one, use a longer --since."
+        );
+    }
+    print_rows(
+        backups.context,
+        &["before", "revision", "change", "get with", "key"],
+        rows,
+    );
+    match damage.is_empty() {
+        true => Ok(()),
+        false => Err(failed(format!(
+            "the list may be incomplete. {}",
+            damage.join(" ")
+        ))),
+    }
+}
+
+fn change_row(time: i64, change: &Change) -> (Value, Vec<String>) {
+    let kind = match change.kind {
+        ChangeKind::Put => "put",
+        ChangeKind::Delete => "deleted",
+    };
+    let value = json!({
+        "before": format_time(time),
+        "revision": change.revision,
+        "change": kind,
+        "readable_at": change.readable_at,
+        "key": BASE64.encode(&change.key),
+    });
+    let revision = change
+        .revision
+        .map_or("compacted".to_owned(), |revision| revision.to_string());
+    let flag = change.readable_at.map(|revision| format!("--rev={revision}"));
+    (
+        value,
+        vec![
+            format_time(time),
+            revision,
+            kind.to_owned(),
+            flag.unwrap_or_default(),
+            shown(&change.key),
+        ],
+    )
+}
+
+pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result<(), Failure> {
+    let (context, parsed) = (backups.context, &backups.context.parsed);
+    if parsed.is("yes") && !parsed.is("put") {
+        return Err(Failure::bad_args("--yes needs --put"));
+    }
+    let (start, end) = key_range(parsed, key)?;
+    if let (true, Some(Moment::BeforeChange(changed))) = (parsed.is("put"), backups.moment()?) {
+        check_archived(backups, runtime, &changed)?;
+    }
+    let (snapshot, revision) = select(backups)?;
+    let pairs = snapshot.range((&start, &end), revision).map_err(failed)?;
+    let kvs = pairs
+        .into_iter()
+        .map(|pair| decode(&pair))
+        .collect::<Result<Vec<KeyValue>, _>>()?;
+    if parsed.is("put") {
+        return runtime.block_on(put_missing(context, &kvs));
+    }
+    let header = pb::ResponseHeader {
+        cluster_id: backups.archive.cluster_id,
+        revision: snapshot.content.revision,
+        ..Default::default()
+    };
+    let response = pb::RangeResponse {
+        header: Some(header),
+        count: kvs.len() as i64,
+        kvs,
+        more: false,
+    };
+    context.printer.get(&response.encode_to_vec())
+}
+
+/// Refuses if a key differs between the cluster and the end of the target. `--before-change` would take an older change.
+fn check_archived(backups: &Backups<'_>, runtime: &Runtime, key: &[u8]) -> Result<(), Failure> {
+    let (context, request) = (
+        backups.context,
+        pb::RangeRequest {
+            key: key.to_vec().into(),
+            ..Default::default()
+        },
+    );
+    let response = runtime.block_on(async {
+        context
+            .call(&context.connect().await?, "KV/Range", &request)
+            .await
+    })?;
+    let present: pb::RangeResponse = decode(&response)?;
+    let archived_revision = backups.inventory.newest().map_or(0, |newest| newest.revision);
+    if present.header.is_none_or(|header| {
+        header.cluster_id != backups.archive.cluster_id || header.revision <= archived_revision
+    }) {
+        return Ok(());
+    }
+    let latest = backups.restore(&Moment::Latest)?.snapshot;
+    let pairs = latest
+        .range((key, &[]), latest.content.revision)
+        .map_err(failed)?;
+    let archived = pairs
+        .into_iter()
+        .map(|pair| decode(&pair))
+        .collect::<Result<Vec<KeyValue>, _>>()?;
+    match archived == present.kvs {
+        true => Ok(()),
+        false => Err(failed("the target does not have the last change of the key yet")
+            .with_tip("wait until 'backup find KEY' shows it, or give --revision")),
+    }
+}
+
+/// The data that the flags of `get` select, and the revision to read from it.
+fn select(backups: &Backups<'_>) -> Result<(Snapshot, i64), Failure> {
+    let parsed = &backups.context.parsed;
+    let wanted = Some(parsed.int("rev")).filter(|revision| *revision > 0);
+    let moment = wanted.map(Moment::Revision).or(backups.moment_or_latest()?);
+    let read = |entry: &Entry, revision: Option<i64>| {
+        note!(
+            "Reading the backup {} of {}",
+            entry.id.short(),
+            format_time(entry.id.time)
+        );
+        Ok((
+            backups.fetch_for_use(entry)?,
+            revision.unwrap_or(entry.id.revision),
+        ))
+    };
+    let Some(moment) = moment.filter(|_| !parsed.given(FROM.name)) else {
+        return read(backups.inventory.catalog.select(parsed.text(FROM.name))?, wanted);
+    };
+    match (backups.restore(&moment), moment) {
+        (Ok(restored), _) => {
+            let point = restored.point();
+            note!("Reading the state of {point}");
+            Ok((restored.snapshot, point.revision))
+        }
+        (Err(failure), Moment::Revision(revision)) => {
+            read(with_revision(backups, revision).ok_or(failure)?, Some(revision))
+        }
+        (Err(failure), Moment::Before(next)) => {
+            read(with_revision(backups, next - 1).ok_or(failure)?, Some(next - 1))
+        }
+        (Err(failure), _) => Err(failure),
+    }
+}
+
+/// The newest backup whose history has a revision. A verified one is preferred.
+fn with_revision<'a>(backups: &'a Backups<'_>, revision: i64) -> Option<&'a Entry> {
+    let fitting = backups.inventory.catalog.complete().filter(|(entry, manifest)| {
+        (manifest.content.compact_revision..=entry.id.revision).contains(&revision)
+    });
+    Some(
+        fitting
+            .max_by_key(|(_, manifest)| manifest.comparison.verified)?
+            .0,
+    )
+}
+
+async fn put_missing(context: &Context, kvs: &[KeyValue]) -> Result<(), Failure> {
+    if kvs.is_empty() {
+        return Err(failed("there was no such key at this revision")
+            .with_tip("'backup find KEY --deleted' shows the value for --rev"));
+    }
+    let (client, writes) = (context.connect().await?, context.parsed.is("yes"));
+    let (mut rows, mut outcome) = (Vec::new(), Ok(()));
+    let mut progress = Progress::of_keys(if writes { "writing" } else { "comparing" });
+    progress.set_total(kvs.len() as u64);
+    for kv in kvs {
+        let result = match create(context, &client, kv, writes).await {
+            Ok(false) => "exists",
+            Ok(true) if writes => "created",
+            Ok(true) => "missing",
+            Err(failure) => {
+                outcome = Err(failure.wrapped(
+                    &format!("stopped at {}: ", shown(&kv.key)),
+                    "; it is safe to repeat this command",
+                ));
+                break;
+            }
+        };
+        let value = json!({"result": result, "key": BASE64.encode(&kv.key), "had_lease": kv.lease != 0});
+        let note = if kv.lease != 0 && result != "exists" {
+            " (loses its lease)"
+        } else {
+            ""
+        };
+        rows.push((value, vec![format!("{result}{note}"), shown(&kv.key)]));
+        progress.add(1);
+    }
+    print_rows(context, &["result", "key"], rows);
+    if !writes {
+        note!("Nothing was written. Add --yes to create the missing keys.");
+    }
+    if kvs.iter().any(|kv| kv.key.starts_with(b"/registry/")) {
+        note!("Kubernetes deletes an object again if its owner is missing, so restore owners first.");
+    }
+    outcome
+}
+
+/// Returns whether a key was missing. With `writes`, the same transaction creates it.
+async fn create(context: &Context, client: &Client, kv: &KeyValue, writes: bool) -> Result<bool, Failure> {
+    let put = pb::PutRequest {
+        key: kv.key.clone(),
+        value: kv.value.clone(),
+        ..Default::default()
+    };
+    let put = pb::RequestOp {
+        request: Some(pb::request_op::Request::RequestPut(put)),
+    };
+    let is_missing = pb::Compare {
+        key: kv.key.clone(),
+        target: CompareTarget::Version.into(),
+        target_union: Some(TargetUnion::Version(0)),
+        ..Default::default()
+    };
+    let txn = pb::TxnRequest {
+        compare: vec![is_missing],
+        success: writes.then_some(put).into_iter().collect(),
+        failure: Vec::new(),
+    };
+    Ok(decode::<pb::TxnResponse>(&context.call(client, "KV/Txn", &txn).await?)?.succeeded)
+}
+
+/// A key as text. It is quoted if it has spaces or unusual bytes.
+fn shown(key: &[u8]) -> String {
+    match key.iter().all(u8::is_ascii_graphic) {
+        true => String::from_utf8_lossy(key).into_owned(),
+        false => quote(key),
+    }
+}

@@ -1,0 +1,229 @@
+//! The commands `backup …`. They read and write the target themselves; only `now` and `get --put` need a cluster.
+//!
+//! Calls of a target block, so these commands run outside of the runtime and enter it for each request to a member.
+
+mod files;
+mod keys;
+mod log_archive;
+mod now;
+
+use std::cell::RefCell;
+use std::path::PathBuf;
+
+use backup::age::Identity;
+use backup::{Archive, Entry, Error, Inventory, Location, Snapshot};
+use serde_json::Value;
+use tokio::runtime::Runtime;
+
+use crate::ctl::Context;
+use crate::ctl::print::Format;
+use crate::flags::{Flag, Kind, flag, text_flag};
+use crate::progress::Progress;
+use crate::{EXIT_ERROR, Failure, json, table};
+
+pub(crate) use files::{DELETE, EXPORT, KEYGEN, LIST, PRUNE, VERIFY};
+pub(crate) use keys::{FIND, GET};
+pub(crate) use now::NOW;
+
+/// The work is done, but the backup is not verified.
+const EXIT_UNVERIFIED: u8 = 4;
+
+/// A larger difference between the clocks of two machines causes a warning.
+const CLOCK_SECONDS_MAX: i64 = 300;
+
+pub(crate) const TARGET: Flag = text_flag(
+    "backup-target",
+    "URL of the directory or bucket (default: ETCD_BACKUP_TARGET)",
+);
+pub(crate) const CLUSTER_ID: Flag =
+    text_flag("cluster-id", "the cluster, if the target has backups of several");
+pub(crate) const IDENTITY: Flag = text_flag("identity", "file with the private key of encrypted backups");
+const WORK_DIR: Flag = text_flag(
+    "backup-work-dir",
+    "directory for a temporary copy of the data (default: ETCD_BACKUP_WORK_DIR, or TMPDIR)",
+);
+const FROM: Flag = flag(
+    "from",
+    Kind::Text,
+    "latest",
+    "read only the backup with this ID or name, without the log archive",
+);
+
+pub(crate) fn run(context: &Context, runtime: &Runtime, command: &str) -> Result<(), Failure> {
+    if [Format::Fields, Format::Protobuf].contains(&context.printer.format) {
+        return Err(Failure::bad_args(
+            "the formats of backup commands are simple, table and json",
+        ));
+    }
+    let open = || Backups::open(context);
+    match (command, context.args()) {
+        ("now", []) => now::now(context, runtime),
+        ("keygen", [file]) => files::keygen(context, file),
+        ("list", []) => files::list(&open()?),
+        ("verify", [] | [_]) => files::verify(&open()?),
+        ("prune", []) => files::prune(&open()?),
+        ("delete", [wanted]) => files::delete(&open()?, wanted),
+        ("export", [file]) => files::export(&open()?, file),
+        ("get", [key] | [key, _]) => keys::get(&open()?, runtime, key),
+        ("find", [key] | [key, _]) => keys::find(&open()?, key),
+        _ => Err(Failure::bad_args(format!(
+            "usage: backup {command} {}",
+            context.parsed.command.usage
+        ))),
+    }
+}
+
+/// The backups of the cluster that the flags select.
+struct Backups<'a> {
+    context: &'a Context,
+    archive: Archive,
+    inventory: Inventory,
+    identities: Vec<Identity>,
+}
+
+impl Backups<'_> {
+    fn open(context: &Context) -> Result<Backups<'_>, Failure> {
+        let location = location(context)?;
+        let cluster_id = choose_cluster(context, &location)?;
+        let archive = Archive { location, cluster_id };
+        let inventory = archive.inventory()?;
+        if let Some(entry) = inventory
+            .catalog
+            .entries
+            .last()
+            .filter(|entry| entry.id.time > backup::now() + CLOCK_SECONDS_MAX)
+        {
+            note!(
+                "The backup {} is dated in the future, so 'latest' may not have the newest data. Check the clocks.",
+                entry.id.short()
+            );
+        }
+        Ok(Backups {
+            context,
+            archive,
+            inventory,
+            identities: match context.parsed.text(IDENTITY.name) {
+                "" => Vec::new(),
+                path => Identity::read_file(path)?,
+            },
+        })
+    }
+
+    /// Downloads and checks a backup.
+    fn fetch(&self, entry: &Entry) -> Result<Snapshot, Error> {
+        self.archive
+            .fetch(entry, &self.identities, &work_dir(self.context), &progress())
+    }
+
+    /// Downloads a backup whose data the command uses, and warns if it is not verified.
+    fn fetch_for_use(&self, entry: &Entry) -> Result<Snapshot, Failure> {
+        if let Some(warning) = entry.warning() {
+            note!("{warning}");
+        }
+        Ok(self.fetch(entry)?)
+    }
+}
+
+/// The cluster in `--cluster-id`, or else the only one in the target.
+pub(crate) fn choose_cluster(context: &Context, location: &Location) -> Result<u64, Failure> {
+    let all = location.clusters()?;
+    let cluster_id = match (context.parsed.text(CLUSTER_ID.name), all.as_slice()) {
+        (_, []) => {
+            let text = format!("{} has no backups", location.url);
+            return Err(failed(text).with_tip("check the URL, or make one with 'backup now'"));
+        }
+        ("", [only]) => Some(*only),
+        (given, _) => u64::from_str_radix(given, 16).ok().filter(|id| all.contains(id)),
+    };
+    let Some(cluster_id) = cluster_id else {
+        let mut text = format!("choose one of the clusters in {}:", location.url);
+        for cluster_id in all {
+            let archive = Archive {
+                location: location.clone(),
+                cluster_id,
+            };
+            let newest = describe_newest(&archive.inventory()?);
+            text += &format!("\n  --cluster-id={cluster_id:016x}   {newest}");
+        }
+        return Err(failed(text));
+    };
+    Ok(cluster_id)
+}
+
+/// The newest state that can be restored, also from the log archive, and the member of the last backup.
+fn describe_newest(inventory: &Inventory) -> String {
+    match (inventory.newest(), inventory.catalog.complete().next_back()) {
+        (Some(point), Some((_, manifest))) => format!("ends at {point}, member {:?}", manifest.member),
+        _ => "has no complete backup".to_owned(),
+    }
+}
+
+/// The value of a flag that the server has as well, or else of the server's variable.
+pub(crate) fn setting(context: &Context, flag: &str) -> String {
+    match context.parsed.text(flag) {
+        "" => std::env::var(format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))).unwrap_or_default(),
+        given => given.to_owned(),
+    }
+}
+
+fn location(context: &Context) -> Result<Location, Failure> {
+    match setting(context, TARGET.name).as_str() {
+        "" => Err(Failure::bad_args("no target is given")
+            .with_tip("set --backup-target or ETCD_BACKUP_TARGET, for example to file:///var/backups/etcd")),
+        url => Ok(Location::open(url)?),
+    }
+}
+
+fn work_dir(context: &Context) -> PathBuf {
+    match setting(context, WORK_DIR.name).as_str() {
+        "" => std::env::temp_dir(),
+        dir => dir.into(),
+    }
+}
+
+/// Shows the progress of one step after another.
+pub(crate) fn progress() -> impl Fn(&'static str, u64, u64) {
+    let current = RefCell::new(("", Progress::of_bytes("", 0)));
+    move |step, bytes, total| {
+        let mut current = current.borrow_mut();
+        if current.0 != step {
+            *current = (step, Progress::of_bytes(step, total));
+        }
+        current.1.add(bytes);
+    }
+}
+
+/// Prints a result as JSON or as text.
+fn print(context: &Context, value: &Value, text: &str) {
+    match context.printer.format {
+        Format::Json => say!("{}", json::line(value)),
+        _ => say!("{text}"),
+    }
+}
+
+/// Prints rows, each of which has its JSON and its cells. A row without cells appears only in JSON.
+fn print_rows(context: &Context, head: &[&str], rows: Vec<(Value, Vec<String>)>) {
+    let (values, mut rows): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
+    rows.retain(|cells| !cells.is_empty());
+    if context.printer.format == Format::Table {
+        return say!("{}", table::render(head, &rows));
+    }
+    print(context, &Value::Array(values), &table::aligned(head, rows));
+}
+
+pub(crate) fn failed(text: impl ToString) -> Failure {
+    Failure::new(EXIT_ERROR, text.to_string())
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        failed(&error).with_tip(match error {
+            _ if error.cause() == "denied" => {
+                "check the credentials and their permissions: see docs/backup.md"
+            }
+            Error::WorkDir { .. } | Error::Store(_) => "--backup-work-dir selects another directory",
+            Error::Damaged { .. } => "'backup verify --all' shows which backups are intact",
+            _ => "",
+        })
+    }
+}

@@ -1,0 +1,238 @@
+//! The command `backup now`. It uses only etcd's client API, so the members may run etcd.
+
+use std::io::{self, Write};
+use std::time::Duration;
+
+use api::etcdserverpb as pb;
+use backup::age::Recipient;
+use backup::{Archive, Cluster, Draft, MemberHash, StoreOptions, Voter};
+use client::Client;
+use tokio::runtime::Runtime;
+
+use super::files::describe;
+use super::{EXIT_UNVERIFIED, TARGET, WORK_DIR, failed, location, print, progress, setting, work_dir};
+use crate::Failure;
+use crate::ctl::{Context, decode, within};
+use crate::flags::{Command, command, text_flag};
+use crate::progress::Progress;
+use crate::text::bytes;
+
+pub(crate) const NOW: Command = command(
+    &["backup", "now"],
+    "[options]",
+    "Makes a backup of a running cluster, and verifies it",
+)
+.flags(&[
+    TARGET,
+    text_flag(
+        "name",
+        "a name for the backup, which is then kept until it is deleted",
+    ),
+    text_flag(
+        "backup-encrypt-to",
+        "public keys, a file of them, or none (default: ETCD_BACKUP_ENCRYPT_TO)",
+    ),
+    WORK_DIR,
+]);
+
+/// The wait for a hash, or for the next part of a snapshot, unless `--command-timeout` is longer.
+const RESPONSE_MAX: Duration = Duration::from_secs(120);
+
+pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
+    let (location, encrypt_to) = (location(context)?, setting(context, "backup-encrypt-to"));
+    let recipients = Recipient::parse_list(&encrypt_to)?;
+    let name = context.parsed.given("name").then(|| context.parsed.text("name"));
+    name.map(backup::check_name).transpose()?;
+    let remote = runtime.block_on(Remote::find(context, runtime))?;
+    let archive = Archive {
+        location,
+        cluster_id: remote.cluster_id,
+    };
+    let catalog = archive.catalog()?;
+    if let Some(name) = name.filter(|name| catalog.select(name).is_ok()) {
+        return Err(failed(format!("the backup {name} exists")).with_tip("choose another name"));
+    }
+    catalog.check_encryption(&encrypt_to)?;
+    let options = StoreOptions {
+        member: remote.source.name.clone(),
+        name: name.map(str::to_owned),
+        recipients,
+        policy: None,
+    };
+    let draft = Draft::take(&remote, &work_dir(context), &progress())?;
+    let entry = archive.store(&draft, &options, &progress())?;
+    let comparison = &draft.comparison;
+    let mut text = format!(
+        "Saved the backup {} in {}: {} from {}, at revision {}",
+        entry.id.short(),
+        archive.location.url,
+        bytes(draft.snapshot.content.bytes),
+        options.member,
+        entry.id.revision
+    );
+    if comparison.verified {
+        text += &format!(
+            "\nVerified: it was read back, and has the same hash as {}",
+            comparison.same.join(", ")
+        );
+    }
+    print(context, &describe(&archive, &entry), &text);
+    if !comparison.verified {
+        return Err(Failure::new(
+            EXIT_UNVERIFIED,
+            format!("the backup is not verified: {}", comparison.problems()),
+        )
+        .with_tip("'etcdctl doctor --compare-data' finds members that are down or have other data"));
+    }
+    if !comparison.different.is_empty() {
+        note!(
+            "The data of {} differs. Run 'etcdctl doctor --compare-data'.",
+            comparison.different.join(", ")
+        );
+    }
+    Ok(())
+}
+
+/// A cluster behind its client URLs.
+struct Remote<'a> {
+    context: &'a Context,
+    runtime: &'a Runtime,
+    cluster_id: u64,
+    /// The member whose data is copied.
+    source: Voter,
+    voters: Vec<Voter>,
+    /// Whether the source has all writes that were acknowledged before this command.
+    is_current: bool,
+}
+
+impl<'a> Remote<'a> {
+    async fn find(context: &'a Context, runtime: &'a Runtime) -> Result<Remote<'a>, Failure> {
+        let client = context.connect().await?;
+        let status = status(context, &client).await?;
+        let header = status.header.unwrap_or_default();
+        let list = async |linearizable| {
+            context
+                .call(
+                    &client,
+                    "Cluster/MemberList",
+                    &pb::MemberListRequest { linearizable },
+                )
+                .await
+        };
+        let (list, is_current) = match list(true).await {
+            Ok(list) => (list, true),
+            Err(_) => (list(false).await?, false),
+        };
+        let mut voters = Vec::new();
+        for member in decode::<pb::MemberListResponse>(&list)?
+            .members
+            .iter()
+            .filter(|member| !member.is_learner)
+        {
+            // The advertised URLs may not be reachable from here, as through a tunnel.
+            let mut urls = [&member.client_ur_ls[..], &context.endpoints];
+            if member.id == header.member_id {
+                urls.reverse();
+            }
+            voters.push(Voter::new(member.id, &member.name, &urls.concat()));
+        }
+        voters.sort_by_key(|voter| voter.id == status.leader);
+        let source = voters.iter().find(|voter| voter.id == header.member_id).cloned();
+        let source = source.ok_or_else(|| {
+            failed("the endpoint is not a voter").with_tip("choose another one with --endpoints")
+        })?;
+        Ok(Remote {
+            context,
+            runtime,
+            cluster_id: header.cluster_id,
+            source,
+            voters,
+            is_current,
+        })
+    }
+
+    /// Connects to exactly this member. If several URLs lead to one member, its hash must not count twice.
+    async fn connect(&self, voter: &Voter) -> Result<Client, Failure> {
+        let mut first_failure = None;
+        for url in &voter.urls {
+            let attempt = within(self.context.timeout(), async {
+                let client = Client::connect(&self.context.config(vec![url.clone()]), None).await?;
+                let header = status(self.context, &client).await?.header.unwrap_or_default();
+                match (header.cluster_id, header.member_id) == (self.cluster_id, voter.id) {
+                    true => Ok(client),
+                    false => Err(failed(format!("{url} leads to another member"))),
+                }
+            });
+            match attempt.await {
+                Ok(client) => return Ok(client),
+                Err(failure) => first_failure = first_failure.or(Some(failure)),
+            }
+        }
+        Err(first_failure.unwrap_or_else(|| failed("it has no URL")))
+    }
+
+    /// Runs one step of a request.
+    fn wait<T>(&self, step: impl Future<Output = Result<T, Failure>>) -> io::Result<T> {
+        let done = self
+            .runtime
+            .block_on(within(RESPONSE_MAX.max(self.context.timeout()), step));
+        done.map_err(|failure| io::Error::other(failure.text))
+    }
+}
+
+impl Cluster for Remote<'_> {
+    fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
+        let client = self.wait(self.connect(&self.source))?;
+        let mut stream = self.wait(crate::ctl::snapshot::request(&client))?;
+        let (mut progress, mut done) = (Progress::of_bytes("copying", 0), 0u64);
+        while let Some(chunk) = self.wait(async {
+            stream
+                .next()
+                .await?
+                .map(|chunk| decode::<pb::SnapshotResponse>(&chunk))
+                .transpose()
+        })? {
+            to.write_all(&chunk.blob)?;
+            done += chunk.blob.len() as u64;
+            progress.set_total(done.saturating_add(chunk.remaining_bytes));
+            progress.add(chunk.blob.len() as u64);
+        }
+        Ok(())
+    }
+
+    fn voters(&self) -> Vec<Voter> {
+        self.voters.clone()
+    }
+
+    fn hash(&self, voter: &Voter, revision: i64) -> Result<MemberHash, String> {
+        if !self.is_current {
+            // The others would confirm the hash of an old revision.
+            return Err(format!("not asked, as {} has no quorum", self.source.name));
+        }
+        let response = self.wait(async {
+            let client = self.connect(voter).await?;
+            decode::<pb::HashKvResponse>(
+                &client
+                    .unary(
+                        "/etcdserverpb.Maintenance/HashKV",
+                        &pb::HashKvRequest { revision },
+                    )
+                    .await?,
+            )
+        });
+        let response = response.map_err(|error| error.to_string())?;
+        Ok(MemberHash {
+            hash: response.hash,
+            compact_revision: response.compact_revision,
+            current_revision: response.header.unwrap_or_default().revision,
+        })
+    }
+}
+
+async fn status(context: &Context, client: &Client) -> Result<pb::StatusResponse, Failure> {
+    decode(
+        &context
+            .call(client, "Maintenance/Status", &pb::StatusRequest {})
+            .await?,
+    )
+}

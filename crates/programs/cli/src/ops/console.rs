@@ -1,0 +1,277 @@
+//! The command `console`: a proxy on this machine for a browser that has no client certificate.
+//!
+//! Other users of the machine can reach its port. So the proxy serves only the browser that has opened a one-time link, and
+//! forwards only requests for the console. The session with the member stays in this process.
+
+use std::convert::Infallible;
+use std::io::IsTerminal;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ::console::{Error, Kind as Refusal, cookie, random_token, refusal};
+use bytes::Bytes;
+use client::{Config, Identity};
+use http::header::{CONTENT_TYPE, COOKIE, HOST, LOCATION, SET_COOKIE};
+use http::request::Parts;
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use tokio::net::TcpListener;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::timeout;
+
+use crate::ctl::Context;
+use crate::flags::{Command, Kind, command, flag};
+use crate::{EXIT_ERROR, Failure};
+
+pub(crate) const CONSOLE: Command = command(
+    &["console"],
+    "[options]",
+    "Serves the web console of a member on this machine, with the certificate and user of this command",
+)
+.flags(&[flag(
+    "port",
+    Kind::Int,
+    "0",
+    "port on 127.0.0.1; 0 for any free one",
+)]);
+
+const BODY_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_MAX: Duration = Duration::from_secs(60);
+const CONNECTIONS_MAX: usize = 128;
+const COOKIE_NAME: &str = "mainstay-proxy";
+/// The only request headers that reach the member.
+const FORWARDED: [&str; 6] = [
+    "accept-encoding",
+    "content-type",
+    "if-none-match",
+    "x-mainstay-console",
+    "x-mainstay-editing",
+    "x-mainstay-idle",
+];
+
+struct Proxy {
+    member: Upstream,
+    /// The token of the link, until it is used.
+    link: Mutex<Option<String>>,
+    /// The value of the browser's cookie.
+    secret: String,
+    /// The random start of each path. Cookies ignore ports, so only their path keeps them from other servers on this machine.
+    prefix: String,
+}
+
+/// One member, with the cookie of its session.
+struct Upstream {
+    config: Config,
+    cookie: Mutex<Option<HeaderValue>>,
+}
+
+pub(crate) async fn console(context: &Context) -> Result<(), Failure> {
+    if !context.args().is_empty() {
+        return Err(Failure::bad_args(
+            "console takes no arguments; name the member with --endpoints",
+        ));
+    }
+    let port = u16::try_from(context.parsed.int("port"))
+        .map_err(|_| Failure::bad_args("--port must be between 0 and 65535"))?;
+    let member = choose_member(context).await?;
+    match &context.identity {
+        Some(Identity::User(user, password)) => {
+            let signed_in = member
+                .call("sign-in", json!({"user": user, "password": password}))
+                .await;
+            signed_in.map_err(|text| Failure::new(EXIT_ERROR, text))?;
+        }
+        Some(Identity::Token(_)) => {
+            return Err(Failure::bad_args(
+                "the console accepts no tokens; use --user or --cert",
+            ));
+        }
+        None => {}
+    }
+    let listener = TcpListener::bind(("127.0.0.1", port)).await;
+    let listener = listener
+        .map_err(|error| Failure::new(EXIT_ERROR, format!("port {port}: {error}; choose another --port")))?;
+    let link = random_token();
+    if std::io::stderr().is_terminal() {
+        note!(
+            "Open this link for the console of {}. It works once. Ctrl-C ends the access.",
+            member.config.endpoints.concat()
+        );
+    }
+    crate::say_line(format_args!("http://{}/?token={link}", listener.local_addr()?));
+    let proxy = Arc::new(Proxy {
+        member,
+        link: Mutex::new(Some(link)),
+        secret: random_token(),
+        prefix: format!("/{}", random_token()),
+    });
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    loop {
+        let (permit, proxy) = (permits.clone().acquire_owned().await, proxy.clone());
+        let (socket, _) = listener.accept().await?;
+        tokio::spawn(async move {
+            let service = service_fn(|request| async {
+                let response = proxy
+                    .respond(request)
+                    .await
+                    .unwrap_or_else(|error| refusal(&error));
+                Ok::<_, Infallible>(response.map(Full::new))
+            });
+            let mut server = hyper::server::conn::http1::Builder::new();
+            // An error means that the browser has gone.
+            let _ = server
+                .timer(TokioTimer::new())
+                .serve_connection(TokioIo::new(socket), service)
+                .await;
+            drop(permit);
+        });
+    }
+}
+
+/// The first endpoint that serves a console. This needs no leader.
+async fn choose_member(context: &Context) -> Result<Upstream, Failure> {
+    let mut errors = Vec::new();
+    for endpoint in context.endpoints() {
+        let member = Upstream {
+            config: context.config(vec![endpoint.clone()]),
+            cookie: Mutex::default(),
+        };
+        match timeout(context.timeout(), member.call("session", json!({}))).await {
+            Ok(Ok(())) => return Ok(member),
+            Ok(Err(error)) => errors.push(format!("{endpoint}: {error}")),
+            Err(_) => errors.push(format!("{endpoint}: no response within --command-timeout")),
+        }
+    }
+    Err(Failure::new(EXIT_ERROR, errors.join("\n")))
+}
+
+impl Proxy {
+    async fn respond(&self, request: Request<Incoming>) -> Result<Response<Bytes>, Error> {
+        let (head, body) = request.into_parts();
+        if let Some(response) = self.redeem(&head).await {
+            return Ok(response);
+        }
+        let has_cookie = cookie(&head.headers, COOKIE_NAME).is_some_and(|given| is_same(given, &self.secret));
+        let path = has_cookie
+            .then(|| head.uri.path().strip_prefix(&self.prefix))
+            .flatten();
+        // The member resolves `..`, which would lead to its other endpoints.
+        let Some(path) = path.filter(|path| ::console::is_console(path) && !path.contains("..")) else {
+            return Err(Error::new(
+                Refusal::Denied,
+                "The link works only once. Run 'mainstay ctl console' again for a new one.",
+            ));
+        };
+        if head.method != Method::GET {
+            ::console::check_origin(&head, false)?;
+        }
+        let mut request = Request::builder().method(&head.method).uri(path);
+        for (name, value) in head
+            .headers
+            .iter()
+            .filter(|(name, _)| FORWARDED.contains(&name.as_str()))
+        {
+            request = request.header(name, value);
+        }
+        let sent = async { self.member.send(request, read(body).await?).await };
+        sent.await.map_err(|text| {
+            Error::new(Refusal::Unavailable, "The member does not respond.").with_detail(text)
+        })
+    }
+
+    /// Exchanges the token of the link for a cookie.
+    async fn redeem(&self, request: &Parts) -> Option<Response<Bytes>> {
+        let given = request.uri.query()?.strip_prefix("token=")?;
+        self.link.lock().await.take_if(|link| is_same(given, link))?;
+        let Proxy { secret, prefix, .. } = self;
+        // With `Strict`, the redirect would lack the cookie after a click in a terminal that runs in a browser.
+        Response::builder()
+            .status(StatusCode::SEE_OTHER)
+            .header(
+                SET_COOKIE,
+                format!("{COOKIE_NAME}={secret}; Path={prefix}/; HttpOnly; SameSite=Lax"),
+            )
+            .header(LOCATION, format!("{prefix}/console/"))
+            .body(Bytes::new())
+            .ok()
+    }
+}
+
+impl Upstream {
+    async fn call(&self, name: &str, body: Value) -> Result<(), String> {
+        let request = Request::post(format!("/console/api/{name}"))
+            .header(CONTENT_TYPE, "application/json")
+            .header("x-mainstay-console", "1");
+        let response = self.send(request, body.to_string().into()).await?;
+        let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
+        match body["error"]["message"].as_str() {
+            Some(message) => Err(message.to_owned()),
+            None if response.status() == StatusCode::OK => Ok(()),
+            None => Err(format!(
+                "no console ({}); the member runs etcd, or has --console=off",
+                response.status()
+            )),
+        }
+    }
+
+    /// Each request has its own connection, so the proxy survives a restart of the member.
+    async fn send(
+        &self,
+        mut request: http::request::Builder,
+        body: Bytes,
+    ) -> Result<Response<Bytes>, String> {
+        if let Some(cookie) = &*self.cookie.lock().await {
+            request = request.header(COOKIE, cookie);
+        }
+        let exchange = async {
+            let opened = client::open(&self.config)
+                .await
+                .map_err(|error| error.to_string())?;
+            let request = request
+                .header(HOST, opened.authority)
+                .body(Full::new(body))
+                .map_err(|error| error.to_string())?;
+            let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(opened.io))
+                .await
+                .map_err(explain)?;
+            tokio::spawn(connection);
+            let (head, body) = sender.send_request(request).await.map_err(explain)?.into_parts();
+            Ok::<_, String>(Response::from_parts(head, read(body).await?))
+        };
+        let mut response = timeout(RESPONSE_MAX, exchange)
+            .await
+            .map_err(|_| "no response in time")??;
+        if let Some(line) = response.headers_mut().remove(SET_COOKIE) {
+            *self.cookie.lock().await = line
+                .to_str()
+                .ok()
+                .and_then(|line| line.split(';').next()?.parse().ok());
+        }
+        Ok(response)
+    }
+}
+
+/// With TLS 1.3, a member refuses a certificate only after the handshake.
+fn explain(error: hyper::Error) -> String {
+    let reason = std::error::Error::source(&error).unwrap_or(&error);
+    format!(
+        "{reason}; check the scheme, --cert and --key. If the member has --listen-client-http-urls, use that URL"
+    )
+}
+
+async fn read(body: Incoming) -> Result<Bytes, String> {
+    let whole = Limited::new(body, BODY_BYTES_MAX).collect().await;
+    whole
+        .map(|whole| whole.to_bytes())
+        .map_err(|error| error.to_string())
+}
+
+/// Compares hashes, so that the time reveals nothing about the secret.
+fn is_same(given: &str, secret: &str) -> bool {
+    Sha256::digest(given) == Sha256::digest(secret)
+}

@@ -1,0 +1,226 @@
+//! The command `doctor`: collects facts about all members, and prints the problems that they show.
+
+mod bundle;
+mod collect;
+pub(crate) mod pages;
+pub(crate) mod preflight;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use doctor::{Check, Cluster, Member, Report, Scope, Severity};
+use serde_json::json;
+
+use crate::ctl::Context;
+use crate::ctl::print::Format;
+use crate::flags::{Command, Kind, Parsed, command, flag, switch, text_flag};
+use crate::{Failure, json, utl};
+
+pub(crate) const DOCTOR: Command = command(
+    &["doctor"],
+    "[options] [-- server flags]",
+    "Finds problems of a cluster, and says what to do",
+)
+.flags(&[
+    flag(
+        "fail-on",
+        Kind::Text,
+        "error",
+        "exit with code 7 from this severity on: note, warning or error",
+    ),
+    switch(
+        "compare-data",
+        "also compare a hash of all keys; members that run etcd accept no writes while they compute it",
+    ),
+    text_flag(
+        "explain",
+        "explain a check instead, or all of them: --explain=all",
+    ),
+    flag("ignore", Kind::List, "", "checks whose findings you accept"),
+    text_flag(
+        "bundle",
+        "also write findings, settings and metrics to this new file, without keys, values or credentials",
+    ),
+    switch(
+        "preflight",
+        "check this machine before a member starts, with the ETCD_ variables and the server flags after --",
+    ),
+    text_flag("offline", "check this data directory of a stopped member"),
+    text_flag("wal-dir", "the --wal-dir of the member, for --offline"),
+]);
+
+/// There are findings of the severity in `--fail-on`.
+const EXIT_FINDINGS: u8 = 7;
+
+/// How the user selects each scope.
+const SCOPES: [(Scope, &str); 4] = [
+    (Scope::Cluster, "doctor"),
+    (Scope::Preflight, "doctor --preflight"),
+    (Scope::Offline, "doctor --offline"),
+    (Scope::Member, "GET /doctor"),
+];
+
+pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
+    let (parsed, format) = (&context.parsed, context.printer.format);
+    if ![Format::Simple, Format::Json].contains(&format) {
+        return Err(context.printer.unsupported());
+    }
+    if parsed.given("explain") {
+        return explain(parsed.text("explain"), format);
+    }
+    let fail_on = Severity::parse(parsed.text("fail-on"))
+        .ok_or_else(|| Failure::bad_args("--fail-on is note, warning or error"))?;
+    let ignored = parsed.list("ignore");
+    for name in ignored.iter().filter(|name| !name.is_empty()) {
+        find_check(name)?;
+    }
+    let scope = scope(parsed)?;
+    let (mut cluster, api_failure) = match scope {
+        Scope::Preflight => (preflight::collect(context).await?, None),
+        Scope::Offline => (offline(parsed.text("offline"), parsed.text("wal-dir"))?, None),
+        Scope::Cluster | Scope::Member => collect::cluster(context).await?,
+    };
+    cluster.ignored = ignored;
+    let mut report = doctor::examine(&cluster, scope);
+    if !parsed.is("compare-data") {
+        report.skipped.retain(|check| *check != doctor::DATA_DIFFERS_NAME);
+    }
+    match format {
+        Format::Json => say!("{}", json::line(&json!(report))),
+        _ => print(&context.program, &cluster, &report, scope),
+    }
+    if parsed.given("bundle") {
+        bundle::write(Path::new(parsed.text("bundle")), &cluster, &report)?;
+    }
+    match report.findings.iter().any(|finding| finding.severity >= fail_on) {
+        true => Err(Failure::new(EXIT_FINDINGS, "")),
+        // A cluster that refuses requests must not pass for a healthy one.
+        false => api_failure.map_or(Ok(()), Err),
+    }
+}
+
+fn scope(parsed: &Parsed) -> Result<Scope, Failure> {
+    let (preflight, offline) = (parsed.is("preflight"), parsed.given("offline"));
+    let refuse = |text| Err(Failure::bad_args(text));
+    match (preflight, offline) {
+        (true, true) => refuse("give either --preflight or --offline"),
+        (false, _) if !parsed.args.is_empty() => refuse("only --preflight takes arguments"),
+        (_, false) if parsed.given("wal-dir") => {
+            refuse("--wal-dir needs --offline; for --preflight, give it after --")
+        }
+        (_, true) if parsed.given("bundle") => {
+            refuse("--offline has no --bundle, because its findings may name keys")
+        }
+        (false, false) => Ok(Scope::Cluster),
+        _ if parsed.is("compare-data") => refuse("--compare-data needs a running cluster"),
+        (true, false) => Ok(Scope::Preflight),
+        (false, true) => Ok(Scope::Offline),
+    }
+}
+
+fn offline(dir: &str, wal_dir: &str) -> Result<Cluster, Failure> {
+    let files = utl::check::for_doctor(dir, wal_dir)?;
+    let wal_dir = (!wal_dir.is_empty()).then(|| Path::new(wal_dir));
+    let member = Member {
+        name: "this member".to_owned(),
+        host: Some(doctor_host::of_directories(Path::new(dir), wal_dir)),
+        ..Member::default()
+    };
+    Ok(Cluster {
+        members: vec![member],
+        files: Some(files),
+        ..Cluster::default()
+    })
+}
+
+fn find_check(name: &str) -> Result<&'static Check, Failure> {
+    let found = doctor::CHECKS.iter().find(|check| check.name == name);
+    found.ok_or_else(|| {
+        Failure::bad_args(format!("there is no check {name:?}")).with_tip("--explain=all lists all checks")
+    })
+}
+
+fn explain(name: &str, format: Format) -> Result<(), Failure> {
+    let checks = match name {
+        "all" => doctor::CHECKS,
+        name => std::slice::from_ref(find_check(name)?),
+    };
+    let runs_in = |check| -> Vec<&str> {
+        SCOPES
+            .iter()
+            .filter(|(scope, _)| scope.has(check))
+            .map(|(_, name)| *name)
+            .collect()
+    };
+    match (format, checks) {
+        (Format::Json, _) => {
+            let all = checks
+                .iter()
+                .map(|check| json!({"check": check.name, "about": check.about, "runs_in": runs_in(check)}));
+            say!("{}", json::line(&all.collect()));
+        }
+        (_, [check]) => {
+            say!(
+                "{}\n\nThe check runs in: {}.",
+                check.about,
+                runs_in(check).join(", ")
+            );
+            say!(
+                "To accept its findings, add --ignore={name}, or start members with --doctor-ignore={name}."
+            );
+        }
+        _ => checks
+            .iter()
+            .for_each(|check| say!("{:<19}{}", check.name, check.about)),
+    }
+    Ok(())
+}
+
+fn print(program: &str, cluster: &Cluster, report: &Report, scope: Scope) {
+    if scope == Scope::Cluster {
+        let names: Vec<String> = cluster.members.iter().map(Member::label).collect();
+        say!("Members: {}\n", names.join(", "));
+    }
+    for finding in &report.findings {
+        say!(
+            "{:<9}{} [{}]",
+            finding.severity.name().to_uppercase(),
+            finding.text,
+            finding.check
+        );
+        for step in &finding.steps {
+            match step.command.is_empty() {
+                true => say!("         {}", step.text),
+                false => {
+                    let command = step.command.replace("etcdctl ", &format!("{program} "));
+                    say!("         $ {command}    {}", step.text);
+                }
+            }
+        }
+        say!("");
+    }
+    let skipped = match report.skipped.len() {
+        0 => String::new(),
+        count => format!(", {count} could not be made: {}", report.skipped.join(", ")),
+    };
+    say!("{} checks found nothing{skipped}.", report.passed);
+    if !report.ignored.is_empty() {
+        let checks: BTreeSet<&str> = report.ignored.iter().map(|finding| finding.check).collect();
+        say!(
+            "Ignored findings: {} ({}).",
+            report.ignored.len(),
+            Vec::from_iter(checks).join(", ")
+        );
+    }
+    let unknown = cluster
+        .members
+        .iter()
+        .filter(|member| member.status.is_some() && member.host.is_none());
+    let unknown: Vec<String> = unknown.map(Member::label).collect();
+    if !unknown.is_empty() {
+        say!(
+            "The machines and settings of {} were not checked: GET /doctor has failed, as it always does with etcd.",
+            unknown.join(", ")
+        );
+    }
+}

@@ -1,0 +1,285 @@
+//! `doctor --preflight`: tries out the settings of a member on this machine. It creates no directory, and writes only one temporary
+//! file.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use config::{Config, Loaded, Scheme, Sources, Url};
+use doctor::{ClockOffset, Cluster, Member, Preflight};
+use futures_util::future::join_all;
+use gocompat::of_system;
+use rustix::fs::{Access, FallocateFlags};
+
+use super::pages;
+use crate::ctl::Context;
+use crate::progress::Progress;
+use crate::{EXIT_ERROR, Failure};
+
+/// The size and the number of the writes in the `fio` test that is usual for etcd: 22 MiB in all.
+const WRITE_BYTES: usize = 2300;
+const WRITES: usize = 10_000;
+/// The test of a slow disk ends early.
+const DISK_TEST_MAX: Duration = Duration::from_secs(5);
+/// The name is fixed, so that the next run removes the file of an interrupted one.
+const TEST_FILE: &str = ".mainstay-preflight";
+
+/// Collects the facts. The first member is the one on this machine. The others have only a name and a clock.
+pub(super) async fn collect(context: &Context) -> Result<Cluster, Failure> {
+    let config = load(context.args())?;
+    let wal_dir = config
+        .wal_dir
+        .clone()
+        .unwrap_or_else(|| config.data_dir.join("member/wal"));
+    // A member with a WAL or with `--join` ignores `--initial-cluster`.
+    let is_new = !wal::exists(&*disk::RealDisk::shared(), &wal_dir).unwrap_or(false);
+    let is_listed = is_new && !config.join.is_asked_for();
+    let listed = initial_cluster(if is_listed { &config.initial_cluster } else { "" })?;
+    let mut found = Preflight {
+        joins: config.initial_cluster_state != "new" || config.join.is_asked_for(),
+        contradictions: contradictions(&config, &listed),
+        unusable_urls: try_listeners(&config),
+        ..Preflight::default()
+    };
+    let advertised = config
+        .advertise_client_urls
+        .iter()
+        .chain(&config.initial_advertise_peer_urls);
+    let urls = advertised.chain(listed.iter().map(|(_, url)| url)).filter(is_tcp);
+    let unresolved = urls.filter_map(|url| Some((url.to_string(), addresses(url).err()?.to_string())));
+    found.unresolved_urls = BTreeSet::from_iter(unresolved).into_iter().collect();
+    // A bucket has a runtime of its own, which cannot run on this thread.
+    let backups = std::thread::scope(|scope| scope.spawn(|| try_backups(&config)).join());
+    let backups = backups.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    found
+        .contradictions
+        .extend(backups.map_err(|error| refused(error.to_string()))?);
+    try_directories(&config, &mut found);
+    let mut members = vec![Member {
+        name: config.name.clone(),
+        host: Some(doctor_host::of_settings(&config)),
+        clock: Some(ClockOffset::default()),
+        ..Member::default()
+    }];
+    let peers = || listed.iter().filter(|(name, _)| *name != config.name);
+    let clocks = join_all(peers().map(|(_, url)| try_peer(context, &config, url))).await;
+    for ((name, url), clock) in peers().zip(clocks) {
+        let clock = clock.unwrap_or_else(|failure| {
+            found.unreachable_peers.push((url.to_string(), failure.text));
+            None
+        });
+        members.push(Member {
+            name: name.clone(),
+            clock,
+            ..Member::default()
+        });
+    }
+    Ok(Cluster {
+        members,
+        needs_login: (is_new && !found.joins).then_some(false),
+        preflight: Some(found),
+        ..Cluster::default()
+    })
+}
+
+/// Reads the settings as the server does.
+pub(crate) fn load(args: &[String]) -> Result<Config, Failure> {
+    let env =
+        std::env::vars_os().map(|(name, value)| (name.display().to_string(), value.display().to_string()));
+    let sources = Sources {
+        args,
+        env: &env.collect::<Vec<_>>(),
+        read_file: &|path| fs::read_to_string(path),
+        default_host: &doctor_host::default_host,
+    };
+    match config::load(&sources, &mut Vec::new()) {
+        Ok(Loaded::Run(config)) => Ok(*config),
+        Ok(Loaded::Print(_)) => Err(Failure::bad_args("these flags do not start a member")),
+        Err(config::ConfigError::Shadowed(variable)) => {
+            Err(refused(format!("both {variable} and its flag are set")))
+        }
+        Err(error) => Err(refused(error.to_string())),
+    }
+}
+
+fn refused(reason: String) -> Failure {
+    Failure::new(
+        EXIT_ERROR,
+        format!("the server would refuse these settings: {reason}"),
+    )
+}
+
+pub(crate) fn initial_cluster(text: &str) -> Result<Vec<(String, Url)>, Failure> {
+    let mut listed = Vec::new();
+    for item in text.split(',').filter(|item| !item.is_empty()) {
+        let (name, url) = item.split_once('=').unwrap_or((item, ""));
+        let urls = api::url::parse_list(url)
+            .map_err(|error| refused(format!("{item} in --initial-cluster: {error}")))?;
+        listed.extend(urls.into_iter().map(|url| (name.to_owned(), url)));
+    }
+    Ok(listed)
+}
+
+fn is_tcp(url: &&Url) -> bool {
+    matches!(url.scheme(), Scheme::Http | Scheme::Https)
+}
+
+fn addresses(url: &Url) -> io::Result<BTreeSet<SocketAddr>> {
+    Ok(url.address().to_socket_addrs()?.collect())
+}
+
+fn contradictions(config: &Config, listed: &[(String, Url)]) -> Vec<String> {
+    let mut found = Vec::new();
+    let resolved = |url| addresses(url).unwrap_or_default();
+    for url in config
+        .initial_advertise_peer_urls
+        .iter()
+        .filter(|_| !listed.is_empty())
+    {
+        let mut own = listed
+            .iter()
+            .filter(|(name, other)| *name == config.name && other.scheme() == url.scheme());
+        if !own.any(|(_, other)| other == url || !resolved(other).is_disjoint(&resolved(url))) {
+            found.push(format!(
+                "--initial-cluster lacks {}={url}, the name and the advertised peer URL of this member.",
+                config.name
+            ));
+        }
+    }
+    let has_client_pair = config.client_auto_tls || !config.client_tls.cert_file.is_empty();
+    let has_peer_pair = config.peer_auto_tls || !config.peer_tls.cert_file.is_empty();
+    for (urls, has_pair, prefix) in [
+        (&config.listen_client_urls, has_client_pair, ""),
+        (&config.listen_client_http_urls, has_client_pair, ""),
+        (&config.listen_metrics_urls, has_client_pair, ""),
+        (&config.listen_peer_urls, has_peer_pair, "peer-"),
+    ] {
+        let lacking = urls
+            .iter()
+            .filter(|url| url.scheme() == Scheme::Https && !has_pair);
+        found.extend(
+            lacking
+                .map(|url| format!("The listener {url} needs --{prefix}cert-file and --{prefix}key-file.")),
+        );
+    }
+    found
+}
+
+/// Opens all TCP listeners together, so that two flags with the same port are found. Returns the URLs that fail.
+fn try_listeners(config: &Config) -> Vec<(String, String)> {
+    let (mut open, mut failed) = (Vec::new(), Vec::new());
+    for urls in [
+        &config.listen_peer_urls,
+        &config.listen_client_urls,
+        &config.listen_client_http_urls,
+        &config.listen_metrics_urls,
+    ] {
+        // URLs of one flag that differ only in their scheme share a listener.
+        let mut seen = BTreeSet::new();
+        for url in urls
+            .iter()
+            .filter(is_tcp)
+            .filter(|url| seen.insert(url.address()))
+        {
+            // The server uses only IPv4 for this name.
+            match TcpListener::bind(url.address().replace("localhost", "127.0.0.1")) {
+                Ok(listener) => open.push(listener),
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse && config.socket_reuse_port => {}
+                Err(error) => failed.push((url.to_string(), of_system(&error))),
+            }
+        }
+    }
+    failed
+}
+
+/// Returns the reasons why backups would fail. A bucket is only listed, because the member may lack the permission to delete.
+fn try_backups(config: &Config) -> Result<Vec<String>, backup::Error> {
+    let Some(settings) = backup::Settings::of(config)? else {
+        return Ok(Vec::new());
+    };
+    let mut reasons = Vec::from_iter(settings.location.clusters().err().map(|error| error.to_string()));
+    let target = settings.location.url.strip_prefix("file://").map(Path::new);
+    // The member creates its target and its data directory, but no other work directory.
+    let work_dir = Some(settings.work_dir).filter(|dir| *dir != config.data_dir.join("member"));
+    for dir in target
+        .map(doctor_host::existing_ancestor)
+        .into_iter()
+        .chain(work_dir)
+    {
+        if let Err(error) = rustix::fs::access(&dir, Access::WRITE_OK) {
+            reasons.push(format!(
+                "cannot write to {}: {}",
+                dir.display(),
+                of_system(&error.into())
+            ));
+        }
+    }
+    Ok(reasons
+        .iter()
+        .map(|reason| format!("Backups would fail: {reason}."))
+        .collect())
+}
+
+/// Checks the permissions, and then tests the WAL disk. The test would slow down a running member, so it is left out in that case.
+fn try_directories(config: &Config, found: &mut Preflight) {
+    let failed = &mut found.unusable_directories;
+    let data_file = config.data_dir.join("member/snap/db");
+    if let Some(user) = disk::user_of(&data_file) {
+        failed.push((
+            config.data_dir.display().to_string(),
+            format!("it is in use by {user}"),
+        ));
+    }
+    for path in [&data_file].into_iter().chain(&config.wal_dir) {
+        let existing = doctor_host::existing_ancestor(path);
+        if let Err(error) = rustix::fs::access(&existing, Access::READ_OK | Access::WRITE_OK) {
+            failed.push((existing.display().to_string(), of_system(&error.into())));
+        }
+    }
+    if failed.is_empty() {
+        let dir = doctor_host::existing_ancestor(config.wal_dir.as_ref().unwrap_or(&config.data_dir));
+        let file = dir.join(TEST_FILE);
+        let _ = fs::remove_file(&file);
+        match time_syncs(&file) {
+            Ok(took) => found.sync_seconds = Some(took.as_secs_f64()),
+            Err(error) => failed.push((dir.display().to_string(), of_system(&error))),
+        }
+        let _ = fs::remove_file(&file);
+    }
+}
+
+/// Returns the 99th percentile. The file keeps its name during the test, because some file systems do not sync a deleted file.
+fn time_syncs(path: &Path) -> io::Result<Duration> {
+    let total = (WRITES * WRITE_BYTES) as u64;
+    let mut file = File::create_new(path)?;
+    // WAL segments are preallocated, too, where the file system can do that.
+    let _ = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, total);
+    let mut progress = Progress::of_bytes("testing the disk", total);
+    let (start, mut times, mut bytes) = (Instant::now(), Vec::new(), [0; WRITE_BYTES]);
+    while times.len() < WRITES && start.elapsed() < DISK_TEST_MAX {
+        fastrand::fill(&mut bytes);
+        file.write_all(&bytes)?;
+        let before = Instant::now();
+        file.sync_data()?;
+        times.push(before.elapsed());
+        progress.add(WRITE_BYTES as u64);
+    }
+    times.sort_unstable();
+    Ok(times.get(times.len() * 99 / 100).copied().unwrap_or_default())
+}
+
+/// Connects as the member would, and reads the clock of the peer.
+async fn try_peer(context: &Context, config: &Config, url: &Url) -> Result<Option<ClockOffset>, Failure> {
+    pages::clock(context, &as_peer(context, config, &url.to_string())).await
+}
+
+/// The settings with which the member connects to a peer URL.
+pub(crate) fn as_peer(context: &Context, config: &Config, url: &str) -> client::Config {
+    let mut peer = context.config(vec![url.to_string()]);
+    peer.security.info = config.peer_tls.clone();
+    peer.security.info.insecure_skip_verify = config.peer_auto_tls && config.peer_tls.is_empty();
+    peer
+}

@@ -1,0 +1,357 @@
+//! The texts of `recover`, and its question. With `-w json`, the texts go to standard error.
+
+use std::fmt::Display;
+use std::io::stdin;
+
+use bbolt::Db;
+use doctor::{Scope, Severity};
+use mvcc::{Store, StoreOptions};
+use recovery::{Answers, Files, Plan, Refusal, Response, Source};
+use serde_json::{Value, json};
+
+use super::Recovery;
+use crate::Failure;
+use crate::ctl::print::Format;
+use crate::ops::backup::failed;
+
+pub(super) const GIVE_SETTINGS: &str = "give the settings of this member: export its ETCD_ variables, or add its flags or its --config-file after --";
+
+/// The default prefixes of well-known clients, and what each needs after a recovery.
+const CLIENTS: [(&str, &str); 3] = [
+    (
+        "/registry/",
+        "Kubernetes: restart kube-apiserver on all machines, then kube-controller-manager, kube-scheduler and the kubelets. \
+         Pods that are newer than the data may still run.",
+    ),
+    (
+        "/service/",
+        "Patroni: the data may name a former primary. Compare 'patronictl list' with the databases before 'patronictl resume'.",
+    ),
+    (
+        "/apisix/",
+        "APISIX: it reads its configuration again by itself. Restart versions from before 2021.",
+    ),
+];
+
+impl Recovery<'_> {
+    pub(super) fn show(&self, text: impl Display) {
+        match self.context.printer.format {
+            Format::Json => note!("{text}"),
+            _ => say!("{text}"),
+        }
+    }
+
+    pub(super) fn report(&self, value: &Value) {
+        if self.context.printer.format == Format::Json {
+            say!("{}", crate::json::line(value));
+        }
+    }
+
+    pub(super) fn show_row(&self, name: &str, text: impl Display) {
+        self.show(format!("{name:<11} {text}"));
+    }
+
+    pub(super) fn show_local(&self) {
+        let seen = &self.seen;
+        let files = match &seen.local.files {
+            Files::Empty => "has no data".to_owned(),
+            Files::InUse => format!(
+                "is in use by {}",
+                disk::user_of(&self.dirs.data_file())
+                    .as_deref()
+                    .unwrap_or("a member")
+            ),
+            Files::Damaged(reason) => format!("is damaged: {reason}"),
+            Files::Intact(survivor) => format!(
+                "is intact, up to term {}, entry {}",
+                survivor.last().1,
+                survivor.last().0
+            ),
+        };
+        self.show_row("Here", format!("{} {files}", self.dirs.data.display()));
+        if seen.local.member_id.is_some_and(|id| seen.members.is_removed(id)) {
+            self.show_row(
+                "Here",
+                "This member was REMOVED from its cluster, so its data and its member list may be old.",
+            );
+        }
+    }
+
+    pub(super) fn show_observations(&self) {
+        let (seen, sources) = (&self.seen, &self.sources);
+        // An expired certificate or a full disk here is often the reason why the other members have stopped, too.
+        let host = Some(doctor_host::of_settings(&self.config));
+        let members = vec![doctor::Member {
+            name: self.config.name.clone(),
+            host,
+            ..doctor::Member::default()
+        }];
+        let findings = doctor::examine(
+            &doctor::Cluster {
+                members,
+                ..doctor::Cluster::default()
+            },
+            Scope::Preflight,
+        )
+        .findings;
+        for finding in findings
+            .iter()
+            .filter(|finding| finding.severity == Severity::Error)
+        {
+            self.show_row("Here", &finding.text);
+        }
+        for probe in &seen.probes {
+            if probe.member != self.config.name || !matches!(probe.response, Response::None(_)) {
+                self.show_row(
+                    &probe.member,
+                    format!("{} {}", probe.url, describe(&probe.response)),
+                );
+            }
+        }
+        if let Some(archive) = &sources.archive {
+            let end = sources.newest.as_ref().map_or(
+                "has no backup of this cluster, or is not mounted".to_owned(),
+                |newest| {
+                    format!(
+                        "ends at {}, entry {}, revision {}",
+                        backup::format_time(newest.time),
+                        newest.index,
+                        newest.revision
+                    )
+                },
+            );
+            self.show_row("Backup", format!("{} {end}", archive.location.url));
+        }
+        for successor in &sources.successors {
+            let urls = successor.peer_urls.join(",");
+            self.show_row(
+                "Successor",
+                format!(
+                    "An earlier recovery has made the cluster {:x} at {urls}.",
+                    successor.cluster_id
+                ),
+            );
+        }
+        self.show("");
+    }
+
+    /// Returns the plan as JSON.
+    pub(super) fn show_plan(&self, plan: &Plan) -> Value {
+        let (old, others) = (
+            format!("{:x}", plan.cluster_id),
+            Vec::from_iter(plan.others.iter().cloned()).join(","),
+        );
+        let (source, data, lost) = match plan.source {
+            Source::Survivor => (
+                "survivor",
+                "all entries of this member",
+                "writes that this member has not received",
+            ),
+            Source::Backup => ("backup", self.sources.description.as_str(), "all later writes"),
+        };
+        if !self.seen.backup_is_selected {
+            self.show("If a quorum of the members can be started with their disks, do that instead: it loses nothing.");
+        }
+        self.show(format!("The plan is to replace the cluster {old} by a new one."));
+        self.show_row(
+            "  Member",
+            format!("{} at {}", self.config.name, self.seen.peer_urls.join(",")),
+        );
+        self.show_row("  Data", data);
+        self.show_row("  Lost", lost);
+        if plan.source == Source::Backup && self.sources.loses_authentication {
+            self.show_row("  Warning", "Authentication is on in this member, and OFF in that data. Run 'etcdctl auth enable' afterwards.");
+        }
+        self.show("\nTwo clusters would accept writes unless all of this is true:");
+        self.show("  - The recovery is made on this machine only.");
+        if others.is_empty() {
+            self.show("  - The old cluster has no other members.");
+        } else {
+            self.show(format!("  - The old cluster has no other members than {others}."));
+            self.show("  - Each of them is destroyed, or stays stopped until 'recover --join' has run on its machine.");
+        }
+        for successor in &plan.successors {
+            self.show(format!(
+                "  - The same holds for all members of the cluster {successor}."
+            ));
+        }
+        let gone = Vec::from_iter(&plan.others | &plan.successors).join(",");
+        self.show(format!(
+            "A script confirms this by --gone={gone} --confirm={old}\n"
+        ));
+        json!({"cluster_id": old, "source": source, "gone": plan.others, "successors": plan.successors})
+    }
+
+    /// Takes the answers from the flags, or else from one line of standard input.
+    pub(super) fn ask(&self, plan: &Plan) -> Result<Answers, Failure> {
+        let parsed = &self.context.parsed;
+        let (mut gone, mut cluster_id) = (parsed.list("gone").join(","), parsed.text("confirm").to_owned());
+        if !parsed.given("confirm") && !parsed.given("gone") {
+            if plan.others.is_empty() && plan.successors.is_empty() {
+                self.show("To confirm, type the ID of the old cluster:");
+                stdin().read_line(&mut cluster_id)?;
+            } else {
+                self.show(match plan.successors.is_empty() {
+                    true => "To confirm, type the names of the other members:",
+                    false => "To confirm, type the names of the other members and the IDs of those clusters:",
+                });
+                stdin().read_line(&mut gone)?;
+                cluster_id = format!("{:x}", plan.cluster_id);
+            }
+        }
+        Ok(Answers {
+            gone: gone
+                .replace(',', " ")
+                .split_whitespace()
+                .map(str::to_owned)
+                .collect(),
+            cluster_id: u64::from_str_radix(cluster_id.trim(), 16).ok(),
+        })
+    }
+
+    pub(super) fn refuse(&self, refusal: Refusal) -> Failure {
+        const STOP: &str = "'systemctl stop etcd', or move the manifest of a static pod away";
+        let tip = match &refusal {
+            Refusal::HasLeader if self.context.parsed.given("join") => format!(
+                "this member's cluster runs, and --join names another one. To repair this member, give the client URLs of its own \
+                 cluster. Only if you have recovered that other cluster from this one: both accept writes, so stop all old members \
+                 now ({STOP}), and run this command on each"
+            ),
+            Refusal::HasLeader | Refusal::HasQuorum if self.seen.backup_is_selected => {
+                format!("stop all members first: {STOP}. 'backup get --put' brings keys back without that")
+            }
+            Refusal::HasLeader => {
+                "start stopped members again; 'mainstay member replace' replaces a lost one".to_owned()
+            }
+            Refusal::DataLost { .. } => format!(
+                "do not start or replace this member: it may have the only copy. Stop the others ({STOP}), and run 'mainstay recover' \
+                 here without --join. If you have given them older data on purpose, move this member's files away, and use --join"
+            ),
+            Refusal::HasQuorum => {
+                let clients = self
+                    .seen
+                    .members
+                    .iter()
+                    .flat_map(|member| member.client_urls.first().cloned());
+                format!(
+                    "no data is lost. Check the peer URLs above, and certificates, clocks and disks: mainstay doctor --endpoints={}",
+                    Vec::from_iter(clients).join(",")
+                )
+            }
+            Refusal::Running(_) => {
+                format!("start the other members if you can. If they are lost, stop these: {STOP}")
+            }
+            Refusal::InUse => format!("stop it first: {STOP}"),
+            Refusal::Unclear(url) => format!(
+                "check certificates and clocks, or stop that member. If it is another program, add --unrelated={url}"
+            ),
+            Refusal::OtherCluster(url) => {
+                format!(
+                    "join it by 'mainstay recover --join CLIENT_URL'. If it serves other clients, add --unrelated={url}"
+                )
+            }
+            Refusal::OnlyVoter => "start it: systemctl start etcd".to_owned(),
+            Refusal::Damaged => self.other_sources(),
+            Refusal::Forked => "if the cluster was restored with its old token after that backup, add --no-backup to keep the data \
+                 of this member. Otherwise a clock was wrong: --at=latest uses the backup"
+                .to_owned(),
+            Refusal::NoData => format!("{GIVE_SETTINGS}; --backup-target or --snapshot names a backup"),
+            Refusal::Recovered(id) => {
+                format!(
+                    "join it by 'mainstay recover --join CLIENT_URL'. If it is gone as well, add {id} to the names of the members"
+                )
+            }
+            Refusal::Unconfirmed => {
+                "type the names as shown above, or give both --gone and --confirm".to_owned()
+            }
+        };
+        failed(format!("{refusal}; nothing was changed")).with_tip(tip)
+    }
+
+    pub(super) fn other_sources(&self) -> String {
+        format!(
+            "recover on another member, or from the backup by --at=latest. The last resort is --snapshot={}",
+            self.dirs.data_file().display()
+        )
+    }
+
+    pub(super) fn show_next_steps(&self, cluster_id: u64, advice: &[&str]) {
+        let url = self
+            .config
+            .advertise_client_urls
+            .first()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        self.show(format!("The new cluster {cluster_id:x} is ready."));
+        self.show("  1. Start this member with its usual settings:  systemctl start etcd");
+        self.show(format!(
+            "  2. On each other machine, old or new:          mainstay recover --join {url}"
+        ));
+        self.show("  3. Check the result:                           mainstay doctor");
+        self.show("Clients: watches end with \"compacted\", and must read again. Restart clients that hold a lock or a lease.");
+        advice.iter().for_each(|text| self.show(text));
+        if self.config.backup.is_some() {
+            self.show(format!("Backups: commands now need --cluster-id={cluster_id:016x}. Those of the old cluster are no longer pruned."));
+        }
+    }
+
+    pub(super) fn show_join_steps(&self, url: &str) {
+        if self.config.join.endpoints.join(",") == url {
+            return self.show("Start this member: systemctl start etcd");
+        }
+        // A member with a configuration file ignores variables.
+        let has_file = std::env::var_os("ETCD_CONFIG_FILE").is_some_and(|path| !path.is_empty())
+            || self
+                .context
+                .args()
+                .iter()
+                .any(|arg| arg.starts_with("--config-file") || arg.starts_with("-config-file"));
+        let setting = match has_file {
+            true => format!("'join: {url}' to the configuration file"),
+            false => format!("ETCD_JOIN={url} to the settings"),
+        };
+        self.show(format!(
+            "Add {setting} of this member, and start it: systemctl start etcd"
+        ));
+    }
+}
+
+/// Reads the store as a starting member does, and returns the advice for the clients whose keys it has.
+pub(super) fn advice_for_clients(db: &Db) -> Result<Vec<&'static str>, Failure> {
+    let (store, _) = Store::open(db.clone(), StoreOptions::default()).map_err(failed)?;
+    let has = |prefix: &[u8]| {
+        store
+            .reader()
+            .count(prefix, &client::prefix_end(prefix), store.revision())
+            > 0
+    };
+    let found = CLIENTS.iter().filter(|(prefix, _)| has(prefix.as_bytes()));
+    let mut advice: Vec<&str> = found.map(|(_, text)| *text).collect();
+    if mvcc::schema::auth_enabled(&db.snapshot()).map_err(failed)? {
+        advice.push(
+            "Authentication: users and passwords are as old as the data. Other members need a user with the root role to join: \
+             ETCD_JOIN_USER and ETCD_JOIN_PASSWORD_FILE, or join-user and join-password-file in a configuration file.",
+        );
+    }
+    Ok(advice)
+}
+
+pub(super) fn describe(response: &Response) -> String {
+    match response {
+        Response::None(reason) => format!("does not respond: {reason}"),
+        Response::Unclear(reason) => format!("accepts connections, but: {reason}"),
+        Response::Member {
+            cluster_id,
+            has_leader,
+            ..
+        } => {
+            let cluster = cluster_id
+                .map(|id| format!(" for the cluster {id:x}"))
+                .unwrap_or_default();
+            format!(
+                "responds{cluster}, {} a leader",
+                if *has_leader { "with" } else { "without" }
+            )
+        }
+    }
+}

@@ -1,0 +1,394 @@
+//! The command `recover`: observes the old cluster, asks the operator, and replaces the files of the member on this
+//! machine. The decision and the exchange of the files are in the crate `recovery`.
+//!
+//! Calls of a target block, so the command runs outside of the runtime and enters it for requests to members.
+
+mod dialog;
+mod probe;
+mod sources;
+mod staging;
+
+use std::fs::{File, TryLockError};
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use backup::Successor;
+use config::Config;
+use futures_util::future::join_all;
+use recovery::{Directories, Files, Local, Plan, Refusal, Response, Situation};
+use serde_json::json;
+use tokio::runtime::Runtime;
+
+use super::backup::{CLUSTER_ID, IDENTITY, TARGET, failed};
+use super::doctor::preflight;
+use crate::ctl::Context;
+use crate::ctl::print::Format;
+use crate::flags::{Command, Kind, command, flag, switch, text_flag};
+use crate::progress::Progress;
+use crate::{Failure, moment};
+use sources::Sources;
+
+const NO_LEADER_TIP: &str = "give the client URL of a member that has a leader. If half or more of the members are lost, first run \
+    'mainstay recover' without --join on an intact one, and start it";
+
+pub(crate) const RECOVER: Command = command(
+    &["recover"],
+    "[options] [-- server flags]",
+    "Makes a new cluster after the loss of the quorum, or repairs a member. Needs the ETCD_ variables or the flags of this machine's member",
+)
+.flags(&[
+    switch("plan", "only show what would be done"),
+    flag("gone", Kind::List, "", "all other members; you promise that their data is never started or recovered"),
+    text_flag("confirm", "the ID of the old cluster; with it, no question is asked"),
+    text_flag("join", "move damaged or old files aside, to join the running cluster with these client URLs"),
+    moment::AT,
+    moment::REVISION,
+    moment::BEFORE,
+    moment::BEFORE_CHANGE,
+    text_flag("from", "use the backup with this ID or name, without later changes"),
+    text_flag("snapshot", "use this snapshot or data file"),
+    switch("no-backup", "do without the backup target, which may have newer data"),
+    flag("unrelated", Kind::List, "", "URLs of old members that now lead to another program, such as a load balancer"),
+    TARGET,
+    CLUSTER_ID,
+    IDENTITY,
+]);
+
+/// One run of the command.
+struct Recovery<'a> {
+    context: &'a Context,
+    runtime: &'a Runtime,
+    /// The settings of the member.
+    config: Config,
+    dirs: Directories,
+    /// The locked data directory, once it exists. The lock keeps out other runs of this command.
+    lock: Option<File>,
+    seen: Situation,
+    /// The member IDs of other clusters that respond at a URL of the old one, or of a successor that the target records.
+    successor_members: Vec<u64>,
+    sources: Sources,
+}
+
+pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
+    if ![Format::Simple, Format::Json].contains(&context.printer.format) {
+        return Err(context.printer.unsupported());
+    }
+    let config = preflight::load(context.args())?;
+    let mut recovery = Recovery {
+        context,
+        runtime,
+        dirs: Directories {
+            disk: disk::RealDisk::shared(),
+            data: config.data_dir.clone(),
+            wal: config.wal_dir.clone(),
+        },
+        lock: None,
+        successor_members: Vec::new(),
+        seen: Situation {
+            peer_urls: config
+                .initial_advertise_peer_urls
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+            unrelated_urls: context.parsed.list("unrelated"),
+            backup_is_selected: sources::is_selected(&context.parsed)?,
+            ..Situation::default()
+        },
+        sources: Sources::default(),
+        config,
+    };
+    recovery.lock()?;
+    if recovery.dirs.is_committed()? {
+        return recovery.resume();
+    }
+    recovery.read_local()?;
+    recovery.show_local();
+    recovery.check_data_dir()?;
+    recovery.check_wal_dir()?;
+    match context.parsed.given("join") {
+        true => recovery.join(context.parsed.text("join")),
+        false => recovery.recover(),
+    }
+}
+
+impl Recovery<'_> {
+    fn recover(&mut self) -> Result<(), Failure> {
+        let planned = self.plan();
+        self.show_observations();
+        let plan = planned?;
+        self.check_settings()?;
+        let mut report = self.show_plan(&plan);
+        if !self.context.parsed.is("plan") {
+            let answers = self.ask(&plan)?;
+            plan.accept(&answers).map_err(|refusal| self.refuse(refusal))?;
+            let (successor, advice) = self.with_staging(|this| {
+                let (successor, advice) = this.stage(plan.source)?;
+                this.commit_as(&successor, &plan)?;
+                Ok((successor, advice))
+            })?;
+            report["old_directories"] = json!(self.finish()?);
+            report["new_cluster_id"] = json!(format!("{:x}", successor.cluster_id));
+            report["revision"] = json!(successor.revision);
+            self.show_next_steps(successor.cluster_id, &advice);
+        }
+        self.report(&report);
+        Ok(())
+    }
+
+    fn plan(&mut self) -> Result<Plan, Failure> {
+        // A running cluster is noticed before any download.
+        self.probe();
+        self.seen
+            .check_stopped()
+            .map_err(|refusal| self.refuse(refusal))?;
+        self.read_sources()?;
+        self.probe();
+        self.seen.plan().map_err(|refusal| self.refuse(refusal))
+    }
+
+    /// Records the new cluster in the target, and commits the exchange if the plan still holds.
+    fn commit_as(&mut self, successor: &Successor, plan: &Plan) -> Result<(), Failure> {
+        if let Some(archive) = &self.sources.archive
+            && let Err(error) = archive.add_successor(successor)
+        {
+            note!("A second recovery from this target will not be noticed: {error}");
+        }
+        let committed = self
+            .check_again(successor.cluster_id, plan)
+            .and_then(|()| self.commit());
+        if let (Some(archive), Ok(false)) = (&self.sources.archive, self.dirs.is_committed()) {
+            let _ = archive.remove_successor(successor.cluster_id);
+        }
+        committed
+    }
+
+    /// Repeats the observations. Members may have returned during the question or the copy.
+    fn check_again(&mut self, new_id: u64, plan: &Plan) -> Result<(), Failure> {
+        self.check_target_again(new_id)?;
+        self.seen.probes.clear();
+        self.probe();
+        let was_empty = self.seen.local.files == Files::Empty;
+        if was_empty {
+            self.read_local()?;
+        }
+        let now = self.seen.plan().map_err(|refusal| self.refuse(refusal))?;
+        match now == *plan && was_empty == (self.seen.local.files == Files::Empty) {
+            true => Ok(()),
+            false => Err(failed(
+                "another recovery or a member has run since the question; nothing was changed",
+            )
+            .with_tip("run the command again, on one machine only")),
+        }
+    }
+
+    /// `--join`: moves the old files away, so that the member receives the data of the cluster at the URL.
+    fn join(&mut self, url: &str) -> Result<(), Failure> {
+        if self.seen.local.files == Files::InUse {
+            return Err(self.refuse(Refusal::InUse));
+        }
+        if self.seen.local.files == Files::Empty {
+            self.show_row("Warning", "If this machine still has the data of an old member, --data-dir is wrong. Do not start that member: it would return to the old cluster.");
+        }
+        self.check_settings()?;
+        let asked = join_all(url.split(',').map(|url| self.ask_client(url)));
+        let responses = self.runtime.block_on(asked);
+        let response = responses
+            .iter()
+            .find(|found| found.has_leader())
+            .unwrap_or(&responses[0]);
+        if !response.has_leader() {
+            return Err(failed(format!(
+                "{url} {}; nothing was changed",
+                dialog::describe(response)
+            ))
+            .with_tip(NO_LEADER_TIP));
+        }
+        self.probe();
+        if let Err(refusal) = self.seen.check_leader() {
+            self.show_observations();
+            return Err(self.refuse(refusal));
+        }
+        for joined in responses.iter().filter(|found| found.has_leader()) {
+            self.check_old_cluster(joined)?;
+        }
+        if !url
+            .split(',')
+            .any(|url| self.runtime.block_on(self.has_quorum(url)))
+        {
+            let text = format!("{url} has no quorum without this member; nothing was changed");
+            return Err(failed(text).with_tip(NO_LEADER_TIP));
+        }
+        if self.context.parsed.is("plan") {
+            self.show(format!(
+                "The files in {} would be moved aside.",
+                self.dirs.data.display()
+            ));
+            self.report(&json!({}));
+            return Ok(());
+        }
+        self.with_staging(|this| {
+            this.dirs.stage_join()?;
+            this.commit()
+        })?;
+        let old = self.finish()?;
+        self.show_join_steps(url);
+        self.report(&json!({"old_directories": old}));
+        Ok(())
+    }
+
+    /// The cluster of the local files may run only if this member is repaired from it. `joined` is the response of the
+    /// URL in `--join`.
+    fn check_old_cluster(&self, joined: &Response) -> Result<(), Failure> {
+        let seen = &self.seen;
+        let id = format!("{:x}", seen.cluster_id.unwrap_or_default());
+        let needs_confirmation =
+            matches!(seen.local.files, Files::Intact(_)) && self.context.parsed.text("confirm") != id;
+        if !seen.is_old_member(joined) {
+            let mut responses = seen.probes.iter().map(|probe| &probe.response);
+            if responses.any(|found| seen.is_old_member(found) && found.has_leader()) {
+                self.show_observations();
+                return Err(self.refuse(Refusal::HasLeader));
+            }
+            let is_successor = matches!(joined, Response::Member { member_id: Some(id), .. } if self.successor_members.contains(id));
+            if needs_confirmation && !is_successor {
+                self.show_observations();
+                let text = format!(
+                    "--join names another cluster, and these may be the last intact files of {id}; nothing was changed"
+                );
+                return Err(failed(text).with_tip(format!(
+                    "check the URL. If that cluster was recovered from this one, add --confirm={id}"
+                )));
+            }
+            return Ok(());
+        }
+        // Valid files can have wrong rows, as after the alarm CORRUPT.
+        if needs_confirmation {
+            self.show_observations();
+            return Err(self.refuse(Refusal::HasLeader).with_tip(format!(
+                "--join names this member's own cluster, and its files look intact. To replace them nevertheless, add \
+                 --confirm={id}. If you have recovered a new cluster, stop all old members now, because both accept writes"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Finishes an exchange that an earlier run has committed.
+    fn resume(&mut self) -> Result<(), Failure> {
+        if self.context.parsed.is("plan") {
+            return Err(failed("an earlier recovery was interrupted")
+                .with_tip("run the command without --plan to finish it"));
+        }
+        self.show("Finishing an interrupted recovery, with the options that it had.");
+        let old = self.finish()?;
+        self.read_local()?;
+        match (self.seen.local.cluster_id, &self.seen.local.db) {
+            (Some(id), Some(db)) => self.show_next_steps(id, &dialog::advice_for_clients(db)?),
+            _ => self.show_join_steps("<client URL of the new cluster>"),
+        }
+        self.report(&json!({"old_directories": old}));
+        Ok(())
+    }
+
+    fn finish(&self) -> Result<Vec<PathBuf>, Failure> {
+        let old = self.dirs.finish().map_err(|error| {
+            failed(error).with_tip("the member does not start until this command has succeeded")
+        })?;
+        for dir in &old {
+            self.show(format!(
+                "The old files are in {}. Delete them when the cluster is healthy.",
+                dir.display()
+            ));
+        }
+        Ok(old)
+    }
+
+    fn lock(&mut self) -> Result<(), Failure> {
+        let path = &self.dirs.data;
+        let dir = match File::open(path) {
+            _ if self.lock.is_some() => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            opened => {
+                opened.map_err(|error| Failure::of_file(path, &error).with_tip("run the command as root"))?
+            }
+        };
+        // Some network file systems cannot lock a directory. That must not prevent a recovery.
+        if let Err(TryLockError::WouldBlock) = dir.try_lock() {
+            return Err(failed(format!("another recovery runs on {}", path.display()))
+                .with_tip("wait for it, or end it"));
+        }
+        self.lock = Some(dir);
+        Ok(())
+    }
+
+    fn read_local(&mut self) -> Result<(), Failure> {
+        let bytes = self.dirs.data_file().metadata().map_or(0, |file| file.len());
+        let mut progress = Progress::of_bytes("checking", bytes);
+        self.seen.local = Local::read(&self.dirs, &mut self.seen.members, &mut |bytes| {
+            progress.add(bytes)
+        })?;
+        self.seen.cluster_id = self.seen.cluster_id.or(self.seen.local.cluster_id);
+        Ok(())
+    }
+
+    /// Notices a missing `--wal-dir`. The old WAL has writes that the data file lacks, and would bring the old member back.
+    fn check_wal_dir(&self) -> Result<(), Failure> {
+        let wal_dir = self.dirs.wal_dir();
+        if self.seen.local.files != Files::InUse && self.dirs.data_file().exists() && !wal_dir.exists() {
+            let text = format!("{} does not exist; nothing was changed", wal_dir.display());
+            return Err(failed(text)
+                .with_tip("give the --wal-dir of the member. If its WAL is lost, create this directory"));
+        }
+        Ok(())
+    }
+
+    /// Notices the parent or a part of the data directory. The old member would keep its data, and could be part of an old quorum.
+    fn check_data_dir(&self) -> Result<(), Failure> {
+        if self.seen.local.files != Files::Empty {
+            return Ok(());
+        }
+        if self.dirs.data.join("snap/db").exists() {
+            let text = format!(
+                "{} is a part of a data directory; nothing was changed",
+                self.dirs.data.display()
+            );
+            return Err(failed(text).with_tip("give the folder that contains it as --data-dir"));
+        }
+        for entry in self.dirs.data.read_dir().into_iter().flatten().flatten() {
+            let path = entry.path();
+            let is_own = entry.file_name().to_string_lossy().starts_with("before-")
+                || self.dirs.staged_snap_dir().starts_with(&path);
+            if !is_own && path.join("member").exists() {
+                let path = path.display();
+                return Err(failed(format!("the data of a member is in {path}; nothing was changed"))
+                    .with_tip(format!("set the data directory to {path}, or move that directory away if no member uses it")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Notices a command without the settings of the member. It would use a wrong directory, or store a wrong peer URL.
+    fn check_settings(&self) -> Result<(), Failure> {
+        let urls = &self.seen.peer_urls;
+        if self.config.force_new_cluster {
+            return Err(
+                failed("--force-new-cluster would remove the other members at each start")
+                    .with_tip("remove it from the settings"),
+            );
+        }
+        if urls == &["http://localhost:2380"]
+            && !self.seen.members.iter().any(|member| member.peer_urls == *urls)
+        {
+            return Err(
+                failed("--initial-advertise-peer-urls is not set; nothing was changed")
+                    .with_tip(dialog::GIVE_SETTINGS),
+            );
+        }
+        Ok(())
+    }
+}
+
+impl From<recovery::Error> for Failure {
+    fn from(error: recovery::Error) -> Failure {
+        failed(error)
+    }
+}

@@ -1,0 +1,185 @@
+//! Looks for running members at all known URLs. The pages that it reads need neither a leader nor a login, and etcd has
+//! them as well.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use client::page::{self, Page};
+use futures_util::future::join_all;
+use recovery::{Files, Probe, Response, label};
+use state_machine::Member;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+use super::Recovery;
+use crate::ctl::within;
+use crate::ops::doctor::{pages, preflight};
+use crate::text::of_system;
+
+/// A longer member list in a response is cut, because each member causes connections.
+const MEMBERS_MAX: usize = 64;
+/// The second round is for the members that the responses of the first one name.
+const ROUNDS: usize = 2;
+/// The origins of URLs that the operator has typed.
+const JOIN: &str = "--join";
+const ENDPOINTS: &str = "--endpoints";
+
+#[derive(Clone, Copy)]
+enum Port {
+    Peer,
+    Client,
+}
+
+impl Recovery<'_> {
+    /// Probes the URLs that have no result yet, and asks a leader for its commit index.
+    pub(super) fn probe(&mut self) {
+        for _ in 0..ROUNDS {
+            let (this, mut urls) = (&*self, self.urls());
+            urls.retain(|url, _| !self.seen.probes.iter().any(|probe| probe.url == *url));
+            let asked = urls.into_iter().map(|(url, (member, port))| async move {
+                let (response, members) = match port {
+                    Port::Peer => this
+                        .ask_peer(&url)
+                        .await
+                        .unwrap_or_else(|failed| (failed, Vec::new())),
+                    Port::Client => (this.ask_client(&url).await, Vec::new()),
+                };
+                (
+                    Probe {
+                        member,
+                        url,
+                        response,
+                    },
+                    members,
+                )
+            });
+            for (probe, members) in self.runtime.block_on(join_all(asked)) {
+                if self.seen.is_old_member(&probe.response) {
+                    members
+                        .into_iter()
+                        .for_each(|member| self.seen.members.add(member));
+                } else if let Response::Member { member_id, .. } = probe.response
+                    && ![JOIN, ENDPOINTS].contains(&probe.member.as_str())
+                {
+                    self.successor_members
+                        .extend(members.iter().map(|member| member.id).chain(member_id));
+                }
+                self.seen.probes.push(probe);
+            }
+        }
+        self.seen.probes.sort_by_key(|probe| probe.member.clone());
+        if matches!(self.seen.local.files, Files::Intact(_)) {
+            let members = self
+                .seen
+                .urls_with_leader()
+                .map(|url| self.as_client(url))
+                .collect();
+            self.seen.leader_commit = self.runtime.block_on(pages::leader_commit(self.context, members));
+        }
+    }
+
+    /// The URLs in the member lists, the settings and the target, each with the name of its origin.
+    fn urls(&self) -> BTreeMap<String, (String, Port)> {
+        let (config, mut all) = (&self.config, BTreeMap::new());
+        let mut add = |name: &str, urls: &[String], port| {
+            for url in urls {
+                all.entry(url.clone()).or_insert((name.to_owned(), port));
+            }
+        };
+        for member in self.seen.members.iter() {
+            add(&label(member), &member.peer_urls, Port::Peer);
+            add(&label(member), &member.client_urls, Port::Client);
+        }
+        add(&config.name, &self.seen.peer_urls, Port::Peer);
+        let initial = preflight::initial_cluster(&config.initial_cluster).unwrap_or_default();
+        // Without the flag, the list has this member with a default URL.
+        for (name, url) in initial.iter().filter(|(name, _)| *name != config.name) {
+            add(name, &[url.to_string()], Port::Peer);
+        }
+        add(JOIN, &config.join.endpoints, Port::Client);
+        if self.context.parsed.given("endpoints") {
+            add(ENDPOINTS, &self.context.endpoints, Port::Client);
+        }
+        for successor in &self.sources.successors {
+            add("successor", &successor.peer_urls, Port::Peer);
+        }
+        all
+    }
+
+    /// Also returns the member list of the peer.
+    async fn ask_peer(&self, url: &str) -> Result<(Response, Vec<Member>), Response> {
+        let config = preflight::as_peer(self.context, &self.config, url);
+        let Page { cluster_id, body, .. } = self.fetch(&config, "/members").await?;
+        cluster_id.ok_or_else(not_a_member)?;
+        let list: Vec<serde_json::Value> = serde_json::from_str(&body).unwrap_or_default();
+        let members = list
+            .iter()
+            .take(MEMBERS_MAX)
+            .filter_map(|member| Member::from_json(member.to_string().as_bytes()).ok());
+        // This page makes a linearizable read (etcd: etcdserver/server.go, downgradeEnabledHandler).
+        let read = timeout(config.dial_timeout, page::get(&config, "/downgrade/enabled")).await;
+        Ok((
+            Response::Member {
+                cluster_id,
+                member_id: None,
+                has_leader: matches!(read, Ok(Ok(_))),
+            },
+            members.collect(),
+        ))
+    }
+
+    /// Connects with the certificates of `--cert` and `--cacert`, or else as a member with `--join` does.
+    fn as_client(&self, url: &str) -> client::Config {
+        let mut config = self.context.config(vec![url.to_owned()]);
+        if !["cert", "cacert", "insecure-skip-tls-verify"]
+            .iter()
+            .any(|flag| self.context.parsed.given(flag))
+        {
+            config.security.info = self
+                .config
+                .join
+                .tls(&self.config.client_tls, &self.config.peer_tls);
+        }
+        config
+    }
+
+    pub(super) async fn has_quorum(&self, url: &str) -> bool {
+        pages::has_quorum(self.context, &self.as_client(url)).await
+    }
+
+    pub(super) async fn ask_client(&self, url: &str) -> Response {
+        let metrics = match self.fetch(&self.as_client(url), "/metrics").await {
+            Ok(page) => doctor::Metrics::parse(&page.body),
+            Err(response) => return response,
+        };
+        metrics
+            .status()
+            .map_or_else(not_a_member, |status| Response::Member {
+                cluster_id: None,
+                member_id: metrics.member_id(),
+                has_leader: status.leader != 0,
+            })
+    }
+
+    /// Only the failure of a bare connection counts as no response. A bad certificate must not hide a running member.
+    async fn fetch(&self, config: &client::Config, path: &str) -> Result<Page, Response> {
+        let connected = timeout(config.dial_timeout, connect(&config.endpoints[0])).await;
+        let connected = connected.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed)));
+        connected.map_err(|error| Response::None(of_system(&error)))?;
+        let page = within(self.context.timeout(), async {
+            Ok(page::fetch(config, path).await?)
+        });
+        page.await.map_err(|failure| Response::Unclear(failure.text))
+    }
+}
+
+fn not_a_member() -> Response {
+    Response::Unclear("the response is not that of a member".to_owned())
+}
+
+async fn connect(url: &str) -> io::Result<()> {
+    match url.split_once("://").unwrap_or(("", url)) {
+        ("unix" | "unixs", path) => UnixStream::connect(path).await.map(drop),
+        (_, address) => client::connect_tcp(address.trim_end_matches('/')).await.map(drop),
+    }
+}

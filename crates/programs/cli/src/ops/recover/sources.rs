@@ -1,0 +1,312 @@
+//! The sources of data other than the local member: a backup target, or a snapshot file. A backup is restored to a file
+//! without a name, so a run that ends before the question leaves nothing behind.
+
+use std::path::{Path, PathBuf};
+
+use backup::age::Identity;
+use backup::{Archive, Inventory, Location, Moment, Point, Restorer, Snapshot, Successor, format_time};
+use bbolt::Db;
+use mvcc::schema;
+use recovery::{Files, new_cluster};
+
+use super::Recovery;
+use crate::flags::Parsed;
+use crate::ops::backup::{CLUSTER_ID, IDENTITY, TARGET, choose_cluster, failed, progress, setting};
+use crate::{Failure, moment};
+
+const OTHER_CLUSTER: &str =
+    "--cluster-id selects the cluster from before an earlier recovery; 'backup list' shows it";
+
+/// The findings in the target or the snapshot file.
+#[derive(Default)]
+pub(super) struct Sources {
+    pub archive: Option<Archive>,
+    /// The end of the data in the target.
+    pub newest: Option<Point>,
+    pub successors: Vec<Successor>,
+    /// The restored backup. `None` with `--snapshot`.
+    pub snapshot: Option<Snapshot>,
+    /// The backup or the snapshot file, for the plan.
+    pub description: String,
+    /// Whether authentication is on in the local data file, and off in that data.
+    pub loses_authentication: bool,
+}
+
+/// Whether the flags select a source. Refuses flags that exclude each other.
+pub(super) fn is_selected(parsed: &Parsed) -> Result<bool, Failure> {
+    let flags = [
+        moment::parse(parsed)?.is_some(),
+        parsed.given("from"),
+        parsed.given("snapshot"),
+        parsed.given("join"),
+    ];
+    if parsed.is("no-backup") && (flags[0] || flags[1]) {
+        return Err(Failure::bad_args(
+            "a moment or --from needs the backup target, so it cannot be combined with --no-backup",
+        ));
+    }
+    match flags.iter().filter(|given| **given).count() {
+        count @ (0 | 1) => Ok(count == 1),
+        _ => Err(Failure::bad_args(
+            "give only one of a moment, --from, --snapshot and --join",
+        )),
+    }
+}
+
+impl Recovery<'_> {
+    pub(super) fn read_sources(&mut self) -> Result<(), Failure> {
+        let parsed = &self.context.parsed;
+        let can_do_without =
+            parsed.given("snapshot") || (self.seen.local.db.is_some() && !self.seen.backup_is_selected);
+        self.read_target().map_err(|failure| match can_do_without {
+            true => failure
+                .with_tip("the target may have newer data; if you cannot correct this, add --no-backup"),
+            false => failure,
+        })?;
+        if parsed.given("snapshot") {
+            let path = parsed.text("snapshot");
+            let options = bbolt::Options {
+                read_only: true,
+                ..bbolt::Options::default()
+            };
+            let db = Db::open(&self.dirs.disk, Path::new(path), options).map_err(failed)?;
+            self.note_backup(&db.snapshot(), path)?;
+        }
+        if self.seen.backup_is_selected && self.seen.backup.is_none() {
+            return Err(failed("no target is given").with_tip("set --backup-target or ETCD_BACKUP_TARGET"));
+        }
+        Ok(())
+    }
+
+    fn open_archive(&self) -> Result<Option<Archive>, Failure> {
+        let parsed = &self.context.parsed;
+        let url = match &self.config.backup {
+            Some(backup) if !parsed.given(TARGET.name) => backup.target.clone(),
+            _ => setting(self.context, TARGET.name),
+        };
+        if url.is_empty() || parsed.is("no-backup") {
+            return Ok(None);
+        }
+        let location = Location::open(&url)?;
+        let cluster_id = match self.seen.local.cluster_id {
+            Some(own) if !parsed.given(CLUSTER_ID.name) => own,
+            _ => choose_cluster(self.context, &location)?,
+        };
+        Ok(Some(Archive { location, cluster_id }))
+    }
+
+    fn read_target(&mut self) -> Result<(), Failure> {
+        let Some(archive) = self.open_archive()? else {
+            return Ok(());
+        };
+        // Indexes of different clusters cannot be compared.
+        self.seen.backup_is_selected |=
+            *self.seen.cluster_id.get_or_insert(archive.cluster_id) != archive.cluster_id;
+        let inventory = archive.inventory()?;
+        self.sources.newest = inventory.newest();
+        self.seen.backup_time = self.sources.newest.map_or(0, |newest| newest.time);
+        if let Some(end) = inventory
+            .stranded()
+            .filter(|end| self.seen.needs_backup(end.index))
+        {
+            note!(
+                "The old cluster has reached {end}, but the target lacks files to restore that. 'backup list' shows the gap."
+            );
+        }
+        for gap in inventory
+            .gaps()
+            .iter()
+            .filter(|gap| gap.to.revision < gap.from.revision)
+        {
+            self.show_row(
+                "Warning",
+                format!("The cluster has lost data after {}.", gap.from),
+            );
+        }
+        self.sources.successors = archive.successors()?;
+        self.sources
+            .successors
+            .retain(|found| Some(found.cluster_id) != self.seen.local.abandoned_id);
+        self.seen.successors = self
+            .sources
+            .successors
+            .iter()
+            .map(|found| found.cluster_id)
+            .collect();
+        let may_be_ahead = self
+            .sources
+            .newest
+            .as_ref()
+            .is_some_and(|newest| self.seen.needs_backup(newest.index) && !self.has_entry(newest));
+        let mut restored = Ok(());
+        if (may_be_ahead || self.seen.backup_is_selected) && !self.context.parsed.given("snapshot") {
+            restored = self
+                .check_archived(archive.cluster_id)
+                .and_then(|()| self.restore(&archive, &inventory, may_be_ahead));
+        }
+        self.sources.archive = Some(archive);
+        restored
+    }
+
+    /// Refuses a moment that may be among the changes which the members had not uploaded when they stopped.
+    fn check_archived(&self, cluster_id: u64) -> Result<(), Failure> {
+        let local = &self.seen.local;
+        let Some(end) = self
+            .sources
+            .newest
+            .filter(|_| local.cluster_id == Some(cluster_id))
+        else {
+            return Ok(());
+        };
+        let may_be_later = match moment::parse(&self.context.parsed)? {
+            None | Some(Moment::Latest) => false,
+            Some(Moment::Time(time)) => time > end.time,
+            Some(Moment::Revision(revision) | Moment::Before(revision)) => revision > end.revision,
+            Some(Moment::BeforeChange(_)) => true,
+        };
+        if !may_be_later || !local.has_writes_after(end.index, end.revision) {
+            return Ok(());
+        }
+        Err(failed(format!(
+            "the target ends at {end}, and this member has later writes; nothing was changed"
+        ))
+        .with_tip(format!(
+            "start the members without clients, and wait until 'backup list' shows their revision. \
+             Or give --revision={} or an earlier one; 'backup find KEY' shows the archived changes",
+            end.revision
+        )))
+    }
+
+    /// The target of a recovered cluster lacks the moments before the recovery.
+    fn not_restored(&self, error: backup::Error) -> Failure {
+        let may_be_older = self.seen.backup_is_selected && !self.context.parsed.given(CLUSTER_ID.name);
+        match error {
+            backup::Error::Unreachable(_) if may_be_older => failed(error).with_tip(OTHER_CLUSTER),
+            _ => error.into(),
+        }
+    }
+
+    /// Whether the local WAL has an archived entry. The commit index in the WAL often lags behind.
+    fn has_entry(&self, point: &Point) -> bool {
+        let is_same = |entry: &wal::Entry| {
+            entry.index == point.index && backup::fingerprint(entry) == point.fingerprint
+        };
+        matches!(&self.seen.local.files, Files::Intact(survivor) if survivor.entries.iter().any(is_same))
+    }
+
+    fn restore(
+        &mut self,
+        archive: &Archive,
+        inventory: &Inventory,
+        may_be_ahead: bool,
+    ) -> Result<(), Failure> {
+        let parsed = &self.context.parsed;
+        if inventory.catalog.entries.is_empty() {
+            return Err(failed(format!(
+                "the target has no backup of the cluster {:x}",
+                archive.cluster_id
+            ))
+            .with_tip(OTHER_CLUSTER));
+        }
+        let identities = match parsed.text(IDENTITY.name) {
+            "" => Vec::new(),
+            path => Identity::read_file(path)?,
+        };
+        let work_dir = match self.config.backup.as_ref().map_or("", |backup| &backup.work_dir) {
+            "" => doctor_host::existing_ancestor(&self.dirs.data),
+            dir => PathBuf::from(dir),
+        };
+        let progress = progress();
+        let restorer = Restorer {
+            archive,
+            inventory,
+            identities: &identities,
+            work_dir: &work_dir,
+            progress: &progress,
+        };
+        let moment = moment::parse(parsed)?.unwrap_or(Moment::Latest);
+        let (snapshot, time) = if parsed.given("from") {
+            let entry = inventory
+                .catalog
+                .select(parsed.text("from"))
+                .map_err(|error| failed(error).with_tip(OTHER_CLUSTER))?;
+            entry.warning().inspect(|warning| note!("{warning}"));
+            (
+                archive.fetch(entry, &identities, &work_dir, &progress)?,
+                entry.id.time,
+            )
+        } else {
+            let restored = restorer
+                .restore(&moment)
+                .map_err(|error| self.not_restored(error))?;
+            restored.notes.iter().for_each(|note| note!("{note}"));
+            if restored.is_partial && !self.seen.backup_is_selected {
+                return Err(failed(format!(
+                    "the target is damaged after revision {0}; --revision={0} accepts the loss of later changes",
+                    restored.snapshot.content.revision
+                )));
+            }
+            (restored.snapshot, restored.time)
+        };
+        if may_be_ahead
+            && inventory
+                .newest()
+                .is_some_and(|newest| newest.index > snapshot.content.index)
+        {
+            self.add_newest_members(&restorer)?;
+        }
+        self.note_backup(
+            &snapshot.rows(),
+            &format!("the backup as of {}", format_time(time)),
+        )?;
+        self.sources.snapshot = Some(snapshot);
+        Ok(())
+    }
+
+    /// Members may have been added after the selected moment.
+    fn add_newest_members(&mut self, restorer: &Restorer<'_>) -> Result<(), Failure> {
+        match restorer.restore(&Moment::Latest) {
+            Ok(latest) => self
+                .seen
+                .members
+                .add_file(&latest.snapshot.rows())
+                .map_err(failed)?,
+            Err(error) => note!("The newest member list cannot be read: {error}"),
+        }
+        Ok(())
+    }
+
+    fn note_backup(&mut self, rows: &bbolt::Snapshot, name: &str) -> Result<(), Failure> {
+        self.seen.members.add_file(rows).map_err(failed)?;
+        self.seen.backup = Some(schema::consistent_index(rows).map_err(failed)?);
+        let is_on = |rows: &bbolt::Snapshot| schema::auth_enabled(rows).unwrap_or(false);
+        self.sources.loses_authentication = !is_on(rows)
+            && self
+                .seen
+                .local
+                .db
+                .as_ref()
+                .is_some_and(|db| is_on(&db.snapshot()));
+        self.sources.description = format!("{name}, revision {}", new_cluster::revision_of(rows)?);
+        Ok(())
+    }
+
+    /// Reads the successors again. New data in the target reveals a cluster that this machine cannot reach.
+    pub(super) fn check_target_again(&mut self, new_id: u64) -> Result<(), Failure> {
+        let Some(archive) = &self.sources.archive else {
+            return Ok(());
+        };
+        let successors = archive.successors()?.into_iter().map(|found| found.cluster_id);
+        self.seen.successors = successors
+            .filter(|id| *id != new_id && Some(*id) != self.seen.local.abandoned_id)
+            .collect();
+        let index = |newest: &Option<Point>| newest.as_ref().map(|point| point.index);
+        if index(&archive.inventory()?.newest()) > index(&self.sources.newest) {
+            return Err(
+                failed("the old cluster still writes to the target; nothing was changed")
+                    .with_tip("check the network between this machine and the other members"),
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,206 @@
+//! Writes and checks the files of the new member, and commits their exchange. The old files are only read.
+
+use std::os::unix::fs::{MetadataExt, lchown};
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+use api::etcdserverpb::AlarmType;
+use backup::{Replayer, Rules, Successor};
+use bbolt::Db;
+use recovery::{Error, Files, Source, Survivor, new_cluster};
+
+use super::{Recovery, dialog};
+use crate::ops::backup::failed;
+use crate::utl::restore::{copy_verified, has_digest};
+use crate::{Failure, text};
+
+const BATCH_ENTRIES: usize = 1000;
+
+/// An etcd that was started during the recovery has opened the old data file, and tries to lock it every 50 ms. Within
+/// this time it succeeds, so that the exchange notices it.
+const LOCK_PAUSE: Duration = Duration::from_millis(300);
+
+impl Recovery<'_> {
+    /// Runs `work` with empty staging directories, and removes them if it does not commit.
+    pub(super) fn with_staging<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let (data, is_new) = (&self.dirs.data, !self.dirs.data.exists());
+        let parent = doctor_host::existing_ancestor(data);
+        disk::create_dir_synced(&*self.dirs.disk, data).map_err(Error::at(data))?;
+        if is_new {
+            copy_owner(&parent, data)?;
+        }
+        self.lock()?;
+        if let (Some(archive), Some(id)) = (&self.sources.archive, self.seen.local.abandoned_id) {
+            let _ = archive.remove_successor(id);
+        }
+        self.dirs.prepare()?;
+        self.set_owner(&self.dirs.data.join("member"))?;
+        self.set_owner(&self.dirs.wal_dir())?;
+        let done = work(self);
+        let _ = self.dirs.discard();
+        done
+    }
+
+    /// Stages the new cluster. Also returns the advice for its clients.
+    pub(super) fn stage(&mut self, source: Source) -> Result<(Successor, Vec<&'static str>), Failure> {
+        let path = self.dirs.staged_snap_dir().join("db");
+        let snapshot = self.sources.snapshot.take().filter(|_| source == Source::Backup);
+        match (&self.seen.local.files, source, snapshot) {
+            (Files::Intact(survivor), Source::Survivor, _) => self.copy_survivor(survivor, &path)?,
+            (_, _, Some(snapshot)) => {
+                self.check_room(snapshot.content.bytes)?;
+                snapshot.save_data_file(&path).map_err(failed)?;
+            }
+            _ => self.copy(Path::new(self.context.parsed.text("snapshot")), &path)?,
+        }
+        let db = Db::open(&self.dirs.disk, &path, bbolt::Options::default()).map_err(failed)?;
+        if let Some(violation) = db.check().first() {
+            return Err(failed(format!("the data is invalid at {violation}")).with_tip(self.other_sources()));
+        }
+        let alarms = mvcc::schema::alarms(&db.snapshot()).map_err(failed)?;
+        // The member ID is 0 if the comparison could not say which member is corrupt.
+        let mut own = alarms
+            .iter()
+            .filter(|alarm| [Some(0), self.seen.local.member_id].contains(&Some(alarm.member_id)));
+        if source == Source::Survivor && own.any(|alarm| alarm.kind == AlarmType::Corrupt as i32) {
+            let tip = format!(
+                "the alarm names the minority, which is not always wrong. If you have checked that this member has the right \
+                 data, add --snapshot={}. Otherwise recover on another member, or from the backup by --at=latest",
+                self.dirs.data_file().display()
+            );
+            return Err(failed("this member has the alarm CORRUPT; nothing was changed").with_tip(tip));
+        }
+        let mut peer_urls = self.seen.peer_urls.clone();
+        peer_urls.sort();
+        let member = state_machine::Member {
+            id: fastrand::u64(1..),
+            name: self.config.name.clone(),
+            peer_urls,
+            ..state_machine::Member::default()
+        };
+        let revision = self.first_revision(&db)?;
+        new_cluster::stage(&self.dirs, &db, &member, revision)?;
+        let successor = Successor {
+            cluster_id: state_machine::cluster_id([member.id]),
+            peer_urls: member.peer_urls,
+            revision,
+        };
+        Ok((successor, dialog::advice_for_clients(&db)?))
+    }
+
+    fn copy_survivor(&self, survivor: &Survivor, path: &Path) -> Result<(), Failure> {
+        self.copy(&survivor.data_file, path)?;
+        let replay = || {
+            // The member applies its minimum to the TTLs of leases when it starts.
+            let rules = Rules {
+                min_ttl: 0,
+                checkpoint_persist: self.config.gates.is_on("LeaseCheckpointPersist"),
+                ..Rules::default()
+            };
+            let mut replayer = Replayer::open(path, rules)?;
+            survivor
+                .entries
+                .chunks(BATCH_ENTRIES)
+                .try_for_each(|entries| replayer.apply(entries))?;
+            replayer.finish()
+        };
+        replay().map_err(|error| failed(error).with_tip(self.other_sources()))
+    }
+
+    fn copy(&self, from: &Path, to: &Path) -> Result<(), Failure> {
+        let bytes = from.metadata().map_err(Error::at(from))?.len();
+        self.check_room(bytes)?;
+        copy_verified(from, to, !has_digest(bytes))
+    }
+
+    fn check_room(&self, data_bytes: u64) -> Result<(), Failure> {
+        let needed = data_bytes + wal::SEGMENT_BYTES;
+        match doctor_host::of_directories(&self.dirs.data, None)
+            .file_systems
+            .first()
+        {
+            Some(system) if system.free_bytes.part < needed => Err(failed(format!(
+                "the new files need {} in {}, and {} are free; nothing was changed",
+                text::bytes(needed),
+                system.path,
+                text::bytes(system.free_bytes.part)
+            ))
+            .with_tip("make room, or move the data directory to a larger disk")),
+            _ => Ok(()),
+        }
+    }
+
+    fn first_revision(&self, db: &Db) -> Result<i64, Failure> {
+        let staged = new_cluster::revision_of(&db.snapshot())?.max(1);
+        let local = self
+            .seen
+            .local
+            .db
+            .as_ref()
+            .and_then(|db| new_cluster::revision_of(&db.snapshot()).ok());
+        let highest = local
+            .max(self.sources.newest.as_ref().map(|newest| newest.revision))
+            .unwrap_or(0);
+        // Members that have lost all data and started again have their old cluster ID, and use the same indexes again.
+        if staged < highest && !self.seen.backup_is_selected {
+            let text = format!(
+                "this member and the backup have different histories, with revisions {staged} and {highest}"
+            );
+            return Err(failed(text)
+                .with_tip("select the backup by --at=latest or --from, or this member by --no-backup"));
+        }
+        let successors = self.sources.successors.iter().map(|successor| successor.revision);
+        let known = successors.fold(highest.max(staged), i64::max);
+        // A cluster that begins close to the maximum would soon refuse its own data file.
+        if known > staged.max(mvcc::REVISION_MAX / 2) {
+            let text = format!(
+                "a file claims the revision {known}, which no cluster can reach; nothing was changed"
+            );
+            return Err(failed(text).with_tip(
+                "search the file names of the target and the records in its folders 'successors' for this number, and move that \
+                 file away; if there is none, move the local data file away",
+            ));
+        }
+        Ok(new_cluster::first_revision(known, backup::now()))
+    }
+
+    /// Gives the new files to the owner of the old ones, and commits the exchange.
+    pub(super) fn commit(&mut self) -> Result<(), Failure> {
+        let dirs = &self.dirs;
+        for dir in [dirs.staged_snap_dir(), dirs.staged_wal_dir()] {
+            for entry in dirs.disk.list(&dir).map_err(Error::at(&dir))? {
+                self.set_owner(&dir.join(entry.name))?;
+            }
+            self.set_owner(&dir)?;
+        }
+        let time: String = backup::format_time(backup::now())
+            .matches(char::is_numeric)
+            .collect();
+        dirs.commit(&format!("before-{time}")).map_err(|error| {
+            failed(error).with_tip("the WAL directory must be on the same disk as its parent; if it is a link, give its target as --wal-dir")
+        })?;
+        self.seen.local.db = None;
+        thread::sleep(LOCK_PAUSE);
+        Ok(())
+    }
+
+    /// Gives a file to the owner of the old ones.
+    fn set_owner(&self, path: &Path) -> Result<(), Error> {
+        let old = self.dirs.data_file();
+        copy_owner(if old.exists() { &old } else { &self.dirs.data }, path)
+    }
+}
+
+/// The command usually runs as root, and the member does not.
+fn copy_owner(from: &Path, to: &Path) -> Result<(), Error> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    from.metadata()
+        .and_then(|old| lchown(to, Some(old.uid()), Some(old.gid())))
+        .map_err(Error::at(to))
+}

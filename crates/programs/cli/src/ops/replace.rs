@@ -1,0 +1,210 @@
+//! `member replace`: exchanges a voter for a new member. The decisions are in `membership::plan`. The command keeps no
+//! state, so a second run continues the first.
+
+use std::time::{Duration, Instant};
+
+use membership::plan::{Replacement, Step};
+use membership::{Admin, Error, Member, Observation, PAUSE};
+use serde_json::json;
+
+use crate::ctl::Context;
+use crate::ctl::print::Format;
+use crate::flags::{Command, Kind, command, flag, switch, text_flag};
+use crate::text::duration;
+use crate::{EXIT_BAD_CONNECTION, EXIT_ERROR, Failure, json};
+
+pub(crate) const REPLACE: Command = command(
+    &["member", "replace"],
+    "<name or ID> --peer-urls=<URLs> [options]",
+    "Replaces a lost or running member by a new one, and keeps the quorum",
+)
+.flags(&[
+    text_flag("peer-urls", "comma separated peer URLs of the new member"),
+    flag(
+        "wait",
+        Kind::Duration,
+        "10m",
+        "how long each step may take, such as the start of the new member",
+    ),
+    switch(
+        "resume",
+        "confirm that the new member votes already, or that an earlier run has removed the old one",
+    ),
+]);
+
+/// The shortest time between two lines about waiting.
+const REPORT_PAUSE: Duration = Duration::from_secs(2);
+
+pub(crate) async fn replace(context: &Context) -> Result<(), Failure> {
+    let [old] = context.args() else {
+        return Err(Failure::bad_args("give the name or the ID of one member"));
+    };
+    let urls = match context.parsed.text("peer-urls") {
+        "" => Err(
+            "give the peer URLs of the new member by --peer-urls; those of a lost member can be used again"
+                .to_owned(),
+        ),
+        text => api::url::parse_list(text),
+    };
+    let urls = urls
+        .map_err(Failure::bad_args)?
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    if matches!(context.printer.format, Format::Fields | Format::Protobuf) {
+        return Err(context.printer.unsupported());
+    }
+    let mut run = Run {
+        context,
+        admin: Admin::new(context.config(context.endpoints()), context.timeout()),
+        last_change: Instant::now(),
+        reported: None,
+    };
+    let cluster = run.observe(context.timeout()).await?;
+    let plan = Replacement::begin(&cluster, old, urls, context.parsed.is("resume"));
+    let plan = plan.map_err(|text| Failure::new(EXIT_ERROR, text))?;
+    run.print(&match plan.old.and_then(|id| cluster.member(id)) {
+        Some(member) => member.condition(),
+        None => format!("{old} is not a voter; continuing with the new member"),
+    });
+    run.follow(&plan, cluster).await
+}
+
+/// One run of the command.
+struct Run<'a> {
+    context: &'a Context,
+    admin: Admin,
+    /// Time limits count from here.
+    last_change: Instant,
+    /// The last reason for waiting that was printed, and when.
+    reported: Option<(String, Instant)>,
+}
+
+impl Run<'_> {
+    async fn follow(&mut self, plan: &Replacement, mut cluster: Observation) -> Result<(), Failure> {
+        let limit = self.context.parsed.duration("wait");
+        let mut successor = None;
+        loop {
+            if let Some(new) = plan.successor(&cluster)
+                && successor.replace((new.id, new.has_started())) != Some((new.id, new.has_started()))
+            {
+                self.last_change = Instant::now();
+                if !new.has_started() {
+                    self.print(&start_settings(&cluster, new));
+                }
+            }
+            let result = match plan.next(&cluster) {
+                Step::Done(id) => {
+                    self.print_result(plan, &cluster, id);
+                    return Ok(());
+                }
+                Step::Refuse(text) => return Err(Failure::new(EXIT_ERROR, text)),
+                Step::Wait(reason) => Err(Error::Temporary(reason)),
+                Step::Change(change) => self.admin.apply(&change).await.map(|()| change),
+            };
+            match result {
+                Ok(change) => {
+                    self.print(&change.describe(&cluster));
+                    self.last_change = Instant::now();
+                }
+                Err(Error::Temporary(reason)) if self.last_change.elapsed() < limit => {
+                    self.wait(reason).await
+                }
+                Err(Error::Temporary(reason)) => {
+                    if let Some(change) = plan.undo(&cluster) {
+                        self.admin.apply(&change).await?;
+                        self.print(&change.describe(&cluster));
+                    }
+                    return Err(Error::Temporary(format!("after {}: {reason}", duration(limit))).into());
+                }
+                Err(error) => return Err(error.into()),
+            }
+            cluster = self.observe(limit).await?;
+        }
+    }
+
+    /// Tries to observe the cluster until `limit` has passed since the last change.
+    async fn observe(&mut self, limit: Duration) -> Result<Observation, Error> {
+        loop {
+            match self.admin.observe(None).await {
+                Err(Error::Temporary(reason)) if self.last_change.elapsed() < limit => {
+                    self.wait(reason).await
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn wait(&mut self, reason: String) {
+        if self
+            .reported
+            .as_ref()
+            .is_none_or(|(last, at)| *last != reason && at.elapsed() >= REPORT_PAUSE)
+        {
+            note!("waiting: {reason}");
+            self.reported = Some((reason, Instant::now()));
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+
+    /// With `-w json`, standard output has only the result.
+    fn print(&self, line: &str) {
+        match self.context.printer.format {
+            Format::Json => note!("{line}"),
+            _ => say!("{line}"),
+        }
+    }
+
+    fn print_result(&self, plan: &Replacement, cluster: &Observation, id: u64) {
+        if plan.old == Some(id) {
+            self.print(
+                "nothing was changed, because it runs at these peer URLs; to replace its data, stop it first",
+            );
+        }
+        let mut names: Vec<&str> = cluster.voters().map(|voter| voter.name.as_str()).collect();
+        names.sort_unstable();
+        match self.context.printer.format {
+            Format::Json => say!(
+                "{}",
+                json::line(&json!({"member": format!("{id:x}"), "voters": names}))
+            ),
+            _ => say!("the voters are {}", names.join(", ")),
+        }
+    }
+}
+
+/// The settings with which the new member starts.
+fn start_settings(cluster: &Observation, new: &Member) -> String {
+    let join: Vec<&str> = cluster
+        .voters()
+        .flat_map(|voter| &voter.client_urls)
+        .map(String::as_str)
+        .collect();
+    let mut initial = Vec::new();
+    for member in &cluster.members {
+        let name = if member.id == new.id { "NAME" } else { &member.name };
+        initial.extend(member.peer_urls.iter().map(|url| format!("{name}={url}")));
+    }
+    format!(
+        "start the new member now, with an empty data directory and these settings:\n  \
+         ETCD_INITIAL_ADVERTISE_PEER_URLS={}\n  ETCD_JOIN={}\n\
+         if it runs etcd, use these in place of ETCD_JOIN, with a NAME that no other member has:\n  \
+         ETCD_INITIAL_CLUSTER={}\n  ETCD_INITIAL_CLUSTER_STATE=existing",
+        new.peer_urls.join(","),
+        join.join(","),
+        initial.join(",")
+    )
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        match error {
+            Error::Temporary(text) => Failure::new(EXIT_ERROR, text).with_tip(
+                "correct the cause, which the command 'doctor' helps to find, and run the same command again",
+            ),
+            Error::Denied(text) => Failure::new(EXIT_ERROR, text)
+                .with_tip("log in with --user=NAME as a user with the root role"),
+            Error::Settings(text) => Failure::new(EXIT_BAD_CONNECTION, text),
+        }
+    }
+}

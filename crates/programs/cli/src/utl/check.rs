@@ -1,0 +1,664 @@
+//! The command `check`: reads all files of a stopped member, and says what is wrong and how to repair it. Changes nothing.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use api::etcdserverpb::Metadata;
+use api::version::ReleaseLine;
+use bbolt::{Db, Options};
+use disk::{Disk, RealDisk};
+use mvcc::{Store, StoreOptions, Wait, schema};
+use prost::Message;
+use serde_json::json;
+use state_machine::{Machine, Quota};
+use wal::{Record, Records, SnapshotRecord, Summary, Tail, snapfile};
+
+use super::{failed, one_file};
+use crate::flags::{Command, Parsed, command, text_flag};
+use crate::progress::Progress;
+use crate::{EXIT_ERROR, Failure, json};
+
+pub(super) const CHECK: Command = command(
+    &["check"],
+    "<data directory>",
+    "Checks all files of a stopped member, and says how to repair them",
+)
+.flags(&[
+    text_flag("data-dir", "The data directory, if it is not an argument"),
+    text_flag(
+        "wal-dir",
+        "Path to the WAL directory (use the data directory if none given)",
+    ),
+]);
+
+const REPAIR: &str = "replace the member (mainstay recover --join), or restore the whole cluster from a snapshot \
+                      (etcdutl snapshot restore)";
+
+/// The result of a check. Each text is a sentence for the operator.
+#[derive(Default)]
+struct Report {
+    /// They keep the member from starting, or from serving the right data.
+    problems: Vec<String>,
+    /// They need no repair.
+    notes: Vec<String>,
+    /// Names and values that the files contain.
+    facts: Vec<(&'static str, serde_json::Value)>,
+}
+
+/// The files of a member.
+struct Files {
+    disk: Arc<dyn Disk>,
+    snap_dir: PathBuf,
+    wal_dir: PathBuf,
+    db: PathBuf,
+}
+
+/// The content of the WAL.
+struct Log {
+    summary: Summary,
+    /// The snapshot records from which a member can start, oldest first.
+    valid: Vec<SnapshotRecord>,
+}
+
+pub(super) fn check(parsed: &Parsed) -> Result<(), Failure> {
+    let dir = match parsed.text("data-dir") {
+        "" => one_file(parsed, "check")?,
+        dir if parsed.args.is_empty() => dir,
+        _ => return Err(Failure::bad_args("give the data directory only once")),
+    };
+    let format = parsed.text("write-out");
+    if !["simple", "json"].contains(&format) {
+        return Err(Failure::unsupported_format().with_tip("this command has the formats simple and json"));
+    }
+    let report = examine(dir, &files_of(dir, parsed.text("wal-dir"))?)?;
+    match format {
+        "json" => say!("{}", json::line(&report.to_json())),
+        _ => report.print(dir),
+    }
+    match report.problems.len() {
+        0 => Ok(()),
+        _ if format == "json" => Err(Failure::new(EXIT_ERROR, "")),
+        1 => Err(failed("1 problem found")),
+        count => Err(failed(format!("{count} problems found"))),
+    }
+}
+
+/// Checks the files for `doctor --offline`. An error means that no check was possible.
+pub(crate) fn for_doctor(dir: &str, wal_dir: &str) -> Result<doctor::Files, Failure> {
+    let Report { problems, notes, .. } = examine(dir, &files_of(dir, wal_dir)?)?;
+    Ok(doctor::Files { problems, notes })
+}
+
+/// `wal_dir` is empty if the WAL is in the data directory.
+fn files_of(dir: &str, wal_dir: &str) -> Result<Files, Failure> {
+    let member_dir = Path::new(dir).join("member");
+    if !member_dir.is_dir() {
+        return Err(failed(format!(
+            "{dir} has no directory \"member\": give the directory that the member has as --data-dir"
+        )));
+    }
+    let snap_dir = member_dir.join("snap");
+    Ok(Files {
+        disk: RealDisk::shared(),
+        db: snap_dir.join("db"),
+        snap_dir,
+        wal_dir: match wal_dir {
+            "" => member_dir.join("wal"),
+            dir => PathBuf::from(dir),
+        },
+    })
+}
+
+impl Report {
+    fn to_json(&self) -> serde_json::Value {
+        // `last entry` becomes `lastEntry`.
+        let field = |name: &str| match name.split_once(' ') {
+            Some((first, second)) => format!("{first}{}{}", second[..1].to_uppercase(), &second[1..]),
+            None => name.to_owned(),
+        };
+        let facts = self.facts.iter();
+        let mut out: serde_json::Map<_, _> =
+            facts.map(|(name, value)| (field(name), value.clone())).collect();
+        out.insert("healthy".to_owned(), json!(self.problems.is_empty()));
+        out.insert("problems".to_owned(), json!(self.problems));
+        out.insert("notes".to_owned(), json!(self.notes));
+        out.into()
+    }
+
+    fn print(&self, dir: &str) {
+        for (name, value) in &self.facts {
+            match value.as_str() {
+                Some(text) => say!("{name}: {text}"),
+                None => say!("{name}: {value}"),
+            }
+        }
+        self.notes.iter().for_each(|text| say!("note: {text}"));
+        self.problems.iter().for_each(|text| say!("problem: {text}"));
+        if self.problems.is_empty() {
+            say!("{dir} is in order");
+        }
+    }
+}
+
+/// Checks the files. An error means that no check was possible.
+fn examine(dir: &str, files: &Files) -> Result<Report, Failure> {
+    let mut report = Report::default();
+    // A running member holds the lock of its data file. While this process holds it, no member can start.
+    let options = Options {
+        read_only: true,
+        ..Options::default()
+    };
+    let db = match files.disk.metadata(&files.db) {
+        Ok(Some(found)) if found.len > 0 => match Db::open(&files.disk, &files.db, options) {
+            Ok(db) => Some(db),
+            Err(bbolt::Error::Locked { .. }) => {
+                return Err(failed(format!(
+                    "a member runs on {dir}: stop it first, or check a copy of its data (etcdctl snapshot save, then \
+                     etcdutl snapshot status)"
+                )));
+            }
+            Err(error) => {
+                report.problems.push(error.to_string());
+                None
+            }
+        },
+        Ok(_) => {
+            let db = files.db.display();
+            // A member has no snapshot record before its first entry, unless its WAL still begins there.
+            match wal::snapshot_record_before(&*files.disk, &files.wal_dir, 0) {
+                Ok(Some(_)) if wal::awaits_join(&*files.disk, &files.snap_dir.with_file_name("wal")) => {
+                    report.problems.push(format!(
+                        "the data file {db} is missing, and 'mainstay recover --join' has run without --wal-dir; run it \
+                         again with that flag"
+                    ));
+                }
+                Ok(Some(_)) => report.notes.push(format!(
+                    "the data file {db} is missing; the next start creates it from the WAL, which is complete"
+                )),
+                _ => report
+                    .problems
+                    .push(format!("the data file {db} is missing; {REPAIR}")),
+            }
+            None
+        }
+        Err(error) => return Err(Failure::of_file(&files.db, &error)),
+    };
+    let log = match read_log(files) {
+        Ok(log) => Some(log),
+        Err(text) => {
+            report.problems.push(text);
+            None
+        }
+    };
+    if let Some(log) = &log {
+        describe_log(files, log, &mut report);
+    }
+    check_snapshot_files(files, &mut report)?;
+    if let Some(db) = &db {
+        check_data_file(files, db, log.as_ref(), &mut report);
+    }
+    Ok(report)
+}
+
+/// Reads the whole WAL. The error is a sentence for the operator.
+fn read_log(files: &Files) -> Result<Log, String> {
+    let (disk, dir) = (&*files.disk, &*files.wal_dir);
+    if !wal::exists(disk, dir).map_err(|error| error.to_string())? {
+        return Err(format!(
+            "there is no WAL in {}; if the member has a --wal-dir, give it here as well, otherwise {REPAIR}",
+            dir.display()
+        ));
+    }
+    let summary = wal::check(disk, dir).map_err(|error| error.to_string())?;
+    let (valid, _) = wal::valid_snapshot_records(disk, dir).map_err(|error| error.to_string())?;
+    Ok(Log { summary, valid })
+}
+
+fn describe_log(files: &Files, log: &Log, report: &mut Report) {
+    let dir = files.wal_dir.display();
+    match Metadata::decode(log.summary.metadata.clone()) {
+        Ok(metadata) if metadata.node_id() != 0 => {
+            let id = |id: u64| json!(format!("{id:x}"));
+            report.facts.push(("member", id(metadata.node_id())));
+            report.facts.push(("cluster", id(metadata.cluster_id())));
+        }
+        _ => report
+            .problems
+            .push(format!("the WAL in {dir} names no member; {REPAIR}")),
+    }
+    report.facts.push(("last entry", json!(log.summary.last_index)));
+    if let Tail::Torn(offset) = log.summary.tail {
+        report.notes.push(format!(
+            "the last record of the WAL in {dir}, at byte {offset}, was never written completely; the next start removes \
+             it"
+        ));
+    }
+}
+
+fn check_snapshot_files(files: &Files, report: &mut Report) -> Result<(), Failure> {
+    let listed = files.disk.list(&files.snap_dir);
+    let listed = listed.map_err(|error| Failure::of_file(&files.snap_dir, &error))?;
+    for entry in listed.iter().filter(|entry| entry.name.ends_with(".snap")) {
+        let path = files.snap_dir.join(&entry.name);
+        if path.metadata().is_ok_and(|file| file.len() == 0) {
+            // A crash between the creation and the first write leaves such a file.
+            let note = format!("{} is empty; the member starts without it", path.display());
+            report.notes.push(note);
+        } else if let Err(error) = snapfile::read(&*files.disk, &path) {
+            report.problems.push(format!(
+                "{error}; rename the file to {}.broken, and the member starts without it",
+                entry.name
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Checks the pages of the data file, then its content, then whether it fits the WAL.
+fn check_data_file(files: &Files, db: &Db, log: Option<&Log>, report: &mut Report) {
+    let path = files.db.display();
+    let mut progress = Progress::of_bytes("checking", db.size_in_use());
+    let violations = db.check_from(None, &mut |bytes| progress.add(bytes));
+    drop(progress);
+    if let Some(first) = violations.first() {
+        report.problems.push(format!(
+            "the data file {path} is damaged, first at {first} ('etcdutl bbolt check' lists everything); {REPAIR}"
+        ));
+        return;
+    }
+    if let Err(text) = read_store(db, log, report) {
+        report.problems.push(format!("the data file {path}: {text}"));
+        return;
+    }
+    let Some(log) = log else { return };
+    match schema::consistent_index(&db.snapshot()) {
+        Ok((applied, term)) => {
+            report.facts.push(("applied entry", json!(applied)));
+            if let Err(text) = compare(files, log, db, (applied, term), report) {
+                report.problems.push(text);
+            }
+        }
+        Err(error) => report.problems.push(format!("the data file {path}: {error}")),
+    }
+}
+
+/// Reads the store as a member does at its start.
+fn read_store(db: &Db, log: Option<&Log>, report: &mut Report) -> Result<(), String> {
+    let rows = db.snapshot();
+    let text = |error: mvcc::Error| error.to_string();
+    let line = ReleaseLine::V3_7;
+    if let Some(version) = schema::storage_version(&rows).map_err(text)?
+        && schema::migration(version, line.version(), line).is_err()
+    {
+        return Err(format!(
+            "a newer release has written it, and its storage version is {version}; run that release"
+        ));
+    }
+    let names = rows.buckets(Wait::Block).map_err(|error| error.to_string())?;
+    // Other buckets are created when they are needed.
+    for name in [schema::KEY, schema::META] {
+        if !names.iter().any(|found| found == name.as_bytes()) {
+            return Err(format!("the bucket {name:?} is missing; {REPAIR}"));
+        }
+    }
+    let (mut store, views) = Store::open(db.clone(), StoreOptions::default()).map_err(text)?;
+    let view = views.load();
+    let hash = view.hash_kv(0).and_then(|hash| hash.finish(Wait::Block));
+    let hash = hash.map_err(text)?;
+    report.facts.extend([
+        ("revision", json!(hash.revision)),
+        ("compact revision", json!(hash.compact_revision)),
+        ("hash", json!(hash.hash)),
+    ]);
+    let leases = schema::leases(&rows).map_err(text)?;
+    let mut lost = store.take_attached();
+    lost.retain(|(id, _)| leases.binary_search_by_key(id, |lease| lease.id).is_err());
+    if let Some((id, key)) = lost.first() {
+        report.problems.push(format!(
+            "{} keys have a lease that does not exist, so they never expire; the first is {} with lease {id:x}: start the \
+             member, then put or delete them",
+            lost.len(),
+            crate::text::quote(key)
+        ));
+    }
+    for alarm in schema::alarms(&rows).map_err(text)? {
+        let name = match alarm.kind {
+            1 => "NOSPACE",
+            _ => "CORRUPT",
+        };
+        report.notes.push(format!(
+            "member {:x} has raised the alarm {name}; remove its cause, then run etcdctl alarm disarm",
+            alarm.member_id
+        ));
+    }
+    let member = log.and_then(|log| Metadata::decode(log.summary.metadata.clone()).ok());
+    let member_id = member.as_ref().map_or(0, Metadata::node_id);
+    if schema::removed_members(&rows).map_err(text)?.contains(&member_id) {
+        report.problems.push(format!(
+            "member {member_id:x} was removed from its cluster; remove the directory, and start the member with --join"
+        ));
+    }
+    let options = state_machine::Options {
+        line,
+        cluster_id: member.map_or(0, |member| member.cluster_id()),
+        member_id,
+        quota: Quota::from_config(0),
+        min_ttl: 0,
+        checkpoint_persist: false,
+        learners_max: 0,
+        seed: None,
+    };
+    Machine::restore(store, options).map_err(|error| error.to_string())?;
+    Ok(())
+}
+
+/// Checks that the WAL has all entries that the data file lacks, and that both belong together.
+fn compare(
+    files: &Files,
+    log: &Log,
+    file: &Db,
+    (applied, term): (u64, u64),
+    report: &mut Report,
+) -> Result<(), String> {
+    let (disk, dir, db) = (&*files.disk, &*files.wal_dir, files.db.display());
+    let newest = log.valid.last().cloned().unwrap_or_default();
+    let last = log.summary.last_index.max(newest.index);
+    if applied > last {
+        return Err(format!(
+            "the WAL in {} ends at entry {last}, but {db} has entries up to {applied}; bring back the missing segments, or \
+             {REPAIR}; the only member of a cluster can be restored from this data file: etcdutl snapshot restore {db} \
+             --skip-hash-check --data-dir NEW_DIR",
+            dir.display()
+        ));
+    }
+    let before = wal::snapshot_record_before(disk, dir, applied).map_err(|error| error.to_string())?;
+    let Some(before) = before else {
+        let received = snapfile::db_path(&files.snap_dir, newest.index);
+        if newest.index > applied && received.exists() {
+            report.notes.push(format!(
+                "{} was received from the leader; the next start installs it",
+                received.display()
+            ));
+            return check_received(files, &received);
+        }
+        return Err(format!(
+            "the WAL in {} lacks entries after {applied}, where {db} ends, or a restore lies between the two; bring back the \
+             right files, or {REPAIR}",
+            dir.display()
+        ));
+    };
+    let rows = schema::members(&file.snapshot()).map_err(|error| error.to_string())?;
+    let members: Vec<u64> = rows.iter().map(|row| row.id).collect();
+    let entries = wal::read(disk, dir, &before)
+        .map_err(|error| error.to_string())?
+        .entries;
+    if applied > 0 && wal::has_other_members(&before, &entries, &members) {
+        return Err(format!(
+            "{db} belongs to another cluster than the WAL in {}; bring the right files together, or {REPAIR}",
+            dir.display()
+        ));
+    }
+    if newest.index > applied {
+        report.notes.push(format!(
+            "{db} is older than the newest snapshot, at entry {}; the next start reads the missing entries from the WAL",
+            newest.index
+        ));
+    }
+    match term_of(files, applied).map_err(|error| error.to_string())? {
+        Some(found) if term != 0 && found != term => Err(format!(
+            "entry {applied} has term {found} in the WAL and term {term} in {db}, so they belong to different members; \
+             bring the right files together, or {REPAIR}"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Checks the pages of a data file from the leader.
+fn check_received(files: &Files, path: &Path) -> Result<(), String> {
+    let options = bbolt::Options {
+        read_only: true,
+        ..bbolt::Options::default()
+    };
+    let db = Db::open(&files.disk, path, options).map_err(|error| error.to_string())?;
+    match db.check().first() {
+        Some(first) => Err(format!(
+            "{} is damaged, first at {first}; {REPAIR}",
+            path.display()
+        )),
+        None => Ok(()),
+    }
+}
+
+/// The term of an entry in the WAL.
+fn term_of(files: &Files, index: u64) -> Result<Option<u64>, wal::Error> {
+    let mut records = Records::open_from(&*files.disk, &files.wal_dir, index)?;
+    let mut term = None;
+    while let Some(located) = records.next()? {
+        match located.record()? {
+            Record::Entry(entry) if entry.index == index => term = Some(entry.term),
+            _ => {}
+        }
+    }
+    Ok(term)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use bbolt::raw::{PageKind, RawFile, RawMeta};
+    use disk::Open;
+    use wal::{Entry, EntryKind, HardState, Wal};
+
+    use super::*;
+
+    /// Creates a member whose WAL has five entries, of which the data file has three.
+    fn create(dir: &Path, term: u64) -> Files {
+        let disk = RealDisk::shared();
+        let snap_dir = dir.join("member/snap");
+        fs::create_dir_all(&snap_dir).unwrap();
+        let files = Files {
+            disk: disk.clone(),
+            db: snap_dir.join("db"),
+            snap_dir,
+            wal_dir: dir.join("member/wal"),
+        };
+        let metadata = Metadata {
+            node_id: Some(7),
+            cluster_id: Some(8),
+        };
+        let mut wal = Wal::create(&disk, &files.wal_dir, &metadata.encode_to_vec()).unwrap();
+        let entry = |index| Entry {
+            kind: EntryKind::Normal,
+            term,
+            index,
+            data: vec![b'x'; 1000].into(),
+        };
+        let state = HardState {
+            term,
+            vote: 7,
+            commit: 5,
+        };
+        wal.save(Some(&state), &(1..=5).map(entry).collect::<Vec<_>>())
+            .unwrap();
+        wal.close().unwrap();
+
+        let db = Db::open(&disk, &files.db, Options::default()).unwrap();
+        let (mut store, _) = Store::open(db, StoreOptions::default()).unwrap();
+        for n in 0..500u32 {
+            let mut txn = store.begin();
+            txn.put(&n.to_be_bytes(), b"value", i64::from(n == 9));
+            txn.end();
+        }
+        schema::put_lease(
+            store.backend(),
+            &schema::Lease {
+                id: 1,
+                ttl: 60,
+                remaining_ttl: 0,
+            },
+        );
+        store.set_consistent(3, 1);
+        store.publish();
+        let done = store.take_commit(true).unwrap().run();
+        store.committed(done).unwrap();
+        files
+    }
+
+    /// Overwrites the header of a page of this kind.
+    fn damage_page(files: &Files, kind: PageKind) {
+        let file = RawFile::open(&*files.disk, &files.db, Open::Write).unwrap();
+        let (_, meta) = file.newest_meta().unwrap().unwrap();
+        let is_wanted = |id: &u64| file.header(*id).is_ok_and(|header| header.kind == kind);
+        // Pages with low numbers are those of the new file, and free by now.
+        let id = (4..meta.high_water).rev().find(is_wanted).unwrap();
+        let mut bytes = fs::read(&files.db).unwrap();
+        bytes[id as usize * file.page_size() + 10] ^= 1;
+        fs::write(&files.db, bytes).unwrap();
+    }
+
+    fn segment(files: &Files) -> PathBuf {
+        files.wal_dir.join("0000000000000000-0000000000000000.wal")
+    }
+
+    /// The offset of the last record with an entry of this index.
+    fn offset_of(files: &Files, index: u64) -> u64 {
+        let mut records = Records::open(&*files.disk, &files.wal_dir).unwrap();
+        loop {
+            let located = records.next().unwrap().unwrap();
+            if matches!(located.record(), Ok(Record::Entry(entry)) if entry.index == index) {
+                return located.offset;
+            }
+        }
+    }
+
+    fn cut(files: &Files, offset: u64) {
+        let file = files.disk.open(&segment(files), Open::Write).unwrap();
+        file.set_len(offset).unwrap();
+    }
+
+    /// Damages the files of a member. The check must report this text, or no problem if it is empty.
+    fn check(damage: impl FnOnce(&Files), expected: &str) {
+        let dir = tempfile::tempdir().unwrap();
+        let files = create(dir.path(), 1);
+        damage(&files);
+        let content = |path: &Path| fs::read(path).unwrap_or_default();
+        let before = (content(&files.db), content(&segment(&files)));
+        let report = examine("dir", &files).unwrap();
+        assert_eq!(before, (content(&files.db), content(&segment(&files))));
+        match expected {
+            "" => assert_eq!(report.problems, Vec::<String>::new()),
+            text => {
+                let problems = report.problems.join("\n");
+                assert!(problems.contains(text), "{text}: {problems}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_sound_member_has_no_problems() {
+        check(|_| (), "");
+    }
+
+    #[test]
+    fn a_wal_that_a_join_has_left_in_another_directory_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut files = create(dir.path(), 1);
+        let default_dir = std::mem::replace(&mut files.wal_dir, dir.path().join("wal"));
+        fs::rename(&default_dir, &files.wal_dir).unwrap();
+        fs::create_dir(&default_dir).unwrap();
+        fs::write(default_dir.join(wal::JOIN_MARKER), "").unwrap();
+        fs::remove_file(&files.db).unwrap();
+        let problems = examine("dir", &files).unwrap().problems.join("\n");
+        assert!(problems.contains("has run without --wal-dir"), "{problems}");
+    }
+
+    #[test]
+    fn damage_of_the_data_file_is_reported() {
+        check(
+            |files| damage_page(files, PageKind::Leaf),
+            "is damaged, first at page",
+        );
+        check(
+            |files| damage_page(files, PageKind::Branch),
+            "is damaged, first at page",
+        );
+        // The WAL is complete, so the next start can create the data file again.
+        check(|files| fs::remove_file(&files.db).unwrap(), "");
+        let remove_both = |files: &Files| {
+            fs::remove_file(&files.db).unwrap();
+            fs::remove_dir_all(&files.wal_dir).unwrap();
+        };
+        check(remove_both, "data file");
+        let shorten = |files: &Files| {
+            let bytes = fs::read(&files.db).unwrap();
+            fs::write(&files.db, &bytes[..20_000]).unwrap();
+        };
+        check(shorten, "cut short");
+        let overwrite_metas = |files: &Files| {
+            let mut bytes = fs::read(&files.db).unwrap();
+            bytes[..8192].fill(0);
+            fs::write(&files.db, bytes).unwrap();
+        };
+        check(overwrite_metas, "neither meta page is valid");
+        let name_missing_freelist = |files: &Files| {
+            let file = RawFile::open(&*files.disk, &files.db, Open::Write).unwrap();
+            for id in 0..2 {
+                let mut meta: RawMeta = file.meta(id).unwrap();
+                meta.freelist = meta.root;
+                meta.checksum = meta.sum();
+                file.write_meta(id, &meta).unwrap();
+            }
+        };
+        check(name_missing_freelist, "it is not the freelist");
+    }
+
+    #[test]
+    fn damage_of_the_wal_is_reported() {
+        check(|files| cut(files, offset_of(files, 3)), "ends at entry 2");
+        // An interrupted write of an entry that the data file does not have.
+        check(|files| cut(files, offset_of(files, 5) + 600), "");
+        check(
+            |files| fs::remove_dir_all(&files.wal_dir).unwrap(),
+            "there is no WAL",
+        );
+        let flip = |files: &Files| {
+            let offset = offset_of(files, 2) + 100;
+            let file = files.disk.open(&segment(files), Open::Write).unwrap();
+            file.write_at(b"y", offset).unwrap();
+        };
+        check(flip, "checksum mismatch");
+        let replace = |files: &Files| {
+            let other = tempfile::tempdir().unwrap();
+            let other = create(other.path(), 2);
+            fs::copy(segment(&other), segment(files)).unwrap();
+        };
+        check(replace, "different members");
+    }
+
+    #[test]
+    fn damage_of_a_snapshot_file_is_reported() {
+        let write = |files: &Files| fs::write(files.snap_dir.join("1-1.snap"), "x").unwrap();
+        check(write, "not a valid snapshot file");
+    }
+
+    #[test]
+    fn a_key_without_its_lease_is_reported() {
+        let remove = |files: &Files| {
+            let db = Db::open(&files.disk, &files.db, Options::default()).unwrap();
+            let mut batch = bbolt::Batch::new();
+            batch.delete(b"lease", 1i64.to_be_bytes().to_vec().into());
+            db.commit(&batch).unwrap();
+        };
+        check(remove, "a lease that does not exist");
+    }
+
+    #[test]
+    fn the_files_of_a_running_member_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = create(dir.path(), 1);
+        let _held = Db::open(&files.disk, &files.db, Options::default()).unwrap();
+        let refused = examine("dir", &files).err().unwrap();
+        assert!(refused.text.starts_with("a member runs on dir"), "{refused:?}");
+    }
+}

@@ -1,0 +1,476 @@
+//! The command `snapshot restore`: creates the data directory of a new member from a snapshot. Refuses a directory that
+//! is not empty.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{Read, Write};
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bbolt::{Batch, Db, Options};
+use disk::{Disk, RealDisk};
+use mvcc::schema;
+use recovery::new_cluster;
+use serde_json::json;
+use sha2::{Digest, Sha256};
+use state_machine::{Member, Membership};
+
+use super::failed;
+use crate::flags::{Command, Kind, Parsed, command, flag, switch, text_flag};
+use crate::progress::Progress;
+use crate::text::of_system;
+use crate::{Failure, log};
+
+pub(crate) const RESTORE: Command = command(
+    &["snapshot", "restore"],
+    "<filename> --data-dir {output dir} [options]",
+    "Restores an etcd member snapshot to an etcd directory",
+)
+.flags(&[
+    text_flag("data-dir", "Path to the output data directory"),
+    text_flag(
+        "wal-dir",
+        "Path to the WAL directory (use --data-dir if none given)",
+    ),
+    flag(
+        "initial-cluster",
+        Kind::Text,
+        "default=http://localhost:2380",
+        "Initial cluster configuration for restore bootstrap",
+    ),
+    flag(
+        "initial-cluster-token",
+        Kind::Text,
+        "etcd-cluster",
+        "Initial cluster token for the etcd cluster during restore bootstrap",
+    ),
+    flag(
+        "initial-advertise-peer-urls",
+        Kind::Text,
+        "http://localhost:2380",
+        "List of this member's peer URLs to advertise to the rest of the cluster",
+    ),
+    flag(
+        "name",
+        Kind::Text,
+        "default",
+        "Human-readable name for this member",
+    ),
+    switch(
+        "skip-hash-check",
+        "Ignore snapshot integrity hash value (required if copied from data directory)",
+    ),
+    flag(
+        "initial-memory-map-size",
+        Kind::Int,
+        "0",
+        "Accepted for compatibility; files are not mapped",
+    ),
+    flag(
+        "bump-revision",
+        Kind::Int,
+        "0",
+        "How much to increase the latest revision after restore",
+    ),
+    switch(
+        "mark-compacted",
+        "Mark the latest revision after restore as the point of scheduled compaction (required if \
+         --bump-revision > 0, disallowed otherwise)",
+    ),
+]);
+
+const DIGEST_BYTES: u64 = 32;
+const SECTOR_BYTES: u64 = 512;
+const COPY_BYTES: usize = 1 << 20;
+const USE_ANOTHER: &str = "the file is damaged or incomplete; use another backup";
+
+pub(super) fn restore(parsed: &Parsed) -> Result<(), Failure> {
+    let source = super::one_file(parsed, "snapshot restore")?;
+    let bump = parsed.int("bump-revision");
+    if bump < 0 || (bump > 0) != parsed.is("mark-compacted") {
+        return Err(Failure::bad_args(
+            "--mark-compacted required if --revision-bump > 0",
+        ));
+    }
+    let plan = Plan::new(parsed)?;
+    let snap_dir = plan.snap_dir();
+    let fields = fields(source, &plan, &snap_dir, parsed.int("initial-memory-map-size"));
+    log::info("restoring snapshot", &fields);
+    let had_dir = plan.data_dir.exists();
+    let disk: Arc<dyn Disk> = RealDisk::shared();
+    // Only one of two restores that run at the same time can create this directory.
+    let member_dir = plan.data_dir.join("member");
+    disk::create_dir_synced(&*disk, &plan.data_dir)
+        .and_then(|()| DirBuilder::new().mode(0o700).create(&member_dir))
+        .and_then(|()| disk::sync_parent(&*disk, &member_dir))
+        .map_err(|error| Failure::of_file(&member_dir, &error))?;
+    let written = write_member(&disk, &plan, source, parsed.is("skip-hash-check"), bump);
+    if written.is_err() {
+        remove_made(&plan, had_dir);
+    } else {
+        log::info("restored snapshot", &fields);
+    }
+    written
+}
+
+fn write_member(
+    disk: &Arc<dyn Disk>,
+    plan: &Plan,
+    source: &str,
+    skip_check: bool,
+    bump: i64,
+) -> Result<(), Failure> {
+    let snap_dir = plan.snap_dir();
+    disk::create_dir_synced(&**disk, &snap_dir).map_err(|error| Failure::of_file(&snap_dir, &error))?;
+    let db_path = snap_dir.join("db");
+    copy_verified(Path::new(source), &db_path, skip_check)?;
+    let db = Db::open(disk, &db_path, Options::default())
+        .map_err(|error| failed(format!("{source} is not a snapshot, or it is damaged: {error}")))?;
+    log::info("Trimming membership information from the backend...", &[]);
+    new_cluster::clear(&db, &[schema::MEMBERS, schema::MEMBERS_REMOVED]).map_err(failed)?;
+    let mut batch = Batch::new();
+    if bump > 0 {
+        bump_revision(&db, &mut batch, bump)?;
+    }
+    for member in plan.membership.members.values() {
+        log::info(
+            "added member",
+            &[
+                ("cluster-id", json!(format!("{:x}", plan.cluster_id))),
+                ("local-member-id", json!("0")),
+                ("added-peer-id", json!(format!("{:x}", member.id))),
+                ("added-peer-peer-urls", json!(member.peer_urls)),
+                ("added-peer-is-learner", json!(false)),
+            ],
+        );
+    }
+    let membership = Membership {
+        version: new_cluster::version_for_snapshot_file(&db).map_err(failed)?,
+        ..plan.membership.clone()
+    };
+    new_cluster::write_wal(disk, &membership, plan.own_id, &plan.wal_dir, &snap_dir).map_err(failed)?;
+    // These keys are written last. If the restore is interrupted, the directory has no consistent index and is not
+    // mistaken for a complete one.
+    new_cluster::put_members(&mut batch, &plan.membership);
+    db.commit(&batch).map_err(failed)?;
+    Ok(())
+}
+
+/// The fields of the first and the last log line (etcd: snapshot/v3_snapshot.go).
+fn fields(
+    source: &str,
+    plan: &Plan,
+    snap_dir: &Path,
+    map_bytes: i64,
+) -> [(&'static str, serde_json::Value); 5] {
+    /// The size that etcd uses instead of 0. Mainstay does not map the file.
+    const MAP_BYTES: i64 = 10 << 30;
+    let path = |path: &Path| json!(path.display().to_string());
+    [
+        ("path", json!(source)),
+        ("wal-dir", path(&plan.wal_dir)),
+        ("data-dir", path(&plan.data_dir)),
+        ("snap-dir", path(snap_dir)),
+        (
+            "initial-memory-map-size",
+            json!(if map_bytes == 0 { MAP_BYTES } else { map_bytes }),
+        ),
+    ]
+}
+
+/// Removes the new files after a failed restore, so that the next attempt finds an empty directory. Ignores errors.
+fn remove_made(plan: &Plan, had_dir: bool) {
+    let _ = fs::remove_dir_all(plan.data_dir.join("member"));
+    let _ = fs::remove_dir_all(&plan.wal_dir);
+    if !had_dir {
+        let _ = fs::remove_dir(&plan.data_dir);
+    }
+}
+
+/// The checked values of the flags.
+struct Plan {
+    data_dir: PathBuf,
+    wal_dir: PathBuf,
+    own_id: u64,
+    cluster_id: u64,
+    membership: Membership,
+}
+
+impl Plan {
+    fn new(parsed: &Parsed) -> Result<Plan, Failure> {
+        let name = parsed.text("name");
+        let mut urls: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for part in parsed
+            .text("initial-cluster")
+            .split(',')
+            .filter(|part| !part.is_empty())
+        {
+            let Some((name, url)) = part.split_once('=') else {
+                return Err(failed(format!(
+                    "couldn't find \"=\" in {part:?} of --initial-cluster"
+                )));
+            };
+            api::url::parse_list(url).map_err(failed)?;
+            if urls.values().flatten().any(|known| known == url.trim()) {
+                let cluster = parsed.text("initial-cluster");
+                return Err(failed(format!("initial cluster {cluster} has duplicate url")));
+            }
+            urls.entry(name).or_default().push(url.trim().to_string());
+        }
+        let mut advertised: Vec<&str> = parsed
+            .text("initial-advertise-peer-urls")
+            .split(',')
+            .map(str::trim)
+            .collect();
+        api::url::parse_all(advertised.iter().copied()).map_err(failed)?;
+        advertised.sort();
+        let Some(own) = urls.get_mut(name) else {
+            return Err(failed(format!(
+                "couldn't find local name {name:?} in the initial cluster configuration"
+            )));
+        };
+        own.sort();
+        if *own != advertised && !resolve_to_same(own, &advertised) {
+            return Err(failed(format!(
+                "--initial-cluster has {name}={} but missing from --initial-advertise-peer-urls={}",
+                own.join(","),
+                advertised.join(",")
+            )));
+        }
+        let token = parsed.text("initial-cluster-token");
+        let mut membership = Membership::default();
+        let mut own_id = 0;
+        for (member_name, mut peer_urls) in urls {
+            peer_urls.sort();
+            let id = state_machine::member_id(&peer_urls, token, None);
+            if member_name == name {
+                own_id = id;
+            }
+            let member = Member {
+                id,
+                peer_urls,
+                name: member_name.to_string(),
+                ..Member::default()
+            };
+            if membership.members.insert(id, member).is_some() {
+                return Err(failed(format!(
+                    "member exists with identical ID {id:x} in --initial-cluster"
+                )));
+            }
+        }
+        let cluster_id = state_machine::cluster_id(membership.members.keys().copied());
+        let data_dir = match parsed.text("data-dir") {
+            "" => PathBuf::from(format!("{name}.etcd")),
+            dir => PathBuf::from(dir),
+        };
+        if data_dir.exists()
+            && let Some(tip) = unusable(&data_dir)
+        {
+            let text = format!("data-dir {:?} not empty or could not be read", data_dir.display());
+            return Err(failed(text).with_tip(tip));
+        }
+        let wal_dir = match parsed.text("wal-dir") {
+            "" => data_dir.join("member").join("wal"),
+            dir if Path::new(dir).exists() => return Err(failed(format!("wal-dir {dir:?} exists"))),
+            dir => PathBuf::from(dir),
+        };
+        Ok(Plan {
+            data_dir,
+            wal_dir,
+            own_id,
+            cluster_id,
+            membership,
+        })
+    }
+
+    fn snap_dir(&self) -> PathBuf {
+        self.data_dir.join("member").join("snap")
+    }
+}
+
+/// Why a directory cannot take a member, and the next step; `None` if it is empty. A new ext4 file system has the
+/// directory `lost+found`.
+fn unusable(dir: &Path) -> Option<String> {
+    let names = fs::read_dir(dir).and_then(|entries| {
+        let names = entries.map(|entry| Ok(entry?.file_name()));
+        names.collect::<std::io::Result<Vec<_>>>()
+    });
+    match names {
+        Err(error) => Some(format!("it cannot be read: {}", of_system(&error))),
+        Ok(names) => names.iter().find(|name| *name != "lost+found").map(|name| {
+            format!("it contains {name:?}; choose a new directory by --data-dir, or move the old one away")
+        }),
+    }
+}
+
+/// Whether a file of this size ends with a digest. The size of a data file is a multiple of a sector.
+pub(crate) fn has_digest(bytes: u64) -> bool {
+    bytes % SECTOR_BYTES == DIGEST_BYTES
+}
+
+/// Copies the file and checks the digest at its end. The copy does not have the digest.
+pub(crate) fn copy_verified(source: &Path, target: &Path, skip_check: bool) -> Result<(), Failure> {
+    let mut from = File::open(source)
+        .map_err(|error| failed(format!("open {}: {}", source.display(), of_system(&error))))?;
+    let of_source = |error| Failure::of_file(source, &error);
+    let of_target = |error| Failure::of_file(target, &error);
+    let size = from.metadata().map_err(of_source)?.len();
+    if size == 0 {
+        return Err(failed(format!("{} is empty", source.display())));
+    }
+    let has_digest = has_digest(size);
+    if !has_digest && !skip_check {
+        let mut start = [0; 20];
+        let is_data_file = from.read_exact(&mut start).is_ok() && bbolt::is_meta_page(&start);
+        let source = source.display();
+        return Err(match is_data_file {
+            // The size of a data file is a multiple of a sector.
+            true if size % SECTOR_BYTES == 0 => failed(format!(
+                "snapshot missing hash but --skip-hash-check=false: {source} is a copy of a data file, which has none"
+            )),
+            true => failed(format!(
+                "snapshot missing hash but --skip-hash-check=false: {source} is incomplete"
+            ))
+            .with_tip(USE_ANOTHER),
+            false => failed(format!("{source} is not a snapshot")),
+        });
+    }
+    let content = if has_digest { size - DIGEST_BYTES } else { size };
+    let mut to = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(target)
+        .map_err(of_target)?;
+    let mut digest = Sha256::new();
+    let mut buffer = vec![0; COPY_BYTES];
+    let mut left = content;
+    let mut progress = Progress::of_bytes("copying", content);
+    while left > 0 {
+        let want = usize::try_from(left).unwrap_or(COPY_BYTES).min(COPY_BYTES);
+        from.read_exact(&mut buffer[..want]).map_err(of_source)?;
+        to.write_all(&buffer[..want]).map_err(of_target)?;
+        if !skip_check {
+            digest.update(&buffer[..want]);
+        }
+        left -= want as u64;
+        progress.add(want as u64);
+    }
+    drop(progress);
+    if has_digest && !skip_check {
+        let mut expected = [0; DIGEST_BYTES as usize];
+        from.read_exact(&mut expected).map_err(of_source)?;
+        let found = digest.finalize();
+        if found[..] != expected {
+            let (expected, found) = (go_bytes(&expected), go_bytes(&found));
+            return Err(failed(format!("expected sha256 {expected}, got {found}")).with_tip(USE_ANOTHER));
+        }
+    }
+    to.sync_all().map_err(of_target)?;
+    Ok(())
+}
+
+/// Bytes as Go prints a slice: `[1 2 3]`.
+fn go_bytes(bytes: &[u8]) -> String {
+    format!("{bytes:?}").replace(',', "")
+}
+
+/// Raises the revision of the store by `bump`, and marks all earlier revisions as compacted.
+fn bump_revision(db: &Db, batch: &mut Batch, bump: i64) -> Result<(), Failure> {
+    let latest = new_cluster::revision_of(&db.snapshot()).map_err(failed)?;
+    let room = mvcc::REVISION_MAX.saturating_sub(latest);
+    if bump > room {
+        return Err(Failure::bad_args(format!(
+            "--bump-revision {bump} is too large: no member could start"
+        ))
+        .with_tip(format!(
+            "the snapshot is at revision {latest}, which can grow by {room}; 1000000000 is usually enough"
+        )));
+    }
+    let main = latest + bump;
+    new_cluster::raise_revision(batch, main);
+    log::info(
+        "bumping latest revision",
+        &[
+            ("latest-revision", json!(latest)),
+            ("bump-amount", json!(bump)),
+            ("new-latest-revision", json!(main)),
+        ],
+    );
+    log::info("marking revision compacted", &[("revision", json!(main))]);
+    Ok(())
+}
+
+/// Whether two lists of URLs lead to the same addresses, although one may have names (etcd: pkg/netutil, URLStringsEqual).
+fn resolve_to_same(one: &[String], other: &[&str]) -> bool {
+    let resolve = |url: &str| {
+        let (scheme, address) = url.split_once("://")?;
+        let first = address.to_socket_addrs().ok()?.min_by_key(SocketAddr::is_ipv6)?;
+        Some((scheme.to_owned(), first))
+    };
+    let one: Option<BTreeSet<_>> = one.iter().map(|url| resolve(url)).collect();
+    one.is_some() && one == other.iter().map(|url| resolve(url)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_are_compared_by_their_addresses() {
+        for (other, expected) in [
+            ("http://127.0.0.1:2380", true),
+            ("https://127.0.0.1:2380", false),
+            ("http://127.0.0.1:2381", false),
+        ] {
+            let is_same = resolve_to_same(&["http://localhost:2380".into()], &[other]);
+            assert_eq!(is_same, expected, "{other}");
+        }
+    }
+
+    #[test]
+    fn a_directory_is_unusable_unless_it_is_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("lost+found")).unwrap();
+        assert_eq!(unusable(dir.path()), None);
+        let file = dir.path().join("file");
+        fs::write(&file, "").unwrap();
+        assert!(unusable(dir.path()).unwrap().contains("it contains \"file\""));
+        assert!(
+            unusable(&file)
+                .unwrap()
+                .contains("it cannot be read: not a directory")
+        );
+    }
+
+    /// The bump that leads to the highest revision that a member accepts is valid, and the next one is not.
+    #[test]
+    fn a_revision_grows_only_as_far_as_members_accept_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::open(&RealDisk::shared(), &dir.path().join("db"), Options::default()).unwrap();
+        let mut batch = Batch::new();
+        batch.create_bucket(schema::KEY.as_bytes());
+        batch.create_bucket(schema::META.as_bytes());
+        db.commit(&batch).unwrap();
+        let mut batch = Batch::new();
+        let refused = bump_revision(&db, &mut batch, mvcc::REVISION_MAX + 1).unwrap_err();
+        assert!(refused.text.contains("too large"), "{refused:?}");
+        bump_revision(&db, &mut batch, mvcc::REVISION_MAX).unwrap();
+        db.commit(&batch).unwrap();
+        assert!(mvcc::Store::open(db, mvcc::StoreOptions::default()).is_ok());
+    }
+
+    #[test]
+    fn a_failed_restore_leaves_no_files() {
+        let dir = std::env::temp_dir().join(format!("restore-{}", std::process::id()));
+        let path = dir.to_string_lossy().into_owned();
+        for source in ["/nowhere", "/dev/null"] {
+            let args = ["snapshot", "restore", source, "--data-dir", &path].map(String::from);
+            let parsed = super::super::TOOL.parse("etcdutl", &args).unwrap();
+            assert!(super::restore(&parsed).is_err());
+            assert!(!dir.exists(), "{source}");
+        }
+    }
+}

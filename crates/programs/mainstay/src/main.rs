@@ -1,0 +1,156 @@
+//! Selects the server, etcdctl or etcdutl by the name of the program or by a sub-command. Under its own name, the
+//! program also lists these parts.
+
+mod allocator;
+mod dev;
+mod man;
+mod name_service;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use clap::builder::{StyledStr, Styles};
+use clap::error::{ContextKind, ContextValue};
+use clap::{Arg, Command};
+use signal_hook::consts::{SIGALRM, SIGUSR1, SIGUSR2, SIGXFSZ};
+
+const EXAMPLES: &str = "  mainstay                          Serve localhost:2379 from ./default.etcd
+  mainstay ctl put greeting hello   Store a key, in another terminal
+  mainstay ctl get greeting         Read it
+  mainstay dev                      Run three members until Ctrl-C, to try things
+
+'mainstay server --help' lists the flags of the server. They also work without the word 'server'.
+Under the names etcd, etcdctl and etcdutl, as links, the program is the tool of that name.";
+
+/// The commands of `ctl` that also work without that word, with their descriptions.
+const SHORTCUTS: [(&str, &str); 4] = [
+    ("doctor", "Finds problems of a cluster, and says what to do"),
+    ("backup", "Makes, checks and reads backups"),
+    ("recover", "Makes a new cluster after the loss of the quorum"),
+    ("member", "Lists, adds and replaces members"),
+];
+
+fn main() -> ExitCode {
+    name_service::configure();
+    // Invalid Unicode is replaced by U+FFFD.
+    let args: Vec<String> = std::env::args_os()
+        .map(|arg| arg.to_string_lossy().into_owned())
+        .collect();
+    let program = args.first().map_or("mainstay", String::as_str);
+    let rest = args.get(1..).unwrap_or_default();
+    let name = program.rsplit('/').next().unwrap_or_default();
+    match (name, rest.first().map(String::as_str)) {
+        ("etcdctl", _) => cli::ctl(name, rest),
+        ("etcdutl", _) => cli::utl(name, rest),
+        ("etcd", _) => serve(program, rest),
+        (_, Some("ctl")) => cli::ctl("mainstay ctl", &rest[1..]),
+        (_, Some(word)) if SHORTCUTS.iter().any(|(name, _)| *name == word) => cli::ctl("mainstay ctl", rest),
+        (_, Some("utl")) => cli::utl("mainstay utl", &rest[1..]),
+        (_, Some("server")) => {
+            dev::end_with_parent();
+            serve(program, &rest[1..])
+        }
+        (_, Some("gateway" | "grpc-proxy")) => serve(program, rest),
+        (_, Some("version" | "-v" | "-V")) => serve(program, &["--version".to_string()]),
+        (_, Some("completion")) if rest.len() == 2 && !rest[1].starts_with('-') => {
+            // The flags of the server also work without the word `server`.
+            let server = config::command();
+            let flags = server.get_arguments().filter(|flag| flag.get_id() != "help");
+            cli::complete(parts().args(flags), &rest[1..])
+        }
+        (_, Some(word)) if !word.starts_with('-') || matches!(word, "-h" | "--help") => explain(rest),
+        _ => serve(program, rest),
+    }
+}
+
+fn serve(program: &str, args: &[String]) -> ExitCode {
+    allocator::configure();
+    // Go programs ignore these signals, and scripts that rotate logs may send them.
+    for signal in [SIGUSR1, SIGUSR2, SIGALRM, SIGXFSZ] {
+        signal_hook::flag::register(signal, Arc::default()).expect("these signals may have a handler");
+    }
+    match args.first().map(String::as_str) {
+        Some("gateway") => return proxy::gateway::run(program, args),
+        Some("grpc-proxy") => return proxy::grpc::run(program, args),
+        _ => {}
+    }
+    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    let env: Vec<(String, String)> = std::env::vars_os()
+        .map(|(name, value)| (text(name), text(value)))
+        .collect();
+    server::run(program, args, &env)
+}
+
+/// All parts of the program, for help and completion.
+fn parts() -> Command {
+    let [ctl, utl] = cli::commands();
+    let shortcuts = SHORTCUTS.map(|(name, about)| {
+        let globals = ctl.get_arguments().filter(|flag| flag.is_global_set()).cloned();
+        let command = ctl.find_subcommand(name).expect("a shortcut is a command of ctl");
+        command.clone().about(about).args(globals)
+    });
+    let styles = Styles::styled();
+    let heading = styles.get_header();
+    Command::new("mainstay")
+        .about("An etcd-compatible store: the server, its client and its offline tool")
+        .after_help(format!("{heading}Examples:{heading:#}\n{EXAMPLES}"))
+        .subcommands([config::command(), ctl, utl])
+        .subcommands(shortcuts)
+        .subcommands([proxy::gateway::command(), proxy::grpc::command(), dev::command()])
+        .subcommand(
+            Command::new("completion")
+                .about("Prints a script by which a shell completes all this")
+                .arg(Arg::new("shell").required(true).value_parser([
+                    "bash",
+                    "elvish",
+                    "fish",
+                    "powershell",
+                    "zsh",
+                ])),
+        )
+        .subcommand(man::command())
+        .subcommand(Command::new("version").about("Prints the version"))
+        .subcommand_required(true)
+        .max_term_width(100)
+}
+
+/// Prints help, or which part has the command that `args` begin with.
+fn explain(args: &[String]) -> ExitCode {
+    let parts = parts();
+    let mut tips: Vec<StyledStr> = parts
+        .get_subcommands()
+        .filter(|part| part.find_subcommand(&args[0]).is_some() && parts.find_subcommand(&args[0]).is_none())
+        .map(|part| format!("'mainstay {} {}' exists", part.get_name(), args[0]).into())
+        .collect();
+    let synonyms = [
+        ("clt", "ctl"),
+        ("client", "ctl"),
+        ("start", "server"),
+        ("run", "server"),
+        ("serve", "server"),
+        ("status", "ctl endpoint status"),
+    ];
+    let meant = synonyms.iter().filter(|(word, _)| *word == args[0]);
+    tips.extend(meant.map(|(_, part)| format!("use 'mainstay {part}'").into()));
+    let line = std::iter::once("mainstay").chain(args.iter().map(String::as_str));
+    match parts.clone().try_get_matches_from(line) {
+        Err(mut error) => {
+            if !tips.is_empty() {
+                error.remove(ContextKind::SuggestedSubcommand);
+                error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
+            }
+            let _ = error.print();
+            ExitCode::from(u8::from(error.use_stderr()))
+        }
+        Ok(matches) => match matches.subcommand() {
+            Some(("dev", options)) => dev::run(options.get_one("members").copied().unwrap_or(1)),
+            Some(("man", options)) => {
+                let directory: &PathBuf = options.get_one("directory").expect("the argument is required");
+                man::run(parts, directory)
+            }
+            // All other parts were run before.
+            _ => ExitCode::SUCCESS,
+        },
+    }
+}

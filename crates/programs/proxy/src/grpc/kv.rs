@@ -1,0 +1,151 @@
+//! Reads and writes of clients (grpcproxy/kv.go). A serializable read may be served from the cache, a linearizable one
+//! never. A write through this proxy removes its range from the cache.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use api::error::{COMPACTED, Status};
+use api::etcdserverpb as pb;
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::response_op::Response;
+use api::method::Method;
+use bytes::Bytes;
+use prost::Message;
+use tokio::time::Instant;
+
+use crate::grpc::cache::{Cache, Found};
+use crate::grpc::caller::Caller;
+use crate::grpc::leasing::{Leasing, written_ranges};
+use crate::grpc::metrics::{Metrics, add};
+use crate::grpc::store::Store;
+
+/// A write to more ranges empties the cache, because each range costs a search of all entries.
+const INVALIDATED_RANGES_MAX: usize = 128;
+
+/// The reads and writes of clients.
+pub struct Kv {
+    store: Rc<Store>,
+    leasing: Option<Rc<Leasing>>,
+    cache: RefCell<Cache>,
+    metrics: Rc<Metrics>,
+}
+
+impl Kv {
+    pub fn new(store: Rc<Store>, leasing: Option<Rc<Leasing>>, metrics: Rc<Metrics>) -> Kv {
+        Kv {
+            store,
+            leasing,
+            cache: RefCell::default(),
+            metrics,
+        }
+    }
+
+    /// Runs `Range`.
+    pub async fn read(&self, message: Bytes, caller: &Caller) -> Result<Bytes, Status> {
+        let Ok(request) = pb::RangeRequest::decode(message.clone()) else {
+            // The member reports why it cannot decode the message.
+            return self.store.call(Method::Range, message, caller).await;
+        };
+        let token = caller.token.as_ref();
+        if request.serializable {
+            let found = self.cache.borrow_mut().get(Instant::now(), token, &request);
+            match found {
+                Found::Response(response) if self.store.is_new_enough(&response) => {
+                    add(&self.metrics.cache_hits, 1);
+                    return Ok(response);
+                }
+                Found::Compacted => {
+                    add(&self.metrics.cache_hits, 1);
+                    return Err(COMPACTED);
+                }
+                Found::Response(_) | Found::Nothing => add(&self.metrics.cache_misses, 1),
+            }
+        }
+        let began = self.cache.borrow().begin_read(Instant::now());
+        let leased = match &self.leasing {
+            Some(leasing) => leasing.read(&request, caller).await?,
+            None => None,
+        };
+        let response = match leased {
+            Some(response) => response.encode_to_vec().into(),
+            None => self.store.call(Method::Range, message, caller).await?,
+        };
+        let mut cache = self.cache.borrow_mut();
+        cache.add(began, token, &request, response.clone());
+        self.metrics.cached.set(cache.len());
+        Ok(response)
+    }
+
+    /// Runs `Put`, `DeleteRange` or `Txn`.
+    pub async fn write(&self, method: Method, message: Bytes, caller: &Caller) -> Result<Bytes, Status> {
+        let Some(request) = decode(method, &message) else {
+            return self.store.call(method, message, caller).await;
+        };
+        let mut ranges = Vec::new();
+        written_ranges(&request, &mut ranges);
+        if ranges.is_empty() {
+            return self.store.call(method, message, caller).await;
+        }
+        self.invalidate(&ranges);
+        let result = match &self.leasing {
+            Some(leasing) if !has_empty_key(&ranges) => leasing.write(request, caller).await.map(encode),
+            _ => self.store.call(method, message, caller).await,
+        };
+        // A read may have stored an old value while the write was in flight.
+        self.invalidate(&ranges);
+        result
+    }
+
+    fn invalidate(&self, ranges: &[(Bytes, Bytes)]) {
+        if ranges.len() > INVALIDATED_RANGES_MAX {
+            return self.invalidate_all();
+        }
+        let mut cache = self.cache.borrow_mut();
+        for (key, range_end) in ranges {
+            cache.invalidate(key, range_end);
+        }
+        self.metrics.cached.set(cache.len());
+    }
+
+    /// Must be called after a request that has written unknown keys, for example the end of a lease.
+    pub fn invalidate_all(&self) {
+        self.invalidate(&[(Bytes::new(), Bytes::from_static(b"\0"))]);
+    }
+
+    /// Runs `Compact`.
+    pub async fn compact(&self, message: Bytes, caller: &Caller) -> Result<Bytes, Status> {
+        let response = self.store.call(Method::Compact, message.clone(), caller).await?;
+        if let Ok(request) = pb::CompactionRequest::decode(message) {
+            self.cache.borrow_mut().compact(request.revision);
+        }
+        Ok(response)
+    }
+}
+
+fn decode(method: Method, message: &Bytes) -> Option<Request> {
+    let message = message.clone();
+    match method {
+        Method::Put => pb::PutRequest::decode(message).ok().map(Request::RequestPut),
+        Method::DeleteRange => {
+            let request = pb::DeleteRangeRequest::decode(message);
+            request.ok().map(Request::RequestDeleteRange)
+        }
+        Method::Txn => pb::TxnRequest::decode(message).ok().map(Request::RequestTxn),
+        _ => None,
+    }
+}
+
+fn encode(response: Response) -> Bytes {
+    let encoded = match response {
+        Response::ResponseRange(range) => range.encode_to_vec(),
+        Response::ResponsePut(put) => put.encode_to_vec(),
+        Response::ResponseDeleteRange(delete) => delete.encode_to_vec(),
+        Response::ResponseTxn(txn) => txn.encode_to_vec(),
+    };
+    encoded.into()
+}
+
+/// The member refuses such requests.
+fn has_empty_key(ranges: &[(Bytes, Bytes)]) -> bool {
+    ranges.iter().any(|(key, _)| key.is_empty())
+}

@@ -1,0 +1,170 @@
+//! Renewals of leases. All clients with the same token share one stream to a member. Each renewal is sent, because a client
+//! counts the time of its lease from its own request.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use api::error::{Code, REQUEST_TOO_MANY_REQUESTS, Status};
+use api::etcdserverpb::LeaseKeepAliveRequest;
+use api::method::Method;
+use bytes::Bytes;
+use client::Stream;
+use listener::framing::Piece;
+use tokio::sync::Notify;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::task::spawn_local;
+
+use crate::grpc::caller::Caller;
+use crate::grpc::members::Members;
+use crate::grpc::memory::{Memory, Permit};
+use crate::grpc::reply::Outbox;
+use crate::grpc::requests::Requests;
+use crate::grpc::store::Store;
+
+/// How many renewals of one client may be in flight. Further ones are not read.
+const IN_FLIGHT_MAX: usize = 1000;
+
+/// A shared stream without renewals ends after this time.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+
+/// The shared streams.
+pub struct Renewals {
+    store: Rc<Store>,
+    memory: Memory,
+    shared: RefCell<HashMap<Key, Rc<Shared>>>,
+}
+
+/// The token, and whether the cluster must have a leader.
+type Key = (Option<String>, bool);
+
+/// A stream to a member that several clients use.
+struct Shared {
+    requests: UnboundedSender<i64>,
+    /// The client of each in-flight renewal. A member responds in the order of the requests.
+    waiting: RefCell<VecDeque<Rc<Renewer>>>,
+    _permit: Permit,
+}
+
+/// The call of a client.
+struct Renewer {
+    outbox: Rc<Outbox>,
+    in_flight: Cell<usize>,
+    responded: Notify,
+}
+
+impl Renewer {
+    fn respond(&self, response: &Bytes) {
+        self.outbox.push(Piece::new(response.clone()));
+        self.in_flight.set(self.in_flight.get().saturating_sub(1));
+        self.responded.notify_waiters();
+    }
+}
+
+impl Renewals {
+    pub fn new(store: Rc<Store>, memory: Memory) -> Rc<Renewals> {
+        Rc::new(Renewals {
+            store,
+            memory,
+            shared: RefCell::default(),
+        })
+    }
+
+    /// Serves the call `LeaseKeepAlive` of a client.
+    pub async fn serve(
+        self: Rc<Self>,
+        mut requests: Requests,
+        outbox: Rc<Outbox>,
+        caller: Caller,
+    ) -> Result<(), Status> {
+        let renewer = Rc::new(Renewer {
+            outbox,
+            in_flight: Cell::new(0),
+            responded: Notify::new(),
+        });
+        while let Some(LeaseKeepAliveRequest { id }) = requests.next(&renewer.outbox).await? {
+            while renewer.in_flight.get() >= IN_FLIGHT_MAX {
+                renewer.responded.notified().await;
+            }
+            self.renew(id, &renewer, &caller)?;
+        }
+        while renewer.in_flight.get() > 0 {
+            renewer.responded.notified().await;
+        }
+        Ok(())
+    }
+
+    fn renew(self: &Rc<Self>, lease: i64, renewer: &Rc<Renewer>, caller: &Caller) -> Result<(), Status> {
+        let shared = self.shared(caller).ok_or(REQUEST_TOO_MANY_REQUESTS)?;
+        renewer.in_flight.set(renewer.in_flight.get() + 1);
+        shared.waiting.borrow_mut().push_back(renewer.clone());
+        // The receiver exists as long as the stream is in the map.
+        let _ = shared.requests.send(lease);
+        Ok(())
+    }
+
+    /// The stream for a client, or `None` if there is no memory for a new one.
+    fn shared(self: &Rc<Self>, caller: &Caller) -> Option<Rc<Shared>> {
+        let key = (caller.token.clone(), caller.requires_leader);
+        let mut all = self.shared.borrow_mut();
+        if let Some(shared) = all.get(&key) {
+            return Some(shared.clone());
+        }
+        let permit = self.memory.for_stream(key.0.as_ref().map_or(0, String::len))?;
+        let (requests, queue) = unbounded_channel();
+        let shared = Rc::new(Shared {
+            requests,
+            waiting: RefCell::default(),
+            _permit: permit,
+        });
+        spawn_local(self.clone().run(key.clone(), shared.clone(), queue));
+        all.insert(key, shared.clone());
+        Some(shared)
+    }
+
+    /// Carries renewals until an error, or until there have been none for a while.
+    async fn run(self: Rc<Self>, key: Key, shared: Rc<Shared>, mut queue: UnboundedReceiver<i64>) {
+        let caller = Caller {
+            token: key.0.clone(),
+            requires_leader: key.1,
+            deadline: None,
+        };
+        let result = forward(&self.store.members, &caller, &shared, &mut queue).await;
+        // From here on, new renewals use another stream.
+        self.shared.borrow_mut().remove(&key);
+        let status = result.err().unwrap_or(ENDED);
+        // The clients do not know whether their leases were renewed, and will try again.
+        for renewer in shared.waiting.take() {
+            renewer.outbox.end(Err(status.clone()));
+        }
+    }
+}
+
+const ENDED: Status = Status::new(Code::Unavailable, "the member has ended the call");
+
+async fn forward(
+    members: &Members,
+    caller: &Caller,
+    shared: &Shared,
+    queue: &mut UnboundedReceiver<i64>,
+) -> Result<(), Status> {
+    let mut stream: Stream = members.duplex(Method::LeaseKeepAlive.path(), caller).await?;
+    loop {
+        let is_idle = shared.waiting.borrow().is_empty();
+        tokio::select! {
+            // A renewal that has arrived goes before the end of an idle stream.
+            biased;
+            lease = queue.recv() => match lease {
+                Some(id) => stream.send(&LeaseKeepAliveRequest { id })?,
+                None => return Ok(()),
+            },
+            response = stream.next() => {
+                let response = response?.ok_or(ENDED)?;
+                let renewer = shared.waiting.borrow_mut().pop_front();
+                renewer.ok_or(ENDED)?.respond(&response);
+            }
+            () = tokio::time::sleep(IDLE_MAX), if is_idle => return Ok(()),
+        }
+    }
+}

@@ -1,0 +1,624 @@
+//! `--experimental-leasing-prefix`: serves linearizable reads from memory (client/v3/leasing).
+//!
+//! A proxy *owns* a key while the leasing key, which is the prefix followed by the key, is attached to its lease. All
+//! clients of the protocol follow these rules:
+//! - A write compares that no other client owns its keys, in the same transaction.
+//! - A writer that finds an owner sets the leasing key to `REVOKE`, and waits until the owner has deleted it.
+//!
+//! So an owner knows of each write to its keys, because it sends them all. A write empties the stored value; the next
+//! read fills it again. The stored value is used only while the lease exists for certain.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use api::error::{Code, LEASE_NOT_FOUND, NO_SPACE, Status};
+use api::etcdserverpb as pb;
+use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::response_op::Response;
+use api::method::Method;
+use api::mvccpb::KeyValue;
+use api::mvccpb::event::EventType;
+use bytes::{Buf, Bytes};
+use client::prefix_end;
+use logging::Log;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::grpc::cache::overlap;
+use crate::grpc::caller::Caller;
+use crate::grpc::namespace::Namespace;
+use crate::grpc::session::Session;
+use crate::grpc::store::{Store, Watching};
+
+/// The TTL of the proxy's lease: concurrency/session.go.
+const TTL_SECONDS: i64 = 60;
+/// The value by which another client asks for a key.
+const REVOKE: &[u8] = b"REVOKE";
+/// A key that another client asked for is not acquired again for this time: leasing/cache.go.
+const REVOKED_PAUSE: Duration = Duration::from_secs(2);
+/// A write that waits for an owner tries again after this time, even if it has not seen the deletion.
+const OWNER_PAUSE: Duration = Duration::from_millis(500);
+/// Pause before a new session after a failure.
+const SESSION_PAUSE: Duration = Duration::from_secs(1);
+/// The time limit of requests that no client waits for.
+const ATTEMPT_MAX: Duration = Duration::from_secs(5);
+/// The most keys that this proxy owns.
+const OWNED_MAX: usize = 10_000;
+
+/// The keys that this proxy owns, and their values.
+pub struct Leasing {
+    store: Rc<Store>,
+    /// Puts the leasing prefix before a key.
+    prefix: Namespace,
+    first: Bytes,
+    state: RefCell<State>,
+    /// A leasing key was deleted.
+    deleted: Notify,
+    log: Log,
+}
+
+#[derive(Default)]
+struct State {
+    session: Option<Rc<Session>>,
+    owned: HashMap<Bytes, Owned>,
+    /// Keys that other clients have asked for, and when.
+    revoked: HashMap<Bytes, Instant>,
+    /// How often this proxy has given up a key for a write. A response that was in flight may own such a key.
+    released: u64,
+}
+
+struct Owned {
+    /// The create revision of the leasing key.
+    created: i64,
+    /// The response to a read of the key.
+    value: Option<pb::RangeResponse>,
+    /// Writes in flight.
+    writes: usize,
+    /// The number of writes that have ended. A read that overlaps the end of one may have the old value.
+    written: u64,
+}
+
+impl State {
+    fn lease(&self) -> Option<i64> {
+        let session = self.session.as_ref().filter(|session| session.is_valid());
+        session.map(|session| session.lease)
+    }
+
+    fn may_acquire(&mut self, key: &Bytes) -> bool {
+        self.revoked.retain(|_, at| at.elapsed() < REVOKED_PAUSE);
+        self.owned.len() < OWNED_MAX && !self.revoked.contains_key(key)
+    }
+}
+
+/// Marks the owned keys of a write until its end, so that no read stores an old value.
+struct Writing<'a> {
+    state: &'a RefCell<State>,
+    /// The keys, each with [`Owned::created`]. A key that is released and acquired again does not count this write.
+    keys: Vec<(Bytes, i64)>,
+    /// The member has responded. Without a response, the write may still be applied later, so the keys are given up.
+    is_answered: bool,
+}
+
+impl Drop for Writing<'_> {
+    fn drop(&mut self) {
+        let mut state = self.state.borrow_mut();
+        for (key, created) in &self.keys {
+            if !self.is_answered {
+                state.owned.remove(key);
+            } else if let Some(owned) = state.owned.get_mut(key)
+                && owned.created == *created
+            {
+                owned.writes = owned.writes.saturating_sub(1);
+                owned.written += 1;
+            }
+        }
+    }
+}
+
+impl Leasing {
+    pub fn new(store: Rc<Store>, prefix: &str, log: Log) -> Rc<Leasing> {
+        let first = Bytes::copy_from_slice(prefix.as_bytes());
+        Rc::new(Leasing {
+            store,
+            prefix: Namespace::new(first.clone()),
+            first,
+            state: RefCell::default(),
+            deleted: Notify::new(),
+            log,
+        })
+    }
+
+    /// Reads one key from memory, and acquires it if possible. `None` means that the member must respond.
+    pub async fn read(
+        &self,
+        request: &pb::RangeRequest,
+        caller: &Caller,
+    ) -> Result<Option<pb::RangeResponse>, Status> {
+        // Users have different permissions, which only the member knows.
+        let is_simple = request.range_end.is_empty() && request.revision == 0 && !request.key.is_empty();
+        if !is_simple || caller.token.is_some() || self.state.borrow().lease().is_none() {
+            return Ok(None);
+        }
+        let key = &request.key;
+        let written = match self.state.borrow().owned.get(key) {
+            Some(Owned {
+                value: Some(value),
+                writes: 0,
+                ..
+            }) => return Ok(Some(select(value, request))),
+            Some(owned) => Some((owned.created, owned.written)),
+            None => None,
+        };
+        if request.serializable {
+            return Ok(None);
+        }
+        let Some(written) = written else {
+            if !self.state.borrow_mut().may_acquire(key) {
+                return Ok(None);
+            }
+            return match self.acquire(request, caller).await {
+                // These errors concern only the leasing key.
+                Err(status) if [LEASE_NOT_FOUND, NO_SPACE].contains(&status) => Ok(None),
+                result => result.map(Some),
+            };
+        };
+        let value: pb::RangeResponse = self.store.request(Method::Range, &only(key), caller).await?;
+        let selected = select(&value, request);
+        let mut state = self.state.borrow_mut();
+        if let Some(owned) = state.owned.get_mut(key)
+            && owned.writes == 0
+            && (owned.created, owned.written) == written
+            && !expires(&value)
+        {
+            owned.value = Some(value);
+        }
+        Ok(Some(selected))
+    }
+
+    /// Reads a key, and creates the leasing key if there is none.
+    async fn acquire(
+        &self,
+        request: &pb::RangeRequest,
+        caller: &Caller,
+    ) -> Result<pb::RangeResponse, Status> {
+        let key = &request.key;
+        let leasing_key = self.leasing_range(key, &Bytes::new()).0;
+        let lease = self.state.borrow().lease().unwrap_or(0);
+        let released = self.state.borrow().released;
+        let read = || op(Request::RequestRange(only(key)));
+        let put = pb::PutRequest {
+            key: leasing_key.clone(),
+            lease,
+            ..pb::PutRequest::default()
+        };
+        let txn = pb::TxnRequest {
+            compare: vec![
+                created_before(&leasing_key, &Bytes::new(), 1),
+                pb::Compare {
+                    target: CompareTarget::Lease.into(),
+                    target_union: Some(TargetUnion::Lease(0)),
+                    key: key.clone(),
+                    ..pb::Compare::default()
+                },
+            ],
+            success: vec![read(), op(Request::RequestPut(put))],
+            failure: vec![read()],
+        };
+        let response: pb::TxnResponse = self.store.request(Method::Txn, &txn, caller).await?;
+        let header = response.header;
+        let mut value = match response.responses.into_iter().next().and_then(|op| op.response) {
+            Some(Response::ResponseRange(range)) => range,
+            _ => return Err(UNEXPECTED),
+        };
+        value.header = header;
+        let selected = select(&value, request);
+        let created = header.map_or(0, |header| header.revision);
+        let is_released = self.state.borrow().released != released;
+        if response.succeeded && is_released {
+            // The key may be one of those that were given up. If this fails, its next writer asks for it.
+            let _ = self.delete(key, created, caller).await;
+            return Ok(selected);
+        }
+        let mut state = self.state.borrow_mut();
+        // The session may have changed in the meantime. The leasing key then ends with the old lease.
+        if response.succeeded && state.lease() == Some(lease) {
+            let owned = Owned {
+                created,
+                value: Some(value),
+                writes: 0,
+                written: 0,
+            };
+            state.owned.insert(key.clone(), owned);
+        }
+        Ok(selected)
+    }
+
+    /// Runs a write while no other client owns its keys. It is sent again only if the comparison failed, so that it had
+    /// no effect.
+    pub async fn write(&self, request: Request, caller: &Caller) -> Result<Response, Status> {
+        let mut ranges = Vec::new();
+        written_ranges(&request, &mut ranges);
+        loop {
+            let deleted = self.deleted.notified();
+            for (key, range_end) in ranges.iter().filter(|(_, range_end)| !range_end.is_empty()) {
+                self.release_range(key, range_end, caller).await?;
+            }
+            // A read may have acquired a key since the last attempt. No task runs between this and the comparisons.
+            let mut writing = self.begin_write(&ranges);
+            let (mut compare, mut failure) = (Vec::new(), Vec::new());
+            for (key, range_end) in &ranges {
+                let own = self
+                    .state
+                    .borrow()
+                    .owned
+                    .get(key)
+                    .map_or(0, |owned| owned.created);
+                let own = if range_end.is_empty() { own } else { 0 };
+                let (key, range_end) = self.leasing_range(key, range_end);
+                compare.push(created_before(&key, &range_end, own + 1));
+                failure.push(op(Request::RequestRange(pb::RangeRequest {
+                    key,
+                    range_end,
+                    ..pb::RangeRequest::default()
+                })));
+            }
+            let txn = pb::TxnRequest {
+                compare,
+                success: vec![op(request.clone())],
+                failure,
+            };
+            let response: pb::TxnResponse = self.store.request(Method::Txn, &txn, caller).await?;
+            writing.is_answered = true;
+            drop(writing);
+            if response.succeeded {
+                let inner = response.responses.into_iter().next().and_then(|op| op.response);
+                return with_header(inner, response.header).ok_or(UNEXPECTED);
+            }
+            for found in response.responses {
+                if let Some(Response::ResponseRange(range)) = found.response {
+                    for kv in range.kvs {
+                        self.revoke(kv, caller).await?;
+                    }
+                }
+            }
+            tokio::select! {
+                () = deleted => {}
+                () = tokio::time::sleep(OWNER_PAUSE) => {}
+            }
+        }
+    }
+
+    fn begin_write(&self, ranges: &[(Bytes, Bytes)]) -> Writing<'_> {
+        let mut state = self.state.borrow_mut();
+        let mut keys = Vec::new();
+        for (key, owned) in &mut state.owned {
+            let is_written = |(start, end): &(Bytes, Bytes)| overlap((start, end), (key, &Bytes::new()));
+            if ranges.iter().any(is_written) {
+                owned.value = None;
+                owned.writes += 1;
+                keys.push((key.clone(), owned.created));
+            }
+        }
+        drop(state);
+        Writing {
+            state: &self.state,
+            keys,
+            is_answered: false,
+        }
+    }
+
+    /// Gives up the own keys in a range. A comparison cannot tell them from those of other clients.
+    async fn release_range(&self, key: &Bytes, range_end: &Bytes, caller: &Caller) -> Result<(), Status> {
+        let mut released = Vec::new();
+        self.state.borrow_mut().owned.retain(|owned_key, owned| {
+            let is_inside = overlap((key, range_end), (owned_key, &Bytes::new()));
+            if is_inside {
+                released.push((owned_key.clone(), owned.created));
+            }
+            !is_inside
+        });
+        for (key, created) in released {
+            self.delete(&key, created, caller).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes a leasing key that was created at this revision.
+    async fn delete(&self, key: &Bytes, created: i64, caller: &Caller) -> Result<(), Status> {
+        let key = self.leasing_range(key, &Bytes::new()).0;
+        let txn = pb::TxnRequest {
+            compare: vec![created_before(&key, &Bytes::new(), created + 1)],
+            success: vec![op(Request::RequestDeleteRange(pb::DeleteRangeRequest {
+                key,
+                ..pb::DeleteRangeRequest::default()
+            }))],
+            failure: Vec::new(),
+        };
+        let deleted: Result<pb::TxnResponse, Status> = self.store.request(Method::Txn, &txn, caller).await;
+        deleted.map(drop)
+    }
+
+    /// Asks the owner of a leasing key to delete it.
+    async fn revoke(&self, kv: KeyValue, caller: &Caller) -> Result<(), Status> {
+        let is_own = self.state.borrow().lease() == Some(kv.lease);
+        if is_own {
+            let mut key = kv.key;
+            self.prefix.remove(&mut key);
+            {
+                let mut state = self.state.borrow_mut();
+                state.owned.remove(&key);
+                state.released += 1;
+            }
+            return self.delete(&key, kv.create_revision, caller).await;
+        }
+        let txn = pb::TxnRequest {
+            compare: vec![pb::Compare {
+                target: CompareTarget::Create.into(),
+                target_union: Some(TargetUnion::CreateRevision(kv.create_revision)),
+                key: kv.key.clone(),
+                ..pb::Compare::default()
+            }],
+            success: vec![op(Request::RequestPut(pb::PutRequest {
+                key: kv.key,
+                value: Bytes::from_static(REVOKE),
+                ignore_lease: true,
+                ..pb::PutRequest::default()
+            }))],
+            failure: Vec::new(),
+        };
+        let asked: Result<pb::TxnResponse, Status> = self.store.request(Method::Txn, &txn, caller).await;
+        asked.map(drop)
+    }
+
+    fn leasing_range(&self, key: &Bytes, range_end: &Bytes) -> (Bytes, Bytes) {
+        let (mut key, mut range_end) = (key.clone(), range_end.clone());
+        self.prefix.add_to_range(&mut key, &mut range_end);
+        (key, range_end)
+    }
+
+    /// Keeps a session until the process ends, and gives up keys that other clients ask for.
+    pub async fn run(self: Rc<Self>) {
+        loop {
+            match Session::grant(&self.store.members, TTL_SECONDS).await {
+                Ok(session) => {
+                    let session = Rc::new(session);
+                    self.state.borrow_mut().session = Some(session.clone());
+                    let result = tokio::select! {
+                        () = session.keep(&self.store.members) => Ok(()),
+                        result = self.follow_owners() => result,
+                    };
+                    if let Err(status) = result {
+                        self.log
+                            .warn("the leasing session ends")
+                            .error(&status.message)
+                            .emit();
+                    }
+                }
+                Err(status) => {
+                    let line = self.log.warn("failed to create a leasing session");
+                    line.error(&status.message).emit();
+                }
+            }
+            self.state.borrow_mut().owned.clear();
+            let session = self.state.borrow_mut().session.take();
+            if let Some(session) = session {
+                // Writes would wait for the leasing keys until the lease expires.
+                session.revoke(&self.store.members).await;
+            }
+            tokio::time::sleep(SESSION_PAUSE).await;
+        }
+    }
+
+    /// Watches all leasing keys. Returns only if it has missed events.
+    async fn follow_owners(&self) -> Result<(), Status> {
+        let caller = Caller::default();
+        let range = pb::RangeRequest {
+            key: self.first.clone(),
+            range_end: prefix_end(&self.first).into(),
+            limit: 1,
+            ..pb::RangeRequest::default()
+        };
+        let current: pb::RangeResponse = self.store.request(Method::Range, &range, &caller).await?;
+        let mut next = current.header.map_or(0, |header| header.revision) + 1;
+        loop {
+            let request = pb::WatchCreateRequest {
+                key: range.key.clone(),
+                range_end: range.range_end.clone(),
+                start_revision: next,
+                ..pb::WatchCreateRequest::default()
+            };
+            if let Ok(mut watching) = self.store.watch(request, &caller).await {
+                self.follow(&mut watching, &mut next).await?;
+            }
+            tokio::time::sleep(SESSION_PAUSE).await;
+        }
+    }
+
+    /// Handles events until the connection ends.
+    async fn follow(&self, watching: &mut Watching, next: &mut i64) -> Result<(), Status> {
+        while let Ok(response) = watching.next().await {
+            if response.canceled {
+                return Err(Status::with(Code::Unknown, response.cancel_reason));
+            }
+            for event in response.events {
+                let is_delete = event.r#type() == EventType::Delete;
+                let Some(mut kv) = event.kv else { continue };
+                *next = kv.mod_revision + 1;
+                kv.key.advance(self.first.len().min(kv.key.len()));
+                self.handle(kv, is_delete).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn handle(&self, kv: KeyValue, is_delete: bool) {
+        if is_delete {
+            let mut state = self.state.borrow_mut();
+            let is_old = |owned: &Owned| owned.created < kv.mod_revision;
+            if state.owned.get(&kv.key).is_some_and(is_old) {
+                state.owned.remove(&kv.key);
+            }
+            self.deleted.notify_waiters();
+            return;
+        }
+        let is_own = self.state.borrow().session.as_ref().map(|session| session.lease) == Some(kv.lease);
+        if is_own && *kv.value == *REVOKE {
+            {
+                let mut state = self.state.borrow_mut();
+                state.owned.remove(&kv.key);
+                state.released += 1;
+                state.revoked.insert(kv.key.clone(), Instant::now());
+            }
+            // If this fails, the other client asks again.
+            let caller = Caller::proxy(ATTEMPT_MAX);
+            let _ = self.delete(&kv.key, kv.create_revision, &caller).await;
+        }
+    }
+}
+
+const UNEXPECTED: Status = Status::new(
+    Code::Internal,
+    "a member sent an unexpected response to a transaction",
+);
+
+fn op(request: Request) -> pb::RequestOp {
+    pb::RequestOp {
+        request: Some(request),
+    }
+}
+
+fn only(key: &Bytes) -> pb::RangeRequest {
+    pb::RangeRequest {
+        key: key.clone(),
+        ..pb::RangeRequest::default()
+    }
+}
+
+/// Compares that all keys of a range were created before `revision`, or do not exist.
+fn created_before(key: &Bytes, range_end: &Bytes, revision: i64) -> pb::Compare {
+    pb::Compare {
+        result: CompareResult::Less.into(),
+        target: CompareTarget::Create.into(),
+        target_union: Some(TargetUnion::CreateRevision(revision)),
+        key: key.clone(),
+        range_end: range_end.clone(),
+    }
+}
+
+/// The ranges that a request may write.
+pub fn written_ranges(request: &Request, ranges: &mut Vec<(Bytes, Bytes)>) {
+    match request {
+        Request::RequestRange(_) => {}
+        Request::RequestPut(put) => ranges.push((put.key.clone(), Bytes::new())),
+        Request::RequestDeleteRange(delete) => ranges.push((delete.key.clone(), delete.range_end.clone())),
+        Request::RequestTxn(txn) => {
+            let ops = txn.success.iter().chain(&txn.failure);
+            ops.filter_map(|op| op.request.as_ref())
+                .for_each(|request| written_ranges(request, ranges));
+        }
+    }
+}
+
+/// Whether the key ends with a lease. This proxy would not learn of that.
+fn expires(value: &pb::RangeResponse) -> bool {
+    value.kvs.iter().any(|kv| kv.lease != 0)
+}
+
+/// Applies the filters of a request to the stored response.
+fn select(value: &pb::RangeResponse, request: &pb::RangeRequest) -> pb::RangeResponse {
+    let mut selected = value.clone();
+    let within = |revision, min, max| revision >= min && (max == 0 || revision <= max);
+    selected.kvs.retain(|kv| {
+        !request.count_only
+            && within(
+                kv.mod_revision,
+                request.min_mod_revision,
+                request.max_mod_revision,
+            )
+            && within(
+                kv.create_revision,
+                request.min_create_revision,
+                request.max_create_revision,
+            )
+    });
+    if request.keys_only {
+        selected.kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+    }
+    selected
+}
+
+/// Moves the header of the outer transaction into the response of the inner request.
+fn with_header(response: Option<Response>, header: Option<pb::ResponseHeader>) -> Option<Response> {
+    let mut response = response?;
+    match &mut response {
+        Response::ResponseRange(range) => range.header = header,
+        Response::ResponsePut(put) => put.header = header,
+        Response::ResponseDeleteRange(delete) => delete.header = header,
+        Response::ResponseTxn(txn) => txn.header = header,
+    }
+    Some(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_responses_are_filtered_like_in_a_member() {
+        let kv = KeyValue {
+            key: "k".into(),
+            value: "v".into(),
+            create_revision: 3,
+            mod_revision: 5,
+            ..KeyValue::default()
+        };
+        let value = pb::RangeResponse {
+            kvs: vec![kv],
+            count: 1,
+            ..pb::RangeResponse::default()
+        };
+        type Change = fn(&mut pb::RangeRequest);
+        let filters: [(Change, usize); 6] = [
+            (|_| {}, 1),
+            (|request| request.count_only = true, 0),
+            (|request| request.min_mod_revision = 6, 0),
+            (|request| request.max_mod_revision = 5, 1),
+            (|request| request.max_create_revision = 2, 0),
+            (|request| request.min_create_revision = 3, 1),
+        ];
+        for (number, (filter, expect)) in filters.into_iter().enumerate() {
+            let mut request = only(&"k".into());
+            filter(&mut request);
+            let selected = select(&value, &request);
+            assert_eq!((selected.kvs.len(), selected.count), (expect, 1), "{number}");
+        }
+        let keys_only = pb::RangeRequest {
+            keys_only: true,
+            ..only(&"k".into())
+        };
+        assert!(select(&value, &keys_only).kvs[0].value.is_empty());
+    }
+
+    #[test]
+    fn the_end_of_a_write_does_not_count_for_a_later_ownership_of_its_key() {
+        let state = RefCell::new(State::default());
+        let owned = Owned {
+            created: 9,
+            value: None,
+            writes: 1,
+            written: 1,
+        };
+        state.borrow_mut().owned.insert("k".into(), owned);
+        for (created, writes_left) in [(5, 1), (9, 0)] {
+            drop(Writing {
+                state: &state,
+                keys: vec![("k".into(), created)],
+                is_answered: true,
+            });
+            assert_eq!(state.borrow().owned[&b"k"[..]].writes, writes_left);
+        }
+    }
+}

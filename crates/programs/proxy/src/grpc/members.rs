@@ -1,0 +1,106 @@
+//! Calls to the members. Most methods pass through as they are: the proxy does not decode their messages. A call is sent
+//! once; clients know better than the proxy which requests may be repeated.
+
+use api::error::{Code, Status};
+use api::method::Method;
+use bytes::Bytes;
+use client::{Config, Pool, Stream, WhenFull};
+use prost::Message;
+
+use crate::grpc::caller::Caller;
+
+/// The connections to the members.
+pub struct Members {
+    calls: Pool,
+    /// Watches and renewals of leases have connections of their own. Otherwise a member that limits the calls of a
+    /// connection could not be reached while many watches are open.
+    watches: Pool,
+    renewals: Pool,
+    /// The longest request.
+    request_bytes_max: usize,
+}
+
+impl Members {
+    pub fn new(config: Config, request_bytes_max: usize) -> Result<Members, client::Error> {
+        Ok(Members {
+            calls: Pool::new(config.clone(), WhenFull::Wait)?,
+            watches: Pool::new(config.clone(), WhenFull::Connect)?,
+            renewals: Pool::new(config, WhenFull::Connect)?,
+            request_bytes_max,
+        })
+    }
+
+    pub fn endpoints(&self) -> Vec<String> {
+        self.calls.endpoints()
+    }
+
+    pub fn set_endpoints(&self, endpoints: &[String]) {
+        self.calls.set_endpoints(endpoints);
+        self.watches.set_endpoints(endpoints);
+        self.renewals.set_endpoints(endpoints);
+    }
+
+    /// Sends a request and returns the only response.
+    pub async fn unary(&self, path: &str, message: Bytes, caller: &Caller) -> Result<Bytes, Status> {
+        let work = async {
+            let mut stream = self.open(path, message, caller).await?;
+            let mut response = None;
+            while let Some(next) = stream.next().await? {
+                response = Some(next);
+            }
+            response.ok_or(Status::new(Code::Internal, "the response has no message"))
+        };
+        caller.within(work).await
+    }
+
+    /// The same with messages that are encoded here.
+    pub async fn request<R: Message + Default>(
+        &self,
+        path: &str,
+        message: &impl Message,
+        caller: &Caller,
+    ) -> Result<R, Status> {
+        let response = self.unary(path, message.encode_to_vec().into(), caller).await?;
+        decode(response)
+    }
+
+    /// Sends a request and returns the stream of responses.
+    pub async fn open(&self, path: &str, message: Bytes, caller: &Caller) -> Result<Stream, Status> {
+        let (length, max) = (message.len(), self.request_bytes_max);
+        if length > max {
+            return Err(Status::with(
+                Code::ResourceExhausted,
+                format!("trying to send message larger than max ({length} vs. {max})"),
+            ));
+        }
+        let mut stream = start(&self.calls, path, caller).await?;
+        stream.send_encoded(message)?;
+        stream.finish()?;
+        Ok(stream)
+    }
+
+    /// Opens a call with messages in both directions.
+    pub async fn duplex(&self, path: &str, caller: &Caller) -> Result<Stream, Status> {
+        let pool = match path == Method::LeaseKeepAlive.path() {
+            true => &self.renewals,
+            false => &self.watches,
+        };
+        start(pool, path, caller).await
+    }
+}
+
+async fn start(pool: &Pool, path: &str, caller: &Caller) -> Result<Stream, Status> {
+    let metadata = caller.metadata();
+    let metadata: Vec<(&str, &str)> = metadata.iter().map(|(name, value)| (*name, &**value)).collect();
+    pool.stream(path, &metadata).await
+}
+
+/// Decodes a message of a member.
+pub fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
+    M::decode(message).map_err(|error| {
+        Status::with(
+            Code::Internal,
+            format!("a member sent an invalid message: {error}"),
+        )
+    })
+}

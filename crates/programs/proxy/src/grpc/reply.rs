@@ -1,0 +1,278 @@
+//! The responses to a client: pages, single messages, and streams with a queue. The service that fills a queue asks
+//! whether it has room; the queue itself drops nothing.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use api::error::{Code, Status};
+use bytes::{Buf, Bytes};
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderValue, Response};
+use hyper::body::{Body, Frame, SizeHint};
+use listener::framing::Piece;
+use listener::status;
+use tokio::sync::Notify;
+
+use crate::grpc::metrics::CallRecord;
+
+/// A queue with at least this many bytes has no room.
+const QUEUE_BYTES_MAX: usize = 1 << 20;
+
+/// The memory of a queued message besides its bytes.
+const MESSAGE_BYTES: usize = 200;
+
+/// The body of a response.
+pub enum Reply {
+    /// Bytes without gRPC framing.
+    Page(Option<Bytes>),
+    /// One message, then the status.
+    Message(Option<Piece>, Option<HeaderMap>),
+    /// Messages until the service ends the call.
+    Stream(Rc<Outbox>),
+}
+
+impl Reply {
+    /// The response to a call with one message.
+    pub fn to_call(result: Result<Bytes, Status>) -> Response<Reply> {
+        match result {
+            Ok(message) => {
+                let trailers = status::trailers(&Ok(()));
+                grpc(Reply::Message(Some(Piece::new(message)), Some(trailers)))
+            }
+            Err(status) => {
+                let mut response = grpc(Reply::Page(None));
+                status::put(response.headers_mut(), &Err(status));
+                response
+            }
+        }
+    }
+
+    /// The response to a call with a stream of messages.
+    pub fn to_stream(outbox: Rc<Outbox>) -> Response<Reply> {
+        grpc(Reply::Stream(outbox))
+    }
+}
+
+fn grpc(body: Reply) -> Response<Reply> {
+    let mut response = Response::new(body);
+    let kind = HeaderValue::from_static("application/grpc");
+    response.headers_mut().insert(CONTENT_TYPE, kind);
+    response
+}
+
+impl Body for Reply {
+    type Data = Piece;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Piece>, Infallible>>> {
+        match &mut *self {
+            Reply::Page(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(Piece::raw(bytes))))),
+            Reply::Message(message, trailers) => {
+                let message = message.take().map(Frame::data);
+                Poll::Ready(message.or_else(|| trailers.take().map(Frame::trailers)).map(Ok))
+            }
+            Reply::Stream(outbox) => outbox.poll_frame(cx).map(|frame| frame.map(Ok)),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self, Reply::Page(None))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Reply::Page(Some(bytes)) => SizeHint::with_exact(bytes.len() as u64),
+            _ => SizeHint::default(),
+        }
+    }
+}
+
+impl Drop for Reply {
+    fn drop(&mut self) {
+        if let Reply::Stream(outbox) = self {
+            outbox.close();
+        }
+    }
+}
+
+/// The queue of a stream to a client.
+pub struct Outbox {
+    state: RefCell<State>,
+    /// Wakes tasks that wait for room. Several queues may share it.
+    room: Rc<Notify>,
+    closed: Notify,
+    record: CallRecord,
+}
+
+#[derive(Default)]
+struct State {
+    queue: VecDeque<Piece>,
+    bytes: usize,
+    turns: u64,
+    /// The status that follows the queued messages.
+    end: Option<Result<(), Status>>,
+    /// The client has received the status, or has gone.
+    is_closed: bool,
+    reader: Option<Waker>,
+}
+
+impl Outbox {
+    pub fn new(record: CallRecord, room: Rc<Notify>) -> Rc<Outbox> {
+        Rc::new(Outbox {
+            state: RefCell::default(),
+            room,
+            closed: Notify::new(),
+            record,
+        })
+    }
+
+    /// Queues a message.
+    pub fn push(&self, piece: Piece) {
+        let mut state = self.state.borrow_mut();
+        if state.is_closed || state.end.is_some() {
+            return;
+        }
+        self.record.sent();
+        state.bytes += piece.remaining() + MESSAGE_BYTES;
+        state.queue.push_back(piece);
+        wake(&mut state);
+    }
+
+    /// Ends the call after the queued messages. Only the first status counts.
+    pub fn end(&self, result: Result<(), Status>) {
+        let mut state = self.state.borrow_mut();
+        if !state.is_closed && state.end.is_none() {
+            self.record
+                .end(result.as_ref().map_or_else(|status| status.code, |()| Code::Ok));
+            state.end = Some(result);
+            wake(&mut state);
+        }
+    }
+
+    /// Whether another message may be queued.
+    pub fn has_room(&self) -> bool {
+        self.state.borrow().bytes < QUEUE_BYTES_MAX
+    }
+
+    /// The memory of the queued messages.
+    pub fn bytes(&self) -> usize {
+        self.state.borrow().bytes
+    }
+
+    /// How often the queue has regained room.
+    pub fn turns(&self) -> u64 {
+        self.state.borrow().turns
+    }
+
+    /// Whether the client keeps up: less than half of the queue is used.
+    pub fn is_current(&self) -> bool {
+        self.state.borrow().bytes < QUEUE_BYTES_MAX / 2
+    }
+
+    pub async fn wait_for_room(&self) {
+        while !self.has_room() {
+            self.room.notified().await;
+        }
+    }
+
+    /// Waits until the client has gone.
+    pub async fn closed(&self) {
+        while !self.state.borrow().is_closed {
+            self.closed.notified().await;
+        }
+    }
+
+    fn close(&self) {
+        let mut state = self.state.borrow_mut();
+        state.is_closed = true;
+        state.queue.clear();
+        state.bytes = 0;
+        drop(state);
+        self.closed.notify_waiters();
+        self.room.notify_waiters();
+    }
+
+    fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<Frame<Piece>>> {
+        let mut state = self.state.borrow_mut();
+        if let Some(piece) = state.queue.pop_front() {
+            let had_room = state.bytes < QUEUE_BYTES_MAX;
+            state.bytes = state.bytes.saturating_sub(piece.remaining() + MESSAGE_BYTES);
+            if !had_room && state.bytes < QUEUE_BYTES_MAX {
+                state.turns += 1;
+                self.room.notify_waiters();
+            }
+            return Poll::Ready(Some(Frame::data(piece)));
+        }
+        if state.is_closed {
+            return Poll::Ready(None);
+        }
+        match state.end.take() {
+            Some(result) => {
+                state.is_closed = true;
+                Poll::Ready(Some(Frame::trailers(status::trailers(&result))))
+            }
+            None => {
+                state.reader = Some(cx.waker().clone());
+                Poll::Pending
+            }
+        }
+    }
+}
+
+fn wake(state: &mut State) {
+    if let Some(reader) = state.reader.take() {
+        reader.wake();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::grpc::metrics::Metrics;
+
+    fn outbox() -> Rc<Outbox> {
+        Outbox::new(CallRecord::new(&Rc::new(Metrics::default()), None), Rc::default())
+    }
+
+    fn next(reply: &mut Reply) -> Option<Frame<Piece>> {
+        let mut cx = Context::from_waker(Waker::noop());
+        match Pin::new(reply).poll_frame(&mut cx) {
+            Poll::Ready(Some(Ok(frame))) => Some(frame),
+            Poll::Ready(None) | Poll::Pending => None,
+        }
+    }
+
+    #[test]
+    fn the_status_follows_the_queued_messages() {
+        let outbox = outbox();
+        let mut reply = Reply::Stream(outbox.clone());
+        assert!(next(&mut reply).is_none());
+        outbox.push(Piece::new(Bytes::from_static(b"a")));
+        outbox.end(Err(api::error::NO_LEADER));
+        outbox.push(Piece::new(Bytes::from_static(b"b")));
+        assert_eq!(next(&mut reply).unwrap().into_data().ok().unwrap().remaining(), 6);
+        let trailers = next(&mut reply).unwrap().into_trailers().ok().unwrap();
+        assert_eq!(trailers["grpc-status"], "14");
+        assert!(next(&mut reply).is_none());
+    }
+
+    #[test]
+    fn a_full_queue_has_room_again_when_the_client_reads() {
+        let outbox = outbox();
+        let mut reply = Reply::Stream(outbox.clone());
+        outbox.push(Piece::new(Bytes::from(vec![0; QUEUE_BYTES_MAX])));
+        assert!(!outbox.has_room());
+        assert!(next(&mut reply).is_some());
+        assert!(outbox.has_room() && outbox.is_current());
+        outbox.push(Piece::new(Bytes::from(vec![0; QUEUE_BYTES_MAX])));
+        drop(reply);
+        assert!(outbox.has_room(), "the memory of a lost client is free");
+    }
+}

@@ -1,0 +1,81 @@
+//! The messages that a client sends in one call. Their length is limited before memory is allocated.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+
+use api::error::{Code, Status};
+use bytes::Bytes;
+use http::HeaderMap;
+use hyper::body::{Body as _, Incoming};
+use listener::framing::{Joiner, check_encoding};
+use prost::Message;
+
+use crate::grpc::reply::Outbox;
+
+/// The longest message: grpc-go's default, which etcd's proxy does not change.
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
+
+/// The messages of a client.
+pub struct Requests {
+    body: Incoming,
+    joiner: Joiner,
+    encoding: Option<String>,
+    has_ended: bool,
+}
+
+impl Requests {
+    pub fn new(headers: &HeaderMap, body: Incoming) -> Result<Requests, Status> {
+        let encoding = headers.get("grpc-encoding").and_then(|value| value.to_str().ok());
+        check_encoding(encoding)?;
+        Ok(Requests {
+            body,
+            joiner: Joiner::default(),
+            encoding: encoding.map(str::to_owned),
+            has_ended: false,
+        })
+    }
+
+    /// The next message of a stream, or `None` after the last one. It is not read before `responses` has room, so a client
+    /// must read to go on.
+    pub async fn next<M: Message + Default>(&mut self, responses: &Outbox) -> Result<Option<M>, Status> {
+        // The text is grpc-go's.
+        const INVALID: Status = Status::new(
+            Code::Internal,
+            "grpc: failed to unmarshal the received message: proto: cannot parse invalid wire-format data",
+        );
+        responses.wait_for_room().await;
+        let message = self.next_encoded().await?;
+        message.map(M::decode).transpose().map_err(|_| INVALID)
+    }
+
+    async fn next_encoded(&mut self) -> Result<Option<Bytes>, Status> {
+        loop {
+            let message = self.joiner.next(MESSAGE_BYTES_MAX, self.encoding.as_deref())?;
+            if message.is_some() {
+                return Ok(message);
+            }
+            if self.has_ended {
+                return match self.joiner.left() {
+                    0 => Ok(None),
+                    _ => Err(Status::new(Code::Internal, "unexpected EOF")),
+                };
+            }
+            match poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await {
+                None => self.has_ended = true,
+                Some(Ok(frame)) => {
+                    if let Ok(data) = frame.into_data() {
+                        self.joiner.push(data);
+                    }
+                }
+                Some(Err(_)) => return Err(Status::new(Code::Canceled, "context canceled")),
+            }
+        }
+    }
+
+    /// The only message of a call.
+    pub async fn only(&mut self) -> Result<Bytes, Status> {
+        self.next_encoded()
+            .await?
+            .ok_or(Status::new(Code::Internal, "the request has no message"))
+    }
+}

@@ -1,0 +1,97 @@
+//! A lease of the proxy itself, which it renews as long as it can (client/v3/concurrency/session.go).
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use api::error::{Code, Status};
+use api::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
+    LeaseRevokeResponse,
+};
+use api::method::Method;
+use tokio::time::Instant;
+
+use crate::grpc::caller::Caller;
+use crate::grpc::members::{Members, decode};
+
+/// How long one attempt to reach a member may take.
+const ATTEMPT_MAX: Duration = Duration::from_secs(5);
+
+/// Pause after a failed renewal.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// A lease and its time limit.
+pub struct Session {
+    /// The ID of the lease.
+    pub lease: i64,
+    ttl: Duration,
+    /// The lease exists at least until then, by the clock of this process.
+    valid_until: Cell<Instant>,
+}
+
+impl Session {
+    /// Creates a lease.
+    pub async fn grant(members: &Members, ttl_seconds: i64) -> Result<Session, Status> {
+        let sent = Instant::now();
+        let request = LeaseGrantRequest {
+            ttl: ttl_seconds,
+            id: 0,
+        };
+        let caller = Caller::proxy(ATTEMPT_MAX);
+        let path = Method::LeaseGrant.path();
+        let granted: LeaseGrantResponse = members.request(path, &request, &caller).await?;
+        let ttl = seconds(granted.ttl);
+        Ok(Session {
+            lease: granted.id,
+            ttl,
+            valid_until: Cell::new(sent + ttl),
+        })
+    }
+
+    /// Whether the lease exists for certain.
+    pub fn is_valid(&self) -> bool {
+        Instant::now() < self.valid_until.get()
+    }
+
+    /// Renews the lease until it has expired.
+    pub async fn keep(&self, members: &Members) {
+        let mut pause = self.ttl / 3;
+        while self.is_valid() {
+            tokio::time::sleep(pause).await;
+            let sent = Instant::now();
+            pause = match self.renew(members).await {
+                Ok(0) => return,
+                Ok(ttl) => {
+                    self.valid_until.set(sent + seconds(ttl));
+                    seconds(ttl) / 3
+                }
+                Err(_) => RETRY_PAUSE,
+            };
+        }
+    }
+
+    /// Tries once to end the lease. Otherwise it expires.
+    pub async fn revoke(&self, members: &Members) {
+        let (request, caller) = (LeaseRevokeRequest { id: self.lease }, Caller::proxy(ATTEMPT_MAX));
+        let _: Result<LeaseRevokeResponse, Status> = members
+            .request(Method::LeaseRevoke.path(), &request, &caller)
+            .await;
+    }
+
+    async fn renew(&self, members: &Members) -> Result<i64, Status> {
+        let caller = Caller::proxy(ATTEMPT_MAX);
+        let work = async {
+            let mut stream = members.duplex(Method::LeaseKeepAlive.path(), &caller).await?;
+            stream.send(&LeaseKeepAliveRequest { id: self.lease })?;
+            let ended = Status::new(Code::Unavailable, "the member has ended the call");
+            let renewed: LeaseKeepAliveResponse = decode(stream.next().await?.ok_or(ended)?)?;
+            Ok(renewed.ttl.max(0))
+        };
+        caller.within(work).await
+    }
+}
+
+fn seconds(ttl: i64) -> Duration {
+    // An hour is more than the pauses here need, and cannot overflow the clock.
+    Duration::from_secs(u64::try_from(ttl).unwrap_or(0).min(3600))
+}

@@ -1,0 +1,212 @@
+//! Calls that must not disturb each other, and clients that disturb the proxy.
+
+use api::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, RangeResponse};
+use api::method::Method;
+use bytes::Bytes;
+use h2::{Ping, Reason};
+use http::Request;
+use prost::Message as _;
+use tokio::net::TcpStream;
+use tokio::task::spawn_local;
+
+use super::{FakeMember, TestProxy, run};
+use crate::grpc::caller::Caller;
+use crate::grpc::members::Members;
+
+/// Checks that a read gets its response.
+async fn check_read(members: &Members, member: &mut FakeMember) {
+    let (path, caller) = (Method::Range.path(), Caller::default());
+    let request = RangeRequest::default();
+    let (read, ()) = tokio::join!(members.request(path, &request, &caller), async {
+        let response = RangeResponse {
+            count: 7,
+            ..RangeResponse::default()
+        };
+        member.answer::<RangeRequest>(Method::Range, &response).await;
+    });
+    let read: RangeResponse = read.unwrap();
+    assert_eq!(read.count, 7);
+}
+
+/// The proxy reads as slowly as its client.
+#[test]
+fn a_response_that_is_not_read_stalls_no_other_call() {
+    run(async {
+        let mut member = FakeMember::start(1000).await;
+        let members = Members::new(member.config(), 2 << 20).unwrap();
+        let mut unread = Vec::new();
+        for _ in 0..16 {
+            let caller = Caller::default();
+            let stream = members.open(Method::Snapshot.path(), Bytes::new(), &caller).await;
+            let mut call = member.call(Method::Snapshot).await;
+            call.send_all(512 << 10).await;
+            unread.push((stream.unwrap(), call));
+        }
+        check_read(&members, &mut member).await;
+    });
+}
+
+#[test]
+fn watches_and_renewals_leave_room_for_other_calls() {
+    run(async {
+        let mut member = FakeMember::start(1).await;
+        let members = Members::new(member.config(), 2 << 20).unwrap();
+        let mut open = Vec::new();
+        for method in [Method::Watch, Method::LeaseKeepAlive] {
+            let stream = members.duplex(method.path(), &Caller::default()).await;
+            open.push((stream.unwrap(), member.call(method).await));
+        }
+        check_read(&members, &mut member).await;
+    });
+}
+
+#[test]
+fn watches_beyond_the_limit_of_a_connection_get_another_one() {
+    run(async {
+        let mut member = FakeMember::start(2).await;
+        let members = Members::new(member.config(), 2 << 20).unwrap();
+        let mut open = Vec::new();
+        for _ in 0..5 {
+            let stream = members.duplex(Method::Watch.path(), &Caller::default()).await;
+            open.push((stream.unwrap(), member.call(Method::Watch).await));
+        }
+        let (first, call) = &mut open[0];
+        call.respond(&RangeResponse::default());
+        assert_eq!(first.next().await, Ok(Some(Bytes::new())));
+    });
+}
+
+#[test]
+fn each_renewal_reaches_a_member() {
+    run(async {
+        let mut member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let request = LeaseKeepAliveRequest { id: 7 };
+        let mut first = proxy.open(Method::LeaseKeepAlive, &[]).await;
+        first.send(&request).unwrap();
+        let mut call = member.call(Method::LeaseKeepAlive).await;
+        assert_eq!(call.request::<LeaseKeepAliveRequest>().await, request);
+        let mut second = proxy.open(Method::LeaseKeepAlive, &[]).await;
+        second.send(&request).unwrap();
+        assert_eq!(call.request::<LeaseKeepAliveRequest>().await, request);
+        for (client, ttl) in [(&mut first, 5), (&mut second, 0)] {
+            let response = LeaseKeepAliveResponse {
+                header: None,
+                id: 7,
+                ttl,
+            };
+            call.respond(&response);
+            assert_eq!(client.next().await, Ok(Some(response.encode_to_vec().into())));
+        }
+    });
+}
+
+#[test]
+fn a_token_that_a_member_might_not_accept_as_a_header_is_refused() {
+    run(async {
+        let member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let token = "a".repeat(20_000);
+        let mut stream = proxy.open(Method::Watch, &[("token", &token)]).await;
+        let refusal = stream.next().await.unwrap_err();
+        assert_eq!(refusal, api::error::INVALID_AUTH_TOKEN);
+    });
+}
+
+#[test]
+fn a_client_that_pings_too_often_is_disconnected() {
+    run(async {
+        let member = FakeMember::start(1000).await;
+        for (flags, answers) in [
+            ("--grpc-keepalive-min-time=1h", 3),
+            ("--grpc-keepalive-min-time=1ns", 10),
+        ] {
+            let proxy = TestProxy::start(&member, flags).await;
+            let socket = TcpStream::connect(&proxy.address).await.unwrap();
+            let (mut sender, mut connection) = h2::client::handshake(socket).await.unwrap();
+            let mut pings = connection.ping_pong().unwrap();
+            let connection = spawn_local(connection);
+            let request = Request::post(format!("http://{}{}", proxy.address, Method::Watch.path()))
+                .header("content-type", "application/grpc")
+                .body(())
+                .unwrap();
+            let (response, _requests) = sender.send_request(request, false).unwrap();
+            let _call = response.await.unwrap();
+            let mut answered = 0;
+            while answered < 10 && pings.ping(Ping::opaque()).await.is_ok() {
+                answered += 1;
+            }
+            assert_eq!(answered, answers, "{flags}");
+            if answered < 10 {
+                let error = connection.await.unwrap().unwrap_err();
+                assert_eq!(error.reason(), Some(Reason::ENHANCE_YOUR_CALM), "{error}");
+            }
+        }
+    });
+}
+
+/// All clients of a proxy share its connection to a member.
+#[test]
+fn responses_to_canceled_calls_do_not_end_the_connection() {
+    run(async {
+        let mut member = FakeMember::start(5000).await;
+        let client = client::Client::connect(&member.config(), None).await.unwrap();
+        let mut kept = client.stream(Method::Watch.path(), &[]).await.unwrap();
+        let mut kept_call = member.call(Method::Watch).await;
+        let message = api::etcdserverpb::WatchResponse::default();
+        for _ in 0..30 {
+            let (mut streams, mut calls) = (Vec::new(), Vec::new());
+            for _ in 0..200 {
+                streams.push(client.stream(Method::Watch.path(), &[]).await.unwrap());
+                calls.push(member.call(Method::Watch).await);
+            }
+            calls.iter_mut().for_each(|call| call.respond(&message));
+            kept_call.respond(&message);
+            drop(streams);
+            assert!(kept.next().await.unwrap().is_some());
+        }
+    });
+}
+
+#[test]
+fn a_transaction_with_many_writes_removes_cached_reads() {
+    use api::etcdserverpb::{PutRequest, RequestOp, TxnRequest, TxnResponse, request_op};
+    run(async {
+        let mut member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let read = RangeRequest {
+            key: "999".into(),
+            serializable: true,
+            ..RangeRequest::default()
+        };
+        let put = |number: u32| RequestOp {
+            request: Some(request_op::Request::RequestPut(PutRequest {
+                key: number.to_string().into(),
+                ..PutRequest::default()
+            })),
+        };
+        let txn = TxnRequest {
+            success: (0..1000).map(put).collect(),
+            ..TxnRequest::default()
+        };
+        for count in [0, 1] {
+            let (value, written) = (
+                RangeResponse {
+                    count,
+                    ..RangeResponse::default()
+                },
+                TxnResponse::default(),
+            );
+            let (found, _): (_, RangeRequest) = tokio::join!(
+                proxy.call(Method::Range, &read),
+                member.answer(Method::Range, &value)
+            );
+            assert_eq!(found, Ok(value));
+            let (result, _): (_, TxnRequest) = tokio::join!(
+                proxy.call(Method::Txn, &txn),
+                member.answer(Method::Txn, &written)
+            );
+            assert_eq!(result, Ok(written));
+        }
+    });
+}

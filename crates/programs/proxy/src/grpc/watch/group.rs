@@ -1,0 +1,237 @@
+//! A group of watchers that share one watch of a member. This module decides which events each of them has received; it
+//! does no I/O.
+//!
+//! All events before `next` were given to the watchers. The group also remembers the last events, so that a watcher that
+//! is a little behind can join it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+
+use api::etcdserverpb::ResponseHeader;
+use bytes::Bytes;
+use tokio::sync::Notify;
+
+use super::batch::Batch;
+use super::watcher::Watcher;
+use crate::grpc::memory::{Memory, Permit};
+use crate::grpc::metrics::Metrics;
+
+/// How many bytes of past events a group remembers.
+const RECENT_BYTES_MAX: usize = 256 << 10;
+/// How many responses with past events a group remembers.
+const RECENT_MAX: usize = 1000;
+
+/// The key range of a watch, and whether it must end without a leader.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Span {
+    pub key: Bytes,
+    pub range_end: Bytes,
+    pub requires_leader: bool,
+}
+
+/// Watchers that share one watch of a member.
+pub struct Group {
+    pub span: Span,
+    /// The token of the watch. The watchers may have others: each was checked when it joined.
+    pub token: Option<String>,
+    /// The first revision whose events the group has not received.
+    next: Cell<i64>,
+    watchers: RefCell<BTreeMap<u64, Rc<Watcher>>>,
+    recent: RefCell<Recent>,
+    /// The member must be asked for its revision.
+    pub wants_progress: Cell<bool>,
+    /// The task of the group must look at its state.
+    pub changed: Notify,
+    memory: Memory,
+    _permit: Permit,
+    metrics: Rc<Metrics>,
+}
+
+struct Recent {
+    batches: VecDeque<(Rc<Batch>, Permit)>,
+    bytes: usize,
+    /// `batches` has all events from this revision on.
+    from: i64,
+}
+
+impl Group {
+    /// A group that begins with the events of revision `next`, or `None` if there is no memory for it.
+    pub fn new(
+        span: Span,
+        token: Option<String>,
+        next: i64,
+        memory: &Memory,
+        metrics: &Rc<Metrics>,
+    ) -> Option<Rc<Group>> {
+        let length = span.key.len() + span.range_end.len() + token.as_ref().map_or(0, String::len);
+        let permit = memory.for_stream(length)?;
+        Some(Rc::new(Group {
+            span,
+            token,
+            next: Cell::new(next),
+            watchers: RefCell::default(),
+            recent: RefCell::new(Recent {
+                batches: VecDeque::new(),
+                bytes: 0,
+                from: next,
+            }),
+            wants_progress: Cell::new(false),
+            changed: Notify::new(),
+            memory: memory.clone(),
+            _permit: permit,
+            metrics: metrics.clone(),
+        }))
+    }
+
+    pub fn next(&self) -> i64 {
+        self.next.get()
+    }
+
+    pub fn len(&self) -> usize {
+        self.watchers.borrow().len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.watchers.borrow().is_empty()
+    }
+
+    /// Whether a watcher that has not received the events from `next` on can join without missing one.
+    pub fn covers(&self, next: i64) -> bool {
+        self.recent.borrow().from <= next
+    }
+
+    /// Adds a watcher, and gives it the events that it has missed.
+    pub fn join(self: &Rc<Self>, watcher: Rc<Watcher>) {
+        for (batch, _) in &self.recent.borrow().batches {
+            watcher.deliver(batch);
+        }
+        if watcher.awaits_progress() {
+            self.ask_for_progress();
+        }
+        watcher.set_group(self);
+        self.change(|watchers| watchers.insert(watcher.number, watcher));
+        // The task of the group may wait because no other watcher has room.
+        self.changed.notify_one();
+    }
+
+    /// Removes a watcher.
+    pub fn leave(&self, watcher: &Watcher) {
+        self.change(|watchers| watchers.remove(&watcher.number));
+        self.changed.notify_one();
+    }
+
+    /// Removes all watchers.
+    pub fn take_all(&self) -> Vec<Rc<Watcher>> {
+        self.changed.notify_one();
+        self.change(std::mem::take).into_values().collect()
+    }
+
+    /// Changes the set of watchers, and updates the number of those that share a watch.
+    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Rc<Watcher>>) -> T) -> T {
+        let mut watchers = self.watchers.borrow_mut();
+        let shared = &self.metrics.watchers_shared;
+        let of_others = shared.get() - watchers.len().saturating_sub(1);
+        let result = change(&mut watchers);
+        shared.set(of_others + watchers.len().saturating_sub(1));
+        result
+    }
+
+    /// Asks the member for its revision as soon as possible.
+    pub fn ask_for_progress(&self) {
+        self.wants_progress.set(true);
+        self.changed.notify_one();
+    }
+
+    /// Whether a client waits for the progress of one of the watchers.
+    pub fn awaits_progress(&self) -> bool {
+        self.watchers
+            .borrow()
+            .values()
+            .any(|watcher| watcher.awaits_progress())
+    }
+
+    /// Whether one of the watchers can receive another response.
+    pub fn has_room(&self) -> bool {
+        let watchers = self.watchers.borrow();
+        watchers.is_empty() || watchers.values().any(|watcher| watcher.has_room())
+    }
+
+    /// A number that changes when the queue of a watcher regains room.
+    pub fn turns(&self) -> u64 {
+        let watchers = self.watchers.borrow();
+        watchers
+            .values()
+            .map(|watcher| watcher.stream.outbox.turns())
+            .sum()
+    }
+
+    /// Whether all clients keep up with their watchers.
+    pub fn is_current(&self) -> bool {
+        self.watchers
+            .borrow()
+            .values()
+            .all(|watcher| watcher.is_current())
+    }
+
+    /// Gives a batch to the watchers. Returns those whose clients are too slow, which have left the group and have not
+    /// received it. They are never all of them.
+    pub fn deliver(&self, batch: Batch) -> Vec<Rc<Watcher>> {
+        let batch = Rc::new(batch);
+        // The room of a queue is looked at before the first event, so the watchers of one client stay together.
+        let slow = self.change(|watchers| {
+            // If no client has room, only the one with the shortest queue stays. The queue of a frozen client would otherwise
+            // grow with each turn of another client.
+            let streams = watchers.values().map(|watcher| &watcher.stream);
+            let fastest = streams.min_by_key(|stream| stream.outbox.bytes());
+            let stays = |watcher: &Watcher| {
+                watcher.has_room() || fastest.is_some_and(|stream| Rc::ptr_eq(stream, &watcher.stream))
+            };
+            let slow = watchers.values().filter(|watcher| !stays(watcher));
+            let slow: Vec<u64> = slow.map(|watcher| watcher.number).collect();
+            slow.iter().filter_map(|number| watchers.remove(number)).collect()
+        });
+        let watchers = self.watchers.borrow();
+        watchers.values().for_each(|watcher| watcher.deliver(&batch));
+        drop(watchers);
+        self.next.set(self.next.get().max(batch.last() + 1));
+        self.remember(batch);
+        slow
+    }
+
+    fn remember(&self, batch: Rc<Batch>) {
+        let mut recent = self.recent.borrow_mut();
+        loop {
+            let fits = recent.bytes + batch.len() <= RECENT_BYTES_MAX && recent.batches.len() < RECENT_MAX;
+            if fits && let Some(permit) = self.memory.for_events(batch.len()) {
+                recent.bytes += batch.len();
+                recent.batches.push_back((batch, permit));
+                return;
+            }
+            let Some((oldest, _)) = recent.batches.pop_front() else {
+                recent.from = batch.last() + 1;
+                return;
+            };
+            recent.bytes -= oldest.len();
+            recent.from = oldest.last() + 1;
+        }
+    }
+
+    /// Forgets all past events, so that no watcher joins from an earlier revision.
+    pub fn forget_recent(&self) {
+        let mut recent = self.recent.borrow_mut();
+        recent.batches.clear();
+        (recent.bytes, recent.from) = (0, self.next());
+    }
+
+    /// Records that there are no more events up to the revision of the header. `is_response` means that the proxy has
+    /// asked for this.
+    pub fn progress(&self, header: &ResponseHeader, is_response: bool) {
+        self.next.set(self.next.get().max(header.revision + 1));
+        // Watchers may leave while their clients are told.
+        let watchers: Vec<Rc<Watcher>> = self.watchers.borrow().values().cloned().collect();
+        for watcher in watchers {
+            watcher.progress(header, is_response);
+        }
+    }
+}

@@ -1,0 +1,563 @@
+//! Watches of clients. All watchers of a key range form a group with one watch of a member, on a stream of its own.
+//!
+//! - A watcher that starts in the past gets the events that its group remembers. If these are not enough, it begins a
+//!   group of its own, which catches up and then joins the first one.
+//! - A client that reads too slowly leaves the group in the same way. A group whose clients are all too slow stops reading,
+//!   and closes its watch after a few seconds.
+//! - If a connection ends, the group goes on at another member after the last event, and its watchers do not notice.
+//!
+//! A watcher is checked by a read of its range with its own token, so it cannot join a group that it may not see. The
+//! member knows only the token of the group, so watchers with other tokens are checked again every few seconds.
+
+mod batch;
+mod group;
+mod watcher;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, HashSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use api::error::{COMPACTED, Code, NO_LEADER, REQUEST_TOO_MANY_REQUESTS, Status};
+use api::etcdserverpb::watch_request::RequestUnion;
+use api::etcdserverpb::{
+    RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use api::method::Method;
+use bytes::Bytes;
+use tokio::sync::Notify;
+use tokio::task::spawn_local;
+use tokio::time::Instant;
+
+use self::batch::{Batch, Options, revision};
+use self::group::{Group, Span};
+use self::watcher::{ClientStream, NO_WATCH_ID, Watcher};
+use crate::grpc::caller::Caller;
+use crate::grpc::memory::Memory;
+use crate::grpc::metrics::{CallRecord, Metrics, add};
+use crate::grpc::reply::Outbox;
+use crate::grpc::requests::Requests;
+use crate::grpc::store::Store;
+
+/// Pause before a group tries to reach a member again, or repeats a request for progress.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// If its member has no leader, a call is repeated this often for each further endpoint. Concurrent calls share the rotation,
+/// so one call may reach the same member several times.
+const LEADER_ATTEMPTS: usize = 8;
+/// The most watchers of one client stream, so that a client that forgets to cancel its watches leaves memory for others.
+const STREAM_WATCHERS_MAX: usize = 1 << 14;
+/// How often a group that catches up asks whether it has received all events.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause between the checks of watchers that have another token than their group.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a group keeps a watch that it does not read. Its unsent events count against the limit of the member for the
+/// connection, which all groups share.
+const UNREAD_MAX: Duration = Duration::from_secs(5);
+
+// The texts of etcd (mvcc/watcher.go).
+const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
+const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+
+/// The watches of all clients.
+pub struct Watches {
+    store: Rc<Store>,
+    metrics: Rc<Metrics>,
+    /// The groups of each range. There is usually one.
+    groups: RefCell<HashMap<Span, Vec<Rc<Group>>>>,
+    watchers_made: Cell<u64>,
+    memory: Memory,
+    /// A client stream has room again.
+    room: Rc<Notify>,
+    /// The header of the last response, for refusals.
+    header: Cell<ResponseHeader>,
+}
+
+/// How the watch of a group has ended.
+enum Ended {
+    /// The group has no watchers, or they have joined another group.
+    Empty,
+    /// All watchers of the group are too slow.
+    Unread,
+    /// A watch "from now" begins after revisions that the group needs.
+    TooLate,
+    /// The member has canceled the watch.
+    Canceled(WatchResponse),
+}
+
+impl Watches {
+    pub fn new(store: Rc<Store>, memory: Memory, metrics: Rc<Metrics>) -> Rc<Watches> {
+        Rc::new(Watches {
+            store,
+            metrics,
+            groups: RefCell::default(),
+            watchers_made: Cell::new(0),
+            memory,
+            room: Rc::default(),
+            header: Cell::default(),
+        })
+    }
+
+    /// The queue for the responses to a client.
+    pub fn outbox(&self, record: CallRecord) -> Rc<Outbox> {
+        Outbox::new(record, self.room.clone())
+    }
+
+    /// Serves the call `Watch` of a client.
+    pub async fn serve(
+        self: Rc<Self>,
+        requests: Requests,
+        outbox: Rc<Outbox>,
+        caller: Caller,
+    ) -> Result<(), Status> {
+        let stream = ClientStream::new(outbox, caller.token.clone(), caller.requires_leader);
+        let _open = OpenStream(stream.clone());
+        tokio::select! {
+            result = self.serve_requests(&stream, requests, &caller) => result,
+            refusal = self.recheck(&stream) => Err(refusal),
+        }
+    }
+
+    /// Returns when no member confirms that the user of a stream may read its ranges. The client then connects again, with a new
+    /// token if its old one has only expired.
+    async fn recheck(&self, stream: &ClientStream) -> Status {
+        loop {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            let groups = stream
+                .watchers
+                .borrow()
+                .values()
+                .filter_map(|watcher| watcher.group())
+                .collect::<Vec<_>>();
+            let shared = groups.into_iter().filter(|group| group.token != stream.token);
+            for span in shared.map(|group| group.span.clone()).collect::<HashSet<_>>() {
+                let caller = Caller {
+                    token: stream.token.clone(),
+                    ..Caller::proxy(RECHECK_INTERVAL)
+                };
+                if let Err(status) = self.check(&span.key, &span.range_end, &caller).await {
+                    return Status::with(Code::Unavailable, status.to_string());
+                }
+            }
+        }
+    }
+
+    async fn serve_requests(
+        self: &Rc<Self>,
+        stream: &Rc<ClientStream>,
+        mut requests: Requests,
+        caller: &Caller,
+    ) -> Result<(), Status> {
+        while let Some(WatchRequest { request_union }) = requests.next(&stream.outbox).await? {
+            match request_union {
+                Some(RequestUnion::CreateRequest(create)) => self.create(stream, create, caller).await?,
+                Some(RequestUnion::CancelRequest(cancel)) => self.cancel(stream, cancel.watch_id),
+                Some(RequestUnion::ProgressRequest(_)) => stream.request_progress(),
+                None => {}
+            }
+        }
+        // etcd keeps the stream open after the client's last request.
+        std::future::pending().await
+    }
+
+    async fn create(
+        self: &Rc<Self>,
+        stream: &Rc<ClientStream>,
+        mut request: WatchCreateRequest,
+        caller: &Caller,
+    ) -> Result<(), Status> {
+        if request.key.is_empty() {
+            // The smallest key: v3rpc/watch.go.
+            request.key = Bytes::from_static(b"\0");
+        }
+        let header = match self.check(&request.key, &request.range_end, caller).await {
+            Ok(header) => header,
+            Err(status) if matches!(status.code, Code::Unavailable | Code::DeadlineExceeded) => {
+                return Err(status);
+            }
+            Err(status) => {
+                self.refuse(stream, &status.to_string());
+                return Ok(());
+            }
+        };
+        self.header.set(header);
+        if request.start_revision < 0 {
+            self.refuse(stream, &COMPACTED.message);
+        } else if !is_range(&request.key, &request.range_end) {
+            self.refuse(stream, EMPTY_RANGE);
+        } else if let Some(id) = stream.take_id(request.watch_id) {
+            self.add(stream, id, &request, header);
+        } else {
+            self.refuse(stream, DUPLICATE_ID);
+        }
+        Ok(())
+    }
+
+    fn add(
+        self: &Rc<Self>,
+        stream: &Rc<ClientStream>,
+        id: i64,
+        request: &WatchCreateRequest,
+        header: ResponseHeader,
+    ) {
+        let next = match request.start_revision {
+            0 => header.revision + 1,
+            start => start,
+        };
+        // A part of the request would keep all of it in memory.
+        let span = Span {
+            key: Bytes::copy_from_slice(&request.key),
+            range_end: Bytes::copy_from_slice(&request.range_end),
+            requires_leader: stream.requires_leader,
+        };
+        let may_add = stream.watchers.borrow().len() < STREAM_WATCHERS_MAX;
+        let permit = self.memory.for_watcher().filter(|_| may_add);
+        let group = permit
+            .as_ref()
+            .and_then(|_| self.group_for(&span, &stream.token, next));
+        let Some((permit, group)) = permit.zip(group) else {
+            return self.refuse(stream, &REQUEST_TOO_MANY_REQUESTS.message);
+        };
+        stream.respond(&WatchResponse {
+            header: Some(header),
+            watch_id: id,
+            created: true,
+            ..WatchResponse::default()
+        });
+        let options = Options::new(request.prev_kv, &request.filters);
+        self.watchers_made.set(self.watchers_made.get() + 1);
+        let number = self.watchers_made.get();
+        let watcher = Watcher::new(number, id, stream, next, options, request.progress_notify, permit);
+        stream.watchers.borrow_mut().insert(id, watcher.clone());
+        group.join(watcher);
+    }
+
+    /// Checks the permission to read the range. Returns the header with the current revision.
+    async fn check(&self, key: &Bytes, range_end: &Bytes, caller: &Caller) -> Result<ResponseHeader, Status> {
+        let read = RangeRequest {
+            key: key.clone(),
+            range_end: range_end.clone(),
+            limit: 1,
+            serializable: true,
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        // A member without a leader may be cut off, and have an old revision.
+        let mut attempts = self.leader_attempts();
+        loop {
+            let caller = Caller {
+                requires_leader: caller.requires_leader || attempts > 0,
+                ..caller.clone()
+            };
+            match self.store.request(Method::Range, &read, &caller).await {
+                Err(status) if attempts > 0 && status.message == NO_LEADER.message => attempts -= 1,
+                result => return result.map(|found: RangeResponse| found.header.unwrap_or_default()),
+            }
+        }
+    }
+
+    fn leader_attempts(&self) -> usize {
+        LEADER_ATTEMPTS * self.store.members.endpoints().len().saturating_sub(1)
+    }
+
+    fn refuse(&self, stream: &ClientStream, reason: &str) {
+        stream.respond(&WatchResponse {
+            header: Some(self.header.get()),
+            watch_id: NO_WATCH_ID,
+            created: true,
+            canceled: true,
+            cancel_reason: reason.to_owned(),
+            ..WatchResponse::default()
+        });
+    }
+
+    fn cancel(&self, stream: &ClientStream, id: i64) {
+        let watcher = stream.watchers.borrow().get(&id).cloned();
+        if let Some(watcher) = watcher {
+            if let Some(group) = watcher.group() {
+                group.leave(&watcher);
+            }
+            let mut header = self.header.get();
+            header.revision = header.revision.max(watcher.next() - 1);
+            stream.end_watcher(&WatchResponse {
+                header: Some(header),
+                watch_id: id,
+                canceled: true,
+                ..WatchResponse::default()
+            });
+        }
+    }
+
+    /// The group for a watcher that has received all events before `next`: one that still has the following events, or a
+    /// new one. `None` means that there is no memory for it.
+    fn group_for(self: &Rc<Self>, span: &Span, token: &Option<String>, next: i64) -> Option<Rc<Group>> {
+        let groups = self.groups.borrow();
+        let fitting = groups.get(span).into_iter().flatten();
+        let fitting = fitting.filter(|group| group.covers(next));
+        let found = fitting.max_by_key(|group| group.next()).cloned();
+        drop(groups);
+        found.or_else(|| self.begin_group(span, token, next))
+    }
+
+    fn begin_group(self: &Rc<Self>, span: &Span, token: &Option<String>, next: i64) -> Option<Rc<Group>> {
+        let group = Group::new(span.clone(), token.clone(), next, &self.memory, &self.metrics)?;
+        let mut groups = self.groups.borrow_mut();
+        groups.entry(span.clone()).or_default().push(group.clone());
+        spawn_local(self.clone().run(group.clone()));
+        Some(group)
+    }
+
+    /// Follows the events of a group until it has no watchers.
+    async fn run(self: Rc<Self>, group: Rc<Group>) {
+        // A member sends no progress to a watch that starts in the future, so a current group first tries to watch "from now".
+        let mut from_now = group.next() > self.header.get().revision;
+        let mut attempts = self.leader_attempts();
+        while !group.is_empty() {
+            match self.follow(&group, &mut from_now, &mut attempts).await {
+                Ok(Ended::TooLate) => from_now = false,
+                Ok(Ended::Empty) => break,
+                Ok(Ended::Unread) => self.wait_for_room(&group).await,
+                Ok(Ended::Canceled(response)) => {
+                    self.forget(&group);
+                    return self.canceled(&group, &response);
+                }
+                Err(status) if is_refusal(status.code) => {
+                    self.forget(&group);
+                    let refusal = WatchResponse {
+                        header: Some(self.header.get()),
+                        canceled: true,
+                        cancel_reason: status.to_string(),
+                        ..WatchResponse::default()
+                    };
+                    return self.canceled(&group, &refusal);
+                }
+                Err(status) if attempts > 0 && status.message == NO_LEADER.message => attempts -= 1,
+                // The clients connect again, and then wait until there is a leader.
+                Err(status) if group.span.requires_leader && status.message == NO_LEADER.message => {
+                    for watcher in group.take_all() {
+                        watcher.stream.outbox.end(Err(NO_LEADER));
+                    }
+                }
+                Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+            }
+        }
+        self.forget(&group);
+    }
+
+    fn forget(&self, group: &Rc<Group>) {
+        let mut groups = self.groups.borrow_mut();
+        if let Some(of_span) = groups.get_mut(&group.span) {
+            of_span.retain(|other| !Rc::ptr_eq(other, group));
+            if of_span.is_empty() {
+                groups.remove(&group.span);
+            }
+        }
+    }
+
+    /// Opens the watch of a group, and delivers its events. A member that accepts the watch resets `attempts`.
+    async fn follow(
+        self: &Rc<Self>,
+        group: &Rc<Group>,
+        from_now: &mut bool,
+        attempts: &mut usize,
+    ) -> Result<Ended, Status> {
+        let request = WatchCreateRequest {
+            key: group.span.key.clone(),
+            range_end: group.span.range_end.clone(),
+            start_revision: if *from_now { 0 } else { group.next() },
+            progress_notify: true,
+            prev_kv: true,
+            ..WatchCreateRequest::default()
+        };
+        let caller = Caller {
+            token: group.token.clone(),
+            requires_leader: group.span.requires_leader,
+            deadline: None,
+        };
+        let mut watching = self.store.watch(request, &caller).await?;
+        // A member ignores a request for progress while the watch is behind. A request may also have been lost with the
+        // previous watch.
+        let (mut repeat_at, mut pause) = (Some(Instant::now() + RETRY_PAUSE), RETRY_PAUSE);
+        loop {
+            if !group.has_room()
+                && tokio::time::timeout(UNREAD_MAX, self.wait_for_room(group))
+                    .await
+                    .is_err()
+            {
+                return Ok(Ended::Unread);
+            }
+            if group.is_empty() {
+                return Ok(Ended::Empty);
+            }
+            if group.wants_progress.take() {
+                watching.request_progress().await?;
+                repeat_at.get_or_insert(Instant::now() + pause);
+            }
+            let is_alone = self
+                .groups
+                .borrow()
+                .get(&group.span)
+                .is_none_or(|groups| groups.len() < 2);
+            tokio::select! {
+                response = watching.next() => {
+                    let response = response?;
+                    if response.canceled {
+                        return Ok(Ended::Canceled(response));
+                    }
+                    if response.created {
+                        *attempts = self.leader_attempts();
+                        if *from_now && response.header.is_some_and(|header| header.revision >= group.next()) {
+                            return Ok(Ended::TooLate);
+                        }
+                        // The next watch tries "from now" first.
+                        *from_now = true;
+                    }
+                    self.receive(group, response);
+                }
+                () = group.changed.notified() => {}
+                () = tokio::time::sleep_until(repeat_at.unwrap_or_else(Instant::now)), if repeat_at.is_some() => {
+                    repeat_at = None;
+                    let is_open = group.awaits_progress();
+                    group.wants_progress.update(|wants| wants || is_open);
+                    pause = if is_open { PROGRESS_INTERVAL.min(2 * pause) } else { RETRY_PAUSE };
+                }
+                () = tokio::time::sleep(PROGRESS_INTERVAL), if !is_alone => group.wants_progress.set(true),
+            }
+        }
+    }
+
+    async fn wait_for_room(&self, group: &Group) {
+        // A busy group may fill the queue again first. This group delivers one response nevertheless.
+        let turns = group.turns();
+        while !group.has_room() && group.turns() == turns {
+            tokio::select! {
+                () = self.room.notified() => {}
+                () = group.changed.notified() => {}
+            }
+        }
+    }
+
+    fn receive(self: &Rc<Self>, group: &Rc<Group>, mut response: WatchResponse) {
+        let header = response.header.unwrap_or_default();
+        if response.created {
+            if header.revision + 1 < group.next() {
+                // The cluster may have been restored from a snapshot, and then has other events at these revisions.
+                group.forget_recent();
+            }
+            return;
+        }
+        if response.events.is_empty() {
+            group.progress(&header, response.watch_id == NO_WATCH_ID);
+        } else {
+            response.events.retain(|event| revision(event) >= group.next());
+            if response.events.is_empty() {
+                return;
+            }
+            let batch = Batch::new(header, response.events);
+            // The revisions since the previous event may be compacted already.
+            let next = batch.first();
+            let slow = group.deliver(batch);
+            add(&self.metrics.events_shared, group.len().saturating_sub(1) as u64);
+            self.separate(&group.span, slow, next);
+        }
+        self.merge(group);
+    }
+
+    /// Moves watchers that have received all events before `next` into a group of their own. Without memory for it, the
+    /// streams of their clients end, as in etcd. The clients connect again and go on after the last event.
+    fn separate(self: &Rc<Self>, span: &Span, watchers: Vec<Rc<Watcher>>, next: i64) {
+        let Some(first) = watchers.first() else { return };
+        let group = self.begin_group(span, &first.stream.token, next);
+        for watcher in watchers {
+            match &group {
+                Some(group) => group.join(watcher),
+                None => watcher.stream.outbox.end(Err(Status::with(
+                    Code::Unavailable,
+                    REQUEST_TOO_MANY_REQUESTS.message,
+                ))),
+            }
+        }
+    }
+
+    /// Moves the watchers of a group to another one of the same range, if that has all events that they need.
+    fn merge(&self, group: &Rc<Group>) {
+        if !group.is_current() {
+            return;
+        }
+        let groups = self.groups.borrow();
+        let mut others = groups.get(&group.span).into_iter().flatten();
+        let target = others.find(|other| {
+            !Rc::ptr_eq(other, group)
+                && !other.is_empty()
+                && other.next() >= group.next()
+                && other.covers(group.next())
+        });
+        let Some(target) = target.cloned() else { return };
+        drop(groups);
+        group
+            .take_all()
+            .into_iter()
+            .for_each(|watcher| target.join(watcher));
+    }
+
+    /// Ends watches that the member has canceled. If the reason is a compaction, the clients learn of it, and watchers that
+    /// need only newer events go on. If it is the token of the group, watchers with other tokens go on. A client whose
+    /// token has expired connects again with a new one.
+    fn canceled(self: &Rc<Self>, group: &Rc<Group>, response: &WatchResponse) {
+        let (canceled, others): (Vec<_>, Vec<_>) =
+            group
+                .take_all()
+                .into_iter()
+                .partition(|watcher| match response.compact_revision {
+                    0 => watcher.stream.token == group.token,
+                    compacted => watcher.next().max(group.next()) < compacted,
+                });
+        for watcher in canceled {
+            if response.compact_revision == 0 {
+                let reason = response.cancel_reason.clone();
+                watcher
+                    .stream
+                    .outbox
+                    .end(Err(Status::with(Code::Unavailable, reason)));
+                continue;
+            }
+            watcher.stream.end_watcher(&WatchResponse {
+                watch_id: watcher.id,
+                created: false,
+                ..response.clone()
+            });
+        }
+        let needed = others.iter().map(|watcher| watcher.next()).min();
+        let next = group.next().max(needed.unwrap_or_default());
+        self.separate(&group.span, others, next);
+    }
+}
+
+/// Removes the watchers of a client when its stream ends.
+struct OpenStream(Rc<ClientStream>);
+
+impl Drop for OpenStream {
+    fn drop(&mut self) {
+        for watcher in self.0.watchers.take().into_values() {
+            if let Some(group) = watcher.group() {
+                group.leave(&watcher);
+            }
+        }
+    }
+}
+
+/// Whether another attempt with the same token would fail, too.
+fn is_refusal(code: Code) -> bool {
+    matches!(
+        code,
+        Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument | Code::Unimplemented
+    )
+}
+
+/// Whether a range contains any key. An empty end means a single key, and `\0` no end.
+fn is_range(key: &Bytes, range_end: &Bytes) -> bool {
+    range_end.is_empty() || **range_end == *b"\0" || range_end > key
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,241 @@
+//! The watchers of one client stream, and the responses to it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::{Rc, Weak};
+
+use api::etcdserverpb::{ResponseHeader, WatchResponse};
+use bytes::Bytes;
+use listener::framing::Piece;
+use prost::Message;
+
+use super::batch::{Batch, Options};
+use super::group::Group;
+use crate::grpc::memory::Permit;
+use crate::grpc::reply::Outbox;
+
+/// The watch ID in responses that belong to no watcher (etcd: clientv3.InvalidWatchID).
+pub const NO_WATCH_ID: i64 = -1;
+
+/// A watch stream of a client.
+pub struct ClientStream {
+    pub outbox: Rc<Outbox>,
+    pub token: Option<String>,
+    pub requires_leader: bool,
+    pub watchers: RefCell<BTreeMap<i64, Rc<Watcher>>>,
+    next_id: Cell<i64>,
+    /// No event that was queued for the client is newer than this revision.
+    newest_event: Cell<i64>,
+    /// The client has asked for the revision that all its watchers have reached.
+    progress: RefCell<Option<Progress>>,
+}
+
+struct Progress {
+    /// The watchers whose revision is not known yet.
+    waiting: BTreeSet<i64>,
+    /// The smallest revision of the others.
+    reached: Option<ResponseHeader>,
+}
+
+/// A watcher of a client.
+pub struct Watcher {
+    /// Distinguishes the watchers of all streams.
+    pub number: u64,
+    pub id: i64,
+    pub stream: Rc<ClientStream>,
+    /// The first revision that the client wants.
+    start: i64,
+    /// The first revision whose events the client has not received.
+    next: Cell<i64>,
+    options: Options,
+    /// Whether the client wants progress notifications.
+    notify_progress: bool,
+    group: RefCell<Weak<Group>>,
+    _permit: Permit,
+}
+
+impl ClientStream {
+    pub fn new(outbox: Rc<Outbox>, token: Option<String>, requires_leader: bool) -> Rc<ClientStream> {
+        Rc::new(ClientStream {
+            outbox,
+            token,
+            requires_leader,
+            watchers: RefCell::default(),
+            next_id: Cell::new(0),
+            newest_event: Cell::new(0),
+            progress: RefCell::default(),
+        })
+    }
+
+    /// The ID for a new watcher, or `None` if the client has chosen one that is in use.
+    pub fn take_id(&self, chosen: i64) -> Option<i64> {
+        let watchers = self.watchers.borrow();
+        if chosen != 0 {
+            return (!watchers.contains_key(&chosen)).then_some(chosen);
+        }
+        while watchers.contains_key(&self.next_id.get()) {
+            self.next_id.set(self.next_id.get().wrapping_add(1));
+        }
+        Some(self.next_id.replace(self.next_id.get().wrapping_add(1)))
+    }
+
+    /// Queues a response without events.
+    pub fn respond(&self, response: &WatchResponse) {
+        self.outbox.push(Piece::new(response.encode_to_vec().into()));
+    }
+
+    /// Queues the last response of a watcher, and removes it.
+    pub fn end_watcher(&self, response: &WatchResponse) {
+        self.respond(response);
+        self.watchers.borrow_mut().remove(&response.watch_id);
+        // This may send a progress response. It comes last, because this watcher has not reached its revision.
+        self.reached(response.watch_id, None);
+    }
+
+    /// Finds out which revision all watchers have reached. Without watchers there is no response, as in etcd.
+    pub fn request_progress(&self) {
+        let watchers = self.watchers.borrow();
+        if watchers.is_empty() {
+            return;
+        }
+        *self.progress.borrow_mut() = Some(Progress {
+            waiting: watchers.keys().copied().collect(),
+            reached: None,
+        });
+        for watcher in watchers.values() {
+            if let Some(group) = watcher.group.borrow().upgrade() {
+                group.ask_for_progress();
+            }
+        }
+    }
+
+    /// Whether each watcher has received all events up to `revision`, and none after it. After a lost connection, a client
+    /// continues behind the revision of a progress response. It repeats a request that gets no response.
+    fn is_exactly_at(&self, revision: i64) -> bool {
+        let watchers = self.watchers.borrow();
+        let is_at = |watcher: &Rc<Watcher>| (watcher.start - 1..watcher.next()).contains(&revision);
+        self.newest_event.get() <= revision && watchers.values().all(is_at)
+    }
+
+    /// Records the revision of a watcher, or that it has ended. After the last one, the client gets its response.
+    fn reached(&self, id: i64, header: Option<&ResponseHeader>) {
+        let mut progress = self.progress.borrow_mut();
+        let Some(state) = progress.as_mut() else {
+            return;
+        };
+        if !state.waiting.remove(&id) {
+            return;
+        }
+        if let Some(header) = header
+            && state
+                .reached
+                .is_none_or(|reached| header.revision < reached.revision)
+        {
+            state.reached = Some(*header);
+        }
+        if !state.waiting.is_empty() {
+            return;
+        }
+        if let Some(Progress {
+            reached: Some(header),
+            ..
+        }) = progress.take()
+            && self.is_exactly_at(header.revision)
+        {
+            self.respond(&WatchResponse {
+                header: Some(header),
+                watch_id: NO_WATCH_ID,
+                ..WatchResponse::default()
+            });
+        }
+    }
+}
+
+impl Watcher {
+    pub fn new(
+        number: u64,
+        id: i64,
+        stream: &Rc<ClientStream>,
+        next: i64,
+        options: Options,
+        notify_progress: bool,
+        permit: Permit,
+    ) -> Rc<Watcher> {
+        Rc::new(Watcher {
+            number,
+            id,
+            stream: stream.clone(),
+            start: next,
+            next: Cell::new(next),
+            options,
+            notify_progress,
+            group: RefCell::default(),
+            _permit: permit,
+        })
+    }
+
+    pub fn next(&self) -> i64 {
+        self.next.get()
+    }
+
+    pub fn group(&self) -> Option<Rc<Group>> {
+        self.group.borrow().upgrade()
+    }
+
+    pub fn set_group(&self, group: &Rc<Group>) {
+        *self.group.borrow_mut() = Rc::downgrade(group);
+    }
+
+    pub fn has_room(&self) -> bool {
+        self.stream.outbox.has_room()
+    }
+
+    pub fn is_current(&self) -> bool {
+        self.stream.outbox.is_current()
+    }
+
+    pub fn awaits_progress(&self) -> bool {
+        let progress = self.stream.progress.borrow();
+        progress
+            .as_ref()
+            .is_some_and(|state| state.waiting.contains(&self.id))
+    }
+
+    /// Queues the events that the client has not received. They are shared, and only the head is made for this watcher.
+    pub fn deliver(&self, batch: &Batch) {
+        let next = self.next.get();
+        if batch.last() < next {
+            return;
+        }
+        self.next.set(batch.last() + 1);
+        let events = batch.encoded(next, self.options);
+        if events.is_empty() {
+            return;
+        }
+        self.stream.newest_event.update(|newest| newest.max(batch.last()));
+        let head = WatchResponse {
+            header: Some(batch.header),
+            watch_id: self.id,
+            ..WatchResponse::default()
+        };
+        let head = Bytes::from(head.encode_to_vec());
+        self.stream.outbox.push(Piece::from_parts(vec![head, events]));
+    }
+
+    /// The client has received all events up to the revision of the header, unless the watcher begins later.
+    pub fn progress(&self, header: &ResponseHeader, is_response: bool) {
+        if header.revision + 1 < self.next.get() {
+            return;
+        }
+        self.next.set(header.revision + 1);
+        if is_response {
+            self.stream.reached(self.id, Some(header));
+        } else if self.notify_progress {
+            self.stream.respond(&WatchResponse {
+                header: Some(*header),
+                watch_id: self.id,
+                ..WatchResponse::default()
+            });
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! The main loop of a front thread. It serves connections until the server stops, then waits until in-flight
+//! requests have ended.
+
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+use std::thread;
+
+use listener::handshake::{self, DETECT_PROTOCOL_MAX};
+use listener::{Incoming, Listener, ListenerKind, ListenerTls, Plain, Protocol};
+use member::FrontendParts;
+use member::frontend::Frontend;
+use rafthttp::{HttpRequest, Responder};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::task::{LocalSet, spawn_local};
+
+use crate::driver::{Event, Mailbox};
+use crate::front_thread::{Common, Front};
+use crate::grpc::{self, ConnectionPolicy};
+use crate::http::{self, HttpRoutes, peer_endpoints};
+use crate::services::auth::Bearer;
+
+/// Concurrent DNS lookups. The host names in certificates of peers are resolved.
+const LOOKUPS_MAX: usize = 4;
+
+/// A command to a front thread.
+pub enum FrontCommand {
+    /// Serve this connection.
+    Serve(Incoming, ListenerKind, Option<Arc<ListenerTls>>),
+    /// Accept connections and spread them over all front threads.
+    Accept(Vec<Listener>, Arc<Vec<CommandSender>>),
+    /// Respond to a request of another member.
+    PeerRequest(HttpRequest, Responder),
+    /// Finish in-flight requests and end.
+    Stop,
+}
+
+/// The command channel of a front thread.
+pub type CommandSender = UnboundedSender<FrontCommand>;
+
+/// Starts a front thread.
+pub fn start(
+    common: Arc<Common>,
+    parts: FrontendParts,
+    mailbox: Arc<Mailbox>,
+    events: Sender<Event>,
+) -> io::Result<CommandSender> {
+    let (commands, queue) = unbounded_channel();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .enable_time()
+        .max_blocking_threads(LOOKUPS_MAX)
+        .build()?;
+    let name = format!("front-{}", parts.front);
+    thread::Builder::new().name(name).spawn(move || {
+        let frontend = Frontend::new(parts.config, parts.shared, parts.views);
+        let front = Front::new(common, frontend, mailbox);
+        LocalSet::new().block_on(&runtime, run(front, queue, events));
+    })?;
+    Ok(commands)
+}
+
+async fn run(front: Rc<Front>, mut queue: UnboundedReceiver<FrontCommand>, events: Sender<Event>) {
+    spawn_local(front.clone().run_rounds());
+    let mut acceptors = Vec::new();
+    while let Some(command) = queue.recv().await {
+        match command {
+            FrontCommand::Serve(incoming, kind, listener_tls) => {
+                if let Ok(plain) = incoming.register() {
+                    spawn_local(serve(front.clone(), plain, kind, listener_tls));
+                }
+            }
+            FrontCommand::Accept(listeners, all) => {
+                for listener in listeners {
+                    let accepting = accept(front.clone(), listener, all.clone());
+                    acceptors.push(spawn_local(accepting));
+                }
+            }
+            FrontCommand::PeerRequest(request, responder) => {
+                spawn_local(peer_endpoints::respond(front.clone(), request, responder));
+            }
+            FrontCommand::Stop => break,
+        }
+    }
+    for acceptor in acceptors {
+        acceptor.abort();
+    }
+    front.stop();
+    spawn_local(async move {
+        front.wait_until_empty().await;
+        let _ = events.send(Event::Drained);
+    });
+    // Keep the runtime alive until the server is dropped: the member may still deliver messages.
+    while queue.recv().await.is_some() {}
+}
+
+/// Accepts connections and hands them to the front threads in turn.
+async fn accept(front: Rc<Front>, listener: Listener, all: Arc<Vec<CommandSender>>) {
+    let mut next = 0;
+    listener::accept_all(&front.common.log, listener, |incoming, acceptor| {
+        let command = FrontCommand::Serve(incoming, acceptor.kind, acceptor.tls.clone());
+        let _ = all[next % all.len()].send(command);
+        next += 1;
+    })
+    .await;
+}
+
+async fn serve(front: Rc<Front>, plain: Plain, kind: ListenerKind, listener_tls: Option<Arc<ListenerTls>>) {
+    let _connection = front.open_connection();
+    let (local, remote) = plain.addresses().unzip();
+    let admitted = tokio::select! {
+        admitted = handshake::admit(&front.common.log, plain, listener_tls.as_deref()) => admitted,
+        () = front.stopped() => return,
+    };
+    let Some(mut socket) = admitted else {
+        return;
+    };
+    let tls = socket.is_tls();
+    // Like etcd, ignore the name in a certificate if clients are not required to have one.
+    let requires_certificate = front.common.config.client_tls.client_cert_auth;
+    let common_name = socket.common_name().filter(|_| requires_certificate);
+    // An HTTP listener without the gateway gives no access to keys, and the console must not change that.
+    let serves_keys = kind != ListenerKind::ClientHttp || front.common.config.enable_grpc_gateway;
+    let routes = HttpRoutes::Client {
+        tls,
+        common_name: common_name.clone().filter(|name| !name.is_empty()),
+        has_console: serves_keys && front.common.config.console.mode != config::ConsoleMode::Off,
+        client: remote.map(|remote| remote.ip()),
+    };
+    let policy = ConnectionPolicy {
+        grpc: matches!(kind, ListenerKind::Client { .. }),
+        http: match kind {
+            ListenerKind::Client { http } => http.then_some(routes),
+            ListenerKind::ClientHttp => Some(routes),
+            ListenerKind::Metrics => Some(HttpRoutes::Metrics),
+            // The transport serves peers on its own thread.
+            ListenerKind::Peer => None,
+        },
+        tls,
+        local,
+        remote,
+        bearer: Bearer::new(common_name),
+    };
+    let protocol = tokio::select! {
+        protocol = tokio::time::timeout(DETECT_PROTOCOL_MAX, socket.detect_protocol()) => protocol,
+        () = front.stopped() => return,
+    };
+    match (protocol, policy.http.clone()) {
+        (Ok(Ok(Protocol::Http2)), _) => grpc::serve(front.clone(), socket, policy).await,
+        (Ok(Ok(Protocol::Http1)), Some(routes)) => http::serve(front.clone(), socket, routes).await,
+        _ => {}
+    }
+}

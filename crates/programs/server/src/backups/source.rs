@@ -1,0 +1,156 @@
+//! This member and its peers as the source of a backup. Uses only requests that members of etcd answer as well.
+
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use backup::{Cluster, MemberHash, Rules, Schedule, Voter};
+use disk::Disk;
+use member::Shared;
+use rafthttp::Dialer;
+
+use crate::{bootstrap, peer_codec};
+
+/// A member reads all its revisions for a hash.
+const HASH_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long the data file may take to reach the committed entries.
+const CATCH_UP_MAX: Duration = Duration::from_secs(60);
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
+
+pub struct Source {
+    pub shared: Arc<Shared>,
+    pub views: mvcc::ViewSource,
+    pub rules: Rules,
+    dialer: Dialer,
+    disk: Arc<dyn Disk>,
+    wal_dir: PathBuf,
+}
+
+impl Source {
+    pub fn new(
+        shared: &Arc<Shared>,
+        views: &mvcc::ViewSource,
+        dialer: &Dialer,
+        disk: &Arc<dyn Disk>,
+        config: &member::Config,
+    ) -> Source {
+        Source {
+            shared: shared.clone(),
+            views: views.clone(),
+            rules: Rules {
+                min_ttl: member::lessor::min_ttl_seconds(config.election_ticks, config.tick),
+                checkpoint_persist: config.lease_checkpoint_persist,
+                learners_max: config.learners_max,
+            },
+            dialer: dialer.clone(),
+            disk: disk.clone(),
+            wal_dir: config.wal_dir(),
+        }
+    }
+
+    pub(super) fn wal(&self) -> wal::CommittedReader {
+        wal::CommittedReader::new(self.disk.clone(), self.wal_dir.clone())
+    }
+
+    /// The size of the full WAL segments that wait for the log archive.
+    pub(super) fn held_bytes(&self) -> u64 {
+        self.shared
+            .held_segments(&*self.disk, &self.wal_dir)
+            .saturating_sub(1) as u64
+            * wal::SEGMENT_BYTES
+    }
+
+    pub(super) fn has_peers(&self) -> bool {
+        self.shared.cluster_info().members.len() > 1
+    }
+
+    /// How long this member waits for the others in each period. `None` without a leader, as its data may be old then.
+    pub(super) fn delay(&self, schedule: &Schedule) -> Option<Duration> {
+        let (own, leader) = (self.shared.member_id, self.shared.raft_status.leader());
+        let info = self.shared.cluster_info();
+        let ids = info.members.iter().map(|member| member.id);
+        let running: Vec<u64> = ids
+            .filter(|id| *id != own && self.shared.active_since(*id).is_some())
+            .collect();
+        (leader != 0 && self.shared.is_ready()).then(|| schedule.delay(own, leader, &running))
+    }
+
+    fn own_hash(&self, revision: i64) -> Result<MemberHash, mvcc::Error> {
+        let hash = self.views.load().hash_kv(revision)?;
+        let current_revision = hash.current_revision();
+        let found = hash.finish(mvcc::Wait::Block)?;
+        Ok(MemberHash {
+            hash: found.hash,
+            compact_revision: found.compact_revision,
+            current_revision,
+        })
+    }
+
+    fn peer_hash(&self, url: &str, revision: i64) -> Result<MemberHash, String> {
+        let call = peer_codec::hash_call(self.shared.cluster_id, revision, HASH_TIMEOUT);
+        let response = bootstrap::send(&self.dialer, url, call)?;
+        let found = peer_codec::read_hash(&response);
+        let found = found.ok_or_else(|| String::from_utf8_lossy(&response.body).trim().to_owned())?;
+        Ok(MemberHash {
+            hash: found.hash,
+            compact_revision: found.compact_revision,
+            current_revision: found.current_revision,
+        })
+    }
+}
+
+impl Cluster for Source {
+    fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
+        // An old state would pass the comparison, for example if a full disk has stopped the commits to the data file.
+        let committed = self.shared.raft_status.committed();
+        wait_until(|| self.shared.applied() >= committed)?;
+        let revision = self.views.load().revision;
+        wait_until(|| {
+            let view = self.views.load();
+            let has_index = mvcc::schema::consistent_index(&view.db).is_ok_and(|(index, _)| index > 0);
+            has_index && view.hash().revision() >= revision
+        })?;
+        let stream = self.views.load().db.stream();
+        backup::write_snapshot(stream, to)
+    }
+
+    fn fingerprint(&self, index: u64, term: u64) -> Option<u64> {
+        let entry = self.wal().read(index, (index, term)).ok()??.next()?.ok()?;
+        Some(backup::fingerprint(&entry))
+    }
+
+    fn voters(&self) -> Vec<Voter> {
+        let info = self.shared.cluster_info();
+        let voters = info.members.iter().filter(|member| !member.is_learner);
+        let mut voters: Vec<Voter> = voters
+            .map(|member| Voter::new(member.id, &member.name, &member.peer_urls))
+            .collect();
+        let leader = self.shared.raft_status.leader();
+        voters.sort_by_key(|voter| (voter.id != self.shared.member_id, voter.id == leader));
+        voters
+    }
+
+    fn hash(&self, voter: &Voter, revision: i64) -> Result<MemberHash, String> {
+        if voter.id == self.shared.member_id {
+            return self.own_hash(revision).map_err(|error| error.to_string());
+        }
+        let no_url = Err("it has no URL".to_owned());
+        voter.urls.iter().fold(no_url, |found, url| {
+            found.or_else(|_| self.peer_hash(url, revision))
+        })
+    }
+}
+
+fn wait_until(is_reached: impl Fn() -> bool) -> io::Result<()> {
+    let start = Instant::now();
+    while !is_reached() {
+        if start.elapsed() > CATCH_UP_MAX {
+            return Err(io::Error::other(
+                "its data file is behind the raft log; check its disk",
+            ));
+        }
+        std::thread::sleep(CATCH_UP_PAUSE);
+    }
+    Ok(())
+}

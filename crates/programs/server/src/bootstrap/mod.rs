@@ -1,0 +1,296 @@
+//! Requests to other members before this one opens its files, and before it serves clients.
+//!
+//! etcd: server/etcdserver/bootstrap.go, bootstrapCluster; embed/etcd.go, StartEtcd.
+
+pub mod discovery;
+mod initial_check;
+mod join;
+mod once;
+mod same_urls;
+mod self_join;
+
+use api::url;
+use api::version::{MIN_CLUSTER_VERSION, ReleaseLine, Version};
+use config::Discovery;
+use disk::Disk;
+use gocompat::log::{Level, Log as _, LogLine};
+use listener::descriptors::TooLow;
+use logging::Log;
+use member::{Config, InitialMember, Member};
+use rafthttp::{Call, Dialer, HttpResponse, call_and_wait};
+
+use crate::accept::listen::ListenError;
+use initial_check::InitialCheck;
+use join::Bootstrap;
+pub use once::Once;
+use same_urls::{Resolver, System, same_urls};
+pub use self_join::{SelfJoin, start_auto_promotion};
+
+/// Why a server did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// A listener could not be opened.
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    /// The process has too few file descriptors.
+    #[error(transparent)]
+    Descriptors(#[from] TooLow),
+    /// The settings contradict each other.
+    #[error("{0}")]
+    Settings(String),
+    /// A setting of backups is wrong.
+    #[error(transparent)]
+    Backup(#[from] backup::Error),
+    /// The discovery service refused the member.
+    #[error("{0}")]
+    Discovery(String),
+    /// The data directory could not be opened. The text says what to do.
+    #[error(transparent)]
+    Member(#[from] member::Error),
+    /// The system refused a thread or a runtime.
+    #[error("cannot start threads: {0}")]
+    Threads(#[from] std::io::Error),
+}
+
+/// Prepares a member without a WAL. A new cluster: checks that this member has not been part of it before, and
+/// finds the other members. An existing cluster: finds its ID and members, and its release unless
+/// `--emulated-version` is given. The results are stored in `config`.
+///
+/// # Errors
+/// If the member must not start. The texts are etcd's.
+pub fn before_opening(
+    config: &mut Config,
+    given: &config::Config,
+    disk: &dyn Disk,
+    dialer: &Dialer,
+    log: &Log,
+) -> Result<(), StartError> {
+    let discovery = &given.discovery;
+    // Damage is reported later, when the member is opened.
+    let has_log = wal::exists(disk, &config.wal_dir()).unwrap_or(true);
+    if has_log && discovery.is_asked_for() {
+        log.warn("discovery token is ignored since cluster already initialized; valid logs are found")
+            .show("wal-dir", config.wal_dir().display())
+            .emit();
+    }
+    if has_log || config.force_new_cluster {
+        return Ok(());
+    }
+    let own = config
+        .initial_cluster
+        .iter()
+        .find(|member| member.name == config.name);
+    if let Some(own) = own {
+        check_advertised(own, &config.advertise_peer_urls, &System::new(), log)
+            .map_err(StartError::Settings)?;
+        config.advertised_urls_match = true;
+    }
+    let bootstrap = Bootstrap::of(config);
+    let send = |url: &str, call: Call| send(dialer, url, call);
+    if config.new_cluster {
+        bootstrap.check_new(&send).map_err(StartError::Settings)?;
+        if discovery.is_asked_for() {
+            config.initial_cluster = discover(&bootstrap, discovery, log)?;
+        }
+        return Ok(());
+    }
+    if discovery.is_asked_for() {
+        let text = "discovery URL should not be set when joining existing initial cluster";
+        return Err(StartError::Settings(text.to_owned()));
+    }
+    let join = bootstrap.join(&send, &System::new(), log);
+    let (join, version) = join.map_err(StartError::Settings)?;
+    config.join = Some(join);
+    adopt_release_line(config, given, version);
+    Ok(())
+}
+
+/// Asks the other members for the release line of one that has joined, and was stopped before it had received the cluster
+/// version. The default line could upgrade the cluster.
+pub fn resume_join(config: &mut Config, given: &config::Config, dialer: &Dialer) {
+    if config.new_cluster || config.join.is_some() {
+        return;
+    }
+    if let Some(version) = Bootstrap::of(config).cluster_version(&|url, call| send(dialer, url, call)) {
+        adopt_release_line(config, given, version);
+    }
+}
+
+/// Makes a new member serve as the release of its cluster, unless `--emulated-version` is given.
+fn adopt_release_line(config: &mut Config, given: &config::Config, version: Version) {
+    if !given.emulated_is_given && version > MIN_CLUSTER_VERSION {
+        config.line = ReleaseLine::of(version);
+    }
+}
+
+/// Returns all members of the new cluster from the discovery service.
+fn discover(
+    bootstrap: &Bootstrap<'_>,
+    discovery: &Discovery,
+    log: &Log,
+) -> Result<Vec<InitialMember>, StartError> {
+    let Some(own) = bootstrap.own() else {
+        return Ok(bootstrap.cluster.to_vec());
+    };
+    let id = state_machine::member_id(&own.peer_urls, bootstrap.token, None);
+    let found = discovery::join(discovery, id, bootstrap.cluster, log).map_err(StartError::Discovery)?;
+    let mut urls: Vec<&String> = found.iter().flat_map(|member| &member.peer_urls).collect();
+    urls.sort_unstable();
+    if urls.windows(2).any(|pair| pair[0] == pair[1]) {
+        let text = format!(
+            "discovery cluster {} has duplicate url",
+            discovery::cluster_text(&found)
+        );
+        return Err(StartError::Settings(text));
+    }
+    Ok(found)
+}
+
+/// Checks that the member advertises the URLs that `--initial-cluster` has for it (etcd: config/config.go,
+/// advertiseMatchesCluster).
+fn check_advertised(
+    own: &InitialMember,
+    advertised: &[String],
+    resolver: &dyn Resolver,
+    log: &dyn gocompat::log::Log,
+) -> Result<(), String> {
+    let Err(error) = same_urls(advertised, &own.peer_urls, resolver, log) else {
+        return Ok(());
+    };
+    let named = |urls: &mut dyn Iterator<Item = &String>| -> String {
+        let all: Vec<String> = urls.map(|url| format!("{}={url}", own.name)).collect();
+        all.join(",")
+    };
+    let flag = advertised.join(",");
+    let missing = named(&mut own.peer_urls.iter().filter(|url| !advertised.contains(url)));
+    if !missing.is_empty() {
+        return Err(format!(
+            "--initial-cluster has {missing} but missing from --initial-advertise-peer-urls={flag} ({error})"
+        ));
+    }
+    let mut missing = advertised
+        .iter()
+        .filter(|url| !own.peer_urls.contains(url))
+        .peekable();
+    let cluster = named(&mut advertised.iter());
+    if missing.peek().is_some() {
+        let missing: Vec<&str> = missing.map(String::as_str).collect();
+        let missing = missing.join(",");
+        return Err(format!(
+            "--initial-advertise-peer-urls has {missing} but missing from --initial-cluster={cluster}"
+        ));
+    }
+    Err(format!(
+        "failed to resolve {flag} to match --initial-cluster={cluster} ({error})"
+    ))
+}
+
+/// Parses `--initial-cluster`: `name=url,name=url`, where a name is repeated for each of its URLs
+/// (client/pkg/types/urlsmap.go).
+///
+/// # Errors
+/// The texts are etcd's.
+pub fn initial_cluster(text: &str) -> Result<Vec<InitialMember>, String> {
+    let mut members: Vec<InitialMember> = Vec::new();
+    for item in text.split(',').filter(|item| !item.is_empty()) {
+        let (name, url) = item.split_once('=').unwrap_or((item, ""));
+        let url = url.trim();
+        api::url::parse_list(url).map_err(|error| format!("error setting up initial cluster: {error}"))?;
+        match members.iter_mut().find(|member| member.name == name) {
+            Some(member) => member.peer_urls.push(url.to_string()),
+            None => members.push(InitialMember {
+                name: name.to_string(),
+                peer_urls: vec![url.to_string()],
+            }),
+        }
+    }
+    for member in &mut members {
+        member.peer_urls.sort();
+    }
+    Ok(members)
+}
+
+/// Compares the store with those of the other members (feature gate `InitialCorruptCheck`).
+///
+/// # Errors
+/// If another member has different data. The texts are etcd's.
+pub fn before_serving(opened: &Member, config: &Config, dialer: &Dialer, log: &Log) -> Result<(), String> {
+    let own = opened.shared.member_id;
+    let failed = |error: mvcc::Error| format!("{own:x} failed to fetch hash ({error})");
+    let view = opened.views.load();
+    let hash = view.hash_kv(0).map_err(failed)?;
+    let check = InitialCheck {
+        own,
+        cluster_id: opened.shared.cluster_id,
+        hash: hash.finish(bbolt::Wait::Block).map_err(failed)?,
+        timeout: config.request_timeout(),
+        log,
+    };
+    let send = |url: &str, call: Call| send(dialer, url, call);
+    let checked = check.run(&opened.shared.cluster_info().members, &send);
+    if let Err(error) = &checked {
+        log.log(LogLine::new(Level::Error, "checkInitialHashKV failed").with("error", error.clone()));
+    }
+    checked
+}
+
+/// Sends a request to a peer URL, and waits for the response.
+pub fn send(dialer: &Dialer, url: &str, call: Call) -> Result<HttpResponse, String> {
+    let urls = url::parse_all([url])?;
+    call_and_wait(dialer, &urls[0], call).map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use gocompat::log::LogLine;
+
+    use super::*;
+    use crate::bootstrap::same_urls::tests::FakeResolver;
+
+    struct DiscardLog;
+
+    impl gocompat::log::Log for DiscardLog {
+        fn log(&self, _: LogLine) {}
+    }
+
+    #[test]
+    fn advertised_urls_must_match_the_initial_cluster() {
+        #[rustfmt::skip]
+        let table = [
+            ("http://a:1", "http://a:1", ""),
+            ("http://a:1", "http://192.0.2.1:1", ""),
+            ("http://a:1", "http://192.0.2.2:1",
+             "--initial-cluster has m=http://a:1 but missing from --initial-advertise-peer-urls=http://192.0.2.2:1 \
+              (resolved urls: \"http://192.0.2.2:1\" != \"http://192.0.2.1:1\")"),
+            ("http://a:1", "http://a:1 http://b:1",
+             "--initial-advertise-peer-urls has http://b:1 but missing from \
+              --initial-cluster=m=http://a:1,m=http://b:1"),
+        ];
+        for (cluster, advertised, wanted) in table {
+            let texts = |list: &str| -> Vec<String> { list.split(' ').map(str::to_owned).collect() };
+            let own = InitialMember {
+                name: "m".to_owned(),
+                peer_urls: texts(cluster),
+            };
+            let resolver = FakeResolver {
+                names: &[("a", "192.0.2.1", 0), ("b", "192.0.2.2", 0)],
+                waits: Cell::new(0),
+            };
+            let found = check_advertised(&own, &texts(advertised), &resolver, &DiscardLog);
+            assert_eq!(found.err().unwrap_or_default(), wanted, "{cluster} {advertised}");
+        }
+    }
+
+    #[test]
+    fn an_initial_cluster_is_parsed() {
+        let members = initial_cluster("b=http://x:2,a=http://y:1,b=http://x:1").unwrap();
+        assert_eq!(members[0].name, "b");
+        assert_eq!(members[0].peer_urls, ["http://x:1", "http://x:2"]);
+        assert_eq!(members[1].peer_urls, ["http://y:1"]);
+        for text in ["a", "a=", "a=b"] {
+            assert!(initial_cluster(text).is_err(), "{text}");
+        }
+    }
+}

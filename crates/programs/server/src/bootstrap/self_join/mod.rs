@@ -1,0 +1,206 @@
+//! `--join`: a server without a WAL adds itself to a running cluster. It waits without limit, and never starts a cluster
+//! of its own. The decisions are in `membership::plan`.
+
+mod own_urls;
+mod promotion;
+mod session;
+
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use api::version::Version;
+use disk::Disk;
+use listener::Listener;
+use logging::Log;
+use member::{Config, InitialMember, Join};
+use membership::plan::{Joiner, Step};
+use membership::{Error, Observation, PAUSE};
+use rafthttp::{Call, Dialer};
+
+use super::join::Bootstrap;
+use super::{Once, StartError, adopt_release_line, send};
+pub use promotion::start_auto_promotion;
+use session::Session;
+
+/// How long a member with a WAL tries to learn the cluster version. The cluster may need this member to elect a leader.
+const VERSION_PATIENCE: Duration = Duration::from_secs(10);
+
+/// How much more time systemd grants the start after each attempt.
+const START_EXTENSION: Duration = Duration::from_secs(120);
+
+/// The parts of a starting server that a join needs.
+pub struct SelfJoin<'a> {
+    pub given: &'a config::Config,
+    pub disk: &'a Arc<dyn Disk>,
+    pub dialer: &'a Dialer,
+    /// The listeners are bound, and nothing else accepts their connections yet.
+    pub listeners: &'a [Listener],
+    pub log: &'a Log,
+}
+
+impl SelfJoin<'_> {
+    /// Takes the place of [`super::before_opening`] if `--join` is set.
+    ///
+    /// # Errors
+    /// If the operator has to change a setting.
+    pub fn before_opening(&self, config: &mut Config) -> Result<(), StartError> {
+        if config.force_new_cluster {
+            // The member refuses this flag without a WAL.
+            return Ok(());
+        }
+        let marker = config.wal_dir().join(wal::JOIN_MARKER);
+        let has = |name| matches!(self.disk.metadata(&config.wal_dir().join(name)), Ok(Some(_)));
+        let must_join = has(wal::JOIN_MARKER) && !has(wal::EXCHANGE_MARKER);
+        // Damage is reported later, when the member is opened.
+        if must_join || !wal::exists(&**self.disk, &config.wal_dir()).unwrap_or(true) {
+            self.join(config)?;
+            // The marker stays until a WAL exists. Otherwise a start without --join would begin an empty cluster.
+            if wal::awaits_join(&**self.disk, &config.wal_dir()) {
+                return Ok(());
+            }
+            return self.disk.remove_dir_all(&marker).map_err(|error| {
+                StartError::Settings(format!("cannot remove {}: {error}", marker.display()))
+            });
+        }
+        if !self.given.emulated_is_given
+            && matches!(member::release_line(self.disk, &config.data_dir), Ok(None))
+        {
+            return self.resume(config);
+        }
+        Ok(())
+    }
+
+    /// Obtains an entry in the member list, and stores the cluster in `config`. The data directory, the peer
+    /// certificates and the version are checked before the first membership change.
+    fn join(&self, config: &mut Config) -> Result<(), StartError> {
+        member::check_empty(self.disk, config, self.log)?;
+        let endpoints = &self.given.join.endpoints;
+        self.log
+            .info("joining a running cluster")
+            .list("join", endpoints)
+            .emit();
+        let mut session = Session::new(self.given, endpoints.clone(), self.log)?;
+        let once = Once::new(self.log);
+        let mut replaces = self.given.join.replaces.clone();
+        loop {
+            match self.step(&mut session, config, &mut replaces, &once) {
+                Ok(true) => return Ok(()),
+                Ok(false) => {}
+                Err(Error::Temporary(reason)) => {
+                    logging::notify_systemd_status(
+                        &format!("waiting to join: {reason}"),
+                        Some(START_EXTENSION),
+                    );
+                    session.report("waiting to join the cluster", reason);
+                    thread::sleep(PAUSE);
+                }
+                Err(error) => {
+                    let reason = session::explain(&error);
+                    return Err(StartError::Settings(format!("cannot join the cluster: {reason}")));
+                }
+            }
+        }
+    }
+
+    /// Chooses the release line of a member that was stopped before it had received the cluster version. The default
+    /// line could upgrade the cluster.
+    fn resume(&self, config: &mut Config) -> Result<(), StartError> {
+        let mut session = Session::new(self.given, self.given.join.endpoints.clone(), self.log)?;
+        let (start, once) = (Instant::now(), Once::new(self.log));
+        while start.elapsed() < VERSION_PATIENCE {
+            match session
+                .observe(None)
+                .and_then(|cluster| self.version(&cluster, config, &once))
+            {
+                Ok(version) => {
+                    adopt_release_line(config, self.given, version);
+                    break;
+                }
+                Err(error) => session.report("waiting for the cluster version", session::explain(&error)),
+            }
+            thread::sleep(PAUSE);
+        }
+        Ok(())
+    }
+
+    /// Takes one step. Returns whether the join is complete.
+    fn step(
+        &self,
+        session: &mut Session,
+        config: &mut Config,
+        replaces: &mut String,
+        once: &Once<'_>,
+    ) -> Result<bool, Error> {
+        let verified_urls = own_urls::verify(&self.given.initial_advertise_peer_urls, self.listeners);
+        let cluster = session.observe(None)?;
+        let joiner = Joiner {
+            name: &config.name,
+            peer_urls: &config.advertise_peer_urls,
+            verified_urls: &verified_urls,
+            replaces,
+        };
+        match joiner.next(&cluster) {
+            Step::Wait(reason) => Err(Error::Temporary(reason)),
+            Step::Refuse(reason) => Err(Error::Settings(reason)),
+            Step::Change(change) => {
+                self.version(&cluster, config, once)?;
+                session.apply(&change, &cluster)?;
+                // One removal is enough. After that of a predecessor, the flag may be left over from an earlier join.
+                replaces.clear();
+                Ok(false)
+            }
+            Step::Done(_) => {
+                let version = self.version(&cluster, config, once)?;
+                adopt_release_line(config, self.given, version);
+                if verified_urls.is_empty() {
+                    self.log
+                        .warn("this member cannot reach its own peer URLs; check that the other members can")
+                        .list("initial-advertise-peer-urls", &config.advertise_peer_urls)
+                        .emit();
+                }
+                config.initial_cluster = vec![InitialMember {
+                    name: config.name.clone(),
+                    peer_urls: config.advertise_peer_urls.clone(),
+                }];
+                config.new_cluster = false;
+                config.join = Some(Join {
+                    cluster_id: cluster.cluster_id,
+                    members: cluster.members.iter().map(stored).collect(),
+                });
+                Ok(true)
+            }
+        }
+    }
+
+    /// The cluster version, from a peer URL of the leader. A response also proves that the peer certificates work.
+    fn version(&self, cluster: &Observation, config: &Config, once: &Once<'_>) -> Result<Version, Error> {
+        let bootstrap = Bootstrap::of(config);
+        let leader = cluster.member(cluster.leader).map(stored);
+        let send = |url: &str, call: Call| send(self.dialer, url, call);
+        if leader
+            .as_ref()
+            .and_then(|leader| bootstrap.is_downgrading(&send, leader))
+            == Some(true)
+        {
+            let text = "a downgrade is under way; wait for its end, or run 'etcdctl downgrade cancel'";
+            return Err(Error::Temporary(text.to_owned()));
+        }
+        let version = bootstrap.compatible_version(&send, leader.as_slice(), None, once);
+        version.ok_or_else(|| {
+            let text = "the leader reports no usable cluster version at its peer URLs; check the peer certificates, \
+                        the firewall and --emulated-version";
+            Error::Temporary(text.to_owned())
+        })
+    }
+}
+
+fn stored(member: &membership::Member) -> state_machine::Member {
+    state_machine::Member {
+        id: member.id,
+        name: member.name.clone(),
+        peer_urls: member.peer_urls.clone(),
+        client_urls: member.client_urls.clone(),
+        is_learner: member.is_learner,
+    }
+}

@@ -1,0 +1,100 @@
+//! `--auto-promote`: a learner asks the leader for its promotion when it has caught up. A voter sends nothing.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use api::etcdserverpb::{ResponseHeader, StatusResponse};
+use config::Config;
+use logging::Log;
+use member::Shared;
+use membership::plan::{self, Step};
+use membership::{Error, PAUSE};
+
+use super::session::{Session, explain};
+
+/// The pause after an error that the operator has to correct. The files of `--join-*` are read again after it.
+const ERROR_PAUSE: Duration = Duration::from_secs(10);
+
+/// Starts a thread that ends when the member votes or stops.
+pub fn start_auto_promotion(config: &Config, shared: &Arc<Shared>, log: &Log) -> std::io::Result<()> {
+    let (config, shared, log) = (config.clone(), shared.clone(), log.clone());
+    let run = move || {
+        // A member is ready when it has applied an entry of this process, so its member list is current then.
+        while !shared.is_ready() && !shared.raft_status.is_stopped() {
+            thread::sleep(PAUSE);
+        }
+        while is_running_learner(&shared) {
+            if let Err(error) = promote(&config, &shared, &log) {
+                log.error("this learner cannot promote itself")
+                    .error(error)
+                    .emit();
+                thread::sleep(ERROR_PAUSE);
+            }
+        }
+    };
+    thread::Builder::new()
+        .name("promotion".into())
+        .spawn(run)
+        .map(drop)
+}
+
+fn is_running_learner(shared: &Shared) -> bool {
+    let info = shared.cluster_info();
+    !shared.raft_status.is_stopped()
+        && info
+            .members
+            .iter()
+            .any(|member| member.id == shared.member_id && member.is_learner)
+}
+
+fn promote(config: &Config, shared: &Shared, log: &Log) -> Result<(), String> {
+    let mut session =
+        Session::new(config, endpoints(config, shared), log).map_err(|error| error.to_string())?;
+    while is_running_learner(shared) {
+        match step(&mut session, shared) {
+            Ok(()) => {}
+            Err(Error::Temporary(reason)) => session.report("this learner waits for its promotion", reason),
+            Err(error) => return Err(explain(&error)),
+        }
+        thread::sleep(PAUSE);
+    }
+    Ok(())
+}
+
+fn step(session: &mut Session, shared: &Shared) -> Result<(), Error> {
+    let raft = &shared.raft_status;
+    let own = StatusResponse {
+        header: Some(ResponseHeader {
+            cluster_id: shared.cluster_id,
+            member_id: shared.member_id,
+            ..ResponseHeader::default()
+        }),
+        leader: raft.leader(),
+        raft_applied_index: shared.applied(),
+        ..StatusResponse::default()
+    };
+    let cluster = session.observe(Some(own))?;
+    if raft.a_disk_is_full() || raft.wal_is_stalled() || raft.data_file_is_stalled() {
+        return Err(Error::Temporary("its disk is full or stuck".to_owned()));
+    }
+    match plan::promote(&cluster, shared.member_id) {
+        Step::Change(change) => session.apply(&change, &cluster),
+        Step::Wait(reason) | Step::Refuse(reason) => Err(Error::Temporary(reason)),
+        Step::Done(_) => Ok(()),
+    }
+}
+
+/// The URLs of `--join` and those of the voters. If the first one has TLS, URLs without it are left out.
+fn endpoints(config: &Config, shared: &Shared) -> Vec<String> {
+    let is_plain = |url: &String| url.starts_with("http://");
+    let info = shared.cluster_info();
+    let voters = info.members.iter().filter(|member| !member.is_learner);
+    let mut listed: Vec<String> = voters.flat_map(|member| member.client_urls.clone()).collect();
+    listed.sort_by_key(is_plain);
+    let mut urls = [config.join.endpoints.clone(), listed].concat();
+    if urls.first().is_some_and(|url| url.starts_with("https://")) {
+        urls.retain(|url| !is_plain(url));
+    }
+    urls
+}

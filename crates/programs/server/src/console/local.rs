@@ -1,0 +1,166 @@
+//! This member as the console sees it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ::console::{Examined, Member, PeerState, Reading, Snapshots};
+use api::error::{self, Status};
+use api::method::Method;
+use bytes::Bytes;
+use gocompat::log::LogLine;
+use listener::route::Route;
+use member::MemberInfo;
+use mutex::lock;
+use state_machine::OpKind;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::clock::unix_ms;
+use crate::front_thread::Common;
+use crate::metrics::calls::{RequestKind, number_of};
+use crate::metrics::histogram::buckets;
+
+/// The path on peer URLs below which a member serves its reports. etcd responds with 404.
+pub const REPORT_PATH: &str = "/mainstay/report/";
+/// How long another member may take for a report, at each of its URLs.
+const REPORT_MAX: Duration = Duration::from_secs(1);
+/// Older facts say nothing about the present.
+const EXAMINED_AGE_MAX: Duration = Duration::from_secs(60);
+
+pub struct Local {
+    pub common: Arc<Common>,
+    /// Leads to the front thread of the request. `None` if there is no request.
+    pub(super) calls: Option<mpsc::Sender<Call>>,
+}
+
+/// A call that a front thread makes for a handler.
+pub(super) struct Call {
+    pub user: Option<Arc<str>>,
+    pub method: Method,
+    pub message: Bytes,
+    pub reply: oneshot::Sender<Result<Bytes, Status>>,
+}
+
+impl Member for Local {
+    fn config(&self) -> &config::Config {
+        &self.common.config
+    }
+
+    fn shared(&self) -> &member::Shared {
+        &self.common.shared
+    }
+
+    fn view(&self) -> Arc<mvcc::View> {
+        self.common.views.load()
+    }
+
+    fn usage(&self) -> &usage_stats::Usage {
+        let usage = self.common.usage.as_ref();
+        usage.expect("a member with a console counts its usage")
+    }
+
+    fn now_ms(&self) -> u64 {
+        unix_ms()
+    }
+
+    fn log(&self, line: LogLine) {
+        gocompat::log::Log::log(&self.common.log, line);
+    }
+
+    fn examined(&self) -> Option<Examined> {
+        let last = self.common.metrics.findings.last.borrow();
+        let recent = last
+            .as_ref()
+            .filter(|last| last.ended.elapsed() < EXAMINED_AGE_MAX);
+        recent.map(|last| last.facts.clone())
+    }
+
+    fn clock_of(&self, id: u64) -> Option<doctor::ClockOffset> {
+        match id == self.shared().member_id {
+            true => Some(doctor::ClockOffset::default()),
+            false => self.common.metrics.network.clock_of(id),
+        }
+    }
+
+    fn reading(&self) -> Reading {
+        let metrics = &self.common.metrics;
+        let requests = |kinds: &[RequestKind]| {
+            buckets(
+                metrics
+                    .fronts
+                    .iter()
+                    .flat_map(|front| kinds.iter().flat_map(|kind| &front.requests[kind.number()])),
+            )
+        };
+        let memory = procfs::process::Process::myself().and_then(|process| process.statm());
+        Reading {
+            writes: requests(&[OpKind::Put, OpKind::DeleteRange, OpKind::Txn].map(RequestKind::Op)),
+            reads: requests(&[RequestKind::Op(OpKind::Range), RequestKind::ReadonlyTxn]).count() as u64,
+            wal_syncs: buckets([&metrics.disk.wal_fsync]),
+            used_bytes: self.view().db.size_in_use(),
+            watchers: self
+                .shared()
+                .front_counters
+                .iter()
+                .map(|front| front.watchers.get())
+                .sum(),
+            memory_bytes: memory.map_or(0, |memory| memory.resident * procfs::page_size()),
+        }
+    }
+
+    fn snapshots(&self) -> Snapshots {
+        let fronts = self.common.metrics.fronts.iter();
+        let calls = fronts.map(|front| &front.calls[number_of(Route::Member(Method::Snapshot))]);
+        let newest = self
+            .common
+            .backups
+            .as_ref()
+            .map_or(0, |backups| lock(backups).newest);
+        Snapshots {
+            sent: calls
+                .map(|calls| calls.handled[error::Code::Ok as usize].get())
+                .sum(),
+            last_backup_ms: (newest > 0).then(|| newest.unsigned_abs().saturating_mul(1000)),
+        }
+    }
+
+    fn has_certificate_for(&self, host: &str) -> bool {
+        let files = &self.common.config.client_tls;
+        tls::Inspected::pair(&files.cert_file, &files.key_file).is_ok_and(|pair| pair.is_valid_for(host))
+    }
+
+    fn call(&self, user: Option<Arc<str>>, method: Method, message: Bytes) -> Result<Bytes, Status> {
+        let (reply, response) = oneshot::channel();
+        let calls = self.calls.as_ref().ok_or(error::STOPPED)?;
+        calls
+            .blocking_send(Call {
+                user,
+                method,
+                message,
+                reply,
+            })
+            .map_err(|_| error::STOPPED)?;
+        response.blocking_recv().unwrap_or(Err(error::STOPPED))
+    }
+
+    fn ask_peer(&self, peer: &MemberInfo, name: &str) -> Result<Bytes, PeerState> {
+        // A machine that is down would delay each page until the timeout.
+        self.shared()
+            .active_since(peer.id)
+            .ok_or(PeerState::Unreachable)?;
+        let response = peer.peer_urls.iter().find_map(|url| {
+            let mut call = rafthttp::Call::get(&format!("{REPORT_PATH}{name}"), REPORT_MAX);
+            call.headers.push((
+                "x-etcd-cluster-id".to_owned(),
+                format!("{:x}", self.shared().cluster_id),
+            ));
+            let url = api::url::parse_all([url.as_str()]).ok()?.pop()?;
+            rafthttp::call_and_wait(&self.common.dialer, &url, call).ok()
+        });
+        match response {
+            Some(response) if response.status == 200 => Ok(response.body),
+            Some(response) if response.status == 403 => Err(PeerState::Refused),
+            Some(response) if response.status == 404 => Err(PeerState::NotReported),
+            _ => Err(PeerState::Unreachable),
+        }
+    }
+}

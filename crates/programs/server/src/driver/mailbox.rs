@@ -1,0 +1,57 @@
+//! The mailbox through which other threads reach a front thread.
+
+use std::sync::Mutex;
+use std::sync::mpsc::Sender;
+
+use member::ToFront;
+use member::frontend::FrontendJobDone;
+use mutex::lock;
+use tokio::sync::Notify;
+
+/// A message for a front thread.
+pub enum FromMember {
+    /// From a stage.
+    Stage(ToFront),
+    /// The result of one of the front thread's own jobs.
+    Job(FrontendJobDone),
+    /// Asks for the requests that were counted since the last time.
+    TakeUsage(Sender<usage_stats::Batch>),
+    /// Asks for the watchers of a key, or for all.
+    ListWatchers(Option<Box<[u8]>>, Sender<usage_stats::Watchers>),
+}
+
+/// The queued messages of one front thread. Only the first message wakes the thread; it takes all of them at once.
+#[derive(Default)]
+pub struct Mailbox {
+    messages: Mutex<Vec<FromMember>>,
+    notify: Notify,
+}
+
+impl Mailbox {
+    /// Queues a message, and wakes the thread if the mailbox was empty.
+    pub fn put(&self, message: FromMember) {
+        let first = {
+            let mut messages = lock(&self.messages);
+            messages.push(message);
+            messages.len() == 1
+        };
+        if first {
+            self.notify.notify_one();
+        }
+    }
+
+    /// Swaps the queued messages with `into`, which must be empty. The caller reuses its capacity.
+    pub fn take(&self, into: &mut Vec<FromMember>) {
+        std::mem::swap(&mut *lock(&self.messages), into);
+    }
+
+    /// Wakes the thread without a message, because its own frontend has new output.
+    pub fn notify(&self) {
+        self.notify.notify_one();
+    }
+
+    /// Waits for a wake-up.
+    pub async fn notified(&self) {
+        self.notify.notified().await;
+    }
+}

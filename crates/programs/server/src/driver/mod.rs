@@ -1,0 +1,338 @@
+//! The threads and queues that run the stages of a member. This module knows neither clients nor sockets.
+//!
+//! ```text
+//!  front thread ──requests──▶ raft stage (on the thread that brings the work: it never blocks)
+//!                               │ wake-up
+//!                               ▼
+//!                          a worker: wal (one sync per batch) ─▶ raft ─▶ apply ── wake-up ──▶ front thread
+//! ```
+//!
+//! After a sync, the worker continues with the following stages itself, unless more WAL writes are waiting; then it
+//! wakes another worker for them. A single write therefore costs two wake-ups. Under load every stage has its own
+//! thread, and each hand-over carries a batch.
+
+mod hand_over;
+mod mailbox;
+mod peer_queue_budget;
+mod peer_requests;
+mod pool;
+mod router;
+mod stage;
+mod timer;
+mod worker_parker;
+mod yielding;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::thread;
+use std::time::Duration;
+
+use logging::Log;
+use member::frontend::{ApplyRequest, RaftRequest};
+use member::{
+    ApplyStage, BackendStage, ClusterInfo, Fatal, JobKind, Member, RaftStage, Shared, ToApply, ToBackend,
+    ToRaft, ToWal, WalStage,
+};
+use mutex::lock;
+use rafthttp::Transport;
+
+pub use mailbox::{FromMember, Mailbox};
+use peer_queue_budget::PeerQueueBudget;
+pub use pool::{LazyPool, Pool};
+use stage::Stage;
+use worker_parker::WorkerParker;
+
+use crate::clock::Clock;
+use crate::metrics::Metrics;
+
+/// One worker for each stage that may block: WAL, apply and backend. With failpoints, the raft stage may block too.
+const WORKERS: usize = if failpoint::ENABLED { 4 } else { 3 };
+/// Threads for reads that need the disk.
+pub const READ_THREADS: usize = 4;
+/// Threads for long jobs: compaction, hashes, snapshots, defragmentation.
+pub const LONG_THREADS: usize = 3;
+
+/// An event for the thread that started the server.
+#[derive(Debug)]
+pub enum Event {
+    /// The process received this signal.
+    Signal(i32),
+    /// The member has stopped, and its files are complete.
+    Stopped,
+    /// The member failed and cannot continue.
+    Fatal(Fatal),
+    /// A front thread has finished its in-flight requests.
+    Drained,
+    /// The member is ready for clients.
+    Ready,
+    /// The member is not ready yet, but can serve reads of its own state.
+    Readable,
+}
+
+/// A running member.
+pub struct Driver {
+    raft: Stage<RaftStage, ToRaft>,
+    wal: Stage<WalStage, ToWal>,
+    apply: Stage<ApplyStage, ToApply>,
+    backend: Stage<BackendStage, ToBackend>,
+    workers: WorkerParker,
+    options: DriverOptions,
+    fronts: Vec<Arc<Mailbox>>,
+    /// When the apply stage next needs to run without a message.
+    apply_wake: timer::Alarm,
+    /// The same for the WAL stage.
+    wal_wake: timer::Alarm,
+    /// When the timer thread wakes next, in nanoseconds of the clock.
+    timer_wake: AtomicU64,
+    timer: OnceLock<thread::Thread>,
+    /// `Event::Ready` has been sent.
+    announced: AtomicBool,
+    /// `Event::Readable` has been sent.
+    announced_readable: AtomicBool,
+    /// All threads must end.
+    closed: AtomicBool,
+    shared: Arc<Shared>,
+    /// Limits the queued messages of other members.
+    peer_queue_budget: PeerQueueBudget,
+    /// The connections to other members, once they exist.
+    transport: OnceLock<Transport>,
+    /// The cluster as the transport last heard of it.
+    transport_cluster: Mutex<Option<Arc<ClusterInfo>>>,
+    /// For jobs that outlive the current call.
+    myself: Weak<Driver>,
+}
+
+/// The constructor options of a [`Driver`].
+pub struct DriverOptions {
+    /// The clock that was used to open the member.
+    pub clock: Clock,
+    pub log: Log,
+    pub metrics: Arc<Metrics>,
+    /// `None` with `--console=off`.
+    pub timeline: Option<Arc<usage_stats::Timeline>>,
+    /// `--warning-apply-duration`.
+    pub warning_apply_duration: Duration,
+    /// How long a request may wait for a quorum, or for another member.
+    pub request_timeout: Duration,
+    /// Threads for reads from disk.
+    pub reads: Pool,
+    /// Threads for large reads, at a low priority.
+    pub large_reads: Pool,
+    /// Threads for long jobs.
+    pub long: Pool,
+    /// Threads for password hashes, at a low priority: a hash uses a processor for a long time.
+    pub passwords: Pool,
+    /// Receives the events of the member.
+    pub events: Sender<Event>,
+    /// `--heartbeat-interval`.
+    pub tick: Duration,
+}
+
+impl Driver {
+    /// Starts the threads and the member. The mailbox of front thread `n` is `inboxes[n]`. The caller must have
+    /// taken `opened.fronts`.
+    pub fn start(
+        mut opened: Member,
+        mailboxes: Vec<Arc<Mailbox>>,
+        options: DriverOptions,
+    ) -> std::io::Result<Arc<Driver>> {
+        let driver = Arc::new_cyclic(|myself| Driver {
+            raft: Stage::empty(),
+            wal: Stage::empty(),
+            apply: Stage::empty(),
+            backend: Stage::empty(),
+            workers: WorkerParker::default(),
+            options,
+            fronts: mailboxes,
+            apply_wake: timer::Alarm::off(),
+            wal_wake: timer::Alarm::off(),
+            timer_wake: AtomicU64::new(0),
+            timer: OnceLock::new(),
+            announced: AtomicBool::new(false),
+            announced_readable: AtomicBool::new(false),
+            closed: AtomicBool::new(false),
+            shared: opened.shared.clone(),
+            peer_queue_budget: PeerQueueBudget::default(),
+            transport: OnceLock::new(),
+            transport_cluster: Mutex::default(),
+            myself: myself.clone(),
+        });
+        opened.start(driver.options.clock.now(), &*driver);
+        driver.raft.install(opened.raft);
+        driver.wal.install(opened.wal);
+        driver.apply.install(opened.apply);
+        driver.backend.install(opened.backend);
+        for _ in 0..WORKERS {
+            let worker = driver.clone();
+            thread::Builder::new()
+                .name("stage".into())
+                .stack_size(state_machine::APPLY_STACK_BYTES)
+                .spawn(move || worker.work())?;
+        }
+        timer::start(driver.clone())?;
+        driver.run_stages();
+        Ok(driver)
+    }
+
+    /// The parts of the member that every thread may read.
+    pub fn shared(&self) -> &Shared {
+        &self.shared
+    }
+
+    /// The times of recent batches. `None` with `--console=off`.
+    pub fn timeline(&self) -> Option<&Arc<usage_stats::Timeline>> {
+        self.options.timeline.as_ref()
+    }
+
+    /// Sets the connections to other members. Until then all of them count as unreachable.
+    pub fn connect(&self, transport: Transport) {
+        // This is called once, so the cell is empty.
+        let _ = self.transport.set(transport);
+        self.update_transport_members();
+    }
+
+    /// The connections to other members, once they exist.
+    pub fn transport(&self) -> Option<&Transport> {
+        self.transport.get()
+    }
+
+    /// Passes the members to the transport if they have changed.
+    fn update_transport_members(&self) {
+        let Some(transport) = self.transport.get() else {
+            return;
+        };
+        let mut known = lock(&self.transport_cluster);
+        let cluster = self.shared.cluster_info();
+        let is_same =
+            |known: &Arc<ClusterInfo>| Arc::ptr_eq(known, &cluster) || known.members == cluster.members;
+        if known.as_ref().is_some_and(is_same) {
+            return;
+        }
+        let members = cluster.members.iter();
+        transport.set_members(members.map(|member| (member.id, &member.peer_urls[..])));
+        *known = Some(cluster);
+    }
+
+    /// Starts the orderly stop, which ends with `Event::Stopped`.
+    pub fn stop(&self) {
+        self.raft.push(ToRaft::Stop, true);
+        self.run_stages();
+    }
+
+    /// Ends the threads and closes the member's files. Call this after `Event::Stopped`.
+    pub fn close(&self) {
+        self.closed.store(true, Ordering::SeqCst);
+        if let Some(transport) = self.transport.get() {
+            transport.stop();
+        }
+        self.workers.close();
+        self.options.reads.close();
+        self.options.large_reads.close();
+        self.options.long.close();
+        self.options.passwords.close();
+        if let Some(timer) = self.timer.get() {
+            timer.unpark();
+        }
+        self.raft.remove();
+        self.wal.remove();
+        self.apply.remove();
+        self.backend.remove();
+    }
+
+    /// Queues the requests of a front thread and runs the stages.
+    pub fn submit(&self, raft: Vec<RaftRequest>, apply: Vec<ApplyRequest>) {
+        if !raft.is_empty() {
+            self.raft.push(ToRaft::Requests(raft), true);
+        }
+        if !apply.is_empty() {
+            self.apply.push(ToApply::Requests(apply), true);
+        }
+        self.run_stages();
+    }
+
+    /// Runs a job of a front thread on a pool thread.
+    pub fn front_job(&self, kind: JobKind, work: impl FnOnce() + Send + 'static) {
+        match kind {
+            JobKind::LargeRead => self.options.large_reads.run(yielding::job(work)),
+            JobKind::Password => self.options.passwords.run(Box::new(work)),
+            _ => self.options.reads.run(Box::new(work)),
+        }
+    }
+
+    /// Works on a response that has begun. It does not wait for all large reads in the queue.
+    pub fn response_job(&self, work: impl FnOnce() + Send + 'static) {
+        self.options.large_reads.run_urgent(yielding::job(work));
+    }
+
+    /// Returns whether this thread ran the stage.
+    fn run_raft_here(&self) -> bool {
+        self.raft.run_ready(|raft, batch| {
+            self.peer_queue_budget.release(batch);
+            raft.handle(batch, self.options.clock.now(), self);
+        })
+    }
+
+    /// Queues the message of a snapshot whose data file has arrived.
+    pub fn deliver_snapshot(&self, message: raft::Message) {
+        self.peer_queue_budget.reserve_always(&message);
+        self.raft.push(ToRaft::Peer(Box::new(message)), true);
+        self.run_stages();
+    }
+
+    /// Queues messages of other members. Messages beyond the budget stay in `messages`.
+    pub fn deliver(&self, messages: &mut Vec<raft::Message>) {
+        for message in std::mem::take(messages) {
+            match self.peer_queue_budget.try_reserve(&message) {
+                true => self.raft.push(ToRaft::Peer(Box::new(message)), true),
+                false => messages.push(message),
+            }
+        }
+        self.run_stages();
+    }
+
+    fn run_wal(&self) -> bool {
+        self.wal.run_ready(|wal, batch| {
+            let now = self.options.clock.now();
+            let last_index = |message: &ToWal| match message {
+                ToWal::Save(save) => save.last_index(),
+                _ => None,
+            };
+            if let Some(timeline) = self.timeline()
+                && let Some(index) = batch.iter().rev().find_map(last_index)
+            {
+                timeline.sync_begins(index, now);
+            }
+            wal.handle(batch, now, self);
+            self.wake_timer_before(self.wal_wake.set(wal.next_wake()));
+            self.follow_up(|| self.wal.has_more());
+        })
+    }
+
+    fn run_apply(&self) -> bool {
+        self.apply.run_ready(|apply, batch| {
+            apply.handle(batch, self.options.clock.now(), self);
+            self.wake_timer_before(self.apply_wake.set(apply.next_wake()));
+            self.update_transport_members();
+            if self.shared.is_ready() && !self.announced.swap(true, Ordering::SeqCst) {
+                let _ = self.options.events.send(Event::Ready);
+            }
+            if self.shared.is_readable() && !self.announced_readable.swap(true, Ordering::SeqCst) {
+                let _ = self.options.events.send(Event::Readable);
+            }
+            self.follow_up(|| self.apply.has_more());
+        })
+    }
+
+    fn run_backend(&self) -> bool {
+        self.backend.run_ready(|backend, batch| {
+            backend.handle(batch, self);
+            self.follow_up(|| self.backend.has_more());
+        })
+    }
+
+    /// A front thread found that the member cannot continue.
+    pub fn fail(&self, fatal: Fatal) {
+        let _ = self.options.events.send(Event::Fatal(fatal));
+    }
+}

@@ -1,0 +1,202 @@
+//! Calls and streams as futures, for the JSON gateway and the HTTP endpoints, which await one at a time.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::{Poll, Waker};
+
+use api::error::Status;
+use api::method::Method;
+use bytes::Bytes;
+use member::frontend::{Context, PeerRequest, Pieces, StreamPoll, Token};
+
+use super::{Front, Owner};
+
+#[derive(Default)]
+struct Waiter {
+    response: RefCell<Option<Result<Bytes, Status>>>,
+    /// If set, the response is their outline.
+    pieces: RefCell<Option<Box<Pieces>>>,
+    woken: RefCell<bool>,
+    waker: RefCell<Option<Waker>>,
+}
+
+impl Waiter {
+    fn notify(&self) {
+        if let Some(waker) = self.waker.borrow_mut().take() {
+            waker.wake();
+        }
+    }
+}
+
+impl Owner for Waiter {
+    fn reply(&self, _slot: usize, _token: Token, result: Result<Bytes, Status>) {
+        *self.response.borrow_mut() = Some(result);
+        self.notify();
+    }
+
+    fn reply_in_pieces(&self, slot: usize, token: Token, outline: Bytes, pieces: Pieces) {
+        *self.pieces.borrow_mut() = Some(Box::new(pieces));
+        self.reply(slot, token, Ok(outline));
+    }
+
+    fn wake(&self, _slot: usize) {
+        *self.woken.borrow_mut() = true;
+        self.notify();
+    }
+}
+
+/// Cancels the call if its future is dropped.
+struct Pending<'a> {
+    front: &'a Front,
+    token: Option<Token>,
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        if let Some(token) = self.token {
+            self.front.cancel(token);
+        }
+    }
+}
+
+/// Makes a unary call.
+pub async fn unary(front: &Front, method: Method, message: Bytes, context: Context) -> Result<Bytes, Status> {
+    let (response, _) = unary_or_pieces(front, method, message, context).await?;
+    Ok(response)
+}
+
+/// Makes a unary call with [`Context::unsent`]. If it returns pieces, the bytes are their outline.
+pub async fn unary_or_pieces(
+    front: &Front,
+    method: Method,
+    message: Bytes,
+    context: Context,
+) -> Result<(Bytes, Option<Box<Pieces>>), Status> {
+    let waiter = Rc::default();
+    let start = |owner: &Rc<dyn Owner>| front.call(owner, 0, method, message, context);
+    let response = wait_for_response(front, &waiter, start).await?;
+    Ok((response, waiter.pieces.take()))
+}
+
+/// Makes a call that another member forwarded.
+pub async fn peer(front: &Front, call: PeerRequest, context: Context) -> Result<Bytes, Status> {
+    wait_for_response(front, &Rc::default(), |owner| {
+        front.peer_call(owner, 0, call, context)
+    })
+    .await
+}
+
+async fn wait_for_response(
+    front: &Front,
+    waiter: &Rc<Waiter>,
+    start: impl FnOnce(&Rc<dyn Owner>) -> Result<Result<Bytes, Status>, Token>,
+) -> Result<Bytes, Status> {
+    let owner: Rc<dyn Owner> = waiter.clone();
+    let token = match start(&owner) {
+        Ok(result) => return result,
+        Err(token) => token,
+    };
+    let mut pending = Pending {
+        front,
+        token: Some(token),
+    };
+    let result = poll_fn(|cx| match waiter.response.borrow_mut().take() {
+        Some(result) => Poll::Ready(result),
+        None => {
+            *waiter.waker.borrow_mut() = Some(cx.waker().clone());
+            Poll::Pending
+        }
+    })
+    .await;
+    pending.token = None;
+    result
+}
+
+/// Makes a unary call as the user of an `ended` one, and ignores its response.
+pub fn detached(front: &Front, method: Method, message: Bytes, ended: &Context) {
+    let owner: Rc<dyn Owner> = Rc::new(Waiter::default());
+    // A cancelled lock deletes its key by this call. A retry that overtook the deletion would hold a lock without a key.
+    let context = Context {
+        skips_queue: true,
+        credentials: ended.credentials.clone(),
+        ..Context::default()
+    };
+    // `Waiter` drops the response. The front frees the token in either case.
+    let _ = front.call(&owner, 0, method, message, context);
+}
+
+/// Waits until `at`.
+pub fn until(front: &Front, at: api::clock::Instant) -> impl Future<Output = ()> + use<> {
+    tokio::time::sleep_until(front.common.clock.to_std(at).into())
+}
+
+/// A stream of the front. Dropping it cancels the stream.
+pub struct Stream {
+    front: Rc<Front>,
+    waiter: Rc<Waiter>,
+    token: Option<Token>,
+}
+
+impl Stream {
+    pub fn open(front: &Rc<Front>, method: Method, context: Context) -> Result<Stream, Status> {
+        let waiter = Rc::new(Waiter::default());
+        let owner: Rc<dyn Owner> = waiter.clone();
+        let token = front.stream_open(&owner, 0, method, context)?;
+        // The first response may already be there.
+        *waiter.woken.borrow_mut() = true;
+        Ok(Stream {
+            front: front.clone(),
+            waiter,
+            token: Some(token),
+        })
+    }
+
+    /// Whether the stream accepts another request. Check again after each [`Stream::poll_next`].
+    pub fn is_ready(&self) -> bool {
+        self.token.is_some_and(|token| self.front.stream_is_ready(token))
+    }
+
+    /// Passes a request of the client on.
+    pub fn message(&self, message: Bytes) {
+        if let Some(token) = self.token {
+            self.front.stream_message(token, message);
+        }
+    }
+
+    /// The client has closed its side.
+    pub fn finish(&self) {
+        if let Some(token) = self.token {
+            self.front.stream_finished(token);
+        }
+    }
+
+    /// The next responses, or `None` after the end of the stream.
+    pub fn poll_next(&mut self, cx: &mut std::task::Context<'_>) -> Poll<Option<StreamPoll>> {
+        let Some(token) = self.token else {
+            return Poll::Ready(None);
+        };
+        if self.waiter.woken.replace(false) {
+            let polled = self.front.stream_poll(token);
+            if polled.end.is_some() {
+                self.token = None;
+            }
+            if polled.more {
+                *self.waiter.woken.borrow_mut() = true;
+            }
+            if polled.end.is_some() || !polled.frames.is_empty() {
+                return Poll::Ready(Some(polled));
+            }
+        }
+        *self.waiter.waker.borrow_mut() = Some(cx.waker().clone());
+        Poll::Pending
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        if let Some(token) = self.token {
+            self.front.stream_close(token);
+        }
+    }
+}

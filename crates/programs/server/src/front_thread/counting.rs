@@ -1,0 +1,143 @@
+//! Passes calls and streams to the recorder of the front thread. Does nothing with `--console=off`.
+
+use std::rc::Rc;
+
+use api::clock::Instant;
+use api::error::{Code, Status};
+use api::method::{Method, Shape};
+use bytes::Bytes;
+use member::frontend::{Context, Frame, Frontend, StreamPoll, Token};
+use usage_stats::{Connection, Counts, Path, Sender, Watchers};
+
+use super::{Front, MeasuredCall, Owner, Waiting};
+
+const CANCELED: Status = Status::new(Code::Canceled, "the client cancelled the request");
+
+/// The counters of an open stream.
+pub(super) struct CountedStream {
+    /// `None` if the owner has one.
+    connection: Option<Connection>,
+    /// A stream with a single request counts as one call when it ends.
+    call: Option<MeasuredCall>,
+    bytes_out: usize,
+}
+
+/// The connection on which a request has arrived.
+pub fn connection(context: &Context, agent: &str) -> Connection {
+    let credentials = context.credentials.as_ref();
+    let common_name = credentials.and_then(|credentials| credentials.common_name.as_deref());
+    Connection::new(context.client, agent, common_name.unwrap_or_default())
+}
+
+impl Front {
+    /// The connection of a call whose owner has none. `None` for the member's own calls.
+    pub(super) fn connection_of(&self, context: &Context) -> Option<Connection> {
+        self.recorder.as_ref()?;
+        Some(connection(context, context.agent.as_ref()?))
+    }
+
+    /// The sender of the request that the frontend has just taken.
+    pub(super) fn sender(&self, owner: &dyn Owner, other: Option<&Connection>) -> Option<Rc<Sender>> {
+        let connection = other.or(owner.connection())?;
+        Some(connection.sender(self.frontend.borrow().last_user()))
+    }
+
+    pub(super) fn count(
+        &self,
+        sender: Option<&Sender>,
+        call: &MeasuredCall,
+        result: &Result<Bytes, Status>,
+        (path, end): (Path, Instant),
+        streamed_bytes: usize,
+    ) {
+        if let (Some(recorder), Some(sender)) = (&self.recorder, sender) {
+            let call = usage_stats::Call {
+                method: call.method,
+                request: &call.message,
+                result: result.as_deref(),
+                bytes_out: streamed_bytes + result.as_ref().map_or(0, Bytes::len),
+                start: call.at,
+                end,
+                path,
+            };
+            recorder.borrow_mut().call(sender, &call);
+        }
+    }
+
+    /// Frees the token of a cancelled call, or of a stream. `end` is `None` if the client has cancelled.
+    pub(super) fn count_and_release(&self, token: Token, end: Option<&Result<(), Status>>) {
+        let Some(waiting) = self.waiting.borrow_mut().remove(token) else {
+            return;
+        };
+        let (call, bytes) = match &waiting.stream {
+            Some(stream) => (&stream.call, stream.bytes_out),
+            None => (&waiting.call, 0),
+        };
+        if let (Some(call), Some(sender)) = (call, &waiting.sender) {
+            let result = end.cloned().unwrap_or(Err(CANCELED)).map(|()| Bytes::new());
+            self.count(Some(sender), call, &result, (Path::Other, self.now()), bytes);
+        }
+    }
+
+    pub(super) fn count_stream(&self, token: Token, method: Method, context: &Context, at: Instant) {
+        if let (Some(_), Some(waiting)) = (&self.recorder, self.waiting.borrow_mut().get_mut(token)) {
+            let message = Bytes::new();
+            waiting.stream = Some(Box::new(CountedStream {
+                connection: self.connection_of(context),
+                call: (method.shape() == Shape::ServerStream).then_some(MeasuredCall { method, message, at }),
+                bytes_out: 0,
+            }));
+        }
+    }
+
+    pub(super) fn count_request(&self, token: Token, message: Bytes) {
+        let mut list = self.waiting.borrow_mut();
+        let Some(Waiting {
+            owner,
+            sender,
+            stream: Some(stream),
+            ..
+        }) = list.get_mut(token)
+        else {
+            return;
+        };
+        // A stream keeps its user when its token expires.
+        if sender.is_none() || !self.frontend.borrow().last_user().is_empty() {
+            *sender = self.sender(&**owner, stream.connection.as_ref());
+        }
+        match &mut stream.call {
+            Some(call) => call.message = message,
+            None => self.count_messages(sender.as_deref(), 1, message.len(), 0),
+        }
+    }
+
+    pub(super) fn count_responses(&self, token: Token, polled: &StreamPoll) {
+        if let Some(waiting) = self.waiting.borrow_mut().get_mut(token)
+            && let Some(stream) = &mut waiting.stream
+            && !polled.frames.is_empty()
+        {
+            let bytes: usize = polled.frames.iter().map(Frame::len).sum();
+            match stream.call {
+                Some(_) => stream.bytes_out += bytes,
+                None => self.count_messages(waiting.sender.as_deref(), 0, 0, bytes),
+            }
+        }
+    }
+
+    fn count_messages(&self, sender: Option<&Sender>, reads: u64, bytes_in: usize, bytes_out: usize) {
+        if let (Some(recorder), Some(sender)) = (&self.recorder, sender) {
+            let counts = Counts {
+                reads,
+                bytes_in: bytes_in as u64,
+                bytes_out: bytes_out as u64,
+                ..Counts::default()
+            };
+            recorder.borrow_mut().stream(sender, counts);
+        }
+    }
+
+    pub(super) fn list_watchers(&self, frontend: &Frontend, key: Option<&[u8]>) -> Watchers {
+        let waiting = self.waiting.borrow();
+        Watchers::of(frontend, key, |token| waiting.get(token)?.sender.clone())
+    }
+}

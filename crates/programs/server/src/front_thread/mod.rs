@@ -1,0 +1,463 @@
+//! A front thread: a tokio runtime, its client connections, and the member's `Frontend` that serves them.
+//! Everything in [`Front`] belongs to one thread. Other threads reach it only through its mailbox.
+
+pub mod call;
+pub mod counting;
+pub mod large_responses;
+mod measure;
+mod pieces;
+mod request_memory;
+mod rounds;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use api::error::Status;
+use api::method::Method;
+use bytes::Bytes;
+use config::Config;
+use logging::Log;
+use member::Shared;
+use member::frontend::{Context, Frontend, Outcome, PeerRequest, Pieces, StreamPoll, Token};
+use otlp::Tracer;
+use slab::Slab;
+use tokio::sync::Semaphore;
+
+pub use self::pieces::PieceSink;
+pub use self::request_memory::RequestMemory;
+use crate::clock::Clock;
+use crate::driver::{Driver, LazyPool, Mailbox};
+use crate::metrics::{FrontMetrics, Metrics};
+
+/// The size that a message may have in addition to `--max-request-bytes`: embed/config.go grpcOverheadBytes.
+const OVERHEAD_BYTES: usize = 512 << 10;
+/// How many bytes to take from a stream's responses at a time.
+const STREAM_BATCH: usize = 64 << 10;
+
+/// Receives the responses and wake-ups of the calls that it has started.
+pub trait Owner {
+    /// The call in `slot` has ended. Its token is free.
+    fn reply(&self, slot: usize, token: Token, result: Result<Bytes, Status>);
+    /// Like `reply`, for [`member::frontend::Output::LargeReply`]. An owner that sets [`Context::unsent`] must implement it.
+    fn reply_in_pieces(&self, slot: usize, token: Token, _outline: Bytes, _pieces: Pieces) {
+        self.reply(slot, token, Err(api::error::REQUEST_TOO_MANY_REQUESTS));
+    }
+    /// The stream in `slot` may have new responses.
+    fn wake(&self, slot: usize);
+    /// The connection under which the calls are counted. Without one, [`Context::agent`] decides.
+    fn connection(&self) -> Option<&usage_stats::Connection> {
+        None
+    }
+}
+
+/// The state that all front threads share.
+pub struct Common {
+    pub config: Config,
+    /// The parts of the member that every thread may read.
+    pub shared: Arc<Shared>,
+    pub views: mvcc::ViewSource,
+    pub driver: Arc<Driver>,
+    pub clock: Clock,
+    pub log: Log,
+    pub metrics: Arc<Metrics>,
+    /// `None` with `--console=off`.
+    pub usage: Option<Arc<usage_stats::Usage>>,
+    /// `None` unless `--enable-distributed-tracing` is given.
+    pub tracer: Option<Arc<Tracer>>,
+    /// `None` unless `--backup-target` is given.
+    pub backups: Option<Arc<std::sync::Mutex<crate::metrics::backups::Status>>>,
+    /// The permits for calls of the JSON gateway. etcd's gateway uses one connection to its own server, so that
+    /// `--max-concurrent-streams` limits all its calls together.
+    pub gateway_calls: Semaphore,
+    /// The memory of the read responses that clients have not received yet.
+    pub unsent_bytes: Arc<AtomicUsize>,
+    pub console: ::console::Console,
+    /// One pool for each `console::Lane`.
+    pub console_pools: [LazyPool; 4],
+    /// Connects to the peer URLs of other members.
+    pub dialer: rafthttp::Dialer,
+}
+
+struct Waiting {
+    owner: Rc<dyn Owner>,
+    slot: usize,
+    /// `Some` for a unary call of a client.
+    call: Option<MeasuredCall>,
+    token: Token,
+    /// `None` if the call is not counted.
+    sender: Option<Rc<usage_stats::Sender>>,
+    stream: Option<Box<counting::CountedStream>>,
+    /// When a job was started to read the keys.
+    read_at: Option<api::clock::Instant>,
+}
+
+/// The calls in progress, by token. Tokens are never reused, so a stale token cannot refer to another client's
+/// call.
+#[derive(Default)]
+struct WaitingList {
+    slab: Slab<Waiting>,
+    admitted: u64,
+}
+
+/// The low bits of a token are the index in the slab. The others count all calls.
+const INDEX_BITS: u32 = 24;
+
+impl WaitingList {
+    fn admit(&mut self, owner: Rc<dyn Owner>, slot: usize, call: Option<MeasuredCall>) -> Token {
+        let entry = self.slab.vacant_entry();
+        let index = entry.key() as u64 & ((1 << INDEX_BITS) - 1);
+        self.admitted += 1;
+        let token = Token(self.admitted << INDEX_BITS | index);
+        entry.insert(Waiting {
+            owner,
+            slot,
+            call,
+            token,
+            sender: None,
+            stream: None,
+            read_at: None,
+        });
+        token
+    }
+
+    fn index(&self, token: Token) -> Option<usize> {
+        let index = usize::try_from(token.0 & ((1 << INDEX_BITS) - 1)).ok()?;
+        (self.slab.get(index)?.token == token).then_some(index)
+    }
+
+    fn get(&self, token: Token) -> Option<&Waiting> {
+        self.slab.get(self.index(token)?)
+    }
+
+    fn get_mut(&mut self, token: Token) -> Option<&mut Waiting> {
+        self.index(token).map(|index| &mut self.slab[index])
+    }
+
+    fn remove(&mut self, token: Token) -> Option<Waiting> {
+        self.index(token).map(|index| self.slab.remove(index))
+    }
+}
+
+/// A unary call whose duration is measured.
+#[derive(Clone)]
+struct MeasuredCall {
+    method: Method,
+    message: Bytes,
+    at: api::clock::Instant,
+}
+
+/// One front thread, as its connections see it.
+pub struct Front {
+    pub common: Arc<Common>,
+    number: usize,
+    frontend: RefCell<Frontend>,
+    waiting: RefCell<WaitingList>,
+    /// `None` with `--console=off`.
+    recorder: Option<RefCell<usage_stats::Recorder>>,
+    mailbox: Arc<Mailbox>,
+    /// Held while a page of metrics is made.
+    pub metrics_turn: tokio::sync::Mutex<()>,
+    /// Held by the task with a backlog that runs next.
+    busy_turn: tokio::sync::Mutex<()>,
+    /// The server is stopping: connections finish their in-flight requests and end.
+    stopping: Cell<bool>,
+    connections: Cell<usize>,
+    last_connection_number: Cell<u64>,
+    stop_notify: tokio::sync::Notify,
+    empty_notify: tokio::sync::Notify,
+}
+
+/// Counts as an open connection until it is dropped.
+pub struct OpenConnection(Rc<Front>);
+
+impl Drop for OpenConnection {
+    fn drop(&mut self) {
+        let left = self.0.connections.get() - 1;
+        self.0.connections.set(left);
+        if left == 0 {
+            self.0.empty_notify.notify_one();
+        }
+    }
+}
+
+impl Front {
+    pub fn new(common: Arc<Common>, frontend: Frontend, mailbox: Arc<Mailbox>) -> Rc<Front> {
+        let (fronts, slow_after) = (common.shared.fronts, common.config.warning_apply_duration);
+        let timeline = common.driver.timeline().cloned();
+        Rc::new(Front {
+            recorder: timeline
+                .map(|timeline| usage_stats::Recorder::new(timeline, fronts, slow_after).into()),
+            common,
+            number: frontend.config().slot,
+            frontend: RefCell::new(frontend),
+            waiting: RefCell::default(),
+            mailbox,
+            metrics_turn: tokio::sync::Mutex::default(),
+            busy_turn: tokio::sync::Mutex::default(),
+            stopping: Cell::new(false),
+            connections: Cell::new(0),
+            last_connection_number: Cell::new(0),
+            stop_notify: tokio::sync::Notify::new(),
+            empty_notify: tokio::sync::Notify::new(),
+        })
+    }
+
+    /// Counts a connection until the result is dropped.
+    pub fn open_connection(self: &Rc<Front>) -> OpenConnection {
+        self.connections.set(self.connections.get() + 1);
+        OpenConnection(self.clone())
+    }
+
+    /// A new value for [`Context::connection`].
+    pub fn next_connection_number(&self) -> u64 {
+        self.last_connection_number.update(|number| number + 1);
+        self.last_connection_number.get()
+    }
+
+    /// Lets a task with a backlog wait for its next turn. Such tasks run one at a time, and all other tasks run in
+    /// between. A small request therefore waits for one long turn, however many connections are busy.
+    pub async fn next_busy_turn(&self) {
+        let has_others = self.busy_turn.try_lock().is_err();
+        let _turn = self.busy_turn.lock().await;
+        if has_others {
+            // This thread could work without end. The stages must not wait for its time slice, which has milliseconds.
+            std::thread::yield_now();
+        }
+        poll_sockets().await;
+    }
+
+    /// Waits until all connections have ended.
+    pub async fn wait_until_empty(&self) {
+        while self.connections.get() > 0 {
+            self.empty_notify.notified().await;
+        }
+    }
+
+    pub fn now(&self) -> api::clock::Instant {
+        self.common.clock.now()
+    }
+
+    /// The largest request message.
+    pub fn message_bytes_max(&self) -> usize {
+        let configured = self.common.config.max_request_bytes;
+        configured.saturating_add(OVERHEAD_BYTES)
+    }
+
+    /// Whether the health service reports `SERVING`. A learner does not, because it refuses most requests.
+    pub fn is_serving(&self) -> bool {
+        let shared = &self.common.shared;
+        shared.is_ready() && !shared.raft_status.is_learner() && !self.is_stopping()
+    }
+
+    pub fn is_auth_enabled(&self) -> bool {
+        self.frontend.borrow().is_auth_enabled()
+    }
+
+    /// The counters of this front thread.
+    pub fn metrics(&self) -> &FrontMetrics {
+        &self.common.metrics.fronts[self.number]
+    }
+
+    fn admit(&self, owner: &Rc<dyn Owner>, slot: usize, call: Option<MeasuredCall>) -> Token {
+        self.waiting.borrow_mut().admit(owner.clone(), slot, call)
+    }
+
+    fn release(&self, token: Token) {
+        self.waiting.borrow_mut().remove(token);
+    }
+
+    /// Starts a unary call. Returns `Ok` with the response if it is there at once, else `Err` with the token to
+    /// which the response will come.
+    pub fn call(
+        &self,
+        owner: &Rc<dyn Owner>,
+        slot: usize,
+        method: Method,
+        message: Bytes,
+        context: Context,
+    ) -> Result<Result<Bytes, Status>, Token> {
+        let at = self.now();
+        let measured = MeasuredCall {
+            method,
+            message: message.clone(),
+            at,
+        };
+        let token = self.admit(owner, slot, Some(measured.clone()));
+        let connection = self.connection_of(&context);
+        let outcome = self
+            .frontend
+            .borrow_mut()
+            .call(token, method, message, context, at);
+        let sender = self.sender(&**owner, connection.as_ref());
+        match outcome {
+            Outcome::Done(result) => {
+                self.release(token);
+                let ended = match self.record_immediate_response(&measured, &result) {
+                    Some(end) => (usage_stats::Path::Read(at), end),
+                    None => (usage_stats::Path::Other, at),
+                };
+                self.count(sender.as_deref(), &measured, &result, ended, 0);
+                Ok(result)
+            }
+            Outcome::Pending => {
+                if let Some(waiting) = self.waiting.borrow_mut().get_mut(token) {
+                    waiting.sender = sender;
+                }
+                self.mailbox.notify();
+                Err(token)
+            }
+        }
+    }
+
+    /// Starts a call that another member forwarded, like [`call`](Front::call).
+    pub fn peer_call(
+        &self,
+        owner: &Rc<dyn Owner>,
+        slot: usize,
+        call: PeerRequest,
+        context: Context,
+    ) -> Result<Result<Bytes, Status>, Token> {
+        let token = self.admit(owner, slot, None);
+        let outcome = self
+            .frontend
+            .borrow_mut()
+            .peer_call(token, call, &context, self.now());
+        match outcome {
+            Outcome::Done(result) => {
+                self.release(token);
+                Ok(result)
+            }
+            Outcome::Pending => {
+                self.mailbox.notify();
+                Err(token)
+            }
+        }
+    }
+
+    /// Abandons a call. Does nothing if its response has already been delivered.
+    pub fn cancel(&self, token: Token) {
+        self.frontend.borrow_mut().cancel(token);
+        self.mailbox.notify();
+        self.count_and_release(token, None);
+    }
+
+    pub fn stream_open(
+        &self,
+        owner: &Rc<dyn Owner>,
+        slot: usize,
+        method: Method,
+        context: Context,
+    ) -> Result<Token, Status> {
+        let token = self.admit(owner, slot, None);
+        let now = self.now();
+        self.count_stream(token, method, &context, now);
+        let opened = self
+            .frontend
+            .borrow_mut()
+            .stream_open(token, method, context, now);
+        self.mailbox.notify();
+        match opened {
+            Ok(()) => Ok(token),
+            Err(status) => {
+                self.release(token);
+                Err(status)
+            }
+        }
+    }
+
+    /// Whether the stream accepts another request from its client.
+    pub fn stream_is_ready(&self, token: Token) -> bool {
+        self.frontend.borrow().stream_is_ready(token)
+    }
+
+    /// Passes a request of the stream's client on.
+    pub fn stream_message(&self, token: Token, message: Bytes) {
+        self.frontend
+            .borrow_mut()
+            .stream_message(token, message.clone(), self.now());
+        self.count_request(token, message);
+        self.mailbox.notify();
+    }
+
+    /// The client has closed its side of the stream.
+    pub fn stream_finished(&self, token: Token) {
+        self.frontend.borrow_mut().stream_finished(token, self.now());
+        self.mailbox.notify();
+    }
+
+    /// Takes the responses that a stream has ready. The token is free once this returns the end of the stream.
+    pub fn stream_poll(&self, token: Token) -> StreamPoll {
+        let now = self.now();
+        let polled = self.frontend.borrow_mut().stream_poll(token, STREAM_BATCH, now);
+        self.stream_polled(&polled, now);
+        self.count_responses(token, &polled);
+        if polled.end.is_some() {
+            self.count_and_release(token, polled.end.as_ref());
+        }
+        self.mailbox.notify();
+        polled
+    }
+
+    /// The client has cancelled the stream.
+    pub fn stream_close(&self, token: Token) {
+        self.frontend.borrow_mut().stream_close(token);
+        self.count_and_release(token, None);
+        self.mailbox.notify();
+    }
+
+    /// Stops the member, because its data file cannot be read.
+    pub fn fail(&self, error: &mvcc::Error) {
+        self.frontend.borrow_mut().fail(error);
+        self.mailbox.notify();
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.get()
+    }
+
+    /// Waits until the server begins to stop.
+    pub async fn stopped(&self) {
+        let notified = self.stop_notify.notified();
+        if !self.is_stopping() {
+            notified.await;
+        }
+    }
+
+    /// Tells all connections to finish.
+    pub fn stop(&self) {
+        self.stopping.set(true);
+        self.stop_notify.notify_waiters();
+    }
+}
+
+/// Returns after the runtime has looked at the sockets. A `yield_now` in the calling task would end at any wake-up.
+async fn poll_sockets() {
+    let _ = tokio::task::spawn_local(tokio::task::yield_now()).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct IgnoreAll;
+
+    impl Owner for IgnoreAll {
+        fn reply(&self, _slot: usize, _token: Token, _result: Result<Bytes, Status>) {}
+        fn wake(&self, _slot: usize) {}
+    }
+
+    #[test]
+    fn a_stale_token_does_not_refer_to_the_next_call() {
+        let owner: Rc<dyn Owner> = Rc::new(IgnoreAll);
+        let mut list = WaitingList::default();
+        let first = list.admit(owner.clone(), 1, None);
+        assert!(list.remove(first).is_some());
+        // It reuses the index.
+        let second = list.admit(owner, 2, None);
+        assert_ne!(first, second);
+        assert!(list.get(first).is_none() && list.remove(first).is_none());
+        assert_eq!(list.get(second).map(|waiting| waiting.slot), Some(2));
+    }
+}

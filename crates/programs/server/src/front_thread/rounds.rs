@@ -1,0 +1,172 @@
+//! Exchanges messages between a front thread and the member's stages. One round handles everything that has arrived
+//! since the last one.
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use api::clock::Instant;
+use api::error::Status;
+use api::method::Method;
+use bytes::Bytes;
+use member::ToFront;
+use member::frontend::{Ending, Frontend, Output, Token};
+use usage_stats::Path;
+
+use super::large_responses::freed_in_background;
+use super::{Front, Waiting};
+use crate::driver::{FromMember, Mailbox};
+
+impl Front {
+    /// Runs rounds until the thread ends.
+    pub async fn run_rounds(self: Rc<Self>) {
+        let mut messages = Vec::new();
+        let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
+        loop {
+            let Some(at) = self.round(&mut messages) else {
+                self.mailbox.notified().await;
+                continue;
+            };
+            if at == Instant::default() {
+                // Watchers catch up, one step in each round.
+                super::poll_sockets().await;
+                continue;
+            }
+            // Setting a timer may take a system call, and a round that comes too early does no harm.
+            let at = self.common.clock.to_std(at).into();
+            if timer.is_elapsed() || at < timer.deadline() {
+                timer.as_mut().reset(at);
+            }
+            tokio::select! {
+                biased;
+                () = self.mailbox.notified() => {}
+                () = &mut timer => {}
+            }
+        }
+    }
+
+    fn deliver(&self, frontend: &mut Frontend, message: FromMember, now: Instant) {
+        match message {
+            FromMember::Stage(ToFront::Published { view, events }) => {
+                frontend.published(&view, events.as_ref(), now);
+            }
+            FromMember::Stage(ToFront::Replaced { view }) => frontend.replaced(&view, now),
+            FromMember::Stage(ToFront::Events(events)) => {
+                for event in events {
+                    frontend.handle(event, now);
+                }
+            }
+            FromMember::Job(done) => frontend.job_done(done, now),
+            FromMember::TakeUsage(answer) => {
+                if let Some(recorder) = &self.recorder {
+                    let _ = answer.send(recorder.borrow_mut().take());
+                }
+            }
+            FromMember::ListWatchers(key, answer) => {
+                let _ = answer.send(self.list_watchers(frontend, key.as_deref()));
+            }
+        }
+    }
+
+    /// Frees the token of a call and records the call. The response has `omitted_bytes` more than `result`.
+    fn end_call(
+        &self,
+        token: Token,
+        result: &Result<Bytes, Status>,
+        omitted_bytes: usize,
+        ending: Ending,
+        (round, end): (Instant, Instant),
+    ) -> Option<Waiting> {
+        let waiting = self.waiting.borrow_mut().remove(token)?;
+        if let Some(measured) = &waiting.call {
+            self.record_response(measured, result, omitted_bytes, ending, round, end);
+            let path = match ending {
+                Ending::Applied => Path::Applied,
+                Ending::Read if measured.method != Method::Authenticate => {
+                    Path::Read(waiting.read_at.unwrap_or(round))
+                }
+                _ => Path::Other,
+            };
+            self.count(
+                waiting.sender.as_deref(),
+                measured,
+                result,
+                (path, end),
+                omitted_bytes,
+            );
+        }
+        Some(waiting)
+    }
+
+    /// Delivers all messages, and returns when the frontend next needs a tick.
+    fn round(&self, messages: &mut Vec<FromMember>) -> Option<Instant> {
+        let (mut raft, mut apply) = (Vec::new(), Vec::new());
+        let mut frontend = self.frontend.borrow_mut();
+        self.mailbox.take(messages);
+        let now = self.now();
+        for message in messages.drain(..) {
+            self.deliver(&mut frontend, message, now);
+        }
+        if frontend.next_tick().is_some_and(|at| at <= now) {
+            frontend.tick(now);
+        }
+        let mut answered_at = None;
+        while let Some(output) = frontend.poll() {
+            match output {
+                Output::Reply {
+                    token,
+                    result,
+                    ending,
+                } => {
+                    // Read the clock once for all responses of a round.
+                    let end = *answered_at.get_or_insert_with(|| self.now());
+                    if let Some(waiting) = self.end_call(token, &result, 0, ending, (now, end)) {
+                        waiting
+                            .owner
+                            .reply(waiting.slot, token, result.map(freed_in_background));
+                    }
+                }
+                Output::LargeReply {
+                    token,
+                    outline,
+                    pieces,
+                } => {
+                    let (result, omitted) = (Ok(outline.clone()), pieces.total_bytes() - outline.len());
+                    if let Some(waiting) =
+                        self.end_call(token, &result, omitted, Ending::Read, (now, self.now()))
+                    {
+                        waiting
+                            .owner
+                            .reply_in_pieces(waiting.slot, token, outline, *pieces);
+                    }
+                }
+                Output::Wake(token) => {
+                    if let Some(waiting) = self.waiting.borrow().get(token) {
+                        waiting.owner.wake(waiting.slot);
+                    }
+                }
+                Output::Raft(requests) => raft.extend(requests),
+                Output::Apply(requests) => apply.extend(requests),
+                Output::Fatal(fatal) => self.common.driver.fail(fatal),
+                Output::Job(job) => {
+                    if let Some(token) = job.reads_for
+                        && let Some(waiting) = self.waiting.borrow_mut().get_mut(token)
+                    {
+                        waiting.read_at = Some(now);
+                    }
+                    let mailbox: std::sync::Arc<Mailbox> = self.mailbox.clone();
+                    let kind = job.kind();
+                    self.common
+                        .driver
+                        .front_job(kind, move || mailbox.put(FromMember::Job(job.run())));
+                }
+            }
+        }
+        let next_tick = frontend.next_tick();
+        drop(frontend);
+        if !raft.is_empty() || !apply.is_empty() {
+            self.common.driver.submit(raft, apply);
+        }
+        next_tick
+    }
+}

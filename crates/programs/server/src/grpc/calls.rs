@@ -1,0 +1,866 @@
+//! The gRPC calls of one connection: passes requests to the front, and its responses back to the client.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use api::error::{Code, Status};
+use api::method::{Method, Shape};
+use bytes::Bytes;
+use http2::{Head, Reason, Reset, Stream};
+use listener::framing::{Joiner, PREFIX_LEN, Piece, check_encoding};
+use listener::route::Route;
+use listener::status::DEADLINE_EXCEEDED;
+use member::frontend::{self, Pieces, Token, Unsent};
+use member::human_bytes;
+use slab::Slab;
+use tokio::time::Sleep;
+
+use super::admit::{ConnectionPolicy, admit};
+use super::health_watch::HealthWatch;
+use super::ready_calls::ReadyCalls;
+use super::sender::Sender;
+use super::trace::CallTrace;
+use super::{http_calls, pieces, stats};
+use crate::front_thread::{Front, Owner, RequestMemory, counting};
+use crate::http::{HttpRoutes, SharedConnection};
+use crate::metrics::UNKNOWN_VERSION;
+use crate::services::health;
+use crate::services::recipes::RunningRecipe;
+
+/// How many unary calls of one connection may wait for their request message.
+pub const READING_MAX: usize = 10_000;
+/// A health check has no use for a longer message, and a watch decodes it again and again.
+const HEALTH_BYTES_MAX: usize = 1 << 10;
+
+/// The work of one turn, for new calls and again for open ones. A short message costs 1, so this takes about 0.2 ms.
+const TURN_COST_MAX: usize = 32;
+/// This many bytes of a decompressed request cost as much as a short message.
+const REQUEST_BYTES_PER_COST: usize = 2 << 10;
+/// The same for the token, which is checked for each message.
+const TOKEN_BYTES_PER_COST: usize = 1 << 10;
+/// The same for a response.
+const RESPONSE_BYTES_PER_COST: usize = 16 << 10;
+
+/// The memory of the open HTTP requests of one connection. Each has its own copy of its headers, which a client can
+/// repeat with a few bytes.
+const HTTP_BYTES_MAX: usize = 32 << 20;
+/// The memory of an HTTP request without its headers.
+const HTTP_REQUEST_BYTES: usize = 4 << 10;
+
+/// Responses and wake-ups from the front for the calls of one connection.
+#[derive(Default)]
+struct CallEvents {
+    queue: RefCell<Vec<CallEvent>>,
+    waker: RefCell<Option<Waker>>,
+    /// Has the user agent of the first call. Empty with `--console=off`.
+    connection: OnceCell<usage_stats::Connection>,
+}
+
+enum CallEvent {
+    Reply(usize, Token, Result<Bytes, Status>),
+    ReplyInPieces(usize, Token, Bytes, Box<Pieces>),
+    Wake(usize),
+}
+
+impl CallEvents {
+    /// Queues an event. Only the first one wakes the connection, which then handles all of them.
+    fn push(&self, event: CallEvent) {
+        self.queue.borrow_mut().push(event);
+        if let Some(waker) = self.waker.borrow_mut().take() {
+            waker.wake();
+        }
+    }
+}
+
+impl Owner for CallEvents {
+    fn reply(&self, slot: usize, token: Token, result: Result<Bytes, Status>) {
+        self.push(CallEvent::Reply(slot, token, result));
+    }
+
+    fn reply_in_pieces(&self, slot: usize, token: Token, outline: Bytes, pieces: Pieces) {
+        self.push(CallEvent::ReplyInPieces(slot, token, outline, Box::new(pieces)));
+    }
+
+    fn wake(&self, slot: usize) {
+        self.push(CallEvent::Wake(slot));
+    }
+
+    fn connection(&self) -> Option<&usage_stats::Connection> {
+        self.connection.get()
+    }
+}
+
+struct Call {
+    route: Route,
+    started: api::clock::Instant,
+    context: frontend::Context,
+    encoding: Option<String>,
+    sender: Sender,
+    /// The deadline of a stream. The front checks the deadlines of unary calls.
+    deadline: Option<Pin<Box<Sleep>>>,
+    joiner: Joiner,
+    /// Counts the headers, the longest message and the incomplete one.
+    memory: RequestMemory,
+    head_bytes: usize,
+    longest_message_bytes: usize,
+    /// The client has closed its side.
+    has_request_ended: bool,
+    /// The request message of a unary call.
+    message: Option<Bytes>,
+    /// `None` if the call is not sampled, or has ended.
+    trace: Cell<Option<Box<CallTrace>>>,
+    state: CallState,
+}
+
+enum CallState {
+    /// A unary call whose request message is incomplete.
+    Reading,
+    /// A unary call that waits for the front's response.
+    Waiting(Token),
+    /// A stream of the front, such as a watch.
+    Streaming(Streaming),
+    /// A stream of the health service. The watch begins with the request message.
+    Watching(Option<HealthWatch>),
+    /// A call of the lock or election service.
+    Recipe(RunningRecipe),
+}
+
+struct Streaming {
+    token: Token,
+    /// The client has sent a message that the front does not accept yet.
+    held: bool,
+    waker: Waker,
+}
+
+/// The gRPC calls of one connection.
+pub(super) struct Calls {
+    front: Rc<Front>,
+    connection_number: u64,
+    policy: ConnectionPolicy,
+    /// The client version of the last call, and its index in the metrics.
+    version: (Option<String>, usize),
+    message_bytes_max: usize,
+    slots: Slab<Call>,
+    /// The number of unary calls whose request message is incomplete.
+    reading: usize,
+    request_memory: RequestMemory,
+    /// The used part of [`TURN_COST_MAX`].
+    turn_cost: usize,
+    /// The calls that were ready, and for which the last turn had no time.
+    left_over: VecDeque<usize>,
+    /// The used part of [`HTTP_BYTES_MAX`].
+    http_bytes: Rc<Cell<usize>>,
+    unsent: Arc<Unsent>,
+    unsent_json: Arc<Unsent>,
+    events: Rc<CallEvents>,
+    ready: Arc<ReadyCalls>,
+}
+
+impl Calls {
+    pub(super) fn new(front: Rc<Front>, policy: ConnectionPolicy) -> Calls {
+        Calls {
+            connection_number: front.next_connection_number(),
+            message_bytes_max: front.message_bytes_max(),
+            unsent: Unsent::new(front.common.unsent_bytes.clone()),
+            unsent_json: Unsent::for_json(front.common.unsent_bytes.clone()),
+            version: (None, UNKNOWN_VERSION),
+            front,
+            policy,
+            slots: Slab::new(),
+            reading: 0,
+            request_memory: RequestMemory::default(),
+            turn_cost: 0,
+            left_over: VecDeque::new(),
+            http_bytes: Rc::default(),
+            events: Rc::new(CallEvents::default()),
+            ready: Arc::default(),
+        }
+    }
+
+    /// Allows the work of one turn.
+    pub(super) fn begin_turn(&mut self) {
+        self.turn_cost = 0;
+    }
+
+    /// Whether the connection must let others run before it starts or continues another call.
+    pub(super) fn is_turn_over(&self) -> bool {
+        self.turn_cost >= TURN_COST_MAX
+    }
+
+    /// Starts the call of a new request.
+    pub(super) fn open(&mut self, head: Head, stream: Stream) {
+        // gRPC has no query strings: a `?` is part of the method's name.
+        let path = head.get(":path").unwrap_or_default();
+        let content_type = head.get("content-type").unwrap_or_default();
+        if let Some(routes) = self.policy.http_routes(path, content_type) {
+            return self.open_http(head, stream, routes);
+        }
+        let started = self.front.now();
+        let mut admitted = match admit(&head, &self.policy, started) {
+            Ok(admitted) => admitted,
+            Err(refusal) => return stream.end(Some(&refusal.into_response())),
+        };
+        let sender = Sender::new(stream, admitted.response_encoding);
+        let route = match Route::find(path, self.front.common.config.emulated).and_then(|route| {
+            check_encoding(admitted.encoding.as_deref())?;
+            Ok(route)
+        }) {
+            Ok(route) => route,
+            Err(refusal) => return sender.end(&Err(refusal)),
+        };
+        self.front.metrics().started(route);
+        admitted.context.connection = self.connection_number;
+        self.note_agent(&head, route, &mut admitted.context);
+        let version = self.version_of(head.get("client-api-version"));
+        self.front.metrics().by_version(version, route.shape());
+        let deadline = admitted.context.deadline;
+        if deadline.is_some_and(|deadline| deadline <= started) {
+            self.front.metrics().handled(route, Code::DeadlineExceeded);
+            return sender.end(&Err(DEADLINE_EXCEEDED));
+        }
+        let of_stream =
+            deadline.filter(|_| matches!(route, Route::Member(_)) && route.shape() != Shape::Unary);
+        let tracer = self.front.common.tracer.as_ref();
+        let trace = tracer.and_then(|tracer| CallTrace::begin(tracer, &head, route, self.policy.local));
+        let call = Call {
+            route,
+            started,
+            context: admitted.context,
+            encoding: admitted.encoding,
+            sender,
+            deadline: of_stream.map(|at| {
+                Box::pin(tokio::time::sleep_until(
+                    self.front.common.clock.to_std(at).into(),
+                ))
+            }),
+            joiner: Joiner::default(),
+            memory: self.request_memory.clone(),
+            head_bytes: head.bytes(),
+            longest_message_bytes: 0,
+            has_request_ended: false,
+            message: None,
+            trace: Cell::new(trace),
+            state: CallState::Reading,
+        };
+        let slot = self.slots.insert(call);
+        match (route, route.shape()) {
+            (Route::Recipe(_), _) | (_, Shape::Unary) => {
+                if self.read_unary(slot) {
+                    return;
+                }
+                if self.reading < READING_MAX {
+                    self.reading += 1;
+                } else {
+                    self.refuse(slot);
+                }
+            }
+            (_, Shape::ServerStream | Shape::Duplex) => self.open_stream(slot),
+        }
+    }
+
+    /// Names the client for the traffic figures. The lock and election services make their calls without the connection.
+    fn note_agent(&self, head: &Head, route: Route, context: &mut frontend::Context) {
+        if self.front.common.usage.is_none() {
+            return;
+        }
+        let agent = || head.get("user-agent").unwrap_or_default();
+        self.events
+            .connection
+            .get_or_init(|| counting::connection(context, agent()));
+        if let Route::Recipe(_) = route {
+            context.agent = Some(usage_stats::name(agent().as_bytes()).into());
+        }
+    }
+
+    fn open_http(&self, head: Head, stream: Stream, routes: HttpRoutes) {
+        let (used, bytes) = (self.http_bytes.clone(), HTTP_REQUEST_BYTES + head.bytes());
+        if used.get() + bytes > HTTP_BYTES_MAX {
+            return stream.reset(Reason::RefusedStream);
+        }
+        used.set(used.get() + bytes);
+        let front = self.front.clone();
+        let connection = SharedConnection {
+            number: self.connection_number,
+            unsent: self.unsent_json.clone(),
+            request_memory: self.request_memory.clone(),
+        };
+        tokio::task::spawn_local(async move {
+            http_calls::exchange(front, head, stream, routes, connection).await;
+            used.set(used.get() - bytes);
+        });
+    }
+
+    /// Resets a call with `REFUSED_STREAM`, which lets the client retry it.
+    fn refuse(&mut self, slot: usize) {
+        self.slots[slot].sender.stream.reset(Reason::RefusedStream);
+        self.drop_call(slot);
+    }
+
+    /// Continues to read the message of a unary call. Returns true when the message is complete or the call has
+    /// ended.
+    fn read_unary(&mut self, slot: usize) -> bool {
+        let Some(call) = self.slots.get_mut(slot) else {
+            return true;
+        };
+        let mut cx = Context::from_waker(Waker::noop());
+        match call.read(self.message_bytes_max, &mut self.turn_cost, &mut cx) {
+            Read::Pending => {
+                // Most messages arrive with their headers, so the waker is created only now.
+                self.drop_if_reset(slot);
+                false
+            }
+            Read::Message(message) => {
+                self.call(slot, message);
+                true
+            }
+            Read::End => {
+                let status = match call.route.shape() {
+                    Shape::Unary => Status::new(Code::Unknown, "EOF"),
+                    Shape::ServerStream | Shape::Duplex => NO_REQUEST,
+                };
+                self.finish_unary(slot, Err(status));
+                true
+            }
+            Read::Truncated(in_prefix) => {
+                let text = if in_prefix { "EOF" } else { "unexpected EOF" };
+                self.finish_unary(slot, Err(Status::new(Code::Unknown, text)));
+                true
+            }
+            Read::Invalid(status) => {
+                self.finish_unary(slot, Err(status));
+                true
+            }
+            Read::Reset => {
+                self.drop_call(slot);
+                true
+            }
+        }
+    }
+
+    fn call(&mut self, slot: usize, message: Bytes) {
+        let call = &mut self.slots[slot];
+        self.front.metrics().received(call.route, message.len());
+        call.message = Some(message.clone());
+        if let Some(trace) = call.trace.get_mut() {
+            trace.request(call.route, &message);
+        }
+        let result = match call.route {
+            Route::Health(method) => Ok(health::respond(method, message, self.front.is_serving())),
+            Route::Member(method) => {
+                let owner: Rc<dyn Owner> = self.events.clone();
+                let mut context = call.context.clone();
+                context.unsent = matches!(method, Method::Range | Method::Txn).then(|| self.unsent.clone());
+                self.front.call(&owner, slot, method, message, context)
+            }
+            Route::Recipe(recipe) => {
+                let recipe = RunningRecipe::start(&self.front, recipe, message, call.context.clone());
+                call.state = CallState::Recipe(recipe);
+                return self.run_recipe(slot);
+            }
+        };
+        match result {
+            Ok(result) => self.finish_unary(slot, result),
+            Err(token) => {
+                call.state = CallState::Waiting(token);
+                self.drop_if_reset(slot);
+            }
+        }
+    }
+
+    /// Drops a waiting unary call if its client has cancelled it. Otherwise the next frame of its stream wakes the call.
+    fn drop_if_reset(&mut self, slot: usize) {
+        let waker = self.ready.waker(slot);
+        let stream = &self.slots[slot].sender.stream;
+        if stream.poll_reset(&mut Context::from_waker(&waker)).is_ready() {
+            self.drop_call(slot);
+        }
+    }
+
+    fn finish_unary(&mut self, slot: usize, result: Result<Bytes, Status>) {
+        let Some(mut call) = self.slots.try_remove(slot) else {
+            return;
+        };
+        self.ended(&call, result.as_ref().err());
+        self.front
+            .metrics()
+            .response(call.route, &result, call.message.is_some());
+        self.log_stats(&call, &result, 0);
+        self.turn_cost += result.as_ref().map_or(0, Bytes::len) / RESPONSE_BYTES_PER_COST;
+        let result = result.map(|message| call.sender.send(Piece::new(message)));
+        call.sender.end(&result);
+    }
+
+    fn finish_in_pieces(&mut self, slot: usize, outline: Bytes, pieces: Box<Pieces>) {
+        let call = self.slots.remove(slot);
+        self.ended(&call, None);
+        self.front.metrics().sent(call.route, pieces.total_bytes());
+        let omitted_bytes = pieces.total_bytes() - outline.len();
+        self.log_stats(&call, &Ok(outline), omitted_bytes);
+        tokio::task::spawn_local(pieces::send(self.front.clone(), call.sender, pieces));
+    }
+
+    /// Whether a call still waits for its response. It may have been cancelled, and its slot reused.
+    fn waits(&self, slot: usize, token: Token) -> bool {
+        let state = self.slots.get(slot).map(|call| &call.state);
+        matches!(state, Some(CallState::Waiting(waiting)) if *waiting == token)
+    }
+
+    /// Records the end of a call in the metrics and its trace.
+    fn ended(&self, call: &Call, error: Option<&Status>) {
+        let metrics = self.front.metrics();
+        let code = error.map_or(Code::Ok, |status| status.code);
+        if let Some(trace) = call.trace.take() {
+            trace.end(error);
+        }
+        metrics.handled(call.route, code);
+        if call.route.shape() == Shape::Duplex {
+            // go-grpc-middleware, which counts for etcd, counts the end of the requests as one more message
+            // (interceptors/server.go, RecvMsg).
+            metrics.received(call.route, 0);
+        }
+        if metrics.is_extensive() {
+            metrics.took(call.route, self.front.now() - call.started);
+        }
+        if call.route == Route::Member(Method::Snapshot) {
+            self.snapshot_ended(call, code);
+        }
+    }
+
+    /// Logs the end of a snapshot download.
+    fn snapshot_ended(&self, call: &Call, code: Code) {
+        let took = self.front.now() - call.started;
+        let log = &self.front.common.log;
+        if code == Code::Ok {
+            self.front.metrics().snapshots.observe_alone(took);
+            let size = self.front.common.views.load().db.size();
+            log.info("successfully sent database snapshot to client")
+                .num("total-bytes", size)
+                .text("size", human_bytes(size))
+                .span("took", took)
+                .text("storage-version", self.storage_version())
+                .emit();
+        } else {
+            log.warn("failed to send database snapshot to client")
+                .span("took", took)
+                .text("code", code.name())
+                .emit();
+        }
+    }
+
+    fn storage_version(&self) -> String {
+        let version = self.front.common.shared.cluster_info().storage_version;
+        version.map(|version| version.to_string()).unwrap_or_default()
+    }
+
+    /// Logs the start of a snapshot download.
+    fn snapshot_begins(&self) {
+        let size = self.front.common.views.load().db.size();
+        self.front
+            .common
+            .log
+            .info("sending database snapshot to client")
+            .num("total-bytes", size)
+            .text("size", human_bytes(size))
+            .text("storage-version", self.storage_version())
+            .emit();
+    }
+
+    /// The metrics index of a client version. Consecutive calls mostly have the same version, so the last one is
+    /// cached.
+    fn version_of(&mut self, version: Option<&str>) -> usize {
+        if self.version.0.as_deref() != version {
+            let number = match version {
+                None => UNKNOWN_VERSION,
+                Some(text) => self.front.common.metrics.version_number(text),
+            };
+            self.version = (version.map(str::to_owned), number);
+        }
+        self.version.1
+    }
+
+    fn log_stats(&self, call: &Call, result: &Result<Bytes, Status>, omitted_bytes: usize) {
+        let common = &self.front.common;
+        let took = self.front.now() - call.started;
+        let level = stats::level(&common.log, took > common.config.warning_unary_request_duration);
+        if let (Some(level), Route::Member(method), Some(message)) = (level, call.route, &call.message) {
+            let (message, remote) = (message.clone(), self.policy.remote);
+            self.front.inspect_response(result, move |common, result| {
+                stats::log_call(
+                    &common.log,
+                    level,
+                    method,
+                    &message,
+                    (result, omitted_bytes),
+                    took,
+                    remote,
+                );
+            });
+        }
+    }
+
+    /// Runs a call of the lock or election service, and sends its responses as fast as the client accepts them.
+    fn run_recipe(&mut self, slot: usize) {
+        let waker = self.ready.waker(slot);
+        let mut cx = Context::from_waker(&waker);
+        loop {
+            let Some(Call {
+                state: CallState::Recipe(recipe),
+                sender,
+                ..
+            }) = self.slots.get_mut(slot)
+            else {
+                return;
+            };
+            if sender.stream.poll_reset(&mut cx).is_ready() {
+                return self.drop_call(slot);
+            }
+            if sender.stream.poll_capacity(&mut cx).is_pending() {
+                return;
+            }
+            let Poll::Ready(Some(polled)) = recipe.poll_next(&mut cx) else {
+                return;
+            };
+            for frame in polled.frames {
+                sender.send(Piece::from_parts(frame.parts));
+            }
+            if let Some(end) = polled.end {
+                return self.end_stream(slot, &end);
+            }
+        }
+    }
+
+    fn open_stream(&mut self, slot: usize) {
+        let waker = self.ready.waker(slot);
+        let call = &mut self.slots[slot];
+        let opened = match call.route {
+            Route::Health(_) | Route::Recipe(_) => None,
+            Route::Member(method) => {
+                let owner: Rc<dyn Owner> = self.events.clone();
+                Some(self.front.stream_open(&owner, slot, method, call.context.clone()))
+            }
+        };
+        call.state = match opened {
+            None => CallState::Watching(None),
+            Some(Ok(token)) => CallState::Streaming(Streaming {
+                token,
+                held: false,
+                waker: waker.clone(),
+            }),
+            Some(Err(status)) => {
+                self.front.metrics().handled(call.route, status.code);
+                if let Some(trace) = call.trace.take() {
+                    trace.end(Some(&status));
+                }
+                return self.slots.remove(slot).sender.end(&Err(status));
+            }
+        };
+        self.run_stream(slot, &waker);
+    }
+
+    /// Passes the requests of a stream to the front, then sends the responses.
+    fn run_stream(&mut self, slot: usize, waker: &Waker) {
+        let mut cx = Context::from_waker(waker);
+        loop {
+            if self.is_turn_over() {
+                waker.wake_by_ref();
+                break;
+            }
+            let Some(call) = self.slots.get_mut(slot) else {
+                return;
+            };
+            let deadline = call.deadline.as_mut();
+            if deadline.is_some_and(|deadline| deadline.as_mut().poll(&mut cx).is_ready()) {
+                return self.end_stream(slot, &Err(DEADLINE_EXCEEDED));
+            }
+            if call.sender.stream.poll_reset(&mut cx).is_ready() {
+                return self.drop_call(slot);
+            }
+            if call.has_request_ended {
+                break;
+            }
+            if let CallState::Streaming(streaming) = &mut call.state {
+                streaming.held = !self.front.stream_is_ready(streaming.token);
+                if streaming.held {
+                    break;
+                }
+            }
+            match call.read(self.message_bytes_max, &mut self.turn_cost, &mut cx) {
+                Read::Pending => break,
+                Read::Message(message) => self.stream_message(slot, message),
+                Read::End => self.stream_finished(slot),
+                Read::Truncated(_) => {
+                    let status = Status::new(Code::Internal, "unexpected EOF");
+                    return self.end_stream(slot, &Err(status));
+                }
+                Read::Invalid(status) => {
+                    self.end_stream(slot, &Err(status));
+                    return;
+                }
+                Read::Reset => return self.drop_call(slot),
+            }
+        }
+        if let Some(call) = self.slots.get_mut(slot)
+            && let CallState::Watching(Some(watch)) = &mut call.state
+            && call.sender.stream.poll_capacity(&mut cx).is_ready()
+            && let Some(response) = watch.poll_change(self.front.is_serving(), &mut cx)
+        {
+            self.front.metrics().sent(call.route, response.len());
+            call.sender.send(Piece::new(response));
+        }
+        self.send_stream(slot);
+    }
+
+    fn stream_message(&mut self, slot: usize, message: Bytes) {
+        let serving = self.front.is_serving();
+        if self.slots[slot].route == Route::Member(Method::Snapshot) {
+            self.snapshot_begins();
+        }
+        let call = &mut self.slots[slot];
+        self.front.metrics().received(call.route, message.len());
+        if let Some(trace) = call.trace.get_mut() {
+            trace.request(call.route, &message);
+        }
+        match (&mut call.state, call.route) {
+            (CallState::Streaming(streaming), _) => self.front.stream_message(streaming.token, message),
+            (CallState::Watching(watch @ None), Route::Health(method)) => {
+                match health::respond(method, message.clone(), serving) {
+                    Ok(response) => {
+                        *watch = Some(HealthWatch::start(message, response.clone()));
+                        self.front.metrics().sent(call.route, response.len());
+                        call.sender.send(Piece::new(response));
+                    }
+                    Err(status) => self.end_stream(slot, &Err(status)),
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn stream_finished(&mut self, slot: usize) {
+        if let Some(Call {
+            state: CallState::Streaming(streaming),
+            ..
+        }) = self.slots.get(slot)
+        {
+            self.front.stream_finished(streaming.token);
+        }
+    }
+
+    /// Sends the responses of a stream as fast as the client accepts them.
+    fn send_stream(&mut self, slot: usize) {
+        loop {
+            let Some(Call {
+                state: CallState::Streaming(streaming),
+                sender,
+                route,
+                trace,
+                ..
+            }) = self.slots.get_mut(slot)
+            else {
+                return;
+            };
+            let mut cx = Context::from_waker(&streaming.waker);
+            if sender.stream.is_reset() {
+                return self.drop_call(slot);
+            }
+            if sender.stream.poll_capacity(&mut cx).is_pending() {
+                return;
+            }
+            let polled = self.front.stream_poll(streaming.token);
+            if let Some(trace) = trace.get_mut()
+                && !polled.frames.is_empty()
+            {
+                trace.response(*route);
+            }
+            for frame in polled.frames {
+                self.front.metrics().sent(*route, frame.len());
+                sender.send(Piece::from_parts(frame.parts));
+            }
+            if let Some(result) = polled.end {
+                let call = self.slots.remove(slot);
+                self.ended(&call, result.as_ref().err());
+                return call.sender.end(&result);
+            }
+            if streaming.held && self.front.stream_is_ready(streaming.token) {
+                streaming.waker.wake_by_ref();
+            }
+            if !polled.more {
+                return;
+            }
+        }
+    }
+
+    /// Ends a stream for a reason outside the front, such as its deadline.
+    fn end_stream(&mut self, slot: usize, result: &Result<(), Status>) {
+        let Some(call) = self.slots.try_remove(slot) else {
+            return;
+        };
+        self.ended(&call, result.as_ref().err());
+        if let CallState::Streaming(streaming) = &call.state {
+            self.front.stream_close(streaming.token);
+        }
+        call.sender.end(result);
+    }
+
+    /// Removes a call that its client has cancelled.
+    fn drop_call(&mut self, slot: usize) {
+        if let Some(call) = self.slots.try_remove(slot) {
+            self.cancelled(&call);
+        }
+    }
+
+    fn cancelled(&self, call: &Call) {
+        const CANCELED: Status = Status::new(Code::Canceled, "context canceled");
+        self.ended(call, Some(&CANCELED));
+        match &call.state {
+            CallState::Waiting(token) => self.front.cancel(*token),
+            CallState::Streaming(streaming) => self.front.stream_close(streaming.token),
+            CallState::Reading | CallState::Watching(..) | CallState::Recipe(..) => {}
+        }
+    }
+
+    /// Sends the responses of the front, and continues the calls that are ready. Returns whether the turn was too short
+    /// for all of them.
+    pub(super) fn run(&mut self, cx: &mut Context<'_>) -> bool {
+        *self.events.waker.borrow_mut() = Some(cx.waker().clone());
+        let events = std::mem::take(&mut *self.events.queue.borrow_mut());
+        for event in events {
+            match event {
+                CallEvent::Reply(slot, token, result) if self.waits(slot, token) => {
+                    self.finish_unary(slot, result)
+                }
+                CallEvent::ReplyInPieces(slot, token, outline, pieces) if self.waits(slot, token) => {
+                    self.finish_in_pieces(slot, outline, pieces)
+                }
+                CallEvent::Reply(..) | CallEvent::ReplyInPieces(..) => {}
+                CallEvent::Wake(slot) => self.send_stream(slot),
+            }
+        }
+        if self.left_over.is_empty() {
+            self.left_over = self.ready.take(cx.waker()).into();
+        } else {
+            // Calls may have become ready during the last turns, without a wake-up for this one.
+            cx.waker().wake_by_ref();
+        }
+        self.begin_turn();
+        while !self.is_turn_over()
+            && let Some(slot) = self.left_over.pop_front()
+        {
+            match self.slots.get(slot).map(|call| &call.state) {
+                Some(CallState::Streaming(streaming)) => {
+                    let waker = streaming.waker.clone();
+                    self.run_stream(slot, &waker);
+                }
+                Some(CallState::Watching(..)) => {
+                    let waker = self.ready.waker(slot);
+                    self.run_stream(slot, &waker);
+                }
+                Some(CallState::Recipe(..)) => self.run_recipe(slot),
+                Some(CallState::Waiting(..)) => self.drop_if_reset(slot),
+                Some(CallState::Reading) => self.reading -= usize::from(self.read_unary(slot)),
+                None => {}
+            }
+        }
+        self.is_turn_over()
+    }
+
+    /// Ends all streams because the server stops, as grpc-go does after its graceful stop has timed out.
+    pub(super) fn end_streams(&mut self) {
+        let streams: Vec<usize> = self
+            .slots
+            .iter()
+            .filter(|(_, call)| {
+                matches!(
+                    call.state,
+                    CallState::Streaming(_) | CallState::Watching(..) | CallState::Recipe(..)
+                )
+            })
+            .map(|(slot, _)| slot)
+            .collect();
+        for slot in streams {
+            self.end_stream(slot, &Err(api::error::STOPPED));
+        }
+    }
+}
+
+impl Drop for Calls {
+    fn drop(&mut self) {
+        for (_, call) in &self.slots {
+            self.cancelled(call);
+        }
+    }
+}
+
+enum Read {
+    Pending,
+    Message(Bytes),
+    /// The client has closed its side.
+    End,
+    /// The client has closed its side in the middle of a message; true if within the prefix.
+    Truncated(bool),
+    Invalid(Status),
+    /// The client has reset the stream.
+    Reset,
+}
+
+/// grpc-go's status for a server stream without a request.
+const NO_REQUEST: Status = Status::new(
+    Code::Internal,
+    "cardinality violation: received no request message from non-client-streaming RPC",
+);
+
+impl Call {
+    /// Reads the next request message, and counts its memory and its cost.
+    fn read(&mut self, bytes_max: usize, turn_cost: &mut usize, cx: &mut Context<'_>) -> Read {
+        let read = match self.route {
+            Route::Health(_) => self.join(HEALTH_BYTES_MAX, cx),
+            _ => self.join(bytes_max, cx),
+        };
+        match &read {
+            Read::Message(message) => {
+                let credentials = self.context.credentials.as_deref();
+                let token = credentials.and_then(|credentials| credentials.token.as_ref());
+                *turn_cost += 1
+                    + message.len() / REQUEST_BYTES_PER_COST
+                    + token.map_or(0, String::len) / TOKEN_BYTES_PER_COST;
+                self.longest_message_bytes = self.longest_message_bytes.max(message.len());
+            }
+            // The message may have been decompressed up to the limit.
+            Read::Invalid(_) => *turn_cost += TURN_COST_MAX,
+            _ => {}
+        }
+        // After a message, the rest may be many short ones. The window of the stream limits them.
+        let incomplete = matches!(read, Read::Pending).then(|| self.joiner.left());
+        let bytes = self.head_bytes + self.longest_message_bytes + incomplete.unwrap_or(0);
+        match (read, self.memory.set(bytes)) {
+            (Read::Pending | Read::Message(_), Err(status)) => Read::Invalid(status),
+            (read, _) => read,
+        }
+    }
+
+    fn join(&mut self, bytes_max: usize, cx: &mut Context<'_>) -> Read {
+        loop {
+            match self.joiner.next(bytes_max, self.encoding.as_deref()) {
+                Ok(Some(message)) => return Read::Message(message),
+                Ok(None) => {}
+                Err(status) => return Read::Invalid(status),
+            }
+            match self.sender.stream.poll_data(cx) {
+                Poll::Pending => return Read::Pending,
+                Poll::Ready(Ok(Some(piece))) => self.joiner.push(piece),
+                Poll::Ready(Err(Reset)) => return Read::Reset,
+                Poll::Ready(Ok(None)) => {
+                    self.has_request_ended = true;
+                    return match self.joiner.left() {
+                        0 => Read::End,
+                        left => Read::Truncated(left < PREFIX_LEN),
+                    };
+                }
+            }
+        }
+    }
+}

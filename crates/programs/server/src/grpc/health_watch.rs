@@ -1,0 +1,65 @@
+//! `grpc.health.v1.Health/Watch`: reports each change of the status to the client.
+
+use std::task::Context;
+use std::time::Duration;
+
+use bytes::Bytes;
+use listener::route::HealthMethod;
+use tokio::time::Interval;
+
+use crate::services::health::respond;
+
+/// How soon a change is reported.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A `Watch` call after its first response.
+pub(super) struct HealthWatch {
+    request: Bytes,
+    last: Bytes,
+    /// When to look at the status again.
+    ticks: Interval,
+}
+
+impl HealthWatch {
+    /// `last` is the first response.
+    pub(super) fn start(request: Bytes, last: Bytes) -> HealthWatch {
+        let ticks = tokio::time::interval(CHECK_INTERVAL);
+        HealthWatch { request, last, ticks }
+    }
+
+    /// The next response, if the status has changed. Otherwise, the task is woken to look again.
+    pub(super) fn poll_change(&mut self, serving: bool, cx: &mut Context<'_>) -> Option<Bytes> {
+        let mut is_due = false;
+        while self.ticks.poll_tick(cx).is_ready() {
+            is_due = true;
+        }
+        let response = is_due.then(|| respond(HealthMethod::Watch, self.request.clone(), serving))?;
+        let response = response.ok().filter(|response| *response != self.last)?;
+        self.last = response.clone();
+        Some(response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::task::Poll;
+
+    use super::*;
+
+    #[test]
+    fn a_watch_reports_changes_only() {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .unwrap();
+        let response = |serving| respond(HealthMethod::Watch, Bytes::new(), serving).unwrap();
+        runtime.block_on(async {
+            let mut watch = HealthWatch::start(Bytes::new(), response(true));
+            let same = poll_fn(|cx| Poll::Ready(watch.poll_change(true, cx))).await;
+            assert_eq!(same, None);
+            let changed = poll_fn(|cx| watch.poll_change(false, cx).map_or(Poll::Pending, Poll::Ready)).await;
+            assert_eq!(changed, response(false));
+        });
+    }
+}

@@ -1,0 +1,116 @@
+//! Serves one HTTP request on a stream of an HTTP/2 connection, in its own task. The connection belongs to `grpc`.
+//! The handlers are those of HTTP/1.1.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http::header::CONTENT_LENGTH;
+use http::{HeaderValue, Method, Request, Response, Uri, Version};
+use http2::{Head, HeaderBlock, Reason, Stream};
+use hyper::body::Body as _;
+use member::frontend::Unsent;
+
+use super::sender::with_headers;
+use crate::front_thread::Front;
+use crate::http::{Body, HttpRoutes, Inbound, SharedConnection, respond};
+
+/// Responds to a request. Ends early if the client resets the stream.
+pub async fn exchange(
+    front: Rc<Front>,
+    head: Head,
+    stream: Stream,
+    routes: HttpRoutes,
+    connection: SharedConnection,
+) {
+    let stream = Rc::new(stream);
+    let Some(mut request) = request(head, Inbound::Http2(stream.clone())) else {
+        return stream.reset(Reason::Protocol);
+    };
+    let (method, unsent) = (request.method().clone(), connection.unsent.clone());
+    // Other requests may have an effect, so their client must not repeat them. The metrics accept any method.
+    let may_refuse = method == Method::GET || request.uri().path().contains("/metrics");
+    request.extensions_mut().insert(connection);
+    let response = tokio::select! {
+        biased;
+        () = poll_fn(|cx| stream.poll_reset(cx)) => return,
+        response = respond(front.clone(), request, routes) => response,
+    };
+    if may_refuse && unsent.is_full() {
+        return stream.reset(Reason::RefusedStream);
+    }
+    send(response, &stream, method == Method::HEAD, &unsent).await;
+    tokio::select! {
+        () = drain(Inbound::Http2(stream)) => {}
+        () = front.stopped() => {}
+    }
+}
+
+/// Returns `None` if the method or the URI is malformed.
+fn request(head: Head, body: Inbound) -> Option<Request<Inbound>> {
+    let mut uri = Uri::builder().path_and_query(head.get(":path")?);
+    if let Some((_, authority)) = head.fields().find(|(name, _)| name == b":authority") {
+        uri = uri.scheme(head.get(":scheme")?).authority(authority);
+    }
+    let mut request = Request::builder()
+        .version(Version::HTTP_2)
+        .method(head.get(":method")?)
+        .uri(uri.build().ok()?);
+    for (name, value) in head.fields().filter(|(name, _)| !name.starts_with(b":")) {
+        request = request.header(name, value);
+    }
+    request.body(body).ok()
+}
+
+/// Reads the rest of the request body: a client that is still sending would take the end of its stream for an
+/// error. The limit is that of net/http (maxPostHandlerReadBytes).
+async fn drain(mut body: Inbound) {
+    const BYTES_MAX: usize = 256 << 10;
+    let mut read = 0;
+    while let Some(Ok(bytes)) = poll_fn(|cx| body.poll_next(cx)).await {
+        read += bytes.len();
+        if read > BYTES_MAX {
+            return;
+        }
+    }
+}
+
+async fn send(response: Response<Body>, stream: &Stream, bodyless: bool, unsent: &Arc<Unsent>) {
+    let (head, mut body) = head_and_body(response);
+    if bodyless || body.is_end_stream() {
+        return stream.end(Some(&head));
+    }
+    stream.send_headers(&head);
+    while let Some(bytes) = poll_fn(|cx| next(stream, &mut body, cx)).await {
+        stream.send_data(unsent.count(bytes));
+    }
+    stream.end(None);
+}
+
+/// Adds the headers that hyper adds to HTTP/1.1 responses by itself.
+fn head_and_body(response: Response<Body>) -> (HeaderBlock, Body) {
+    let (mut parts, body) = response.into_parts();
+    if let Some(length) = body.size_hint().exact() {
+        parts.headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
+    }
+    crate::http::set_date(&mut parts.headers);
+    let status = HeaderBlock::response(parts.status.as_u16());
+    (with_headers(status, &parts.headers), body)
+}
+
+/// The next bytes of the body, once the client accepts more. `None` at the end, or if the stream is
+/// reset.
+fn next(stream: &Stream, body: &mut Body, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+    if stream.poll_reset(cx).is_ready() {
+        return Poll::Ready(None);
+    }
+    ready!(stream.poll_capacity(cx));
+    let frame = ready!(Pin::new(body).poll_frame(cx));
+    if let Some(Err(_)) = frame {
+        stream.reset(Reason::Cancel);
+    }
+    Poll::Ready(frame.and_then(|frame| frame.ok()?.into_data().ok()))
+}

@@ -1,0 +1,30 @@
+//! Sends a large response as one gRPC message, piece by piece.
+
+use std::future::poll_fn;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use listener::framing::Piece;
+use member::frontend::Pieces;
+
+use super::sender::Sender;
+use crate::front_thread::{Front, PieceSink};
+
+/// Sends the message and ends the call. Dropping the sender before that resets the stream.
+pub(super) async fn send(front: Rc<Front>, mut sender: Sender, pieces: Box<Pieces>) {
+    sender.send(Piece::only_prefix(pieces.total_bytes()));
+    if front.send_pieces(pieces, Pieces::read_next, &mut sender).await {
+        sender.end(&Ok(()));
+    }
+}
+
+impl PieceSink for Sender {
+    async fn wait_for_capacity(&mut self) -> bool {
+        poll_fn(|cx| self.stream.poll_capacity(cx)).await;
+        !self.stream.is_reset()
+    }
+
+    fn send_piece(&mut self, piece: Bytes) {
+        self.send(Piece::raw(piece));
+    }
+}

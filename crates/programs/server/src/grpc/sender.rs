@@ -1,0 +1,95 @@
+//! Sends the response of a call.
+
+use std::borrow::Cow;
+use std::sync::LazyLock;
+
+use api::error::Status;
+use http::StatusCode;
+use http2::{HeaderBlock, Stream};
+use listener::framing::Piece;
+use listener::status;
+
+/// The headers and trailers of nearly all responses, encoded once.
+static DEFAULT_HEADERS: LazyLock<HeaderBlock> =
+    LazyLock::new(|| ResponseEncoding::default().headers(StatusCode::OK));
+static OK_TRAILERS: LazyLock<HeaderBlock> = LazyLock::new(|| with_status(HeaderBlock::default(), &Ok(())));
+
+/// The encoding of a response, which follows the request's.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct ResponseEncoding {
+    /// The part of the content type after `application/grpc+`.
+    pub(super) subtype: Option<Box<str>>,
+    /// Compress messages. A client that sends compressed messages is assumed to read them as well (grpc-go:
+    /// server.go processUnaryRPC).
+    pub(super) compressed: bool,
+}
+
+impl ResponseEncoding {
+    /// A response that consists only of a status.
+    pub(super) fn trailers_only(&self, http: StatusCode, result: &Result<(), Status>) -> HeaderBlock {
+        with_status(self.headers(http), result)
+    }
+
+    fn headers(&self, http: StatusCode) -> HeaderBlock {
+        let headers = HeaderBlock::response(http.as_u16());
+        match &self.subtype {
+            Some(subtype) => headers.with("content-type", format!("application/grpc+{subtype}")),
+            None => headers.with("content-type", "application/grpc"),
+        }
+    }
+
+    fn headers_before_messages(&self) -> Cow<'static, HeaderBlock> {
+        match (&self.subtype, self.compressed) {
+            (None, false) => Cow::Borrowed(&DEFAULT_HEADERS),
+            (_, false) => Cow::Owned(self.headers(StatusCode::OK)),
+            (_, true) => Cow::Owned(self.headers(StatusCode::OK).with("grpc-encoding", "gzip")),
+        }
+    }
+}
+
+/// The stream of a call. The headers are sent with the first message.
+pub(super) struct Sender {
+    pub(super) stream: Stream,
+    encoding: ResponseEncoding,
+    has_sent_headers: bool,
+}
+
+impl Sender {
+    pub(super) fn new(stream: Stream, encoding: ResponseEncoding) -> Sender {
+        Sender {
+            stream,
+            encoding,
+            has_sent_headers: false,
+        }
+    }
+
+    pub(super) fn send(&mut self, piece: Piece) {
+        if !std::mem::replace(&mut self.has_sent_headers, true) {
+            self.stream.send_headers(&self.encoding.headers_before_messages());
+        }
+        self.stream.send_data(match self.encoding.compressed {
+            true => piece.compressed(),
+            false => piece,
+        });
+    }
+
+    pub(super) fn end(self, result: &Result<(), Status>) {
+        let last_block = match (self.has_sent_headers, result) {
+            (true, Ok(())) => &*OK_TRAILERS,
+            (true, Err(_)) => &with_status(HeaderBlock::default(), result),
+            (false, _) => &self.encoding.trailers_only(StatusCode::OK, result),
+        };
+        self.stream.end(Some(last_block));
+    }
+}
+
+fn with_status(block: HeaderBlock, result: &Result<(), Status>) -> HeaderBlock {
+    with_headers(block, &status::trailers(result))
+}
+
+/// Adds all fields of `headers`.
+pub(super) fn with_headers(block: HeaderBlock, headers: &http::HeaderMap) -> HeaderBlock {
+    headers
+        .iter()
+        .fold(block, |block, (name, value)| block.with(name.as_str(), value))
+}

@@ -1,0 +1,99 @@
+//! `/console/` on client URLs, and the reports for other consoles on peer URLs. The crate `console` decides on each request.
+
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ::console::{Connection, Console, Error, Kind, Lane, PeerState, refusal};
+use config::ConsoleMode;
+use http::{Request, Response};
+use rafthttp::{HttpRequest, HttpResponse};
+
+use super::{Body, Inbound, doctor_page};
+use crate::console::{REPORT_PATH, run};
+use crate::front_thread::{Front, RequestMemory};
+
+/// How long a client may take to send a body.
+const BODY_MAX: Duration = Duration::from_secs(30);
+/// The limit for the headers of a request that waits for a thread.
+const HEAD_BYTES_MAX: usize = 32 << 10;
+
+pub async fn respond(front: &Rc<Front>, request: Request<Inbound>, connection: Connection) -> Response<Body> {
+    let (head, body) = request.into_parts();
+    let result = async {
+        let headers = head
+            .headers
+            .iter()
+            .map(|(name, value)| name.as_str().len() + value.len());
+        if headers.sum::<usize>() > HEAD_BYTES_MAX {
+            return Err(Error::new(
+                Kind::TooLarge,
+                "The headers are too large. Delete the cookies of this host.",
+            ));
+        }
+        let bytes_max = front.common.console.body_bytes_max(&front.common.config, &head);
+        let mut memory = super::body_memory(&head);
+        let body = tokio::time::timeout(BODY_MAX, read(body, bytes_max, &mut memory))
+            .await
+            .map_err(incomplete)??;
+        let lane = Console::lane(&head);
+        if lane == Lane::Status {
+            doctor_page::refresh_console(&front.common).await;
+        }
+        let response = run(front, lane, connection.address, move |local| {
+            local.common.console.respond(local, &connection, &head, &body)
+        });
+        response.await.ok_or_else(busy)
+    };
+    result
+        .await
+        .unwrap_or_else(|error| refusal(&error))
+        .map(Body::full)
+}
+
+async fn read(mut body: Inbound, bytes_max: usize, memory: &mut RequestMemory) -> Result<Vec<u8>, Error> {
+    let mut whole = Vec::new();
+    while let Some(piece) = poll_fn(|cx| body.poll_next(cx)).await {
+        let piece = piece.map_err(incomplete)?;
+        if whole.len() + piece.len() > bytes_max {
+            return Err(Error::new(
+                Kind::TooLarge,
+                format!("The request has more than {bytes_max} bytes."),
+            ));
+        }
+        whole.extend_from_slice(&piece);
+        memory.set(whole.len()).map_err(|_| busy())?;
+    }
+    Ok(whole)
+}
+
+fn busy() -> Error {
+    Error::new(Kind::Busy, "The console has too many requests. Try again later.")
+}
+
+fn incomplete(error: impl ToString) -> Error {
+    Error::new(Kind::Invalid, "The request did not arrive completely. Try again.").with_detail(error)
+}
+
+/// Responds to another member of this cluster. `None` if the request does not ask for a known report.
+pub async fn report(front: &Rc<Front>, request: &HttpRequest) -> Option<HttpResponse> {
+    let name = request.path.strip_prefix(REPORT_PATH)?.to_owned();
+    let is_peer = request.header("x-etcd-cluster-id")? == format!("{:x}", front.common.shared.cluster_id);
+    if !is_peer || front.common.config.console.mode == ConsoleMode::Off {
+        return None;
+    }
+    doctor_page::refresh_console(&front.common).await;
+    let report = run(front, Lane::Quick, None, move |local| {
+        local.common.console.report(local, &name)
+    });
+    Some(match report.await {
+        Some(Err(PeerState::Refused)) => HttpResponse::error(403, "this report needs peer certificates"),
+        Some(body) => HttpResponse {
+            status: 200,
+            headers: Vec::new(),
+            body: body.ok()?,
+        }
+        .with("Content-Type", "application/json"),
+        None => HttpResponse::error(503, "too many requests"),
+    })
+}

@@ -1,0 +1,602 @@
+//! The JSON gateway: calls of the client API as POST requests under `/v3/`, as grpc-gateway has them.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+
+use api::error::{self, Code, Status};
+use api::method::{Method, Shape};
+use api::version::ReleaseLine;
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
+use listener::route::{Recipe, Route};
+use listener::status::{DEADLINE_EXCEEDED, timeout_unit};
+use member::frontend::{self, StreamPoll, Unsent};
+use tokio::sync::SemaphorePermit;
+
+use super::body::{Body, Inbound};
+use super::protojson::{self, Requests};
+use super::{ClientAddress, SharedConnection, json_pieces, json_response, routes, text_response};
+use crate::front_thread::{Common, Front, RequestMemory, call};
+use crate::metrics::UNKNOWN_VERSION;
+use crate::services::auth::Bearer;
+use crate::services::recipes::RunningRecipe;
+
+/// How many times longer than its message the JSON of a request may be. Base64 takes a third more than the bytes.
+const JSON_FACTOR: usize = 2;
+
+/// A longer response is converted to JSON on another thread, so that it does not delay other clients. A longer
+/// request waits for its turn.
+const INLINE_BYTES_MAX: usize = 64 << 10;
+
+/// A stream passes on this many requests before other clients have their turn.
+const REQUESTS_PER_POLL: usize = 64;
+
+/// Responds to a request for `/v3/{path}`.
+pub async fn respond(front: Rc<Front>, path: &str, request: Request<Inbound>) -> Response<Body> {
+    let line = front.common.config.emulated;
+    let (head, body) = request.into_parts();
+    let route = match routed(path, &head.method) {
+        Ok(route) => route,
+        Err(code) => return unrouted(code, line),
+    };
+    let connection = head.extensions.get::<SharedConnection>();
+    // A WebSocket needs each response as one message.
+    let may_send_pieces =
+        matches!(route, Route::Member(Method::Range | Method::Txn)) && !matches!(body, Inbound::Fed(_));
+    let unsent = may_send_pieces.then(|| match connection {
+        Some(connection) => connection.unsent.clone(),
+        None => Unsent::for_json(front.common.unsent_bytes.clone()),
+    });
+    let context = match context(&head.headers, front.now()) {
+        Ok(context) => frontend::Context {
+            client: head.extensions.get().and_then(|&ClientAddress(client)| client),
+            connection: connection.map_or(0, |connection| connection.number),
+            unsent,
+            ..context
+        },
+        Err(status) => return refuse(&status, line),
+    };
+    let exchange = Exchange {
+        front,
+        route,
+        context,
+        body,
+        requests: Requests::new(route),
+        memory: super::body_memory(&head),
+    };
+    let responded = match route.shape() {
+        Shape::Unary => exchange.unary().await,
+        Shape::ServerStream | Shape::Duplex => exchange.stream().await,
+    };
+    responded.unwrap_or_else(|status| refuse(&status, line))
+}
+
+/// The call at a path, or the error code if there is none.
+fn routed(path: &str, verb: &http::Method) -> Result<Route, Code> {
+    let route = routes::route(path).ok_or(Code::NotFound)?;
+    match *verb == http::Method::POST {
+        true => Ok(route),
+        false => Err(Code::Unimplemented),
+    }
+}
+
+/// The response to a request without a call. 3.5 uses grpc-gateway v1, which answers in plain text.
+fn unrouted(code: Code, line: ReleaseLine) -> Response<Body> {
+    let (http, message) = match code {
+        Code::NotFound => (StatusCode::NOT_FOUND, "Not Found"),
+        _ => (StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"),
+    };
+    match line {
+        ReleaseLine::V3_5 => text_response(http, message),
+        ReleaseLine::V3_6 | ReleaseLine::V3_7 => refuse(&Status::new(code, message), line),
+    }
+}
+
+fn refuse(status: &Status, line: ReleaseLine) -> Response<Body> {
+    let http = protojson::http_status(status.code);
+    let mut response = json_response(http, protojson::error(status, line));
+    // runtime/errors.go DefaultHTTPErrorHandler.
+    if let (Code::Unauthenticated, Ok(text)) = (status.code, HeaderValue::from_str(&status.message)) {
+        response
+            .headers_mut()
+            .insert(http::header::WWW_AUTHENTICATE, text);
+    }
+    response
+}
+
+/// Makes the context of a call from the request's headers: runtime/context.go annotateContext.
+fn context(headers: &HeaderMap, now: api::clock::Instant) -> Result<frontend::Context, Status> {
+    let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let deadline = match header("grpc-timeout").filter(|text| !text.is_empty()) {
+        None => None,
+        Some(text) => match timeout(text) {
+            Some(Some(span)) => Some(now + span),
+            // 0 means no deadline.
+            Some(None) => None,
+            None => {
+                return Err(Status::with(
+                    Code::InvalidArgument,
+                    format!("invalid grpc-timeout: {text}"),
+                ));
+            }
+        },
+    };
+    // Each request of a stream has its token checked. HTTP/1.1 would allow a longer one than gRPC.
+    let (token, authorization) = (header("grpc-metadata-token"), header("authorization"));
+    if token
+        .or(authorization)
+        .is_some_and(|token| token.len() > listener::limits::HEADERS_MAX as usize)
+    {
+        return Err(error::INVALID_AUTH_TOKEN);
+    }
+    Ok(frontend::Context {
+        deadline,
+        agent: Some(usage_stats::name(header("user-agent").unwrap_or_default().as_bytes()).into()),
+        // Headers with the prefix `Grpc-Metadata-` are metadata of the call.
+        require_leader: header("grpc-metadata-hasleader") == Some("true"),
+        // Ignore the name in the client's certificate (CVE-2018-16886).
+        credentials: Bearer::default().credentials(token, authorization),
+        ..frontend::Context::default()
+    })
+}
+
+/// Parses a number and its unit. 0 means no timeout, and a negative number one that has already passed. Returns
+/// `None` if the text is invalid.
+fn timeout(text: &str) -> Option<Option<std::time::Duration>> {
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let nanos = timeout_unit(unit)?;
+    let count: i64 = digits.parse().ok()?;
+    if count == 0 {
+        return Some(None);
+    }
+    let count = u64::try_from(count).unwrap_or(0);
+    Some(Some(std::time::Duration::from_nanos(count.saturating_mul(nanos))))
+}
+
+/// A request and the call that it makes.
+struct Exchange {
+    front: Rc<Front>,
+    route: Route,
+    context: frontend::Context,
+    body: Inbound,
+    requests: Requests,
+    memory: RequestMemory,
+}
+
+impl Exchange {
+    /// Returns the first request of the body and ignores further ones. The whole body is read even after an error,
+    /// because a client does not read the response while it is still sending.
+    async fn only_request(&mut self) -> Result<Bytes, Status> {
+        let mut buffered = Ok(());
+        while let Some(bytes) = poll_fn(|cx| self.body.poll_next(cx)).await {
+            let bytes = bytes.map_err(|error| Status::with(Code::InvalidArgument, error))?;
+            if buffered.is_ok() {
+                buffered = self.buffer(&bytes);
+            }
+        }
+        buffered?;
+        if self.requests.pending_bytes() > INLINE_BYTES_MAX {
+            self.front.next_busy_turn().await;
+        }
+        // An empty body is an empty message.
+        let message = self.requests.next(true)?.unwrap_or_default();
+        check_size(message.len(), self.front.message_bytes_max())?;
+        Ok(message)
+    }
+
+    fn buffer(&mut self, bytes: &[u8]) -> Result<(), Status> {
+        self.requests.push(bytes);
+        self.memory.set(self.requests.pending_bytes())?;
+        check_size(self.requests.pending_bytes(), pending_bytes_max(&self.front))
+    }
+
+    async fn unary(mut self) -> Result<Response<Body>, Status> {
+        let message = self.only_request().await?;
+        // Do not execute a call whose deadline has passed.
+        if self.context.deadline.is_some_and(|at| at <= self.front.now()) {
+            return Err(DEADLINE_EXCEEDED);
+        }
+        let _permit = permit(&self.front, self.context.deadline).await?;
+        let route = Route::find(self.route.path(), self.front.common.config.emulated)?;
+        let metrics = self.front.metrics();
+        metrics.started(route);
+        metrics.by_version(UNKNOWN_VERSION, Shape::Unary);
+        metrics.received(route, message.len());
+        let mut pieces = None;
+        let answering = async {
+            match route {
+                Route::Recipe(recipe) => self.recipe(recipe, message).await,
+                Route::Member(method) => {
+                    let called = call::unary_or_pieces(&self.front, method, message, self.context.clone());
+                    let response;
+                    (response, pieces) = called.await?;
+                    Ok(response)
+                }
+                Route::Health(_) => Err(Status::new(Code::NotFound, "Not Found")),
+            }
+        };
+        let result = match self.context.deadline {
+            None => answering.await,
+            Some(at) => tokio::select! {
+                biased;
+                () = call::until(&self.front, at) => Err(DEADLINE_EXCEEDED),
+                result = answering => result,
+            },
+        };
+        let code = result.as_ref().err().map_or(Code::Ok, |status| status.code);
+        metrics.handled(route, code);
+        if let Some(pieces) = pieces {
+            metrics.sent(route, pieces.total_bytes());
+            let mut response = from_grpc(json_response(StatusCode::OK, ""));
+            *response.body_mut() = json_pieces::body(self.front.clone(), route, result?, pieces).await?;
+            return Ok(response);
+        }
+        metrics.response(route, &result, true);
+        let result = result?;
+        let is_large = result.len() > INLINE_BYTES_MAX;
+        let convert = move || protojson::response(route, result);
+        let response = match is_large {
+            true => self.front.in_background(convert).await.ok_or(error::STOPPED)?,
+            false => convert(),
+        }?;
+        Ok(from_grpc(json_response(StatusCode::OK, response)))
+    }
+
+    async fn recipe(&self, recipe: Recipe, message: Bytes) -> Result<Bytes, Status> {
+        let mut recipe = RunningRecipe::start(&self.front, recipe, message, self.context.clone());
+        let mut stopped = std::pin::pin!(self.front.stopped());
+        poll_fn(|cx| match recipe.poll_next(cx) {
+            Poll::Pending if stopped.as_mut().poll(cx).is_ready() => Poll::Ready(Err(error::STOPPED)),
+            Poll::Pending => Poll::Pending,
+            Poll::Ready(None) => Poll::Ready(Err(error::CANCELED)),
+            Poll::Ready(Some(polled)) => Poll::Ready(match (polled.frames.into_iter().next(), polled.end) {
+                (Some(frame), _) => Ok(frame.parts.concat().into()),
+                (None, Some(Err(status))) => Err(status),
+                (None, _) => Err(error::CANCELED),
+            }),
+        })
+        .await
+    }
+
+    async fn stream(mut self) -> Result<Response<Body>, Status> {
+        let line = self.front.common.config.emulated;
+        let route = Route::find(self.route.path(), line)?;
+        let message = match route.shape() {
+            Shape::Duplex => None,
+            Shape::Unary | Shape::ServerStream => Some(self.only_request().await?),
+        };
+        let permit = acquire_permit(&self.front, self.context.deadline).await?;
+        self.front.metrics().started(route);
+        self.front.metrics().by_version(UNKNOWN_VERSION, route.shape());
+        let source = match (route, message) {
+            (Route::Recipe(recipe), message) => {
+                let message = message.unwrap_or_default();
+                Source::Recipe(RunningRecipe::start(
+                    &self.front,
+                    recipe,
+                    message,
+                    self.context.clone(),
+                ))
+            }
+            (Route::Member(method), message) => self.open(method, message).unwrap_or_else(Source::Refused),
+            (Route::Health(_), _) => return Err(Status::new(Code::NotFound, "Not Found")),
+        };
+        let stopped = {
+            let front = self.front.clone();
+            Box::pin(async move { front.stopped().await })
+        };
+        let mut lines = Lines {
+            duplex: route.shape() == Shape::Duplex,
+            deadline: self.context.deadline.map(|at| {
+                let passed: Pin<Box<dyn Future<Output = ()>>> = Box::pin(call::until(&self.front, at));
+                passed
+            }),
+            exchange: self,
+            sent_any: false,
+            stopped,
+            source: Some(source),
+            begun: None,
+            _permit: permit,
+        };
+        // The status code depends on the first response: runtime/handler.go ForwardResponseStream.
+        let first = poll_fn(|cx| lines.poll_part(cx)).await;
+        let Some(part) = first? else {
+            return Ok(Response::new(Body::empty()));
+        };
+        let http = part.failure.map_or(StatusCode::OK, protojson::http_status);
+        lines.begun = Some(part.text);
+        let mut response = from_grpc(json_response(http, ""));
+        *response.body_mut() = Body::lines(lines);
+        Ok(response)
+    }
+
+    fn open(&self, method: Method, message: Option<Bytes>) -> Result<Source, Status> {
+        let stream = call::Stream::open(&self.front, method, self.context.clone())?;
+        if let Some(message) = message {
+            stream.message(message);
+            stream.finish();
+        }
+        Ok(Source::Member(stream))
+    }
+}
+
+/// The most unparsed bytes of a JSON body.
+pub fn pending_bytes_max(front: &Front) -> usize {
+    front.message_bytes_max().saturating_mul(JSON_FACTOR)
+}
+
+fn check_size(bytes: usize, bytes_max: usize) -> Result<(), Status> {
+    match bytes > bytes_max {
+        true => Err(Status::with(
+            Code::ResourceExhausted,
+            format!("grpc: received message larger than max ({bytes} vs. {bytes_max})"),
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Waits for a permit to make one more gateway call.
+async fn permit(front: &Front, deadline: Option<api::clock::Instant>) -> Result<SemaphorePermit<'_>, Status> {
+    let acquired = front.common.gateway_calls.acquire();
+    let permit = match deadline {
+        None => acquired.await,
+        Some(at) => tokio::select! {
+            permit = acquired => permit,
+            () = call::until(front, at) => return Err(DEADLINE_EXCEEDED),
+        },
+    };
+    permit.map_err(|_| error::STOPPED)
+}
+
+/// A permit that is returned when this is dropped.
+struct GatewayPermit(std::sync::Arc<Common>);
+
+impl Drop for GatewayPermit {
+    fn drop(&mut self) {
+        self.0.gateway_calls.add_permits(1);
+    }
+}
+
+/// Waits for a permit for a call that outlives the request's handler.
+async fn acquire_permit(
+    front: &Front,
+    deadline: Option<api::clock::Instant>,
+) -> Result<GatewayPermit, Status> {
+    permit(front, deadline).await?.forget();
+    Ok(GatewayPermit(front.common.clone()))
+}
+
+/// grpc-gateway passes the headers of the inner call on. This one is the only header.
+fn from_grpc(mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().insert(
+        "grpc-metadata-content-type",
+        HeaderValue::from_static("application/grpc"),
+    );
+    response
+}
+
+/// The source of a stream's responses.
+enum Source {
+    Member(call::Stream),
+    Recipe(RunningRecipe),
+    /// The error has the form of an error within a stream, which clients such as Patroni look for.
+    Refused(Status),
+}
+
+impl Source {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<StreamPoll>> {
+        match self {
+            Source::Member(stream) => stream.poll_next(cx),
+            Source::Recipe(recipe) => recipe.poll_next(cx),
+            Source::Refused(status) => Poll::Ready(Some(ended(status.clone()))),
+        }
+    }
+}
+
+/// The responses of a stream as lines of JSON.
+pub struct Lines {
+    exchange: Exchange,
+    /// Whether the body may contain further requests.
+    duplex: bool,
+    sent_any: bool,
+    /// Completes when the server stops, which ends the stream.
+    stopped: Pin<Box<dyn Future<Output = ()>>>,
+    deadline: Option<Pin<Box<dyn Future<Output = ()>>>>,
+    /// `None` after the end of the stream.
+    source: Option<Source>,
+    /// The first lines, which were read to choose the status code.
+    begun: Option<Bytes>,
+    _permit: GatewayPermit,
+}
+
+impl Drop for Lines {
+    /// A client that disconnects before the end has cancelled the call.
+    fn drop(&mut self) {
+        if self.source.is_some() {
+            let route = self.exchange.route;
+            self.exchange.front.metrics().handled(route, Code::Canceled);
+        }
+    }
+}
+
+/// Lines that are sent together.
+struct Part {
+    text: Bytes,
+    /// The error code, if the part contains only an error.
+    failure: Option<Code>,
+}
+
+impl Lines {
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        let mut text = match self.begun.take() {
+            Some(text) => text,
+            None => match std::task::ready!(self.poll_part(cx)) {
+                Ok(Some(part)) => part.text,
+                Ok(None) | Err(_) => return Poll::Ready(None),
+            },
+        };
+        // Clients such as etcd3gw parse each HTTP chunk as one response.
+        let end = text.iter().position(|byte| *byte == b'\n');
+        let line = text.split_to(end.map_or(text.len(), |end| end + 1));
+        self.begun = Some(text).filter(|rest| !rest.is_empty());
+        Poll::Ready(Some(line))
+    }
+
+    /// The next lines. An error is returned only for an invalid first request.
+    fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Part>, Status>> {
+        if let Err(status) = self.forward_requests(cx) {
+            self.source = None;
+            return Poll::Ready(Err(status));
+        }
+        let Some(source) = &mut self.source else {
+            return Poll::Ready(Ok(None));
+        };
+        let polled = match source.poll_next(cx) {
+            Poll::Pending if self.stopped.as_mut().poll(cx).is_ready() => ended(error::STOPPED),
+            Poll::Pending => {
+                let deadline = self.deadline.as_mut();
+                if !deadline.is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) {
+                    return Poll::Pending;
+                }
+                ended(DEADLINE_EXCEEDED)
+            }
+            Poll::Ready(None) => return Poll::Ready(Ok(None)),
+            Poll::Ready(Some(polled)) => polled,
+        };
+        Poll::Ready(Ok(self.part(polled)))
+    }
+
+    fn part(&mut self, polled: StreamPoll) -> Option<Part> {
+        let route = self.exchange.route;
+        let (mut out, mut failure) = (String::new(), None);
+        for frame in polled.frames {
+            self.exchange.front.metrics().sent(route, frame.len());
+            match protojson::response(route, frame.parts.concat().into()) {
+                Ok(message) => out.push_str(&format!("{{\"result\":{message}}}\n")),
+                Err(status) => failure = Some(status),
+            }
+        }
+        let front = &self.exchange.front;
+        if let Some(end) = polled.end {
+            let status = end.err();
+            let code = status.as_ref().map_or(Code::Ok, |status| status.code);
+            front.metrics().handled(route, code);
+            failure = failure.or(status);
+            self.source = None;
+        }
+        let alone = out.is_empty();
+        if let Some(status) = &failure {
+            out.push_str(&protojson::stream_error(status, front.common.config.emulated));
+            out.push('\n');
+            self.source = None;
+        }
+        let failure = failure.filter(|_| alone).map(|status| status.code);
+        let text = Bytes::from(out);
+        (!text.is_empty()).then_some(Part { text, failure })
+    }
+
+    /// Passes the client's requests to the call. Fails if the first one is invalid. A later invalid request only ends
+    /// the requests: the client still gets the responses to earlier ones.
+    fn forward_requests(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
+        let Some(Source::Member(stream)) = self.source.as_ref().filter(|_| self.duplex) else {
+            return Ok(());
+        };
+        for _ in 0..REQUESTS_PER_POLL {
+            if !stream.is_ready() {
+                return Ok(());
+            }
+            let exchange = &mut self.exchange;
+            let read = match exchange.requests.next(false) {
+                Ok(None) => match exchange.body.poll_next(cx) {
+                    Poll::Pending => return Ok(()),
+                    Poll::Ready(Some(Ok(bytes))) => exchange.buffer(&bytes).map(|()| None),
+                    Poll::Ready(Some(Err(_)) | None) => {
+                        let last = exchange.requests.next(true);
+                        self.duplex = false;
+                        last
+                    }
+                },
+                read => read,
+            };
+            match read {
+                Ok(Some(message)) => {
+                    self.sent_any = true;
+                    stream.message(message);
+                }
+                Ok(None) => {}
+                Err(status) if !self.sent_any => return Err(status),
+                Err(_) => self.duplex = false,
+            }
+            if !self.duplex {
+                stream.finish();
+                // A WebSocket waits until the call takes its next message, unless the channel is closed.
+                if let Inbound::Fed(messages) = &mut self.exchange.body {
+                    messages.close();
+                }
+                return Ok(());
+            }
+        }
+        // This wakes the task after the runtime has looked at the other sockets.
+        let _ = std::pin::pin!(tokio::task::yield_now()).poll(cx);
+        Ok(())
+    }
+}
+
+fn ended(status: Status) -> StreamPoll {
+    StreamPoll {
+        end: Some(Err(status)),
+        ..StreamPoll::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    /// The expected responses are those of real etcd of each release line.
+    #[test]
+    fn requests_without_a_call_get_the_response_of_their_release_line() {
+        let (get, put, post) = (http::Method::GET, http::Method::PUT, http::Method::POST);
+        for (path, verb, old, new) in [
+            ("", &post, 404, 404),
+            ("nope", &post, 404, 404),
+            ("nope", &get, 404, 404),
+            ("kv/range/", &post, 404, 404),
+            ("kv/range", &get, 405, 501),
+            ("watch", &put, 405, 501),
+        ] {
+            let code = routed(path, verb).unwrap_err();
+            for (line, status, content) in [
+                (ReleaseLine::V3_5, old, "text/plain; charset=utf-8"),
+                (ReleaseLine::V3_6, new, "application/json"),
+                (ReleaseLine::V3_7, new, "application/json"),
+            ] {
+                let response = unrouted(code, line);
+                assert_eq!(response.status(), status, "{line:?} {verb} {path}");
+                assert_eq!(response.headers()[http::header::CONTENT_TYPE], content);
+            }
+        }
+        assert_eq!(routed("kv/range", &post), Ok(Route::Member(Method::Range)));
+        assert_eq!(routed("lock/lock", &post), Ok(Route::Recipe(Recipe::Lock)));
+    }
+
+    #[test]
+    fn timeouts_are_parsed_as_in_grpc_gateway() {
+        for (text, span) in [
+            ("5S", Some(Some(Duration::from_secs(5)))),
+            ("1000000000000u", Some(Some(Duration::from_secs(1_000_000)))),
+            ("-5S", Some(Some(Duration::ZERO))),
+            ("0n", Some(None)),
+            ("S", None),
+            ("5", None),
+            ("5s", None),
+            ("x5S", None),
+            ("5\u{e4}", None),
+        ] {
+            assert_eq!(timeout(text), span, "{text}");
+        }
+    }
+}

@@ -1,0 +1,392 @@
+//! HTTP that is not gRPC: the JSON gateway, health checks, version and metrics. Each HTTP/1.1 connection has a
+//! task, and each HTTP/2 request.
+
+mod body;
+mod console_page;
+mod doctor_page;
+mod gateway;
+mod health;
+mod info;
+mod json_pieces;
+mod metrics_page;
+pub mod peer_endpoints;
+pub(crate) mod protojson;
+mod routes;
+mod vars;
+mod websocket;
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use http::header::{ALLOW, CONTENT_TYPE, DATE, HOST, ORIGIN};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use crate::front_thread::{Front, RequestMemory};
+pub use body::{Body, Inbound};
+pub use health::wal_failure;
+
+/// The most bytes of an HTTP/1.1 request head: net/http/server.go DefaultMaxHeaderBytes and the slack that it adds.
+const HEAD_BYTES_MAX: usize = (1 << 20) + (4 << 10);
+/// The most headers of a request. Go limits only their bytes.
+const HEADERS_MAX: usize = 1000;
+
+/// How long the client may take to send a request head (embed/serve.go, ReadHeaderTimeout). This also limits how
+/// long a connection may be idle.
+const HEAD_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// The endpoints that a listener serves over HTTP.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HttpRoutes {
+    /// All endpoints for clients.
+    Client {
+        /// The connection is encrypted, so the certificate proves the host name.
+        tls: bool,
+        /// The name in the client's certificate. The console accepts it as a user, and the gateway does not.
+        common_name: Option<Arc<str>>,
+        has_console: bool,
+        /// The client's address; `None` on a unix socket.
+        client: Option<IpAddr>,
+    },
+    /// Only metrics and health checks, for `--listen-metrics-urls`.
+    Metrics,
+}
+
+/// The client's address, as an extension of its requests.
+#[derive(Clone, Copy, Default)]
+struct ClientAddress(Option<IpAddr>);
+
+/// The HTTP/2 connection of a request, as its extension. Its requests share the limits for their memory.
+#[derive(Clone)]
+pub struct SharedConnection {
+    /// See [`member::frontend::Context::connection`].
+    pub number: u64,
+    pub unsent: Arc<member::frontend::Unsent>,
+    pub request_memory: RequestMemory,
+}
+
+/// The count for the memory of a request's body.
+fn body_memory(head: &http::request::Parts) -> RequestMemory {
+    let connection = head.extensions.get::<SharedConnection>();
+    connection.map_or_else(RequestMemory::default, |connection| {
+        connection.request_memory.clone()
+    })
+}
+
+/// `doctor` compares clocks by this header. hyper's own one stands still after the clock was set back.
+pub fn set_date(headers: &mut HeaderMap) {
+    if let Ok(now) = HeaderValue::from_str(&httpdate::fmt_http_date(SystemTime::now())) {
+        headers.insert(DATE, now);
+    }
+}
+
+/// Serves one HTTP/1.1 connection until it ends.
+pub async fn serve<S>(front: Rc<Front>, socket: S, routes: HttpRoutes)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let handler = {
+        let front = front.clone();
+        service_fn(move |request: Request<Incoming>| {
+            let (front, routes) = (front.clone(), routes.clone());
+            async move {
+                let mut response = match rafthttp::host_refusal(&request) {
+                    Some(reason) => {
+                        text_response(StatusCode::BAD_REQUEST, format!("400 Bad Request{reason}"))
+                    }
+                    None => respond(front, request.map(Inbound::Http1), routes).await,
+                };
+                set_date(response.headers_mut());
+                Ok::<_, Infallible>(response)
+            }
+        })
+    };
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_MAX)
+        .max_headers(HEADERS_MAX)
+        .max_buf_size(HEAD_BYTES_MAX)
+        // Go writes `Content-Type`, not `content-type`. Scripts that search responses with `grep` may rely on it.
+        .title_case_headers(true)
+        .serve_connection(TokioIo::new(socket), handler);
+    let connection = connection.with_upgrades();
+    let mut connection = std::pin::pin!(connection);
+    // Ignore errors: the client has disconnected, or did not send HTTP.
+    tokio::select! {
+        _ = connection.as_mut() => {}
+        () = front.stopped() => {
+            connection.as_mut().graceful_shutdown();
+            let _ = connection.await;
+        }
+    }
+}
+
+/// Responds to a request.
+pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: HttpRoutes) -> Response<Body> {
+    clean_path(request.uri_mut());
+    match routes {
+        // The console has stricter checks than `guarded`, and must not get its CORS headers.
+        HttpRoutes::Client {
+            has_console: true,
+            tls,
+            common_name,
+            client,
+        } if ::console::is_console(request.uri().path()) => {
+            let connection = ::console::Connection {
+                tls,
+                address: client,
+                common_name,
+            };
+            console_page::respond(&front, request, connection).await
+        }
+        HttpRoutes::Client {
+            common_name: Some(_), ..
+        } if is_gateway_call(&front, &request) && front.is_auth_enabled() => {
+            text_response(StatusCode::BAD_REQUEST, NAME_IGNORED)
+        }
+        HttpRoutes::Client { tls, client, .. } => {
+            request.extensions_mut().insert(ClientAddress(client));
+            guarded(front, request, tls).await
+        }
+        HttpRoutes::Metrics => endpoint(&front, &request).await.unwrap_or_else(not_found),
+    }
+}
+
+/// embed/serve.go accessController. The text tells the client why its certificate does not authenticate it.
+const NAME_IGNORED: &str =
+    "CommonName of client sending a request against gateway will be ignored and not used as expected";
+
+fn is_gateway_call(front: &Front, request: &Request<Inbound>) -> bool {
+    front.common.config.enable_grpc_gateway && is_gateway(request.uri().path())
+}
+
+/// Checks the host, then the origin, like embed/serve.go accessController.
+async fn guarded(front: Rc<Front>, request: Request<Inbound>, tls: bool) -> Response<Body> {
+    let config = &front.common.config;
+    let header = |name| {
+        request
+            .headers()
+            .get(name)
+            .and_then(|value: &HeaderValue| value.to_str().ok())
+    };
+    // HTTP/2 requests have the host in `:authority`.
+    let host = request.uri().authority().map(|authority| authority.as_str());
+    let host = host.or_else(|| header(HOST)).map(host_name).unwrap_or_default();
+    let any = |list: &[String]| list.iter().any(|item| item == "*");
+    let known = |list: &[String], text: &str| list.iter().any(|item| item == text);
+    if !tls && !any(&config.host_whitelist) && !known(&config.host_whitelist, host) {
+        front
+            .common
+            .log
+            .warn("rejecting HTTP request to prevent DNS rebinding attacks")
+            .text("host", host)
+            .emit();
+        return text_response(
+            StatusCode::MISDIRECTED_REQUEST,
+            format!(
+                "The Host header of the request is not one that this server knows (CVE-2018-5702). Add it: --host-whitelist {host:?}"
+            ),
+        );
+    }
+    let origin = header(ORIGIN).unwrap_or_default().to_string();
+    // If `--cors` is empty, all origins are allowed: pkg AccessController.OriginAllowed.
+    let allowed = match (
+        any(&config.cors) || config.cors.iter().all(String::is_empty),
+        &*origin,
+    ) {
+        (true, _) => Some("*"),
+        (false, origin) if known(&config.cors, origin) => Some(origin),
+        (false, _) => None,
+    };
+    let allowed = allowed.and_then(|origin| HeaderValue::from_str(origin).ok());
+    let mut response = if request.method() == Method::OPTIONS {
+        Response::new(Body::empty())
+    } else {
+        route(front, request).await
+    };
+    if let Some(origin) = allowed {
+        let headers = response.headers_mut();
+        let fixed = HeaderValue::from_static;
+        headers.insert(
+            "access-control-allow-methods",
+            fixed("POST, GET, OPTIONS, PUT, DELETE"),
+        );
+        headers.insert("access-control-allow-origin", origin);
+        headers.insert(
+            "access-control-allow-headers",
+            fixed("accept, content-type, authorization"),
+        );
+    }
+    response
+}
+
+/// The host of a `Host` header without its port and brackets.
+fn host_name(host: &str) -> &str {
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
+        _ => host,
+    };
+    name.trim_start_matches('[').trim_end_matches(']')
+}
+
+/// Whether a path belongs to the JSON gateway.
+pub fn is_gateway(path: &str) -> bool {
+    path.starts_with("/v3/") || path.starts_with("/v3beta/")
+}
+
+/// Whether a path is one of the HTTP endpoints.
+pub fn is_known(path: &str) -> bool {
+    let first = path.split('/').nth(1).unwrap_or_default();
+    let whole = matches!(path, "/metrics" | "/doctor" | "/health" | "/version");
+    whole || is_gateway(path) || matches!(first, "livez" | "readyz" | "debug" | "console")
+}
+
+/// Turns `/v3//kv/range` into `/v3/kv/range`, because some clients append a path to a URL that ends in a slash.
+/// etcd answers with a redirect.
+fn clean_path(uri: &mut Uri) {
+    if !uri.path().contains("//") && !uri.path().contains("/.") {
+        return;
+    }
+    let mut segments = Vec::new();
+    for segment in uri.path().split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => drop(segments.pop()),
+            segment => segments.push(segment),
+        }
+    }
+    let mut path = format!("/{}", segments.join("/"));
+    if let Some(query) = uri.query() {
+        path.push_str(&format!("?{query}"));
+    }
+    let mut parts = uri.clone().into_parts();
+    parts.path_and_query = path.parse().ok();
+    if let Ok(cleaned) = Uri::from_parts(parts) {
+        *uri = cleaned;
+    }
+}
+
+async fn route(front: Rc<Front>, request: Request<Inbound>) -> Response<Body> {
+    let path = request.uri().path();
+    let gateway = path
+        .strip_prefix("/v3/")
+        .or_else(|| path.strip_prefix("/v3beta/"));
+    if let (Some(path), true) = (gateway, front.common.config.enable_grpc_gateway) {
+        let path = path.to_string();
+        if websocket::is_upgrade(&request) {
+            return websocket::respond(front, path, request);
+        }
+        return gateway::respond(front, &path, request).await;
+    }
+    match path {
+        "/version" => return only_get(&request, || info::version(&front)),
+        "/debug/vars" => return only_get(&request, || vars::vars(&front)),
+        _ => {}
+    }
+    endpoint(&front, &request).await.unwrap_or_else(not_found)
+}
+
+/// The endpoints that client and metrics listeners share.
+async fn endpoint(front: &Rc<Front>, request: &Request<Inbound>) -> Result<Response<Body>, ()> {
+    match request.uri().path() {
+        "/metrics" => Ok(info::metrics(front, request).await),
+        "/doctor" if request.method() != Method::GET => Ok(method_not_allowed()),
+        "/doctor" => Ok(info::doctor(front).await),
+        "/health" => Ok(health::health(front, request).await),
+        path if path.starts_with("/livez") || path.starts_with("/readyz") => {
+            health::checks(front, request).await.ok_or(())
+        }
+        _ => Err(()),
+    }
+}
+
+fn not_found((): ()) -> Response<Body> {
+    text_response(StatusCode::NOT_FOUND, "404 page not found")
+}
+
+/// A plain-text response with the headers of Go's `http.Error`.
+fn text_response(status: StatusCode, text: impl Into<String>) -> Response<Body> {
+    let mut response = Response::new(Body::full(format!("{}\n", text.into())));
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    headers.insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("text/plain; charset=utf-8"),
+    );
+    headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
+    response
+}
+
+fn json_response(status: StatusCode, text: impl Into<bytes::Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::full(text));
+    *response.status_mut() = status;
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}
+
+fn only_get(request: &Request<Inbound>, respond: impl FnOnce() -> Response<Body>) -> Response<Body> {
+    if request.method() == Method::GET {
+        return respond();
+    }
+    method_not_allowed()
+}
+
+fn method_not_allowed() -> Response<Body> {
+    let mut response = text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+    response
+        .headers_mut()
+        .insert(ALLOW, HeaderValue::from_static("GET"));
+    response
+}
+
+/// The values of a query parameter. They are not unescaped, because names of alarms and checks need no escapes.
+fn query<'a>(request: &'a Request<Inbound>, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let pairs = request.uri().query().unwrap_or_default().split('&');
+    pairs.filter_map(move |pair| {
+        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+        (key == name).then_some(value)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_names_have_no_port_and_no_brackets() {
+        for (host, name) in [
+            ("localhost:2379", "localhost"),
+            ("a.b", "a.b"),
+            ("[::1]:2379", "::1"),
+            ("[::1]", "::1"),
+            ("", ""),
+        ] {
+            assert_eq!(host_name(host), name);
+        }
+    }
+
+    #[test]
+    fn a_path_loses_empty_segments_and_dots() {
+        for (uri, cleaned) in [
+            ("/v3//kv/range?a=//", "/v3/kv/range?a=//"),
+            ("//", "/"),
+            ("/a/.././../version", "/version"),
+            ("http://x:1//health", "http://x:1/health"),
+            ("/v3/", "/v3/"),
+            ("*", "*"),
+        ] {
+            let mut found: Uri = uri.parse().unwrap();
+            clean_path(&mut found);
+            assert_eq!(found, cleaned, "{uri}");
+        }
+    }
+}

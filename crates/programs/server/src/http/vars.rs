@@ -1,0 +1,104 @@
+//! `/debug/vars`: Go's expvar page with etcd's variables (etcdhttp/debug.go).
+
+use std::ffi::OsString;
+
+use http::{HeaderValue, Response};
+use listener::metrics::process::Process;
+use serde_json::{Value, json};
+
+use super::body::Body;
+use crate::front_thread::Front;
+
+pub fn vars(front: &Front) -> Response<Body> {
+    let process = Process::now();
+    let vars = [
+        ("cmdline", Value::from(without_password(std::env::args_os()))),
+        ("file_descriptor_limit", process.fds_max.into()),
+        ("memstats", memory(&process)),
+        ("raft.status", raft(front)),
+    ];
+    let lines: Vec<String> = vars
+        .into_iter()
+        .map(|(name, value)| format!("\"{name}\": {value}"))
+        .collect();
+    let mut response = Response::new(Body::full(format!("{{\n{}\n}}\n", lines.join(",\n"))));
+    response.headers_mut().insert(
+        http::header::CONTENT_TYPE,
+        HeaderValue::from_static("application/json; charset=utf-8"),
+    );
+    response
+}
+
+/// The page needs no login.
+fn without_password(args: impl Iterator<Item = OsString>) -> Vec<String> {
+    let is_secret = |flag: &str| flag.trim_start_matches('-') == "discovery-password";
+    let mut shown: Vec<String> = Vec::new();
+    for arg in args {
+        let arg = arg.to_string_lossy();
+        shown.push(match arg.split_once('=') {
+            _ if shown.last().is_some_and(|flag| is_secret(flag)) => "***".to_owned(),
+            Some((flag, _)) if is_secret(flag) => format!("{flag}=***"),
+            _ => arg.into_owned(),
+        });
+    }
+    shown
+}
+
+/// The fields of Go's `runtime.MemStats` that have a meaning in this server.
+fn memory(process: &Process) -> Value {
+    json!({
+        "Alloc": process.anonymous_bytes,
+        "Sys": process.data_bytes + process.stack_bytes,
+        "HeapAlloc": process.anonymous_bytes,
+        "HeapInuse": process.anonymous_bytes,
+        "HeapSys": process.data_bytes,
+        "StackInuse": process.stack_bytes,
+        "StackSys": process.stack_bytes,
+        "NumGC": 0,
+        "EnableGC": false,
+    })
+}
+
+fn raft(front: &Front) -> Value {
+    let shared = &front.common.shared;
+    let raft_status = &shared.raft_status;
+    let (id, leader) = (format!("{:x}", shared.member_id), raft_status.leader());
+    let leads = leader == shared.member_id;
+    let applied = shared.applied();
+    let mut progress = serde_json::Map::new();
+    if leads {
+        progress.insert(
+            id.clone(),
+            json!({ "match": raft_status.committed(), "next": raft_status.committed() + 1, "state": "StateReplicate" }),
+        );
+    }
+    json!({
+        "id": id,
+        "term": raft_status.term(),
+        // The vote is not published to front threads. It usually is the leader's ID.
+        "vote": format!("{leader:x}"),
+        "commit": raft_status.committed(),
+        "lead": format!("{leader:x}"),
+        "raftState": if leads { "StateLeader" } else { "StateFollower" },
+        "applied": applied,
+        "progress": progress,
+        "leadtransferee": "0",
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::ffi::OsStringExt;
+
+    use super::*;
+
+    #[test]
+    fn any_command_line_is_shown_without_its_password() {
+        let args = b"--discovery-password=a -discovery-password b=c --name=\xff".split(|byte| *byte == b' ');
+        let shown = without_password(args.map(|arg| OsString::from_vec(arg.to_vec())));
+        assert_eq!(
+            shown.join(" "),
+            "--discovery-password=*** -discovery-password *** --name=\u{fffd}"
+        );
+    }
+}

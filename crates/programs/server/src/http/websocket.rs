@@ -1,0 +1,191 @@
+//! Serves the JSON gateway over WebSocket, like etcd (github.com/tmc/grpc-websocket-proxy). The client's messages form
+//! the body of the request, and each line of the response body is sent as one message.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use futures_util::{SinkExt, StreamExt};
+use http::header::{
+    AUTHORIZATION, CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
+    SEC_WEBSOCKET_VERSION, UPGRADE,
+};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use hyper::body::Body as _;
+use hyper_util::rt::TokioIo;
+use sha1::{Digest, Sha1};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::mpsc;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
+
+use super::ClientAddress;
+use super::body::{Body, Inbound};
+use super::{gateway, text_response};
+use crate::front_thread::Front;
+
+/// The size of each connection's read buffer. Most messages are watch requests of about 100 bytes.
+const READ_BUFFER_BYTES: usize = 4 << 10;
+
+/// Whether the request asks for an upgrade to WebSocket.
+pub fn is_upgrade(request: &Request<Inbound>) -> bool {
+    let names = |name, wanted: &str| {
+        let values = request.headers().get_all(name).iter();
+        let mut words = values
+            .filter_map(|value| value.to_str().ok())
+            .flat_map(|text| text.split(','));
+        words.any(|word| word.trim().eq_ignore_ascii_case(wanted))
+    };
+    names(CONNECTION, "upgrade") && names(UPGRADE, "websocket")
+}
+
+/// Responds to a request for `/v3/{path}` that asks for a WebSocket.
+pub fn respond(front: Rc<Front>, path: String, mut request: Request<Inbound>) -> Response<Body> {
+    let header = |name| {
+        request
+            .headers()
+            .get(name)
+            .and_then(|value: &HeaderValue| value.to_str().ok())
+    };
+    let (Some(key), Some("13"), &Method::GET) = (
+        header(SEC_WEBSOCKET_KEY),
+        header(SEC_WEBSOCKET_VERSION),
+        request.method(),
+    ) else {
+        return text_response(StatusCode::BAD_REQUEST, "Bad Request");
+    };
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    let headers = response.headers_mut();
+    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    if let Ok(accept) = HeaderValue::from_str(&accept(key)) {
+        headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
+    }
+    if header(SEC_WEBSOCKET_PROTOCOL).is_some_and(|protocol| protocol.starts_with("Bearer")) {
+        headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
+    }
+    let (sender, messages) = mpsc::channel(1);
+    let inner = inner_request(&request, messages);
+    let upgrade = hyper::upgrade::on(&mut request);
+    tokio::task::spawn_local(async move {
+        let _connection = front.open_connection();
+        if let Ok(socket) = upgrade.await {
+            serve(front.clone(), path, inner, sender, TokioIo::new(socket)).await;
+        }
+    });
+    response
+}
+
+/// Computes the `Sec-WebSocket-Accept` header (RFC 6455, 4.2.2).
+fn accept(key: &str) -> String {
+    let mut hash = Sha1::new();
+    hash.update(key);
+    hash.update("258EAFA5-E914-47DA-95CA-C5AB0DC85B11");
+    BASE64_STANDARD.encode(hash.finalize())
+}
+
+/// The request to the gateway. It keeps the client's address and of the headers only the token. A browser cannot set `Authorization`, so
+/// it sends the token as the name of a second subprotocol.
+fn inner_request(upgrade: &Request<Inbound>, messages: mpsc::Receiver<Bytes>) -> Request<Inbound> {
+    let headers = upgrade.headers();
+    let mut request = Request::new(Inbound::Fed(messages));
+    let client = upgrade.extensions().get::<ClientAddress>();
+    request
+        .extensions_mut()
+        .insert(client.copied().unwrap_or_default());
+    *request.method_mut() = Method::POST;
+    let protocols = headers.get(SEC_WEBSOCKET_PROTOCOL);
+    let token = protocols.and_then(|protocols| protocols.to_str().ok()?.strip_prefix("Bearer,"));
+    let bearer = token.and_then(|token| HeaderValue::from_str(token.trim()).ok());
+    if let Some(token) = bearer.or_else(|| headers.get(AUTHORIZATION).cloned()) {
+        request.headers_mut().insert(AUTHORIZATION, token);
+    }
+    request
+}
+
+/// Passes messages on until the client or the call ends.
+async fn serve(
+    front: Rc<Front>,
+    path: String,
+    inner: Request<Inbound>,
+    messages: mpsc::Sender<Bytes>,
+    socket: impl AsyncRead + AsyncWrite + Unpin,
+) {
+    let bytes_max = Some(gateway::pending_bytes_max(&front));
+    let config = WebSocketConfig::default()
+        .read_buffer_size(READ_BUFFER_BYTES)
+        .max_frame_size(bytes_max)
+        .max_message_size(bytes_max);
+    let mut socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
+    let mut responding = pin!(gateway::respond(front.clone(), &path, inner));
+    let mut stopped = pin!(front.stopped());
+    let mut body: Option<Body> = None;
+    loop {
+        tokio::select! {
+            is_open = receive(&mut socket, &messages) => {
+                if !is_open {
+                    return;
+                }
+            }
+            response = &mut responding, if body.is_none() => body = Some(response.into_body()),
+            lines = next(&mut body), if body.is_some() => {
+                let Some(lines) = lines else {
+                    break;
+                };
+                for line in String::from_utf8_lossy(&lines).lines() {
+                    if socket.feed(Message::text(line)).await.is_err() {
+                        return;
+                    }
+                }
+                if socket.flush().await.is_err() {
+                    return;
+                }
+            }
+            () = &mut stopped, if body.is_none() => break,
+        }
+    }
+    // An error means that the client has disconnected.
+    let _ = socket.close(None).await;
+}
+
+/// Passes the next message of the client on. Returns false if the connection has ended. Dropping the future loses
+/// no message.
+async fn receive<S>(socket: &mut WebSocketStream<S>, messages: &mpsc::Sender<Bytes>) -> bool
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    // The responses to pings would pile up if the client does not read them.
+    if socket.flush().await.is_err() {
+        return false;
+    }
+    // Read only when the call can accept the message. The channel is closed if the call accepts no more.
+    let permit = messages.reserve().await;
+    let Some(Ok(message)) = socket.next().await else {
+        return false;
+    };
+    if (message.is_text() || message.is_binary())
+        && let Ok(permit) = permit
+    {
+        permit.send(message.into_data());
+    }
+    true
+}
+
+async fn next(body: &mut Option<Body>) -> Option<Bytes> {
+    let body = body.as_mut()?;
+    let frame = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await?;
+    frame.ok()?.into_data().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_accept_header_matches_the_example_of_the_rfc() {
+        assert_eq!(accept("dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+    }
+}

@@ -1,0 +1,102 @@
+//! The metrics of backups. They name no file and no host, because the metrics page needs no login.
+
+use std::time::Duration;
+
+use backup::{Catalog, Error, State};
+use listener::metrics::process::one;
+use listener::metrics::text::Text;
+
+#[derive(Default)]
+pub struct Status {
+    pub interval: Duration,
+    pub is_bucket: bool,
+    pub is_encrypted: bool,
+    /// The times of the newest backup and of the newest verified one, of any member. 0 if there is none.
+    pub newest: i64,
+    pub newest_verified: i64,
+    pub damaged: usize,
+    pub failures: u64,
+    /// The cause of the last failure, until an attempt succeeds.
+    pub failing: Option<&'static str>,
+    /// The number of backups that this process has saved.
+    pub saved: u64,
+    pub log: LogStatus,
+}
+
+/// The log archive, as this member knows it.
+#[derive(Default)]
+pub struct LogStatus {
+    /// `None` without a log archive.
+    pub interval: Option<Duration>,
+    pub index: u64,
+    pub revision: i64,
+    /// The time of the oldest change that is not in the target.
+    pub waiting_since: Option<i64>,
+    pub uploaded_bytes: u64,
+    pub held_bytes: u64,
+    pub hold_bytes: u64,
+    pub gap_at: i64,
+    pub failing: Option<&'static str>,
+}
+
+impl LogStatus {
+    #[rustfmt::skip]
+    fn write(&self, text: &mut Text) {
+        let Some(interval) = self.interval else { return };
+        let lag = self.waiting_since.map_or(0, |since| (backup::now() - since).max(0));
+        text.gauge("mainstay_backup_log_interval_seconds", "The longest time until the upload of a change begins.", interval.as_secs());
+        text.gauge("mainstay_backup_log_lag_seconds", "The age of the oldest change that this member has not found in the log archive, or 0.", lag);
+        text.gauge("mainstay_backup_log_index", "The last raft index in the log archive, or 0.", self.index);
+        text.gauge("mainstay_backup_log_revision", "The last revision in the log archive, or 0.", self.revision);
+        text.counter("mainstay_backup_log_uploaded_bytes_total", "The size of the log files that this member has saved.", self.uploaded_bytes);
+        text.gauge("mainstay_backup_log_held_bytes", "The size of the full WAL segments that wait for the log archive.", self.held_bytes);
+        text.gauge("mainstay_backup_log_hold_limit_bytes", "The size up to which WAL segments wait for the log archive.", self.hold_bytes);
+        text.gauge("mainstay_backup_log_gap_timestamp_seconds", "The end of the newest gap in the log archive, or 0.", self.gap_at);
+    }
+}
+
+impl Status {
+    pub fn failed(&mut self, error: &Error) {
+        self.failures += 1;
+        self.failing = Some(error.cause());
+    }
+
+    pub fn log_failed(&mut self, error: &Error) {
+        self.failures += 1;
+        self.log.failing = Some(error.cause());
+    }
+
+    /// Takes the facts of a listing. Returns whether the number of damaged backups has changed.
+    pub fn listed(&mut self, catalog: &Catalog) -> bool {
+        // A backup with a time far in the future would hide that later ones fail.
+        let limit = backup::now().saturating_add_unsigned(self.interval.as_secs());
+        (self.newest, self.newest_verified) = (0, 0);
+        for (entry, manifest) in catalog.complete().filter(|(entry, _)| entry.id.time <= limit) {
+            self.newest = entry.id.time;
+            if manifest.comparison.verified {
+                self.newest_verified = entry.id.time;
+            }
+        }
+        let damaged = catalog
+            .entries
+            .iter()
+            .filter(|entry| matches!(entry.state, State::Damaged(_)))
+            .count();
+        std::mem::replace(&mut self.damaged, damaged) != damaged
+    }
+
+    #[rustfmt::skip]
+    pub fn write(&self, text: &mut Text) {
+        let kind = if self.is_bucket { "bucket" } else { "directory" };
+        one(text, "mainstay_backup_info", "The settings of backups.", &format!("encrypted=\"{}\",kind=\"{kind}\"", self.is_encrypted));
+        text.gauge("mainstay_backup_interval_seconds", "The time between two scheduled backups.", self.interval.as_secs());
+        text.gauge("mainstay_backup_last_timestamp_seconds", "The time of the newest backup in the target, or 0.", self.newest);
+        text.gauge("mainstay_backup_last_verified_timestamp_seconds", "The time of the newest verified backup in the target, or 0.", self.newest_verified);
+        text.gauge("mainstay_backup_damaged", "Backups with an invalid manifest, or with a snapshot that is missing or has another size.", self.damaged);
+        text.counter("mainstay_backup_failures_total", "Failed attempts of this member.", self.failures);
+        self.log.write(text);
+        if let Some(cause) = self.failing.or(self.log.failing) {
+            one(text, "mainstay_backup_failing", "Present while the attempts of this member fail.", &format!("cause=\"{cause}\""));
+        }
+    }
+}

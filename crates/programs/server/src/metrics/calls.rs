@@ -1,0 +1,335 @@
+//! The counters of one front thread. Only this thread writes them, so it needs no atomic read-modify-write. Any
+//! thread may read them.
+
+use std::time::Duration;
+
+use api::error::{Code, Status};
+use api::method::{Method, Shape};
+use bytes::Bytes;
+use listener::route::HealthMethod;
+use listener::route::{Recipe, Route};
+use member::counters::Counter;
+use state_machine::OpKind;
+
+use super::histogram::{APPLY, HANDLING, HASH, Histogram, SNAPSHOT, USUAL};
+
+/// The number of gRPC status codes.
+pub const CODES: usize = 17;
+/// How many client versions are counted separately. Further versions are counted as `others`.
+pub const VERSIONS_MAX: usize = 32;
+
+/// The number of routes that always have a series: the methods of the member and of the health service.
+pub const ROUTES_SHOWN: usize = Method::ALL.len() + HealthMethod::ALL.len();
+/// The number of all routes. Like etcd, the page shows the lock and election services only after their first call.
+pub const ROUTES: usize = ROUTES_SHOWN + Recipe::ALL.len();
+
+/// The index of a route in [`FrontMetrics::calls`].
+pub fn number_of(route: Route) -> usize {
+    match route {
+        Route::Member(method) => method as usize,
+        Route::Health(method) => Method::ALL.len() + method as usize,
+        Route::Recipe(recipe) => ROUTES_SHOWN + recipe as usize,
+    }
+}
+
+/// The route at an index.
+pub fn route_of(number: usize) -> Route {
+    match (
+        number.checked_sub(Method::ALL.len()),
+        number.checked_sub(ROUTES_SHOWN),
+    ) {
+        (_, Some(recipe)) => Route::Recipe(Recipe::ALL[recipe]),
+        (Some(health), None) => Route::Health(HealthMethod::ALL[health]),
+        (None, None) => Route::Member(Method::ALL[number]),
+    }
+}
+
+/// The labels of a route.
+pub fn labels(route: Route) -> String {
+    let (service, name) = route.names();
+    let kind = match route.shape() {
+        Shape::Unary => "unary",
+        Shape::ServerStream => "server_stream",
+        Shape::Duplex => "bidi_stream",
+    };
+    format!("grpc_method=\"{name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"")
+}
+
+/// A kind of request of `etcd_server_request_duration_seconds`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestKind {
+    /// An operation that goes through the raft log, or would in etcd.
+    Op(OpKind),
+    /// A transaction that only reads.
+    ReadonlyTxn,
+}
+
+/// The number of request kinds.
+pub const REQUESTS: usize = OpKind::ALL.len() + 1;
+
+impl RequestKind {
+    /// The index of a kind in [`FrontMetrics::requests`].
+    pub fn number(self) -> usize {
+        match self {
+            RequestKind::Op(op) => op as usize,
+            RequestKind::ReadonlyTxn => OpKind::ALL.len(),
+        }
+    }
+
+    /// The label of the kind at an index (etcd: v3_server.go getRequestType).
+    pub fn label(number: usize) -> &'static str {
+        match OpKind::ALL.get(number) {
+            None => "ReadonlyTxn",
+            Some(OpKind::AuthStatus) => "AuthStatus",
+            Some(op) => op.label(),
+        }
+    }
+
+    /// The kind of a method's requests; `None` if etcd does not measure them.
+    pub fn of(method: Method) -> Option<RequestKind> {
+        let op = match method {
+            Method::Range => OpKind::Range,
+            Method::Put => OpKind::Put,
+            Method::DeleteRange => OpKind::DeleteRange,
+            Method::Txn => OpKind::Txn,
+            Method::Compact => OpKind::Compaction,
+            Method::LeaseGrant => OpKind::LeaseGrant,
+            Method::LeaseRevoke => OpKind::LeaseRevoke,
+            Method::Alarm => OpKind::Alarm,
+            Method::Downgrade => OpKind::DowngradeInfoSet,
+            Method::AuthEnable => OpKind::AuthEnable,
+            Method::AuthDisable => OpKind::AuthDisable,
+            Method::AuthStatus => OpKind::AuthStatus,
+            Method::Authenticate => OpKind::Authenticate,
+            Method::UserAdd => OpKind::AuthUserAdd,
+            Method::UserGet => OpKind::AuthUserGet,
+            Method::UserList => OpKind::AuthUserList,
+            Method::UserDelete => OpKind::AuthUserDelete,
+            Method::UserChangePassword => OpKind::AuthUserChangePassword,
+            Method::UserGrantRole => OpKind::AuthUserGrantRole,
+            Method::UserRevokeRole => OpKind::AuthUserRevokeRole,
+            Method::RoleAdd => OpKind::AuthRoleAdd,
+            Method::RoleGet => OpKind::AuthRoleGet,
+            Method::RoleList => OpKind::AuthRoleList,
+            Method::RoleDelete => OpKind::AuthRoleDelete,
+            Method::RoleGrantPermission => OpKind::AuthRoleGrantPermission,
+            Method::RoleRevokePermission => OpKind::AuthRoleRevokePermission,
+            _ => return None,
+        };
+        Some(RequestKind::Op(op))
+    }
+}
+
+/// Reasons why a learner is not promoted: the error that the client gets, and the label in
+/// `etcd_server_learner_promote_failures` (server/etcdserver/errors, membership/errors.go). The last one stands for
+/// all other errors.
+pub const NOT_PROMOTED: [(&str, &str); 9] = [
+    ("etcdserver: member not found", "membership: ID not found"),
+    (
+        "etcdserver: can only promote a learner member",
+        "membership: can only promote a learner member",
+    ),
+    (
+        "etcdserver: can only promote a learner member which is in sync with leader",
+        "etcdserver: can only promote a learner member which is in sync with leader",
+    ),
+    (
+        "etcdserver: re-configuration failed due to not enough started members",
+        "etcdserver: re-configuration failed due to not enough started members",
+    ),
+    ("etcdserver: unhealthy cluster", "etcdserver: unhealthy cluster"),
+    ("etcdserver: request timed out", "etcdserver: request timed out"),
+    ("etcdserver: server stopped", "etcdserver: server stopped"),
+    ("context deadline exceeded", "context deadline exceeded"),
+    ("", "other"),
+];
+
+/// The counters of one method.
+#[derive(Debug, Default)]
+pub struct MethodCalls {
+    /// Calls that have started.
+    pub started: Counter,
+    /// Messages from clients.
+    pub received: Counter,
+    /// Messages to clients.
+    pub sent: Counter,
+    /// Calls that have ended, by status code.
+    pub handled: [Counter; CODES],
+    /// The durations of calls, with `--metrics=extensive`.
+    pub handling: Option<Histogram>,
+}
+
+/// The metrics of one front thread.
+#[derive(Debug)]
+pub struct FrontMetrics {
+    /// By the index of the route.
+    pub calls: Vec<MethodCalls>,
+    /// Bytes of messages from clients.
+    pub received_bytes: Counter,
+    /// Bytes of messages to clients.
+    pub sent_bytes: Counter,
+    /// Calls by client version: unary calls and streams.
+    pub by_version: Vec<[Counter; 2]>,
+    /// Failed promotions of learners, in the order of `NOT_PROMOTED`.
+    pub not_promoted: [Counter; NOT_PROMOTED.len()],
+    /// Durations of requests by the index of their kind: failed and successful ones.
+    pub requests: Vec<[Histogram; 2]>,
+    /// Durations of range reads: failed and successful ones.
+    pub ranges: [Histogram; 2],
+    /// Reads that took longer than `--warning-apply-duration`.
+    pub slow_reads: Counter,
+    /// Durations of snapshot downloads.
+    pub snapshots: Histogram,
+    /// Durations of hashes of the data file.
+    pub hashes: Histogram,
+    /// Durations of hashes of the keys up to a revision.
+    pub hashes_of_revisions: Histogram,
+    /// How long it took to prepare a batch of events.
+    pub watch_events: Histogram,
+    /// The same, divided by the number of events.
+    pub watch_per_event: Histogram,
+    /// How long it took to prepare other responses of a watch stream.
+    pub watch_control: Histogram,
+    /// How long it took to prepare progress notifications.
+    pub watch_progress: Histogram,
+}
+
+impl FrontMetrics {
+    pub fn new(extensive: bool) -> FrontMetrics {
+        FrontMetrics {
+            calls: (0..ROUTES)
+                .map(|_| MethodCalls {
+                    handling: extensive.then(|| Histogram::new(HANDLING)),
+                    ..MethodCalls::default()
+                })
+                .collect(),
+            received_bytes: Counter::default(),
+            sent_bytes: Counter::default(),
+            by_version: (0..=VERSIONS_MAX).map(|_| <[Counter; 2]>::default()).collect(),
+            not_promoted: Default::default(),
+            requests: (0..REQUESTS)
+                .map(|_| [Histogram::new(USUAL), Histogram::new(USUAL)])
+                .collect(),
+            ranges: [Histogram::new(APPLY), Histogram::new(APPLY)],
+            slow_reads: Counter::default(),
+            snapshots: Histogram::new(SNAPSHOT),
+            hashes: Histogram::new(HASH),
+            hashes_of_revisions: Histogram::new(HASH),
+            watch_events: Histogram::new(USUAL),
+            watch_per_event: Histogram::new(USUAL),
+            watch_control: Histogram::new(USUAL),
+            watch_progress: Histogram::new(USUAL),
+        }
+    }
+
+    fn of(&self, route: Route) -> &MethodCalls {
+        &self.calls[number_of(route)]
+    }
+
+    /// Counts the start of a call.
+    pub fn started(&self, route: Route) {
+        self.of(route).started.add(1);
+    }
+
+    /// Counts a message from a client.
+    pub fn received(&self, route: Route, bytes: usize) {
+        self.of(route).received.add(1);
+        self.received_bytes.add(bytes as u64);
+    }
+
+    /// Counts a message to a client.
+    pub fn sent(&self, route: Route, bytes: usize) {
+        self.of(route).sent.add(1);
+        self.sent_bytes.add(bytes as u64);
+    }
+
+    /// Counts the response of a unary call. If the call failed after its request was `read`, it counts as a message
+    /// without bytes: go-grpc-middleware, which counts for etcd, counts each return of a handler
+    /// (interceptors/server.go).
+    pub fn response(&self, route: Route, result: &Result<Bytes, Status>, read: bool) {
+        match result {
+            Ok(message) => self.sent(route, message.len()),
+            Err(_) if read => self.of(route).sent.add(1),
+            Err(_) => {}
+        }
+        if let (Route::Member(Method::MemberPromote), Err(status)) = (route, result) {
+            let known = NOT_PROMOTED.iter().position(|(text, _)| *text == status.message);
+            self.not_promoted[known.unwrap_or(NOT_PROMOTED.len() - 1)].add(1);
+        }
+    }
+
+    /// Counts the end of a call.
+    pub fn handled(&self, route: Route, code: Code) {
+        self.of(route).handled[usize::from(code.number()).min(CODES - 1)].add(1);
+    }
+
+    /// Whether the durations of calls are recorded.
+    pub fn is_extensive(&self) -> bool {
+        self.calls.first().is_some_and(|calls| calls.handling.is_some())
+    }
+
+    /// Records the duration of a call.
+    pub fn took(&self, route: Route, span: Duration) {
+        if let Some(handling) = &self.of(route).handling {
+            handling.observe_alone(span);
+        }
+    }
+
+    /// Records the duration of a request, and whether it succeeded.
+    pub fn request(&self, kind: RequestKind, succeeded: bool, span: Duration) {
+        self.requests[kind.number()][usize::from(succeeded)].observe_alone(span);
+    }
+
+    /// Counts a call by the index of its client version.
+    pub fn by_version(&self, version: usize, shape: Shape) {
+        let is_stream = usize::from(shape != Shape::Unary);
+        self.by_version[version.min(VERSIONS_MAX)][is_stream].add(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_route_has_an_index_and_labels() {
+        for number in 0..ROUTES {
+            assert_eq!(number_of(route_of(number)), number);
+        }
+        assert_eq!(
+            labels(Route::Member(Method::Watch)),
+            "grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\""
+        );
+        assert_eq!(
+            labels(route_of(ROUTES_SHOWN - 1)),
+            "grpc_method=\"Watch\",grpc_service=\"grpc.health.v1.Health\",grpc_type=\"server_stream\""
+        );
+    }
+
+    #[test]
+    fn failed_calls_count_as_messages_once_their_request_was_read() {
+        let metrics = FrontMetrics::new(false);
+        let promote = Route::Member(Method::MemberPromote);
+        let refused = |text| Err(Status::new(Code::NotFound, text));
+        metrics.response(promote, &Ok(Bytes::from_static(b"abc")), true);
+        metrics.response(promote, &refused("etcdserver: member not found"), true);
+        metrics.response(promote, &refused("something else"), true);
+        metrics.response(promote, &refused("EOF"), false);
+        assert_eq!(metrics.of(promote).sent.get(), 3);
+        assert_eq!(metrics.sent_bytes.get(), 3);
+        let counts: Vec<u64> = metrics.not_promoted.iter().map(Counter::get).collect();
+        assert_eq!(counts, [1, 0, 0, 0, 0, 0, 0, 0, 2]);
+    }
+
+    #[test]
+    fn unary_writes_have_a_request_kind() {
+        let kind = |method| RequestKind::of(method).map(|kind| RequestKind::label(kind.number()));
+        assert_eq!(kind(Method::Put), Some("Put"));
+        assert_eq!(kind(Method::AuthStatus), Some("AuthStatus"));
+        assert_eq!(kind(Method::Status), None);
+        assert_eq!(
+            RequestKind::label(RequestKind::ReadonlyTxn.number()),
+            "ReadonlyTxn"
+        );
+    }
+}

@@ -1,0 +1,50 @@
+//! The last result of the checks that a member runs on itself.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use doctor::{Report, Scope, Severity};
+use listener::metrics::text::Text;
+use tokio::sync::watch;
+
+use super::single_run::SingleRun;
+
+/// The state of `/doctor` and of `mainstay_doctor_findings`.
+#[derive(Debug, Default)]
+pub struct Findings {
+    /// `None` until the checks have run once.
+    pub last: watch::Sender<Option<Examination>>,
+    /// The thread that runs the checks.
+    pub checks: SingleRun,
+}
+
+/// One run of the checks.
+#[derive(Debug)]
+pub struct Examination {
+    pub ended: Instant,
+    pub report: Report,
+    pub facts: console::Examined,
+    /// The body of `/doctor`.
+    pub page: Bytes,
+    /// Up to two earlier metrics pages without their zeros, the older one first.
+    pub readings: Vec<(Instant, String)>,
+}
+
+impl Findings {
+    /// Writes all series, also those with 0, so that the page always has the same ones.
+    pub fn write(&self, text: &mut Text) {
+        let name = "mainstay_doctor_findings";
+        text.head(name, "gauge", "Problems that /doctor describes.");
+        let last = self.last.borrow();
+        for check in Scope::Member.checks() {
+            for severity in Severity::ALL {
+                let findings = last.iter().flat_map(|last| &last.report.findings);
+                let count = findings
+                    .filter(|found| (found.check, found.severity) == (check.name, severity))
+                    .count();
+                let labels = format!("check=\"{}\",severity=\"{}\"", check.name, severity.name());
+                text.labelled(name, &labels, count);
+            }
+        }
+    }
+}

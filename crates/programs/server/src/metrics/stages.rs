@@ -1,0 +1,188 @@
+//! Durations of the member's stages. The stages report the beginning and the end of each piece of work, and this
+//! module timestamps the reports.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use api::clock::Instant;
+use logging::{Log, request};
+use member::{AppliedEntry, Measure, Work};
+use state_machine::OpKind;
+
+use super::calls::{REQUESTS, RequestKind};
+use super::histogram::{APPLY, COMPACTION, DEFRAG, Histogram, INDEX_PAUSE, ROW_PAUSE, USUAL};
+use crate::clock::{nanos, unix_ms};
+
+const WORKS: usize = Work::SaveSnapshot as usize + 1;
+
+/// Durations and counters of the stages.
+#[derive(Debug)]
+pub struct StageMetrics {
+    /// `etcd_server_apply_duration_seconds` by the index of the operation: refused and successful ones.
+    pub apply: Vec<[Histogram; 2]>,
+    /// Requests that the member makes itself, by the index of their kind: failed and successful ones.
+    pub own_requests: Vec<[Histogram; 2]>,
+    /// The writes of `etcd_server_slow_apply_total`. Front threads count the reads.
+    pub slow_applies: AtomicU64,
+    /// Commits to the data file.
+    pub commit: Histogram,
+    /// The part of a commit that waited for the disk.
+    pub commit_write: Histogram,
+    /// The part of a commit that prepared pages.
+    pub commit_spill: Histogram,
+    /// Always 0: the time for joining pages that became small is part of `commit_spill`.
+    pub commit_rebalance: Histogram,
+    /// Defragmentations.
+    pub defrag: Histogram,
+    /// 1 while the data file is being defragmented.
+    pub defrag_inflight: AtomicU64,
+    /// Steps of compactions in the index.
+    pub compact_index: Histogram,
+    /// Steps of compactions in the data file.
+    pub compact_rows: Histogram,
+    /// Complete compactions.
+    pub compaction: Histogram,
+    /// When the last compaction ended, in seconds since 1970.
+    pub compaction_last: AtomicU64,
+    /// Writes of snapshot files.
+    pub snap_save: Histogram,
+    /// Encodings of snapshot files.
+    pub snap_marshal: Histogram,
+    /// When each kind of work last began or ended, in nanoseconds of the clock.
+    began: [AtomicU64; WORKS],
+}
+
+impl Default for StageMetrics {
+    fn default() -> StageMetrics {
+        let usual = || Histogram::new(USUAL);
+        StageMetrics {
+            apply: (0..OpKind::ALL.len())
+                .map(|_| [Histogram::new(APPLY), Histogram::new(APPLY)])
+                .collect(),
+            own_requests: (0..REQUESTS).map(|_| [usual(), usual()]).collect(),
+            slow_applies: AtomicU64::new(0),
+            commit: usual(),
+            commit_write: usual(),
+            commit_spill: usual(),
+            commit_rebalance: usual(),
+            defrag: Histogram::new(DEFRAG),
+            defrag_inflight: AtomicU64::new(0),
+            compact_index: Histogram::new(INDEX_PAUSE),
+            compact_rows: Histogram::new(ROW_PAUSE),
+            compaction: Histogram::new(COMPACTION),
+            compaction_last: AtomicU64::new(0),
+            snap_save: usual(),
+            snap_marshal: usual(),
+            began: std::array::from_fn(|_| AtomicU64::new(0)),
+        }
+    }
+}
+
+impl StageMetrics {
+    /// Stores `now` as the beginning of `work`, and returns the time since the previous one.
+    fn begin(&self, work: Work, now: Instant) -> Duration {
+        let now = nanos(now);
+        let began = self.began[work as usize].swap(now, Ordering::Relaxed);
+        Duration::from_nanos(now.saturating_sub(began))
+    }
+
+    /// Records a report of a stage. `disk` has the time that was spent on the data file's disk. Entries that take
+    /// longer than `apply_max` are logged.
+    pub fn measure(
+        &self,
+        measure: Measure<'_>,
+        now: Instant,
+        disk: &super::DiskMetrics,
+        log: &Log,
+        apply_max: Duration,
+    ) {
+        match measure {
+            Measure::Begins(work) => {
+                self.begin(work, now);
+                match work {
+                    Work::Commit => {
+                        disk.take_data_time();
+                    }
+                    Work::Defragment => self.defrag_inflight.store(1, Ordering::Relaxed),
+                    _ => {}
+                }
+            }
+            Measure::Ends(work) => self.end(work, now, disk),
+            Measure::Applied(entry) => {
+                let took = self.begin(Work::Applying, now);
+                self.applied(&entry, took, log, apply_max);
+            }
+            Measure::AppliedBatch(_) => {}
+            Measure::Compacted { took } => {
+                self.compaction.observe(took);
+                let seconds = unix_ms() / 1000;
+                self.compaction_last.store(seconds, Ordering::Relaxed);
+            }
+            Measure::InternalProposal { op, took, answered } => {
+                let kind = RequestKind::Op(op).number();
+                self.own_requests[kind][usize::from(answered)].observe(took);
+            }
+        }
+    }
+
+    fn end(&self, work: Work, now: Instant, disk: &super::DiskMetrics) {
+        let took = self.begin(work, now);
+        match work {
+            Work::Applying => {}
+            Work::Commit => {
+                let waited = disk.take_data_time().min(took);
+                self.commit.observe(took);
+                self.commit_write.observe(waited);
+                self.commit_spill.observe(took - waited);
+                self.commit_rebalance.observe(Duration::ZERO);
+            }
+            Work::Defragment => {
+                self.defrag_inflight.store(0, Ordering::Relaxed);
+                self.defrag.observe(took);
+            }
+            Work::CompactIndex => self.compact_index.observe(took),
+            Work::CompactRows => self.compact_rows.observe(took),
+            Work::MarshalSnapshot => self.snap_marshal.observe(took),
+            Work::SaveSnapshot => self.snap_save.observe(took),
+        }
+    }
+
+    /// Logs what etcd logs in apply/uber_applier.go, dispatch, and in txn/util.go.
+    fn applied(&self, entry: &AppliedEntry<'_>, took: Duration, log: &Log, apply_max: Duration) {
+        let done = entry
+            .refused
+            .is_none_or(|status| *status == api::error::COMPACTED);
+        self.apply[entry.op as usize][usize::from(done)].observe_alone(took);
+        let slow = took > apply_max;
+        if !slow && done {
+            return;
+        }
+        let text = request::entry(entry.data);
+        let response = entry
+            .answer_bytes
+            .map(|bytes| format!("size:{bytes}"))
+            .unwrap_or_default();
+        if slow {
+            self.slow_applies.fetch_add(1, Ordering::Relaxed);
+            let line = log
+                .warn("apply request took too long")
+                .span("took", took)
+                .span("expected-duration", apply_max)
+                .text("prefix", "")
+                .text("request", &text)
+                .text("response", &response);
+            match entry.refused {
+                Some(status) => line.error(&status.message).emit(),
+                None => line.emit(),
+            }
+        }
+        if let Some(status) = entry.refused.filter(|_| !done) {
+            log.warn("failed to apply request")
+                .span("took", took)
+                .text("request", &text)
+                .text("response", &response)
+                .error(&status.message)
+                .emit();
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Connects the member with the transport: passes messages of other members to the stages, and answers their
+//! requests. The sockets are in `transport`.
+
+mod versions;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use api::clock::Instant;
+use config::Config;
+use disk::Disk;
+use gocompat::log::LogLine;
+use listener::{Listener, handshake};
+use logging::Log;
+use member::{Router, Shared, ToRaft};
+use mutex::lock;
+use raft::Message;
+use rafthttp::{Count, Dialer, HttpRequest, Options, RaftHandler, Responder, Transport, TransportTask};
+use tls::ClientSide;
+use tokio::sync::mpsc::WeakUnboundedSender;
+use tokio::task::spawn_local;
+
+use crate::accept::{CommandSender, FrontCommand};
+use crate::clock::Clock;
+use crate::driver::Driver;
+use crate::metrics::Metrics;
+
+/// The time that a connection to another member may take in addition to an election timeout: config/config.go,
+/// PeerDialTimeout.
+const DIAL_MORE: Duration = Duration::from_secs(1);
+
+/// The callbacks of the transport.
+pub struct Peers {
+    driver: Weak<Driver>,
+    options: PeerOptions,
+    /// The front thread that answers other members. The sender is weak, so that the thread can end.
+    front: WeakUnboundedSender<FrontCommand>,
+    /// The connected members, and since when each is connected.
+    active: Mutex<BTreeMap<u64, Instant>>,
+    /// The removal of this member has been logged.
+    is_leaving: AtomicBool,
+}
+
+/// The options of the connections to other members.
+pub struct PeerOptions {
+    pub config: member::Config,
+    pub disk: Arc<dyn Disk>,
+    pub log: Log,
+    pub metrics: Arc<Metrics>,
+    pub shared: Arc<Shared>,
+    /// The clock that was used to open the member.
+    pub clock: Clock,
+    pub calls_in_flight_max: usize,
+}
+
+/// Makes the dialer for connections to other members.
+pub fn dialer(config: &Config, side: Option<Arc<ClientSide>>) -> Dialer {
+    let urls = &config.initial_advertise_peer_urls;
+    let address = config.gates.is_on("SetMemberLocalAddr").then(|| {
+        let hosts = urls.iter().map(|url| url.host().parse::<std::net::IpAddr>());
+        hosts
+            .flatten()
+            .find(|address| !address.is_loopback() && !address.is_unspecified())
+    });
+    let timeout = DIAL_MORE + Duration::from_millis(config.election_ms);
+    Dialer::new(side, timeout, address.flatten())
+}
+
+/// Starts the connections of a running member. The thread of `front` answers the requests of others.
+pub fn start(
+    driver: &Arc<Driver>,
+    options: PeerOptions,
+    dialer: Dialer,
+    front: &CommandSender,
+    listeners: Vec<Listener>,
+) -> std::io::Result<()> {
+    let shared = &options.shared;
+    let transport_options = Options {
+        member_id: shared.member_id,
+        cluster_id: shared.cluster_id,
+        version: shared.line.release(),
+        peer_urls: options.config.advertise_peer_urls.clone(),
+        dialer,
+        disk: options.disk.clone(),
+        snap_dir: options.config.snap_dir(),
+        calls_in_flight_max: options.calls_in_flight_max,
+    };
+    let joined = options.config.join.clone();
+    let log = options.log.clone();
+    let peers = Arc::new(Peers {
+        driver: Arc::downgrade(driver),
+        options,
+        front: front.downgrade(),
+        active: Mutex::default(),
+        is_leaving: AtomicBool::new(false),
+    });
+    let transport = Transport::start(transport_options, peers.clone())?;
+    if let Some(joined) = joined {
+        let members = joined.members.iter();
+        transport.join(members.map(|member| (member.id, &member.peer_urls[..])));
+    }
+    for listener in listeners {
+        transport.spawn(accept_peers(listener, log.clone()));
+    }
+    transport.spawn(versions::task(peers));
+    driver.connect(transport);
+    Ok(())
+}
+
+/// Accepts connections of other members on the transport's thread.
+fn accept_peers(listener: Listener, log: Log) -> TransportTask {
+    Box::new(move |server| {
+        Box::pin(async move {
+            listener::accept_all(&log, listener, |incoming, acceptor| {
+                let (server, tls, log) = (server.clone(), acceptor.tls.clone(), log.clone());
+                spawn_local(async move {
+                    let Ok(plain) = incoming.register() else { return };
+                    let address = plain.addresses().map(|(_, remote)| remote);
+                    if let Some(socket) = handshake::admit(&log, plain, tls.as_deref()).await {
+                        server.serve(socket, address).await;
+                    }
+                });
+            })
+            .await;
+        })
+    })
+}
+
+impl Peers {
+    fn tell(&self, message: ToRaft) {
+        if let Some(driver) = self.driver.upgrade() {
+            driver.to_raft(message);
+            driver.run_stages();
+        }
+    }
+}
+
+impl gocompat::log::Log for Peers {
+    fn log(&self, line: LogLine) {
+        self.options.log.log(line);
+    }
+}
+
+impl RaftHandler for Peers {
+    fn deliver(&self, messages: &mut Vec<Message>) {
+        if let Some(driver) = self.driver.upgrade() {
+            driver.deliver(messages);
+        }
+    }
+
+    fn unreachable(&self, id: u64) {
+        self.tell(ToRaft::Unreachable { id });
+    }
+
+    fn unsent(&self, proposal: Message) {
+        self.tell(ToRaft::Unsent(Box::new(proposal)));
+    }
+
+    fn snapshot_sent(&self, id: u64, arrived: bool) {
+        self.tell(ToRaft::SnapshotSent { id, arrived });
+    }
+
+    fn accept_snapshot(&self, received: PathBuf, message: Message) -> Result<(), String> {
+        member::peer::accept_snapshot(&self.options.disk, &received, &message, &self.options.config)
+            .map_err(|error| error.to_string())?;
+        if let Some(driver) = self.driver.upgrade() {
+            driver.deliver_snapshot(message);
+        }
+        Ok(())
+    }
+
+    fn is_removed(&self, id: u64) -> bool {
+        self.options
+            .shared
+            .cluster_info()
+            .removed
+            .binary_search(&id)
+            .is_ok()
+    }
+
+    fn removed_from_cluster(&self) {
+        if self.is_leaving.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        // The log lines of etcdserver/server.go run, and of rafthttp's errMemberRemoved.
+        self.options
+            .log
+            .warn("server error")
+            .error("the member has been permanently removed from the cluster")
+            .emit();
+        self.options
+            .log
+            .warn("data-dir used by this member must be removed")
+            .emit();
+        self.tell(ToRaft::Stop);
+    }
+
+    fn serve_http(&self, request: HttpRequest, responder: Responder) {
+        // If the front thread has ended, dropping `reply` closes the connection.
+        if let Some(front) = self.front.upgrade() {
+            let _ = front.send(FrontCommand::PeerRequest(request, responder));
+        }
+    }
+
+    fn count(&self, count: Count) {
+        if let Count::Active(id, is_active) = count {
+            let mut active = lock(&self.active);
+            match is_active {
+                true => drop(active.insert(id, self.options.clock.now())),
+                false => drop(active.remove(&id)),
+            }
+            self.options.shared.set_active(active.clone());
+        }
+        self.options.metrics.network.count(count);
+    }
+}

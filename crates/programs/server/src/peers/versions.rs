@@ -1,0 +1,184 @@
+//! While this member is the leader, it requests the versions of the other members. The leader sets the cluster
+//! version by them (etcdserver/cluster_util.go, getMembersVersions).
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+use api::url::Url;
+use api::version::Version;
+use gocompat::quote;
+use logging::Log;
+use member::{Router, ToApply};
+use mutex::lock;
+use rafthttp::{Call, HttpResponse, TransportTask};
+use serde_json::Value;
+
+use super::Peers;
+use crate::driver::Driver;
+
+/// Pause between rounds: server.go, monitorVersionInterval.
+const ROUND_INTERVAL: Duration = Duration::from_secs(4);
+/// How often this task checks for a new leader or member.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a member may take to respond.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Term, leader and members. A change starts the next round at once.
+type ClusterState = (u64, u64, Vec<u64>);
+
+/// The task for the transport's thread.
+pub fn task(peers: Arc<Peers>) -> TransportTask {
+    Box::new(move |_| {
+        Box::pin(async move {
+            let mut last_round: Option<(ClusterState, Instant)> = None;
+            loop {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                let Some(driver) = peers.driver.upgrade() else {
+                    return;
+                };
+                let shared = &peers.options.shared;
+                let (term, leader) = (shared.raft_status.term(), shared.raft_status.leader());
+                let cluster_info = shared.cluster_info();
+                let members: Vec<u64> = cluster_info.members.iter().map(|member| member.id).collect();
+                if leader != shared.member_id || members.len() < 2 {
+                    last_round = None;
+                    continue;
+                }
+                let state = (term, leader, members);
+                let is_due = last_round
+                    .as_ref()
+                    .is_none_or(|(before, at)| *before != state || at.elapsed() >= ROUND_INTERVAL);
+                if is_due {
+                    last_round = Some((state, Instant::now()));
+                    request_versions(&driver, &peers);
+                }
+            }
+        })
+    })
+}
+
+/// The responses of a round, and the number of missing ones.
+struct Round {
+    versions: BTreeMap<u64, Version>,
+    missing: usize,
+}
+
+fn request_versions(driver: &Arc<Driver>, peers: &Peers) {
+    let Some(transport) = driver.transport() else {
+        return;
+    };
+    let cluster_info = peers.options.shared.cluster_info();
+    let others: Vec<(u64, Vec<Url>)> = cluster_info
+        .members
+        .iter()
+        .filter(|member| member.id != peers.options.shared.member_id)
+        .map(|member| (member.id, transport.urls_of(member.id)))
+        .collect();
+    let round = Arc::new(Mutex::new(Round {
+        versions: BTreeMap::new(),
+        missing: others.len(),
+    }));
+    for (id, urls) in others {
+        let (round, driver) = (round.clone(), Arc::downgrade(driver));
+        let driver_of_round = driver.clone();
+        let done = move |version: Option<Version>| {
+            let mut round = lock(&round);
+            round.missing -= 1;
+            if let Some(version) = version {
+                round.versions.insert(id, version);
+            }
+            if round.missing == 0
+                && let Some(driver) = driver.upgrade()
+            {
+                driver.to_apply(ToApply::PeerVersions(std::mem::take(&mut round.versions)));
+                driver.run_stages();
+            }
+        };
+        let request = VersionRequest {
+            driver: driver_of_round.clone(),
+            log: peers.options.log.clone(),
+            id,
+        };
+        request.send(urls.into(), Box::new(done), "it has no URL".to_owned());
+    }
+}
+
+/// Requests the version of one member, one URL after the other (etcd: cluster_util.go, getVersion).
+struct VersionRequest {
+    driver: Weak<Driver>,
+    log: Log,
+    id: u64,
+}
+
+type Done = Box<dyn FnOnce(Option<Version>) + Send>;
+
+impl VersionRequest {
+    fn send(self, mut urls: VecDeque<Url>, done: Done, last: String) {
+        let hex = format!("{:x}", self.id);
+        let driver = self.driver.upgrade();
+        let transport = driver.as_ref().and_then(|driver| driver.transport());
+        let (Some(url), Some(transport)) = (urls.pop_front(), transport) else {
+            let line = self.log.warn("failed to get version");
+            line.text("remote-member-id", &hex).error(last).emit();
+            return done(None);
+        };
+        let address = format!("{url}/version");
+        let call = Call::get("/version", REQUEST_TIMEOUT);
+        transport.call(url, call, move |response| {
+            let (text, error) = match response {
+                Ok(response) => match version_of(&response) {
+                    Some(version) => return done(Some(version)),
+                    None => {
+                        let error = format!("the response has no version, status {}", response.status);
+                        ("failed to unmarshal response", error)
+                    }
+                },
+                Err(error) => {
+                    let error = format!("Get {}: {error}", quote(&address));
+                    ("failed to reach the peer URL", error)
+                }
+            };
+            let line = self.log.warn(text).text("address", &address);
+            line.text("remote-member-id", &hex).error(&error).emit();
+            self.send(urls, done, error);
+        });
+    }
+}
+
+fn version_of(response: &HttpResponse) -> Option<Version> {
+    let value: Value = serde_json::from_slice(&response.body).ok()?;
+    let version = value["etcdserver"].as_str().filter(|_| response.status == 200)?;
+    version.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_version_is_read_from_the_response_of_every_release_line() {
+        let version = |status, body: &'static str| {
+            version_of(&HttpResponse {
+                status,
+                body: body.into(),
+                ..HttpResponse::default()
+            })
+        };
+        assert_eq!(
+            version(200, r#"{"etcdserver":"3.5.33","etcdcluster":"3.5.0"}"#),
+            Some(Version::new(3, 5, 33))
+        );
+        assert_eq!(
+            version(
+                200,
+                r#"{"etcdserver":"3.7.1","etcdcluster":"not_decided","storage":"3.5.0"}"#
+            ),
+            Some(Version::new(3, 7, 1))
+        );
+        assert_eq!(version(404, r#"{"etcdserver":"3.7.1"}"#), None);
+        for body in ["", "[]", "{}", r#"{"etcdserver":"what"}"#] {
+            assert_eq!(version(200, body), None, "{body}");
+        }
+    }
+}

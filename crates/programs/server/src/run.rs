@@ -1,0 +1,419 @@
+//! From the command line to the exit code: signals, systemd, and the log lines of etcd's process.
+
+use std::io::{IsTerminal, Write};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Sender, channel};
+use std::time::Duration;
+
+use api::version::ReleaseLine;
+use config::{Config, ConfigError, Loaded, Notice, Sources, Url};
+use disk::RealDisk;
+use listener::descriptors::{self, RESERVED};
+use logging::{Level, Log, Style};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::low_level::emulate_default_handler;
+
+use crate::bootstrap::StartError;
+use crate::driver::Event;
+use crate::server::{Server, texts};
+
+/// How often systemd hears from a member that is not ready yet.
+const START_REPORT: Duration = Duration::from_secs(5);
+
+/// The hint for a port that is in use.
+const SECOND_SERVER: &str = "
+To run another server on this machine:
+
+  mainstay --data-dir=second.etcd \\
+    --listen-client-urls=http://localhost:12379 --advertise-client-urls=http://localhost:12379 \\
+    --listen-peer-urls=http://localhost:12380 --initial-advertise-peer-urls=http://localhost:12380 \\
+    --initial-cluster=default=http://localhost:12380
+";
+
+/// Runs a server until a signal or a fatal error ends it. `args` does not contain the program's name.
+pub fn run(program: &str, args: &[String], env: &[(String, String)]) -> ExitCode {
+    let mut notices = Vec::new();
+    let sources = Sources {
+        args,
+        env,
+        read_file: &|path| std::fs::read_to_string(path),
+        default_host: &doctor_host::default_host,
+    };
+    let mut config = match config::load(&sources, &mut notices) {
+        Ok(Loaded::Run(config)) => *config,
+        Ok(Loaded::Print(text)) => {
+            let text = match is_etcd(program) {
+                true => text,
+                false => text.replace("\n  etcd ", "\n  mainstay server "),
+            };
+            let _ = std::io::stdout().write_all(text.as_bytes());
+            return ExitCode::SUCCESS;
+        }
+        Err(error) => return refuse(&error, program, args, &notices),
+    };
+    if is_interactive(program, &config) {
+        (config.log.style, config.log.level) = (Style::Short, Level::Warn);
+    }
+    let log = match failpoint::start(env).and_then(|()| Log::start(&config.log)) {
+        Ok(log) => log,
+        Err(error) => {
+            let error = ConfigError::Invalid(error);
+            return refuse(&error, program, args, &notices);
+        }
+    };
+    write_notices(&log, &notices);
+    log.info("Running: ")
+        .list("args", without_passwords(program, args))
+        .emit();
+    for name in &config.doctor_ignore {
+        // Not an error: the name may be that of a check in a newer version.
+        if doctor::CHECKS.iter().all(|check| check.name != name) {
+            log.warn("--doctor-ignore names an unknown check; 'mainstay doctor --explain=all' lists them")
+                .text("check", name)
+                .emit();
+        }
+    }
+    report_panics(&log);
+    descriptors::raise_limit();
+    let code = serve(program, config, &log);
+    log.flush();
+    code
+}
+
+/// Whether a person has started the server in a terminal as `mainstay`, and did not choose how it logs. The server then
+/// greets with its address, and logs only warnings, in a short form.
+fn is_interactive(program: &str, config: &Config) -> bool {
+    is_for_a_person(program) && !config.log_is_given
+}
+
+fn is_for_a_person(program: &str) -> bool {
+    !program.ends_with("etcd") && std::io::stderr().is_terminal()
+}
+
+/// The first lines on a terminal, when the server accepts clients. `program` is what the user typed, because the program
+/// may not be in a directory of PATH.
+fn greeting(program: &str, config: &Config, line: ReleaseLine) -> String {
+    let clients = texts(&config.listen_client_urls).join(", ");
+    let is_local = |url: &Url| url.host() == "localhost" || url.host().starts_with("127.");
+    let reach = match config.listen_client_urls.iter().all(is_local) {
+        true => " (only from this machine)",
+        false => "",
+    };
+    let version = env!("CARGO_PKG_VERSION");
+    let (release, data) = (line.release(), config.data_dir.display());
+    let endpoints = match config.listen_client_urls.iter().any(|url| url.port() == "2379") {
+        true => String::new(),
+        false => format!("--endpoints={} ", clients.replace(", ", ",")),
+    };
+    format!(
+        "Mainstay {version}, compatible with etcd {release}\n\n\
+         \x20 clients  {clients}{reach}\n\
+         \x20 data     {data}\n\
+         \x20 try      {program} ctl {endpoints}put greeting hello\n\n\
+         Ctrl-C stops the server. Warnings appear here, and --log-format=console shows the whole log.\n"
+    )
+}
+
+/// Logs the notices that were collected while the settings were read.
+pub fn write_notices(log: &Log, notices: &[Notice]) {
+    for notice in notices {
+        let mut line = log.line(notice.level, &notice.text);
+        for (key, value) in &notice.fields {
+            line = line.text(key, value);
+        }
+        line.emit();
+    }
+}
+
+/// Writes a panic to the server log before it ends the process.
+fn report_panics(log: &Log) {
+    let log = log.clone();
+    std::panic::set_hook(Box::new(move |panic| {
+        let place = panic.location().map(ToString::to_string).unwrap_or_default();
+        log.fatal("an internal invariant of the server is broken; please report this")
+            .text("place", place)
+            .show("error", panic)
+            .emit();
+        log.flush();
+    }));
+}
+
+/// Whether the program runs under etcd's name.
+fn is_etcd(program: &str) -> bool {
+    program.ends_with("etcd")
+}
+
+/// Reports why the server does not start, in etcd's form.
+fn refuse(error: &ConfigError, program: &str, args: &[String], notices: &[Notice]) -> ExitCode {
+    if let ConfigError::Usage(text) = error {
+        let usage = match is_etcd(program) {
+            true => config::USAGE,
+            false => "'mainstay server --help' lists all flags.",
+        };
+        let _ = std::io::stderr().write_all(format!("{text}\n{usage}\n").as_bytes());
+        return ExitCode::from(2);
+    }
+    if is_for_a_person(program) {
+        let _ = std::io::stderr().write_all(format!("error: {error}\n").as_bytes());
+        return ExitCode::FAILURE;
+    }
+    let Ok(log) = Log::early() else {
+        return ExitCode::FAILURE;
+    };
+    write_notices(&log, notices);
+    if let ConfigError::Shadowed(variable) = error {
+        log.fatal(&error.to_string())
+            .text("environment-variable", variable)
+            .emit();
+    } else {
+        log.info("Running: ")
+            .list("args", without_passwords(program, args))
+            .emit();
+        log.warn("failed to verify flags").error(error).emit();
+    }
+    log.flush();
+    ExitCode::FAILURE
+}
+
+/// The command line with all passwords hidden.
+fn without_passwords(program: &str, args: &[String]) -> Vec<String> {
+    let mut words = vec![program.to_owned()];
+    let mut hides_next = false;
+    for word in args {
+        let (flag, value) = match word.split_once('=') {
+            Some((flag, value)) => (flag, Some(value)),
+            None => (word.as_str(), None),
+        };
+        let is_secret = flag.starts_with('-') && config::is_hidden(flag);
+        words.push(match value {
+            Some(_) if is_secret => format!("{flag}={}", config::HIDDEN),
+            None if hides_next => config::HIDDEN.to_owned(),
+            _ => word.clone(),
+        });
+        hides_next = is_secret && value.is_none();
+    }
+    words
+}
+
+fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
+    let is_interactive = is_interactive(program, &config);
+    let given = is_interactive.then(|| config.clone());
+    let name = config.name.clone();
+    let data_dir = config.data_dir.display().to_string();
+    let (peers, clients) = (
+        texts(&config.initial_advertise_peer_urls),
+        texts(&config.advertise_client_urls),
+    );
+    let discovery = config.discovery.clone();
+    let stop_timeout = Duration::from_secs(5) + 2 * Duration::from_millis(config.election_ms);
+    let (sender, events) = channel();
+    let started = Arc::new(AtomicBool::new(false));
+    if let Err(error) = watch_signals(sender.clone(), started.clone(), log) {
+        log.fatal("failed to watch for signals").error(error).emit();
+        return ExitCode::FAILURE;
+    }
+    let server = match Server::start(config, log.clone(), RealDisk::shared(), (sender, events)) {
+        Ok(server) => server,
+        Err(StartError::Descriptors(error)) => {
+            log.fatal(&error.to_string())
+                .num("limit", error.limit)
+                .num("recommended-limit", RESERVED)
+                .emit();
+            return ExitCode::FAILURE;
+        }
+        Err(error @ StartError::Discovery(_)) => {
+            log.warn("failed to bootstrap; discovery token was already used")
+                .text("discovery-token", &discovery.token)
+                .list("discovery-endpoints", &discovery.endpoints)
+                .error(&error)
+                .emit();
+            log.warn("do not reuse discovery token; generate a new one to bootstrap a cluster")
+                .emit();
+            return ExitCode::FAILURE;
+        }
+        Err(error) if is_for_a_person(program) => {
+            log.fatal(&error.to_string()).emit();
+            log.flush();
+            if is_interactive && matches!(error, StartError::Listen(_)) {
+                let _ = std::io::stderr().write_all(SECOND_SERVER.as_bytes());
+            }
+            return ExitCode::FAILURE;
+        }
+        Err(error) => {
+            // etcd logs all other start errors under this text: etcdmain/etcd.go. Scripts search for it.
+            log.fatal("discovery failed").error(&error).emit();
+            return ExitCode::FAILURE;
+        }
+    };
+    started.store(true, Ordering::Release);
+    let (mut is_waiting, mut has_waited) = (true, false);
+    let signal = loop {
+        let event = match is_waiting {
+            true => server.next_event_within(START_REPORT),
+            false => Some(server.next_event()),
+        };
+        let Some(event) = event else {
+            let status = format!("waiting: {}", server.why_not_ready());
+            logging::notify_systemd_status(&status, Some(10 * START_REPORT));
+            if given.is_some() && !has_waited {
+                let text = format!("{status}. A new cluster needs most of its members.\n");
+                let _ = std::io::stderr().write_all(text.as_bytes());
+            }
+            has_waited = true;
+            continue;
+        };
+        is_waiting &= !matches!(event, Event::Ready);
+        if has_waited && matches!(event, Event::Ready) {
+            has_waited = false;
+            logging::notify_systemd_status("serving clients", None);
+        }
+        match event {
+            Event::Ready => {
+                log.info("ready to serve client requests").emit();
+                if let Some(config) = &given {
+                    let _ = std::io::stderr()
+                        .write_all(greeting(program, config, server.release_line()).as_bytes());
+                }
+                server.accept_clients();
+                logging::notify_systemd(log);
+            }
+            Event::Readable => {
+                log.warn("not ready yet, but serving clients: reads of this member's own state, snapshots and health checks work")
+                    .text("reason", server.why_not_ready())
+                    .emit();
+                // systemd is not notified, so that a rolling restart does not go on to the next member.
+                server.accept_clients();
+            }
+            Event::Signal(signal) => break signal,
+            Event::Fatal(fatal) => return fail(log, &fatal),
+            Event::Stopped => {
+                log.info("the member has left the cluster; exiting").emit();
+                return ExitCode::SUCCESS;
+            }
+            Event::Drained => {}
+        }
+    };
+    let name_of = if signal == SIGINT {
+        "interrupt"
+    } else {
+        "terminated"
+    };
+    log.info("received signal; shutting down")
+        .text("signal", name_of)
+        .emit();
+    let closing = |text: &str| {
+        log.info(text)
+            .text("name", &name)
+            .text("data-dir", &data_dir)
+            .list("advertise-peer-urls", &peers)
+            .list("advertise-client-urls", &clients)
+            .emit();
+    };
+    closing("closing etcd server");
+    if let Err(fatal) = server.stop(stop_timeout) {
+        return fail(log, &fatal);
+    }
+    closing("closed etcd server");
+    log.flush();
+    if std::process::id() == 1 {
+        // The kernel ignores the default action of a signal for process 1.
+        return ExitCode::SUCCESS;
+    }
+    let _ = emulate_default_handler(signal);
+    ExitCode::FAILURE
+}
+
+fn fail(log: &Log, fatal: &member::Fatal) -> ExitCode {
+    log.fatal("the member cannot go on; nothing more is acknowledged")
+        .text("what", &fatal.what)
+        .text("error", &fatal.reason)
+        .emit();
+    log.flush();
+    ExitCode::FAILURE
+}
+
+/// Handles SIGTERM and SIGINT. The first signal stops the server in order, the second at once. Before the server
+/// has started, the first signal also ends it at once: the start may wait for a lock or a quorum without limit, and
+/// nothing has been acknowledged yet.
+fn watch_signals(events: Sender<Event>, started: Arc<AtomicBool>, log: &Log) -> std::io::Result<()> {
+    let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT])?;
+    let log = log.clone();
+    std::thread::Builder::new().name("signal".into()).spawn(move || {
+        let mut first = true;
+        for signal in signals.forever() {
+            let has_started = started.load(Ordering::Acquire);
+            if std::mem::take(&mut first) && has_started {
+                let _ = events.send(Event::Signal(signal));
+                continue;
+            }
+            log.warn(match has_started {
+                true => "received a second signal; exiting at once",
+                false => "received a signal before the server had started; exiting at once",
+            })
+            .emit();
+            log.flush();
+            if std::process::id() == 1 {
+                std::process::exit(1);
+            }
+            let _ = emulate_default_handler(signal);
+        }
+    })?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_greeting_names_the_address_and_who_can_reach_it() {
+        let greeting = |args: &[&str]| {
+            let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
+            let sources = Sources {
+                args: &args,
+                env: &[],
+                read_file: &|_| Err(std::io::ErrorKind::NotFound.into()),
+                default_host: &|| None,
+            };
+            match config::load(&sources, &mut Vec::new()) {
+                Ok(Loaded::Run(config)) => super::greeting("./mainstay", &config, ReleaseLine::V3_6),
+                other => panic!("these settings run a server: {other:?}"),
+            }
+        };
+        let usual = greeting(&[]);
+        assert!(usual.contains("compatible with etcd 3.6."), "{usual}");
+        assert!(
+            usual.contains("http://localhost:2379 (only from this machine)\n"),
+            "{usual}"
+        );
+        assert!(usual.contains("default.etcd\n"), "{usual}");
+        assert!(usual.contains("./mainstay ctl put greeting hello\n"), "{usual}");
+        let open = greeting(&[
+            "--listen-client-urls=http://0.0.0.0:1",
+            "--advertise-client-urls=http://a:1",
+        ]);
+        assert!(open.contains("http://0.0.0.0:1\n"), "{open}");
+    }
+
+    #[test]
+    fn passwords_are_hidden_in_the_logged_command_line() {
+        let args = [
+            "--name=a",
+            "--discovery-password=x=y",
+            "--discovery-password",
+            "z",
+            "--force-new-cluster",
+        ];
+        let expected = [
+            "etcd",
+            "--name=a",
+            "--discovery-password=********",
+            "--discovery-password",
+            "********",
+            "--force-new-cluster",
+        ];
+        assert_eq!(without_passwords("etcd", &args.map(str::to_owned)), expected);
+    }
+}

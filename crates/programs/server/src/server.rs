@@ -1,0 +1,732 @@
+//! Starts and stops a server: the member with its driver, front threads and listeners.
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::mpsc::{Receiver, Sender};
+use std::sync::{Arc, Mutex, Weak};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use api::auth::Secrets;
+use api::version::ReleaseLine;
+use config::{AutoCompaction, Config, Url, arch};
+use disk::Disk;
+use listener::descriptors::{self, ConnectionLimits};
+use listener::{Listener, ListenerKind};
+use logging::Log;
+use member::{Fatal, Shared};
+use mutex::lock;
+use otlp::Exporter;
+use tokio::sync::Semaphore;
+
+use crate::accept::listen;
+use crate::accept::tls_configs::TlsConfigs;
+use crate::accept::{self, CommandSender, FrontCommand};
+use crate::backups;
+use crate::bootstrap::{self, Once, SelfJoin, StartError, discovery, initial_cluster};
+use crate::clock::{Clock, unix_ms};
+use crate::driver::{Driver, DriverOptions, Event, LONG_THREADS, Mailbox, Pool, READ_THREADS};
+use crate::front_thread::Common;
+use crate::http::wal_failure;
+use crate::metrics::{MeasuredDisk, Metrics};
+use crate::{peers, usage_host};
+
+/// Pause between attempts to open a data directory that another process has locked.
+const LOCK_PAUSE: Duration = Duration::from_millis(100);
+/// Time after which the locked directory is logged: etcd's server/storage/backend.go.
+const LOCK_WARNING: Duration = Duration::from_secs(10);
+/// How long the stages may take to write their queues to disk when the server stops.
+const STOP_MAX: Duration = Duration::from_secs(60);
+/// How long the last traces may take when the server stops.
+const LAST_TRACES_MAX: Duration = Duration::from_secs(2);
+
+pub struct Server {
+    driver: Arc<Driver>,
+    fronts: Arc<Vec<CommandSender>>,
+    /// Listeners that open when the member is ready.
+    client_listeners: Mutex<Vec<Listener>>,
+    events: Receiver<Event>,
+    /// Keeps the channel of `events` open.
+    _sender: Sender<Event>,
+    log: Log,
+    traces: Option<Exporter>,
+    backups: Option<backups::Backups>,
+    /// The address of each listener, with the port that the kernel has chosen.
+    #[cfg(test)]
+    pub addresses: Vec<(ListenerKind, String)>,
+    #[cfg(test)]
+    pub common: Arc<Common>,
+}
+
+impl Server {
+    /// Opens the listeners and the member, and starts all threads. Clients are accepted from
+    /// [`accept_clients`](Server::accept_clients) on. Later events arrive by [`next_event`](Server::next_event).
+    pub fn start(
+        mut config: Config,
+        log: Log,
+        disk: Arc<dyn Disk>,
+        (sender, events): (Sender<Event>, Receiver<Event>),
+    ) -> Result<Server, StartError> {
+        let fronts = thread::available_parallelism().map_or(1, usize::from);
+        check_directory(&config, &*disk)?;
+        let backups = backup::Settings::of(&config)?;
+        let is_initialized = announce_directory(&config, &log, &*disk);
+        log.info("configuring peer listeners")
+            .list("listen-peer-urls", texts(&config.listen_peer_urls))
+            .emit();
+        let mut tls_configs = TlsConfigs::default();
+        tls_configs
+            .load_peers(&config, &log)
+            .map_err(StartError::Settings)?;
+        if config.max_learners < 0 {
+            // No cluster can satisfy a negative limit (etcd: membership.ValidateMaxLearnerConfig).
+            let text = "membership: too many learner members in cluster";
+            return Err(StartError::Settings(text.to_string()));
+        }
+        log.info("configuring client listeners")
+            .list("listen-client-urls", texts(&config.listen_client_urls))
+            .emit();
+        tls_configs
+            .load_clients(&config, &log)
+            .map_err(StartError::Settings)?;
+        let limits = ConnectionLimits::within(descriptors::limit(), fronts)?;
+        let listeners = listen::open_all(&config, &tls_configs, &limits)?;
+        let mut lacks_line = false;
+        if !config.emulated_is_given && is_initialized {
+            let line = wait_for_directory(&log, || member::release_line(&disk, &config.data_dir))?;
+            let in_wal = || member::release_line_in_wal(&*disk, &wal_dir(&config));
+            let line = line.or_else(in_wal);
+            (config.emulated, lacks_line) = (line.unwrap_or_default(), line.is_none());
+        }
+        #[cfg(test)]
+        let addresses = listeners
+            .iter()
+            .map(|listener| (listener.kind, listener.address.clone()))
+            .collect();
+        if !(has_log(&config, &*disk) || config.join.is_asked_for()) || config.force_new_cluster {
+            discovery::prepare(&mut config, &log).map_err(StartError::Settings)?;
+        }
+        let metrics = Arc::new(Metrics::new(fronts, config.metrics_extensive));
+        let disk: Arc<dyn Disk> = Arc::new(MeasuredDisk::new(disk, metrics.clone(), log.clone()));
+        let tracing = config.tracing.as_ref();
+        let tracing = tracing.map(|settings| otlp::start(settings, &log)).transpose()?;
+        let (tracer, traces) = tracing.unzip();
+        if tracer.is_some() {
+            log.info("distributed tracing setup enabled").emit();
+        }
+        announce_start(&config, &log, fronts, is_initialized);
+        let clock = Clock::start();
+        let mut member_config = member_config(&config, fronts, &log)?;
+        let server_name = &config.peer_tls.server_name;
+        let dialer = peers::dialer(
+            &config,
+            tls_configs
+                .for_dialing(server_name, &log)
+                .map_err(StartError::Settings)?,
+        );
+        if config.join.is_asked_for() {
+            let join = SelfJoin {
+                given: &config,
+                disk: &disk,
+                dialer: &dialer,
+                listeners: &listeners,
+                log: &log,
+            };
+            join.before_opening(&mut member_config)?;
+        } else {
+            bootstrap::before_opening(&mut member_config, &config, &*disk, &dialer, &log)?;
+            if lacks_line {
+                bootstrap::resume_join(&mut member_config, &config, &dialer);
+            }
+        }
+        let mut opened = open_member(&disk, &mut member_config, &config, clock, &log)?;
+        config.emulated = member_config.line;
+        if is_initialized && config.gates.is_on("InitialCorruptCheck") {
+            bootstrap::before_serving(&opened, &member_config, &dialer, &log)
+                .map_err(StartError::Settings)?;
+        }
+        let front_parts = std::mem::take(&mut opened.fronts);
+        let shared = opened.shared.clone();
+        let views = front_parts.first().map(|parts| parts.views.clone());
+        let views = views.expect("the member was opened with at least one front");
+        let mailboxes: Vec<Arc<Mailbox>> = front_parts.iter().map(|_| Arc::new(Mailbox::default())).collect();
+        // The log archive must hold its WAL segments before the first purge.
+        let backups = backups.map(|settings| {
+            backups::start(
+                settings,
+                backups::Source::new(&shared, &views, &dialer, &disk, &member_config),
+                &log,
+            )
+        });
+        let backups = backups.transpose()?;
+        let driver = Driver::start(
+            opened,
+            mailboxes.clone(),
+            DriverOptions {
+                clock,
+                log: log.clone(),
+                metrics: metrics.clone(),
+                timeline: (config.console.mode != config::ConsoleMode::Off).then(Arc::default),
+                warning_apply_duration: config.warning_apply_duration,
+                events: sender.clone(),
+                request_timeout: member_config.request_timeout(),
+                tick: Duration::from_millis(config.heartbeat_ms),
+                reads: Pool::start("read", READ_THREADS)?,
+                large_reads: Pool::start_in_background("large-read", fronts.div_ceil(2).max(2))?,
+                long: Pool::start("long", LONG_THREADS)?,
+                passwords: Pool::start_in_background("password", fronts.div_ceil(2))?,
+            },
+        )?;
+        announce_serving(&config, &log, &shared);
+        if config.join.auto_promote {
+            bootstrap::start_auto_promotion(&config, &shared, &log)?;
+        }
+        let calls_max = usize::try_from(config.max_concurrent_streams).unwrap_or(usize::MAX);
+        tls_configs.announce_clients(&config, &log);
+        let peer_options = peers::PeerOptions {
+            config: member_config,
+            disk,
+            log: log.clone(),
+            metrics: metrics.clone(),
+            shared: shared.clone(),
+            clock,
+            calls_in_flight_max: limits.forwarded,
+        };
+        let usage = driver.timeline().map(|timeline| {
+            usage_host::start(
+                timeline.clone(),
+                clock,
+                &views,
+                &mailboxes,
+                config.console.metrics,
+            )
+        });
+        let common = Arc::new(Common {
+            usage: usage.transpose()?,
+            unsent_bytes: Arc::default(),
+            gateway_calls: Semaphore::new(calls_max.min(Semaphore::MAX_PERMITS)),
+            console: Default::default(),
+            console_pools: Default::default(),
+            dialer: dialer.clone(),
+            config,
+            shared,
+            views,
+            driver: driver.clone(),
+            clock,
+            log: log.clone(),
+            metrics,
+            tracer,
+            backups: backups.as_ref().map(|backups| backups.status.clone()),
+        });
+        crate::console::start_observer(&common)?;
+        let mut commands = Vec::new();
+        for (parts, mailbox) in front_parts.into_iter().zip(mailboxes) {
+            commands.push(accept::start(common.clone(), parts, mailbox, sender.clone())?);
+        }
+        let (peer_listeners, others): (Vec<_>, Vec<_>) = listeners
+            .into_iter()
+            .partition(|listener| listener.kind == ListenerKind::Peer);
+        let (metrics_listeners, client_listeners): (Vec<_>, Vec<_>) = others
+            .into_iter()
+            .partition(|listener| listener.kind == ListenerKind::Metrics);
+        let server = Server {
+            driver,
+            fronts: Arc::new(commands),
+            client_listeners: Mutex::new(client_listeners),
+            events,
+            _sender: sender,
+            log,
+            traces,
+            backups,
+            #[cfg(test)]
+            addresses,
+            #[cfg(test)]
+            common,
+        };
+        for listener in &peer_listeners {
+            server
+                .log
+                .info("serving peer traffic")
+                .text("address", &listener.address)
+                .emit();
+        }
+        let front = server.fronts.first().expect("there is at least one front thread");
+        peers::start(&server.driver, peer_options, dialer, front, peer_listeners)?;
+        // Monitoring must reach a member that still waits for a quorum.
+        server.open(metrics_listeners);
+        Ok(server)
+    }
+
+    fn accept(&self, listeners: Vec<Listener>) {
+        if let Some(first) = self.fronts.first() {
+            let _ = first.send(FrontCommand::Accept(listeners, self.fronts.clone()));
+        }
+    }
+
+    /// Starts accepting client connections.
+    pub fn accept_clients(&self) {
+        self.open(std::mem::take(&mut *lock(&self.client_listeners)));
+    }
+
+    fn open(&self, listeners: Vec<Listener>) {
+        for listener in &listeners {
+            self.announce_listener(listener);
+        }
+        self.accept(listeners);
+    }
+
+    /// embed/serve.go and embed/etcd.go: a listener that serves both plain text and TLS logs two lines.
+    fn announce_listener(&self, listener: &Listener) {
+        let traffic = match listener.kind {
+            ListenerKind::Client { http: true } => "grpc+http",
+            ListenerKind::Client { http: false } => "grpc",
+            ListenerKind::Metrics => {
+                let scheme = if listener.tls.is_some() { "https" } else { "http" };
+                let url = format!("{scheme}://{}", listener.address);
+                self.log.info("serving metrics").text("address", url).emit();
+                return;
+            }
+            ListenerKind::ClientHttp | ListenerKind::Peer => "http",
+        };
+        let serving = |text: &str| {
+            self.log
+                .info(text)
+                .text("traffic", traffic)
+                .text("address", &listener.address)
+                .emit();
+        };
+        if listener.tls.as_ref().is_none_or(|tls| tls.plain_too) {
+            serving("serving client traffic insecurely; this is strongly discouraged!");
+        }
+        if listener.tls.is_some() {
+            serving("serving client traffic securely");
+        }
+    }
+
+    /// The release of etcd as which the member serves.
+    pub fn release_line(&self) -> ReleaseLine {
+        self.driver.shared().line
+    }
+
+    /// The next event, or `None` after this time.
+    pub fn next_event_within(&self, time: Duration) -> Option<Event> {
+        event_until(&self.events, Instant::now() + time)
+    }
+
+    pub fn next_event(&self) -> Event {
+        self.events.recv().expect("the server itself holds a sender")
+    }
+
+    /// Why a member that is not ready yet cannot become ready.
+    pub fn why_not_ready(&self) -> &'static str {
+        let shared = self.driver.shared();
+        wal_failure(shared).unwrap_or(match shared.raft_status.leader() {
+            0 => "there is no leader",
+            _ => "its name and URLs are not committed yet",
+        })
+    }
+
+    /// Stops in order: the server accepts no new clients, in-flight requests finish within `timeout`, and the
+    /// member writes its queues to disk. The rest of the log archive and the remaining traces are sent last.
+    pub fn stop(&self, timeout: Duration) -> Result<(), Fatal> {
+        for front in self.fronts.iter() {
+            let _ = front.send(FrontCommand::Stop);
+        }
+        let deadline = Instant::now() + timeout;
+        if drain(&self.events, self.fronts.len(), deadline)? == Drained::Fronts {
+            self.driver.stop();
+            until_stopped(&self.events, Instant::now() + STOP_MAX)?;
+        }
+        self.driver.close();
+        if let Some(backups) = &self.backups {
+            backups.stop(&self.log);
+        }
+        if let Some(traces) = &self.traces {
+            traces.stop(LAST_TRACES_MAX);
+        }
+        Ok(())
+    }
+
+    /// Lets all threads end, also after a failure, for a process that continues. The driver is freed when the stages
+    /// and the front threads have ended.
+    pub fn close(self) -> Weak<Driver> {
+        for front in self.fronts.iter() {
+            let _ = front.send(FrontCommand::Stop);
+        }
+        self.driver.shared().raft_status.set_stopped();
+        self.driver.close();
+        Arc::downgrade(&self.driver)
+    }
+}
+
+/// Why the wait for the front threads ended.
+#[derive(Debug, PartialEq, Eq)]
+enum Drained {
+    /// The front threads have answered their clients, or ran out of time.
+    Fronts,
+    /// The member stopped by itself, because it was removed from its cluster. It sends `Event::Stopped` only once.
+    Member,
+}
+
+fn drain(events: &Receiver<Event>, fronts: usize, deadline: Instant) -> Result<Drained, Fatal> {
+    let mut busy = fronts;
+    while busy > 0 {
+        match event_until(events, deadline) {
+            Some(Event::Drained) => busy -= 1,
+            Some(Event::Stopped) => return Ok(Drained::Member),
+            Some(Event::Fatal(fatal)) => return Err(fatal),
+            Some(_) => {}
+            None => break,
+        }
+    }
+    Ok(Drained::Fronts)
+}
+
+fn until_stopped(events: &Receiver<Event>, deadline: Instant) -> Result<(), Fatal> {
+    loop {
+        match event_until(events, deadline) {
+            Some(Event::Stopped) => return Ok(()),
+            Some(Event::Fatal(fatal)) => return Err(fatal),
+            Some(_) => {}
+            None => {
+                return Err(Fatal {
+                    what: "member".to_string(),
+                    reason: "it did not stop in time; the WAL has all that was acknowledged".to_string(),
+                });
+            }
+        }
+    }
+}
+
+fn event_until(events: &Receiver<Event>, deadline: Instant) -> Option<Event> {
+    let left = deadline.saturating_duration_since(Instant::now());
+    events.recv_timeout(left).ok()
+}
+
+/// Whether the member has a WAL. Damage is reported later, when the member is opened.
+fn has_log(config: &Config, disk: &dyn Disk) -> bool {
+    wal::exists(disk, &wal_dir(config)).unwrap_or(true)
+}
+
+fn wal_dir(config: &Config) -> std::path::PathBuf {
+    let usual = || config.data_dir.join("member/wal");
+    config.wal_dir.clone().unwrap_or_else(usual)
+}
+
+/// Opens the member. Without `--emulated-version`, it serves as the release of its cluster.
+fn open_member(
+    disk: &Arc<dyn Disk>,
+    member: &mut member::Config,
+    config: &Config,
+    clock: Clock,
+    log: &Log,
+) -> Result<member::Member, StartError> {
+    // Each attempt repeats its log lines; show them only once.
+    let once = Once::new(log);
+    // Request IDs rely on the seed if the clock is wrong, so it must not come from the clock.
+    let seed = RandomState::new().hash_one(());
+    loop {
+        let open = || member::open(disk, member, clock.now(), unix_ms(), seed, &once);
+        match wait_for_directory(log, open) {
+            // The cluster was upgraded after the data file was written for the last time.
+            Err(member::Error::BelowCluster { cluster, .. })
+                if !config.emulated_is_given && ReleaseLine::of(cluster) > member.line =>
+            {
+                member.line = ReleaseLine::of(cluster);
+            }
+            other => {
+                if !config.emulated_is_given && member.line < ReleaseLine::default() {
+                    log.info("serving as the release of this cluster; to upgrade it, set --emulated-version on all members")
+                        .show("etcd-version", member.line.release())
+                        .show("newest-version", ReleaseLine::default().release())
+                        .emit();
+                }
+                return Ok(other?);
+            }
+        }
+    }
+}
+
+/// Opens something in the data directory. While another process has locked it, this tries again without limit.
+fn wait_for_directory<T>(log: &Log, open: impl Fn() -> Result<T, member::Error>) -> Result<T, member::Error> {
+    let start = Instant::now();
+    let (mut waits, mut warned) = (false, false);
+    loop {
+        let path = match open() {
+            Err(member::Error::Locked { path }) => path,
+            other => return other,
+        };
+        if !std::mem::replace(&mut waits, true) {
+            log.warn("the data directory is in use, so this server waits until the other process ends; a second server needs its own --data-dir")
+                .show("path", path.display())
+                .text("used-by", disk::user_of(&path).unwrap_or_default())
+                .emit();
+        }
+        if !warned && start.elapsed() >= LOCK_WARNING {
+            warned = true;
+            log.info("db file is flocked by another process, or taking too long")
+                .show("path", path.display())
+                .text("took", "10s")
+                .emit();
+        }
+        thread::sleep(LOCK_PAUSE);
+    }
+}
+
+fn member_config(config: &Config, fronts: usize, log: &Log) -> Result<member::Config, StartError> {
+    Ok(member::Config {
+        name: config.name.clone(),
+        data_dir: config.data_dir.clone(),
+        wal_dir: config.wal_dir.clone(),
+        line: config.emulated,
+        initial_cluster: initial_cluster(&config.initial_cluster).map_err(StartError::Settings)?,
+        initial_cluster_token: config.initial_cluster_token.clone(),
+        new_cluster: config.initial_cluster_state == "new",
+        advertise_peer_urls: texts(&config.initial_advertise_peer_urls),
+        advertise_client_urls: texts(&config.advertise_client_urls),
+        force_new_cluster: config.force_new_cluster,
+        tick: Duration::from_millis(config.heartbeat_ms),
+        election_ticks: u32::try_from(config.election_ms / config.heartbeat_ms).unwrap_or(u32::MAX),
+        initial_election_tick_advance: config.initial_election_tick_advance,
+        pre_vote: config.pre_vote,
+        snapshot_count: config.snapshot_count,
+        snapshot_catchup_entries: config.snapshot_catchup_entries,
+        snapshots_max: size(config.max_snapshots),
+        wals_max: size(config.max_wals),
+        quota_backend_bytes: config.quota_backend_bytes,
+        backend_batch_interval: config.backend_batch_interval,
+        backend_batch_limit: config.backend_batch_limit,
+        request_bytes_max: config.max_request_bytes,
+        txn_ops_max: config.max_txn_ops,
+        strict_reconfig_check: config.strict_reconfig_check,
+        learners_max: usize::try_from(config.max_learners).unwrap_or(0),
+        compaction_batch_limit: config.compaction_batch_limit,
+        compaction_sleep_interval: config.compaction_sleep_interval,
+        auto_compaction: match config.auto_compaction {
+            AutoCompaction::Off => member::AutoCompaction::Off,
+            AutoCompaction::Periodic(span) => member::AutoCompaction::Periodic(span),
+            AutoCompaction::Revision(kept) => member::AutoCompaction::Revision(kept),
+        },
+        warning_apply_duration: config.warning_apply_duration,
+        lease_checkpoint: config.gates.is_on("LeaseCheckpoint"),
+        lease_checkpoint_persist: config.gates.is_on("LeaseCheckpointPersist"),
+        corrupt_check_time: config.corrupt_check_time,
+        compact_hash_check_time: match config.gates.is_on("CompactHashCheck") {
+            true => config.compact_hash_check_time,
+            false => Duration::ZERO,
+        },
+        downgrade_check_time: config.downgrade_check_time,
+        watch_progress_interval: config.watch_progress_notify_interval,
+        auto_shrink: config.auto_shrink,
+        auto_disarm: config.auto_disarm,
+        auto_compaction_guard: config.auto_compaction_guard,
+        bootstrap_defrag_threshold_megabytes: config.bootstrap_defrag_threshold_megabytes,
+        unsafe_no_fsync: config.unsafe_no_fsync,
+        fronts,
+        secrets: open_secrets(config, log)?,
+        auth_token_ttl: Duration::from_secs(config.auth_token_ttl),
+        ..member::Config::default()
+    })
+}
+
+fn open_secrets(config: &Config, log: &Log) -> Result<Arc<dyn Secrets>, StartError> {
+    let settings = credentials::Settings {
+        auth_token: &config.auth_token,
+        bcrypt_cost: config.bcrypt_cost,
+    };
+    credentials::open(settings, unix_ms, Arc::new(log.clone())).map_err(|error| {
+        log.warn("failed to create token provider").error(&error).emit();
+        StartError::Settings(error.to_string())
+    })
+}
+
+fn size(number: u64) -> usize {
+    usize::try_from(number).unwrap_or(usize::MAX)
+}
+
+/// The URLs as text, for the server log.
+pub fn texts(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(Url::to_string).collect()
+}
+
+/// Refuses a `--data-dir` that is the folder `member` of a data directory. A new store in it would look like a loss of all
+/// data.
+fn check_directory(config: &Config, disk: &dyn Disk) -> Result<(), StartError> {
+    let dir = &config.data_dir;
+    let has = |name: &str| matches!(disk.metadata(&dir.join(name)), Ok(Some(_)));
+    match has("snap/db") && has("wal") && !has("member") {
+        true => Err(StartError::Settings(format!(
+            "{} is a part of a data directory; give the folder that contains it as --data-dir",
+            dir.display()
+        ))),
+        false => Ok(()),
+    }
+}
+
+fn announce_directory(config: &Config, log: &Log, disk: &dyn Disk) -> bool {
+    let is_member = matches!(disk.metadata(&config.data_dir.join("member")), Ok(Some(_)));
+    let (text, kind) = match is_member {
+        true => ("server has already been initialized", "member"),
+        false => ("Initialize and start etcd server", "empty"),
+    };
+    log.info(text)
+        .show("data-dir", config.data_dir.display())
+        .text("dir-type", kind)
+        .emit();
+    is_member
+}
+
+/// Logs the settings in etcd's order: embed/etcd.go print.
+fn announce_start(config: &Config, log: &Log, cores: usize, is_initialized: bool) {
+    let number = |size: usize| u64::try_from(size).unwrap_or(u64::MAX);
+    let wal_dir = config.wal_dir.as_ref();
+    let wal_dir = wal_dir.map(|dir| dir.display().to_string()).unwrap_or_default();
+    let retention = match config.auto_compaction {
+        AutoCompaction::Off => Duration::ZERO,
+        AutoCompaction::Periodic(span) => span,
+        // etcd stores a number of revisions as a duration in nanoseconds, and prints it as one.
+        AutoCompaction::Revision(kept) => Duration::from_nanos(u64::try_from(kept).unwrap_or(0)),
+    };
+    log.info("starting an etcd server")
+        .show("etcd-version", config.emulated.release())
+        .text("mainstay-version", env!("CARGO_PKG_VERSION"))
+        .text("os", std::env::consts::OS)
+        .text("arch", arch())
+        .num("max-cpu-set", number(cores))
+        .num("max-cpu-available", number(cores))
+        .flag("member-initialized", is_initialized)
+        .text("name", &config.name)
+        .show("data-dir", config.data_dir.display())
+        .text("wal-dir", &wal_dir)
+        .text("wal-dir-dedicated", &wal_dir)
+        .show("member-dir", config.data_dir.join("member").display())
+        .flag("force-new-cluster", config.force_new_cluster)
+        .span("heartbeat-interval", Duration::from_millis(config.heartbeat_ms))
+        .span("election-timeout", Duration::from_millis(config.election_ms))
+        .flag(
+            "initial-election-tick-advance",
+            config.initial_election_tick_advance,
+        )
+        .num("snapshot-count", config.snapshot_count)
+        .num("max-wals", config.max_wals)
+        .num("max-snapshots", config.max_snapshots)
+        .num("snapshot-catchup-entries", config.snapshot_catchup_entries)
+        .list(
+            "initial-advertise-peer-urls",
+            texts(&config.initial_advertise_peer_urls),
+        )
+        .list("listen-peer-urls", texts(&config.listen_peer_urls))
+        .list("advertise-client-urls", texts(&config.advertise_client_urls))
+        .list("listen-client-urls", texts(&config.listen_client_urls))
+        .list("listen-metrics-urls", texts(&config.listen_metrics_urls))
+        .list("cors", &config.cors)
+        .list("host-whitelist", &config.host_whitelist)
+        .text("initial-cluster", &config.initial_cluster)
+        .text("initial-cluster-state", &config.initial_cluster_state)
+        .text("initial-cluster-token", &config.initial_cluster_token)
+        .num("quota-backend-bytes", quota(config.quota_backend_bytes))
+        .num("max-request-bytes", number(config.max_request_bytes))
+        .num("max-concurrent-streams", config.max_concurrent_streams)
+        .flag("pre-vote", config.pre_vote)
+        .text("feature-gates", &config.gates.given)
+        .flag("initial-corrupt-check", config.gates.is_on("InitialCorruptCheck"))
+        .span("corrupt-check-time-interval", config.corrupt_check_time)
+        .span("compact-check-time-interval", config.compact_hash_check_time)
+        .text("auto-compaction-mode", &config.auto_compaction_mode)
+        .span("auto-compaction-retention", retention)
+        .span("auto-compaction-interval", retention)
+        .text("discovery-token", &config.discovery.token)
+        .text("discovery-endpoints", config.discovery.endpoints.join(","))
+        .span("discovery-dial-timeout", config.discovery.dial_timeout)
+        .span("discovery-request-timeout", config.discovery.request_timeout)
+        .span("discovery-keepalive-time", config.discovery.keepalive_time)
+        .span("discovery-keepalive-timeout", config.discovery.keepalive_timeout)
+        .flag(
+            "discovery-insecure-transport",
+            config.discovery.insecure_transport,
+        )
+        .flag(
+            "discovery-insecure-skip-tls-verify",
+            config.discovery.insecure_skip_tls_verify,
+        )
+        .text("discovery-cert", &config.discovery.cert)
+        .text("discovery-key", &config.discovery.key)
+        .text("discovery-cacert", &config.discovery.cacert)
+        .text("discovery-user", &config.discovery.user)
+        .span("downgrade-check-interval", config.downgrade_check_time)
+        .num("max-learners", config.max_learners)
+        .text("v2-deprecation", "write-only")
+        .emit();
+}
+
+/// The effective quota: 0 selects the default of 2 GiB.
+fn quota(given: i64) -> i64 {
+    if given == 0 { 2 << 30 } else { given }
+}
+
+fn announce_serving(config: &Config, log: &Log, shared: &Shared) {
+    log.info("now serving peer/client/metrics")
+        .text("local-member-id", format!("{:x}", shared.member_id))
+        .list(
+            "initial-advertise-peer-urls",
+            texts(&config.initial_advertise_peer_urls),
+        )
+        .list("listen-peer-urls", texts(&config.listen_peer_urls))
+        .list("advertise-client-urls", texts(&config.advertise_client_urls))
+        .list("listen-client-urls", texts(&config.listen_client_urls))
+        .list("listen-metrics-urls", texts(&config.listen_metrics_urls))
+        .emit();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::config_of;
+
+    /// A member that is removed while the server stops sends `Event::Stopped` early, and never again.
+    #[test]
+    fn stop_does_not_wait_for_a_member_that_has_stopped_by_itself() {
+        let (sender, events) = std::sync::mpsc::channel();
+        let far = Instant::now() + STOP_MAX;
+        for event in [Event::Drained, Event::Ready, Event::Stopped] {
+            sender.send(event).unwrap();
+        }
+        assert_eq!(drain(&events, 2, far).unwrap(), Drained::Member);
+        for event in [Event::Drained, Event::Drained, Event::Stopped] {
+            sender.send(event).unwrap();
+        }
+        assert_eq!(drain(&events, 2, far).unwrap(), Drained::Fronts);
+        until_stopped(&events, far).unwrap();
+        assert!(until_stopped(&events, Instant::now()).is_err());
+    }
+
+    #[test]
+    fn any_retention_turns_the_compaction_guard_off() {
+        for (flag, is_on) in [
+            ("--auto-compaction-mode=periodic", true),
+            ("--auto-compaction-guard=false", false),
+            ("--auto-compaction-retention=0", false),
+        ] {
+            let config = config_of(&[flag]);
+            let member = member_config(&config, 1, &Log::start(&config.log).unwrap());
+            assert_eq!(member.unwrap().auto_compaction_guard, is_on, "{flag}");
+        }
+    }
+
+    /// `--auth-token`, `--bcrypt-cost` and `--auth-token-ttl`.
+    #[test]
+    fn auth_flags_reach_the_member() {
+        let member = |args: &[&str]| {
+            let config = config_of(args);
+            member_config(&config, 1, &Log::start(&config.log).unwrap())
+        };
+        let usual = member(&[]).unwrap();
+        assert!(usual.secrets.token_prefix().is_some());
+        assert_eq!(usual.auth_token_ttl, Duration::from_secs(300));
+        let set = member(&["--auth-token=", "--bcrypt-cost=5", "--auth-token-ttl=7"]).unwrap();
+        assert_eq!(set.secrets.token_prefix(), None);
+        assert!(set.secrets.hash_password("x").unwrap().starts_with("$2a$05$"));
+        assert_eq!(set.auth_token_ttl, Duration::from_secs(7));
+        let error = member(&["--auth-token=jwt"]).unwrap_err();
+        assert_eq!(error.to_string(), "auth: invalid auth options");
+    }
+}

@@ -1,0 +1,76 @@
+//! The lock service: the client with the oldest key below the lock's name holds the lock
+//! (client/v3/concurrency/mutex.go).
+
+use api::error::Status;
+use api::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, range_request::SortOrder, request_op::Request,
+};
+use api::method::Method;
+use api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use bytes::Bytes;
+
+use super::client::{Client, QueueKey, found, get, key_of, put, under};
+use super::unknown;
+
+const SESSION_EXPIRED: Status = unknown("mutex: session is expired");
+
+/// Waits until the caller holds the lock.
+pub(super) async fn lock(client: &Client, request: LockRequest) -> Result<LockResponse, Status> {
+    let lease = client.session(request.lease).await?;
+    let prefix = Bytes::from([&request.name[..], b"/"].concat());
+    let key = key_of(&prefix, lease);
+    let owner = || Request::RequestRange(under(&prefix, SortOrder::Ascend));
+    let success = vec![put(&key, Bytes::new(), lease), owner()];
+    // The lease may already have a key, if the same caller asks again.
+    let write_again = Request::RequestPut(PutRequest {
+        key: key.clone(),
+        lease,
+        ignore_value: true,
+        ..Default::default()
+    });
+    let failure = vec![Request::RequestRange(get(&key)), owner(), write_again];
+    // The key exists even if the caller disconnects before the response arrives.
+    let new_key = QueueKey::for_new_lease(client, request.lease, &key);
+    let entered = client.if_created_at(&key, 0, success, failure).await?;
+    new_key.into_iter().for_each(QueueKey::keep);
+    let now = entered.header.unwrap_or_default().revision;
+    let own_revision = match entered.succeeded {
+        true => now,
+        false => found(&entered, 0).map_or(now, |kv| kv.create_revision),
+    };
+    let owner_revision = found(&entered, 1).map_or(own_revision, |kv| kv.create_revision);
+    if owner_revision == own_revision {
+        return Ok(LockResponse {
+            header: entered.header,
+            key,
+        });
+    }
+    let queue_key = QueueKey::written_at(client, &key, now);
+    client.wait_for_end(&prefix, own_revision - 1).await?;
+    // The lease may have expired during the wait, which deletes the key. Another call may have created it again.
+    let own = client.range(&get(&key)).await?;
+    queue_key.keep();
+    match own
+        .kvs
+        .first()
+        .is_none_or(|kv| kv.create_revision != own_revision)
+    {
+        true => Err(SESSION_EXPIRED),
+        false => Ok(LockResponse {
+            header: own.header,
+            key,
+        }),
+    }
+}
+
+/// Releases a lock, given the key that `lock` returned.
+pub(super) async fn unlock(client: &Client, request: UnlockRequest) -> Result<UnlockResponse, Status> {
+    let delete = DeleteRangeRequest {
+        key: request.key,
+        ..Default::default()
+    };
+    let deleted: DeleteRangeResponse = client.call(Method::DeleteRange, &delete).await?;
+    Ok(UnlockResponse {
+        header: deleted.header,
+    })
+}

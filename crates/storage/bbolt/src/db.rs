@@ -1,0 +1,677 @@
+//! An open data file: the newest state, the snapshots that readers hold, and the writer.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+
+use bytes::Bytes;
+use disk::{Disk, File};
+use mutex::lock;
+
+use crate::batch::BucketBatch;
+use crate::check::Checker;
+use crate::error::is_out_of_space;
+use crate::free_pages;
+use crate::meta::Meta;
+use crate::node::Op;
+use crate::open::{self, FoundMeta};
+use crate::page::{BUCKET, Page};
+use crate::pager::{Dirty, Pager};
+use crate::snapshot::Snapshot;
+use crate::space::{Run, Space};
+use crate::stream::Stream;
+use crate::tree::Edit;
+use crate::{Batch, Error, Violation, Wait};
+
+/// The longest key: MaxKeySize in bbolt's bucket.go.
+const KEY_BYTES_MAX: usize = 32_768;
+/// The longest value: MaxValueSize in bbolt's bucket.go.
+const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
+/// The most bytes that one call cuts off the file. The syncs of other files may wait while the device discards them.
+const TRUNCATE_BYTES_MAX: u64 = 4 << 20;
+
+/// Options for opening a data file.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The page size of a new file in bytes. The default is 4,096. An existing file keeps its page size.
+    pub page_size: Option<u32>,
+    /// The size limit of the page cache.
+    pub cache_bytes_max: usize,
+    /// Refuses commits, takes only a shared lock, and never creates a file.
+    pub read_only: bool,
+    /// Whether commits are synced. `false` is etcd's `--unsafe-no-fsync`.
+    pub sync: bool,
+    /// The file grows in steps of this size. etcd uses 16 MiB.
+    pub growth_bytes: u64,
+    /// If the file has no stored freelist, leaves the search for free pages to a later call of
+    /// [`Db::find_free_pages`]. Opening then takes the same time for any file size, and until that call most
+    /// commits let the file grow.
+    pub find_free_pages_later: bool,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options {
+            page_size: None,
+            cache_bytes_max: 64 << 20,
+            read_only: false,
+            sync: true,
+            growth_bytes: 16 << 20,
+            find_free_pages_later: false,
+        }
+    }
+}
+
+/// An open data file. Clones share it. The file is closed, and its lock released, when the last clone and the
+/// last snapshot are dropped.
+#[derive(Clone)]
+pub struct Db {
+    pub(crate) inner: Arc<Inner>,
+}
+
+/// The result of a commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Commit {
+    /// The number of the commit: one more than that of the previous commit.
+    pub txid: u64,
+    /// The size of all written pages except the meta page.
+    pub bytes_written: u64,
+    /// The number of pages that the new state does not use any more.
+    pub pages_freed: u64,
+}
+
+pub(crate) struct Inner {
+    pub(crate) pager: Pager,
+    options: Options,
+    current: Mutex<Current>,
+    writer: Mutex<Writer>,
+    poisoned: AtomicBool,
+    /// See [`Db::is_settled`].
+    settled: AtomicBool,
+}
+
+/// The newest state, and the states that readers hold.
+struct Current {
+    state: Arc<State>,
+    /// The number of readers per state, by txid.
+    pins: BTreeMap<u64, usize>,
+}
+
+/// The file after one commit.
+pub(crate) struct State {
+    pub(crate) meta: Meta,
+    /// The pages that the tree does not use; `None` until they have been searched.
+    free_pages: Option<u64>,
+    /// How many of them a reader of an older state needs.
+    held_pages: u64,
+    /// The root page of the tree. It is kept here because every look-up begins with it.
+    pub(crate) root: OnceLock<Page>,
+}
+
+pub(crate) struct Writer {
+    pub(crate) space: Space,
+    pub(crate) file_bytes: u64,
+    /// The pages of the stored freelist. The next commit frees them.
+    old_freelist: Option<Run>,
+    /// The file has no stored freelist, and its free pages have not been searched yet.
+    pub(crate) free_pages_unknown: bool,
+    /// The meta page found at open, if it is not known to be durable yet.
+    unsettled: Option<FoundMeta>,
+}
+
+/// Keeps the pages of a state from being reused.
+pub(crate) struct Pin {
+    pub(crate) inner: Arc<Inner>,
+    pub(crate) state: Arc<State>,
+}
+
+impl Db {
+    /// Opens the file, and creates it if it does not exist. [`Error::Locked`] means that another process has
+    /// the file open; try again later.
+    pub fn open(disk: &Arc<dyn Disk>, path: &Path, options: Options) -> Result<Db, Error> {
+        let opened = open::open(disk, path, &options)?;
+        let free_pages_unknown = opened.meta.freelist.is_none() && !options.read_only;
+        let mut space = Space::new(opened.meta.high_water);
+        opened.free.iter().for_each(|id| space.add_free(*id));
+        let state = State {
+            meta: opened.meta,
+            free_pages: (!free_pages_unknown).then(|| space.free_pages()),
+            held_pages: 0,
+            root: OnceLock::new(),
+        };
+        let later = options.find_free_pages_later;
+        let settled = opened.unsettled.is_none();
+        let db = Db {
+            inner: Arc::new(Inner {
+                pager: opened.pager,
+                options,
+                current: Mutex::new(Current {
+                    state: Arc::new(state),
+                    pins: BTreeMap::new(),
+                }),
+                writer: Mutex::new(Writer {
+                    space,
+                    file_bytes: opened.file_bytes,
+                    old_freelist: opened.freelist_run,
+                    free_pages_unknown,
+                    unsettled: opened.unsettled,
+                }),
+                poisoned: AtomicBool::new(false),
+                settled: AtomicBool::new(settled),
+            }),
+        };
+        if !later {
+            db.find_free_pages()?;
+        }
+        Ok(db)
+    }
+
+    /// A snapshot of the newest state.
+    #[must_use]
+    pub fn snapshot(&self) -> Snapshot {
+        let mut current = lock(&self.inner.current);
+        let state = Arc::clone(&current.state);
+        *current.pins.entry(state.meta.txid).or_default() += 1;
+        Snapshot {
+            pin: Arc::new(Pin {
+                inner: Arc::clone(&self.inner),
+                state,
+            }),
+        }
+    }
+
+    /// Whether the state found at open is known to be durable. It is not if the disk was too full to make
+    /// sure. Until a commit succeeds (that of an empty batch counts), the caller must publish everything from
+    /// which this state could be rebuilt.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        self.inner.settled.load(Ordering::Acquire)
+    }
+
+    /// Writes the batch and makes it durable. Concurrent calls run one after the other. An empty batch writes
+    /// no new state.
+    pub fn commit(&self, batch: &Batch) -> Result<Commit, Error> {
+        let inner = &*self.inner;
+        check_sizes(batch)?;
+        let mut writer = inner.writer()?;
+        let snapshot = self.snapshot();
+        if batch.is_empty() {
+            return Ok(Commit {
+                txid: snapshot.txid(),
+                bytes_written: 0,
+                pages_freed: 0,
+            });
+        }
+        inner.write_state(&mut writer, &snapshot, |space| {
+            build_tree(&inner.pager, space, &snapshot, batch)
+        })
+    }
+
+    /// The file as a commit of `batch` would leave it, without writing anything. This is a way to save a
+    /// commit that a full disk has refused. The new pages stay in memory until the stream is dropped.
+    pub fn stream_with(&self, batch: &Batch) -> Result<Stream, Error> {
+        check_sizes(batch)?;
+        let snapshot = self.snapshot();
+        let before = snapshot.pin.state.meta;
+        // This allocator knows no free pages, so all new pages get numbers behind the existing ones.
+        let mut space = Space::new(before.high_water);
+        let (root, dirty) = build_tree(&self.inner.pager, &mut space, &snapshot, batch)?;
+        let page_bytes = self.inner.pager.page_size;
+        let mut unwritten = vec![0; (space.high_water() - before.high_water) as usize * page_bytes];
+        for run in dirty {
+            let at = (run.id - before.high_water) as usize * page_bytes;
+            unwritten[at..at + run.bytes.len()].copy_from_slice(&run.bytes);
+        }
+        let meta = Meta {
+            root,
+            freelist: None,
+            high_water: space.high_water(),
+            txid: before.txid + 1,
+            ..before
+        };
+        Ok(Stream::with_unwritten(snapshot, meta, unwritten.into()))
+    }
+
+    /// Searches the file for free pages, if it was opened with `find_free_pages_later`. Commits continue
+    /// during the search, so it can run on any thread. Further calls do nothing. [`Error::Corrupt`] means
+    /// that the tree is damaged: the caller must stop using the file.
+    pub fn find_free_pages(&self) -> Result<(), Error> {
+        let (snapshot, known) = {
+            let writer = lock(&self.inner.writer);
+            if !writer.free_pages_unknown {
+                return Ok(());
+            }
+            (self.snapshot(), writer.space.unused())
+        };
+        // A page is free if neither this state nor the allocator knows it: it was freed before the file was
+        // opened. No commit can use such a page before it is added below.
+        let high_water = snapshot.pin.state.meta.high_water;
+        let reached = free_pages::reached(&self.inner.pager, &snapshot.pin.state.meta)?;
+        let mut writer = lock(&self.inner.writer);
+        if std::mem::take(&mut writer.free_pages_unknown) {
+            for id in (2..high_water).filter(|id| !reached.contains(*id) && !known.contains(*id)) {
+                writer.space.add_free(id);
+            }
+            let mut current = lock(&self.inner.current);
+            current.state = Arc::new(State {
+                meta: current.state.meta,
+                free_pages: Some(writer.space.free_pages()),
+                held_pages: writer.space.held_pages(),
+                root: current.state.root.clone(),
+            });
+        }
+        Ok(())
+    }
+
+    /// The size of the file up to the high-water mark. etcd reports it as the "db size". The file itself can
+    /// be longer.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.inner.size(&lock(&self.inner.current).state)
+    }
+
+    /// `size` without the free pages.
+    #[must_use]
+    pub fn size_in_use(&self) -> u64 {
+        self.inner.size_in_use(&lock(&self.inner.current).state)
+    }
+
+    /// `size` without the pages that later commits can use. Free pages that a reader needs are not among these. `None`
+    /// until the free pages have been searched.
+    #[must_use]
+    pub fn size_occupied(&self) -> Option<u64> {
+        self.inner.size_occupied(&lock(&self.inner.current).state)
+    }
+
+    /// The page size in bytes.
+    #[must_use]
+    pub fn page_size(&self) -> u32 {
+        self.inner.pager.page_size as u32
+    }
+
+    /// Reads every page and returns all violations of the format: those that `bbolt check` finds, and
+    /// elements out of bounds. Commits wait until the check is done.
+    #[must_use]
+    pub fn check(&self) -> Vec<Violation> {
+        self.check_from(None, &mut |_| ())
+    }
+
+    /// Like `check`. With `start`, checks only this page and those below it. Calls `progress` with the number of
+    /// bytes of each page that it has read.
+    #[must_use]
+    pub fn check_from(&self, start: Option<u64>, progress: &mut dyn FnMut(u64)) -> Vec<Violation> {
+        let writer = lock(&self.inner.writer);
+        let snapshot = self.snapshot();
+        let unreached =
+            (!self.inner.options.read_only && !writer.free_pages_unknown).then(|| writer.space.unused());
+        let checker = Checker::new(&self.inner.pager, snapshot.pin.state.meta, progress);
+        checker.run(start, unreached, writer.old_freelist)
+    }
+}
+
+impl Inner {
+    pub(crate) fn size(&self, state: &State) -> u64 {
+        state.meta.high_water * self.pager.page_size as u64
+    }
+
+    pub(crate) fn size_in_use(&self, state: &State) -> u64 {
+        let free = state.free_pages.unwrap_or(0);
+        (state.meta.high_water - free) * self.pager.page_size as u64
+    }
+
+    pub(crate) fn size_occupied(&self, state: &State) -> Option<u64> {
+        let reusable = state.free_pages?.saturating_sub(state.held_pages);
+        Some((state.meta.high_water - reusable) * self.pager.page_size as u64)
+    }
+
+    /// Makes the meta page found at open durable, if the disk was too full for that until now. A commit must
+    /// not come first: it may overwrite pages of the state before the found one, and that older state is the
+    /// only one on the disk if the found meta page is lost.
+    fn settle(&self, writer: &mut Writer) -> Result<(), Error> {
+        let Some(found) = &writer.unsettled else {
+            return Ok(());
+        };
+        let rewritten = found.rewrite(&*self.pager.file);
+        rewritten.map_err(|source| self.pager.io("make durable what was found in it", source))?;
+        self.sync().map_err(|source| self.poison(source))?;
+        writer.unsettled = None;
+        self.settled.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    /// Waits until no commit is under way. The result is the right to write.
+    pub(crate) fn writer(&self) -> Result<MutexGuard<'_, Writer>, Error> {
+        let file = || self.pager.path.clone();
+        if self.options.read_only {
+            return Err(Error::ReadOnly { file: file() });
+        }
+        let mut writer = lock(&self.writer);
+        if self.poisoned.load(Ordering::Acquire) {
+            return Err(Error::Poisoned { file: file() });
+        }
+        self.settle(&mut writer)?;
+        Ok(writer)
+    }
+
+    /// Makes a new state durable and publishes it. `build` allocates the new pages, and returns them with the root of
+    /// the new tree. `snapshot` must be of the newest state.
+    pub(crate) fn write_state(
+        &self,
+        writer: &mut Writer,
+        snapshot: &Snapshot,
+        build: impl FnOnce(&mut Space) -> Result<(u64, Vec<Dirty>), Error>,
+    ) -> Result<Commit, Error> {
+        let before = &snapshot.pin.state.meta;
+        let pins: Vec<u64> = lock(&self.current).pins.keys().copied().collect();
+        writer.space.begin(before.txid, &pins);
+        let written = build(&mut writer.space)
+            .and_then(|(root, dirty)| self.write_pages(writer, before, root, dirty))
+            .and_then(|(meta, dirty)| self.make_durable(&meta).map(|()| (meta, dirty)));
+        match written {
+            Ok((meta, dirty)) => Ok(self.publish(writer, meta, dirty)),
+            Err(error) => {
+                writer.space.rollback();
+                Err(error)
+            }
+        }
+    }
+
+    /// Writes all pages of the new state except the meta page.
+    fn write_pages(
+        &self,
+        writer: &mut Writer,
+        before: &Meta,
+        root: u64,
+        mut dirty: Vec<Dirty>,
+    ) -> Result<(Meta, Vec<Dirty>), Error> {
+        if let Some(run) = writer.old_freelist
+            && !writer.space.free_run(run)
+        {
+            return Err(self.pager.corrupt(run.0, "the stored freelist is in use twice"));
+        }
+        self.grow(writer)?;
+        self.pager.write(&mut dirty)?;
+        let meta = Meta {
+            root,
+            freelist: None,
+            high_water: writer.space.high_water(),
+            txid: before.txid + 1,
+            ..*before
+        };
+        Ok((meta, dirty))
+    }
+
+    /// Extends the file to hold all pages and, as bbolt does, one more (tx.go Commit).
+    fn grow(&self, writer: &mut Writer) -> Result<(), Error> {
+        let needed = (writer.space.high_water() + 1) * self.pager.page_size as u64;
+        if needed <= writer.file_bytes {
+            return Ok(());
+        }
+        let roomy = needed.next_multiple_of(self.options.growth_bytes.max(self.pager.page_size as u64));
+        let grown = match self.pager.file.allocate(roomy) {
+            Ok(()) => Ok(roomy),
+            // The disk cannot hold a whole step, so the file grows by what is necessary.
+            Err(_) if roomy > needed => self.pager.file.allocate(needed).map(|()| needed),
+            Err(error) => Err(error),
+        };
+        writer.file_bytes = grown.map_err(|source| self.pager.io("grow it", source))?;
+        Ok(())
+    }
+
+    /// Cuts off the end of the file that no state needs: neither the two that the meta pages describe, nor those of
+    /// readers. `previous` is the state before the newest one.
+    pub(crate) fn truncate(&self, writer: &mut Writer, previous: &Meta) {
+        let current = lock(&self.current);
+        // A reader of an older state may need pages above both high-water marks.
+        if current.pins.keys().any(|txid| *txid < previous.txid) {
+            return;
+        }
+        let high_water = current.state.meta.high_water.max(previous.high_water);
+        // The file system may take long, and readers need this lock. A new reader gets the newest state.
+        drop(current);
+        let needed = (high_water + 1) * self.pager.page_size as u64;
+        let roomy = needed.next_multiple_of(self.options.growth_bytes.max(self.pager.page_size as u64));
+        // A failure is harmless: the file stays longer than necessary.
+        while roomy < writer.file_bytes {
+            let shorter = roomy.max(writer.file_bytes.saturating_sub(TRUNCATE_BYTES_MAX));
+            if self.pager.file.set_len(shorter).is_err() {
+                return;
+            }
+            writer.file_bytes = shorter;
+        }
+    }
+
+    /// Syncs the new pages, writes the meta page, and syncs again.
+    ///
+    /// A failure is final, with one exception: if the disk was too full to write any part of the meta page,
+    /// the commit can be repeated. Copy-on-write file systems fail like this, because there even overwriting
+    /// takes space. A repetition would be wrong if the meta page could still reach the disk:
+    ///
+    /// 1. Commit 7 writes its pages and its meta page, and reports an error.
+    /// 2. The next attempt has a different batch, and writes different content to the same pages.
+    /// 3. The machine crashes. The meta page of step 1 is valid, and leads to the pages of step 2.
+    ///
+    /// So it is allowed only if the meta page reads the same before and after the failed write.
+    /// Only data that can be read back can still reach the disk. Writes proceed from front to back, and the
+    /// new meta is in the first sector, so a partial write would be visible.
+    fn make_durable(&self, meta: &Meta) -> Result<(), Error> {
+        let before = lock(&self.current).state.meta.txid;
+        assert!(meta.txid > before, "commit {} follows commit {before}", meta.txid);
+        self.sync().map_err(|source| self.poison(source))?;
+        let file = &*self.pager.file;
+        let slot = meta.txid % 2;
+        let at = slot * self.pager.page_size as u64;
+        let before = FoundMeta::read(file, at);
+        match file.write_at(&meta.encode(slot), at) {
+            Ok(()) => self.sync().map_err(|source| self.poison(source)),
+            Err(source) if is_out_of_space(&source) && is_unchanged(file, at, before) => {
+                Err(self.pager.io("write its meta page", source))
+            }
+            Err(source) => Err(self.poison(source)),
+        }
+    }
+
+    /// Refuses all further commits: the state on the disk is unknown.
+    fn poison(&self, source: std::io::Error) -> Error {
+        self.poisoned.store(true, Ordering::Release);
+        Error::SyncFailed {
+            file: self.pager.path.clone(),
+            source,
+        }
+    }
+
+    /// Publishes the new state, which is durable now, to readers.
+    fn publish(&self, writer: &mut Writer, meta: Meta, dirty: Vec<Dirty>) -> Commit {
+        let pages_freed = writer.space.commit(meta.txid);
+        writer.old_freelist = None;
+        let mut bytes_written = 0;
+        for run in dirty {
+            bytes_written += run.bytes.len() as u64;
+            // The cache may still hold old pages with the numbers of this run. No reader needs them any more.
+            for id in run.id..run.id + (run.bytes.len() / self.pager.page_size) as u64 {
+                self.pager.cache.remove(id);
+            }
+            let page = Page::trusted(run.bytes.freeze());
+            // The leaves of a large commit would fill the cache. The kernel has them, too. The root is read after each commit.
+            if !page.is_leaf() || run.id == meta.root {
+                self.pager.cache.insert(run.id, page);
+            }
+        }
+        let state = State {
+            meta,
+            free_pages: (!writer.free_pages_unknown).then(|| writer.space.free_pages()),
+            held_pages: writer.space.held_pages(),
+            root: OnceLock::new(),
+        };
+        lock(&self.current).state = Arc::new(state);
+        Commit {
+            txid: meta.txid,
+            bytes_written,
+            pages_freed,
+        }
+    }
+
+    fn sync(&self) -> std::io::Result<()> {
+        if self.options.sync {
+            self.pager.file.sync_data()
+        } else {
+            Ok(())
+        }
+    }
+}
+
+impl Drop for Pin {
+    fn drop(&mut self) {
+        let mut current = lock(&self.inner.current);
+        let txid = self.state.meta.txid;
+        if let Some(count) = current.pins.get_mut(&txid) {
+            *count -= 1;
+            if *count == 0 {
+                current.pins.remove(&txid);
+            }
+        }
+    }
+}
+
+/// Whether the meta page at this offset still has its old content.
+fn is_unchanged(file: &dyn File, at: u64, before: std::io::Result<FoundMeta>) -> bool {
+    matches!((before, FoundMeta::read(file, at)), (Ok(before), Ok(now)) if before == now)
+}
+
+/// Builds the tree of the new state. Returns its root and the new pages.
+fn build_tree(
+    pager: &Pager,
+    space: &mut Space,
+    snapshot: &Snapshot,
+    batch: &Batch,
+) -> Result<(u64, Vec<Dirty>), Error> {
+    let before = snapshot.pin.state.meta;
+    let mut edit = Edit {
+        pager,
+        high_water: before.high_water,
+        space,
+        dirty: Vec::new(),
+    };
+    let mut headers: Vec<(&Bytes, Option<Bytes>)> = Vec::new();
+    for (name, pending) in batch.buckets() {
+        if let Some(header) = change_bucket(&mut edit, snapshot, name, pending)? {
+            headers.push((name, header));
+        }
+    }
+    build_top(edit, before.root, &headers)
+}
+
+/// Writes the new headers of buckets into the tree of all buckets. `None` removes a bucket. Returns the root of this
+/// tree and all new pages.
+pub(crate) fn build_top(
+    mut edit: Edit,
+    root: u64,
+    headers: &[(&Bytes, Option<Bytes>)],
+) -> Result<(u64, Vec<Dirty>), Error> {
+    let ops: Vec<Op> = headers
+        .iter()
+        .map(|(name, header)| Op {
+            key: name,
+            value: header.as_ref(),
+            flags: BUCKET,
+            rewrite: false,
+        })
+        .collect();
+    let root = edit.top(root, &ops)?;
+    Ok((root, edit.dirty))
+}
+
+/// Applies the changes to one bucket. Returns the new value of the bucket's element: `None` if it is
+/// unchanged, and `Some(None)` if the bucket is removed.
+fn change_bucket(
+    edit: &mut Edit,
+    snapshot: &Snapshot,
+    name: &Bytes,
+    pending: &BucketBatch,
+) -> Result<Option<Option<Bytes>>, Error> {
+    let mut old = snapshot.bucket(name, Wait::Block)?;
+    let mut cleared = false;
+    if pending.clear
+        && let Some((root, _)) = old.take()
+    {
+        cleared = true;
+        if let crate::page::BucketRoot::Tree(id) = root {
+            edit.free_tree(id)?;
+        }
+    }
+    if old.is_none() && !pending.create {
+        if pending.iter().any(|(_, value)| value.is_some()) {
+            return Err(Error::BucketMissing {
+                file: edit.pager.path.clone(),
+                name: name.to_vec(),
+            });
+        }
+        return Ok(cleared.then_some(None));
+    }
+    let ops: Vec<Op> = pending
+        .iter()
+        .map(|(key, value)| Op {
+            key,
+            value,
+            flags: 0,
+            rewrite: false,
+        })
+        .collect();
+    let sequence = pending
+        .sequence
+        .or(old.as_ref().map(|(_, sequence)| *sequence))
+        .unwrap_or(0);
+    let header = edit.bucket(old.as_ref().map(|(root, _)| root), sequence, &ops)?;
+    Ok(header.map(Some))
+}
+
+fn check_sizes(batch: &Batch) -> Result<(), Error> {
+    let check = |key: &Bytes, value_bytes: usize| {
+        let fits = (1..=KEY_BYTES_MAX).contains(&key.len()) && value_bytes <= VALUE_BYTES_MAX;
+        if fits {
+            Ok(())
+        } else {
+            Err(Error::Size {
+                key_bytes: key.len(),
+                value_bytes,
+            })
+        }
+    };
+    for (name, pending) in batch.buckets() {
+        check(name, 0)?;
+        for (key, value) in pending.iter() {
+            check(key, value.map_or(0, Bytes::len))?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use disk::mem::MemDisk;
+
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "commit 1 follows commit 1")]
+    fn a_commit_without_a_higher_txid_is_a_bug() {
+        let db = Db::open(&MemDisk::new().shared(), Path::new("/db"), Options::default()).unwrap();
+        let same = db.snapshot().pin.state.meta;
+        let _ = db.inner.make_durable(&same);
+    }
+
+    #[test]
+    fn a_txid_that_no_file_can_reach_is_damage() {
+        let disk = MemDisk::new().shared();
+        let open = || Db::open(&disk, Path::new("/db"), Options::default());
+        let meta = open().unwrap().snapshot().pin.state.meta;
+        let txid = u64::MAX - 1;
+        let page = Meta { txid, ..meta }.encode(1);
+        let file = disk.open(Path::new("/db"), disk::Open::Write).unwrap();
+        file.write_at(&page, 4096).unwrap();
+        drop(file);
+        let error = open().err().unwrap();
+        assert!(error.to_string().contains("an impossible txid"), "{error}");
+    }
+}

@@ -1,0 +1,81 @@
+//! A database file in the format of [bbolt](https://github.com/etcd-io/bbolt): buckets of sorted keys, snapshots for
+//! readers, and atomic commits. etcd and this project keep their data in such a file.
+//!
+//! ```
+//! use std::path::Path;
+//!
+//! use bbolt::{Batch, Db, Options, Wait};
+//! use disk::mem::MemDisk;
+//!
+//! let disk = MemDisk::new().shared(); // or `RealDisk::shared()`
+//! let db = Db::open(&disk, Path::new("/db"), Options::default())?;
+//! let mut batch = Batch::new();
+//! batch.create_bucket(b"colors");
+//! batch.put(b"colors", "sky".into(), "blue".into());
+//! db.commit(&batch)?; // durable when it returns
+//!
+//! let snapshot = db.snapshot(); // never changes
+//! let mut batch = Batch::new();
+//! batch.put(b"colors", "sky".into(), "grey".into());
+//! db.commit(&batch)?;
+//! assert_eq!(snapshot.get(b"colors", b"sky", Wait::Block)?.unwrap(), "blue");
+//! # Ok::<(), bbolt::Error>(())
+//! ```
+//!
+//! The files are compatible with bbolt in both directions; the implementation is independent. It never maps the
+//! file into memory, starts no thread and reads no clock. docs/files.md draws the format.
+//!
+//! # How a commit works
+//!
+//! 1. [`Db::commit`] reads only the leaves that the [`Batch`] changes. It merges the changes into new leaves, and
+//!    creates new branches above them up to a new root. No page of the current state is overwritten.
+//! 2. It writes the new pages and syncs the file.
+//! 3. It writes the meta page with the number `txid % 2`, which names the new root, and syncs again.
+//!
+//! The other meta page still describes the previous state, whose pages are all intact. A crash at any moment
+//! therefore leaves either the old state or the new one.
+//!
+//! # When a page is reused
+//!
+//! Page 20 is written by commit 3 and replaced by commit 6. The states 3, 4 and 5 need it. It becomes free for the
+//! first commit after number 6 that finds no [`Snapshot`] of these three states.
+//!
+//! # Damaged files
+//!
+//! Every page is validated when it is read. Invalid content leads to [`Error::Corrupt`], never to a panic, and never
+//! to an allocation larger than the file.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod batch;
+mod buffers;
+mod cache;
+mod check;
+mod compact;
+mod cursor;
+mod db;
+mod error;
+mod free_pages;
+mod meta;
+mod node;
+mod open;
+mod page;
+mod pager;
+pub mod raw;
+mod shrink;
+mod snapshot;
+mod space;
+mod stream;
+mod tree;
+mod usage;
+
+pub use batch::Batch;
+pub use compact::compact;
+pub use cursor::Cursor;
+pub use db::{Commit, Db, Options};
+pub use error::{Error, REPAIR, Violation};
+pub use meta::is_meta_page;
+pub use shrink::Shrink;
+pub use snapshot::{Snapshot, Wait};
+pub use stream::Stream;
+pub use usage::{BucketUsage, PageUsage};

@@ -1,0 +1,86 @@
+//! Streams a copy of the whole file in one state.
+
+use bytes::Bytes;
+
+use crate::Error;
+use crate::meta::Meta;
+use crate::snapshot::{Snapshot, Wait};
+
+const CHUNK_BYTES: u64 = 64 << 10;
+
+/// The bytes of a snapshot in chunks. Reads wait for the device. As in `Tx.WriteTo` of bbolt, both meta pages
+/// describe the same state, and the second one has the previous txid.
+#[derive(Clone)]
+pub struct Stream {
+    snapshot: Snapshot,
+    meta: Meta,
+    /// Pages that are not in the file. They follow the pages of the file.
+    unwritten: Bytes,
+    offset: u64,
+}
+
+impl Stream {
+    pub(crate) fn new(snapshot: Snapshot) -> Stream {
+        Stream {
+            meta: snapshot.pin.state.meta,
+            snapshot,
+            unwritten: Bytes::new(),
+            offset: 0,
+        }
+    }
+
+    /// A stream of the snapshot with one more commit that was not written. `unwritten` are the pages of that
+    /// commit, from the high-water mark of the snapshot to that of `meta`.
+    pub(crate) fn with_unwritten(snapshot: Snapshot, meta: Meta, unwritten: Bytes) -> Stream {
+        Stream {
+            meta,
+            unwritten,
+            ..Stream::new(snapshot)
+        }
+    }
+
+    /// Whether the file itself has the whole content of the stream.
+    #[must_use]
+    pub fn is_written(&self) -> bool {
+        self.unwritten.is_empty()
+    }
+
+    /// The total size in bytes.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.snapshot.size() + self.unwritten.len() as u64
+    }
+
+    /// The remaining chunks, for a caller that does not know this crate's errors.
+    pub fn into_chunks(mut self) -> impl Iterator<Item = std::io::Result<Bytes>> {
+        std::iter::from_fn(move || self.next_chunk().map_err(std::io::Error::other).transpose())
+    }
+
+    /// The next chunk of at most 64 KiB, or `None` at the end.
+    pub fn next_chunk(&mut self) -> Result<Option<Bytes>, Error> {
+        let pager = &self.snapshot.pin.inner.pager;
+        let meta = self.meta;
+        let page_bytes = pager.page_size as u64;
+        let chunk = match self.offset {
+            0 => meta.encode(0),
+            offset if offset == page_bytes => Meta {
+                txid: meta.txid.wrapping_sub(1),
+                ..meta
+            }
+            .encode(1),
+            offset if offset >= self.snapshot.size() => {
+                let from = (offset - self.snapshot.size()) as usize;
+                let to = self.unwritten.len().min(from + CHUNK_BYTES as usize);
+                self.offset += (to - from) as u64;
+                return Ok((from < to).then(|| self.unwritten.slice(from..to)));
+            }
+            offset => {
+                let mut chunk = vec![0; CHUNK_BYTES.min(self.snapshot.size() - offset) as usize];
+                pager.read(&mut chunk, offset, Wait::Block)?;
+                chunk
+            }
+        };
+        self.offset += chunk.len() as u64;
+        Ok(Some(Bytes::from(chunk)))
+    }
+}

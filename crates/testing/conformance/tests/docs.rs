@@ -1,0 +1,458 @@
+//! Runs the commands of README.md and docs/*.md as a reader would: each document in its own empty directory, and each
+//! terminal in its own shell. Also checks their links, and that the alerts and log messages exist.
+//!
+//! The word after ```` ```sh ```` says how a code block runs:
+//!
+//! - None: the commands must succeed. If a ```` ```text ```` block follows, their output must contain it.
+//! - `server`: the commands occupy a terminal of their own, and the next block runs when the server is ready.
+//! - `background`: the commands occupy a terminal of their own.
+//! - `packaged`: the commands need machines of their own. packaging/try-containers runs them.
+//! - `elsewhere`: only the syntax is checked. docs/testing.md lists these blocks with their reasons.
+//!
+//! The other blocks before the first server share one terminal, and those after it share another one. A variable that is
+//! set in one terminal does not exist in the others. Code blocks in HTML comments run as well: they replace steps that
+//! need other machines.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use conformance::cluster::Cluster;
+use conformance::{Harness, Member, Program, Stop, eventually, http};
+
+/// How a code block runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Way {
+    Through,
+    Server,
+    Background,
+    Elsewhere,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Fence {
+    line: usize,
+    way: Way,
+    commands: String,
+    /// The output that the document shows.
+    shown: Option<String>,
+}
+
+impl Fence {
+    fn has_own_terminal(&self) -> bool {
+        matches!(self.way, Way::Server | Way::Background)
+    }
+}
+
+/// The code blocks with shell commands, in order.
+fn fences(text: &str) -> Result<Vec<Fence>, String> {
+    let mut found: Vec<Fence> = Vec::new();
+    let mut lines = text.lines().enumerate();
+    // Whether only blank lines came after the last code block with commands.
+    let mut follows = false;
+    while let Some((number, line)) = lines.next() {
+        let Some(info) = line.trim_start().strip_prefix("```") else {
+            follows &= line.trim().is_empty();
+            continue;
+        };
+        let body: Vec<&str> = lines
+            .by_ref()
+            .map(|(_, line)| line)
+            .take_while(|line| line.trim() != "```")
+            .collect();
+        let body = body.join("\n");
+        let way = match info.trim() {
+            "sh" => Way::Through,
+            "sh server" => Way::Server,
+            "sh background" => Way::Background,
+            "sh elsewhere" | "sh packaged" => Way::Elsewhere,
+            info if info.starts_with("sh") || info.starts_with("bash") || info.starts_with("console") => {
+                return Err(format!("line {}: no test knows how to run `{info}`", number + 1));
+            }
+            "text" if follows => {
+                if let Some(fence) = found.last_mut() {
+                    fence.shown = Some(body);
+                }
+                follows = false;
+                continue;
+            }
+            _ => {
+                follows = false;
+                continue;
+            }
+        };
+        follows = way == Way::Through;
+        found.push(Fence {
+            line: number + 1,
+            way,
+            commands: body,
+            shown: None,
+        });
+    }
+    Ok(found)
+}
+
+/// One script for a document. The output of each code block goes to its own file.
+fn script(fences: &[Fence]) -> String {
+    let mut text = String::from("set -euo pipefail\ntrap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n");
+    let first_server = fences
+        .iter()
+        .position(|fence| fence.has_own_terminal())
+        .unwrap_or(fences.len());
+    // A subshell is a terminal: its variables end with it.
+    text.push_str("(\n:\n");
+    for (number, fence) in fences.iter().enumerate() {
+        let commands = &fence.commands;
+        if number == first_server {
+            text.push_str(")\n");
+        }
+        text.push_str(&match fence.way {
+            Way::Through => format!("{{\n{commands}\n}} > out.{number} 2>&1 < /dev/null\n"),
+            Way::Background => own_terminal(number),
+            Way::Server => format!(
+                "{}until grep -qs 'ready to \\(serve\\|proxy\\) client requests' out.{number}; do\n\
+                 kill -0 $!; [ $SECONDS -lt 60 ]; sleep 0.05\ndone\n",
+                own_terminal(number)
+            ),
+            Way::Elsewhere => format!("never_called() {{\n{commands}\n}}\n"),
+        });
+    }
+    if first_server == fences.len() {
+        text.push_str(")\n");
+    }
+    text.push_str("exit 0\n");
+    text
+}
+
+/// Starts the script of a code block without the variables of this shell.
+fn own_terminal(number: usize) -> String {
+    format!(
+        "env -i PATH=\"$PATH\" HOME=\"$HOME\" bash -eu terminal.{number} > out.{number} 2>&1 < /dev/null &\n"
+    )
+}
+
+/// Whether the output contains each shown line, in order. Numbers, identifiers and times match any others, and `...`
+/// matches any text.
+fn shows(output: &str, shown: &str) -> Result<(), String> {
+    let mut rest = output.lines();
+    for line in shown.lines().filter(|line| !line.trim().is_empty()) {
+        if line.trim() == "..." {
+            continue;
+        }
+        let wanted = normalize(line);
+        let (start, end) = wanted.split_once("...").unwrap_or((&wanted, ""));
+        let fits = |line: &str| {
+            let line = normalize(line);
+            line == wanted || (wanted.contains("...") && line.starts_with(start) && line.ends_with(end))
+        };
+        if !rest.any(fits) {
+            return Err(format!("no line like {line:?}"));
+        }
+    }
+    Ok(())
+}
+
+/// A line without the parts that differ from run to run: a word with a digit becomes `N`, and the borders of tables are
+/// dropped.
+fn normalize(line: &str) -> String {
+    line.split(|c: char| c.is_whitespace() || "|+-,:{}[]()\"".contains(c))
+        .filter(|word| !word.is_empty())
+        .map(|word| {
+            if word.contains(|c: char| c.is_ascii_digit()) {
+                "N"
+            } else {
+                word
+            }
+        })
+        .collect::<Vec<_>>()
+        .join(" ")
+}
+
+/// A command that runs a script in its own network namespace, so that the ports in the documents are free. Empty if the
+/// system does not permit that.
+fn namespace_command() -> Vec<&'static str> {
+    let words = vec![
+        "unshare",
+        "--map-root-user",
+        "--net",
+        "--pid",
+        "--fork",
+        "--kill-child",
+        "--mount-proc",
+        "sh",
+        "-c",
+        "ip link set lo up && exec \"$@\"",
+        "sh",
+    ];
+    let works = Command::new(words[0])
+        .args(&words[1..])
+        .arg("true")
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .status()
+        .is_ok_and(|status| status.success());
+    if works { words } else { Vec::new() }
+}
+
+fn run_document(harness: &Harness, path: &Path) {
+    let name = path
+        .file_stem()
+        .map_or_else(String::new, |stem| stem.to_string_lossy().into_owned());
+    let text = fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    let fences = fences(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    if fences.is_empty() {
+        return;
+    }
+    let member = Member::new(&format!("docs-{name}"));
+    let bin = member.dir.join(".cargo/bin");
+    fs::create_dir_all(&bin).expect("a folder");
+    // The first two documents create the other names themselves, or do without them.
+    let names: &[&str] = match name.as_str() {
+        "README" | "quickstart" => &["mainstay"],
+        _ => &["mainstay", "etcd", "etcdctl", "etcdutl"],
+    };
+    for name in names {
+        std::os::unix::fs::symlink(&harness.mainstay, bin.join(name)).expect("a link");
+    }
+    fs::write(member.dir.join("script"), script(&fences)).expect("a script");
+    for (number, fence) in fences
+        .iter()
+        .enumerate()
+        .filter(|(_, fence)| fence.has_own_terminal())
+    {
+        fs::write(member.dir.join(format!("terminal.{number}")), &fence.commands).expect("a script");
+    }
+    let mut words = namespace_command();
+    if words.is_empty() && text.contains("ip address add") {
+        eprintln!("skipped: this machine permits no network namespace");
+        return;
+    }
+    // A server in a code block that should end would otherwise run forever.
+    words.extend(["timeout", "120", "bash", "script"]);
+    let search = std::env::var("PATH").unwrap_or_default();
+    let output = Command::new(words[0])
+        .args(&words[1..])
+        .current_dir(&member.dir)
+        .env("PATH", format!("{}:{search}", bin.display()))
+        .env("HOME", &member.dir)
+        .output()
+        .expect("bash runs");
+    let said = |number: usize| {
+        String::from_utf8_lossy(&fs::read(member.dir.join(format!("out.{number}"))).unwrap_or_default())
+            .into_owned()
+    };
+    if !output.status.success() {
+        let last = (0..fences.len())
+            .rev()
+            .find(|number| member.dir.join(format!("out.{number}")).exists())
+            .unwrap_or_default();
+        panic!(
+            "{}:{}: {} {}\n{}\n{}",
+            path.display(),
+            fences[last].line,
+            output.status,
+            String::from_utf8_lossy(&output.stderr),
+            fences[last].commands,
+            said(last)
+        );
+    }
+    for (number, fence) in fences.iter().enumerate() {
+        if let Some(shown) = &fence.shown
+            && let Err(error) = shows(&said(number), shown)
+        {
+            panic!("{}:{}: {error} in\n{}", path.display(), fence.line, said(number));
+        }
+    }
+}
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
+}
+
+/// README.md, and all documents in `docs` and `docs/decisions`.
+fn documents() -> Vec<PathBuf> {
+    let mut found = vec![root().join("README.md")];
+    for folder in ["docs", "docs/decisions"] {
+        let entries = fs::read_dir(root().join(folder)).expect("the documents");
+        let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
+        found.extend(paths.filter(|path| path.extension().is_some_and(|end| end == "md")));
+    }
+    found.sort();
+    found
+}
+
+fn read(path: &Path) -> String {
+    fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn commands_in_the_documents_succeed() {
+    let harness = Harness::find();
+    for document in documents() {
+        eprintln!("{}", document.display());
+        run_document(&harness, &document);
+    }
+}
+
+/// The names of metrics in the expressions of docs/alerts.yaml, without the suffix of histograms.
+fn alert_metrics(rules: &str) -> BTreeSet<&str> {
+    let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let words = rules.split(|c| !is_name(c));
+    let prefixes = ["etcd_", "grpc_server_", "mainstay_doctor_", "process_"];
+    words
+        .filter(|word| prefixes.iter().any(|prefix| word.starts_with(prefix)))
+        .map(|word| word.trim_end_matches("_bucket"))
+        .collect()
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn alerts_use_metrics_that_a_member_has() {
+    let harness = Harness::find();
+    let rules = read(&root().join("docs/alerts.yaml"));
+    let metrics = alert_metrics(&rules);
+    assert!(metrics.len() > 10, "{metrics:?}");
+    // Some metrics exist only after a message to another member has succeeded or failed.
+    let mut cluster = Cluster::start(&harness, "alerts", &[Program::Mainstay("3.7"); 2], &[]);
+    let port = cluster
+        .endpoint(0)
+        .rsplit_once(':')
+        .and_then(|(_, port)| port.parse().ok());
+    let page = || {
+        http(
+            port.expect("a port"),
+            "GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n",
+        )
+        .ok()
+    };
+    let has = |page: &str, metric: &str| page.contains(&format!("# TYPE {metric} "));
+    eventually("a round trip is measured", || {
+        has(&page()?, "etcd_network_peer_round_trip_time_seconds").then_some(())
+    });
+    cluster.stop(1, Stop::Kill);
+    for metric in metrics {
+        eventually(metric, || has(&page()?, metric).then_some(()));
+    }
+}
+
+#[test]
+fn links_in_the_documents_lead_to_files() {
+    for document in documents() {
+        let text = read(&document);
+        let folder = document.parent().expect("a folder");
+        for (_, rest) in text.match_indices("](").map(|(at, _)| text.split_at(at + 2)) {
+            let link = rest.split([')', '#']).next().unwrap_or_default();
+            if !link.contains("://") {
+                assert!(
+                    folder.join(link).exists(),
+                    "{}: {link} does not exist",
+                    document.display()
+                );
+            }
+        }
+        // README.md ends with a list of links, and flags.md is generated.
+        let leads_on = text
+            .lines()
+            .last()
+            .is_some_and(|line| line.starts_with("Next: ["));
+        let is_exempt = document == root().join("README.md") || document.ends_with("flags.md");
+        assert!(leads_on || is_exempt, "{}: no next page", document.display());
+    }
+}
+
+#[test]
+fn blocks_that_no_test_runs_are_listed_with_a_reason() {
+    let list = read(&root().join("docs/testing.md"));
+    for document in documents() {
+        let count = read(&document).matches("```sh elsewhere\n").count();
+        let name = document.file_name().expect("a name").display();
+        assert!(
+            count == 0 || list.contains(&format!("{name}) | {count} |")),
+            "docs/testing.md must explain {count} blocks of {name}"
+        );
+    }
+}
+
+/// etcdctl refuses `--endpoints` if `ETCDCTL_ENDPOINTS` is set. The documents therefore use only the variable.
+#[test]
+fn etcdctl_gets_its_endpoints_from_the_variable() {
+    for document in documents() {
+        for fence in fences(&read(&document)).expect("it is valid") {
+            let commands = fence.commands.replace("\\\n", " ");
+            let wrong = commands
+                .lines()
+                .find(|line| line.contains("ctl ") && line.contains("--endpoints"));
+            assert_eq!(wrong, None, "{}:{}", document.display(), fence.line);
+        }
+    }
+}
+
+#[test]
+fn log_messages_in_the_documents_exist() {
+    let page = read(&root().join("docs/monitoring.md"));
+    let (_, section) = page.split_once("## Server log").expect("the section");
+    let (section, _) = section.split_once("\n## ").expect("another section");
+    let messages: Vec<&str> = section
+        .lines()
+        .filter_map(|line| line.strip_prefix("| `")?.split('`').next())
+        .collect();
+    assert!(messages.len() > 5, "{messages:?}");
+    let mut sources = String::new();
+    for folder in ["logging", "member", "server", "transport"] {
+        read_sources(&root().join("crates").join(folder).join("src"), &mut sources);
+    }
+    for message in messages {
+        assert!(
+            sources.contains(&format!("\"{message}\"")),
+            "no source has {message:?}"
+        );
+    }
+}
+
+fn read_sources(folder: &Path, text: &mut String) {
+    for entry in fs::read_dir(folder).expect("a folder") {
+        let path = entry.expect("an entry").path();
+        match path.is_dir() {
+            true => read_sources(&path, text),
+            false => text.push_str(&read(&path)),
+        }
+    }
+}
+
+#[test]
+fn code_blocks_are_parsed() {
+    let text = "a\n```sh\none\ntwo\n```\n\n```text\n3\n```\n```text\nnot\n```\n```sh server\nserve\n```\nb\n```text\nnot\n```\n";
+    let found = fences(text).expect("it is valid");
+    assert_eq!(
+        found,
+        [
+            Fence {
+                line: 2,
+                way: Way::Through,
+                commands: "one\ntwo".into(),
+                shown: Some("3".into()),
+            },
+            Fence {
+                line: 13,
+                way: Way::Server,
+                commands: "serve".into(),
+                shown: None,
+            },
+        ]
+    );
+    assert!(fences("```bash\nx\n```\n").is_err());
+}
+
+#[test]
+fn output_is_matched_loosely() {
+    assert_eq!(
+        shows("OK\nlease 7fa granted (3 s)\n", "lease 694d granted (60 s)"),
+        Ok(())
+    );
+    assert_eq!(shows("| x1 | a |\n", "| 0 |   a   |"), Ok(()));
+    assert_eq!(shows("x is a long story\n", "x is ... story"), Ok(()));
+    assert!(shows("a\nb\n", "b\na").is_err());
+    assert!(shows("OK\n", "FAIL").is_err());
+}

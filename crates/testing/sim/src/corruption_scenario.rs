@@ -1,0 +1,464 @@
+//! Damaged disks: selects the nodes whose disks may be damaged, checks what such a member does, and replaces it.
+//! Damaged, lost and replaced members together are always a minority.
+//!
+//! A damaged member may refuse to start, or stop with an error that names a file. It may also continue, but must still
+//! give no wrong answer and honour its votes and the entries that it acknowledged. The exception is damage that the
+//! file format cannot detect (`Corruption::undetectable`, or a device that ignores syncs). The simulator removes such a
+//! member before it sends a message: like a member that restarts with an empty disk under its old ID, it could vote
+//! twice in one term. The operator then wipes the disk and adds a new member.
+
+use std::time::Duration;
+
+use api::clock::Instant;
+use api::etcdserverpb as pb;
+use api::method::Method;
+use disk::mem::{CrashMode, MemDisk};
+use prost::Message;
+
+use crate::actor::Actor;
+use crate::client::Op;
+use crate::coverage::Counter;
+use crate::disk_corruption::{self, Corruption, Part};
+use crate::faults::{self, Fault};
+use crate::simulation::{Event, Simulation};
+use crate::wal_checker::WalContent;
+
+/// The state of a node's disk.
+#[derive(Debug, Default)]
+pub enum DiskHealth {
+    #[default]
+    Healthy,
+    /// Syncs of the WAL do nothing.
+    Lying,
+    /// A write of the member with this ID may fail and leave half a record. The member then repairs the WAL. If the
+    /// machine crashes before the repair, the WAL stays damaged.
+    Failing(u64),
+    /// A file is damaged. The member may not have noticed it.
+    Damaged(Box<Damage>),
+    /// The member with this ID will never run again.
+    Lost(u64),
+    /// The disk is empty and waits for a new member.
+    Replacing,
+}
+
+impl DiskHealth {
+    pub fn is_lost(&self) -> bool {
+        matches!(self, DiskHealth::Lost(_))
+    }
+
+    pub fn is_healthy(&self) -> bool {
+        matches!(self, DiskHealth::Healthy)
+    }
+}
+
+/// Damage to the disk of a member.
+#[derive(Debug)]
+pub struct Damage {
+    id: u64,
+    /// The WAL before the damage. `None` if unsynced records may be missing for another reason.
+    before: Option<WalContent>,
+    undetectable: bool,
+}
+
+/// Whether the disk of a node may be damaged now: the damaged members must stay a minority.
+pub(crate) fn may_corrupt(sim: &Simulation, node_index: usize) -> bool {
+    let Some(running) = &sim.nodes[node_index].running else {
+        return false;
+    };
+    let id = running.member.shared.member_id;
+    let membership = &sim.state_checker.model.cluster.membership;
+    let voters = membership.voters().count();
+    let unhealthy = sim.nodes.iter().filter(|node| !node.health.is_healthy()).count();
+    // Up to two of five members may be damaged, unless others are removed at the same time.
+    let removes_members = sim.faults.removes_members() || sim.actors.contains(&Actor::Operator);
+    let allowed = if voters >= 5 && !removes_members { 2 } else { 1 };
+    // A member that still counts a removed member as a voter needs more votes than the others have.
+    let mut running = sim.nodes.iter().filter_map(|node| node.running.as_ref());
+    let agree = running.all(|running| {
+        let (counted, _) = running.member.raft.members();
+        counted.voters.is_empty() || membership.counts(&counted)
+    });
+    agree
+        && sim.nodes[node_index].health.is_healthy()
+        && membership.members.contains_key(&id)
+        && voters >= 3
+        && unhealthy < allowed
+}
+
+pub(crate) fn is_busy(sim: &Simulation) -> bool {
+    sim.nodes.iter().any(|node| !node.health.is_healthy())
+}
+
+/// Kills a process and damages its files.
+pub(crate) fn corrupt_disk(sim: &mut Simulation, node_index: usize) {
+    crash_and_corrupt(sim, node_index, |disk, config, rng| match rng.u8(0..5) {
+        0 => disk_corruption::flip_snapshot_file(disk, &config.snap_dir(), rng),
+        1 | 2 => disk_corruption::flip_wal(disk, &config.wal_dir(), Part::All, rng),
+        _ => disk_corruption::flip_structure(disk, &config.db_path(), rng),
+    });
+}
+
+/// Kills a process and removes or truncates one of its files.
+pub(crate) fn lose_file(sim: &mut Simulation, node_index: usize) {
+    crash_and_corrupt(sim, node_index, |disk, config, rng| match rng.bool() {
+        true => disk_corruption::lose_file(disk, config, rng),
+        false => disk_corruption::cut_file(disk, config, rng),
+    });
+}
+
+fn crash_and_corrupt(
+    sim: &mut Simulation,
+    node_index: usize,
+    how: impl FnOnce(&MemDisk, &member::Config, &mut fastrand::Rng) -> Option<Corruption>,
+) {
+    if !may_corrupt(sim, node_index) {
+        return;
+    }
+    let id = sim.nodes[node_index]
+        .id()
+        .expect("`may_corrupt` requires a process");
+    sim.crash(node_index, None);
+    let delay = Duration::from_millis(sim.rng.u64(10..3000));
+    sim.after(delay, Event::Start(node_index));
+    let node = &mut sim.nodes[node_index];
+    node.disk.settle();
+    let before = WalContent::read(&node.disk, &node.config.wal_dir());
+    if let Some(corruption) = how(&node.disk, &node.config, &mut sim.rng) {
+        record_damage(sim, node_index, id, Some(before), &corruption);
+    }
+}
+
+/// Damages files while the process runs.
+pub(crate) fn corrupt_running_disk(sim: &mut Simulation, node_index: usize) {
+    if !may_corrupt(sim, node_index) {
+        return;
+    }
+    let node = &sim.nodes[node_index];
+    let id = node.id().expect("`may_corrupt` requires a process");
+    let rng = &mut sim.rng;
+    let corruption = match rng.u8(0..4) {
+        0 => disk_corruption::flip_snapshot_file(&node.disk, &node.config.snap_dir(), rng),
+        1 => disk_corruption::flip_wal(&node.disk, &node.config.wal_dir(), Part::Sealed, rng),
+        _ => disk_corruption::flip_structure(&node.disk, &node.config.db_path(), rng),
+    };
+    if let Some(corruption) = corruption {
+        record_damage(sim, node_index, id, None, &corruption);
+    }
+}
+
+pub(crate) fn record_damage(
+    sim: &mut Simulation,
+    node_index: usize,
+    id: u64,
+    before: Option<WalContent>,
+    corruption: &Corruption,
+) {
+    let path = corruption.path.display();
+    let count = match corruption.path.extension().and_then(|name| name.to_str()) {
+        Some("wal") => Counter::DamagedSegments,
+        Some("snap") => Counter::DamagedSnapshotFiles,
+        _ => Counter::DamagedDataFiles,
+    };
+    faults::report(
+        sim,
+        count,
+        format!("damage to m{node_index}: {path}: {}", corruption.description),
+    );
+    sim.nodes[node_index].health = DiskHealth::Damaged(Box::new(Damage {
+        id,
+        before,
+        undetectable: corruption.undetectable,
+    }));
+}
+
+/// For some time, the disk reports success for syncs of the WAL and does nothing.
+pub(crate) fn start_lying_syncs(sim: &mut Simulation, node_index: usize) {
+    if !may_corrupt(sim, node_index) {
+        return;
+    }
+    let span = Duration::from_millis(sim.rng.u64(500..8000));
+    faults::report(
+        sim,
+        Counter::LyingSyncs,
+        format!("syncs of m{node_index} do nothing for {span:?}"),
+    );
+    let node = &mut sim.nodes[node_index];
+    node.health = DiskHealth::Lying;
+    node.disk.lie_below(Some(&node.config.member_dir().join("wal")));
+    sim.after(span, Event::EndFault(Fault::LyingSyncs(node_index)));
+}
+
+/// Syncs work again, and the device has stored everything written so far.
+pub(crate) fn end_lying_syncs(sim: &mut Simulation, node_index: usize) {
+    let node = &mut sim.nodes[node_index];
+    if matches!(node.health, DiskHealth::Lying) {
+        node.health = DiskHealth::Healthy;
+        node.disk.lie_below(None);
+        node.disk.settle();
+    }
+}
+
+/// Lets one of the next writes or syncs fail. Returns `false` if the disk must not be damaged.
+pub(crate) fn fail_a_write(sim: &mut Simulation, node_index: usize) -> bool {
+    let Some(id) = sim
+        .member_id_at(node_index)
+        .filter(|_| may_corrupt(sim, node_index))
+    else {
+        return false;
+    };
+    let node = &mut sim.nodes[node_index];
+    node.disk.heal();
+    // EIO.
+    node.disk.fail_at(node.disk.steps() + sim.rng.u64(1..60), 5);
+    node.health = DiskHealth::Failing(id);
+    true
+}
+
+/// Ends failures of reads and writes. A running member has repaired its WAL; another one shows at its next start
+/// whether it can.
+pub(crate) fn end_failures(sim: &mut Simulation, node_index: usize) {
+    let node = &mut sim.nodes[node_index];
+    node.disk.heal();
+    if node.is_up() && matches!(node.health, DiskHealth::Failing(_)) {
+        node.health = DiskHealth::Healthy;
+    }
+}
+
+/// Runs before a process is killed. The machine crashes too if there is a `mode`.
+pub(crate) fn before_crash(sim: &mut Simulation, node_index: usize, mode: Option<CrashMode>) {
+    let id = sim.member_id_at(node_index);
+    let node = &mut sim.nodes[node_index];
+    let machine_dies = mode.is_some();
+    match &mut node.health {
+        DiskHealth::Lying if machine_dies => {
+            node.disk.resume();
+            let before = WalContent::read(&node.disk, &node.config.wal_dir());
+            sim.trace.count(Counter::CrashesWhileLying);
+            node.health = match id {
+                Some(id) => DiskHealth::Damaged(Box::new(Damage {
+                    id,
+                    before: Some(before),
+                    undetectable: true,
+                })),
+                None => DiskHealth::Healthy,
+            };
+        }
+        // A crash may lose unsynced records, so the old content no longer counts.
+        DiskHealth::Damaged(damage) if machine_dies && !damage.undetectable => damage.before = None,
+        _ => {}
+    }
+}
+
+/// Checks the promises of a damaged member after its start and before it sends a message. Returns `false` if it must
+/// not run.
+pub(crate) fn may_run(sim: &mut Simulation, node_index: usize) -> bool {
+    let node = &mut sim.nodes[node_index];
+    if matches!(node.health, DiskHealth::Failing(_)) {
+        // The previous process may have ended before the write that was to fail.
+        node.disk.heal();
+        node.health = DiskHealth::Healthy;
+    }
+    let DiskHealth::Damaged(damage) = &node.health else {
+        return true;
+    };
+    let Some(before) = &damage.before else {
+        return true;
+    };
+    let after = WalContent::read(&node.disk, &node.config.wal_dir());
+    let undetectable = damage.undetectable;
+    match before.violated_by(&after) {
+        Some(broken_promise) if undetectable => {
+            lose_member(sim, node_index, Counter::PromisesLost, &broken_promise);
+            false
+        }
+        Some(broken_promise) => {
+            sim.fail(format!(
+                "m{node_index} starts from a damaged WAL and breaks a promise: {broken_promise}"
+            ));
+            false
+        }
+        None => {
+            if let DiskHealth::Damaged(damage) = &mut sim.nodes[node_index].health {
+                damage.before = None;
+                damage.undetectable = false;
+            }
+            true
+        }
+    }
+}
+
+/// Whether damage to the disk explains why a member stopped or refused to start. Such a member is lost.
+pub(crate) fn explains_failure(sim: &mut Simulation, node_index: usize, reason: &str) -> bool {
+    let node = &sim.nodes[node_index];
+    if !matches!(node.health, DiskHealth::Damaged(_) | DiskHealth::Failing(_)) {
+        return false;
+    }
+    let dir = node.config.member_dir().display().to_string();
+    if !reason.contains(&dir) {
+        sim.fail(format!(
+            "the error of m{node_index} does not name the damaged file: {reason}"
+        ));
+        return true;
+    }
+    let count = match sim.nodes[node_index].is_up() {
+        true => Counter::StoppedForDamage,
+        false => Counter::StartsRefusedForDamage,
+    };
+    lose_member(sim, node_index, count, reason);
+    true
+}
+
+fn lose_member(sim: &mut Simulation, node_index: usize, count: Counter, why: &str) {
+    let id = match &sim.nodes[node_index].health {
+        DiskHealth::Damaged(damage) => damage.id,
+        DiskHealth::Failing(id) => *id,
+        _ => return,
+    };
+    faults::report(sim, count, format!("m{node_index} is lost: {why}"));
+    sim.crash(node_index, None);
+    sim.nodes[node_index].health = DiskHealth::Lost(id);
+    sim.lost_members.insert(id);
+    sim.after(Duration::from_millis(100), Event::Repair(node_index));
+}
+
+/// Performs the operator's next step for a damaged member: remove it, wipe the disk, add a new member, or promote it.
+pub(crate) fn repair(sim: &mut Simulation, node_index: usize) {
+    if sim.nodes[node_index].health.is_healthy() {
+        return;
+    }
+    let again = Duration::from_millis(sim.rng.u64(200..800));
+    sim.after(again, Event::Repair(node_index));
+    match sim.nodes[node_index].health {
+        DiskHealth::Damaged(_) => check_files(sim, node_index),
+        DiskHealth::Lost(id) => remove(sim, node_index, id),
+        DiskHealth::Replacing => replace(sim, node_index),
+        DiskHealth::Healthy | DiskHealth::Lying | DiskHealth::Failing(_) => {}
+    }
+}
+
+/// Checks the files of a damaged member that still runs.
+fn check_files(sim: &mut Simulation, node_index: usize) {
+    if !sim.settling {
+        return;
+    }
+    let Some(running) = &mut sim.nodes[node_index].running else {
+        return;
+    };
+    match running.member.check_file().first() {
+        Some(violation) => {
+            let why = violation.to_string();
+            lose_member(sim, node_index, Counter::DamageFoundByCheck, &why);
+        }
+        None => {
+            faults::report(
+                sim,
+                Counter::DamageHarmless,
+                format!("m{node_index} was not harmed"),
+            );
+            sim.nodes[node_index].health = DiskHealth::Healthy;
+        }
+    }
+}
+
+fn remove(sim: &mut Simulation, node_index: usize, id: u64) {
+    let Some((_, members)) = faults::members(sim) else {
+        return;
+    };
+    if members.iter().any(|member| member.id == id) {
+        let request = pb::MemberRemoveRequest { id }.encode_to_vec();
+        return ask(sim, Method::MemberRemove, request);
+    }
+    sim.vacate(node_index);
+    sim.nodes[node_index].health = DiskHealth::Replacing;
+}
+
+fn replace(sim: &mut Simulation, node_index: usize) {
+    let Some((_, members)) = faults::members(sim) else {
+        return;
+    };
+    let url = sim.nodes[node_index].config.advertise_peer_urls.clone();
+    let member = members.into_iter().find(|member| member.peer_urls == url);
+    match member {
+        // The member that reported the removal had not applied the addition yet.
+        Some(member) if sim.lost_members.contains(&member.id) => {
+            sim.nodes[node_index].health = DiskHealth::Lost(member.id)
+        }
+        None => {
+            let request = pb::MemberAddRequest {
+                peer_ur_ls: url,
+                is_learner: sim.rng.bool(),
+            };
+            ask(sim, Method::MemberAdd, request.encode_to_vec());
+        }
+        // The member was added, but the response was lost.
+        Some(member) if sim.nodes[node_index].vacant => faults::join(sim, node_index, member.id),
+        Some(member) if member.is_learner => {
+            if let Some(leader) = faults::leader(sim) {
+                let request = pb::MemberPromoteRequest { id: member.id }.encode_to_vec();
+                sim.send_as_operator(leader, Op::Members(Method::MemberPromote, request.into()));
+            }
+        }
+        Some(member) if sim.nodes[node_index].id() == Some(member.id) => {
+            faults::report(
+                sim,
+                Counter::DamagedMembersReplaced,
+                format!("m{node_index} is replaced"),
+            );
+            sim.nodes[node_index].health = DiskHealth::Healthy;
+        }
+        Some(_) => {}
+    }
+}
+
+fn ask(sim: &mut Simulation, method: Method, request: Vec<u8>) {
+    let up = (0..sim.nodes.len()).filter(|&node_index| sim.nodes[node_index].is_up());
+    let up: Vec<usize> = up.collect();
+    if let Some(at) = sim.rng.choice(up) {
+        sim.send_as_operator(at, Op::Members(method, request.into()));
+    }
+}
+
+/// After all faults have ended: checks or replaces each damaged member. This must finish in bounded time.
+pub(crate) fn repair_all(sim: &mut Simulation) {
+    for node_index in 0..sim.nodes.len() {
+        end_lying_syncs(sim, node_index);
+        if matches!(sim.nodes[node_index].health, DiskHealth::Damaged(_)) {
+            // A restart reads everything that the running process may not have read.
+            sim.crash(node_index, None);
+            sim.after(Duration::from_millis(10), Event::Start(node_index));
+            sim.after(Duration::from_secs(1), Event::Repair(node_index));
+        }
+    }
+    let deadline: Instant = sim.now + Duration::from_secs(60);
+    while is_busy(sim) && sim.violation.is_none() && sim.now < deadline {
+        let soon = sim.now + Duration::from_millis(500);
+        sim.run_until(soon);
+    }
+    let stuck = sim.nodes.iter().position(|node| !node.health.is_healthy());
+    if let Some(node_index) = stuck.filter(|_| sim.violation.is_none()) {
+        let health = &sim.nodes[node_index].health;
+        let problem = match health {
+            DiskHealth::Lost(_) => "not removed",
+            _ => "not replaced",
+        };
+        sim.fail(format!(
+            "m{node_index} is damaged and {problem} 60 s after all faults ended"
+        ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_that_counts_as_healthy_after_a_start_has_no_pending_failure() {
+        let mut sim = Simulation::new(crate::Plan::new(1, Duration::ZERO));
+        let disk = sim.nodes[0].disk.clone();
+        disk.fail_at(disk.steps(), 5);
+        disk.fail_at(disk.steps() + 1, 5);
+        sim.nodes[0].health = DiskHealth::Failing(1);
+        assert!(may_run(&mut sim, 0) && sim.nodes[0].health.is_healthy());
+        disk.shared().create_dir_all("/new".as_ref()).unwrap();
+    }
+}

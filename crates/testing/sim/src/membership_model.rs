@@ -1,0 +1,172 @@
+//! A model of the cluster membership, applied from the raft log. It shares no code with the members and is as simple as
+//! possible.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::etcdserverpb as pb;
+use api::raftpb::{ConfChange, ConfChangeType};
+use prost::Message;
+
+/// The number of learners that a cluster may have: the default of `--max-learners`.
+const LEARNERS_MAX: usize = 1;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Member {
+    pub name: String,
+    pub peer_urls: Vec<String>,
+    pub client_urls: Vec<String>,
+    pub is_learner: bool,
+}
+
+/// The effect of a membership change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MembershipChange {
+    Learner,
+    Voter,
+    Promoted,
+    Removed(u64),
+    Updated,
+    /// Rejected when applied.
+    Refused,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Membership {
+    pub members: BTreeMap<u64, Member>,
+    /// The IDs of removed members.
+    pub removed: BTreeSet<u64>,
+    /// The cluster version.
+    pub version: String,
+}
+
+impl Membership {
+    pub fn voters(&self) -> impl Iterator<Item = u64> {
+        let voting = self.members.iter().filter(|(_, member)| !member.is_learner);
+        voting.map(|(id, _)| *id)
+    }
+
+    /// Whether raft counts the same voters and learners.
+    pub fn counts(&self, counted: &raft::ConfState) -> bool {
+        let learners = self.members.iter().filter(|(_, member)| member.is_learner);
+        let learners = learners.map(|(id, _)| *id);
+        self.voters().eq(counted.voters.iter().copied()) && learners.eq(counted.learners.iter().copied())
+    }
+
+    /// Applies a membership change.
+    pub fn change(&mut self, data: &[u8]) -> MembershipChange {
+        let Ok(change) = ConfChange::decode(data) else {
+            return MembershipChange::Refused;
+        };
+        let id = change.node_id();
+        if self.removed.contains(&id) {
+            return MembershipChange::Refused;
+        }
+        let kind = change.r#type();
+        if kind == ConfChangeType::ConfChangeRemoveNode {
+            return match self.members.remove(&id) {
+                Some(_) => {
+                    self.removed.insert(id);
+                    MembershipChange::Removed(id)
+                }
+                None => MembershipChange::Refused,
+            };
+        }
+        let Ok(context) = state_machine::ChangeContext::from_json(change.context()) else {
+            return MembershipChange::Refused;
+        };
+        let urls = context.member.peer_urls;
+        let taken = |except: Option<u64>| {
+            let mut others = self.members.iter().filter(|(other, _)| Some(**other) != except);
+            others.any(|(_, member)| member.peer_urls.iter().any(|url| urls.contains(url)))
+        };
+        match (kind, context.is_promote) {
+            (ConfChangeType::ConfChangeUpdateNode, _) => {
+                if taken(Some(id)) {
+                    return MembershipChange::Refused;
+                }
+                let Some(member) = self.members.get_mut(&id) else {
+                    return MembershipChange::Refused;
+                };
+                member.peer_urls = urls;
+                MembershipChange::Updated
+            }
+            (_, true) => match self.members.get_mut(&id) {
+                Some(member) if member.is_learner => {
+                    member.is_learner = false;
+                    MembershipChange::Promoted
+                }
+                _ => MembershipChange::Refused,
+            },
+            (_, false) => {
+                let is_learner = context.member.is_learner;
+                let learners = self.members.values().filter(|member| member.is_learner).count();
+                if self.members.contains_key(&id) || taken(None) || is_learner && learners >= LEARNERS_MAX {
+                    return MembershipChange::Refused;
+                }
+                let member = Member {
+                    name: context.member.name,
+                    peer_urls: urls,
+                    client_urls: context.member.client_urls,
+                    is_learner,
+                };
+                self.members.insert(id, member);
+                if is_learner {
+                    MembershipChange::Learner
+                } else {
+                    MembershipChange::Voter
+                }
+            }
+        }
+    }
+
+    /// Applies the attributes of a member, or the cluster version.
+    pub fn request(&mut self, request: &pb::InternalRaftRequest) {
+        if let Some(set) = &request.cluster_version_set {
+            self.version.clone_from(&set.ver);
+        }
+        if let Some(set) = &request.cluster_member_attr_set
+            && let Some(member) = self.members.get_mut(&set.member_id)
+        {
+            let attributes = set.member_attributes.clone().unwrap_or_default();
+            member.name = attributes.name;
+            member.client_urls = attributes.client_urls;
+        }
+    }
+
+    /// Compares a member's view of the cluster with the model.
+    pub fn same(&self, other: &member::ClusterInfo) -> Result<(), String> {
+        let members: BTreeMap<u64, Member> = other
+            .members
+            .iter()
+            .map(|member| {
+                let found = Member {
+                    name: member.name.clone(),
+                    peer_urls: member.peer_urls.clone(),
+                    client_urls: member.client_urls.clone(),
+                    is_learner: member.is_learner,
+                };
+                (member.id, found)
+            })
+            .collect();
+        let version = other
+            .cluster_version
+            .map(|version| version.to_string())
+            .unwrap_or_default();
+        if members != self.members {
+            return Err(format!("members {members:?} instead of {:?}", self.members));
+        }
+        if !other.removed.iter().eq(self.removed.iter()) {
+            return Err(format!(
+                "removed {:?} instead of {:?}",
+                other.removed, self.removed
+            ));
+        }
+        match version == self.version {
+            true => Ok(()),
+            false => Err(format!(
+                "cluster version {version:?} instead of {:?}",
+                self.version
+            )),
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Passwords and tokens for simulated members. They need no CPU time, and a seed decides the random parts.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use api::auth::{Claims, Secrets};
+use api::error::Status;
+
+use crate::node::Node;
+use crate::plan::Plan;
+
+/// No token expires within a run, even if clocks jump.
+const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
+
+/// The hash of a password is the password itself. No password is used twice.
+#[derive(Debug)]
+struct PlainSecrets {
+    signs: bool,
+    seed: AtomicU64,
+}
+
+impl Secrets for PlainSecrets {
+    fn hash_password(&self, password: &str) -> Result<String, Status> {
+        Ok(password.to_owned())
+    }
+
+    fn is_password(&self, password: &str, hash: &[u8]) -> bool {
+        password.as_bytes() == hash
+    }
+
+    fn token_prefix(&self) -> Option<String> {
+        let seed = self.seed.fetch_add(1, Ordering::Relaxed);
+        (!self.signs).then(|| format!("{:x}", fastrand::Rng::with_seed(seed).u64(..)))
+    }
+
+    fn sign(&self, claims: &Claims) -> Result<String, Status> {
+        Ok(format!("{} {}", claims.user, claims.revision))
+    }
+
+    fn verify(&self, token: &str) -> Option<Claims> {
+        claims(token)
+    }
+}
+
+/// The claims of a signed token, or `None` for a simple token.
+pub fn claims(token: &str) -> Option<Claims> {
+    let (user, revision) = token.split_once(' ')?;
+    Some(Claims {
+        user: user.to_owned(),
+        revision: revision.parse().ok()?,
+    })
+}
+
+/// Either all members of a run sign their tokens, or none does.
+pub fn set_up(nodes: &mut [Node], plan: &Plan) {
+    let mut chance = plan.rng("secrets");
+    let signs = chance.u8(0..3) == 0;
+    for node in nodes {
+        node.config.secrets = Arc::new(PlainSecrets {
+            signs,
+            seed: AtomicU64::new(chance.u64(..)),
+        });
+        node.config.auth_token_ttl = TOKEN_TTL;
+    }
+}

@@ -1,0 +1,306 @@
+//! Compares each member with the committed raft log and the model that applies it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::etcdserverpb as pb;
+use bytes::Bytes;
+use mvcc::Wait;
+use prost::Message;
+
+use crate::model::{ClusterState, Effect, Model};
+
+#[derive(Default)]
+pub struct StateChecker {
+    entries: Vec<(u64, raft::EntryKind, Bytes)>,
+    /// For each entry, a term in which it was certainly committed.
+    committed_in: Vec<u64>,
+    /// The request IDs of all entries.
+    requests: BTreeSet<u64>,
+    /// The requested TTL of each lease, by ID.
+    requested_ttls: BTreeMap<i64, i64>,
+    /// The lease IDs that members chose and returned to clients.
+    reported_leases: BTreeSet<i64>,
+    pub model: Model,
+    pub(crate) leaders: BTreeMap<u64, u64>,
+    /// The hashes that members returned, by hashed revision and compact revision.
+    hashes: BTreeMap<(i64, i64), u32>,
+    /// The newest revision that a linearizable response has shown to a client. Every later linearizable request must
+    /// see at least this revision.
+    pub floor: i64,
+}
+
+impl StateChecker {
+    /// Checks that no request ID and no lease ID is used twice in the raft log. With two entries for one request, its
+    /// client might get two responses.
+    fn check_unique(&mut self, entry: &raft::Entry) -> Result<(), String> {
+        let request = match entry.kind {
+            raft::EntryKind::Normal => pb::InternalRaftRequest::decode(&entry.data[..]).ok(),
+            _ => None,
+        };
+        let Some(request) = request else { return Ok(()) };
+        if let Some(grant) = &request.lease_grant
+            && self.requested_ttls.insert(grant.id, grant.ttl).is_some()
+        {
+            return Err(format!("entry {} grants lease {:x} again", entry.index, grant.id));
+        }
+        let id = request.header.map_or(0, |header| header.id);
+        match id == 0 || self.requests.insert(id) {
+            true => Ok(()),
+            false => Err(format!(
+                "request {id:x} is in the raft log again, as entry {}",
+                entry.index
+            )),
+        }
+    }
+
+    /// Records entries that a member reports as committed in a term. No index may have two entries (state machine
+    /// safety). Returns the effects of the new entries, with their terms.
+    pub fn record_committed(
+        &mut self,
+        member_id: u64,
+        term: u64,
+        entries: &[raft::Entry],
+    ) -> Result<Vec<(u64, Effect)>, String> {
+        let mut effects = Vec::new();
+        for entry in entries {
+            let position = usize::try_from(entry.index).unwrap_or(usize::MAX);
+            let known = self.entries.len();
+            if position > known + 1 {
+                return Err(format!(
+                    "member {member_id:x} commits entry {position}, but no member has committed {}",
+                    known + 1
+                ));
+            }
+            if position <= known {
+                let (term, kind, data) = &self.entries[position - 1];
+                if (*term, *kind, data) != (entry.term, entry.kind, &comparable_data(entry)) {
+                    return Err(format!(
+                        "member {member_id:x} commits entry {position} of term {}, which was committed with term {term}",
+                        entry.term
+                    ));
+                }
+                continue;
+            }
+            self.check_unique(entry)?;
+            self.entries
+                .push((entry.term, entry.kind, comparable_data(entry)));
+            self.committed_in.push(term.max(entry.term));
+            effects.push((entry.term, self.model.apply(entry.kind, &entry.data)));
+        }
+        Ok(effects)
+    }
+
+    /// The term of a committed entry, and a term in which it was committed.
+    pub fn entry_terms(&self, index: u64) -> Option<(u64, u64)> {
+        let position = usize::try_from(index).ok()?.checked_sub(1)?;
+        Some((self.entries.get(position)?.0, self.committed_in[position]))
+    }
+
+    /// Records the leader of a term. No term may have two leaders (election safety).
+    pub fn record_leader(&mut self, member_id: u64, term: u64) -> Result<bool, String> {
+        let known = self.leaders.insert(term, member_id);
+        match known {
+            Some(other) if other != member_id => Err(format!(
+                "{other:x} and {member_id:x} are both leaders of term {term}"
+            )),
+            Some(_) => Ok(false),
+            None => Ok(true),
+        }
+    }
+
+    /// Checks a lease ID that a member chose for a client: the lease must have the requested TTL, and no other client
+    /// may have received the same ID.
+    pub fn check_granted_lease(&mut self, id: i64, ttl: i64) -> Result<(), String> {
+        let requested_ttls = self.requested_ttls.get(&id);
+        if requested_ttls != Some(&ttl) {
+            return Err(format!(
+                "the client got lease {id:x}, which has a TTL of {requested_ttls:?} s"
+            ));
+        }
+        match self.reported_leases.insert(id) {
+            true => Ok(()),
+            false => Err(format!(
+                "the client got lease {id:x}, which another one already has"
+            )),
+        }
+    }
+
+    /// Checks that all members return the same hash for the same revision and compact revision.
+    pub fn check_hash(
+        &mut self,
+        requested_revision: i64,
+        answer: &api::etcdserverpb::HashKvResponse,
+    ) -> Result<(), String> {
+        // Members of 3.5 do not return the hashed revision.
+        let revision = answer.hash_revision.max(requested_revision);
+        if revision == 0 {
+            return Ok(());
+        }
+        let of = (revision, answer.compact_revision);
+        let before = *self.hashes.entry(of).or_insert(answer.hash);
+        match before == answer.hash {
+            true => Ok(()),
+            false => Err(format!(
+                "the hash of revision {} with compact revision {} is {:08x}, another response had {before:08x}",
+                of.0, of.1, answer.hash
+            )),
+        }
+    }
+
+    /// The number of terms with a leader.
+    pub fn elections(&self) -> usize {
+        self.leaders.len()
+    }
+
+    /// The number of committed entries.
+    pub fn entries(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Checks that the revision of a view belongs to its applied index.
+    pub fn check_revision(&self, member_id: u64, view: &mvcc::View) -> Result<(), String> {
+        let position = usize::try_from(view.applied_index).unwrap_or(usize::MAX);
+        match self.model.revision_at.get(position) {
+            Some(&revision) if revision == view.revision => Ok(()),
+            Some(&revision) => Err(format!(
+                "member {member_id:x} has revision {} after entry {position}, the model {revision}",
+                view.revision
+            )),
+            None => Err(format!(
+                "member {member_id:x} has applied entry {position}, which is not committed"
+            )),
+        }
+    }
+
+    /// Compares leases, alarms, members and users of a member with the model after an entry.
+    pub fn check_cluster_state(
+        &self,
+        member_id: u64,
+        index: u64,
+        cluster_info: &member::ClusterInfo,
+        leases: &state_machine::Leases,
+        auth: &state_machine::Auth,
+    ) -> Result<(), String> {
+        let Some(expected) = self.model.cluster_state_at(index) else {
+            return Err(format!(
+                "member {member_id:x} has applied entry {index}, which is not committed"
+            ));
+        };
+        compare_cluster_state(expected, cluster_info, leases)
+            .and_then(|()| expected.users.same(auth))
+            .map_err(|violation| format!("member {member_id:x} after entry {index}: {violation}"))
+    }
+
+    /// Compares the keys that changed after the revision `from` with the model.
+    pub fn check_changes(&self, member_id: u64, from: i64, view: &mvcc::View) -> Result<(), String> {
+        for (_, key) in self.model.events(&[0], &[0], from + 1, view.revision) {
+            let options = mvcc::RangeOptions {
+                key,
+                ..mvcc::RangeOptions::default()
+            };
+            let Ok(found) = view.range(&options, Wait::Block) else {
+                // Other checks handle disk errors.
+                return Ok(());
+            };
+            let kvs = found.kvs.iter().map(|kv| prost::Message::decode(kv.clone()));
+            let kvs: Result<Vec<_>, prost::DecodeError> = kvs.collect();
+            let kvs = kvs.map_err(|error| format!("member {member_id:x}: {error}"))?;
+            self.same_keys(&kvs, key, b"", view.revision)
+                .map_err(|violation| {
+                    format!("member {member_id:x} at revision {}: {violation}", view.revision)
+                })?;
+        }
+        Ok(())
+    }
+
+    /// Compares all keys of a member with the model.
+    pub fn check_content(&self, member_id: u64, view: &mvcc::View) -> Result<(), String> {
+        let options = mvcc::RangeOptions {
+            key: &[0],
+            range_end: &[0],
+            ..mvcc::RangeOptions::default()
+        };
+        let found = view
+            .range(&options, Wait::Block)
+            .map_err(|error| format!("member {member_id:x} cannot read its keys: {error}"))?;
+        let kvs: Result<Vec<api::mvccpb::KeyValue>, _> = found
+            .kvs
+            .iter()
+            .map(|kv| prost::Message::decode(kv.clone()))
+            .collect();
+        let kvs = kvs.map_err(|error| format!("member {member_id:x}: {error}"))?;
+        self.same_keys(&kvs, &[0], &[0], view.revision)
+            .map_err(|difference| format!("member {member_id:x} at revision {}: {difference}", view.revision))
+    }
+
+    /// Checks that `kvs` are exactly the keys of a range at a revision.
+    pub fn same_keys(
+        &self,
+        kvs: &[api::mvccpb::KeyValue],
+        key: &[u8],
+        end: &[u8],
+        revision: i64,
+    ) -> Result<(), String> {
+        let expected = self.model.range(key, end, revision);
+        for (position, (key, version)) in expected.iter().enumerate() {
+            let Some(kv) = kvs.get(position) else {
+                return Err(format!("{} is missing", text(key)));
+            };
+            let same = kv.key.as_ref() == *key
+                && version.value.as_deref() == Some(kv.value.as_ref())
+                && (kv.mod_revision, kv.create_revision, kv.version, kv.lease)
+                    == (version.revision, version.create, version.version, version.lease);
+            if !same {
+                return Err(format!("{kv:?} instead of {} {version:?}", text(key)));
+            }
+        }
+        match kvs.get(expected.len()) {
+            Some(kv) => Err(format!("{kv:?} is not in the model")),
+            None => Ok(()),
+        }
+    }
+}
+
+fn compare_cluster_state(
+    expected: &ClusterState,
+    cluster_info: &member::ClusterInfo,
+    leases: &state_machine::Leases,
+) -> Result<(), String> {
+    expected.membership.same(cluster_info)?;
+    let alarms: Vec<(i32, u64)> = cluster_info
+        .alarms
+        .iter()
+        .map(|alarm| (alarm.alarm, alarm.member_id))
+        .collect();
+    if !alarms.iter().eq(expected.alarms.iter()) {
+        return Err(format!("alarms {alarms:?} instead of {:?}", expected.alarms));
+    }
+    let same = leases.len() == expected.leases.len()
+        && leases
+            .iter()
+            .zip(expected.leases.iter())
+            .all(|((id, is), (other, lease))| {
+                let keys = is.keys.iter().map(|key| key.as_ref());
+                id == *other && is.ttl == lease.ttl && keys.eq(lease.keys.iter().map(Vec::as_slice))
+            });
+    match same {
+        true => Ok(()),
+        false => {
+            let is: Vec<_> = leases.iter().collect();
+            Err(format!("leases {is:?} instead of {:?}", expected.leases))
+        }
+    }
+}
+
+pub fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// The data of an entry as all members must have it. Each first member writes the entries of term 1 itself, and release
+/// lines differ in whether they encode an ID of 0.
+pub fn comparable_data(entry: &raft::Entry) -> Bytes {
+    match entry.data[..] {
+        [0x08, 0, ..] if entry.term == 1 && entry.kind != raft::EntryKind::Normal => entry.data.slice(2..),
+        _ => entry.data.clone(),
+    }
+}

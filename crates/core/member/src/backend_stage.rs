@@ -2,25 +2,41 @@
 
 use std::sync::Arc;
 
-use crate::inflight_commit::InflightCommit;
+use types::LogIndex;
+
+use crate::error::invariant;
 use crate::measure::{Measure, Work};
 use crate::message::{ToApply, ToBackend};
 use crate::router::Router;
+use crate::shared::Shared;
 
 /// The backend stage.
-#[derive(Debug)]
 pub struct BackendStage {
-    pub(crate) inflight_commit: Arc<InflightCommit>,
+    pub(crate) shared: Arc<Shared>,
+    /// The consistent index of the last commit.
+    pub(crate) last_index: LogIndex,
 }
 
 impl BackendStage {
     /// Commits each batch, and reports it to the apply stage. `inputs` is drained. Waits for the disk.
     pub fn handle(&mut self, inputs: &mut Vec<ToBackend>, router: &dyn Router) {
         for ToBackend::Commit(job) in inputs.drain(..) {
+            let index = job.index();
+            invariant!(
+                index >= self.last_index,
+                "the consistent index must never go back, but a commit at {index} follows one at {}",
+                self.last_index
+            );
+            // Otherwise the member could not start after a crash.
+            invariant!(
+                index <= self.shared.durable(),
+                "the WAL must be durable up to entry {index} before that entry is committed to the data file"
+            );
+            self.last_index = index;
             router.measure(Measure::Begins(Work::Commit));
             let done = job.run();
             // The apply stage may be busy for a long time before it sees the report.
-            self.inflight_commit.ended();
+            self.shared.inflight_commit.ended();
             router.measure(Measure::Ends(Work::Commit));
             router.to_apply(ToApply::FileCommitted(done));
         }

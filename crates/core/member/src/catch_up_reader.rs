@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use disk::Disk;
 use raft::CatchUpRead;
+use types::{LogIndex, MemberId, Term};
 use wal::{Record, Records};
 
 use crate::convert::raft_entry;
@@ -25,14 +26,14 @@ pub(crate) struct CatchUpReader {
 }
 
 /// Where the last read for each follower ended. The next one usually continues there. `None` during a read.
-type Positions = BTreeMap<u64, Option<Position>>;
+type Positions = BTreeMap<MemberId, Option<Position>>;
 
 /// A position in the WAL. It keeps the following segments open, even if they are purged.
 struct Position {
     records: Records,
-    term: u64,
+    term: Term,
     /// The last entry of that term before the position.
-    index: u64,
+    index: LogIndex,
 }
 
 impl CatchUpReader {
@@ -45,7 +46,7 @@ impl CatchUpReader {
     }
 
     /// Drops the positions of all followers that have caught up.
-    pub(crate) fn release(&self, needs: impl Fn(u64) -> bool, router: &dyn Router) {
+    pub(crate) fn release(&self, needs: impl Fn(MemberId) -> bool, router: &dyn Router) {
         let mut released = Vec::new();
         lock(&self.positions).retain(|id, position| {
             let kept = needs(*id);
@@ -136,6 +137,7 @@ mod tests {
     use disk::Disk;
     use disk::mem::MemDisk;
     use raft::CatchUpRead;
+    use types::{LogIndex, MemberId, Term};
     use wal::{Records, Wal};
 
     use super::{CatchUpReader, POSITIONS_MAX, Position, read};
@@ -165,8 +167,8 @@ mod tests {
     impl Router for Pool {
         fn to_raft(&self, message: ToRaft) {
             if let ToRaft::CatchUpEntries(found) = message {
-                let indexes = found.entries.iter().map(|entry| entry.index).collect();
-                self.found.borrow_mut().push((found.wanted.id, indexes));
+                let indexes = found.entries.iter().map(|entry| entry.index.0).collect();
+                self.found.borrow_mut().push((found.wanted.id.0, indexes));
             }
         }
         fn to_wal(&self, _message: ToWal) {}
@@ -186,10 +188,10 @@ mod tests {
     /// The indexes that a follower receives after `previous`.
     fn fetch(reader: &CatchUpReader, pool: &Pool, id: u64, previous: u64) -> Vec<u64> {
         let wanted = CatchUpRead {
-            id,
-            term: 1,
-            previous,
-            last: 10,
+            id: MemberId(id),
+            term: Term(1),
+            previous: LogIndex(previous),
+            last: LogIndex(10),
             bytes_max: 150,
         };
         reader.fetch(wanted, pool);
@@ -242,7 +244,7 @@ mod tests {
             assert_eq!(fetch(&reader, &pool, id, 1), [2, 3]);
         }
         remove_all(&disk);
-        reader.release(|id| id == 3, &pool);
+        reader.release(|id| id == MemberId(3), &pool);
         assert!(disk.used_bytes() > 0, "a job closes the files");
         pool.run();
         assert!(disk.used_bytes() > 0);
@@ -250,10 +252,10 @@ mod tests {
         assert_eq!(fetch(&reader, &pool, 3, 3), [4, 5]);
         // The position is released during a read.
         let wanted = CatchUpRead {
-            id: 3,
-            term: 1,
-            previous: 5,
-            last: 10,
+            id: MemberId(3),
+            term: Term(1),
+            previous: LogIndex(5),
+            last: LogIndex(10),
             bytes_max: 150,
         };
         reader.fetch(wanted, &pool);
@@ -286,8 +288,8 @@ mod tests {
         indexes
             .map(|index| wal::Entry {
                 kind: wal::EntryKind::Normal,
-                term,
-                index,
+                term: Term(term),
+                index: LogIndex(index),
                 data: Bytes::from(vec![b'x'; 100]),
             })
             .collect()
@@ -302,23 +304,23 @@ mod tests {
         wal.save(None, &entries(1, 1..=6)).unwrap();
         wal.save(None, &entries(2, 4..=9)).unwrap();
         wal.save(None, &entries(2, 10..=12)).unwrap();
-        let records = Records::open_from(&*disk, dir, previous).unwrap();
+        let records = Records::open_from(&*disk, dir, LogIndex(previous)).unwrap();
         let wanted = CatchUpRead {
-            id: 2,
-            term: 2,
-            previous,
-            last: 10,
+            id: MemberId(2),
+            term: Term(2),
+            previous: LogIndex(previous),
+            last: LogIndex(10),
             bytes_max,
         };
         let position = Position {
             records,
-            term: 2,
-            index: previous,
+            term: Term(2),
+            index: LogIndex(previous),
         };
         let found = read(position, wanted).map(|(position, entries)| {
-            assert!(entries.iter().all(|entry| entry.term == 2));
+            assert!(entries.iter().all(|entry| entry.term == Term(2)));
             assert_eq!(entries.last().map(|entry| entry.index), Some(position.index));
-            entries.iter().map(|entry| entry.index).collect::<Vec<_>>()
+            entries.iter().map(|entry| entry.index.0).collect::<Vec<_>>()
         });
         assert_eq!(found, expected.map(Iterator::collect));
     }

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use api::clock::Instant;
+use types::Revision;
 
 /// The guard acts from this part of the quota on.
 const USED_PERCENT_MIN: u64 = 90;
@@ -22,8 +23,8 @@ const PAUSE: Duration = Duration::from_secs(5 * 60);
 #[derive(Debug)]
 pub(crate) struct CompactionGuard {
     /// The revisions of the last hour and one older one, each with the first check that saw it.
-    revisions: VecDeque<(Instant, i64)>,
-    compact_revision: i64,
+    revisions: VecDeque<(Instant, Revision)>,
+    compact_revision: Revision,
     /// The last compaction that this guard has not proposed.
     foreign_at: Option<Instant>,
     proposed: Option<Compaction>,
@@ -35,8 +36,8 @@ pub(crate) struct CompactionGuard {
 /// The state of the store at a check.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Usage {
-    pub(crate) revision: i64,
-    pub(crate) compact_revision: i64,
+    pub(crate) revision: Revision,
+    pub(crate) compact_revision: Revision,
     pub(crate) is_compacting: bool,
     /// The part of the quota that is in use.
     pub(crate) used_percent: u64,
@@ -45,7 +46,7 @@ pub(crate) struct Usage {
 /// A compaction to propose.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Compaction {
-    pub(crate) revision: i64,
+    pub(crate) revision: Revision,
     /// At least this much history stays.
     pub(crate) kept: Duration,
 }
@@ -55,7 +56,7 @@ impl CompactionGuard {
         CompactionGuard {
             revisions: VecDeque::new(),
             // No file has the time of a compaction. One from before the start therefore counts from the first check.
-            compact_revision: 0,
+            compact_revision: Revision::ZERO,
             foreign_at: None,
             proposed: None,
             finished: None,
@@ -83,7 +84,7 @@ impl CompactionGuard {
         Some(due)
     }
 
-    fn record_revision(&mut self, revision: i64, now: Instant) {
+    fn record_revision(&mut self, revision: Revision, now: Instant) {
         if self.revisions.back().is_none_or(|(_, last)| *last != revision) {
             self.revisions.push_back((now, revision));
         }
@@ -114,7 +115,7 @@ impl CompactionGuard {
     fn keeping(&self, kept: Duration, now: Instant) -> Option<Compaction> {
         let &(_, revision) = self.revisions.iter().rfind(|(at, _)| now - *at >= kept)?;
         // Revision 1 is the empty store.
-        (revision > self.compact_revision.max(1)).then_some(Compaction { revision, kept })
+        (revision > self.compact_revision.max(Revision(1))).then_some(Compaction { revision, kept })
     }
 }
 
@@ -127,19 +128,19 @@ mod tests {
     fn run(end: i64, change: impl Fn(i64, &mut Usage) -> bool) -> Vec<(i64, i64)> {
         let mut guard = CompactionGuard::new();
         let mut usage = Usage {
-            revision: 0,
-            compact_revision: -1,
+            revision: Revision::ZERO,
+            compact_revision: Revision(-1),
             is_compacting: false,
             used_percent: 95,
         };
         let mut seen = Vec::new();
         for minute in 1..=end {
-            usage.revision = minute;
+            usage.revision = Revision(minute);
             let is_leader = change(minute, &mut usage);
             let now = Instant::from_start(Duration::from_secs(60 * minute as u64));
             if let Some(due) = guard.check(usage, is_leader, now) {
                 usage.compact_revision = due.revision;
-                seen.push((minute, due.revision));
+                seen.push((minute, due.revision.0));
             }
             assert!(guard.revisions.len() <= 61);
         }
@@ -149,7 +150,7 @@ mod tests {
     #[test]
     fn an_hour_of_history_stays_if_that_frees_enough() {
         let seen = run(150, |minute, usage| {
-            usage.used_percent = (minute - usage.compact_revision.max(0)) as u64;
+            usage.used_percent = (minute - usage.compact_revision.0.max(0)) as u64;
             true
         });
         assert_eq!(seen, [(90, 30), (120, 60), (150, 90)]);
@@ -176,7 +177,7 @@ mod tests {
     #[test]
     fn a_lost_proposal_does_not_shorten_the_history() {
         let seen = run(102, |minute, usage| {
-            usage.compact_revision = -1;
+            usage.compact_revision = Revision(-1);
             minute >= 100
         });
         assert_eq!(seen, [(100, 40), (101, 41), (102, 42)]);
@@ -187,7 +188,7 @@ mod tests {
         for (at, expected) in [(5, (65, 5)), (1, (61, 51))] {
             let seen = run(at + 60, |minute, usage| {
                 if minute == at {
-                    usage.compact_revision = 1;
+                    usage.compact_revision = Revision(1);
                 }
                 true
             });

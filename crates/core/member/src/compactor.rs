@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use api::clock::Instant;
+use types::Revision;
 
 /// The interval of the revision mode.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
@@ -21,9 +22,9 @@ pub struct Compactor {
     /// The next check. Unused while a compaction is proposed.
     next: Instant,
     /// The revision of a compaction whose outcome is not known yet.
-    proposed: Option<i64>,
+    proposed: Option<Revision>,
     /// The revision of the last compaction.
-    last: i64,
+    last: Revision,
 }
 
 #[derive(Debug)]
@@ -31,7 +32,7 @@ enum Mode {
     Periodic {
         period: Duration,
         /// The revisions at the last steps. Once the period is over, the first one is as old as the period.
-        revisions: VecDeque<i64>,
+        revisions: VecDeque<Revision>,
         last_success: Instant,
         /// The next compaction is due this long after the last success.
         base: Duration,
@@ -43,7 +44,7 @@ enum Mode {
 
 impl Compactor {
     /// Keeps the history of a period. `revision` is the current one of the store.
-    pub fn periodic(period: Duration, revision: i64, now: Instant) -> Compactor {
+    pub fn periodic(period: Duration, revision: Revision, now: Instant) -> Compactor {
         let mode = Mode::Periodic {
             period,
             revisions: VecDeque::new(),
@@ -54,17 +55,17 @@ impl Compactor {
     }
 
     /// Keeps the last `retention` revisions.
-    pub fn revision(retention: i64, revision: i64, now: Instant) -> Compactor {
+    pub fn revision(retention: i64, revision: Revision, now: Instant) -> Compactor {
         Compactor::start(Mode::Revision { retention }, revision, now)
     }
 
-    fn start(mode: Mode, revision: i64, now: Instant) -> Compactor {
+    fn start(mode: Mode, revision: Revision, now: Instant) -> Compactor {
         let mut compactor = Compactor {
             mode,
             is_paused: true,
             next: now,
             proposed: None,
-            last: 0,
+            last: Revision::ZERO,
         };
         compactor.next_step(revision, now);
         compactor
@@ -87,7 +88,7 @@ impl Compactor {
 
     /// The revision of the compaction to propose now, if any. `revision` is the current one of the store. Report the
     /// outcome by [`Compactor::finished`], even if the proposal timed out.
-    pub fn poll(&mut self, revision: i64, now: Instant) -> Option<i64> {
+    pub fn poll(&mut self, revision: Revision, now: Instant) -> Option<Revision> {
         if self.proposed.is_some() || now < self.next {
             return None;
         }
@@ -105,7 +106,7 @@ impl Compactor {
 
     /// A proposed compaction was applied or refused. `is_ok` is also true if the revision had been compacted before.
     /// `revision` is the current one of the store.
-    pub fn finished(&mut self, is_ok: bool, revision: i64, now: Instant) {
+    pub fn finished(&mut self, is_ok: bool, revision: Revision, now: Instant) {
         let Some(target) = self.proposed.take() else {
             return;
         };
@@ -118,7 +119,7 @@ impl Compactor {
         self.next_step(revision, now);
     }
 
-    fn due(&mut self, revision: i64, now: Instant) -> Option<i64> {
+    fn due(&mut self, revision: Revision, now: Instant) -> Option<Revision> {
         match &mut self.mode {
             Mode::Periodic {
                 period,
@@ -136,12 +137,12 @@ impl Compactor {
             }
             Mode::Revision { retention } => {
                 let target = revision.saturating_sub(*retention);
-                (target > 0 && target != self.last).then_some(target)
+                (target > Revision::ZERO && target != self.last).then_some(target)
             }
         }
     }
 
-    fn next_step(&mut self, revision: i64, now: Instant) {
+    fn next_step(&mut self, revision: Revision, now: Instant) {
         let step = match &mut self.mode {
             Mode::Revision { .. } => REVISION_INTERVAL,
             Mode::Periodic {
@@ -176,9 +177,9 @@ mod tests {
             if minute > end {
                 break;
             }
-            let revision = minute as i64 + 1;
+            let revision = Revision(minute as i64 + 1);
             if let Some(target) = compactor.poll(revision, now) {
-                seen.push((minute, target));
+                seen.push((minute, target.0));
                 assert_eq!(compactor.next_wake(), None);
                 assert_eq!(compactor.poll(revision, now), None);
                 compactor.finished(!fails(minute), revision, now);
@@ -193,7 +194,11 @@ mod tests {
     }
 
     fn periodic(minutes: u32) -> Compactor {
-        started(Compactor::periodic(MINUTE * minutes, 1, Instant::default()))
+        started(Compactor::periodic(
+            MINUTE * minutes,
+            Revision(1),
+            Instant::default(),
+        ))
     }
 
     #[test]
@@ -221,9 +226,9 @@ mod tests {
         let mut targets = Vec::new();
         for minute in 1..=50 {
             let now = Instant::from_start(MINUTE * minute);
-            if let Some(target) = compactor.poll(5, now) {
-                targets.push(target);
-                compactor.finished(true, 5, now);
+            if let Some(target) = compactor.poll(Revision(5), now) {
+                targets.push(target.0);
+                compactor.finished(true, Revision(5), now);
             }
         }
         assert_eq!(targets, [1, 5]);
@@ -231,32 +236,38 @@ mod tests {
 
     #[test]
     fn a_paused_compactor_records_revisions() {
-        let mut compactor = Compactor::periodic(MINUTE * 10, 1, Instant::default());
+        let mut compactor = Compactor::periodic(MINUTE * 10, Revision(1), Instant::default());
         for minute in 1..=30 {
             assert_eq!(
-                compactor.poll(minute + 1, Instant::from_start(MINUTE * minute as u32)),
+                compactor.poll(Revision(minute + 1), Instant::from_start(MINUTE * minute as u32)),
                 None
             );
         }
         compactor.resume();
-        assert_eq!(compactor.poll(32, Instant::from_start(MINUTE * 31)), Some(21));
+        assert_eq!(
+            compactor.poll(Revision(32), Instant::from_start(MINUTE * 31)),
+            Some(Revision(21))
+        );
         compactor.pause();
-        compactor.finished(false, 32, Instant::from_start(MINUTE * 31));
-        assert_eq!(compactor.poll(33, Instant::from_start(MINUTE * 32)), None);
+        compactor.finished(false, Revision(32), Instant::from_start(MINUTE * 31));
+        assert_eq!(
+            compactor.poll(Revision(33), Instant::from_start(MINUTE * 32)),
+            None
+        );
     }
 
     #[test]
     fn the_revision_mode_compacts_every_five_minutes() {
-        let compactor = started(Compactor::revision(10, 1, Instant::default()));
+        let compactor = started(Compactor::revision(10, Revision(1), Instant::default()));
         let seen = run(compactor, 25, |minute| minute == 15);
         assert_eq!(seen, [(10, 1), (15, 6), (20, 11), (25, 16)]);
-        let mut idle = started(Compactor::revision(10, 1, Instant::default()));
+        let mut idle = started(Compactor::revision(10, Revision(1), Instant::default()));
         let mut targets = Vec::new();
         for minute in (5..=30).step_by(5) {
             let now = Instant::from_start(MINUTE * minute);
-            if let Some(target) = idle.poll(15, now) {
-                targets.push(target);
-                idle.finished(true, 15, now);
+            if let Some(target) = idle.poll(Revision(15), now) {
+                targets.push(target.0);
+                idle.finished(true, Revision(15), now);
             }
         }
         assert_eq!(targets, [5]);
@@ -264,7 +275,11 @@ mod tests {
 
     #[test]
     fn a_period_of_zero_does_not_loop_forever() {
-        let compactor = started(Compactor::periodic(Duration::ZERO, 1, Instant::default()));
+        let compactor = started(Compactor::periodic(
+            Duration::ZERO,
+            Revision(1),
+            Instant::default(),
+        ));
         assert!(compactor.next_wake() > Some(Instant::default()));
     }
 }

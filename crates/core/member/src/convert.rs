@@ -1,5 +1,7 @@
 //! Converts entries and hard states between `raft`, `wal` and `state`, which do not depend on each other.
 
+use types::MemberId;
+
 pub(crate) fn raft_entry(entry: wal::Entry) -> raft::Entry {
     raft::Entry {
         kind: match entry.kind {
@@ -60,5 +62,13 @@ pub(crate) fn wal_hard_state(state: raft::HardState) -> wal::HardState {
         term: state.term,
         vote: state.vote,
         commit: state.commit,
+    }
+}
+
+pub(crate) fn raft_conf_state(state: &api::raftpb::ConfState) -> raft::ConfState {
+    raft::ConfState {
+        voters: state.voters.iter().copied().map(MemberId).collect(),
+        learners: state.learners.iter().copied().map(MemberId).collect(),
+        ..raft::ConfState::default()
     }
 }

@@ -7,6 +7,7 @@ use api::version::{ReleaseLine, Version};
 use gocompat::log::{Log, LogLine};
 use mvcc::{StoreOptions, schema};
 use state_machine::{Machine, MembershipRepair};
+use types::MemberId;
 
 use crate::config::Config;
 use crate::error::{Error, Fatal};
@@ -77,7 +78,7 @@ pub(crate) fn repair_received_membership(machine: &mut Machine, snapshot: &raft:
     let conf_state = &snapshot.conf_state;
     let members = machine.membership().members.values();
     let members = members.map(|member| (member.id, member.is_learner));
-    let of = |ids: &[u64]| ids.iter().copied().collect();
+    let of = |ids: &[MemberId]| ids.iter().copied().collect();
     let repair = MembershipRepair::find(members, &of(&conf_state.voters), &of(&conf_state.learners));
     repair_membership(machine, &repair, log);
 }

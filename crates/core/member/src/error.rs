@@ -4,6 +4,20 @@ use std::path::{Path, PathBuf};
 
 use api::version::Version;
 
+/// Like [`assert!`], and tells the operator what to do. It stays on in release builds, where a panic ends the process, so
+/// use it only for rules that no client, peer or file can break. Bad input gets an [`Error`] or a [`Fatal`].
+macro_rules! invariant {
+    ($holds:expr, $($rule:tt)+) => {
+        assert!(
+            $holds,
+            "{}. This is a bug, and the member stops to protect its data. Start it again. If it stops again, replace it \
+             or restore it from a snapshot, and report this message.",
+            format_args!($($rule)+)
+        )
+    };
+}
+pub(crate) use invariant;
+
 /// Why a member could not be opened. Each text names the file and the next step.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

@@ -6,14 +6,15 @@ use std::collections::BTreeMap;
 
 use gocompat::log::{Level, LogLine};
 use mvcc::KeyValueHash;
+use types::{MemberId, Revision};
 
 /// The hash of another member's store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerHash {
     /// The current revision of the store.
-    pub current_revision: i64,
+    pub current_revision: Revision,
     /// The compaction on which the hash is based.
-    pub compact_revision: i64,
+    pub compact_revision: Revision,
     /// The hash at the requested revision.
     pub hash: u32,
 }
@@ -22,23 +23,23 @@ pub struct PeerHash {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerHashResponse {
     /// The member.
-    pub from: u64,
+    pub from: MemberId,
     /// The requested revision.
-    pub revision: i64,
+    pub revision: Revision,
     /// `None` if the member could not be reached, or has no hash for the revision.
     pub hash: Option<PeerHash>,
 }
 
 /// The hashes of all other members.
-pub(crate) type PeerHashes = BTreeMap<u64, Option<PeerHash>>;
+pub(crate) type PeerHashes = BTreeMap<MemberId, Option<PeerHash>>;
 
 /// The result of a comparison.
 #[derive(Debug, Default)]
 pub(crate) struct Finding {
     /// For the server log.
     pub(crate) lines: Vec<LogLine>,
-    /// The members whose data is corrupt; 0 if they cannot be identified.
-    pub(crate) alarms: Vec<u64>,
+    /// The members whose data is corrupt; [`MemberId::NONE`] if they cannot be identified.
+    pub(crate) alarms: Vec<MemberId>,
     /// Whether all members were compared or an alarm is raised, so that older hashes need no comparison.
     pub(crate) is_final: bool,
 }
@@ -46,15 +47,15 @@ pub(crate) struct Finding {
 /// Compares a hash of the leader's store with those of the other members at the same revision. `again` is a second hash
 /// of the leader, made after a linearizable read that followed the responses.
 pub(crate) fn compare(
-    leader: u64,
+    leader: MemberId,
     first: KeyValueHash,
     again: KeyValueHash,
-    current: i64,
+    current: Revision,
     hashes: &PeerHashes,
 ) -> Finding {
     let mut finding = Finding::default();
     // Raises only one alarm per round. The next round finds the other corrupt members.
-    let mut alarm = |lines: &mut Vec<LogLine>, id: u64, line: LogLine| {
+    let mut alarm = |lines: &mut Vec<LogLine>, id: MemberId, line: LogLine| {
         lines.push(line);
         if finding.alarms.is_empty() {
             finding.alarms.push(id);
@@ -123,10 +124,10 @@ pub(crate) fn compare(
 }
 
 /// Compares the hash of a compaction with the hashes of the other members for the same compaction.
-pub(crate) fn compare_compaction(leader: u64, own: KeyValueHash, hashes: &PeerHashes) -> Finding {
+pub(crate) fn compare_compaction(leader: MemberId, own: KeyValueHash, hashes: &PeerHashes) -> Finding {
     let mut finding = Finding::default();
     let leader_id = format!("{leader:x}");
-    let mut groups: BTreeMap<u32, Vec<u64>> = [(own.hash, vec![leader])].into();
+    let mut groups: BTreeMap<u32, Vec<MemberId>> = [(own.hash, vec![leader])].into();
     let mut checked = 0;
     for (id, hash) in hashes {
         let reason = match hash {
@@ -185,7 +186,7 @@ pub(crate) fn compare_compaction(leader: u64, own: KeyValueHash, hashes: &PeerHa
                 Level::Error,
                 "Detected compaction hash mismatch but cannot identify the corrupted members, so intentionally set the memberID as 0",
             )));
-            finding.alarms.push(0);
+            finding.alarms.push(MemberId::NONE);
         }
     }
     for (hash, ids) in groups {
@@ -211,21 +212,22 @@ mod tests {
 
     const OWN: KeyValueHash = KeyValueHash {
         hash: 7,
-        compact_revision: 10,
-        revision: 20,
+        compact_revision: Revision(10),
+        revision: Revision(20),
     };
 
     fn peer(hash: u32, compact_revision: i64, current_revision: i64) -> Option<PeerHash> {
         Some(PeerHash {
-            current_revision,
-            compact_revision,
+            current_revision: Revision(current_revision),
+            compact_revision: Revision(compact_revision),
             hash,
         })
     }
 
     fn alarms(again: KeyValueHash, hashes: &[(u64, Option<PeerHash>)]) -> Vec<u64> {
-        let hashes = hashes.iter().copied().collect();
-        compare(1, OWN, again, again.revision, &hashes).alarms
+        let hashes = hashes.iter().map(|&(id, hash)| (MemberId(id), hash)).collect();
+        let finding = compare(MemberId(1), OWN, again, again.revision, &hashes);
+        finding.alarms.iter().map(|id| id.0).collect()
     }
 
     #[test]
@@ -239,7 +241,7 @@ mod tests {
         assert_eq!(alarms(OWN, &[(2, peer(7, 10, 21))]), [2]);
         assert_eq!(alarms(OWN, &[(2, peer(7, 11, 20))]), [2]);
         let later = KeyValueHash {
-            revision: 21,
+            revision: Revision(21),
             hash: 9,
             ..OWN
         };
@@ -251,9 +253,9 @@ mod tests {
     }
 
     fn compaction(hashes: &[(u64, Option<PeerHash>)]) -> (Vec<u64>, bool) {
-        let hashes = hashes.iter().copied().collect();
-        let finding = compare_compaction(1, OWN, &hashes);
-        (finding.alarms, finding.is_final)
+        let hashes = hashes.iter().map(|&(id, hash)| (MemberId(id), hash)).collect();
+        let finding = compare_compaction(MemberId(1), OWN, &hashes);
+        (finding.alarms.iter().map(|id| id.0).collect(), finding.is_final)
     }
 
     #[test]

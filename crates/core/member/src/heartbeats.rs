@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use api::clock::Instant;
 use gocompat::log::LogLine;
+use types::MemberId;
 
 /// When the last heartbeat was sent to each member.
 #[derive(Debug)]
 pub(crate) struct Heartbeats {
     interval: Duration,
-    last: BTreeMap<u64, Instant>,
+    last: BTreeMap<MemberId, Instant>,
 }
 
 impl Heartbeats {
@@ -28,7 +29,7 @@ impl Heartbeats {
     }
 
     /// Records that a heartbeat is sent to `to`. Returns a warning if it is late.
-    pub(crate) fn sent(&mut self, to: u64, now: Instant) -> Option<LogLine> {
+    pub(crate) fn sent(&mut self, to: MemberId, now: Instant) -> Option<LogLine> {
         let last = self.last.insert(to, now)?;
         let expected = self.interval * 2;
         let exceeded = now.since_start().saturating_sub(last.since_start() + expected);
@@ -53,7 +54,7 @@ mod tests {
         let at = |millis| Instant::default() + Duration::from_millis(millis);
         let mut heartbeats = Heartbeats::new(Duration::from_millis(100));
         let mut late = |to, millis| {
-            let line = heartbeats.sent(to, at(millis))?;
+            let line = heartbeats.sent(MemberId(to), at(millis))?;
             let exceeded = line
                 .fields
                 .into_iter()
@@ -67,7 +68,7 @@ mod tests {
         assert_eq!(late(2, 1402), None);
         heartbeats.reset();
         assert_eq!(
-            heartbeats.sent(2, at(9000)),
+            heartbeats.sent(MemberId(2), at(9000)),
             None,
             "the first one of another term"
         );

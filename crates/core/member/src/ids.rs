@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use types::{LeaseId, MemberId};
+
 /// A map whose keys this member creates, so that no client can cause collisions. Its order has no meaning: sort the
 /// keys before they decide the order of anything else.
 pub(crate) type IdMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::FixedState>;
@@ -61,7 +63,7 @@ pub enum IdOrigin {
 impl IdSource {
     /// The IDs of a process that started at `unix_ms`. `newest` is the newest ID of this member in its WAL. `seed` is
     /// the source of randomness.
-    pub fn new(member_id: u64, unix_ms: u64, newest: Option<u64>, seed: u64) -> IdSource {
+    pub fn new(member_id: MemberId, unix_ms: u64, newest: Option<u64>, seed: u64) -> IdSource {
         let by_clock = IdSource::number_at(unix_ms);
         let distance = UNSEEN_MAX + scatter(seed) % STARTS * BLOCK;
         let first = match newest {
@@ -71,7 +73,7 @@ impl IdSource {
             _ => by_clock,
         };
         IdSource {
-            prefix: member_id << 48,
+            prefix: member_id.0 << 48,
             first: first & NUMBER,
             distance,
             blocks: AtomicU64::new(0),
@@ -85,12 +87,12 @@ impl IdSource {
     ///
     /// A client may choose an ID that looks the same. An ID that is far ahead is ignored, because [`later`] could not
     /// compare it with the IDs of the next process.
-    pub fn above_leases(mut self, leases: impl Iterator<Item = i64>) -> IdSource {
+    pub fn above_leases(mut self, leases: impl Iterator<Item = LeaseId>) -> IdSource {
         const AHEAD_MAX: u64 = NUMBER / 4;
         let of_leases = !NUMBER & i64::MAX as u64;
         let newest = leases
-            .filter(|&lease| (lease as u64 ^ self.prefix) & of_leases == 0)
-            .map(|lease| (lease as u64).wrapping_sub(self.first) & NUMBER)
+            .filter(|&lease| (lease.0 as u64 ^ self.prefix) & of_leases == 0)
+            .map(|lease| (lease.0 as u64).wrapping_sub(self.first) & NUMBER)
             .filter(|&ahead| ahead <= AHEAD_MAX)
             .max();
         if let Some(ahead) = newest {
@@ -105,8 +107,8 @@ impl IdSource {
     }
 
     /// Whether an ID belongs to this member, in this or another process.
-    pub fn is_of(member_id: u64, id: u64) -> bool {
-        id & !NUMBER == member_id << 48
+    pub fn is_of(member_id: MemberId, id: u64) -> bool {
+        id & !NUMBER == member_id.0 << 48
     }
 
     /// The thread that made an ID. `None` for IDs of another member or an earlier process.
@@ -192,7 +194,7 @@ mod tests {
 
     use super::*;
 
-    const MEMBER: u64 = 0xabcd_1234;
+    const MEMBER: MemberId = MemberId(0xabcd_1234);
     const NOW_MS: u64 = 1_700_000_000_123;
 
     fn process(unix_ms: u64, newest: Option<u64>) -> Arc<IdSource> {
@@ -268,9 +270,10 @@ mod tests {
     #[test]
     fn ids_start_above_the_newest_lease_if_the_wal_is_short() {
         // A lease ID lacks the highest bit of the member ID.
-        let member = MEMBER | 1 << 15;
+        let member = MemberId(MEMBER.0 | 1 << 15);
         let first_after = |unix_ms, leases: &[i64]| {
-            let source = IdSource::new(member, unix_ms, None, 1).above_leases(leases.iter().copied());
+            let source =
+                IdSource::new(member, unix_ms, None, 1).above_leases(leases.iter().copied().map(LeaseId));
             RequestIds::new(Arc::new(source), 0).next_id()
         };
         let lease = |unix_ms| (first_after(unix_ms, &[]) & i64::MAX as u64) as i64;

@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 
+use crate::error::invariant;
+
 /// The approximate memory of an entry besides its data.
 const ENTRY_BYTES: u64 = 64;
 
@@ -36,6 +38,11 @@ impl InflightWrites {
 
     /// All writes up to this number are durable.
     pub(crate) fn ended(&mut self, number: u64) {
+        let ends = self.writes.front().zip(self.writes.back());
+        invariant!(
+            ends.is_some_and(|(oldest, newest)| (oldest.number..=newest.number).contains(&number)),
+            "the WAL stage must report only writes that are in flight, but has reported write {number}"
+        );
         while self.writes.front().is_some_and(|write| write.number <= number) {
             self.last_ended = self.now;
             let write = self.writes.pop_front().expect("just looked at");

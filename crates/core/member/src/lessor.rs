@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use api::clock::Instant;
+use types::LeaseId;
 
 /// The interval at which expired leases and due checkpoints are collected.
 const BEAT: Duration = Duration::from_millis(500);
@@ -72,9 +73,9 @@ pub struct TimeToLive {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Proposals {
     /// Leases to revoke, one entry each. Report the outcome of each by [`Lessor::revoke_finished`].
-    pub revokes: Vec<i64>,
+    pub revokes: Vec<LeaseId>,
     /// Leases and their remaining seconds to record, one entry per list.
-    pub checkpoints: Vec<Vec<(i64, i64)>>,
+    pub checkpoints: Vec<Vec<(LeaseId, i64)>>,
 }
 
 struct Lease {
@@ -106,20 +107,20 @@ impl Lease {
 /// The leases of a member with their times. A `W` waits for the revocation of a lease.
 pub struct Lessor<W> {
     config: LessorConfig,
-    leases: BTreeMap<i64, Lease>,
+    leases: BTreeMap<LeaseId, Lease>,
     is_primary: bool,
-    looks: BTreeSet<(Instant, i64)>,
-    checkpoints: BTreeSet<(Instant, i64)>,
+    looks: BTreeSet<(Instant, LeaseId)>,
+    checkpoints: BTreeSet<(Instant, LeaseId)>,
     next_beat: Instant,
     /// Expired leases whose revocation has not been proposed yet.
-    expired: VecDeque<i64>,
-    in_flight: BTreeSet<i64>,
+    expired: VecDeque<LeaseId>,
+    in_flight: BTreeSet<LeaseId>,
     /// By lease.
-    waiters: BTreeMap<i64, Vec<W>>,
+    waiters: BTreeMap<LeaseId, Vec<W>>,
     /// The number of waiters.
     waiting: usize,
     /// The time of the latest grant or renewal, and all leases that got one at that time.
-    latest: (Instant, Vec<i64>),
+    latest: (Instant, Vec<LeaseId>),
 }
 
 fn seconds(seconds: i64) -> Duration {
@@ -128,7 +129,7 @@ fn seconds(seconds: i64) -> Duration {
 
 impl<W> Lessor<W> {
     /// A lessor that does not decide yet. Each lease is `(id, granted seconds, recorded remaining seconds)`.
-    pub fn new(config: LessorConfig, leases: impl IntoIterator<Item = (i64, i64, i64)>) -> Lessor<W> {
+    pub fn new(config: LessorConfig, leases: impl IntoIterator<Item = (LeaseId, i64, i64)>) -> Lessor<W> {
         let mut lessor = Lessor {
             config,
             leases: BTreeMap::new(),
@@ -148,7 +149,7 @@ impl<W> Lessor<W> {
         lessor
     }
 
-    fn insert(&mut self, id: i64, ttl: i64, remaining: i64) {
+    fn insert(&mut self, id: LeaseId, ttl: i64, remaining: i64) {
         let lease = Lease {
             ttl,
             remaining,
@@ -165,7 +166,7 @@ impl<W> Lessor<W> {
     }
 
     /// The grant of a lease was applied.
-    pub fn granted(&mut self, id: i64, ttl: i64, now: Instant) {
+    pub fn granted(&mut self, id: LeaseId, ttl: i64, now: Instant) {
         self.insert(id, ttl, 0);
         if self.is_primary {
             self.begin(id, now);
@@ -175,7 +176,7 @@ impl<W> Lessor<W> {
 
     /// The revocation of a lease was applied. Returns those who waited for it.
     #[must_use]
-    pub fn revoked(&mut self, id: i64) -> Vec<W> {
+    pub fn revoked(&mut self, id: LeaseId) -> Vec<W> {
         self.in_flight.remove(&id);
         let Some(lease) = self.leases.remove(&id) else {
             return Vec::new();
@@ -189,7 +190,7 @@ impl<W> Lessor<W> {
     }
 
     /// A checkpoint was applied. The time counts from the next promotion or renewal on.
-    pub fn checkpointed(&mut self, id: i64, remaining: i64, now: Instant) {
+    pub fn checkpointed(&mut self, id: LeaseId, remaining: i64, now: Instant) {
         let Some(lease) = self.leases.get_mut(&id) else {
             return;
         };
@@ -205,7 +206,7 @@ impl<W> Lessor<W> {
     pub fn promote(&mut self, now: Instant, extend: Duration) {
         self.is_primary = true;
         self.next_beat = now;
-        let ids: Vec<i64> = self.leases.keys().copied().collect();
+        let ids: Vec<LeaseId> = self.leases.keys().copied().collect();
         for &id in &ids {
             self.refresh(id, extend, now);
             self.schedule_checkpoint(id, now);
@@ -220,7 +221,7 @@ impl<W> Lessor<W> {
         const SECOND: i128 = 1_000_000_000;
         let per_second = (3 * REVOKES_PER_SECOND / 4) as i128;
         let remaining = |lease: &Lease| lease.expiry.map_or(0, |at| (at - now).as_nanos() as i128);
-        let mut order: Vec<(i128, i64)> = self
+        let mut order: Vec<(i128, LeaseId)> = self
             .leases
             .iter()
             .map(|(&id, lease)| (remaining(lease), id))
@@ -268,7 +269,7 @@ impl<W> Lessor<W> {
     }
 
     /// Renews a lease.
-    pub fn renew(&mut self, id: i64, now: Instant) -> Renewal {
+    pub fn renew(&mut self, id: LeaseId, now: Instant) -> Renewal {
         if !self.is_primary {
             return Renewal::NotPrimary;
         }
@@ -288,7 +289,7 @@ impl<W> Lessor<W> {
 
     /// Keeps the waiter of a lease that has expired, until [`Lessor::revoked`] or [`Lessor::demote`] returns it.
     /// Returns it at once if neither can happen.
-    pub fn wait(&mut self, id: i64, waiter: W) -> Option<W> {
+    pub fn wait(&mut self, id: LeaseId, waiter: W) -> Option<W> {
         if !self.is_primary || !self.leases.contains_key(&id) {
             return Some(waiter);
         }
@@ -312,12 +313,12 @@ impl<W> Lessor<W> {
     }
 
     /// Whether the lease exists.
-    pub fn contains(&self, id: i64) -> bool {
+    pub fn contains(&self, id: LeaseId) -> bool {
         self.leases.contains_key(&id)
     }
 
     /// The times of a lease. `None` if it does not exist, or if this member does not decide ([`Lessor::is_primary`]).
-    pub fn time_to_live(&self, id: i64, now: Instant) -> Option<TimeToLive> {
+    pub fn time_to_live(&self, id: LeaseId, now: Instant) -> Option<TimeToLive> {
         let lease = self.leases.get(&id)?;
         let expiry = lease.expiry?;
         let left = (expiry - now).as_secs();
@@ -330,8 +331,8 @@ impl<W> Lessor<W> {
     }
 
     /// The IDs of all leases in the order of expiry. Leases without an expiry come last.
-    pub fn list(&self) -> Vec<i64> {
-        let mut order: Vec<(bool, Option<Instant>, i64)> = Vec::with_capacity(self.leases.len());
+    pub fn list(&self) -> Vec<LeaseId> {
+        let mut order: Vec<(bool, Option<Instant>, LeaseId)> = Vec::with_capacity(self.leases.len());
         order.extend(
             self.leases
                 .iter()
@@ -363,7 +364,7 @@ impl<W> Lessor<W> {
             }
         }
         let until = now + grace;
-        let due: Vec<(Instant, i64)> = self.looks.range(..(until, i64::MIN)).copied().collect();
+        let due: Vec<(Instant, LeaseId)> = self.looks.range(..(until, LeaseId(i64::MIN))).copied().collect();
         for (look, id) in due {
             // A lease with another time to look has been found expired already.
             let may_move = |lease: &&mut Lease| lease.expiry == Some(look) && !lease.is_excused;
@@ -400,7 +401,7 @@ impl<W> Lessor<W> {
 
     /// The revocation of a lease has ended, successfully or not, so the next one may begin. If the lease still exists,
     /// it will be revoked again later.
-    pub fn revoke_finished(&mut self, id: i64) {
+    pub fn revoke_finished(&mut self, id: LeaseId) {
         self.in_flight.remove(&id);
     }
 
@@ -413,7 +414,7 @@ impl<W> Lessor<W> {
         if can_offer {
             return Some(Instant::default());
         }
-        let first = |set: &BTreeSet<(Instant, i64)>| set.first().map(|&(at, _)| at);
+        let first = |set: &BTreeSet<(Instant, LeaseId)>| set.first().map(|&(at, _)| at);
         let next = [first(&self.looks), first(&self.checkpoints)]
             .into_iter()
             .flatten()
@@ -423,7 +424,7 @@ impl<W> Lessor<W> {
     }
 
     /// Starts the time to live for a grant or a renewal.
-    fn begin(&mut self, id: i64, now: Instant) {
+    fn begin(&mut self, id: LeaseId, now: Instant) {
         if std::mem::replace(&mut self.latest.0, now) != now {
             self.latest.1.clear();
         }
@@ -431,7 +432,7 @@ impl<W> Lessor<W> {
         self.refresh(id, Duration::ZERO, now);
     }
 
-    fn refresh(&mut self, id: i64, extend: Duration, now: Instant) {
+    fn refresh(&mut self, id: LeaseId, extend: Duration, now: Instant) {
         let Some(lease) = self.leases.get_mut(&id) else {
             return;
         };
@@ -440,7 +441,7 @@ impl<W> Lessor<W> {
         self.look_at(id, expiry);
     }
 
-    fn look_at(&mut self, id: i64, at: Instant) {
+    fn look_at(&mut self, id: LeaseId, at: Instant) {
         if let Some(lease) = self.leases.get_mut(&id) {
             if let Some(before) = lease.look.replace(at) {
                 self.looks.remove(&(before, id));
@@ -465,7 +466,7 @@ impl<W> Lessor<W> {
         }
     }
 
-    fn schedule_checkpoint(&mut self, id: i64, now: Instant) {
+    fn schedule_checkpoint(&mut self, id: LeaseId, now: Instant) {
         let interval = self.config.checkpoint_interval;
         let Some(lease) = self.leases.get(&id).filter(|_| self.config.checkpoint) else {
             return;
@@ -475,8 +476,8 @@ impl<W> Lessor<W> {
         }
     }
 
-    fn due_checkpoints(&mut self, now: Instant) -> Vec<Vec<(i64, i64)>> {
-        let mut entries: Vec<Vec<(i64, i64)>> = Vec::new();
+    fn due_checkpoints(&mut self, now: Instant) -> Vec<Vec<(LeaseId, i64)>> {
+        let mut entries: Vec<Vec<(LeaseId, i64)>> = Vec::new();
         while let Some(&(at, id)) = self.checkpoints.first() {
             let is_full = entries
                 .last()

@@ -6,6 +6,7 @@ use std::time::Duration;
 use api::error::Status;
 use bytes::Bytes;
 use state_machine::OpKind;
+use types::{LogIndex, Revision};
 
 /// Work with a beginning and an end. The same thread reports both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,9 +58,9 @@ pub enum Measure<'a> {
 #[derive(Debug)]
 pub struct AppliedBatch<'a> {
     /// The index of the last entry.
-    pub index: u64,
+    pub index: LogIndex,
     /// The revision of the store after it.
-    pub revision: i64,
+    pub revision: Revision,
     /// The authors of the new revisions, in order.
     pub authors: &'a [Author],
 }
@@ -68,9 +69,9 @@ pub struct AppliedBatch<'a> {
 #[derive(Debug)]
 pub struct Author {
     /// The first revision.
-    pub first: i64,
+    pub first: Revision,
     /// The last revision.
-    pub last: i64,
+    pub last: Revision,
     /// Empty without authentication.
     pub user: Bytes,
     /// Why the keys have changed.

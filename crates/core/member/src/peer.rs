@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use disk::Disk;
 use mvcc::schema;
+use types::LogIndex;
 use wal::snapfile;
 
 use crate::error::Error;
@@ -31,7 +32,10 @@ pub fn accept_snapshot(
     message: &raft::Message,
     config: &crate::Config,
 ) -> Result<PathBuf, Error> {
-    let index = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+    let index = message
+        .snapshot
+        .as_ref()
+        .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
     let checked = check_v2_store(received, message).and_then(|()| look_at(disk, received, index));
     let result = checked.and_then(|()| {
         let path = snapfile::db_path(&config.snap_dir(), index);
@@ -72,7 +76,7 @@ fn check_v2_store(received: &std::path::Path, message: &raft::Message) -> Result
     }
 }
 
-fn look_at(disk: &Arc<dyn Disk>, received: &std::path::Path, index: u64) -> Result<(), Error> {
+fn look_at(disk: &Arc<dyn Disk>, received: &std::path::Path, index: LogIndex) -> Result<(), Error> {
     let options = bbolt::Options {
         read_only: true,
         ..bbolt::Options::default()
@@ -87,7 +91,7 @@ fn look_at(disk: &Arc<dyn Disk>, received: &std::path::Path, index: u64) -> Resu
     }
     let (has, _) =
         schema::consistent_index(&db.snapshot()).map_err(|error| Error::damaged(received, error))?;
-    match has == index && index > 0 {
+    match has == index && index > LogIndex::ZERO {
         true => Ok(()),
         false => Err(Error::Damaged {
             path: received.to_path_buf(),

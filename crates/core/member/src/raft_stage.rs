@@ -19,11 +19,12 @@ use failpoint::failpoint;
 use gocompat::log::{Level, LogLine};
 use prost::Message;
 use raft::Raft;
+use types::{LogIndex, MemberId, Term};
 
 use crate::catch_up_reader::CatchUpReader;
 use crate::config::Config;
 use crate::convert::{wal_entry, wal_hard_state};
-use crate::error::Fatal;
+use crate::error::{Fatal, invariant};
 use crate::heartbeats::Heartbeats;
 use crate::inflight_writes::{self, InflightWrites};
 use crate::message::{
@@ -92,15 +93,15 @@ pub struct RaftStage {
     was_downgraded: bool,
     heartbeats: Heartbeats,
     /// The role and the term that were logged last.
-    logged_role: (raft::Role, u64),
+    logged_role: (raft::Role, Term),
     waiting: VecDeque<Waiting>,
     gathering: Gathering,
     unsent: UnsentProposals,
     /// A lone voter campaigns as soon as it has applied all entries up to this index, which were committed when it
     /// started.
-    campaign_at: Option<u64>,
+    campaign_at: Option<LogIndex>,
     /// The leader that was announced last.
-    leader: u64,
+    leader: MemberId,
     wal_full: bool,
     file_full: bool,
     overloaded: bool,
@@ -163,7 +164,7 @@ enum StopState {
     /// Proposals are refused. Another voter is asked to lead.
     Transferring {
         until: Instant,
-        transferee: Option<u64>,
+        transferee: Option<MemberId>,
     },
     /// Proposals are refused. The stage waits until the WAL holds all entries.
     Draining,
@@ -198,12 +199,12 @@ impl RaftStage {
             committed_bytes,
             was_downgraded: false,
             heartbeats: Heartbeats::new(config.tick),
-            logged_role: (raft::Role::Follower, 0),
+            logged_role: (raft::Role::Follower, Term::ZERO),
             waiting: VecDeque::new(),
             gathering: Gathering::default(),
             unsent: UnsentProposals::default(),
             campaign_at,
-            leader: raft::NONE,
+            leader: MemberId::NONE,
             wal_full: false,
             file_full: false,
             overloaded: false,
@@ -242,6 +243,12 @@ impl RaftStage {
         self.drain_outputs(now, router);
         self.compact();
         self.finish_stop(router);
+        // Bytes that are never subtracted would add up until the member refuses every write.
+        invariant!(
+            (self.pending_bytes == 0) == (self.waiting.is_empty() && self.unsent.is_empty()),
+            "pending bytes must agree with the proposal queues, but are {}",
+            self.pending_bytes
+        );
     }
 
     /// Whether proposals wait for the commit of earlier entries. The simulation counts this.
@@ -417,7 +424,7 @@ impl RaftStage {
 
     /// The members that raft counts, as of one of the entries in the range. The simulator compares them with the raft
     /// log.
-    pub fn members(&self) -> (raft::ConfState, std::ops::RangeInclusive<u64>) {
+    pub fn members(&self) -> (raft::ConfState, std::ops::RangeInclusive<LogIndex>) {
         // After a received snapshot, which may not be applied yet, raft counts the members of that snapshot.
         let before = self.raft.first_index().saturating_sub(1);
         let from = self.raft.applied_index().max(before);
@@ -436,7 +443,7 @@ impl RaftStage {
     }
 
     /// If this member leads: the last index of its raft log, and the last index that member `id` has acknowledged.
-    fn progress_of(&self, id: u64) -> Option<(u64, u64)> {
+    fn progress_of(&self, id: MemberId) -> Option<(LogIndex, LogIndex)> {
         let status = self.raft.status();
         let matched = |id| {
             status
@@ -451,16 +458,16 @@ impl RaftStage {
 
     /// Whether a learner is behind, but will have caught up when it has acknowledged the messages in flight. In a short
     /// raft log, an entry or two are more than a tenth.
-    fn is_nearly_ready(&self, learner: u64) -> bool {
+    fn is_nearly_ready(&self, learner: MemberId) -> bool {
         self.progress_of(learner).is_some_and(|(all, has)| {
-            has > 0 && has * 100 < all * LEARNER_READY_PERCENT && all - has <= LEARNER_LAG_MAX
+            has > LogIndex::ZERO && !is_caught_up(has, all) && all - has <= LEARNER_LAG_MAX
         })
     }
 
     /// Proposes or refuses the promotions whose learner has caught up or whose time is over.
     fn promote_waiting(&mut self, proposals: &mut Vec<Proposal>, now: Instant, router: &dyn Router) {
         for promotion in std::mem::take(&mut self.promotions) {
-            let learner = promotion.change.node_id();
+            let learner = MemberId(promotion.change.node_id());
             if promotion.until > now && self.is_nearly_ready(learner) {
                 self.promotions.push(promotion);
                 continue;
@@ -485,7 +492,7 @@ impl RaftStage {
     /// caught up.
     fn refuse_promotion(
         &self,
-        learner: u64,
+        learner: MemberId,
         otherwise: Option<Status>,
         router: &dyn Router,
     ) -> Option<Status> {
@@ -495,7 +502,7 @@ impl RaftStage {
         let Some((all, has)) = self.progress_of(learner) else {
             return Some(error::MEMBER_NOT_FOUND);
         };
-        if has * 100 < all * LEARNER_READY_PERCENT {
+        if !is_caught_up(has, all) {
             router.log(
                 LogLine::new(Level::Error, "rejecting promote learner: learner is not ready")
                     .with("learner-match", has)
@@ -627,7 +634,7 @@ impl RaftStage {
             for wanted in self.raft.take_catch_up_reads() {
                 self.catch_up_reader.fetch(wanted, router);
             }
-            if self.waiting.is_empty() || self.raft.soft_state().leader == raft::NONE {
+            if self.waiting.is_empty() || self.raft.soft_state().leader == MemberId::NONE {
                 return;
             }
             let waiting = std::mem::take(&mut self.waiting).into_iter();
@@ -716,15 +723,15 @@ impl RaftStage {
     fn announce(&mut self, soft_state: raft::SoftState, router: &dyn Router) {
         let (id, term, leader) = (self.raft.id(), self.raft.term(), soft_state.leader);
         let before = std::mem::replace(&mut self.leader, leader);
-        if leader != raft::NONE && leader != before {
+        if leader != MemberId::NONE && leader != before {
             self.shared.counters.leader_changes.add(1);
         }
         self.log_role(soft_state.role, router);
         // The texts of etcd's raft/node.go.
         let change = match (before, leader) {
             _ if before == leader => None,
-            (raft::NONE, _) => Some(format!("elected leader {leader:x}")),
-            (_, raft::NONE) => Some(format!("lost leader {before:x}")),
+            (MemberId::NONE, _) => Some(format!("elected leader {leader:x}")),
+            (_, MemberId::NONE) => Some(format!("lost leader {before:x}")),
             _ => Some(format!("changed leader from {before:x} to {leader:x}")),
         };
         if let Some(change) = change {
@@ -762,10 +769,10 @@ impl RaftStage {
     /// Drops applied entries from memory.
     fn compact(&mut self) {
         let (applied, first) = (self.raft.applied_index(), self.raft.first_index());
-        if self.was_downgraded && first == 1 {
+        if self.was_downgraded && first == LogIndex(1) {
             // A new member of the lower release would exit at the entry of the higher version. Without entry 1, it gets a
             // snapshot, as in etcd.
-            self.raft.compact(1);
+            self.raft.compact(LogIndex(1));
         }
         if applied < first + self.compact_every && self.committed_bytes < COMPACT_EVERY_BYTES {
             return;
@@ -798,6 +805,11 @@ impl RaftStage {
             router.to_apply(ToApply::Stop);
         }
     }
+}
+
+/// Whether a learner has enough of the leader's raft log to become a voter.
+fn is_caught_up(matched: LogIndex, last: LogIndex) -> bool {
+    matched.0 * 100 >= last.0 * LEARNER_READY_PERCENT
 }
 
 fn cost(data: &Bytes) -> u64 {

@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use types::{LogIndex, MemberId, Term};
+
 /// The state of raft. Only the raft stage writes it.
 #[derive(Debug, Default)]
 pub struct RaftStatus {
@@ -20,28 +22,28 @@ pub struct RaftStatus {
 
 impl RaftStatus {
     /// The current term.
-    pub fn term(&self) -> u64 {
-        self.term.load(Ordering::Acquire)
+    pub fn term(&self) -> Term {
+        Term(self.term.load(Ordering::Acquire))
     }
 
     /// The member ID of the leader; 0 if none is known.
-    pub fn leader(&self) -> u64 {
-        self.leader.load(Ordering::Acquire)
+    pub fn leader(&self) -> MemberId {
+        MemberId(self.leader.load(Ordering::Acquire))
     }
 
     /// The last term that a leadership transfer began, as far as this member has seen; 0 if there is none.
-    pub fn transfer_term(&self) -> u64 {
-        self.transfer_term.load(Ordering::Acquire)
+    pub fn transfer_term(&self) -> Term {
+        Term(self.transfer_term.load(Ordering::Acquire))
     }
 
     /// The commit index.
-    pub fn committed(&self) -> u64 {
-        self.committed.load(Ordering::Acquire)
+    pub fn committed(&self) -> LogIndex {
+        LogIndex(self.committed.load(Ordering::Acquire))
     }
 
     /// The index that a linearizable read has to wait for, if this member can tell it alone: it is the only voter, and
     /// has committed an entry of its own term.
-    pub fn read_index(&self) -> Option<u64> {
+    pub fn read_index(&self) -> Option<LogIndex> {
         self.read_gate.load(Ordering::Acquire).then(|| self.committed())
     }
 
@@ -76,14 +78,14 @@ impl RaftStatus {
     }
 
     /// The term or the leader has changed.
-    pub fn set_leader(&self, term: u64, leader: u64) {
-        self.term.store(term, Ordering::Release);
-        self.leader.store(leader, Ordering::Release);
+    pub fn set_leader(&self, term: Term, leader: MemberId) {
+        self.term.store(term.0, Ordering::Release);
+        self.leader.store(leader.0, Ordering::Release);
     }
 
     /// A leadership transfer begins this term.
-    pub fn set_transfer_term(&self, term: u64) {
-        self.transfer_term.fetch_max(term, Ordering::AcqRel);
+    pub fn set_transfer_term(&self, term: Term) {
+        self.transfer_term.fetch_max(term.0, Ordering::AcqRel);
     }
 
     /// Whether `read_index` may answer.
@@ -93,8 +95,8 @@ impl RaftStatus {
 
     /// Stored before the entries are passed to the apply stage: a client that has received an acknowledgement must find
     /// its index here.
-    pub fn set_committed(&self, index: u64) {
-        self.committed.store(index, Ordering::Release);
+    pub fn set_committed(&self, index: LogIndex) {
+        self.committed.store(index.0, Ordering::Release);
     }
 
     /// Whether this member is a learner.

@@ -15,6 +15,7 @@ use api::version::{ReleaseLine, Version};
 use arc_swap::ArcSwap;
 use state_machine::Machine;
 pub use state_machine::Member as MemberInfo;
+use types::{LogIndex, MemberId};
 
 use crate::counters::{FrontCounters, StageCounters};
 use crate::ids::{IdOrigin, IdSource, RequestIds};
@@ -34,7 +35,7 @@ pub struct ClusterInfo {
     /// The members in ascending order of ID.
     pub members: Vec<MemberInfo>,
     /// The IDs of former members, ascending. They can never be used again.
-    pub removed: Vec<u64>,
+    pub removed: Vec<MemberId>,
     /// `None` until the leader has set it.
     pub cluster_version: Option<Version>,
     /// The version in the data file. `None` before the first migration, and always for release line 3.5.
@@ -66,11 +67,11 @@ pub struct Shared {
     pub line: ReleaseLine,
     /// The path of the data file, for errors.
     pub(crate) data_file: String,
-    pub(crate) inflight_commit: Arc<InflightCommit>,
+    pub(crate) inflight_commit: InflightCommit,
     /// The cluster ID.
     pub cluster_id: u64,
     /// The ID of this member.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// Term, leader and commit index.
     pub raft_status: Arc<RaftStatus>,
     /// The counters of the stages.
@@ -100,12 +101,12 @@ pub struct Shared {
     ready: AtomicBool,
     readable: AtomicBool,
     wants_views: Vec<AtomicBool>,
-    active: ArcSwap<BTreeMap<u64, Instant>>,
+    active: ArcSwap<BTreeMap<MemberId, Instant>>,
 }
 
 impl Shared {
     /// Since when this member has been connected to another one; `None` if it is not.
-    pub fn active_since(&self, id: u64) -> Option<Instant> {
+    pub fn active_since(&self, id: MemberId) -> Option<Instant> {
         self.active.load().get(&id).copied()
     }
 
@@ -115,16 +116,18 @@ impl Shared {
     }
 
     /// The transport reports which members are connected, and since when.
-    pub fn set_active(&self, since: BTreeMap<u64, Instant>) {
+    pub fn set_active(&self, since: BTreeMap<MemberId, Instant>) {
         self.active.store(Arc::new(since));
     }
 
     pub(crate) fn new(
         line: ReleaseLine,
-        (cluster_id, member_id): (u64, u64),
+        cluster_id: u64,
+        member_id: MemberId,
         fronts: usize,
         ids: IdSource,
-        (secrets, token_ttl): (Arc<dyn Secrets>, Duration),
+        secrets: Arc<dyn Secrets>,
+        token_ttl: Duration,
     ) -> Shared {
         Shared {
             tokens: Tokens::new(token_ttl),
@@ -133,7 +136,7 @@ impl Shared {
             secrets,
             line,
             data_file: "data file".to_owned(),
-            inflight_commit: Arc::default(),
+            inflight_commit: InflightCommit::default(),
             cluster_id,
             member_id,
             raft_status: Arc::new(RaftStatus::default()),
@@ -191,17 +194,17 @@ impl Shared {
     }
 
     /// The WAL of this member is durable up to `index`. Returns whether the apply stage waits for that.
-    pub(crate) fn set_durable(&self, index: u64) -> bool {
-        self.durable.store(index, Ordering::SeqCst);
+    pub(crate) fn set_durable(&self, index: LogIndex) -> bool {
+        self.durable.store(index.0, Ordering::SeqCst);
         let wanted = self.durable_wanted.load(Ordering::SeqCst);
-        wanted != 0 && wanted <= index
+        wanted != 0 && LogIndex(wanted) <= index
     }
 
     /// Whether the WAL of this member is durable up to `index`. If not, a [`crate::ToApply::Durable`] follows when it
     /// is. In a cluster, the disks of the other members may commit an entry first.
-    pub(crate) fn ask_durable(&self, index: u64) -> bool {
-        self.durable_wanted.store(index, Ordering::SeqCst);
-        let is_durable = self.durable.load(Ordering::SeqCst) >= index;
+    pub(crate) fn ask_durable(&self, index: LogIndex) -> bool {
+        self.durable_wanted.store(index.0, Ordering::SeqCst);
+        let is_durable = self.durable() >= index;
         if is_durable {
             self.durable_wanted.store(0, Ordering::SeqCst);
         }
@@ -214,13 +217,13 @@ impl Shared {
     }
 
     /// The index up to which the WAL of this member is synced.
-    pub fn durable(&self) -> u64 {
-        self.durable.load(Ordering::SeqCst)
+    pub fn durable(&self) -> LogIndex {
+        LogIndex(self.durable.load(Ordering::SeqCst))
     }
 
     /// Keeps the WAL segments with the entries from `index` on, as far as they fit into `bytes_max`.
-    pub fn hold_wal(&self, index: u64, bytes_max: u64) {
-        self.held_index.store(index, Ordering::SeqCst);
+    pub fn hold_wal(&self, index: LogIndex, bytes_max: u64) {
+        self.held_index.store(index.0, Ordering::SeqCst);
         self.held_bytes_max.store(bytes_max, Ordering::SeqCst);
     }
 
@@ -230,13 +233,14 @@ impl Shared {
         if max == 0 {
             return 0;
         }
-        wal::segments_since(disk, wal_dir, self.held_index.load(Ordering::SeqCst))
+        wal::segments_since(disk, wal_dir, LogIndex(self.held_index.load(Ordering::SeqCst)))
             .map_or(max, |count| count.min(max))
     }
 
     /// Keeps the WAL segments from this index on, for a follower that receives a snapshot.
-    pub(crate) fn hold_wal_for_follower(&self, index: Option<u64>) {
-        self.follower_index.store(index.unwrap_or(0), Ordering::SeqCst);
+    pub(crate) fn hold_wal_for_follower(&self, index: Option<LogIndex>) {
+        self.follower_index
+            .store(index.unwrap_or_default().0, Ordering::SeqCst);
     }
 
     /// The number of WAL segments that the log archive and the followers need. Lists the directory. A full disk keeps none,
@@ -253,15 +257,15 @@ impl Shared {
         let max = FOLLOWER_HOLD_BYTES_MIN.max(2 * data_file_bytes) / wal::SEGMENT_BYTES;
         let for_follower = match self.follower_index.load(Ordering::SeqCst) {
             0 => None,
-            index => wal::segments_since(disk, wal_dir, index).ok(),
+            index => wal::segments_since(disk, wal_dir, LogIndex(index)).ok(),
         };
         let for_follower = for_follower.filter(|count| *count as u64 <= max);
         self.held_segments(disk, wal_dir).max(for_follower.unwrap_or(0))
     }
 
     /// The highest applied index, 0 before the first entry.
-    pub fn applied(&self) -> u64 {
-        self.applied.load(Ordering::SeqCst)
+    pub fn applied(&self) -> LogIndex {
+        LogIndex(self.applied.load(Ordering::SeqCst))
     }
 
     /// Whether the member has published its attributes: etcd's "ready to serve client requests".
@@ -297,8 +301,8 @@ impl Shared {
         self.cluster_info.store(Arc::new(info));
     }
 
-    pub(crate) fn set_applied(&self, index: u64) {
-        self.applied.store(index, Ordering::SeqCst);
+    pub(crate) fn set_applied(&self, index: LogIndex) {
+        self.applied.store(index.0, Ordering::SeqCst);
     }
 
     pub(crate) fn set_readable(&self) {
@@ -317,15 +321,15 @@ mod tests {
 
     #[test]
     fn segments_are_held_within_their_limits_unless_a_disk_is_full() {
-        let (ids, secrets) = (IdSource::new(1, 0, None, 0), Arc::new(NoSecrets));
-        let shared = Shared::new(ReleaseLine::V3_7, (0, 1), 1, ids, (secrets, Duration::ZERO));
+        let (ids, secrets) = (IdSource::new(MemberId(1), 0, None, 0), Arc::new(NoSecrets));
+        let shared = Shared::new(ReleaseLine::V3_7, 0, MemberId(1), 1, ids, secrets, Duration::ZERO);
         let (disk, dir) = (disk::mem::MemDisk::new().shared(), Path::new("/wal"));
         disk.create_dir_all(dir).unwrap();
         for number in 0..20 {
             let name = format!("{number:016x}-{:016x}.wal", number * 100);
             disk.open(&dir.join(name), disk::Open::CreateNew).unwrap();
         }
-        shared.hold_wal(0, 3 * wal::SEGMENT_BYTES);
+        shared.hold_wal(LogIndex::ZERO, 3 * wal::SEGMENT_BYTES);
         for (follower, data_file_bytes, (is_wal_full, is_file_full), expected) in [
             (None, 0, (false, false), 3),
             (Some(1050), 0, (false, false), 10),
@@ -334,7 +338,7 @@ mod tests {
             (Some(1050), 0, (true, false), 0),
             (Some(1050), 0, (false, true), 0),
         ] {
-            shared.hold_wal_for_follower(follower);
+            shared.hold_wal_for_follower(follower.map(LogIndex));
             shared.raft_status.set_full_disks(is_wal_full, is_file_full);
             assert_eq!(shared.needed_segments(&*disk, dir, data_file_bytes), expected);
         }

@@ -9,19 +9,20 @@ use std::time::Duration;
 use api::clock::Instant;
 use api::version::{MIN_CLUSTER_VERSION, ReleaseLine, Version};
 use state_machine::Membership;
+use types::{MemberId, Term};
 
 /// The time between two checks (etcd: server/etcdserver/server.go, monitorVersionInterval).
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
 pub(crate) struct VersionMonitor {
-    member_id: u64,
+    member_id: MemberId,
     known: MemberVersions,
     /// The term and the downgrade target at the last decision about the cluster version.
-    last_decision: Option<(u64, Option<Version>)>,
+    last_decision: Option<(Term, Option<Version>)>,
     next_check: Instant,
     /// The term in which this member began to lead. Until the given moment, a new cluster waits for the versions of the
     /// other members.
-    first_version: Option<(u64, Instant)>,
+    first_version: Option<(Term, Instant)>,
     /// Whether the leader proposes the cluster version 3.5 once more. etcd 3.5 reads it only from the snapshot file, and has
     /// none after a restore by etcd's tool.
     pub(crate) must_repeat: bool,
@@ -32,7 +33,7 @@ pub(crate) struct VersionMonitor {
 
 impl VersionMonitor {
     pub(crate) fn new(
-        member_id: u64,
+        member_id: MemberId,
         line: ReleaseLine,
         downgrade_interval: Duration,
         now: Instant,
@@ -79,7 +80,7 @@ impl VersionMonitor {
     }
 
     /// This member leads in `term` and has applied the first entry of that term.
-    pub(crate) fn term_started(&mut self, term: u64, now: Instant) {
+    pub(crate) fn term_started(&mut self, term: Term, now: Instant) {
         self.first_version = Some((term, now + CHECK_INTERVAL));
     }
 
@@ -87,8 +88,8 @@ impl VersionMonitor {
     /// whether a new cluster may get its first version now: members that have not answered are waited for no longer.
     pub(crate) fn peers_answered(
         &mut self,
-        others: BTreeMap<u64, Version>,
-        leads_in: Option<u64>,
+        others: BTreeMap<MemberId, Version>,
+        leads_in: Option<Term>,
         now: Instant,
     ) -> bool {
         self.known.heard(self.member_id, others);
@@ -105,7 +106,7 @@ impl VersionMonitor {
     pub(crate) fn cluster_version(
         &mut self,
         membership: &Membership,
-        term: u64,
+        term: Term,
         now: Instant,
     ) -> Option<Version> {
         // A member may have gone back to an older release since an earlier term, or during a cancelled downgrade. It would
@@ -134,7 +135,7 @@ impl VersionMonitor {
 
     /// Until when a new cluster gets no version. As in etcd, its leader asks the other members first, and decides for
     /// the lowest version that exists only if one of them does not answer.
-    fn first_version_waits(&self, membership: &Membership, term: u64, now: Instant) -> Option<Instant> {
+    fn first_version_waits(&self, membership: &Membership, term: Term, now: Instant) -> Option<Instant> {
         if membership.version.is_some() || self.known.know_all(membership) {
             return None;
         }
@@ -151,19 +152,19 @@ impl VersionMonitor {
 /// The versions of the members, as far as this member knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct MemberVersions {
-    by_id: BTreeMap<u64, Version>,
+    by_id: BTreeMap<MemberId, Version>,
 }
 
 impl MemberVersions {
     /// Only this member's own version is known.
-    fn own(id: u64, line: ReleaseLine) -> MemberVersions {
+    fn own(id: MemberId, line: ReleaseLine) -> MemberVersions {
         MemberVersions {
             by_id: BTreeMap::from([(id, line.version())]),
         }
     }
 
     /// Replaces the versions of the other members. The version of a member that did not answer is unknown again.
-    fn heard(&mut self, own: u64, others: BTreeMap<u64, Version>) {
+    fn heard(&mut self, own: MemberId, others: BTreeMap<MemberId, Version>) {
         self.by_id.retain(|id, _| *id == own);
         for (id, version) in others {
             self.by_id.entry(id).or_insert(version.minor_only());
@@ -255,13 +256,13 @@ mod tests {
                 enabled: target.is_some(),
                 target_version: target.unwrap_or_default().to_owned(),
             },
-            members: [(1, state_machine::Member::default())].into(),
+            members: [(MemberId(1), state_machine::Member::default())].into(),
             ..Membership::default()
         }
     }
 
     fn check(line: ReleaseLine, version: Option<&str>, target: Option<&str>, wanted: Option<&str>) {
-        let found = cluster_version(&cluster(version, target), &MemberVersions::own(1, line))
+        let found = cluster_version(&cluster(version, target), &MemberVersions::own(MemberId(1), line))
             .map(|version| version.to_string());
         assert_eq!(found.as_deref(), wanted, "{line:?} {version:?} {target:?}");
     }
@@ -282,7 +283,7 @@ mod tests {
 
     #[test]
     fn a_downgrade_ends_when_the_member_runs_the_target() {
-        let own = |line| MemberVersions::own(1, line);
+        let own = |line| MemberVersions::own(MemberId(1), line);
         let lowered = cluster(Some("3.6.0"), Some("3.6.0"));
         assert!(downgrade_is_complete(&lowered, &own(ReleaseLine::V3_6)));
         assert!(!downgrade_is_complete(&lowered, &own(ReleaseLine::V3_7)));
@@ -296,29 +297,49 @@ mod tests {
     fn the_lowest_version_counts_and_an_unknown_one_stops_changes() {
         let three = |version: Option<&str>| {
             let mut cluster = cluster(version, None);
-            cluster.members = (1..=3).map(|id| (id, state_machine::Member::default())).collect();
+            cluster.members = (1..=3)
+                .map(|id| (MemberId(id), state_machine::Member::default()))
+                .collect();
             cluster
         };
-        let mut versions = MemberVersions::own(1, ReleaseLine::V3_7);
+        let mut versions = MemberVersions::own(MemberId(1), ReleaseLine::V3_7);
         assert_eq!(
             cluster_version(&three(None), &versions),
             Some(MIN_CLUSTER_VERSION)
         );
         assert_eq!(cluster_version(&three(Some("3.5.0")), &versions), None);
         versions.heard(
-            1,
-            [(2, Version::new(3, 6, 14)), (3, Version::new(3, 7, 1))].into(),
+            MemberId(1),
+            [
+                (MemberId(2), Version::new(3, 6, 14)),
+                (MemberId(3), Version::new(3, 7, 1)),
+            ]
+            .into(),
         );
         let found = cluster_version(&three(Some("3.5.0")), &versions);
         assert_eq!(found, Some(ReleaseLine::V3_6.version()));
-        versions.heard(1, [(2, Version::new(3, 6, 14))].into());
+        versions.heard(MemberId(1), [(MemberId(2), Version::new(3, 6, 14))].into());
         assert_eq!(cluster_version(&three(Some("3.5.0")), &versions), None);
         let mut lowered = three(Some("3.6.0"));
         lowered.downgrade = cluster(None, Some("3.6.0")).downgrade;
-        let mut versions = MemberVersions::own(1, ReleaseLine::V3_6);
-        versions.heard(1, [(2, Version::new(3, 6, 1)), (3, Version::new(3, 7, 1))].into());
+        let mut versions = MemberVersions::own(MemberId(1), ReleaseLine::V3_6);
+        versions.heard(
+            MemberId(1),
+            [
+                (MemberId(2), Version::new(3, 6, 1)),
+                (MemberId(3), Version::new(3, 7, 1)),
+            ]
+            .into(),
+        );
         assert!(!downgrade_is_complete(&lowered, &versions));
-        versions.heard(1, [(2, Version::new(3, 6, 1)), (3, Version::new(3, 6, 2))].into());
+        versions.heard(
+            MemberId(1),
+            [
+                (MemberId(2), Version::new(3, 6, 1)),
+                (MemberId(3), Version::new(3, 6, 2)),
+            ]
+            .into(),
+        );
         assert!(downgrade_is_complete(&lowered, &versions));
     }
 
@@ -327,17 +348,19 @@ mod tests {
         let now = Instant::default();
         let lowered = |target| {
             let mut cluster = cluster(Some("3.6.0"), target);
-            cluster.members.insert(2, state_machine::Member::default());
+            cluster
+                .members
+                .insert(MemberId(2), state_machine::Member::default());
             cluster
         };
-        let others = || BTreeMap::from([(2, ReleaseLine::V3_7.version())]);
-        for (earlier_term, earlier_target) in [(4, None), (5, Some("3.6.0"))] {
-            let mut monitor = VersionMonitor::new(1, ReleaseLine::V3_7, Duration::ZERO, now);
+        let others = || BTreeMap::from([(MemberId(2), ReleaseLine::V3_7.version())]);
+        for (earlier_term, earlier_target) in [(Term(4), None), (Term(5), Some("3.6.0"))] {
+            let mut monitor = VersionMonitor::new(MemberId(1), ReleaseLine::V3_7, Duration::ZERO, now);
             monitor.cluster_version(&lowered(earlier_target), earlier_term, now);
             monitor.peers_answered(others(), Some(earlier_term), now);
-            assert_eq!(monitor.cluster_version(&lowered(None), 5, now), None);
-            monitor.peers_answered(others(), Some(5), now);
-            let raised = monitor.cluster_version(&lowered(None), 5, now);
+            assert_eq!(monitor.cluster_version(&lowered(None), Term(5), now), None);
+            monitor.peers_answered(others(), Some(Term(5)), now);
+            let raised = monitor.cluster_version(&lowered(None), Term(5), now);
             assert_eq!(raised, Some(ReleaseLine::V3_7.version()));
         }
     }
@@ -346,9 +369,9 @@ mod tests {
     fn a_restored_leader_repeats_only_a_version_3_5_that_cannot_be_outdated() {
         let now = Instant::default();
         let restored = |line| {
-            let mut monitor = VersionMonitor::new(1, line, Duration::ZERO, now);
+            let mut monitor = VersionMonitor::new(MemberId(1), line, Duration::ZERO, now);
             monitor.must_repeat = true;
-            monitor.term_started(2, now);
+            monitor.term_started(Term(2), now);
             monitor
         };
         let (old, new) = (ReleaseLine::V3_5, ReleaseLine::V3_6);
@@ -358,7 +381,7 @@ mod tests {
             (old, "3.5.0", Some("3.5.0"), 2, false),
             (new, "3.6.0", None, 2, false),
         ] {
-            let proposed = restored(line).cluster_version(&cluster(Some(version), target), term, now);
+            let proposed = restored(line).cluster_version(&cluster(Some(version), target), Term(term), now);
             assert_eq!(
                 proposed,
                 repeats.then(|| old.version()),
@@ -368,14 +391,14 @@ mod tests {
 
         // The raise is in flight, and then the version of the other member is unknown again.
         let (mut monitor, mut two) = (restored(new), cluster(Some("3.5.0"), None));
-        two.members.insert(2, state_machine::Member::default());
-        monitor.cluster_version(&two, 2, now);
+        two.members.insert(MemberId(2), state_machine::Member::default());
+        monitor.cluster_version(&two, Term(2), now);
         for (others, expected) in [
-            ([(2, new.version())].into(), Some(new.version())),
+            ([(MemberId(2), new.version())].into(), Some(new.version())),
             ([].into(), None),
         ] {
-            monitor.peers_answered(others, Some(2), now);
-            assert_eq!(monitor.cluster_version(&two, 2, now), expected);
+            monitor.peers_answered(others, Some(Term(2)), now);
+            assert_eq!(monitor.cluster_version(&two, Term(2), now), expected);
         }
     }
 

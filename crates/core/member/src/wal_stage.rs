@@ -10,9 +10,10 @@ use api::clock::Instant;
 use disk::Disk;
 use failpoint::failpoint;
 use gocompat::log::{Level, LogLine};
+use types::LogIndex;
 use wal::{SnapshotRecord, SpareJob, Wal, snapfile};
 
-use crate::error::Fatal;
+use crate::error::{Fatal, invariant};
 use crate::measure::{Measure, Work};
 use crate::message::{FullDisk, SaveBatch, SnapshotFile, ToApply, ToRaft, ToWal};
 use crate::peer;
@@ -54,7 +55,7 @@ pub struct WalStage {
     /// A snapshot that is installed after the sync.
     snapshot: Option<Box<raft::Snapshot>>,
     /// The index of the newest snapshot that the leader has sent.
-    received: u64,
+    received: LogIndex,
 }
 
 /// The failures that have been logged. Each action is retried often, and its failure is logged once until it succeeds.
@@ -68,7 +69,8 @@ struct Failures {
 impl WalStage {
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
-        (wal_dir, snap_dir): (PathBuf, PathBuf),
+        wal_dir: PathBuf,
+        snap_dir: PathBuf,
         shared: Arc<Shared>,
         wal: Wal,
     ) -> WalStage {
@@ -88,7 +90,7 @@ impl WalStage {
             unsynced: None,
             messages: Vec::new(),
             snapshot: None,
-            received: 0,
+            received: LogIndex::ZERO,
         }
     }
 
@@ -133,10 +135,18 @@ impl WalStage {
 
     /// Appends a batch. While the disk is full, the batch waits behind the others: the order must be kept.
     fn save(&mut self, batch: SaveBatch, now: Instant, router: &dyn Router) {
+        invariant!(
+            batch.write.is_some() || (batch.entries.is_empty() && batch.snapshot.is_none()),
+            "a batch with entries or a snapshot must ask for a sync"
+        );
         if self.retry_at.is_some() {
             self.refused.push_back(batch);
             return;
         }
+        invariant!(
+            self.refused.is_empty(),
+            "no batch may overtake those that a full disk has refused"
+        );
         if let Err(batch) = self.append(batch, router) {
             self.refused.push_back(batch);
             self.wait_for_space(now, router);
@@ -266,8 +276,8 @@ impl WalStage {
     ) -> Result<(), wal::Error> {
         let Some(wal) = &mut self.wal else { return Ok(()) };
         let conf_state = api::raftpb::ConfState {
-            voters: snapshot.conf_state.voters.clone(),
-            learners: snapshot.conf_state.learners.clone(),
+            voters: snapshot.conf_state.voters.iter().map(|id| id.0).collect(),
+            learners: snapshot.conf_state.learners.iter().map(|id| id.0).collect(),
             auto_leave: Some(false),
             ..api::raftpb::ConfState::default()
         };
@@ -355,7 +365,10 @@ impl WalStage {
         // continues from that one, so a start from this record would find a gap. (2) The commit index of the WAL is
         // lower, because a full disk has refused the newer one. A start would ignore this record, but the files that it
         // replaces would be gone.
-        let commit = self.wal.as_ref().map_or(0, |wal| wal.hard_state().commit);
+        let commit = self
+            .wal
+            .as_ref()
+            .map_or(LogIndex::ZERO, |wal| wal.hard_state().commit);
         if file.index <= self.received || file.index > commit {
             return router.to_apply(ToApply::SnapshotSaved {
                 index: file.index,
@@ -411,8 +424,12 @@ impl WalStage {
     }
 
     /// A received snapshot is installed, so older files are no longer needed.
-    fn release(&mut self, index: u64, router: &dyn Router) {
+    fn release(&mut self, index: LogIndex, router: &dyn Router) {
         let Some(wal) = &mut self.wal else { return };
+        invariant!(
+            index <= self.received,
+            "the WAL must have a snapshot record at {index} before it releases older files"
+        );
         wal.release_to(index);
         if let Err(error) = snapfile::release_db(&*self.disk, &self.snap_dir, index) {
             router.log(LogLine::warn("failed to remove files").with("error", error.to_string()));
@@ -473,6 +490,7 @@ mod tests {
     use crate::ids::IdSource;
     use crate::message::{ToBackend, ToFront, ToPeer};
     use api::auth::NoSecrets;
+    use types::{MemberId, Term};
 
     /// Keeps the messages to the apply stage and to other members, the fatal errors, and the number of reported stops.
     #[derive(Default)]
@@ -512,8 +530,8 @@ mod tests {
     fn entry(index: u64) -> wal::Entry {
         wal::Entry {
             kind: wal::EntryKind::Normal,
-            term: 2,
-            index,
+            term: Term(2),
+            index: LogIndex(index),
             data: bytes::Bytes::new(),
         }
     }
@@ -524,19 +542,20 @@ mod tests {
         disk.settle();
         let shared = Arc::new(Shared::new(
             ReleaseLine::V3_7,
-            (1, 1),
             1,
-            IdSource::new(1, 0, None, 0),
-            (Arc::new(NoSecrets), Duration::ZERO),
+            MemberId(1),
+            1,
+            IdSource::new(MemberId(1), 0, None, 0),
+            Arc::new(NoSecrets),
+            Duration::ZERO,
         ));
-        let dirs = (PathBuf::from(WAL), PathBuf::from("/data/snap"));
-        WalStage::new(disk.shared(), dirs, shared, wal)
+        WalStage::new(disk.shared(), WAL.into(), "/data/snap".into(), shared, wal)
     }
 
     fn received(index: u64) -> Option<Box<raft::Snapshot>> {
         Some(Box::new(raft::Snapshot {
-            index,
-            term: 2,
+            index: LogIndex(index),
+            term: Term(2),
             conf_state: raft::ConfState::default(),
             data: bytes::Bytes::new(),
         }))
@@ -560,9 +579,9 @@ mod tests {
             let batch = SaveBatch {
                 write: Some(1),
                 hard_state: Some(wal::HardState {
-                    term,
-                    vote: 0,
-                    commit: 297,
+                    term: Term(term),
+                    vote: MemberId::NONE,
+                    commit: LogIndex(297),
                 }),
                 entries: Vec::new(),
                 snapshot: received(297),
@@ -580,7 +599,11 @@ mod tests {
                 }
                 let left = disk.crash(1, disk::mem::CrashMode::LoseUnsynced);
                 let (marks, _) = wal::valid_snapshot_records(&left, Path::new(WAL)).unwrap();
-                assert_eq!(marks.last().map(|mark| mark.index), Some(297), "step {step}");
+                assert_eq!(
+                    marks.last().map(|mark| mark.index),
+                    Some(LogIndex(297)),
+                    "step {step}"
+                );
             }
             // After a failed sync, the content of the disk is unknown.
             let ended = router.errors.borrow();
@@ -598,9 +621,9 @@ mod tests {
         let batch = SaveBatch {
             write: Some(1),
             hard_state: Some(wal::HardState {
-                term: 2,
-                vote: 0,
-                commit,
+                term: Term(2),
+                vote: MemberId::NONE,
+                commit: LogIndex(commit),
             }),
             entries,
             snapshot,
@@ -614,8 +637,8 @@ mod tests {
         let mut persist = persist(&MemDisk::new());
         let router = Kept::default();
         let message = |index: u64| raft::Message {
-            index,
-            ..raft::Message::new(raft::MessageKind::Append, 2, 1, 2)
+            index: LogIndex(index),
+            ..raft::Message::new(raft::MessageKind::Append, MemberId(2), MemberId(1), Term(2))
         };
         let save = |write: u64| {
             ToWal::Save(SaveBatch {
@@ -629,7 +652,7 @@ mod tests {
         persist.handle(&mut vec![save(1), save(2)], Instant::default(), &router);
         let sent = router.to_peers.borrow();
         let index = |sent: &ToPeer| match sent {
-            ToPeer::Message(message) => message.index,
+            ToPeer::Message(message) => message.index.0,
             _ => 0,
         };
         assert_eq!(sent.iter().map(index).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6]);
@@ -672,8 +695,8 @@ mod tests {
         let router = Kept::default();
         disk.fail_at(disk.steps() + 1, 28);
         let own = SnapshotFile {
-            index: 2,
-            term: 2,
+            index: LogIndex(2),
+            term: Term(2),
             conf_state: api::raftpb::ConfState::default(),
             data: bytes::Bytes::new(),
         };
@@ -683,7 +706,7 @@ mod tests {
         assert!(matches!(
             messages[..],
             [ToApply::SnapshotSaved {
-                index: 2,
+                index: LogIndex(2),
                 saved: false
             }]
         ));
@@ -731,6 +754,34 @@ mod tests {
         }
     }
 
+    /// Whichever writes find the disk full, a follower that stops acknowledges only entries that survive a power failure.
+    #[test]
+    fn a_stop_on_a_full_disk_acknowledges_nothing_that_is_not_synced() {
+        for room in 0..4 {
+            let (disk, router) = (MemDisk::new(), Kept::default());
+            let mut persist = persist(&disk);
+            (1..20).for_each(|step| disk.lack_room_from(disk.steps() + room + step));
+            let ToWal::Save(mut append) = batch(0, vec![entry(1)], None) else {
+                unreachable!()
+            };
+            append.messages.push(raft::Message::new(
+                raft::MessageKind::AppendResponse,
+                MemberId(2),
+                MemberId(1),
+                Term(2),
+            ));
+            // The new commit index is deferred, so the sync has to write before it syncs.
+            let mut inputs = vec![ToWal::Save(append), batch(1, Vec::new(), None), ToWal::Stop];
+            persist.handle(&mut inputs, Instant::default(), &router);
+            let left = disk.crash(0, disk::mem::CrashMode::LoseUnsynced);
+            assert!(
+                router.to_peers.borrow().len() <= entries_left(&left),
+                "room for {room} writes"
+            );
+            assert_eq!((router.stops.get(), persist.next_wake()), (1, None));
+        }
+    }
+
     /// The disk becomes full after the stop has begun.
     #[test]
     fn a_stop_does_not_wait_for_a_disk_that_becomes_full() {
@@ -751,7 +802,7 @@ mod tests {
             let (disk, router) = (MemDisk::new(), Kept::default());
             let mut persist = full(&disk, &router);
             let member = |id| crate::shared::MemberInfo {
-                id,
+                id: MemberId(id),
                 name: String::new(),
                 peer_urls: Vec::new(),
                 client_urls: Vec::new(),
@@ -761,7 +812,7 @@ mod tests {
                 members: vec![member(1), member(2)],
                 ..crate::shared::ClusterInfo::default()
             });
-            persist.shared.raft_status.set_leader(2, 1);
+            persist.shared.raft_status.set_leader(Term(2), MemberId(1));
             let until = Instant::default() + FULL_RETRY * 3;
             persist.handle(&mut vec![ToWal::Stopping { until }], Instant::default(), &router);
             let mut waited = 0;
@@ -769,7 +820,7 @@ mod tests {
                 let now = persist.next_wake().unwrap();
                 waited += 1;
                 if hands_over && waited == 2 {
-                    persist.shared.raft_status.set_leader(3, 2);
+                    persist.shared.raft_status.set_leader(Term(3), MemberId(2));
                 }
                 persist.handle(&mut Vec::new(), now, &router);
             }
@@ -791,8 +842,8 @@ mod tests {
             messages: Vec::new(),
         };
         let own = SnapshotFile {
-            index: 222,
-            term: 2,
+            index: LogIndex(222),
+            term: Term(2),
             conf_state: api::raftpb::ConfState::default(),
             data: bytes::Bytes::new(),
         };
@@ -806,15 +857,15 @@ mod tests {
             matches!(
                 messages,
                 ToApply::SnapshotSaved {
-                    index: 222,
+                    index: LogIndex(222),
                     saved: false
                 }
             )
         };
         assert!(messages.iter().any(refused));
         let mark = SnapshotRecord {
-            index: 297,
-            term: 2,
+            index: LogIndex(297),
+            term: Term(2),
             conf_state: None,
         };
         let (_, found) = Wal::open(&disk.shared(), Path::new(WAL), &mark).unwrap();

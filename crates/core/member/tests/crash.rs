@@ -19,6 +19,7 @@ use disk::mem::{CrashMode, MemDisk};
 use member::Config;
 use member::frontend::{ApplyRequest, FrontendEvent};
 use prost::Message;
+use types::{LeaseId, LogIndex, Revision};
 
 use crate::driver::Driver;
 
@@ -37,11 +38,11 @@ enum Op {
 /// The observable content of a store.
 #[derive(Clone, Debug, PartialEq)]
 struct Seen {
-    revision: i64,
-    compact_revision: i64,
+    revision: Revision,
+    compact_revision: Revision,
     hash: u32,
     kvs: Vec<Bytes>,
-    leases: BTreeSet<i64>,
+    leases: BTreeSet<LeaseId>,
 }
 
 fn config() -> Config {
@@ -164,7 +165,7 @@ struct Outcome {
     submitted: usize,
     /// The requests that were answered: their numbers, and the revisions in the responses. `None` if a request was
     /// refused.
-    answered: Vec<(usize, Option<i64>)>,
+    answered: Vec<(usize, Option<Revision>)>,
     finished: bool,
 }
 
@@ -232,9 +233,9 @@ fn collect(driver: &mut Driver, waiting: &mut Vec<(usize, u64)>, outcome: &mut O
 }
 
 /// Each response begins with a header in field 1. This type has no other field.
-fn revision(answer: &Bytes) -> i64 {
+fn revision(answer: &Bytes) -> Revision {
     let response = LeaseRevokeResponse::decode(answer.clone()).expect("a response with a header");
-    response.header.expect("a header").revision
+    Revision(response.header.expect("a header").revision)
 }
 
 fn see(driver: &mut Driver) -> Seen {
@@ -258,7 +259,7 @@ fn see(driver: &mut Driver) -> Seen {
         range_end: b"\0",
         ..mvcc::RangeOptions::default()
     };
-    let mut hash = view.hash_kv(0).expect("the current revision");
+    let mut hash = view.hash_kv(Revision::ZERO).expect("the current revision");
     let hash = loop {
         if let Some(hash) = hash.step(1000, mvcc::Wait::Block).expect("readable") {
             break hash.hash;
@@ -276,7 +277,7 @@ fn see(driver: &mut Driver) -> Seen {
 /// The content after each number of requests, and the revisions in the responses, without a crash.
 struct Reference {
     seen: Vec<Seen>,
-    revisions: Vec<Option<i64>>,
+    revisions: Vec<Option<Revision>>,
 }
 
 fn reference(work: &[Vec<Op>]) -> Reference {
@@ -347,7 +348,7 @@ fn judge(disk: &MemDisk, outcome: &Outcome, reference: &Reference) -> Result<(),
 fn check_snapshot_file(disk: &dyn Disk) -> Result<(), String> {
     let (marks, _) =
         wal::valid_snapshot_records(disk, &config().wal_dir()).map_err(|error| error.to_string())?;
-    let Some(mark) = marks.last().filter(|mark| mark.index > 0) else {
+    let Some(mark) = marks.last().filter(|mark| mark.index > LogIndex::ZERO) else {
         return Ok(());
     };
     let name = format!("{:016x}-{:016x}.snap", mark.term, mark.index);

@@ -11,6 +11,7 @@ use api::etcdserverpb::{InternalRaftRequest, PutRequest};
 use disk::mem::MemDisk;
 use disk::{Dir, Disk, Entry, File, Metadata, Open};
 use member::Config;
+use types::Revision;
 
 use crate::driver::Driver;
 
@@ -113,9 +114,9 @@ fn segments_and_snapshots_wait_for_file_descriptors() {
     write(&mut driver, 40);
     let after = saved(&driver);
     assert!(after.0 > before.0 && after.1 > before.1, "{before:?} {after:?}");
-    assert_eq!(driver.member.views.load().revision, 91);
+    assert_eq!(driver.member.views.load().revision, Revision(91));
     driver.stop();
     let mut driver = Driver::open(&disk, &config, 1).unwrap();
     assert!(driver.until_ready());
-    assert_eq!(driver.member.views.load().revision, 91);
+    assert_eq!(driver.member.views.load().revision, Revision(91));
 }

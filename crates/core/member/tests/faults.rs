@@ -17,6 +17,7 @@ use disk::{Disk, Open};
 use member::frontend::{ApplyRequest, Context, Frontend, FrontendEvent, Output, Token};
 use member::{Config, Error, InitialMember};
 use prost::Message;
+use types::{LogIndex, MemberId, Revision, Term};
 
 use crate::driver::Driver;
 use crate::driver::trio::Trio;
@@ -55,7 +56,7 @@ fn ready(disk: &MemDisk, config: &Config) -> Driver {
     driver
 }
 
-fn revision(driver: &Driver) -> i64 {
+fn revision(driver: &Driver) -> Revision {
     driver.member.views.load().revision
 }
 
@@ -76,7 +77,7 @@ fn a_failed_wal_sync_ends_the_member_without_a_reply() {
     let id = driver.propose(put("c", 10));
     driver.advance(Duration::from_secs(10));
     assert!(!matches!(driver.answers.get(&id), Some(Ok(_))));
-    assert_eq!(revision(&driver), 2);
+    assert_eq!(revision(&driver), Revision(2));
 }
 
 #[test]
@@ -103,7 +104,7 @@ fn a_frozen_wal_disk_does_not_fill_the_memory() {
     driver.wal_is_frozen = false;
     driver.settle();
     assert!(ids.iter().all(|id| driver.answers.contains_key(id)));
-    assert_eq!(revision(&driver), 1 + 32);
+    assert_eq!(revision(&driver), Revision(1 + 32));
     driver.call(put("after", 1)).unwrap().unwrap();
 }
 
@@ -155,7 +156,7 @@ fn a_failed_sync_of_the_data_file_ends_the_member() {
     drop(driver);
     disk.fail_syncs(None);
     let driver = ready(&disk.crash(1, disk::mem::CrashMode::LoseUnsynced), &config());
-    assert_eq!(revision(&driver), 2);
+    assert_eq!(revision(&driver), Revision(2));
 }
 
 /// Fills the disk while a member writes, and then frees it. Requests are refused with the right error, no acknowledged
@@ -205,7 +206,7 @@ fn check_full_disk(room: u64, value_bytes: usize, segment_bytes: u64) {
     driver.call(put("after", 10)).unwrap().unwrap();
     let before = revision(&driver);
     let answered = driver.answers.values().filter(|answer| answer.is_ok()).count();
-    assert_eq!(before as usize, 1 + 4 + answered + 1);
+    assert_eq!(before.0 as usize, 1 + 4 + answered + 1);
     driver.stop();
     let driver = ready(&disk, &config);
     assert_eq!(revision(&driver), before);
@@ -240,7 +241,7 @@ fn a_member_with_a_full_wal_disk_stops_in_order() {
     );
     disk.set_space(None);
     let driver = ready(&disk.crash(1, disk::mem::CrashMode::LoseUnsynced), &config);
-    assert!(revision(&driver) as usize > 4 + acknowledged, "{acknowledged}");
+    assert!(revision(&driver).0 as usize > 4 + acknowledged, "{acknowledged}");
 }
 
 #[test]
@@ -317,14 +318,14 @@ fn a_member_recovers_from_a_full_copy_on_write_disk() {
     let mut driver = Driver::open(&disk.shared(), &always_snapshots(), 1).unwrap();
     driver.advance(Duration::from_secs(10));
     assert_eq!(*driver.queues.fatal.borrow(), None);
-    assert_eq!(revision(&driver), 2, "what is there can be read");
+    assert_eq!(revision(&driver), Revision(2), "what is there can be read");
     let (marks, _) = wal::valid_snapshot_records(&disk, &config().wal_dir()).unwrap();
-    assert!(marks.iter().all(|mark| mark.index == 0), "{marks:?}");
+    assert!(marks.iter().all(|mark| mark.index == LogIndex::ZERO), "{marks:?}");
     disk.set_space(None);
     assert!(driver.until_ready());
     driver.call(put("b", 10)).unwrap().unwrap();
     driver.stop();
-    assert_eq!(revision(&ready(&disk, &config())), 3);
+    assert_eq!(revision(&ready(&disk, &config())), Revision(3));
 }
 
 /// Only the consistent index has to be written, and the disk has no space for it.
@@ -423,7 +424,7 @@ fn a_read_error_of_the_data_file_does_not_panic() {
         Err(error) => assert!(error.to_string().contains("/data/member/snap/db"), "{error}"),
     }
     disk.heal_reads();
-    assert_eq!(revision(&ready(&disk, &small)), 51);
+    assert_eq!(revision(&ready(&disk, &small)), Revision(51));
 }
 
 #[test]
@@ -744,7 +745,7 @@ fn a_data_file_without_a_wal_is_refused() {
         wal_dir: Some(PathBuf::from("/data/elsewhere")),
         ..config()
     };
-    assert_eq!(revision(&ready(&disk, &elsewhere)), 2);
+    assert_eq!(revision(&ready(&disk, &elsewhere)), Revision(2));
 }
 
 #[test]
@@ -759,7 +760,7 @@ fn a_missing_data_file_is_rebuilt_only_from_a_complete_wal() {
     // Snapshots do not matter. The WAL must reach back to the first entry.
     for _ in 0..2 {
         let driver = ready(&disk, &always_snapshots());
-        assert_eq!(revision(&driver), 6);
+        assert_eq!(revision(&driver), Revision(6));
         driver.stop();
         disk.remove_file(&config().db_path()).unwrap();
     }
@@ -803,7 +804,7 @@ fn a_data_file_older_than_the_newest_snapshot_catches_up_from_the_wal() {
     file(&disk).write_at(&old, 0).unwrap();
     for _ in 0..2 {
         let driver = ready(&disk, &always_snapshots());
-        assert_eq!(revision(&driver), 22);
+        assert_eq!(revision(&driver), Revision(22));
         driver.stop();
     }
 }
@@ -827,10 +828,14 @@ fn force_new_cluster_keeps_every_acknowledged_write() {
         disk.set_copy_on_write(true);
         disk.set_space(Some(0));
         driver.advance(Duration::from_secs(1));
-        assert_eq!(revision(&driver), 6, "the disk is too full to store a vote");
+        assert_eq!(
+            revision(&driver),
+            Revision(6),
+            "the disk is too full to store a vote"
+        );
         disk.set_space(None);
         assert!(driver.until_ready());
-        assert_eq!(revision(&driver), 6);
+        assert_eq!(revision(&driver), Revision(6));
     }
 }
 
@@ -857,7 +862,7 @@ fn a_member_recovers_from_a_disk_that_is_full_at_the_start() {
     assert!(driver.member.shared.is_readable());
     disk.set_space(None);
     assert!(driver.until_ready());
-    assert_eq!(revision(&driver), 11);
+    assert_eq!(revision(&driver), Revision(11));
 }
 
 /// etcd issue 13933. The received data file has the index of its snapshot.
@@ -888,7 +893,7 @@ fn a_received_data_file_replaces_an_older_one() {
             .iter()
             .any(|line| line == "Recovering from snapshot backend")
     );
-    assert_eq!(revision(&driver), 2);
+    assert_eq!(revision(&driver), Revision(2));
 }
 
 /// etcd issue 11613: the file of an unfinished defragmentation.
@@ -952,7 +957,7 @@ fn a_damaged_snapshot_of_another_member_is_refused() {
     let page = with_unread_pages(&disk);
     let (marks, _) = wal::valid_snapshot_records(&disk, &config().wal_dir()).unwrap();
     let index = marks.last().unwrap().index;
-    let mut message = raft::Message::new(raft::MessageKind::Snapshot, 1, 2, 1);
+    let mut message = raft::Message::new(raft::MessageKind::Snapshot, MemberId(1), MemberId(2), Term(1));
     message.snapshot = Some(raft::Snapshot {
         index,
         ..raft::Snapshot::default()
@@ -1027,27 +1032,27 @@ fn a_commit_of_the_data_file_waits_for_replaced_entries() {
     driver.settle();
     let shared = driver.member.shared.clone();
     let members = shared.cluster_info().members.clone();
-    let others: Vec<u64> = members.iter().map(|member| member.id).collect();
+    let others: Vec<MemberId> = members.iter().map(|member| member.id).collect();
     let others = others.iter().filter(|id| **id != shared.member_id);
     // Two leaders in turn. The entries of the first one are never committed.
-    for (&leader, (term, commit)) in others.zip([(2, 3), (3, 13)]) {
-        driver.wal_is_frozen = term == 3;
-        driver.file_is_frozen = term == 3;
+    for (&leader, (term, commit)) in others.zip([(Term(2), LogIndex(3)), (Term(3), LogIndex(13))]) {
+        driver.wal_is_frozen = term == Term(3);
+        driver.file_is_frozen = term == Term(3);
         let mut message = raft::Message::new(raft::MessageKind::Append, shared.member_id, leader, term);
-        (message.index, message.log_term, message.commit) = (3, 1, commit);
+        (message.index, message.log_term, message.commit) = (LogIndex(3), Term(1), commit);
         let mut request = put(&format!("k{term}"), 10);
         request.header = Some(RequestHeader::default());
-        let entry = |index: u64| raft::Entry {
+        let entry = |index| raft::Entry {
             index,
             term,
             data: request.encode_to_vec().into(),
             ..raft::Entry::default()
         };
-        message.entries = (4..=13).map(entry).collect();
+        message.entries = (4..=13).map(LogIndex).map(entry).collect();
         driver.queues.hear(message);
         driver.advance(Duration::from_millis(500));
     }
-    assert_eq!(shared.applied(), 13);
+    assert_eq!(shared.applied(), LogIndex(13));
     assert!(!driver.is_committing());
     driver.wal_is_frozen = false;
     assert!(driver.advance_until(|driver| driver.is_committing()));

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api::version::Version;
 use member::{Router, ToApply};
+use types::MemberId;
 
 use crate::driver::trio::Trio;
 
@@ -19,7 +20,7 @@ fn versions(trio: &Trio) -> Vec<Option<Version>> {
 }
 
 fn hears(trio: &mut Trio, at: usize, others: &[(usize, Version)]) {
-    let others: BTreeMap<u64, Version> = others
+    let others: BTreeMap<MemberId, Version> = others
         .iter()
         .map(|(other, version)| (trio.id(*other), *version))
         .collect();

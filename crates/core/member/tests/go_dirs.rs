@@ -13,6 +13,7 @@ use disk::{Disk, Open};
 use member::Config;
 use member::frontend::{ApplyRequest, FrontendEvent};
 use prost::Message;
+use types::{LeaseId, MemberId, Revision};
 
 use crate::driver::Driver;
 
@@ -59,7 +60,7 @@ fn files(disk: &dyn Disk) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 /// etcd's response about the directory: revision, hash and compact revision.
-fn hash_of(name: &str) -> (i64, u32, i64) {
+fn hash_of(name: &str) -> (Revision, u32, Revision) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
         .join(name)
@@ -67,13 +68,13 @@ fn hash_of(name: &str) -> (i64, u32, i64) {
     let json: serde_json::Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     let answer = &json[0]["HashKV"];
     (
-        answer["header"]["revision"].as_i64().unwrap(),
+        Revision(answer["header"]["revision"].as_i64().unwrap()),
         answer["hash"].as_u64().unwrap() as u32,
-        answer["compact_revision"].as_i64().unwrap_or(-1),
+        Revision(answer["compact_revision"].as_i64().unwrap_or(-1)),
     )
 }
 
-fn hash(driver: &Driver, revision: i64) -> (i64, u32, i64) {
+fn hash(driver: &Driver, revision: Revision) -> (Revision, u32, Revision) {
     let mut hash = driver.member.views.load().hash_kv(revision).unwrap();
     loop {
         if let Some(hash) = hash.step(100, mvcc::Wait::Block).unwrap() {
@@ -93,7 +94,7 @@ fn put(key: &str) -> InternalRaftRequest {
     }
 }
 
-fn leases(driver: &mut Driver) -> Vec<i64> {
+fn leases(driver: &mut Driver) -> Vec<LeaseId> {
     driver.ask(|id| ApplyRequest::Leases {
         id,
         caller: state_machine::Caller::default(),
@@ -221,7 +222,7 @@ fn force_new_cluster_continues_with_one_of_three_members() {
     driver.call(put("alone")).unwrap().unwrap();
     let info = driver.member.shared.cluster_info();
     assert_eq!(info.members.len(), 1);
-    assert_eq!(info.members[0].id, 11_662_769_606_973_678_950);
+    assert_eq!(info.members[0].id, MemberId(11_662_769_606_973_678_950));
     driver.stop();
     let mut driver = Driver::open(&disk.shared(), &config(ReleaseLine::V3_7), 2).unwrap();
     driver.until_ready();
@@ -267,7 +268,7 @@ fn force_new_cluster_ignores_the_removal_of_the_remaining_member() {
         let members = &driver.member.shared.cluster_info().members;
         assert_eq!(
             members.iter().map(|member| member.id).collect::<Vec<_>>(),
-            [member_id]
+            [MemberId(member_id)]
         );
         assert_eq!(driver.member.views.load().revision, hash_of("3.7-three").0 + 1);
         driver.stop();

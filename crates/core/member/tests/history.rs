@@ -9,6 +9,7 @@ use disk::Disk;
 use member::frontend::{ApplyRequest, RaftRequest};
 use member::{Router, ToRaft};
 use prost::Message;
+use types::Revision;
 
 use crate::driver;
 use crate::driver::trio::Trio;
@@ -69,12 +70,12 @@ fn etcd_13527_a_leader_with_a_stalled_disk_transfers_leadership() {
     trio.members[leader].wal_is_frozen = false;
     trio.call(leader, put("again"));
     trio.pass(ELECTION);
-    let revisions: Vec<i64> = trio
+    let revisions: Vec<Revision> = trio
         .members
         .iter()
         .map(|driver| driver.member.views.load().revision)
         .collect();
-    assert_eq!(revisions, [5, 5, 5]);
+    assert_eq!(revisions, [Revision(5); 3]);
 }
 
 /// A stalled leader stays if no other member could lead, or if their disks are stalled as well.
@@ -511,7 +512,7 @@ fn etcd_20271_a_snapshot_may_arrive_during_a_defragmentation() {
 }
 
 fn hash(view: &mvcc::View) -> u32 {
-    let mut hash = view.hash_kv(0).unwrap();
+    let mut hash = view.hash_kv(Revision::ZERO).unwrap();
     loop {
         if let Some(hash) = hash.step(100, mvcc::Wait::Block).unwrap() {
             return hash.hash;

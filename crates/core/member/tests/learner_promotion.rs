@@ -12,10 +12,11 @@ use member::frontend::RaftRequest;
 use member::{Config, ToRaft};
 use raft::{Message, MessageKind};
 use state_machine::{ChangeContext, Member};
+use types::{LogIndex, MemberId};
 
 use crate::driver::Driver;
 
-const LEARNER: u64 = 0x77;
+const LEARNER: MemberId = MemberId(0x77);
 
 type Answer = Option<Result<Bytes, Status>>;
 
@@ -35,7 +36,7 @@ impl Leader {
         let mut leader = Leader { driver };
         let added = leader.change(ConfChangeType::ConfChangeAddLearnerNode, false);
         assert!(leader.answer(added).unwrap().is_ok());
-        while leader.last_index() < entries {
+        while leader.last_index() < LogIndex(entries) {
             let put = InternalRaftRequest {
                 put: Some(PutRequest {
                     key: "k".into(),
@@ -45,12 +46,12 @@ impl Leader {
             };
             leader.driver.call(put).unwrap().unwrap();
         }
-        assert_eq!(leader.last_index(), entries);
+        assert_eq!(leader.last_index(), LogIndex(entries));
         leader
     }
 
     /// The leader is the only voter, so all its entries are committed and applied.
-    fn last_index(&self) -> u64 {
+    fn last_index(&self) -> LogIndex {
         self.driver.member.shared.applied()
     }
 
@@ -70,7 +71,7 @@ impl Leader {
         let change = ConfChange {
             id: Some(id),
             r#type: Some(kind as i32),
-            node_id: Some(LEARNER),
+            node_id: Some(LEARNER.0),
             context: Some(context.to_json().into()),
         };
         let ask = match is_promote {
@@ -96,7 +97,7 @@ impl Leader {
         let shared = &self.driver.member.shared;
         let kind = MessageKind::AppendResponse;
         let mut message = Message::new(kind, shared.member_id, LEARNER, shared.raft_status.term());
-        message.index = index;
+        message.index = LogIndex(index);
         let message = ToRaft::Peer(Box::new(message));
         member::Router::to_raft(&self.driver.queues, message);
         self.driver.settle();

@@ -13,14 +13,15 @@ use disk::{Disk, Open};
 use gocompat::log::LogLine;
 use member::{Config, ToPeer};
 use mvcc::schema;
+use types::MemberId;
 
 use crate::driver::Driver;
 use crate::driver::trio::Trio;
 
-const A: u64 = 0x60f9_8d3b_71ac_64f3;
-const B: u64 = 0x06cd_56ff_80cd_4b00;
-const C: u64 = 0xda22_26dc_de18_f0a5;
-const ZOMBIE: u64 = 0xdead;
+const A: MemberId = MemberId(0x60f9_8d3b_71ac_64f3);
+const B: MemberId = MemberId(0x06cd_56ff_80cd_4b00);
+const C: MemberId = MemberId(0xda22_26dc_de18_f0a5);
+const ZOMBIE: MemberId = MemberId(0xdead);
 
 const DB: &str = "/data/member/snap/db";
 
@@ -34,7 +35,7 @@ fn config(line: ReleaseLine) -> Config {
 
 /// Copies a golden directory, and replaces the rows of these members in its data file. Each row is an ID, and whether
 /// it is a learner.
-fn load(name: &str, rows: &[(u64, bool)]) -> Arc<dyn Disk> {
+fn load(name: &str, rows: &[(MemberId, bool)]) -> Arc<dyn Disk> {
     let disk = MemDisk::new();
     let golden = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
@@ -53,14 +54,14 @@ fn load(name: &str, rows: &[(u64, bool)]) -> Arc<dyn Disk> {
     disk
 }
 
-fn write_members(disk: &Arc<dyn Disk>, path: &Path, rows: &[(u64, bool)]) {
+fn write_members(disk: &Arc<dyn Disk>, path: &Path, rows: &[(MemberId, bool)]) {
     let db = Db::open(disk, path, bbolt::Options::default()).unwrap();
     let members = schema::members(&db.snapshot()).unwrap();
     let mut batch = Batch::new();
     for &(id, is_learner) in rows {
         let member = schema::Member {
             id,
-            peer_urls: Some(vec![format!("http://10.0.0.1:{}", id % 1000)]),
+            peer_urls: Some(vec![format!("http://10.0.0.1:{}", id.0 % 1000)]),
             ..schema::Member::default()
         };
         let old = members.iter().find(|member| member.id == id);
@@ -75,13 +76,13 @@ fn write_members(disk: &Arc<dyn Disk>, path: &Path, rows: &[(u64, bool)]) {
 }
 
 /// The voters, learners and removed members in the data file.
-fn stored(disk: &Arc<dyn Disk>) -> [Vec<u64>; 3] {
+fn stored(disk: &Arc<dyn Disk>) -> [Vec<MemberId>; 3] {
     let db = Db::open(disk, Path::new(DB), bbolt::Options::default()).unwrap();
     let rows = db.snapshot();
     let members = schema::members(&rows).unwrap();
     let of = |learners: bool| {
         let of_kind = members.iter().filter(|member| member.is_learner == learners);
-        let mut ids: Vec<u64> = of_kind.map(|member| member.id).collect();
+        let mut ids: Vec<MemberId> = of_kind.map(|member| member.id).collect();
         ids.sort_unstable();
         ids
     };
@@ -89,7 +90,7 @@ fn stored(disk: &Arc<dyn Disk>) -> [Vec<u64>; 3] {
 }
 
 /// The voters and learners that clients see.
-fn served(driver: &Driver) -> [Vec<u64>; 2] {
+fn served(driver: &Driver) -> [Vec<MemberId>; 2] {
     let info = driver.member.shared.cluster_info();
     let of = |learners: bool| {
         let of_kind = info.members.iter().filter(|member| member.is_learner == learners);
@@ -99,15 +100,15 @@ fn served(driver: &Driver) -> [Vec<u64>; 2] {
 }
 
 /// Lets an election timeout pass. Returns the members that were asked for their votes.
-fn asked_for_votes(driver: &mut Driver) -> Vec<u64> {
+fn asked_for_votes(driver: &mut Driver) -> Vec<MemberId> {
     driver.advance(Duration::from_secs(5));
-    let mut asked: Vec<u64> = driver.queues.peers.borrow().iter().flat_map(asks).collect();
+    let mut asked: Vec<MemberId> = driver.queues.peers.borrow().iter().flat_map(asks).collect();
     asked.sort_unstable();
     asked.dedup();
     asked
 }
 
-fn asks(message: &ToPeer) -> Option<u64> {
+fn asks(message: &ToPeer) -> Option<MemberId> {
     let ToPeer::Message(message) = message else {
         return None;
     };
@@ -126,7 +127,7 @@ fn logged_members(driver: &Driver, msg: &str) -> Vec<String> {
     texts.collect()
 }
 
-fn sorted<const N: usize>(mut ids: [u64; N]) -> Vec<u64> {
+fn sorted<const N: usize>(mut ids: [MemberId; N]) -> Vec<MemberId> {
     ids.sort_unstable();
     ids.to_vec()
 }
@@ -146,7 +147,7 @@ fn etcd_19557_a_promoted_learner_is_a_voter_even_if_the_data_file_says_otherwise
             assert_eq!(logged_members(&driver, PROMOTED).len(), 2);
             // The member does not lead alone, and does not wait for another leader forever.
             assert_eq!(asked_for_votes(&mut driver), sorted(others), "{name} as {line:?}");
-            assert_eq!(driver.member.shared.raft_status.leader(), 0);
+            assert_eq!(driver.member.shared.raft_status.leader(), MemberId::NONE);
             driver.stop();
             assert_eq!(stored(&disk), [sorted([A, B, C]), vec![], vec![]]);
             let driver = Driver::open(&disk, &config(line), 2).unwrap();
@@ -158,9 +159,9 @@ fn etcd_19557_a_promoted_learner_is_a_voter_even_if_the_data_file_says_otherwise
 /// 3.7 reads no snapshot file, and the WAL reaches back to the first entry.
 #[test]
 fn promotions_are_found_without_a_snapshot() {
-    const FIRST: u64 = 11_662_769_606_973_678_950;
+    const FIRST: MemberId = MemberId(11_662_769_606_973_678_950);
     let ids = stored(&load("3.7-three", &[]))[0].clone();
-    let others: Vec<u64> = ids.iter().copied().filter(|id| *id != FIRST).collect();
+    let others: Vec<MemberId> = ids.iter().copied().filter(|id| *id != FIRST).collect();
     let disk = load("3.7-three", &[(others[0], true), (others[1], true)]);
     let mut driver = Driver::open(&disk, &config(ReleaseLine::V3_7), 1).unwrap();
     assert_eq!(served(&driver), [ids.clone(), vec![]]);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use api::etcdserverpb::{CompactionRequest, InternalRaftRequest, PutRequest};
 use disk::mem::MemDisk;
 use member::{AutoCompaction, Config};
+use types::Revision;
 
 use crate::driver::Driver;
 use crate::driver::trio::Trio;
@@ -48,7 +49,7 @@ fn minute(driver: &mut Driver, key: &'static str, value_bytes: usize) -> bool {
 /// The minutes of history that the last compaction has left. `None` before the first compaction.
 fn history(driver: &Driver) -> Option<i64> {
     let view = driver.member.fronts[0].views.load();
-    (view.compact_revision > 0).then(|| view.revision - view.compact_revision + 1)
+    (view.compact_revision > Revision::ZERO).then(|| view.revision - view.compact_revision + 1)
 }
 
 #[test]
@@ -122,7 +123,7 @@ fn three_full_members_accept_writes_within_30_seconds_of_a_compaction() {
     assert_eq!(alarms(&trio), 3);
     let revision = trio.members[0].member.views.load().revision;
     let compaction = Some(CompactionRequest {
-        revision,
+        revision: revision.0,
         physical: false,
     });
     trio.call(

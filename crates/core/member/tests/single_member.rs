@@ -13,6 +13,7 @@ use disk::Disk;
 use disk::mem::MemDisk;
 use member::Config;
 use prost::Message;
+use types::MemberId;
 
 use crate::driver::Driver;
 
@@ -117,7 +118,7 @@ fn a_member_removes_its_own_alarm_when_there_is_space() {
         };
         let mut driver = Driver::open(&MemDisk::new().shared(), &config, 1).unwrap();
         assert!(driver.until_ready());
-        let own = driver.member.fronts[0].config.member_id;
+        let own = driver.member.fronts[0].config.member_id.0;
         for member in [own, own + 1] {
             driver
                 .call(no_space(member, AlarmAction::Activate))
@@ -150,7 +151,7 @@ fn no_alarm_is_removed_while_a_member_is_corrupt() {
     let mut driver = Driver::open(&MemDisk::new().shared(), &config, 1).unwrap();
     assert!(driver.until_ready());
     for kind in [AlarmType::Nospace, AlarmType::Corrupt] {
-        let mut request = no_space(driver.member.shared.member_id, AlarmAction::Activate);
+        let mut request = no_space(driver.member.shared.member_id.0, AlarmAction::Activate);
         request.alarm.as_mut().unwrap().alarm = kind.into();
         driver.call(request).unwrap().unwrap();
     }
@@ -163,7 +164,7 @@ fn no_alarm_is_removed_while_a_member_is_corrupt() {
 fn an_exhausted_quota_is_logged_once() {
     let mut driver = Driver::open(&MemDisk::new().shared(), &config(), 1).unwrap();
     assert!(driver.until_ready());
-    let own = driver.member.fronts[0].config.member_id;
+    let own = driver.member.fronts[0].config.member_id.0;
     let mut lines_after = |member, action| {
         driver.call(no_space(member, action)).unwrap().unwrap();
         let texts = driver.log_texts();
@@ -207,7 +208,7 @@ fn check_life(disk: &Arc<dyn Disk>, config: &Config) {
         Some("3.7.0")
     );
     assert_eq!(info.members.len(), 1);
-    assert_eq!(info.members[0].id, 0x8e9e_05c5_2164_694d);
+    assert_eq!(info.members[0].id, MemberId(0x8e9e_05c5_2164_694d));
     assert_eq!(info.members[0].client_urls, ["http://localhost:2379"]);
     assert!(driver.member.shared.raft_status.read_index().is_some());
     driver.stop();

@@ -9,6 +9,7 @@ use disk::Disk;
 use disk::mem::{CrashMode, MemDisk};
 use member::frontend::{ApplyRequest, RaftRequest};
 use member::{Config, Router, ToPeer, ToRaft};
+use types::{LogIndex, MemberId, Revision};
 
 use crate::driver::Driver;
 use crate::driver::trio::Trio;
@@ -64,21 +65,21 @@ fn received_path(trio: &Trio, at: usize) -> PathBuf {
 }
 
 /// The consistent index of a data file.
-fn index(disk: &MemDisk, path: &Path) -> u64 {
+fn index(disk: &MemDisk, path: &Path) -> LogIndex {
     let db = bbolt::Db::open(&disk.shared(), path, bbolt::Options::default()).unwrap();
     mvcc::schema::consistent_index(&db.snapshot()).unwrap().0
 }
 
-fn set_index(disk: &MemDisk, path: &Path, index: u64) {
+fn set_index(disk: &MemDisk, path: &Path, index: LogIndex) {
     let db = bbolt::Db::open(&disk.shared(), path, bbolt::Options::default()).unwrap();
     let mut batch = bbolt::Batch::new();
-    let index = index.to_be_bytes().to_vec();
+    let index = index.0.to_be_bytes().to_vec();
     batch.put(b"meta", b"consistent_index".as_slice().into(), index.into());
     db.commit(&batch).unwrap();
 }
 
 fn hash(view: &mvcc::View) -> u32 {
-    let mut hash = view.hash_kv(0).unwrap();
+    let mut hash = view.hash_kv(Revision::ZERO).unwrap();
     loop {
         if let Some(hash) = hash.step(100, mvcc::Wait::Block).unwrap() {
             return hash.hash;
@@ -178,7 +179,7 @@ fn a_received_data_file_that_is_too_old_ends_the_member() {
     trio.until("a snapshot arrives", |trio| received(trio, behind) == 1);
 
     let path = received_path(&trio, behind);
-    set_index(&trio.disks[behind], &path, 7);
+    set_index(&trio.disks[behind], &path, LogIndex(7));
 
     trio.members[behind].jobs_are_frozen = false;
     let driver = &mut trio.members[behind];
@@ -211,14 +212,14 @@ fn a_start_installs_a_received_data_file_at_the_index_of_its_snapshot_record() {
     let left = || trio.disks[behind].crash(1, CrashMode::LoseUnsynced);
     let disk = left();
     let mark = index(&disk, &path);
-    assert!(mark > 40 && index(&disk, &config.db_path()) < mark);
+    assert!(mark > LogIndex(40) && index(&disk, &config.db_path()) < mark);
     let driver = Driver::open(&disk.shared(), &config, 1).unwrap();
     assert_eq!(driver.member.shared.applied(), mark);
-    assert_eq!(driver.member.views.load().revision, 41);
+    assert_eq!(driver.member.views.load().revision, Revision(41));
     drop(driver);
     assert_eq!(index(&disk, &config.db_path()), mark);
 
-    for too_old in [mark - 1, 7, 0] {
+    for too_old in [mark - 1, LogIndex(7), LogIndex::ZERO] {
         let disk = left();
         let before = index(&disk, &config.db_path());
         set_index(&disk, &path, too_old);
@@ -339,7 +340,7 @@ fn no_commit_happens_between_a_defragmentation_and_an_installation() {
 /// The entry that adds the learner is applied before the snapshot, in which the learner is removed already.
 #[test]
 fn a_membership_change_before_a_received_snapshot_is_ignored() {
-    const LEARNER: u64 = 0xabc;
+    const LEARNER: MemberId = MemberId(0xabc);
     let mut trio = Trio::start(short_logs);
     let leader = trio.leader();
     let [behind, _] = others(leader);
@@ -354,12 +355,15 @@ fn a_membership_change_before_a_received_snapshot_is_ignored() {
             is_promote: false,
         };
         let change = ConfChange {
-            id: Some(LEARNER),
+            id: Some(LEARNER.0),
             r#type: Some(kind as i32),
-            node_id: Some(LEARNER),
+            node_id: Some(LEARNER.0),
             context: Some(context.to_json().into()),
         };
-        let ask = RaftRequest::ProposeConfChange { id: LEARNER, change };
+        let ask = RaftRequest::ProposeConfChange {
+            id: LEARNER.0,
+            change,
+        };
         trio.members[leader].queues.to_raft(ToRaft::Requests(vec![ask]));
         trio.pass(SECOND);
     };
@@ -387,7 +391,7 @@ fn a_membership_change_before_a_received_snapshot_is_ignored() {
     trio.members[behind].queues.to_raft(ToRaft::Tick);
     while trio.members[behind].turn() {}
     let messages = trio.members[behind].queues.peers.borrow();
-    let to = |id: u64| {
+    let to = |id: MemberId| {
         let is_for = |sent: &&ToPeer| matches!(sent, ToPeer::Message(message) if message.to == id);
         messages.iter().filter(is_for).count()
     };

@@ -6,6 +6,7 @@ use api::error;
 use api::etcdserverpb::{InternalRaftRequest, PutRequest};
 use member::frontend::RaftRequest;
 use member::{Router, ToRaft};
+use types::Revision;
 
 use crate::driver::trio::Trio;
 
@@ -19,7 +20,7 @@ fn put() -> InternalRaftRequest {
     }
 }
 
-fn revision(trio: &Trio, at: usize) -> i64 {
+fn revision(trio: &Trio, at: usize) -> Revision {
     trio.members[at].member.views.load().revision
 }
 

@@ -10,6 +10,8 @@
 //! Go keeps such entries in memory without a bound (etcdserver/server.go, inflightSnapshots). Does nothing unless
 //! [`Raft::enable_catch_up_reads`] was called.
 
+use types::{LogIndex, MemberId, Term};
+
 use crate::core::Raft;
 use crate::message::{Entry, MessageKind};
 use crate::output::{CatchUpRead, PeerState, Role};
@@ -31,7 +33,7 @@ impl Raft {
 
     /// Whether this member is the leader, and the other one still lacks entries that are no longer in memory.
     #[must_use]
-    pub fn needs_catch_up_reads(&self, id: u64) -> bool {
+    pub fn needs_catch_up_reads(&self, id: MemberId) -> bool {
         let peer = self.position(id).map(|position| &self.peers[position]);
         self.role == Role::Leader
             && peer.is_some_and(|peer| peer.catch_up_from.is_some() && peer.next < self.log.first())
@@ -39,7 +41,7 @@ impl Raft {
 
     /// The members that were sent a snapshot, each with the oldest entry that it may need from the WAL. Only members count
     /// that have responded since the leader last checked its quorum.
-    pub fn catch_up_indexes(&self) -> impl Iterator<Item = (u64, u64)> {
+    pub fn catch_up_indexes(&self) -> impl Iterator<Item = (MemberId, LogIndex)> {
         let active = self
             .peers
             .iter()
@@ -102,7 +104,7 @@ impl Raft {
     }
 
     /// Sends the next entries. `previous_term` is the term of the entry before them.
-    pub(crate) fn send_entries(&mut self, position: usize, previous_term: u64, entries: Vec<Entry>) {
+    pub(crate) fn send_entries(&mut self, position: usize, previous_term: Term, entries: Vec<Entry>) {
         let commit = self.log.commit();
         let bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
         let peer = &mut self.peers[position];

@@ -1,7 +1,9 @@
 //! The settings of a member, and the state that it restores from its disk.
 
+use types::{LogIndex, MemberId, Term};
+
 use crate::error::{Error, Fatal};
-use crate::message::{ConfState, Entry, EntryKind, HardState, NONE};
+use crate::message::{ConfState, Entry, EntryKind, HardState};
 
 /// The greatest term and index that a peer may send. Greater numbers are garbage, and smaller ones cannot overflow in
 /// sums.
@@ -10,8 +12,8 @@ pub(crate) const NUMBER_MAX: u64 = u64::MAX >> 2;
 /// The settings of a member. [`Config::new`] gives those of etcd.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// The ID of this member; never [`NONE`].
-    pub id: u64,
+    /// The ID of this member; never [`MemberId::NONE`].
+    pub id: MemberId,
     /// The number of ticks without a leader after which a member campaigns. The actual number is drawn from `[n, 2n -
     /// 1]`.
     pub election_ticks: u32,
@@ -42,7 +44,7 @@ impl Config {
     /// The settings of etcd: election after 10 ticks, heartbeat on each tick, pre-vote, check-quorum, 1 MiB per
     /// message, 512 in-flight messages, and no limit for uncommitted proposals (server/etcdserver/bootstrap.go,
     /// raftConfig).
-    pub fn new(id: u64, seed: u64) -> Config {
+    pub fn new(id: MemberId, seed: u64) -> Config {
         Config {
             id,
             election_ticks: 10,
@@ -62,7 +64,7 @@ impl Config {
     /// Rejects settings that contradict each other.
     pub(crate) fn validate(&self) -> Result<(), Error> {
         let refuse = |what| Err(Error::Config(what));
-        if self.id == NONE {
+        if self.id == MemberId::NONE {
             return refuse("the id must not be 0");
         }
         if self.heartbeat_ticks == 0 {
@@ -111,18 +113,18 @@ pub struct Restored {
     /// - The commit index to `applied` and to the index of the snapshot. It is not synced for its own sake, and applied
     ///   entries are committed.
     /// - The term to that of the last entry. A crash may keep the entries of a write and lose its hard state. The
-    ///   member cannot have voted in that term, because a vote leaves only after the hard state is synced.
+    ///   member cannot have sent a vote in that term, because a vote leaves only after the hard state is synced.
     pub hard_state: HardState,
     /// The membership at the snapshot or at the consistent index; see above.
     pub conf_state: ConfState,
     /// The index of the snapshot that the entries continue.
-    pub snapshot_index: u64,
+    pub snapshot_index: LogIndex,
     /// The term of the entry at `snapshot_index`.
-    pub snapshot_term: u64,
+    pub snapshot_term: Term,
     /// The entries after the snapshot, without a gap. All of them are durable.
     pub entries: Vec<Entry>,
     /// The last entry that must not come out as committed again. A value below `snapshot_index` is raised to it.
-    pub applied: u64,
+    pub applied: LogIndex,
 }
 
 impl Restored {
@@ -153,7 +155,7 @@ impl Restored {
         }
         // A raft log may have grown beyond the limit for numbers from peers, so twice that limit is accepted.
         let term = term.max(self.hard_state.term);
-        if index.max(term) > NUMBER_MAX * 2 {
+        if index.0.max(term.0) > NUMBER_MAX * 2 {
             return refuse(format!("entry {index} or term {term} is out of range"));
         }
         if self.hard_state.commit > index {

@@ -2,12 +2,13 @@
 //! `membership` and `step`.
 
 use bytes::Bytes;
+use types::{LogIndex, MemberId, Term};
 
 use crate::config::{Config, Restored};
 use crate::error::{Dropped, Error};
 use crate::jitter::Jitter;
 use crate::log::Log;
-use crate::message::{ConfState, Entry, EntryKind, HardState, Message, MessageKind, NONE};
+use crate::message::{ConfState, Entry, EntryKind, HardState, Message, MessageKind};
 use crate::output::{CatchUpRead, Outgoing, Output, PeerStatus, ReadState, Role, SoftState, Status};
 use crate::progress::{Inflights, Progress};
 use crate::read_queue::ReadQueue;
@@ -18,17 +19,17 @@ use crate::read_queue::ReadQueue;
 #[derive(Debug)]
 pub struct Raft {
     pub(crate) config: Config,
-    pub(crate) term: u64,
-    pub(crate) vote: u64,
+    pub(crate) term: Term,
+    pub(crate) vote: MemberId,
     /// The term of the last durable hard state. The member may be leader only in this term.
-    pub(crate) durable_term: u64,
-    pub(crate) leader: u64,
+    pub(crate) durable_term: Term,
+    pub(crate) leader: MemberId,
     pub(crate) role: Role,
     pub(crate) log: Log,
     /// The members, sorted by ID. Those that are not learners are voters.
     pub(crate) peers: Vec<Progress>,
     /// The index of the received snapshot that the members were last taken from.
-    pub(crate) members_index: u64,
+    pub(crate) members_index: LogIndex,
 
     /// Ticks since the last election timeout, or since the last message of the leader.
     pub(crate) election_elapsed: u32,
@@ -38,17 +39,17 @@ pub struct Raft {
     jitter: Jitter,
 
     /// The member that leadership is being transferred to.
-    pub(crate) transferee: u64,
+    pub(crate) transferee: MemberId,
     /// The highest index at which there may be a membership change. The next change must wait until this index is
     /// applied.
-    pub(crate) pending_conf_index: u64,
+    pub(crate) pending_conf_index: LogIndex,
     /// The size of the proposals that this leader took in its term and that are not committed.
     pub(crate) uncommitted_bytes: u64,
     pub(crate) reads: ReadQueue,
     /// Memory for [`Raft::reached`], which would allocate otherwise.
     pub(crate) scratch: Vec<u64>,
 
-    /// Messages to send. `true` means that the message must wait until all changes so far are durable.
+    /// Messages to send. `true` means that the message waits for the disk; see [`Raft::send_durably`].
     pub(crate) messages: Vec<(Message, bool)>,
     pub(crate) read_states: Vec<ReadState>,
     /// Whether the caller does catch-up reads.
@@ -77,7 +78,7 @@ impl Raft {
         let commit = hard_state.commit.max(applied);
         let last_term = entries.last().map_or(snapshot_term, |entry| entry.term);
         let (term, vote) = if hard_state.term < last_term {
-            (last_term, NONE)
+            (last_term, MemberId::NONE)
         } else {
             (hard_state.term, hard_state.vote)
         };
@@ -85,17 +86,17 @@ impl Raft {
             term,
             vote,
             durable_term: hard_state.term,
-            leader: NONE,
+            leader: MemberId::NONE,
             role: Role::Follower,
             log: Log::new((snapshot_index, snapshot_term), entries, commit, applied),
             peers: Vec::new(),
-            members_index: 0,
+            members_index: LogIndex::ZERO,
             election_elapsed: 0,
             heartbeat_elapsed: 0,
             election_timeout: 0,
             jitter: Jitter::new(config.seed),
-            transferee: NONE,
-            pending_conf_index: 0,
+            transferee: MemberId::NONE,
+            pending_conf_index: LogIndex::ZERO,
             uncommitted_bytes: 0,
             reads: ReadQueue::default(),
             scratch: Vec::new(),
@@ -108,7 +109,7 @@ impl Raft {
             config,
         };
         raft.restore_members(&conf_state);
-        raft.become_follower(raft.term, NONE);
+        raft.become_follower(raft.term, MemberId::NONE);
         raft.check();
         Ok(raft)
     }
@@ -119,22 +120,22 @@ impl Raft {
     /// (go: bootstrap.go). The first [`Output`] has them, with the hard state {1, 0, n}. They then come out as
     /// committed, and may be passed to [`Raft::apply_conf_change`] once more. [`Raft::campaign`] has an effect as soon
     /// as they are applied.
-    pub fn bootstrap(config: Config, members: Vec<(u64, Bytes)>) -> Result<Raft, Error> {
+    pub fn bootstrap(config: Config, members: Vec<(MemberId, Bytes)>) -> Result<Raft, Error> {
         if members.is_empty() {
             return Err(Error::Config("a cluster begins with at least one member"));
         }
         let mut raft = Raft::new(config, Restored::default())?;
         let mut conf_state = ConfState::default();
-        raft.become_follower(1, NONE);
+        raft.become_follower(Term(1), MemberId::NONE);
         for (position, (id, data)) in members.into_iter().enumerate() {
-            if id == NONE || conf_state.voters.contains(&id) {
+            if id == MemberId::NONE || conf_state.voters.contains(&id) {
                 return Err(Error::Config("the first members need ids of their own"));
             }
             conf_state.voters.push(id);
             raft.log.append(Entry {
                 kind: EntryKind::ConfChange,
-                term: 1,
-                index: position as u64 + 1,
+                term: Term(1),
+                index: LogIndex(position as u64 + 1),
                 data,
             });
         }
@@ -209,7 +210,7 @@ impl Raft {
 
     /// The commit index, if this member is the leader, is the only voter, and has committed an entry in its term. A
     /// read at that index is linearizable. `None`: use [`Raft::read_index`].
-    pub fn lone_commit(&self) -> Option<u64> {
+    pub fn lone_commit(&self) -> Option<LogIndex> {
         (self.role == Role::Leader && self.is_lone_voter() && self.has_committed_in_term())
             .then(|| self.log.commit())
     }
@@ -228,20 +229,20 @@ impl Raft {
     }
 
     /// Reports that the application has applied all entries up to this index.
-    pub fn applied(&mut self, index: u64) {
+    pub fn applied(&mut self, index: LogIndex) {
         self.log.applied_to(index);
         self.check();
     }
 
     /// Reports that the application has installed the snapshot with this index ([`Output::snapshot`]).
-    pub fn snapshot_installed(&mut self, index: u64) {
+    pub fn snapshot_installed(&mut self, index: LogIndex) {
         self.log.installed(index);
         self.check();
     }
 
     /// Drops entries up to this index from memory, but none that is not applied and durable. Returns the index before
     /// the first entry that is left.
-    pub fn compact(&mut self, index: u64) -> u64 {
+    pub fn compact(&mut self, index: LogIndex) -> LogIndex {
         let base = self.log.compact(index);
         self.check();
         base
@@ -293,12 +294,12 @@ impl Raft {
     }
 
     /// The ID of this member.
-    pub fn id(&self) -> u64 {
+    pub fn id(&self) -> MemberId {
         self.config.id
     }
 
     /// The current term.
-    pub fn term(&self) -> u64 {
+    pub fn term(&self) -> Term {
         self.term
     }
 
@@ -320,37 +321,37 @@ impl Raft {
     }
 
     /// The commit index.
-    pub fn commit_index(&self) -> u64 {
+    pub fn commit_index(&self) -> LogIndex {
         self.log.commit()
     }
 
     /// The applied index.
-    pub fn applied_index(&self) -> u64 {
+    pub fn applied_index(&self) -> LogIndex {
         self.log.applied()
     }
 
     /// The index of the last entry that is durable on this member's disk.
-    pub fn durable_index(&self) -> u64 {
+    pub fn durable_index(&self) -> LogIndex {
         self.log.durable()
     }
 
     /// The index of the first entry in memory: the one after the last compaction or snapshot.
-    pub fn first_index(&self) -> u64 {
+    pub fn first_index(&self) -> LogIndex {
         self.log.first()
     }
 
     /// The index of the last entry.
-    pub fn last_index(&self) -> u64 {
+    pub fn last_index(&self) -> LogIndex {
         self.log.last()
     }
 
     /// The term of an entry. `None` if it is neither in memory nor the last one that was dropped.
-    pub fn term_at(&self, index: u64) -> Option<u64> {
+    pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.log.term(index)
     }
 
     /// The entries in memory from `from` on: as many as fit into `bytes_max`, but at least one.
-    pub fn entries(&self, from: u64, bytes_max: u64) -> Vec<Entry> {
+    pub fn entries(&self, from: LogIndex, bytes_max: u64) -> Vec<Entry> {
         self.log.from(from.max(self.log.first()), bytes_max)
     }
 
@@ -400,16 +401,16 @@ impl Raft {
         }
     }
 
-    pub(crate) fn peer(&self, id: u64) -> Option<&Progress> {
+    pub(crate) fn peer(&self, id: MemberId) -> Option<&Progress> {
         self.position(id).map(|position| &self.peers[position])
     }
 
     /// The position of a member in `peers`.
-    pub(crate) fn position(&self, id: u64) -> Option<usize> {
+    pub(crate) fn position(&self, id: MemberId) -> Option<usize> {
         self.peers.binary_search_by_key(&id, |peer| peer.id).ok()
     }
 
-    pub(crate) fn new_progress(&self, id: u64, learner: bool) -> Progress {
+    pub(crate) fn new_progress(&self, id: MemberId, learner: bool) -> Progress {
         let inflights = Inflights::new(self.config.inflight_messages_max, self.config.inflight_bytes_max);
         Progress::new(id, learner, self.log.last(), inflights)
     }
@@ -435,15 +436,16 @@ impl Raft {
 
     /// Sends a message that does not depend on this member's disk.
     ///
-    /// A leader's appends are such messages, because the leader's disk is only one of the quorum. Responses to heartbeats
-    /// are such messages, because they promise nothing that a restart could break.
+    /// A leader's appends are such messages, because its own copy counts for the quorum only once it is durable.
+    /// Responses to heartbeats are such messages, because they promise nothing that a restart could break.
     pub(crate) fn send(&mut self, message: Message) {
         debug_assert_ne!(message.to, self.config.id, "a member sends no message to itself");
         self.messages.push((message, false));
     }
 
     /// Sends a message that promises something: that entries are stored, or that this member has voted. The message waits
-    /// until all changes so far to the raft log and the hard state are durable.
+    /// until all changes so far to the raft log, the term and the vote are durable. It does not wait for the commit index,
+    /// which is never synced for its own sake. Pre-votes and refusals promise nothing, but wait in the same way.
     ///
     /// A request for votes promises "I vote for myself in this term". In Go's asynchronous mode it leaves at once, and
     /// then one member can lead the same term twice:
@@ -461,7 +463,7 @@ impl Raft {
     }
 
     /// A new message of this member, in its term.
-    pub(crate) fn message(&self, kind: MessageKind, to: u64) -> Message {
+    pub(crate) fn message(&self, kind: MessageKind, to: MemberId) -> Message {
         Message::new(kind, to, self.config.id, self.term)
     }
 
@@ -507,7 +509,7 @@ impl Raft {
                 }
             }
             Role::Candidate => assert_eq!(self.vote, self.config.id, "a candidate votes for itself"),
-            Role::PreCandidate => assert_eq!(self.leader, NONE, "a pre-candidate has no leader"),
+            Role::PreCandidate => assert_eq!(self.leader, MemberId::NONE, "a pre-candidate has no leader"),
             Role::Follower => assert_ne!(self.leader, self.config.id, "a follower does not follow itself"),
         }
     }
@@ -515,7 +517,7 @@ impl Raft {
 
 /// Neither term nor commit index ever decreases, and a vote is never changed.
 fn check_successor(before: HardState, after: HardState) {
-    let keeps_vote = before.vote == NONE || before.vote == after.vote || before.term < after.term;
+    let keeps_vote = before.vote == MemberId::NONE || before.vote == after.vote || before.term < after.term;
     invariant!(
         before.term <= after.term && before.commit <= after.commit && keeps_vote,
         "the hard state {before:?} must not be followed by {after:?}"
@@ -529,7 +531,11 @@ mod tests {
 
     #[test]
     fn a_hard_state_that_goes_back_stops_the_member() {
-        let hard_state = |term, vote, commit| HardState { term, vote, commit };
+        let hard_state = |term, vote, commit| HardState {
+            term: Term(term),
+            vote: MemberId(vote),
+            commit: LogIndex(commit),
+        };
         let before = hard_state(5, 1, 7);
         for after in [before, hard_state(5, 1, 8), hard_state(6, 2, 7)] {
             check_successor(before, after);
@@ -537,7 +543,7 @@ mod tests {
         for after in [hard_state(4, 1, 7), hard_state(5, 1, 6), hard_state(5, 2, 7)] {
             check_panics(|| check_successor(before, after), "the hard state");
         }
-        let mut raft = Raft::new(Config::new(1, 7), Restored::default()).unwrap();
+        let mut raft = Raft::new(Config::new(MemberId(1), 7), Restored::default()).unwrap();
         raft.reported_hard_state = before;
         check_panics(|| drop(raft.poll()), "the hard state");
     }
@@ -545,16 +551,16 @@ mod tests {
     #[test]
     fn a_term_that_is_not_on_disk_stops_the_member() {
         let check = |break_rule: fn(&mut Raft), expected| {
-            let mut raft = Raft::new(Config::new(1, 7), Restored::default()).unwrap();
+            let mut raft = Raft::new(Config::new(MemberId(1), 7), Restored::default()).unwrap();
             break_rule(&mut raft);
             check_panics(|| raft.check(), expected);
         };
-        check(|raft| raft.durable_term = 1, "term 0 is older");
+        check(|raft| raft.durable_term = Term(1), "term 0 is older");
         check(
             |raft| {
                 raft.log.append(Entry {
-                    term: 1,
-                    index: 1,
+                    term: Term(1),
+                    index: LogIndex(1),
                     ..Entry::default()
                 });
             },
@@ -562,7 +568,7 @@ mod tests {
         );
         check(
             |raft| {
-                raft.term = 1;
+                raft.term = Term(1);
                 raft.role = Role::Leader;
             },
             "leads in term 1",

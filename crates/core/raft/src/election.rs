@@ -3,10 +3,11 @@
 //! The rules are those of go.etcd.io/raft/v3 raft.go (tickElection, tickHeartbeat, hup, campaign, become*, reset).
 
 use bytes::Bytes;
+use types::{LogIndex, MemberId, Term};
 
 use crate::config::NUMBER_MAX;
 use crate::core::Raft;
-use crate::message::{Entry, Message, MessageKind, NONE};
+use crate::message::{Entry, Message, MessageKind};
 use crate::output::Role;
 use crate::quorum::{VoteResult, vote_result};
 use crate::step::TRANSFER_CONTEXT;
@@ -40,7 +41,7 @@ impl Raft {
                 self.check_quorum();
             }
             // A leadership transfer has one election timeout to succeed.
-            self.transferee = NONE;
+            self.transferee = MemberId::NONE;
         }
         if self.role == Role::Leader && self.heartbeat_elapsed >= self.config.heartbeat_ticks {
             self.heartbeat_elapsed = 0;
@@ -56,7 +57,7 @@ impl Raft {
         let active =
             vote_result(heard.map(|peer| Some(peer.recent_active || peer.id == own))) == VoteResult::Won;
         if !active {
-            self.become_follower(self.term, NONE);
+            self.become_follower(self.term, MemberId::NONE);
         }
         for peer in &mut self.peers {
             peer.recent_active = false;
@@ -82,7 +83,7 @@ impl Raft {
     }
 
     fn start(&mut self, campaign: Campaign) {
-        if self.term >= NUMBER_MAX {
+        if self.term.0 >= NUMBER_MAX {
             return;
         }
         let (kind, term) = if campaign == Campaign::Pre {
@@ -127,7 +128,7 @@ impl Raft {
     }
 
     /// Records a vote. Only the first answer of each member counts.
-    fn record_vote(&mut self, id: u64, granted: bool) {
+    fn record_vote(&mut self, id: MemberId, granted: bool) {
         if let Some(position) = self.position(id) {
             self.peers[position].vote.get_or_insert(granted);
         }
@@ -148,7 +149,7 @@ impl Raft {
                 self.become_leader();
                 self.broadcast_append();
             }
-            (VoteResult::Lost, _) => self.become_follower(self.term, NONE),
+            (VoteResult::Lost, _) => self.become_follower(self.term, MemberId::NONE),
             _ => {}
         }
     }
@@ -159,14 +160,14 @@ impl Raft {
         matches!(message.kind, MessageKind::Vote | MessageKind::PreVote)
             && message.context[..] != *TRANSFER_CONTEXT
             && self.config.check_quorum
-            && self.leader != NONE
+            && self.leader != MemberId::NONE
             && self.election_elapsed < self.config.election_ticks
     }
 
     pub(crate) fn handle_vote_request(&mut self, message: &Message) {
         let pre = message.kind == MessageKind::PreVote;
         let free = self.vote == message.from
-            || (self.vote == NONE && self.leader == NONE)
+            || (self.vote == MemberId::NONE && self.leader == MemberId::NONE)
             || (pre && message.term > self.term);
         // Learners vote, too. A learner may have been promoted without knowing it, and its vote may be needed for the
         // quorum.
@@ -188,7 +189,7 @@ impl Raft {
         self.send_durably(response);
     }
 
-    pub(crate) fn become_follower(&mut self, term: u64, leader: u64) {
+    pub(crate) fn become_follower(&mut self, term: Term, leader: MemberId) {
         self.reset(term);
         self.role = Role::Follower;
         self.leader = leader;
@@ -206,7 +207,7 @@ impl Raft {
         debug_assert_ne!(self.role, Role::Leader, "a leader does not campaign");
         self.reset_votes();
         self.role = Role::PreCandidate;
-        self.leader = NONE;
+        self.leader = MemberId::NONE;
     }
 
     fn become_leader(&mut self) {
@@ -235,21 +236,21 @@ impl Raft {
     }
 
     /// Clears the state of the previous role and term.
-    fn reset(&mut self, term: u64) {
+    fn reset(&mut self, term: Term) {
         if self.term != term {
             self.term = term;
-            self.vote = NONE;
+            self.vote = MemberId::NONE;
         }
-        self.leader = NONE;
+        self.leader = MemberId::NONE;
         self.election_elapsed = 0;
         self.heartbeat_elapsed = 0;
         self.draw_election_timeout();
-        self.transferee = NONE;
+        self.transferee = MemberId::NONE;
         let last = self.log.last();
         for peer in &mut self.peers {
             peer.reset(last);
         }
-        self.pending_conf_index = 0;
+        self.pending_conf_index = LogIndex::ZERO;
         self.uncommitted_bytes = 0;
         self.reads.reset();
     }

@@ -1,6 +1,7 @@
 //! The errors of the core, by what the caller has to do about them.
 
 use thiserror::Error;
+use types::{LogIndex, MemberId};
 
 /// A proposal or read request that was not taken. It had no effect, and the caller may try again later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -29,7 +30,7 @@ pub enum Fatal {
     #[error("a joint configuration or ConfChangeV2 at index {index}: written by something that is not etcd")]
     JointConsensus {
         /// The index of the entry or the snapshot.
-        index: u64,
+        index: LogIndex,
     },
     /// The leader knows that this member had entries that are missing now: the disk lost acknowledged writes, or the
     /// data directory is an old copy. The member must be replaced: see docs/operations.md.
@@ -39,24 +40,24 @@ pub enum Fatal {
     )]
     LogLost {
         /// The commit index that the leader sent.
-        commit: u64,
+        commit: LogIndex,
         /// The last entry that this member has.
-        last: u64,
+        last: LogIndex,
     },
     /// The leader sent an entry that contradicts a committed entry of this member: two clusters were mixed, or a disk
     /// lost acknowledged writes.
     #[error("entry {index} of the leader contradicts a committed entry (commit {commit})")]
     CommittedConflict {
         /// The first entry that differs.
-        index: u64,
+        index: LogIndex,
         /// The commit index of this member.
-        commit: u64,
+        commit: LogIndex,
     },
     /// A committed membership change would leave the cluster without voters.
-    #[error("the membership change would remove the last voter {id}")]
+    #[error("the membership change would remove the last voter {}", .id.0)]
     LastVoter {
         /// The ID of the last voter.
-        id: u64,
+        id: MemberId,
     },
 }
 
@@ -74,12 +75,12 @@ pub enum Error {
     Dropped(#[from] Dropped),
     /// A response from a member that this one does not know. It was ignored; this is normal after a removal.
     #[error("response from {0:x}, which is not a member")]
-    UnknownPeer(u64),
+    UnknownPeer(MemberId),
     /// A message that no correct member sends. It was ignored and changed nothing.
     #[error("message from {from:x} makes no sense: {what}")]
     PeerMisbehaved {
         /// The ID of the sender.
-        from: u64,
+        from: MemberId,
         /// The rule that the message breaks.
         what: &'static str,
     },

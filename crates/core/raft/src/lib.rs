@@ -16,14 +16,15 @@
 //!    may leave only when the write with that number, and all writes before it, are synced. A message of kind
 //!    [`MessageKind::Snapshot`] needs the caller to add the snapshot; report by [`Raft::report_snapshot`] whether it
 //!    arrived.
-//! 3. **Install** `snapshot` in the application, then call [`Raft::snapshot_installed`].
+//! 3. **Install** `snapshot` in the application, then call [`Raft::snapshot_installed`]. The installed state must not
+//!    become durable before the write with the snapshot is synced, or the member could not restart from its WAL.
 //! 4. **Apply** `committed` in order, each entry once. Pass each membership change to [`Raft::apply_conf_change`], then
 //!    report progress by [`Raft::applied`]. Until [`Raft::durable_index`] has reached an entry, its effects must not
 //!    become durable.
 //! 5. **Serve** the reads in `read_states`, each as soon as its index is applied.
 //!
 //! Persisting, sending and applying may run at the same time, and the next outputs may be polled while earlier writes
-//! are on their way to the disk. Only the order within each of them matters.
+//! are on their way to the disk. Keep the order within each of them, and the waits for the disk in steps 2 to 4.
 //!
 //! From time to time, call [`Raft::compact`] to free memory. If [`Raft::step`] or [`Raft::apply_conf_change`] returns a
 //! [`Fatal`] error, stop the member. To restart it, pass what is in its WAL to [`Raft::new`] as [`Restored`].
@@ -35,6 +36,7 @@
 //! ```
 //! use bytes::Bytes;
 //! use raft::{ConfState, Config, Entry, Raft, Restored};
+//! use types::MemberId;
 //!
 //! /// Does what the core asks for, until there is nothing left to do.
 //! fn work(raft: &mut Raft, wal: &mut Vec<Entry>, applied: &mut Vec<Bytes>) {
@@ -51,8 +53,8 @@
 //!     }
 //! }
 //!
-//! let conf_state = ConfState { voters: vec![1], ..ConfState::default() };
-//! let mut raft = Raft::new(Config::new(1, 7), Restored { conf_state, ..Restored::default() })?;
+//! let conf_state = ConfState { voters: vec![MemberId(1)], ..ConfState::default() };
+//! let mut raft = Raft::new(Config::new(MemberId(1), 7), Restored { conf_state, ..Restored::default() })?;
 //! let (mut wal, mut applied) = (Vec::new(), Vec::new());
 //!
 //! raft.campaign();
@@ -75,7 +77,7 @@
 //! - A request for votes leaves only when the candidate's vote for itself is durable. etcd does the same around Go's
 //!   core.
 //! - Committed entries come out before this member's disk has them, if the disks of a quorum do.
-//! - A write is durable as soon as its number is reported, even if a new term has begun since. Entries that were
+//! - A write counts as durable as soon as its number is reported, even if a new term has begun since. Entries that were
 //!   replaced in between do not count.
 //! - A lone voter answers reads only after its first commit in the term, because the commit index on its disk may be
 //!   old.
@@ -114,6 +116,6 @@ pub use config::{Config, Restored};
 pub use core::Raft;
 pub use error::{Dropped, Error, Fatal};
 pub use message::{
-    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Message, MessageKind, NONE, Snapshot,
+    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Message, MessageKind, Snapshot,
 };
 pub use output::{CatchUpRead, Outgoing, Output, PeerState, PeerStatus, ReadState, Role, SoftState, Status};

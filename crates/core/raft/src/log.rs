@@ -22,6 +22,8 @@
 
 use std::collections::VecDeque;
 
+use types::{LogIndex, Term};
+
 use crate::error::Fatal;
 use crate::message::{Entry, EntryKind, Message, Snapshot};
 
@@ -32,7 +34,7 @@ enum Pending {
     /// Not given to the caller yet.
     New(Snapshot),
     /// Being installed by the application.
-    Installing(u64),
+    Installing(LogIndex),
 }
 
 /// A write that is not durable yet.
@@ -40,21 +42,21 @@ enum Pending {
 struct Write {
     number: u64,
     /// The last entry that the write proves.
-    last: u64,
+    last: LogIndex,
     /// The term in the hard state that the write covers.
-    term: u64,
+    term: Term,
 }
 
 /// The raft log. The module's header explains its indexes.
 #[derive(Debug)]
 pub(crate) struct Log {
-    base: (u64, u64),
+    base: (LogIndex, Term),
     entries: VecDeque<Entry>,
-    commit: u64,
-    handed: u64,
-    applied: u64,
-    taken: u64,
-    durable: u64,
+    commit: LogIndex,
+    handed: LogIndex,
+    applied: LogIndex,
+    taken: LogIndex,
+    durable: LogIndex,
     writes: VecDeque<Write>,
     writes_begun: u64,
     pending: Pending,
@@ -62,7 +64,12 @@ pub(crate) struct Log {
 
 impl Log {
     /// A raft log that is completely on disk. `base` has index and term of the newest snapshot.
-    pub(crate) fn new(base: (u64, u64), entries: Vec<Entry>, commit: u64, applied: u64) -> Log {
+    pub(crate) fn new(
+        base: (LogIndex, Term),
+        entries: Vec<Entry>,
+        commit: LogIndex,
+        applied: LogIndex,
+    ) -> Log {
         let last = base.0 + entries.len() as u64;
         Log {
             base,
@@ -78,49 +85,49 @@ impl Log {
         }
     }
 
-    pub(crate) fn commit(&self) -> u64 {
+    pub(crate) fn commit(&self) -> LogIndex {
         self.commit
     }
 
-    pub(crate) fn applied(&self) -> u64 {
+    pub(crate) fn applied(&self) -> LogIndex {
         self.applied
     }
 
-    pub(crate) fn durable(&self) -> u64 {
+    pub(crate) fn durable(&self) -> LogIndex {
         self.durable
     }
 
-    pub(crate) fn first(&self) -> u64 {
+    pub(crate) fn first(&self) -> LogIndex {
         self.base.0 + 1
     }
 
-    pub(crate) fn last(&self) -> u64 {
+    pub(crate) fn last(&self) -> LogIndex {
         self.base.0 + self.entries.len() as u64
     }
 
-    pub(crate) fn last_term(&self) -> u64 {
+    pub(crate) fn last_term(&self) -> Term {
         self.entries.back().map_or(self.base.1, |entry| entry.term)
     }
 
     /// The term of an entry. `None` if the entry was compacted or does not exist.
-    pub(crate) fn term(&self, index: u64) -> Option<u64> {
+    pub(crate) fn term(&self, index: LogIndex) -> Option<Term> {
         if index == self.base.0 {
             return Some(self.base.1);
         }
         self.entry(index).map(|entry| entry.term)
     }
 
-    fn entry(&self, index: u64) -> Option<&Entry> {
-        let position = index.checked_sub(self.base.0)?.checked_sub(1)?;
+    fn entry(&self, index: LogIndex) -> Option<&Entry> {
+        let position = index.since(self.base.0).checked_sub(1)?;
         self.entries.get(usize::try_from(position).ok()?)
     }
 
-    pub(crate) fn matches(&self, index: u64, term: u64) -> bool {
+    pub(crate) fn matches(&self, index: LogIndex, term: Term) -> bool {
         self.term(index) == Some(term)
     }
 
     /// Whether a raft log that ends with (index, term) has at least the entries of this one.
-    pub(crate) fn is_up_to_date(&self, index: u64, term: u64) -> bool {
+    pub(crate) fn is_up_to_date(&self, index: LogIndex, term: Term) -> bool {
         (term, index) >= (self.last_term(), self.last())
     }
 
@@ -129,9 +136,9 @@ impl Log {
     /// not in memory.
     ///
     /// Terms never decrease along a raft log, so this is a binary search (go: findConflictByTerm).
-    pub(crate) fn find_conflict_by_term(&self, index: u64, term: u64) -> (u64, u64) {
+    pub(crate) fn find_conflict_by_term(&self, index: LogIndex, term: Term) -> (LogIndex, Term) {
         let Some(own) = self.term(index) else {
-            return (index, 0);
+            return (index, Term::ZERO);
         };
         if own <= term {
             return (index, own);
@@ -152,16 +159,16 @@ impl Log {
         match self.term(found) {
             Some(own) if own <= term => (found, own),
             // Not even the last compacted entry agrees, and earlier ones are not known. Index 0 always agrees.
-            _ => (found.saturating_sub(1), 0),
+            _ => (found.saturating_sub(1), Term::ZERO),
         }
     }
 
     /// The entries from `from` on, as many as fit into `bytes_max`, but at least one.
-    pub(crate) fn from(&self, from: u64, bytes_max: u64) -> Vec<Entry> {
+    pub(crate) fn from(&self, from: LogIndex, bytes_max: u64) -> Vec<Entry> {
         self.range(from, self.last(), bytes_max)
     }
 
-    fn range(&self, from: u64, to: u64, bytes_max: u64) -> Vec<Entry> {
+    fn range(&self, from: LogIndex, to: LogIndex, bytes_max: u64) -> Vec<Entry> {
         debug_assert!(
             from >= self.first(),
             "entries {from}.. are asked for, but begin at {}",
@@ -189,8 +196,9 @@ impl Log {
     }
 
     /// The size of the data in the entries (from, to] that have this term.
-    pub(crate) fn payload_bytes(&self, from: u64, to: u64, term: u64) -> u64 {
-        (from + 1..=to)
+    pub(crate) fn payload_bytes(&self, from: LogIndex, to: LogIndex, term: Term) -> u64 {
+        (from + 1)
+            .through(to)
             .filter_map(|index| self.entry(index))
             .filter(|entry| entry.term == term)
             .map(|entry| entry.data.len() as u64)
@@ -229,11 +237,11 @@ impl Log {
     /// The entries must be consecutive from `index + 1` on, which `step` has checked.
     pub(crate) fn maybe_append(
         &mut self,
-        index: u64,
-        term: u64,
+        index: LogIndex,
+        term: Term,
         mut entries: Vec<Entry>,
-        commit: u64,
-    ) -> Option<u64> {
+        commit: LogIndex,
+    ) -> Option<LogIndex> {
         if !self.matches(index, term) {
             return None;
         }
@@ -251,7 +259,7 @@ impl Log {
     }
 
     /// Drops the entry at `from` and all after it. Writes in progress no longer prove them.
-    fn truncate(&mut self, from: u64) {
+    fn truncate(&mut self, from: LogIndex) {
         invariant!(
             from > self.commit,
             "entry {from} would be replaced, but entries up to {} are committed",
@@ -264,7 +272,7 @@ impl Log {
         }
     }
 
-    fn forget_writes_from(&mut self, from: u64) {
+    fn forget_writes_from(&mut self, from: LogIndex) {
         self.taken = self.taken.min(from - 1);
         self.durable = self.durable.min(from - 1);
         for write in &mut self.writes {
@@ -273,7 +281,7 @@ impl Log {
     }
 
     /// Raises the commit index. The caller has checked that the entries exist.
-    pub(crate) fn commit_to(&mut self, commit: u64) {
+    pub(crate) fn commit_to(&mut self, commit: LogIndex) {
         invariant!(
             commit <= self.last(),
             "entry {commit} would be committed, but the last entry is {}",
@@ -307,7 +315,7 @@ impl Log {
 
     /// Records that the application has installed a snapshot. If a newer one has arrived in the meantime, no entries
     /// are handed out before that is installed, too.
-    pub(crate) fn installed(&mut self, index: u64) {
+    pub(crate) fn installed(&mut self, index: LogIndex) {
         self.check_applied(index);
         if matches!(self.pending, Pending::Installing(awaited) if awaited == index) {
             self.pending = Pending::None;
@@ -317,7 +325,7 @@ impl Log {
     }
 
     /// Records that the application has applied the entries up to `index`.
-    pub(crate) fn applied_to(&mut self, index: u64) {
+    pub(crate) fn applied_to(&mut self, index: LogIndex) {
         self.check_applied(index);
         debug_assert!(
             index <= self.handed,
@@ -327,7 +335,7 @@ impl Log {
         self.applied = self.applied.max(index.min(self.handed));
     }
 
-    fn check_applied(&self, index: u64) {
+    fn check_applied(&self, index: LogIndex) {
         invariant!(
             index <= self.commit,
             "entry {index} was applied, but only entries up to {} are committed",
@@ -337,13 +345,14 @@ impl Log {
 
     /// Whether a membership change is committed but not yet applied.
     pub(crate) fn has_unapplied_conf_change(&self) -> bool {
-        (self.applied + 1..=self.commit)
+        (self.applied + 1)
+            .through(self.commit)
             .filter_map(|index| self.entry(index))
             .any(|entry| entry.kind != EntryKind::Normal)
     }
 
     /// Drops entries up to `index`, but none that is still needed. Returns the new base.
-    pub(crate) fn compact(&mut self, index: u64) -> u64 {
+    pub(crate) fn compact(&mut self, index: LogIndex) -> LogIndex {
         let index = index.min(self.applied).min(self.durable);
         if index > self.base.0
             && let Some(term) = self.term(index)
@@ -360,11 +369,11 @@ impl Log {
     }
 
     /// The last entry that may be applied. With `own_disk`, it must be on this member's disk first.
-    fn appliable(&self, own_disk: bool) -> u64 {
+    fn appliable(&self, own_disk: bool) -> LogIndex {
         match self.pending {
             Pending::None if own_disk => self.commit.min(self.durable),
             Pending::None => self.commit,
-            _ => 0,
+            _ => LogIndex::ZERO,
         }
     }
 
@@ -406,7 +415,7 @@ impl Log {
     }
 
     /// Begins a write of everything that was taken so far, and of this term. Returns its number.
-    pub(crate) fn begin_write(&mut self, term: u64) -> u64 {
+    pub(crate) fn begin_write(&mut self, term: Term) -> u64 {
         debug_assert_eq!(self.taken, self.last(), "a write covers all of the log");
         self.writes_begun += 1;
         self.writes.push_back(Write {
@@ -424,7 +433,7 @@ impl Log {
 
     /// Records that the writes up to this number are durable. Returns the term of the last one, unless they were known
     /// to be.
-    pub(crate) fn persisted(&mut self, number: u64) -> Option<u64> {
+    pub(crate) fn persisted(&mut self, number: u64) -> Option<Term> {
         debug_assert!(number <= self.writes_begun, "write {number} was never begun");
         let mut term = None;
         while let Some(write) = self.writes.front()
@@ -470,8 +479,8 @@ mod tests {
 
     fn entry(index: u64, term: u64) -> Entry {
         Entry {
-            index,
-            term,
+            index: LogIndex(index),
+            term: Term(term),
             ..Entry::default()
         }
     }
@@ -480,7 +489,7 @@ mod tests {
     fn a_broken_rule_stops_the_member() {
         let check = |break_rule: fn(&mut Log), expected| {
             let entries = (11..=14).map(|index| entry(index, 1)).collect();
-            let mut log = Log::new((10, 1), entries, 13, 12);
+            let mut log = Log::new((LogIndex(10), Term(1)), entries, LogIndex(13), LogIndex(12));
             log.check();
             check_panics(
                 || {
@@ -492,27 +501,27 @@ mod tests {
         };
         check(
             |log| {
-                let _ = log.maybe_append(12, 1, vec![entry(13, 2)], 0);
+                let _ = log.maybe_append(LogIndex(12), Term(1), vec![entry(13, 2)], LogIndex::ZERO);
             },
             "entry 13 would be replaced, but entries up to 13 are committed",
         );
-        check(|log| log.commit_to(15), "entry 15 would be committed");
+        check(|log| log.commit_to(LogIndex(15)), "entry 15 would be committed");
         check(
             |log| {
                 log.restore(Snapshot {
-                    index: 13,
+                    index: LogIndex(13),
                     ..Snapshot::default()
                 });
             },
             "a snapshot at 13 would replace",
         );
-        check(|log| log.applied_to(14), "entry 14 was applied");
-        check(|log| log.installed(14), "entry 14 was applied");
-        check(|log| log.base.0 = 13, "contradicts itself");
-        check(|log| log.applied = 13, "contradicts itself");
-        check(|log| log.handed = 14, "contradicts itself");
-        check(|log| log.commit = 15, "contradicts itself");
-        check(|log| log.durable = 15, "contradicts itself");
-        check(|log| log.taken = 15, "contradicts itself");
+        check(|log| log.applied_to(LogIndex(14)), "entry 14 was applied");
+        check(|log| log.installed(LogIndex(14)), "entry 14 was applied");
+        check(|log| log.base.0 = LogIndex(13), "contradicts itself");
+        check(|log| log.applied = LogIndex(13), "contradicts itself");
+        check(|log| log.handed = LogIndex(14), "contradicts itself");
+        check(|log| log.commit = LogIndex(15), "contradicts itself");
+        check(|log| log.durable = LogIndex(15), "contradicts itself");
+        check(|log| log.taken = LogIndex(15), "contradicts itself");
     }
 }

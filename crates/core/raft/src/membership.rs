@@ -3,27 +3,29 @@
 //! The rules are those of go.etcd.io/raft/v3 confchange/confchange.go (Simple) and raft.go (switchToConfig). There are
 //! no joint configurations.
 
+use types::{LogIndex, MemberId};
+
 use crate::core::Raft;
 use crate::error::Fatal;
-use crate::message::{ConfChange, ConfChangeKind, ConfState, NONE};
+use crate::message::{ConfChange, ConfChangeKind, ConfState};
 use crate::output::Role;
 
 impl Raft {
     /// Applies a committed membership change and returns the new membership. Call it for each committed
     /// [`crate::EntryKind::ConfChange`] entry, with the index of the entry, before [`Raft::applied`] covers it. If the
-    /// application refused the change, set its `node_id` to [`NONE`].
+    /// application refused the change, set its `node_id` to [`MemberId::NONE`].
     ///
     /// A change that a received snapshot already contains does nothing: the application may still be at an earlier
     /// entry when the snapshot arrives.
     ///
     /// A leader that is removed stays leader, without counting its own vote, until it is stopped. etcd stops a removed
     /// member after one second; by then its followers know that the removal is committed.
-    pub fn apply_conf_change(&mut self, index: u64, change: ConfChange) -> Result<ConfState, Fatal> {
+    pub fn apply_conf_change(&mut self, index: LogIndex, change: ConfChange) -> Result<ConfState, Fatal> {
         if index <= self.members_index {
             return Ok(self.conf_state());
         }
         let id = change.node_id;
-        if id != NONE {
+        if id != MemberId::NONE {
             match change.kind {
                 ConfChangeKind::AddNode => self.add_member(id, false),
                 ConfChangeKind::AddLearnerNode => {
@@ -43,7 +45,7 @@ impl Raft {
         Ok(self.conf_state())
     }
 
-    fn refuse_last_voter(&self, id: u64) -> Result<(), Fatal> {
+    fn refuse_last_voter(&self, id: MemberId) -> Result<(), Fatal> {
         let mut voters = self.peers.iter().filter(|peer| !peer.learner);
         let last = voters.next().is_some_and(|peer| peer.id == id) && voters.next().is_none();
         if last {
@@ -54,7 +56,7 @@ impl Raft {
     }
 
     /// Adds a member. A member that exists becomes a voter or a learner and keeps its progress.
-    fn add_member(&mut self, id: u64, learner: bool) {
+    fn add_member(&mut self, id: MemberId, learner: bool) {
         match self.peers.binary_search_by_key(&id, |peer| peer.id) {
             Ok(position) => self.peers[position].learner = learner,
             Err(position) => {
@@ -85,17 +87,17 @@ impl Raft {
         }
         self.confirm_reads();
         if self.peer(self.transferee).is_none_or(|peer| peer.learner) {
-            self.transferee = NONE;
+            self.transferee = MemberId::NONE;
         }
     }
 
     /// Replaces the whole membership.
     pub(crate) fn restore_members(&mut self, members: &ConfState) {
         self.peers.clear();
-        for id in members.voters.iter().filter(|id| **id != NONE) {
+        for id in members.voters.iter().filter(|id| **id != MemberId::NONE) {
             self.add_member(*id, false);
         }
-        for id in members.learners.iter().filter(|id| **id != NONE) {
+        for id in members.learners.iter().filter(|id| **id != MemberId::NONE) {
             self.add_member(*id, true);
         }
     }

@@ -4,9 +4,7 @@
 //! not known here. Entry data are [`Bytes`], which are shared and never copied.
 
 use bytes::Bytes;
-
-/// The ID that no member has. Stands for "no leader", "no vote" and "no change".
-pub const NONE: u64 = 0;
+use types::{LogIndex, MemberId, Term};
 
 /// The kind of an entry (raftpb.EntryType).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -44,9 +42,9 @@ pub struct Entry {
     /// Whether the entry has data of the application or a membership change.
     pub kind: EntryKind,
     /// The term of the leader that appended it; 0 while it is a forwarded proposal.
-    pub term: u64,
+    pub term: Term,
     /// The index in the raft log, counted from 1; 0 while it is a forwarded proposal.
-    pub index: u64,
+    pub index: LogIndex,
     /// The payload, shared and never copied.
     pub data: Bytes,
 }
@@ -61,7 +59,7 @@ impl Entry {
         } else {
             1 + varint_bytes(data) + data
         };
-        field(u64::from(self.kind.wire())) + field(self.term) + field(self.index) + data
+        field(u64::from(self.kind.wire())) + field(self.term.0) + field(self.index.0) + data
     }
 }
 
@@ -74,24 +72,24 @@ fn varint_bytes(number: u64) -> u64 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HardState {
     /// The latest term that the member has seen.
-    pub term: u64,
-    /// The member that it voted for in that term, or [`NONE`].
-    pub vote: u64,
+    pub term: Term,
+    /// The member that it voted for in that term, or [`MemberId::NONE`].
+    pub vote: MemberId,
     /// The commit index. It may be older than the real one: it is written, but never synced for its own sake.
-    pub commit: u64,
+    pub commit: LogIndex,
 }
 
 /// The membership as of some entry (raftpb.ConfState). Lists that this crate makes are sorted and have no duplicates.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConfState {
     /// The IDs of the members that vote.
-    pub voters: Vec<u64>,
+    pub voters: Vec<MemberId>,
     /// The IDs of the members that only receive the raft log.
-    pub learners: Vec<u64>,
+    pub learners: Vec<MemberId>,
     /// Only in a joint configuration, which no etcd has: must be empty.
-    pub voters_outgoing: Vec<u64>,
+    pub voters_outgoing: Vec<MemberId>,
     /// Only in a joint configuration, which no etcd has: must be empty.
-    pub learners_next: Vec<u64>,
+    pub learners_next: Vec<MemberId>,
     /// Only in a joint configuration, which no etcd has: must be false.
     pub auto_leave: bool,
 }
@@ -103,7 +101,7 @@ impl ConfState {
     }
 
     /// Whether the member is a voter or a learner.
-    pub fn contains(&self, id: u64) -> bool {
+    pub fn contains(&self, id: MemberId) -> bool {
         self.voters.contains(&id) || self.learners.contains(&id)
     }
 }
@@ -145,18 +143,18 @@ impl ConfChangeKind {
 pub struct ConfChange {
     /// The kind of the change.
     pub kind: ConfChangeKind,
-    /// The member that is changed. [`NONE`] makes the change do nothing: the application refused it when it applied the
+    /// The member that is changed. [`MemberId::NONE`] makes the change do nothing: the application refused it when it applied the
     /// entry.
-    pub node_id: u64,
+    pub node_id: MemberId,
 }
 
 /// The state of the application as of some entry (raftpb.Snapshot).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Snapshot {
     /// The index of the last entry that is part of the state.
-    pub index: u64,
+    pub index: LogIndex,
     /// The term of that entry.
-    pub term: u64,
+    pub term: Term,
     /// The membership after that entry.
     pub conf_state: ConfState,
     /// Data of the application, which the core only carries.
@@ -282,45 +280,45 @@ pub struct Message {
     /// The kind of the message, which says what the other fields mean.
     pub kind: MessageKind,
     /// The ID of the receiver.
-    pub to: u64,
+    pub to: MemberId,
     /// The ID of the sender; for [`MessageKind::TransferLeader`] the member that is to become leader.
-    pub from: u64,
+    pub from: MemberId,
     /// The sender's term. For requests for votes the term of the election; 0 in proposals and read requests.
-    pub term: u64,
+    pub term: Term,
     /// The term of the entry at `index`; in a rejected append the term of the entry at `reject_hint`.
-    pub log_term: u64,
+    pub log_term: Term,
     /// An index in the raft log. See [`MessageKind`] for its meaning.
-    pub index: u64,
+    pub index: LogIndex,
     /// The entries to append or to propose, or one entry with the context of a read.
     pub entries: Vec<Entry>,
     /// The commit index that the receiver may take over.
-    pub commit: u64,
+    pub commit: LogIndex,
     /// The snapshot of a [`MessageKind::Snapshot`]. The core sets only the lowest index that will do, and no
     /// membership. The caller replaces it by a snapshot of the application at that index or a later one.
     pub snapshot: Option<Snapshot>,
     /// Whether the response refuses the request.
     pub reject: bool,
     /// In a rejected append, the last index at which the two raft logs may still agree.
-    pub reject_hint: u64,
+    pub reject_hint: LogIndex,
     /// The context of heartbeats and their responses, and of votes that a leadership transfer asks for.
     pub context: Bytes,
 }
 
 impl Message {
     /// A message in which all other fields are empty.
-    pub fn new(kind: MessageKind, to: u64, from: u64, term: u64) -> Message {
+    pub fn new(kind: MessageKind, to: MemberId, from: MemberId, term: Term) -> Message {
         Message {
             kind,
             to,
             from,
             term,
-            log_term: 0,
-            index: 0,
+            log_term: Term::ZERO,
+            index: LogIndex::ZERO,
             entries: Vec::new(),
-            commit: 0,
+            commit: LogIndex::ZERO,
             snapshot: None,
             reject: false,
-            reject_hint: 0,
+            reject_hint: LogIndex::ZERO,
             context: Bytes::new(),
         }
     }

@@ -1,5 +1,7 @@
 //! The output of the core: work for the caller, and the status of a member.
 
+use types::{LogIndex, MemberId, Term};
+
 use crate::message::{Entry, HardState, Message, Snapshot};
 
 /// A read of old entries from the WAL for one follower.
@@ -9,13 +11,13 @@ use crate::message::{Entry, HardState, Message, Snapshot};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CatchUpRead {
     /// The ID of the follower.
-    pub id: u64,
+    pub id: MemberId,
     /// The term of the entries, and of the entry before them.
-    pub term: u64,
+    pub term: Term,
     /// The index before the first entry to read.
-    pub previous: u64,
+    pub previous: LogIndex,
     /// The last entry to read. Fewer entries are enough.
-    pub last: u64,
+    pub last: LogIndex,
     /// The limit for the size of the entries together. One entry may exceed it.
     pub bytes_max: u64,
 }
@@ -37,8 +39,8 @@ pub enum Role {
 /// Leader and role. They are not persisted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SoftState {
-    /// The leader's ID, or [`crate::NONE`] if it is unknown.
-    pub leader: u64,
+    /// The leader's ID, or [`MemberId::NONE`] if it is unknown.
+    pub leader: MemberId,
     /// The role of this member.
     pub role: Role,
 }
@@ -49,7 +51,7 @@ pub struct ReadState {
     /// The number that was passed to [`crate::Raft::read_index`].
     pub context: u64,
     /// The index that must be applied first.
-    pub index: u64,
+    pub index: LogIndex,
 }
 
 /// A message to another member, and the write that it has to wait for.
@@ -80,9 +82,9 @@ pub struct Output {
     pub hard_state: Option<HardState>,
     /// Messages to other members, in the order in which they should leave.
     pub messages: Vec<Outgoing>,
-    /// Entries to apply, in order, each once. In a cluster with several voters they may be on the disks of a quorum
-    /// before they are on this member's: their effects must not become durable before [`crate::Raft::durable_index`]
-    /// has reached them. A lone voter gets them only after [`crate::Raft::persisted`].
+    /// Entries to apply, in order, each once. A lone voter gets them only after [`crate::Raft::persisted`]. Any other
+    /// member, including a learner, may get them before they are on its own disk: their effects must not become durable
+    /// before [`crate::Raft::durable_index`] has reached them.
     pub committed: Vec<Entry>,
     /// Reads whose index is now known.
     pub read_states: Vec<ReadState>,
@@ -106,13 +108,13 @@ pub enum PeerState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerStatus {
     /// The member's ID.
-    pub id: u64,
+    pub id: MemberId,
     /// Whether the member is a learner.
     pub learner: bool,
     /// The last entry that is known to be on the member's disk.
-    pub matched: u64,
+    pub matched: LogIndex,
     /// The index of the next entry to send.
-    pub next: u64,
+    pub next: LogIndex,
     /// How the leader replicates to the member.
     pub state: PeerState,
     /// Whether the member has responded since the leader last checked for a quorum.
@@ -120,7 +122,7 @@ pub struct PeerStatus {
     /// Whether entries are held back until the member responds.
     pub paused: bool,
     /// The index of the snapshot that is being sent to the member; 0 if there is none.
-    pub pending_snapshot: u64,
+    pub pending_snapshot: LogIndex,
     /// The number of in-flight append messages.
     pub inflight_messages: usize,
 }
@@ -129,17 +131,17 @@ pub struct PeerStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// The member's ID.
-    pub id: u64,
+    pub id: MemberId,
     /// Term, vote and commit.
     pub hard_state: HardState,
     /// Leader and role.
     pub soft_state: SoftState,
     /// The applied index.
-    pub applied: u64,
+    pub applied: LogIndex,
     /// The index of the last entry.
-    pub last_index: u64,
-    /// The member that leadership is being transferred to; [`crate::NONE`] if there is no transfer.
-    pub transferee: u64,
+    pub last_index: LogIndex,
+    /// The member that leadership is being transferred to; [`MemberId::NONE`] if there is no transfer.
+    pub transferee: MemberId,
     /// The number of ticks without a leader after which the member campaigns. Includes the random part.
     pub election_timeout: u32,
     /// The members, sorted by ID. Only a leader keeps their progress up to date.

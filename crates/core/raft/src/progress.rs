@@ -5,26 +5,28 @@
 
 use std::collections::VecDeque;
 
+use types::{LogIndex, MemberId};
+
 use crate::output::PeerState;
 
 /// The state of one member. The leader has one for itself, too.
 #[derive(Debug)]
 pub(crate) struct Progress {
-    pub(crate) id: u64,
+    pub(crate) id: MemberId,
     pub(crate) learner: bool,
     /// The last entry that is known to be durable on the member, and the same as the leader's.
-    pub(crate) matched: u64,
+    pub(crate) matched: LogIndex,
     /// The index of the next entry to send. Invariant: `matched < next`.
-    pub(crate) next: u64,
+    pub(crate) next: LogIndex,
     /// The commit index that was sent last.
-    sent_commit: u64,
+    sent_commit: LogIndex,
     pub(crate) state: PeerState,
     /// The index of the snapshot that is being sent; 0 outside of [`PeerState::Snapshot`].
-    pub(crate) pending_snapshot: u64,
+    pub(crate) pending_snapshot: LogIndex,
     /// The index of the last snapshot that was sent. Entries after it may come from the WAL; see `catch_up`.
-    pub(crate) catch_up_from: Option<u64>,
+    pub(crate) catch_up_from: Option<LogIndex>,
     /// A catch-up read for the entries after this index is under way.
-    pub(crate) reading_after: Option<u64>,
+    pub(crate) reading_after: Option<LogIndex>,
     /// Whether the member has responded since the last check for a quorum.
     pub(crate) recent_active: bool,
     /// Whether appends wait for a response of the member.
@@ -39,15 +41,15 @@ pub(crate) struct Progress {
 impl Progress {
     /// The state of a new member. It counts as active at first: the leader must not step down because of a member that
     /// could not respond yet.
-    pub(crate) fn new(id: u64, learner: bool, last_index: u64, inflights: Inflights) -> Progress {
+    pub(crate) fn new(id: MemberId, learner: bool, last_index: LogIndex, inflights: Inflights) -> Progress {
         Progress {
             id,
             learner,
-            matched: 0,
-            next: last_index.max(1),
-            sent_commit: 0,
+            matched: LogIndex::ZERO,
+            next: last_index.max(LogIndex(1)),
+            sent_commit: LogIndex::ZERO,
             state: PeerState::Probe,
-            pending_snapshot: 0,
+            pending_snapshot: LogIndex::ZERO,
             catch_up_from: None,
             reading_after: None,
             recent_active: true,
@@ -59,10 +61,10 @@ impl Progress {
     }
 
     /// Starts again for a new term or role. Only ID and kind of the member stay.
-    pub(crate) fn reset(&mut self, last_index: u64) {
-        self.matched = 0;
+    pub(crate) fn reset(&mut self, last_index: LogIndex) {
+        self.matched = LogIndex::ZERO;
         self.next = last_index + 1;
-        self.sent_commit = 0;
+        self.sent_commit = LogIndex::ZERO;
         self.enter(PeerState::Probe);
         self.catch_up_from = None;
         self.reading_after = None;
@@ -73,7 +75,7 @@ impl Progress {
 
     fn enter(&mut self, state: PeerState) {
         self.paused = false;
-        self.pending_snapshot = 0;
+        self.pending_snapshot = LogIndex::ZERO;
         self.state = state;
         self.inflights.clear();
     }
@@ -93,7 +95,7 @@ impl Progress {
     }
 
     /// Stops sending entries until the snapshot has arrived.
-    pub(crate) fn become_snapshot(&mut self, index: u64) {
+    pub(crate) fn become_snapshot(&mut self, index: LogIndex) {
         self.enter(PeerState::Snapshot);
         self.pending_snapshot = index;
         self.next = index + 1;
@@ -119,18 +121,18 @@ impl Progress {
     }
 
     /// Whether the member could commit more entries if it got this commit index now.
-    pub(crate) fn can_bump_commit(&self, commit: u64) -> bool {
+    pub(crate) fn can_bump_commit(&self, commit: LogIndex) -> bool {
         commit > self.sent_commit && self.sent_commit < self.next - 1
     }
 
     /// Records that a message with this commit index was sent. The index may be lower than the last one, because a
     /// heartbeat carries only what the member is known to have.
-    pub(crate) fn sent_commit(&mut self, commit: u64) {
+    pub(crate) fn sent_commit(&mut self, commit: LogIndex) {
         self.sent_commit = commit;
     }
 
     /// Records that the raft logs agree up to `index`. Returns whether that is new.
-    pub(crate) fn update(&mut self, index: u64) -> bool {
+    pub(crate) fn update(&mut self, index: LogIndex) -> bool {
         if index <= self.matched {
             return false;
         }
@@ -142,7 +144,7 @@ impl Progress {
 
     /// Moves `next` back after the member rejected the entries that follow `rejected`. `hint` is the last index at
     /// which the raft logs may agree. Returns false for an outdated rejection.
-    pub(crate) fn decrease(&mut self, rejected: u64, hint: u64) -> bool {
+    pub(crate) fn decrease(&mut self, rejected: LogIndex, hint: LogIndex) -> bool {
         if self.state == PeerState::Replicate {
             if rejected <= self.matched {
                 return false;
@@ -170,7 +172,7 @@ impl Progress {
 /// The in-flight append messages to one member: last index and size of each, oldest first.
 #[derive(Debug, Clone)]
 pub(crate) struct Inflights {
-    window: VecDeque<(u64, u64)>,
+    window: VecDeque<(LogIndex, u64)>,
     bytes: u64,
     messages_max: usize,
     bytes_max: u64,
@@ -186,14 +188,14 @@ impl Inflights {
         }
     }
 
-    pub(crate) fn add(&mut self, index: u64, bytes: u64) {
+    pub(crate) fn add(&mut self, index: LogIndex, bytes: u64) {
         debug_assert!(!self.is_full(), "nothing is sent into a full window");
         self.window.push_back((index, bytes));
         self.bytes += bytes;
     }
 
     /// Removes the messages up to this index, which the member has confirmed.
-    pub(crate) fn free_to(&mut self, index: u64) {
+    pub(crate) fn free_to(&mut self, index: LogIndex) {
         while let Some(&(last, bytes)) = self.window.front() {
             if last > index {
                 break;
@@ -219,12 +221,14 @@ impl Inflights {
 
 #[cfg(test)]
 mod tests {
+    use types::{LogIndex, MemberId};
+
     use super::{Inflights, Progress};
     use crate::output::PeerState;
 
     fn replicating(matched: u64) -> Progress {
-        let mut progress = Progress::new(2, false, 10, Inflights::new(3, 100));
-        progress.update(matched);
+        let mut progress = Progress::new(MemberId(2), false, LogIndex(10), Inflights::new(3, 100));
+        progress.update(LogIndex(matched));
         progress.become_replicate();
         progress
     }
@@ -232,22 +236,22 @@ mod tests {
     #[test]
     fn the_window_is_bounded_by_messages_and_by_bytes() {
         let mut window = Inflights::new(3, 100);
-        window.add(1, 10);
-        window.add(2, 10);
+        window.add(LogIndex(1), 10);
+        window.add(LogIndex(2), 10);
         assert!(!window.is_full());
-        window.add(5, 10);
+        window.add(LogIndex(5), 10);
         assert!(window.is_full());
-        window.free_to(1);
+        window.free_to(LogIndex(1));
         assert_eq!((window.len(), window.is_full()), (2, false));
-        window.add(6, 80);
-        window.free_to(4);
+        window.add(LogIndex(6), 80);
+        window.free_to(LogIndex(4));
         assert_eq!((window.len(), window.is_full()), (2, false));
-        window.add(7, 10);
-        window.free_to(5);
+        window.add(LogIndex(7), 10);
+        window.free_to(LogIndex(5));
         assert_eq!(window.len(), 2);
-        window.add(8, 10);
+        window.add(LogIndex(8), 10);
         assert!(window.is_full(), "100 bytes are on their way");
-        window.free_to(8);
+        window.free_to(LogIndex(8));
         assert_eq!((window.len(), window.bytes), (0, 0));
     }
 
@@ -259,49 +263,53 @@ mod tests {
             progress.sent_entries(1, 1);
         }
         assert!(progress.is_paused());
-        assert_eq!(progress.next, 9);
-        progress.inflights.free_to(6);
-        assert!(progress.update(6));
+        assert_eq!(progress.next, LogIndex(9));
+        progress.inflights.free_to(LogIndex(6));
+        assert!(progress.update(LogIndex(6)));
         assert!(!progress.is_paused());
     }
 
     #[test]
     fn a_probe_sends_one_message_and_only_its_own_rejection_counts() {
-        let mut progress = Progress::new(2, false, 10, Inflights::new(3, 100));
-        assert_eq!(progress.next, 10);
+        let mut progress = Progress::new(MemberId(2), false, LogIndex(10), Inflights::new(3, 100));
+        assert_eq!(progress.next, LogIndex(10));
         progress.sent_entries(0, 0);
         assert!(!progress.is_paused(), "an empty probe does not pause");
         progress.sent_entries(2, 2);
         assert!(progress.is_paused());
-        assert!(!progress.decrease(7, 3), "an answer to an older probe");
-        assert!(progress.decrease(9, 3));
-        assert_eq!((progress.next, progress.is_paused()), (4, false));
-        assert!(progress.decrease(3, 9));
-        assert_eq!(progress.next, 3, "the hint cannot move it forward");
+        assert!(
+            !progress.decrease(LogIndex(7), LogIndex(3)),
+            "an answer to an older probe"
+        );
+        assert!(progress.decrease(LogIndex(9), LogIndex(3)));
+        assert_eq!((progress.next, progress.is_paused()), (LogIndex(4), false));
+        assert!(progress.decrease(LogIndex(3), LogIndex(9)));
+        assert_eq!(progress.next, LogIndex(3), "the hint cannot move it forward");
     }
 
     #[test]
     fn a_rejection_in_a_stream_counts_only_beyond_what_matches() {
         let mut progress = replicating(5);
         progress.sent_entries(4, 4);
-        assert!(!progress.decrease(5, 0));
-        assert!(progress.decrease(9, 0));
-        assert_eq!(progress.next, 6);
+        assert!(!progress.decrease(LogIndex(5), LogIndex::ZERO));
+        assert!(progress.decrease(LogIndex(9), LogIndex::ZERO));
+        assert_eq!(progress.next, LogIndex(6));
     }
 
     #[test]
     fn probing_begins_after_a_snapshot_that_arrived() {
         let mut progress = replicating(5);
-        progress.become_snapshot(20);
+        progress.become_snapshot(LogIndex(20));
         assert!(progress.is_paused());
-        assert_eq!(progress.next, 21);
+        assert_eq!(progress.next, LogIndex(21));
         progress.become_probe();
-        assert_eq!((progress.state, progress.next), (PeerState::Probe, 21));
-        progress.become_snapshot(30);
-        progress.pending_snapshot = 0;
+        assert_eq!((progress.state, progress.next), (PeerState::Probe, LogIndex(21)));
+        progress.become_snapshot(LogIndex(30));
+        progress.pending_snapshot = LogIndex::ZERO;
         progress.become_probe();
         assert_eq!(
-            progress.next, 6,
+            progress.next,
+            LogIndex(6),
             "after a failed snapshot, probing starts where it was"
         );
     }
@@ -310,13 +318,13 @@ mod tests {
     fn the_same_commit_index_is_not_sent_twice() {
         let mut progress = replicating(5);
         progress.sent_entries(4, 4);
-        assert!(progress.can_bump_commit(7));
-        progress.sent_commit(7);
-        assert!(!progress.can_bump_commit(7));
-        assert!(progress.can_bump_commit(8));
-        progress.sent_commit(9);
+        assert!(progress.can_bump_commit(LogIndex(7)));
+        progress.sent_commit(LogIndex(7));
+        assert!(!progress.can_bump_commit(LogIndex(7)));
+        assert!(progress.can_bump_commit(LogIndex(8)));
+        progress.sent_commit(LogIndex(9));
         assert!(
-            !progress.can_bump_commit(12),
+            !progress.can_bump_commit(LogIndex(12)),
             "it cannot commit what it was not sent"
         );
     }

@@ -1,23 +1,24 @@
 //! Read indexes for linearizable reads, on the leader and on followers.
 //!
 //! The rules are those of go.etcd.io/raft/v3 v3.7.0 raft.go (MsgReadIndex, MsgReadIndexResp), with one difference: a
-//! lone voter, too, answers only after its first commit in the term. After a restart, its commit index is that of the
-//! last hard state that reached the disk. Acknowledged writes may follow it, and a read at that index would miss them.
+//! lone voter, too, answers only after its first commit in the term. After a restart, its commit index may be as old as
+//! the last hard state that reached the disk. Acknowledged writes may follow it, and a read at that index would miss them.
 
 use bytes::Bytes;
+use types::{LogIndex, MemberId, Term};
 
 use crate::core::Raft;
 use crate::error::Dropped;
-use crate::message::{Entry, Message, MessageKind, NONE};
+use crate::message::{Entry, Message, MessageKind};
 use crate::output::{ReadState, Role};
 use crate::read_queue::ReadRequest;
 
 impl Raft {
-    pub(crate) fn handle_read_index(&mut self, from: u64, context: Bytes) -> Result<(), Dropped> {
+    pub(crate) fn handle_read_index(&mut self, from: MemberId, context: Bytes) -> Result<(), Dropped> {
         match self.role {
             Role::Leader => {}
-            Role::Follower if self.leader != NONE => {
-                let mut message = Message::new(MessageKind::ReadIndex, self.leader, from, 0);
+            Role::Follower if self.leader != MemberId::NONE => {
+                let mut message = Message::new(MessageKind::ReadIndex, self.leader, from, Term::ZERO);
                 message.entries = vec![Entry {
                     data: context,
                     ..Entry::default()
@@ -83,7 +84,7 @@ impl Raft {
         }
     }
 
-    fn answer_read(&mut self, request: ReadRequest, index: u64) {
+    fn answer_read(&mut self, request: ReadRequest, index: LogIndex) {
         if request.from == self.config.id {
             if let Ok(context) = request.context[..].try_into() {
                 self.read_states.push(ReadState {

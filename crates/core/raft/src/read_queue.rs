@@ -10,12 +10,13 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use types::{LogIndex, MemberId};
 
 /// One request for a read index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ReadRequest {
     /// The member that asked: this one, or a follower that forwarded the request.
-    pub(crate) from: u64,
+    pub(crate) from: MemberId,
     /// The context that the response returns.
     pub(crate) context: Bytes,
 }
@@ -26,7 +27,7 @@ pub(crate) struct ReadQueue {
     /// Requests that came before the first commit of the term. Until then, the leader does not know the commit index.
     awaiting_commit: Vec<ReadRequest>,
     /// Requests that wait for a quorum, each with its read index.
-    awaiting_quorum: VecDeque<(ReadRequest, u64)>,
+    awaiting_quorum: VecDeque<(ReadRequest, LogIndex)>,
     /// The number of confirmed requests. The newest request has the number `confirmed + awaiting_quorum.len()`.
     confirmed: u64,
 }
@@ -51,7 +52,7 @@ impl ReadQueue {
         std::mem::take(&mut self.awaiting_commit)
     }
 
-    pub(crate) fn wait_for_quorum(&mut self, request: ReadRequest, index: u64) {
+    pub(crate) fn wait_for_quorum(&mut self, request: ReadRequest, index: LogIndex) {
         self.awaiting_quorum.push_back((request, index));
     }
 
@@ -73,7 +74,7 @@ impl ReadQueue {
     }
 
     /// Takes the next request that is confirmed, if a quorum has confirmed all requests up to `number`.
-    pub(crate) fn pop_confirmed(&mut self, number: u64) -> Option<(ReadRequest, u64)> {
+    pub(crate) fn pop_confirmed(&mut self, number: u64) -> Option<(ReadRequest, LogIndex)> {
         if self.confirmed >= number {
             return None;
         }

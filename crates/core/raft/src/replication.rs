@@ -3,18 +3,20 @@
 //! The rules are those of go.etcd.io/raft/v3 raft.go (maybeSendAppend, stepLeader, handleAppendEntries, handleSnapshot,
 //! restore).
 
+use types::{LogIndex, MemberId, Term};
+
 use crate::core::Raft;
 use crate::error::{Dropped, Error, Fatal};
-use crate::message::{Entry, EntryKind, Message, MessageKind, NONE, Snapshot};
+use crate::message::{Entry, EntryKind, Message, MessageKind, Snapshot};
 use crate::output::{PeerState, Role};
 
 impl Raft {
     /// Appends the entries to the raft log if this member is the leader, and forwards them to the leader otherwise.
-    pub(crate) fn handle_propose(&mut self, from: u64, mut entries: Vec<Entry>) -> Result<(), Dropped> {
+    pub(crate) fn handle_propose(&mut self, from: MemberId, mut entries: Vec<Entry>) -> Result<(), Dropped> {
         match self.role {
             Role::Leader => {}
-            Role::Follower if self.leader != NONE => {
-                let mut message = Message::new(MessageKind::Propose, self.leader, from, 0);
+            Role::Follower if self.leader != MemberId::NONE => {
+                let mut message = Message::new(MessageKind::Propose, self.leader, from, Term::ZERO);
                 message.entries = entries;
                 self.send(message);
                 return Ok(());
@@ -24,7 +26,7 @@ impl Raft {
         if self.position(self.config.id).is_none() {
             return Err(Dropped::Removed);
         }
-        if self.transferee != NONE {
+        if self.transferee != MemberId::NONE {
             return Err(Dropped::Transferring);
         }
         // Comes before the check of the size: a membership change that must wait becomes an empty entry.
@@ -43,9 +45,9 @@ impl Raft {
 
     /// Replaces a membership change by an empty entry while an earlier one is not applied. Returns the index of the
     /// last membership change, provided that the entries are appended. (Go remembers that index even if it drops them.)
-    fn gate_conf_changes(&self, entries: &mut [Entry]) -> u64 {
+    fn gate_conf_changes(&self, entries: &mut [Entry]) -> LogIndex {
         let mut pending = self.pending_conf_index;
-        for (index, entry) in (self.log.last() + 1..).zip(entries) {
+        for (index, entry) in (self.log.last() + 1).until(LogIndex::MAX).zip(entries) {
             if entry.kind == EntryKind::Normal {
                 continue;
             }
@@ -84,7 +86,7 @@ impl Raft {
     ///
     /// Counting alone never commits entries of earlier terms (Raft paper, section 5.4.2).
     pub(crate) fn maybe_commit(&mut self) -> bool {
-        let reached = self.reached(|peer| peer.matched);
+        let reached = LogIndex(self.reached(|peer| peer.matched.0));
         let before = self.log.commit();
         if reached <= before || !self.log.matches(reached, self.term) {
             return false;
@@ -242,7 +244,7 @@ impl Raft {
     fn handle_rejection(&mut self, position: usize, message: &Message) {
         // The follower's entry at the hint has this term. It cannot have any entry up to the hint that has a greater
         // term here, so those need no probe.
-        let hint = if message.log_term > 0 {
+        let hint = if message.log_term > Term::ZERO {
             self.log
                 .find_conflict_by_term(message.reject_hint, message.log_term)
                 .0
@@ -366,7 +368,7 @@ impl Raft {
     }
 
     /// Reports that the last message to a member could not be sent.
-    pub fn report_unreachable(&mut self, id: u64) {
+    pub fn report_unreachable(&mut self, id: MemberId) {
         if self.role == Role::Leader
             && let Some(position) = self.position(id)
             && self.peers[position].state == PeerState::Replicate
@@ -378,7 +380,7 @@ impl Raft {
 
     /// Reports whether the snapshot for a member was sent completely. Must be called once for each snapshot message:
     /// until then, the leader sends that member no entries.
-    pub fn report_snapshot(&mut self, id: u64, sent: bool) {
+    pub fn report_snapshot(&mut self, id: MemberId, sent: bool) {
         if self.role == Role::Leader
             && let Some(position) = self.position(id)
             && self.peers[position].state == PeerState::Snapshot
@@ -386,7 +388,7 @@ impl Raft {
             let peer = &mut self.peers[position];
             if !sent {
                 // Probing must not start after a snapshot that did not arrive.
-                peer.pending_snapshot = 0;
+                peer.pending_snapshot = LogIndex::ZERO;
             }
             peer.become_probe();
             // If the snapshot was sent, the response says where to continue. If not, the next heartbeat is early enough
@@ -397,10 +399,10 @@ impl Raft {
 
     /// Transfers leadership to a member, if this one is the leader or knows it. The transfer ends when another member
     /// becomes leader, or after an election timeout.
-    pub fn transfer(&mut self, to: u64) {
+    pub fn transfer(&mut self, to: MemberId) {
         match self.role {
             Role::Leader => self.begin_transfer(to),
-            Role::Follower if self.leader != NONE && to != NONE => {
+            Role::Follower if self.leader != MemberId::NONE && to != MemberId::NONE => {
                 // `from` is the member that is to become leader, not the sender. It may be the present leader: that
                 // ends a transfer to another member.
                 let message = Message::new(MessageKind::TransferLeader, self.leader, to, self.term);
@@ -410,13 +412,13 @@ impl Raft {
         }
     }
 
-    fn begin_transfer(&mut self, to: u64) {
+    fn begin_transfer(&mut self, to: MemberId) {
         let Some(position) = self.position(to) else { return };
         if self.peers[position].learner || self.transferee == to {
             return;
         }
         // A new transfer ends the previous one, even if the new target is this leader.
-        self.transferee = NONE;
+        self.transferee = MemberId::NONE;
         if to == self.config.id {
             return;
         }
@@ -429,7 +431,7 @@ impl Raft {
         }
     }
 
-    fn send_timeout_now(&mut self, to: u64) {
+    fn send_timeout_now(&mut self, to: MemberId) {
         let message = self.message(MessageKind::TimeoutNow, to);
         self.send(message);
     }

@@ -4,10 +4,12 @@
 //! The rules are those of go.etcd.io/raft/v3 raft.go (Step, stepLeader, stepCandidate, stepFollower). Go trusts its
 //! peers. Here, a message that no correct member sends is rejected before it changes anything.
 
+use types::{LogIndex, MemberId, Term};
+
 use crate::config::NUMBER_MAX;
 use crate::core::Raft;
 use crate::error::Error;
-use crate::message::{EntryKind, Message, MessageKind, NONE, Snapshot};
+use crate::message::{EntryKind, Message, MessageKind, Snapshot};
 use crate::output::{ReadState, Role};
 
 /// The maximum number of members in a snapshot. etcd recommends up to seven; a message with a thousand is broken.
@@ -19,7 +21,7 @@ pub(crate) const TRANSFER_CONTEXT: &[u8] = b"CampaignTransfer";
 
 impl Message {
     /// The term of the election, if this message belongs to a leadership transfer.
-    pub fn transfer_term(&self) -> Option<u64> {
+    pub fn transfer_term(&self) -> Option<Term> {
         match self.kind {
             MessageKind::TimeoutNow => self.term.checked_add(1),
             MessageKind::Vote if self.context == TRANSFER_CONTEXT => Some(self.term),
@@ -98,7 +100,7 @@ impl Raft {
         match message.kind {
             MessageKind::Append | MessageKind::Heartbeat | MessageKind::Snapshot => {
                 if self.role == Role::Follower {
-                    if self.leader != NONE && self.leader != message.from {
+                    if self.leader != MemberId::NONE && self.leader != message.from {
                         let what = "a second leader in the term";
                         return Err(Error::PeerMisbehaved {
                             from: message.from,
@@ -160,7 +162,10 @@ impl Raft {
             let future =
                 kind == MessageKind::PreVote || (kind == MessageKind::PreVoteResponse && !message.reject);
             if !future {
-                self.become_follower(message.term, if from_leader { message.from } else { NONE });
+                self.become_follower(
+                    message.term,
+                    if from_leader { message.from } else { MemberId::NONE },
+                );
             }
             return true;
         }
@@ -187,15 +192,15 @@ impl Raft {
         if message.to != self.config.id {
             return Err("it is for another member");
         }
-        if message.from == NONE {
+        if message.from == MemberId::NONE {
             return Err("it has no sender");
         }
         let numbers = [
-            message.term,
-            message.log_term,
-            message.index,
-            message.commit,
-            message.reject_hint,
+            message.term.0,
+            message.log_term.0,
+            message.index.0,
+            message.commit.0,
+            message.reject_hint.0,
         ];
         if numbers.iter().any(|number| *number > NUMBER_MAX) {
             return Err("a number is out of range");
@@ -228,7 +233,7 @@ impl Raft {
         if message.from == self.config.id && message.kind != MessageKind::TransferLeader {
             return Err("it is from this member itself");
         }
-        if message.term == 0 {
+        if message.term == Term::ZERO {
             return Err("it has no term");
         }
         match message.kind {
@@ -259,7 +264,7 @@ fn validate_append(message: &Message) -> Result<(), &'static str> {
             return Err("entries whose terms fall");
         }
         (index, term) = (entry.index, entry.term);
-        if index > NUMBER_MAX {
+        if index.0 > NUMBER_MAX {
             return Err("a number is out of range");
         }
     }
@@ -269,8 +274,8 @@ fn validate_append(message: &Message) -> Result<(), &'static str> {
     Ok(())
 }
 
-fn validate_snapshot(snapshot: &Snapshot, term: u64) -> Result<(), &'static str> {
-    if snapshot.index == 0 || snapshot.index > NUMBER_MAX {
+fn validate_snapshot(snapshot: &Snapshot, term: Term) -> Result<(), &'static str> {
+    if snapshot.index == LogIndex::ZERO || snapshot.index.0 > NUMBER_MAX {
         return Err("a snapshot of nothing");
     }
     if snapshot.term > term {
@@ -280,9 +285,9 @@ fn validate_snapshot(snapshot: &Snapshot, term: u64) -> Result<(), &'static str>
     if members.voters.len() + members.learners.len() > MEMBERS_MAX {
         return Err("a snapshot with too many members");
     }
-    let mut ids: Vec<u64> = members.voters.iter().chain(&members.learners).copied().collect();
+    let mut ids: Vec<MemberId> = members.voters.iter().chain(&members.learners).copied().collect();
     ids.sort_unstable();
-    if ids.first() == Some(&NONE) || ids.windows(2).any(|pair| pair[0] == pair[1]) {
+    if ids.first() == Some(&MemberId::NONE) || ids.windows(2).any(|pair| pair[0] == pair[1]) {
         return Err("a snapshot whose members make no sense");
     }
     Ok(())

@@ -3,6 +3,9 @@
 
 use bytes::Bytes;
 use raft::{CatchUpRead, ConfState, Config, Entry, Message, MessageKind, Raft, Restored};
+use types::{LogIndex, MemberId, Term};
+
+use crate::harness::{incoming, member_ids};
 
 /// A leader that is the lone voter, with learner 2 and all entries that it ever wrote.
 struct Leader {
@@ -14,15 +17,15 @@ struct Leader {
 impl Leader {
     fn new() -> Leader {
         let conf_state = ConfState {
-            voters: vec![1],
-            learners: vec![2],
+            voters: vec![MemberId(1)],
+            learners: vec![MemberId(2)],
             ..ConfState::default()
         };
         let restored = Restored {
             conf_state,
             ..Restored::default()
         };
-        let mut raft = Raft::new(Config::new(1, 7), restored).unwrap();
+        let mut raft = Raft::new(Config::new(MemberId(1), 7), restored).unwrap();
         raft.enable_catch_up_reads();
         raft.campaign();
         let mut leader = Leader {
@@ -51,16 +54,16 @@ impl Leader {
 
     /// Writes entries up to this index, and keeps the last two in memory.
     fn write_to(&mut self, index: u64) {
-        while self.raft.last_index() < index {
+        while self.raft.last_index() < LogIndex(index) {
             self.raft.propose(vec![Bytes::from_static(b"data")]).unwrap();
             self.settle();
         }
-        self.raft.compact(index - 2);
+        self.raft.compact(LogIndex(index - 2));
     }
 
     fn hear(&mut self, index: u64, reject: bool) {
-        let mut answer = Message::new(MessageKind::AppendResponse, 1, 2, self.raft.term());
-        answer.index = index;
+        let mut answer = incoming(MessageKind::AppendResponse, self.raft.term());
+        answer.index = LogIndex(index);
         answer.reject = reject;
         self.raft.step(answer).unwrap();
         self.settle();
@@ -71,7 +74,7 @@ impl Leader {
         let wanted = self.raft.take_catch_up_reads();
         assert_eq!(wanted.len(), 1, "{wanted:?}");
         let found = self.disk.iter();
-        let found = found.filter(|entry| entry.index > wanted[0].previous && entry.index <= upto);
+        let found = found.filter(|entry| entry.index > wanted[0].previous && entry.index <= LogIndex(upto));
         self.raft.catch_up_read_done(wanted[0], found.cloned().collect());
         self.settle();
         wanted[0]
@@ -81,8 +84,8 @@ impl Leader {
         let sent = std::mem::take(&mut self.sent);
         sent.into_iter()
             .map(|message| {
-                let indexes = message.entries.iter().map(|entry| entry.index).collect();
-                (message.kind, message.index, indexes)
+                let indexes = message.entries.iter().map(|entry| entry.index.0).collect();
+                (message.kind, message.index.0, indexes)
             })
             .collect()
     }
@@ -94,9 +97,9 @@ fn behind_a_snapshot() -> Leader {
     leader.write_to(10);
     leader.sent();
     // The in-flight messages are lost, and the entries that the learner needs are compacted.
-    leader.hear(leader.raft.last_index(), true);
+    leader.hear(leader.raft.last_index().0, true);
     leader.hear(0, true);
-    leader.raft.report_unreachable(2);
+    leader.raft.report_unreachable(MemberId(2));
     leader.hear(1, true);
     let snapshots = leader.sent();
     assert!(
@@ -104,8 +107,11 @@ fn behind_a_snapshot() -> Leader {
         "{snapshots:?}"
     );
     leader.write_to(30);
-    assert_eq!(Vec::from_iter(leader.raft.catch_up_indexes()), [(2, 10)]);
-    leader.raft.report_snapshot(2, true);
+    assert_eq!(
+        Vec::from_iter(leader.raft.catch_up_indexes()),
+        [(MemberId(2), LogIndex(10))]
+    );
+    leader.raft.report_snapshot(MemberId(2), true);
     leader.hear(10, false);
     leader
 }
@@ -115,11 +121,11 @@ fn entries_written_during_a_snapshot_transfer_come_from_the_wal() {
     let mut leader = behind_a_snapshot();
     assert_eq!(leader.sent(), []);
     let wanted = leader.fetch(20);
-    assert_eq!((wanted.id, wanted.previous, wanted.last), (2, 10, 28));
+    assert_eq!((wanted.id.0, wanted.previous.0, wanted.last.0), (2, 10, 28));
     assert_eq!(leader.sent(), [(MessageKind::Append, 10, (11..=20).collect())]);
     // The next read follows at once. After it, the entries in memory continue.
     let wanted = leader.fetch(28);
-    assert_eq!(wanted.previous, 20);
+    assert_eq!(wanted.previous, LogIndex(20));
     assert_eq!(
         leader.sent(),
         [
@@ -133,19 +139,22 @@ fn entries_written_during_a_snapshot_transfer_come_from_the_wal() {
 #[test]
 fn catch_up_reads_end_where_the_entries_in_memory_begin() {
     let mut leader = behind_a_snapshot();
-    assert!(leader.raft.needs_catch_up_reads(2));
-    assert!(!leader.raft.needs_catch_up_reads(1), "itself");
-    assert!(!leader.raft.needs_catch_up_reads(3), "no member");
+    assert!(leader.raft.needs_catch_up_reads(MemberId(2)));
+    assert!(!leader.raft.needs_catch_up_reads(MemberId(1)), "itself");
+    assert!(!leader.raft.needs_catch_up_reads(MemberId(3)), "no member");
     leader.fetch(20);
-    assert!(leader.raft.needs_catch_up_reads(2));
+    assert!(leader.raft.needs_catch_up_reads(MemberId(2)));
     leader.fetch(28);
-    assert!(!leader.raft.needs_catch_up_reads(2));
+    assert!(!leader.raft.needs_catch_up_reads(MemberId(2)));
     // Entries that were lost on the way are needed again.
     leader.hear(20, true);
-    assert!(leader.raft.needs_catch_up_reads(2));
-    let newer = Message::new(MessageKind::Heartbeat, 1, 2, leader.raft.term() + 1);
+    assert!(leader.raft.needs_catch_up_reads(MemberId(2)));
+    let newer = incoming(MessageKind::Heartbeat, leader.raft.term() + 1);
     leader.raft.step(newer).unwrap();
-    assert!(!leader.raft.needs_catch_up_reads(2), "it is no longer the leader");
+    assert!(
+        !leader.raft.needs_catch_up_reads(MemberId(2)),
+        "it is no longer the leader"
+    );
 }
 
 #[test]
@@ -157,7 +166,7 @@ fn lost_catch_up_entries_are_sent_again() {
     }
     leader.sent();
     assert_eq!(leader.raft.take_catch_up_reads(), []);
-    let heard = Message::new(MessageKind::HeartbeatResponse, 1, 2, leader.raft.term());
+    let heard = incoming(MessageKind::HeartbeatResponse, leader.raft.term());
     leader.raft.step(heard).unwrap();
     leader.settle();
     assert_eq!(leader.sent(), [(MessageKind::Append, 14, vec![])]);
@@ -165,7 +174,7 @@ fn lost_catch_up_entries_are_sent_again() {
     leader.write_to(31);
     assert_eq!(leader.sent(), []);
     leader.hear(14, true);
-    assert_eq!(leader.fetch(20).previous, 10);
+    assert_eq!(leader.fetch(20).previous, LogIndex(10));
 }
 
 #[test]
@@ -189,7 +198,10 @@ fn outdated_catch_up_reads_are_ignored() {
             previous: wanted.previous + 1,
             ..wanted
         },
-        CatchUpRead { id: 3, ..wanted },
+        CatchUpRead {
+            id: MemberId(3),
+            ..wanted
+        },
     ] {
         leader
             .raft
@@ -203,20 +215,20 @@ fn outdated_catch_up_reads_are_ignored() {
 fn a_new_leader_waits_briefly_for_an_entry_of_its_term_before_it_sends_a_snapshot() {
     let restored = Restored {
         conf_state: ConfState {
-            voters: vec![1, 2],
+            voters: member_ids(&[1, 2]),
             ..ConfState::default()
         },
         hard_state: raft::HardState {
-            term: 1,
-            vote: 0,
-            commit: 10,
+            term: Term(1),
+            vote: MemberId::NONE,
+            commit: LogIndex(10),
         },
-        snapshot_index: 10,
-        snapshot_term: 1,
-        applied: 10,
+        snapshot_index: LogIndex(10),
+        snapshot_term: Term(1),
+        applied: LogIndex(10),
         ..Restored::default()
     };
-    let mut config = Config::new(1, 7);
+    let mut config = Config::new(MemberId(1), 7);
     config.pre_vote = false;
     let ticks = config.election_ticks / 2;
     let mut leader = Leader {
@@ -229,7 +241,7 @@ fn a_new_leader_waits_briefly_for_an_entry_of_its_term_before_it_sends_a_snapsho
     leader.settle();
     leader
         .raft
-        .step(Message::new(MessageKind::VoteResponse, 1, 2, 2))
+        .step(incoming(MessageKind::VoteResponse, Term(2)))
         .unwrap();
     leader.settle();
     leader.hear(10, true);
@@ -239,7 +251,7 @@ fn a_new_leader_waits_briefly_for_an_entry_of_its_term_before_it_sends_a_snapsho
         leader.raft.tick();
         leader
             .raft
-            .step(Message::new(MessageKind::HeartbeatResponse, 1, 2, 2))
+            .step(incoming(MessageKind::HeartbeatResponse, Term(2)))
             .unwrap();
         leader.settle();
     }

@@ -6,8 +6,9 @@
 use bytes::Bytes;
 use fastrand::Rng;
 use raft::{ConfState, Config, Entry, EntryKind, Message, MessageKind, Snapshot};
+use types::{LogIndex, MemberId, Term};
 
-use crate::harness::{Node, Restart};
+use crate::harness::{Node, Restart, member_ids};
 
 /// A number that is likely to be a boundary case.
 fn number(rng: &mut Rng, near: u64) -> u64 {
@@ -43,8 +44,8 @@ fn entries(rng: &mut Rng, after: u64, log_term: u64) -> Vec<Entry> {
             };
             Entry {
                 kind,
-                term,
-                index,
+                term: Term(term),
+                index: LogIndex(index),
                 data: Bytes::from(vec![7; rng.usize(..20)]),
             }
         })
@@ -53,34 +54,45 @@ fn entries(rng: &mut Rng, after: u64, log_term: u64) -> Vec<Entry> {
 
 fn message(rng: &mut Rng, node: &mut Node) -> Message {
     let raft = node.raft();
-    let (term, last, commit) = (raft.term(), raft.last_index(), raft.commit_index());
+    let (term, last, commit) = (raft.term().0, raft.last_index().0, raft.commit_index().0);
     let kind = MessageKind::ALL[rng.usize(..MessageKind::ALL.len())];
-    let mut message = Message::new(kind, 1, rng.u64(0..5), number(rng, term + 1));
+    let mut message = Message::new(
+        kind,
+        MemberId(1),
+        MemberId(rng.u64(0..5)),
+        Term(number(rng, term + 1)),
+    );
     message.index = if rng.bool() {
-        rng.u64(commit..=last)
+        LogIndex(rng.u64(commit..=last))
     } else {
-        number(rng, last)
+        LogIndex(number(rng, last))
     };
     message.log_term = match raft.term_at(message.index) {
         Some(term) if rng.u8(..4) > 0 => term,
-        _ => number(rng, term),
+        _ => Term(number(rng, term)),
     };
-    message.entries = entries(rng, message.index, message.log_term);
+    message.entries = entries(rng, message.index.0, message.log_term.0);
     if matches!(kind, MessageKind::ReadIndex | MessageKind::ReadIndexResponse) && rng.u8(..4) > 0 {
         message.entries.truncate(1);
     }
-    message.commit = number(rng, commit + 1);
+    message.commit = LogIndex(number(rng, commit + 1));
     message.reject = rng.bool();
-    message.reject_hint = number(rng, last);
+    message.reject_hint = LogIndex(number(rng, last));
     message.context = Bytes::from(vec![rng.u8(..3); [0, 1, 7, 8, 8, 9, 1000][rng.usize(..7)]]);
     if rng.bool() {
         message.snapshot = Some(Snapshot {
-            index: number(rng, last),
-            term: number(rng, term),
+            index: LogIndex(number(rng, last)),
+            term: Term(number(rng, term)),
             conf_state: ConfState {
-                voters: (0..rng.u64(0..4)).map(|id| number(rng, id + 1)).collect(),
-                learners: (0..rng.u64(0..2)).map(|_| number(rng, 4)).collect(),
-                voters_outgoing: if rng.u8(..16) == 0 { vec![1] } else { Vec::new() },
+                voters: (0..rng.u64(0..4))
+                    .map(|id| MemberId(number(rng, id + 1)))
+                    .collect(),
+                learners: (0..rng.u64(0..2)).map(|_| MemberId(number(rng, 4))).collect(),
+                voters_outgoing: if rng.u8(..16) == 0 {
+                    vec![MemberId(1)]
+                } else {
+                    Vec::new()
+                },
                 ..ConfState::default()
             },
             data: Bytes::from_static(&[0; 8]),
@@ -92,11 +104,11 @@ fn message(rng: &mut Rng, node: &mut Node) -> Message {
 fn run(seed: u64) {
     let mut rng = Rng::with_seed(seed);
     let members = ConfState {
-        voters: vec![1, 2, 3],
-        learners: vec![4],
+        voters: member_ids(&[1, 2, 3]),
+        learners: vec![MemberId(4)],
         ..ConfState::default()
     };
-    let mut config = Config::new(1, seed);
+    let mut config = Config::new(MemberId(1), seed);
     config.inflight_messages_max = 3;
     config.message_bytes_max = 50;
     config.reads_max = 5;
@@ -120,7 +132,7 @@ fn run(seed: u64) {
             25 => drop(node.raft().read_index(step)),
             26..=27 => drop(node.persist()),
             28 => drop(node.apply(3)),
-            29 => node.raft().transfer(rng.u64(..6)),
+            29 => node.raft().transfer(MemberId(rng.u64(..6))),
             30 => node.compact(rng.u64(..3)),
             _ if rng.u8(..4) == 0 => {
                 node.crash(rng.usize(..3), rng.usize(..3));

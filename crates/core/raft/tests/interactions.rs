@@ -21,6 +21,7 @@ use raft::{
     ConfChangeKind, ConfState, Config, Entry, EntryKind, HardState, Message, MessageKind, Output, PeerState,
     Raft, Restored, Role, Snapshot,
 };
+use types::{LogIndex, MemberId, Term};
 
 use crate::go::{self, ReleaseLine};
 use crate::harness::{decode_change, encode_change};
@@ -57,7 +58,7 @@ struct Member {
     inflight_messages_max: usize,
     told: HardState,
     /// The stored entries after `base`, and the snapshot at the applied index.
-    base: u64,
+    base: LogIndex,
     stored: Vec<Entry>,
     state: Snapshot,
 }
@@ -91,14 +92,22 @@ fn number(text: &str) -> u64 {
     text.parse().unwrap_or_else(|_| panic!("{text:?} is no number"))
 }
 
+fn member_id(text: &str) -> MemberId {
+    MemberId(number(text))
+}
+
 /// The term of a member in Go.
-fn term(ours: u64) -> u64 {
-    ours - 1
+fn term(ours: Term) -> u64 {
+    ours.0 - 1
 }
 
 /// The term of an entry in Go.
-fn log_term(ours: u64) -> u64 {
-    if ours == 0 { 0 } else { (ours - 1).max(1) }
+fn log_term(ours: Term) -> u64 {
+    if ours == Term::ZERO {
+        0
+    } else {
+        (ours.0 - 1).max(1)
+    }
 }
 
 /// `name`, `name=value` or `name=(value, value)`.
@@ -109,9 +118,9 @@ fn option(word: &str) -> Option<(&str, Vec<&str>)> {
 }
 
 impl Command {
-    fn numbers(&self) -> Vec<u64> {
+    fn ids(&self) -> Vec<MemberId> {
         let plain = self.words[1..].iter().filter(|word| option(word).is_none());
-        plain.map(|word| number(word)).collect()
+        plain.map(|word| member_id(word)).collect()
     }
 
     fn options(&self) -> impl Iterator<Item = (&str, Vec<&str>)> {
@@ -177,7 +186,7 @@ fn entry_text(entry: &Entry) -> String {
         ConfChangeKind::RemoveNode => "r",
         ConfChangeKind::UpdateNode => "u",
     };
-    format!("{place} EntryConfChange {what}{}", change.node_id)
+    format!("{place} EntryConfChange {what}{}", change.node_id.0)
 }
 
 fn entry_lines(entries: &[Entry]) -> String {
@@ -185,7 +194,12 @@ fn entry_lines(entries: &[Entry]) -> String {
 }
 
 fn snapshot_text(snapshot: &Snapshot) -> String {
-    let list = |ids: &[u64]| ids.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
+    let list = |ids: &[MemberId]| {
+        ids.iter()
+            .map(|id| id.0.to_string())
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
     let members = &snapshot.conf_state;
     format!(
         "Index:{} Term:{} ConfState:Voters:[{}] VotersOutgoing:[] Learners:[{}] LearnersNext:[] AutoLeave:false",
@@ -199,12 +213,12 @@ fn snapshot_text(snapshot: &Snapshot) -> String {
 fn message_text(message: &Message) -> String {
     let Message { from, to, index, .. } = message;
     let kind = message.kind.name();
-    let (term, log_term) = (term(message.term.max(1)), log_term(message.log_term));
-    let mut text = format!("{from}->{to} {kind} Term:{term} Log:{log_term}/{index}");
+    let (term, log_term) = (term(message.term.max(Term(1))), log_term(message.log_term));
+    let mut text = format!("{from:?}->{to:?} {kind} Term:{term} Log:{log_term}/{index}");
     if message.reject {
         write!(text, " Rejected (Hint: {})", message.reject_hint).unwrap();
     }
-    if message.commit > 0 {
+    if message.commit > LogIndex::ZERO {
         write!(text, " Commit:{}", message.commit).unwrap();
     }
     match &message.entries[..] {
@@ -219,15 +233,15 @@ fn message_text(message: &Message) -> String {
 }
 
 impl Member {
-    fn new(config: Config, members: ConfState, index: u64) -> Member {
+    fn new(config: Config, members: ConfState, index: LogIndex) -> Member {
         let told = HardState {
-            term: 1,
-            vote: 0,
+            term: Term(1),
+            vote: MemberId::NONE,
             commit: index,
         };
         let state = Snapshot {
             index,
-            term: u64::from(index > 0),
+            term: Term(u64::from(index > LogIndex::ZERO)),
             conf_state: members.clone(),
             data: Bytes::new(),
         };
@@ -277,7 +291,7 @@ impl Member {
             writeln!(
                 text,
                 "Lead:{} State:{}",
-                soft_state.leader,
+                soft_state.leader.0,
                 role_text(soft_state.role)
             )
             .unwrap();
@@ -288,8 +302,8 @@ impl Member {
             commit,
         }) = output.hard_state
         {
-            let vote = if vote > 0 {
-                format!(" Vote:{vote}")
+            let vote = if vote > MemberId::NONE {
+                format!(" Vote:{vote:?}")
             } else {
                 String::new()
             };
@@ -371,12 +385,12 @@ impl Member {
             write!(
                 text,
                 "{}: {state} match={} next={}",
-                peer.id, peer.matched, peer.next
+                peer.id.0, peer.matched, peer.next
             )
             .unwrap();
             text += if peer.learner { " learner" } else { "" };
             text += if peer.paused { " paused" } else { "" };
-            if peer.pending_snapshot > 0 {
+            if peer.pending_snapshot > LogIndex::ZERO {
                 write!(text, " pendingSnap={}", peer.pending_snapshot).unwrap();
             }
             // Go counts a leader as active. Our core does so without storing it.
@@ -404,11 +418,11 @@ impl Stage {
         writeln!(self.out, "{}", text.as_ref()).unwrap();
     }
 
-    fn member(&mut self, id: u64) -> &mut Member {
-        &mut self.members[id as usize - 1]
+    fn member(&mut self, id: MemberId) -> &mut Member {
+        &mut self.members[id.0 as usize - 1]
     }
 
-    fn raft(&mut self, id: u64) -> &mut Raft {
+    fn raft(&mut self, id: MemberId) -> &mut Raft {
         &mut self.member(id).raft
     }
 
@@ -422,7 +436,7 @@ impl Stage {
     }
 
     fn run(&mut self, command: &Command) -> Result<(), Stop> {
-        let first = || number(&command.words[1]);
+        let first = || member_id(&command.words[1]);
         match command.words[0].as_str() {
             "log-level" => self.quiet = command.words[1] == "none",
             "add-nodes" => self.add_members(command),
@@ -444,15 +458,15 @@ impl Stage {
                 };
                 let result = self
                     .raft(first())
-                    .propose_conf_change(encode_change(kind, number(id)));
+                    .propose_conf_change(encode_change(kind, member_id(id)));
                 self.result(result.map_err(Into::into));
             }
             "process-ready" => {
-                for id in command.numbers() {
+                for id in command.ids() {
                     self.process(id);
                 }
             }
-            "stabilize" => self.stabilize(&command.numbers()),
+            "stabilize" => self.stabilize(&command.ids()),
             "deliver-msgs" => self.deliver_some(command),
             "raft-log" => {
                 let text = self.member(first()).log_text();
@@ -464,7 +478,7 @@ impl Stage {
                 self.say(text);
             }
             "compact" => {
-                let index = command.numbers()[1];
+                let index = LogIndex(number(&command.words[2]));
                 let member = self.member(first());
                 assert_eq!(member.raft.compact(index), index);
                 member.stored.drain(..(index - member.base) as usize);
@@ -473,14 +487,14 @@ impl Stage {
                 self.say(text);
             }
             "report-unreachable" => {
-                let peer = command.numbers()[1];
+                let peer = command.ids()[1];
                 self.raft(first()).report_unreachable(peer);
             }
             "transfer-leadership" => {
-                let ends: Vec<u64> = command.options().map(|(_, value)| number(value[0])).collect();
+                let ends: Vec<_> = command.options().map(|(_, value)| member_id(value[0])).collect();
                 self.raft(ends[0]).transfer(ends[1]);
             }
-            "send-snapshot" => self.send_snapshot(first(), command.numbers()[1]),
+            "send-snapshot" => self.send_snapshot(first(), command.ids()[1]),
             // Our election timeouts come from a seed, so the file runs again until a seed fits.
             "set-randomized-election-timeout" => {
                 let wanted = command.options().next().unwrap().1[0].to_owned();
@@ -500,19 +514,19 @@ impl Stage {
     }
 
     fn add_members(&mut self, command: &Command) {
-        let mut config = Config::new(1, 0);
+        let mut config = Config::new(MemberId(1), 0);
         config.election_ticks = ELECTION_TICKS;
         config.message_bytes_max = u64::MAX;
         config.committed_bytes_max = u64::MAX;
         config.inflight_messages_max = i32::MAX as usize;
         (config.pre_vote, config.check_quorum) = (false, false);
-        let (mut members, mut index) = (ConfState::default(), 0);
+        let (mut members, mut index) = (ConfState::default(), LogIndex::ZERO);
         for (name, values) in command.options() {
-            let numbers = || values.iter().map(|value| number(value));
+            let ids = || values.iter().map(|value| member_id(value));
             match name {
-                "voters" => members.voters = numbers().collect(),
-                "learners" => members.learners = numbers().collect(),
-                "index" => index = number(values[0]),
+                "voters" => members.voters = ids().collect(),
+                "learners" => members.learners = ids().collect(),
+                "index" => index = LogIndex(number(values[0])),
                 "inflight" => config.inflight_messages_max = number(values[0]) as usize,
                 "prevote" => config.pre_vote = values[0] == "true",
                 "checkquorum" => config.check_quorum = values[0] == "true",
@@ -520,15 +534,15 @@ impl Stage {
             }
         }
         for _ in 0..number(&command.words[1]) {
-            config.id = self.members.len() as u64 + 1;
-            config.seed = self.seed.wrapping_mul(31).wrapping_add(config.id);
+            config.id = MemberId(self.members.len() as u64 + 1);
+            config.seed = self.seed.wrapping_mul(31).wrapping_add(config.id.0);
             self.members
                 .push(Member::new(config.clone(), members.clone(), index));
         }
     }
 
     /// Returns whether there was anything to do.
-    fn process(&mut self, id: u64) -> bool {
+    fn process(&mut self, id: MemberId) -> bool {
         let member = self.member(id);
         let Some(output) = member.raft.poll() else {
             return false;
@@ -540,15 +554,15 @@ impl Stage {
     }
 
     /// Runs the members in the same order as Go.
-    fn stabilize(&mut self, ids: &[u64]) {
-        let all: Vec<u64> = (1..=self.members.len() as u64).collect();
+    fn stabilize(&mut self, ids: &[MemberId]) {
+        let all: Vec<MemberId> = (1..=self.members.len() as u64).map(MemberId).collect();
         let ids = if ids.is_empty() { &all } else { ids };
         loop {
             let mut done = true;
             for id in ids {
                 let place = self.out.len();
                 if self.process(*id) {
-                    self.out.insert_str(place, &format!("> {id} handling Ready\n"));
+                    self.out.insert_str(place, &format!("> {id:?} handling Ready\n"));
                     done = false;
                 }
             }
@@ -556,7 +570,7 @@ impl Stage {
                 let place = self.out.len();
                 if self.deliver(*id, None, false) > 0 {
                     self.out
-                        .insert_str(place, &format!("> {id} receiving messages\n"));
+                        .insert_str(place, &format!("> {id:?} receiving messages\n"));
                     done = false;
                 }
             }
@@ -568,11 +582,11 @@ impl Stage {
 
     fn deliver_some(&mut self, command: &Command) {
         let mut kind = None;
-        let mut receivers: Vec<(u64, bool)> = Vec::new();
+        let mut receivers: Vec<(MemberId, bool)> = Vec::new();
         for word in &command.words[1..] {
             match option(word) {
-                None => receivers.push((number(word), false)),
-                Some(("drop", ids)) => receivers.extend(ids.into_iter().map(|id| (number(id), true))),
+                None => receivers.push((member_id(word), false)),
+                Some(("drop", ids)) => receivers.extend(ids.into_iter().map(|id| (member_id(id), true))),
                 Some(("type", name)) => {
                     kind = MessageKind::ALL.into_iter().find(|kind| kind.name() == name[0]);
                     assert!(kind.is_some(), "no kind {name:?}");
@@ -589,7 +603,7 @@ impl Stage {
         }
     }
 
-    fn deliver(&mut self, to: u64, kind: Option<MessageKind>, drop: bool) -> usize {
+    fn deliver(&mut self, to: MemberId, kind: Option<MessageKind>, drop: bool) -> usize {
         let (now, later) = std::mem::take(&mut self.network)
             .into_iter()
             .partition::<Vec<_>, _>(|message| {
@@ -608,7 +622,7 @@ impl Stage {
         count
     }
 
-    fn send_snapshot(&mut self, from: u64, to: u64) {
+    fn send_snapshot(&mut self, from: MemberId, to: MemberId) {
         let member = self.member(from);
         let mut message = Message::new(MessageKind::Snapshot, to, from, member.raft.term());
         message.snapshot = Some(member.state.clone());
@@ -630,7 +644,7 @@ impl Stage {
             writeln!(
                 text,
                 "{}: {role} ({voter}) Term:{term} Lead:{}",
-                status.id, status.soft_state.leader
+                status.id.0, status.soft_state.leader.0
             )
             .unwrap();
         }

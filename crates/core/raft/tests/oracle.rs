@@ -49,9 +49,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raft::{
-    ConfChangeKind, ConfState, Config, Entry, EntryKind, Message, MessageKind, NONE, PeerState, Role,
-};
+use raft::{ConfChangeKind, ConfState, Config, Entry, EntryKind, Message, MessageKind, PeerState, Role};
+use types::{LogIndex, MemberId};
 
 use crate::go::reads::OldReads;
 use crate::go::text::{entries_text, ids, is_promise, message_text, normalize, state_text};
@@ -95,18 +94,18 @@ struct Pair {
     step: u64,
     rng: Rng,
     go: Go,
-    nodes: BTreeMap<u64, Node>,
+    nodes: BTreeMap<MemberId, Node>,
     /// The last entry that Go has handed out to be applied, by member.
-    handed: BTreeMap<u64, u64>,
+    handed: BTreeMap<MemberId, LogIndex>,
     network: Vec<Message>,
     /// Pairs (from, to) whose messages are lost.
-    cut: BTreeSet<(u64, u64)>,
+    cut: BTreeSet<(MemberId, MemberId)>,
     slow_disks: bool,
     /// Whether the cluster may shrink to one voter. Then there are no reads.
     lone: bool,
     changes: bool,
     /// The IDs of members that were ever removed.
-    removed: BTreeSet<u64>,
+    removed: BTreeSet<MemberId>,
     next_data: u64,
     old_reads: OldReads,
     /// The snapshot before a membership change, as text, while the change is applied.
@@ -144,15 +143,15 @@ impl Pair {
             rng,
         };
         let members = ConfState {
-            voters: (1..=size).collect(),
+            voters: (1..=size).map(MemberId).collect(),
             ..ConfState::default()
         };
         let config = pair.config();
-        for id in 1..=size {
+        for id in (1..=size).map(MemberId) {
             let node = Node::founding(
                 Config {
                     id,
-                    seed: seed * 64 + id,
+                    seed: seed * 64 + id.0,
                     ..config.clone()
                 },
                 &members,
@@ -167,7 +166,7 @@ impl Pair {
     fn config(&mut self) -> Config {
         self.changes = self.line == ReleaseLine::V3_6 || self.rng.u8(..3) > 0;
         let rng = &mut self.rng;
-        let mut config = Config::new(1, self.seed);
+        let mut config = Config::new(MemberId(1), self.seed);
         config.election_ticks = rng.u32(3..=10);
         config.heartbeat_ticks = rng.u32(1..=2);
         config.pre_vote = rng.u8(..4) > 0;
@@ -191,12 +190,12 @@ impl Pair {
         *self.seen.entry(what).or_default() += 1;
     }
 
-    fn node(&mut self, id: u64) -> &mut Node {
+    fn node(&mut self, id: MemberId) -> &mut Node {
         self.nodes.get_mut(&id).unwrap()
     }
 
     /// Starts both cores from the state on our disk.
-    fn start(&mut self, id: u64) {
+    fn start(&mut self, id: MemberId) {
         let how = if self.rng.bool() {
             Restart::FromSnapshot
         } else {
@@ -209,7 +208,7 @@ impl Pair {
         let (config, disk, app) = (&node.config, &node.disk, &node.app);
         let commit = disk.hard_state.commit.max(app.index);
         let command = format!(
-            "start {id} {} {} {} {} {} {} {} {} {} {} {commit} {} {} {} {} {} {}",
+            "start {id:?} {} {} {} {} {} {} {} {} {} {} {commit} {} {} {} {} {} {}",
             config.election_ticks,
             config.heartbeat_ticks,
             u8::from(config.pre_vote),
@@ -219,7 +218,7 @@ impl Pair {
             config.inflight_bytes_max,
             config.uncommitted_bytes_max,
             disk.hard_state.term,
-            disk.hard_state.vote,
+            disk.hard_state.vote.0,
             disk.mark.index,
             disk.mark.term,
             app.index,
@@ -231,7 +230,7 @@ impl Pair {
     }
 
     /// Runs one command on both cores and compares the results.
-    fn both(&mut self, id: u64, command: &str, ours: impl FnOnce(&mut Node) -> bool) {
+    fn both(&mut self, id: MemberId, command: &str, ours: impl FnOnce(&mut Node) -> bool) {
         if self.history.len() >= HISTORY_MAX {
             self.history.pop_front();
         }
@@ -246,11 +245,11 @@ impl Pair {
         let mut other = self.go.ask(command);
         let handed = other.iter_mut().find(|line| line.starts_with("s ")).unwrap();
         let (state, index) = handed.rsplit_once(' ').unwrap();
-        self.handed.insert(id, index.parse().unwrap());
+        self.handed.insert(id, LogIndex(index.parse().unwrap()));
         *handed = state.to_owned();
         // The response to a forwarded read is the same on both sides. The answers of a leader may differ.
         let raft = self.nodes[&id].raft.as_ref().unwrap();
-        if self.line == ReleaseLine::V3_6 && !command.starts_with(&format!("step {id} 16 ")) {
+        if self.line == ReleaseLine::V3_6 && !command.starts_with(&format!("step {id:?} 16 ")) {
             self.old_reads.answers(raft, &mut own, &mut other);
         }
         let (mut own, mut other) = (normalize(own), normalize(other));
@@ -272,7 +271,7 @@ impl Pair {
     }
 
     /// All output of our core.
-    fn outputs(&mut self, id: u64) -> Vec<String> {
+    fn outputs(&mut self, id: MemberId) -> Vec<String> {
         let (mut own, mut told) = (Vec::new(), Vec::new());
         let node = self.nodes.get_mut(&id).unwrap();
         loop {
@@ -312,7 +311,7 @@ impl Pair {
         own
     }
 
-    fn count(&mut self, id: u64, before: raft::SoftState, command: &str) {
+    fn count(&mut self, id: MemberId, before: raft::SoftState, command: &str) {
         let status = self.nodes[&id].raft.as_ref().unwrap().status();
         match (before.role, status.soft_state.role) {
             (Role::Leader, Role::Follower) if command.starts_with("tick") => {
@@ -328,12 +327,12 @@ impl Pair {
         }
     }
 
-    fn persist(&mut self, id: u64) {
+    fn persist(&mut self, id: MemberId) {
         if self.nodes[&id].writes.is_empty() {
             return;
         }
         let installs = self.nodes[&id].to_install.is_some();
-        self.both(id, &format!("persist {id}"), |node| {
+        self.both(id, &format!("persist {id:?}"), |node| {
             node.persist();
             if node
                 .to_install
@@ -349,7 +348,7 @@ impl Pair {
         }
     }
 
-    fn apply(&mut self, id: u64) {
+    fn apply(&mut self, id: MemberId) {
         let handed = self.handed[&id];
         let node = self.node(id);
         if node.to_install.is_some() {
@@ -358,7 +357,7 @@ impl Pair {
         let Some(entry) = node.to_apply.front().filter(|entry| entry.index <= handed) else {
             return;
         };
-        let mut target = 0;
+        let mut target = MemberId::NONE;
         if entry.kind == EntryKind::ConfChange {
             let change = decode_change(&entry.data);
             target = node.accept(change).node_id;
@@ -372,14 +371,14 @@ impl Pair {
                 self.removed.insert(target);
             }
         }
-        self.both(id, &format!("apply {id} {target}"), |node| node.apply(1));
+        self.both(id, &format!("apply {id:?} {target:?}"), |node| node.apply(1));
         self.before_change = None;
         let members = self.nodes[&id].app.members.clone();
         for new in members.voters.iter().chain(&members.learners) {
             if !self.nodes.contains_key(new) {
                 let config = Config {
                     id: *new,
-                    seed: self.seed * 64 + new,
+                    seed: self.seed * 64 + new.0,
                     ..self.nodes[&id].config.clone()
                 };
                 self.nodes.insert(*new, Node::new(config, Disk::default()));
@@ -388,7 +387,13 @@ impl Pair {
         }
     }
 
-    fn what_changes(&self, id: u64, kind: ConfChangeKind, wanted: u64, target: u64) -> &'static str {
+    fn what_changes(
+        &self,
+        id: MemberId,
+        kind: ConfChangeKind,
+        wanted: MemberId,
+        target: MemberId,
+    ) -> &'static str {
         let node = &self.nodes[&id];
         let (known, learner) = (
             node.app.members.contains(target),
@@ -397,7 +402,7 @@ impl Pair {
         let again = self.removed.contains(&target) && !known;
         match kind {
             _ if target != wanted => "change refused by the application",
-            _ if target == NONE => "change without member",
+            _ if target == MemberId::NONE => "change without member",
             ConfChangeKind::UpdateNode => "update",
             ConfChangeKind::RemoveNode if target == id && node.soft_state.role == Role::Leader => {
                 "leader removed"
@@ -446,9 +451,9 @@ impl Pair {
         }
         let proposes = kind == MessageKind::Propose;
         let command = if self.line == ReleaseLine::V3_6 && kind == MessageKind::HeartbeatResponse {
-            format!("step {to} {}", message_text(&self.old_reads.echo(&message)))
+            format!("step {to:?} {}", message_text(&self.old_reads.echo(&message)))
         } else {
-            format!("step {to} {}", message_text(&message))
+            format!("step {to:?} {}", message_text(&message))
         };
         self.both(to, &command, |node| match node.raft().step(message) {
             Err(raft::Error::Dropped(_)) => !proposes,
@@ -457,8 +462,8 @@ impl Pair {
         });
     }
 
-    fn propose(&mut self, id: u64, entries: Vec<Entry>) {
-        let command = format!("propose {id} {}", entries_text(&entries));
+    fn propose(&mut self, id: MemberId, entries: Vec<Entry>) {
+        let command = format!("propose {id:?} {}", entries_text(&entries));
         let change = entries[0].kind == EntryKind::ConfChange;
         let mut result = Ok(());
         self.both(id, &command, |node| {
@@ -483,7 +488,7 @@ impl Pair {
         }
     }
 
-    fn propose_data(&mut self, id: u64) {
+    fn propose_data(&mut self, id: MemberId) {
         let count = self.rng.usize(1..4);
         let entries = (0..count).map(|_| {
             self.next_data += 1;
@@ -496,18 +501,18 @@ impl Pair {
         self.propose(id, entries);
     }
 
-    fn propose_change(&mut self, id: u64) {
+    fn propose_change(&mut self, id: MemberId) {
         let members = self.nodes[&id].app.members.clone();
-        let mut one_of = |ids: &[u64]| (!ids.is_empty()).then(|| ids[self.rng.usize(..ids.len())]);
-        let known: Vec<u64> = members.voters.iter().chain(&members.learners).copied().collect();
-        let gone: Vec<u64> = self
+        let mut one_of = |ids: &[MemberId]| (!ids.is_empty()).then(|| ids[self.rng.usize(..ids.len())]);
+        let known: Vec<MemberId> = members.voters.iter().chain(&members.learners).copied().collect();
+        let gone: Vec<MemberId> = self
             .removed
             .iter()
             .copied()
             .filter(|id| !members.contains(*id))
             .collect();
         let (old, learner, gone) = (one_of(&known), one_of(&members.learners), one_of(&gone));
-        let new = (self.last_id() < IDS_MAX).then_some(self.last_id() + 1);
+        let new = (self.last_id() < IDS_MAX).then_some(MemberId(self.last_id() + 1));
         let (kind, target) = match self.rng.u8(..14) {
             0..=1 => (ConfChangeKind::AddLearnerNode, new),
             2 => (ConfChangeKind::AddNode, new),
@@ -517,7 +522,7 @@ impl Pair {
             10 => (ConfChangeKind::AddLearnerNode, gone),
             // etcd never demotes a voter.
             11 => (ConfChangeKind::AddLearnerNode, old),
-            12 => (ConfChangeKind::AddNode, Some(NONE)),
+            12 => (ConfChangeKind::AddNode, Some(MemberId::NONE)),
             _ => (ConfChangeKind::UpdateNode, old),
         };
         let Some(target) = target else { return };
@@ -530,13 +535,17 @@ impl Pair {
     }
 
     fn last_id(&self) -> u64 {
-        *self.nodes.last_key_value().unwrap().0
+        self.nodes.last_key_value().unwrap().0.0
+    }
+
+    fn any_id(&mut self) -> MemberId {
+        MemberId(self.rng.u64(1..=self.last_id()))
     }
 
     /// A random member, preferably a leader.
-    fn pick_member(&mut self) -> u64 {
+    fn pick_member(&mut self) -> MemberId {
         let leader = |node: &&Node| node.soft_state.role == Role::Leader;
-        let leaders: Vec<u64> = self.nodes.values().filter(leader).map(Node::id).collect();
+        let leaders: Vec<MemberId> = self.nodes.values().filter(leader).map(Node::id).collect();
         if self.rng.u8(..3) == 0 && !leaders.is_empty() {
             return leaders[self.rng.usize(..leaders.len())];
         }
@@ -551,7 +560,7 @@ impl Pair {
             0..=519 if !self.network.is_empty() => self.deliver(),
             520..=619 => {
                 let timeout = self.node(id).raft().status().election_timeout;
-                self.tell(id, &format!("tick {id} {timeout}"), raft::Raft::tick);
+                self.tell(id, &format!("tick {id:?} {timeout}"), raft::Raft::tick);
             }
             620..=759 => self.persist(id),
             760..=869 => self.apply(id),
@@ -559,33 +568,34 @@ impl Pair {
             895..=919 if self.changes => self.propose_change(id),
             920..=939 => self.read(id),
             940..=946 => {
-                let to = self.rng.u64(1..=self.last_id());
-                self.tell(id, &format!("transfer {id} {to}"), |raft| raft.transfer(to));
+                let to = self.any_id();
+                self.tell(id, &format!("transfer {id:?} {to:?}"), |raft| raft.transfer(to));
             }
             947..=954 => {
-                let peer = self.rng.u64(1..=self.last_id());
-                self.tell(id, &format!("unreachable {id} {peer}"), |raft| {
+                let peer = self.any_id();
+                self.tell(id, &format!("unreachable {id:?} {peer:?}"), |raft| {
                     raft.report_unreachable(peer)
                 });
             }
             955..=964 => {
-                let (peer, sent) = (self.rng.u64(1..=self.last_id()), self.rng.bool());
-                let command = format!("snapshot {id} {peer} {}", u8::from(sent));
+                let (peer, sent) = (self.any_id(), self.rng.bool());
+                let command = format!("snapshot {id:?} {peer:?} {}", u8::from(sent));
                 self.tell(id, &command, |raft| raft.report_snapshot(peer, sent));
             }
             965..=974 => self.compact(id),
-            975..=979 => self.tell(id, &format!("campaign {id}"), raft::Raft::campaign),
+            975..=979 => self.tell(id, &format!("campaign {id:?}"), raft::Raft::campaign),
             980..=982 => self.restart(id),
             983..=989 => self.node(id).commit_app(),
             990 => {
-                let (from, to) = (self.rng.u64(1..=self.last_id()), self.rng.u64(1..=self.last_id()));
+                let (from, to) = (self.any_id(), self.any_id());
                 self.cut.insert((from, to));
             }
             991 => self.split(),
             992..=995 => self.cut.clear(),
             // etcd stops removed members, so that a removed leader does not stay.
             996..=999 => {
-                let gone = |node: &&Node| !node.app.members.contains(node.id()) && node.app.index > 0;
+                let gone =
+                    |node: &&Node| !node.app.members.contains(node.id()) && node.app.index > LogIndex::ZERO;
                 if let Some(id) = self.nodes.values().find(gone).map(Node::id) {
                     self.restart(id);
                 }
@@ -606,26 +616,26 @@ impl Pair {
         }
     }
 
-    fn tell(&mut self, id: u64, command: &str, what: impl FnOnce(&mut raft::Raft)) {
+    fn tell(&mut self, id: MemberId, command: &str, what: impl FnOnce(&mut raft::Raft)) {
         self.both(id, command, |node| {
             what(node.raft());
             true
         });
     }
 
-    fn read(&mut self, id: u64) {
+    fn read(&mut self, id: MemberId) {
         if self.lone {
             return;
         }
         self.next_data += 1;
         let context = self.next_data;
-        self.both(id, &format!("read {id} {context:016x}"), |node| {
+        self.both(id, &format!("read {id:?} {context:016x}"), |node| {
             let _ = node.raft().read_index(context);
             true
         });
     }
 
-    fn restart(&mut self, id: u64) {
+    fn restart(&mut self, id: MemberId) {
         let writes = self.nodes[&id].writes.len();
         let whole = self.rng.usize(0..=writes);
         self.node(id).crash(whole, 0);
@@ -645,12 +655,12 @@ impl Pair {
             self.cut.extend(
                 (1..=self.last_id())
                     .filter(|to| apart(from, *to))
-                    .map(|to| (from, to)),
+                    .map(|to| (MemberId(from), MemberId(to))),
             );
         }
     }
 
-    fn compact(&mut self, id: u64) {
+    fn compact(&mut self, id: MemberId) {
         let keep = self.rng.u64(..4);
         let node = self.node(id);
         if node.to_install.is_some() {
@@ -658,7 +668,7 @@ impl Pair {
         }
         node.compact(keep);
         let base = node.raft().first_index() - 1;
-        self.both(id, &format!("compact {id} {base}"), |_| true);
+        self.both(id, &format!("compact {id:?} {base}"), |_| true);
     }
 }
 

@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raft::{ConfChangeKind, ConfState, Config, Message, MessageKind, NONE, PeerState, Role};
+use raft::{ConfChangeKind, ConfState, Config, Message, MessageKind, PeerState, Role};
+use types::{LogIndex, MemberId, Term};
 
 use crate::harness::history::History;
 use crate::harness::{self, App, Node, Restart, encode_change, show};
@@ -19,16 +20,16 @@ struct Cluster {
     rng: Rng,
     seed: u64,
     step: u64,
-    nodes: BTreeMap<u64, Node>,
+    nodes: BTreeMap<MemberId, Node>,
     network: Vec<Message>,
     /// Results of snapshot transfers that are to be reported to their senders: (from, to, arrived). Each transfer needs
     /// a report.
-    reports: Vec<(u64, u64, bool)>,
+    reports: Vec<(MemberId, MemberId, bool)>,
     /// Pairs (from, to) whose messages are lost.
-    cut: BTreeSet<(u64, u64)>,
+    cut: BTreeSet<(MemberId, MemberId)>,
     history: History,
     /// The last commit index of each running member.
-    commits: BTreeMap<u64, u64>,
+    commits: BTreeMap<MemberId, LogIndex>,
     next_id: u64,
     next_data: u64,
     next_read: u64,
@@ -47,7 +48,7 @@ impl Cluster {
         let mut rng = Rng::with_seed(seed);
         let size = rng.u64(1..=5);
         let members = ConfState {
-            voters: (1..=size).collect(),
+            voters: (1..=size).map(MemberId).collect(),
             ..ConfState::default()
         };
         let mut cluster = Cluster {
@@ -68,28 +69,31 @@ impl Cluster {
             rng,
         };
         let profile = cluster.rng.u64(..);
-        for id in 1..=size {
+        for id in (1..=size).map(MemberId) {
             let node = Node::founding(cluster.config(id, profile), &members);
             cluster.nodes.insert(id, node);
         }
-        for entry in cluster.nodes[&1].disk.entries.clone() {
-            cluster.history.committed.insert(entry.index, (entry.clone(), 1));
+        for entry in cluster.nodes[&MemberId(1)].disk.entries.clone() {
             cluster
                 .history
-                .entries
-                .insert((entry.index, entry.term), (u64::from(entry.index > 1), entry));
+                .committed
+                .insert(entry.index, (entry.clone(), Term(1)));
+            cluster.history.entries.insert(
+                (entry.index, entry.term),
+                (Term(u64::from(entry.index > LogIndex(1))), entry),
+            );
         }
-        cluster.history.acknowledged = size;
-        for id in 1..=size {
+        cluster.history.acknowledged = LogIndex(size);
+        for id in (1..=size).map(MemberId) {
             cluster.start(id);
         }
         cluster
     }
 
     /// Small limits, so that the test reaches them. All members of a cluster have the same.
-    fn config(&self, id: u64, profile: u64) -> Config {
+    fn config(&self, id: MemberId, profile: u64) -> Config {
         let mut rng = Rng::with_seed(profile);
-        let mut config = Config::new(id, self.seed.wrapping_mul(31).wrapping_add(id));
+        let mut config = Config::new(id, self.seed.wrapping_mul(31).wrapping_add(id.0));
         config.election_ticks = rng.u32(3..=10);
         config.pre_vote = rng.u8(..5) > 0;
         config.check_quorum = rng.u8(..5) > 0;
@@ -112,28 +116,28 @@ impl Cluster {
         for node in self.nodes.values() {
             match &node.raft {
                 Some(raft) => println!("{}", show::state(raft)),
-                None => println!("{} is down", node.config.id),
+                None => println!("{} is down", node.config.id.0),
             }
         }
         panic!("RAFT_SEED={} step {}: {what}", self.seed, self.step);
     }
 
-    fn start(&mut self, id: u64) {
+    fn start(&mut self, id: MemberId) {
         let how = if self.rng.bool() {
             Restart::FromSnapshot
         } else {
             Restart::FromApplication
         };
-        self.note(|| format!("start {id} {how:?}"));
+        self.note(|| format!("start {id:?} {how:?}"));
         self.nodes.get_mut(&id).unwrap().start(how);
         self.commits.remove(&id);
         self.observe(id);
     }
 
-    fn crash(&mut self, id: u64) {
+    fn crash(&mut self, id: MemberId) {
         let writes = self.nodes[&id].writes.len();
         let (whole, torn) = (self.rng.usize(0..=writes), self.rng.usize(0..4));
-        self.note(|| format!("crash {id}, {whole} of {writes} writes done, and {torn} entries"));
+        self.note(|| format!("crash {id:?}, {whole} of {writes} writes done, and {torn} entries"));
         self.nodes.get_mut(&id).unwrap().crash(whole, torn);
         self.commits.remove(&id);
         self.history.reads.retain(|(member, _), _| *member != id);
@@ -141,7 +145,7 @@ impl Cluster {
     }
 
     /// Polls a member, checks its output against the history, and sends its messages.
-    fn poll(&mut self, id: u64) {
+    fn poll(&mut self, id: MemberId) {
         while let Some(output) = self.nodes.get_mut(&id).unwrap().poll() {
             let node = &self.nodes[&id];
             let raft = node.raft.as_ref().unwrap();
@@ -192,14 +196,14 @@ impl Cluster {
         self.send(id);
     }
 
-    fn send(&mut self, id: u64) {
+    fn send(&mut self, id: MemberId) {
         for message in std::mem::take(&mut self.nodes.get_mut(&id).unwrap().outbox) {
             if message.kind == MessageKind::VoteResponse && !message.reject {
                 let vote = *self.history.votes.entry((id, message.term)).or_insert(message.to);
                 if vote != message.to {
                     self.fail(&format!(
-                        "{id} voted for {vote} and {} in term {}",
-                        message.to, message.term
+                        "{id:?} voted for {vote:?} and {} in term {}",
+                        message.to.0, message.term
                     ));
                 }
             }
@@ -226,7 +230,7 @@ impl Cluster {
 
     fn report(&mut self) {
         for (from, to, arrived) in std::mem::take(&mut self.reports) {
-            self.note(|| format!("report to {from} of {to}: {arrived}"));
+            self.note(|| format!("report to {from:?} of {to:?}: {arrived}"));
             if let Some(raft) = self.nodes.get_mut(&from).and_then(|node| node.raft.as_mut()) {
                 raft.report_snapshot(to, arrived);
             }
@@ -234,20 +238,26 @@ impl Cluster {
     }
 
     /// Checks the state of a member. Runs after each event that concerns the member.
-    fn observe(&mut self, id: u64) {
+    fn observe(&mut self, id: MemberId) {
         let node = &self.nodes[&id];
         let Some(raft) = &node.raft else { return };
         let status = raft.status();
         let (term, commit) = (status.hard_state.term, status.hard_state.commit);
-        let before = self.commits.insert(id, commit).unwrap_or(0);
+        let before = self.commits.insert(id, commit).unwrap_or(LogIndex::ZERO);
         if commit < before {
-            self.fail(&format!("{id} lowers its commit index from {before} to {commit}"));
+            self.fail(&format!(
+                "{id:?} lowers its commit index from {before} to {commit}"
+            ));
         }
-        for index in before.max(raft.first_index() - 1).max(1)..=commit {
+        for index in before
+            .max(raft.first_index() - 1)
+            .max(LogIndex(1))
+            .through(commit)
+        {
             let Some(own) = raft.term_at(index) else { continue };
             if let Some((entry, lowest)) = self.history.committed.get_mut(&index) {
                 if entry.term != own {
-                    let what = format!("{id} commits term {own} at {index}, others {}", entry.term);
+                    let what = format!("{id:?} commits term {own} at {index}, others {}", entry.term);
                     self.fail(&what);
                 }
                 *lowest = term.min(*lowest);
@@ -261,18 +271,18 @@ impl Cluster {
             .is_some_and(|own| !node.disk.holds(durable, own))
         {
             self.fail(&format!(
-                "{id} takes {durable} for durable, and its disk does not hold it"
+                "{id:?} takes {durable} for durable, and its disk does not hold it"
             ));
         }
         if node.disk.app.index > node.disk.last() {
-            self.fail(&format!("the application's file of {id} is ahead of its log"));
+            self.fail(&format!("the application's file of {id:?} is ahead of its log"));
         }
         if status.soft_state.role != Role::Leader {
             return;
         }
         let newly = self.history.leaders.insert(term, id);
         if newly.is_some_and(|other| other != id) {
-            self.fail(&format!("{} and {id} lead in term {term}", newly.unwrap()));
+            self.fail(&format!("{} and {id:?} lead in term {term}", newly.unwrap().0));
         }
         if newly.is_none() {
             self.history.saw("election");
@@ -280,7 +290,7 @@ impl Cluster {
                 let own = raft.term_at(*index);
                 if *known < term && *index >= raft.first_index() && own != Some(entry.term) {
                     self.fail(&format!(
-                        "leader {id} of term {term} has {own:?} at {index}, committed {}",
+                        "leader {id:?} of term {term} has {own:?} at {index}, committed {}",
                         entry.term
                     ));
                 }
@@ -295,7 +305,7 @@ impl Cluster {
                 .count();
             if holders * 2 <= voters.len() {
                 self.fail(&format!(
-                    "{id} commits {commit}, which {holders} of {} disks hold",
+                    "{id:?} commits {commit}, which {holders} of {} disks hold",
                     voters.len()
                 ));
             }
@@ -309,7 +319,7 @@ impl Cluster {
         }
     }
 
-    fn apply(&mut self, id: u64, count: usize) -> bool {
+    fn apply(&mut self, id: MemberId, count: usize) -> bool {
         let node = self.nodes.get_mut(&id).unwrap();
         let mut any = false;
         for _ in 0..count {
@@ -320,7 +330,7 @@ impl Cluster {
             let App { index, digest, .. } = node.app;
             let known = *self.history.digests.entry(index).or_insert(digest);
             if known != digest {
-                self.fail(&format!("{id} has another state at {index}"));
+                self.fail(&format!("{id:?} has another state at {index}"));
             }
         }
         self.add_new_members(id);
@@ -329,13 +339,13 @@ impl Cluster {
     }
 
     /// Starts new members with an empty disk.
-    fn add_new_members(&mut self, id: u64) {
+    fn add_new_members(&mut self, id: MemberId) {
         let members = self.nodes[&id].app.members.clone();
         for new in members.voters.iter().chain(&members.learners) {
             if !self.nodes.contains_key(new) {
                 let mut config = self.nodes[&id].config.clone();
                 config.id = *new;
-                config.seed ^= *new;
+                config.seed ^= new.0;
                 self.nodes
                     .insert(*new, Node::new(config, harness::Disk::default()));
                 self.start(*new);
@@ -367,17 +377,17 @@ impl Cluster {
         }
         let (from, kind) = (message.from, message.kind);
         match node.raft().step(message) {
-            Err(error) if error.is_fatal() => self.fail(&format!("{to}: {error}")),
+            Err(error) if error.is_fatal() => self.fail(&format!("{to:?}: {error}")),
             // A member that has restarted may get responses to messages from before. No other message may look wrong.
             Err(raft::Error::PeerMisbehaved { what, .. }) => {
-                self.fail(&format!("{kind:?} {from}->{to}: {what}"))
+                self.fail(&format!("{kind:?} {from:?}->{to:?}: {what}"))
             }
             _ => {}
         }
         self.observe(to);
     }
 
-    fn up(&self) -> Vec<u64> {
+    fn up(&self) -> Vec<MemberId> {
         self.nodes
             .values()
             .filter(|node| node.raft.is_some())
@@ -385,13 +395,17 @@ impl Cluster {
             .collect()
     }
 
-    fn any_up(&mut self) -> Option<u64> {
+    fn any_id(&mut self) -> MemberId {
+        MemberId(self.rng.u64(1..self.next_id))
+    }
+
+    fn any_up(&mut self) -> Option<MemberId> {
         let up = self.up();
         (!up.is_empty()).then(|| up[self.rng.usize(..up.len())])
     }
 
-    fn propose_change(&mut self, id: u64) {
-        let known: Vec<u64> = self.nodes.keys().copied().collect();
+    fn propose_change(&mut self, id: MemberId) {
+        let known: Vec<MemberId> = self.nodes.keys().copied().collect();
         let mut old = known[self.rng.usize(..known.len())];
         let kind = match self.rng.u8(..10) {
             0..=2 => ConfChangeKind::AddNode,
@@ -399,7 +413,7 @@ impl Cluster {
             5..=7 => ConfChangeKind::RemoveNode,
             8 => ConfChangeKind::UpdateNode,
             _ => {
-                old = NONE;
+                old = MemberId::NONE;
                 ConfChangeKind::AddNode
             }
         };
@@ -410,11 +424,11 @@ impl Cluster {
             return;
         }
         let adds = matches!(kind, ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode);
-        let target = if !adds || old == NONE {
+        let target = if !adds || old == MemberId::NONE {
             old
         } else if self.next_id <= IDS_MAX && self.rng.bool() {
             self.next_id += 1;
-            self.next_id - 1
+            MemberId(self.next_id - 1)
         } else {
             // As in etcd, removed members never return under their ID, and voters are not demoted. So only learners are
             // added again, as voters.
@@ -425,7 +439,7 @@ impl Cluster {
                 return;
             }
         };
-        self.note(|| format!("{id} proposes {kind:?}({target})"));
+        self.note(|| format!("{id:?} proposes {kind:?}({target:?})"));
         let data = encode_change(kind, target);
         let _ = self.nodes.get_mut(&id).unwrap().raft().propose_conf_change(data);
     }
@@ -433,7 +447,7 @@ impl Cluster {
     fn random_step(&mut self) {
         self.step += 1;
         let Some(id) = self.any_up() else {
-            let ids: Vec<u64> = self.nodes.keys().copied().collect();
+            let ids: Vec<MemberId> = self.nodes.keys().copied().collect();
             let id = ids[self.rng.usize(..ids.len())];
             return self.start(id);
         };
@@ -469,7 +483,7 @@ impl Cluster {
             880..=909 => {
                 // A wrong read is most likely on a member that believes to be the leader.
                 let leads = |node: &&Node| node.raft.is_some() && node.soft_state.role == Role::Leader;
-                let leaders: Vec<u64> = self.nodes.values().filter(leads).map(Node::id).collect();
+                let leaders: Vec<MemberId> = self.nodes.values().filter(leads).map(Node::id).collect();
                 if self.rng.bool() && !leaders.is_empty() {
                     let leader = leaders[self.rng.usize(..leaders.len())];
                     self.read(leader);
@@ -479,7 +493,7 @@ impl Cluster {
                 }
             }
             910..=919 => {
-                let to = self.rng.u64(1..self.next_id);
+                let to = self.any_id();
                 self.nodes.get_mut(&id).unwrap().raft().transfer(to);
             }
             920..=929 => {
@@ -488,7 +502,7 @@ impl Cluster {
             }
             930..=939 => self.nodes.get_mut(&id).unwrap().commit_app(),
             940..=949 => {
-                let other = self.rng.u64(1..self.next_id);
+                let other = self.any_id();
                 let raft = self.nodes.get_mut(&id).unwrap().raft();
                 if self.rng.bool() {
                     raft.report_unreachable(other)
@@ -499,7 +513,7 @@ impl Cluster {
             950..=957 if self.rng.u8(..8) < self.crashes => self.crash(id),
             958..=979 => self.start_one(),
             980..=984 => {
-                let (from, to) = (self.rng.u64(1..self.next_id), self.rng.u64(1..self.next_id));
+                let (from, to) = (self.any_id(), self.any_id());
                 self.cut.insert((from, to));
                 if self.rng.bool() {
                     self.cut.insert((to, from));
@@ -526,14 +540,14 @@ impl Cluster {
         for from in 1..self.next_id {
             for to in 1..self.next_id {
                 if (side >> from) & 1 != (side >> to) & 1 {
-                    self.cut.insert((from, to));
+                    self.cut.insert((MemberId(from), MemberId(to)));
                 }
             }
         }
         self.history.saw("split");
     }
 
-    fn propose(&mut self, id: u64) {
+    fn propose(&mut self, id: MemberId) {
         let count = self.rng.usize(1..4);
         let data: Vec<Bytes> = (0..count)
             .map(|_| {
@@ -544,7 +558,7 @@ impl Cluster {
         let _ = self.nodes.get_mut(&id).unwrap().raft().propose(data);
     }
 
-    fn read(&mut self, id: u64) {
+    fn read(&mut self, id: MemberId) {
         self.next_read += 1;
         if self
             .nodes
@@ -561,7 +575,7 @@ impl Cluster {
     }
 
     fn start_one(&mut self) {
-        let down: Vec<u64> = self
+        let down: Vec<MemberId> = self
             .nodes
             .values()
             .filter(|node| node.raft.is_none())
@@ -588,11 +602,11 @@ impl Cluster {
     /// member stops after one second, or when its peers answer that it was removed.)
     fn stop_removed(&mut self) {
         let members = self.members();
-        let knowing = |id: &&u64| self.nodes[id].app.members == members && self.nodes[id].raft.is_some();
+        let knowing = |id: &&MemberId| self.nodes[id].app.members == members && self.nodes[id].raft.is_some();
         if members.voters.iter().filter(knowing).count() * 2 <= members.voters.len() {
             return;
         }
-        let gone: Vec<u64> = self
+        let gone: Vec<MemberId> = self
             .nodes
             .keys()
             .copied()
@@ -661,7 +675,7 @@ impl Cluster {
     fn calm(&mut self) -> bool {
         self.note(|| "calm".into());
         self.cut.clear();
-        let down: Vec<u64> = self
+        let down: Vec<MemberId> = self
             .nodes
             .values()
             .filter(|node| node.raft.is_none())
@@ -692,9 +706,9 @@ impl Cluster {
         };
         let before = self.history.acknowledged;
         for id in members.voters.clone() {
-            let data = vec![Bytes::from(format!("calm {id}"))];
+            let data = vec![Bytes::from(format!("calm {id:?}"))];
             if let Err(error) = self.nodes.get_mut(&id).unwrap().raft().propose(data) {
-                self.fail(&format!("{id} refuses a proposal: {error}"));
+                self.fail(&format!("{id:?} refuses a proposal: {error}"));
             }
             self.calm_round();
             self.next_read += 1;
@@ -710,7 +724,7 @@ impl Cluster {
                 .insert((id, context), self.history.acknowledged);
             self.calm_round();
             if self.history.reads.contains_key(&(id, context)) {
-                self.fail(&format!("a read of {id} is not answered"));
+                self.fail(&format!("a read of {id:?} is not answered"));
             }
         }
         self.calm_round();
@@ -720,7 +734,7 @@ impl Cluster {
         }
         for id in members.voters.iter().chain(&members.learners) {
             if self.nodes[id].app != state {
-                self.fail(&format!("{id} did not catch up with {leader}"));
+                self.fail(&format!("{id:?} did not catch up with {leader:?}"));
             }
         }
         true

@@ -5,8 +5,9 @@
 use bytes::Bytes;
 use fastrand::Rng;
 use raft::{ConfState, Config, Message, MessageKind, Role};
+use types::{LogIndex, MemberId, Term};
 
-use crate::harness::{Node, Restart};
+use crate::harness::{Node, Restart, member_ids};
 
 /// Members 1 to n, all voters, with a network that loses no messages.
 struct Cluster {
@@ -19,11 +20,11 @@ struct Cluster {
 impl Cluster {
     fn new(size: u64) -> Cluster {
         let members = ConfState {
-            voters: (1..=size).collect(),
+            voters: (1..=size).map(MemberId).collect(),
             ..ConfState::default()
         };
         let start = |id| {
-            let mut node = Node::founding(Config::new(id, id), &members);
+            let mut node = Node::founding(Config::new(MemberId(id), id), &members);
             node.start(Restart::FromApplication);
             node
         };
@@ -47,7 +48,7 @@ impl Cluster {
                 while node.poll().is_some() {
                     busy = true;
                 }
-                while node.id() != self.frozen && node.persist() {
+                while node.id().0 != self.frozen && node.persist() {
                     busy = true;
                 }
                 busy |= node.apply(1000);
@@ -56,7 +57,7 @@ impl Cluster {
             }
             for message in std::mem::take(&mut self.network) {
                 busy = true;
-                if let Some(raft) = &mut self.node(message.to).raft {
+                if let Some(raft) = &mut self.node(message.to.0).raft {
                     raft.step(message).unwrap();
                 }
             }
@@ -69,7 +70,7 @@ impl Cluster {
         assert_eq!(self.node(id).raft().soft_state().role, Role::Leader);
     }
 
-    fn propose(&mut self, id: u64, data: &'static str) -> u64 {
+    fn propose(&mut self, id: u64, data: &'static str) -> LogIndex {
         let raft = self.node(id).raft();
         raft.propose(vec![Bytes::from_static(data.as_bytes())]).unwrap();
         let index = raft.last_index();
@@ -141,7 +142,7 @@ fn entries_that_a_frozen_disk_lost_come_back_from_the_other_members() {
         cluster.node(3).raft().tick();
         cluster.settle();
     }
-    let leader = cluster.node(1).raft().soft_state().leader;
+    let leader = cluster.node(1).raft().soft_state().leader.0;
     assert!(leader == 2 || leader == 3);
     for _ in 0..3 {
         cluster.node(leader).raft().tick();
@@ -217,10 +218,10 @@ fn a_follower_with_a_frozen_disk_does_not_count() {
 #[test]
 fn votes_count_as_soon_as_the_candidates_own_vote_is_durable() {
     let members = ConfState {
-        voters: vec![1, 2, 3],
+        voters: member_ids(&[1, 2, 3]),
         ..ConfState::default()
     };
-    let mut config = Config::new(1, 1);
+    let mut config = Config::new(MemberId(1), 1);
     config.pre_vote = false;
     let mut node = Node::founding(config, &members);
     node.start(Restart::FromApplication);
@@ -228,10 +229,15 @@ fn votes_count_as_soon_as_the_candidates_own_vote_is_durable() {
     raft.campaign();
     let write = raft.poll().unwrap().write.unwrap();
     for from in 2..=3 {
-        raft.step(Message::new(MessageKind::VoteResponse, 1, from, 2))
-            .unwrap();
+        raft.step(Message::new(
+            MessageKind::VoteResponse,
+            MemberId(1),
+            MemberId(from),
+            Term(2),
+        ))
+        .unwrap();
     }
-    assert_eq!((raft.term(), raft.soft_state().role), (2, Role::Candidate));
+    assert_eq!((raft.term(), raft.soft_state().role), (Term(2), Role::Candidate));
     raft.persisted(write);
     assert_eq!(raft.soft_state().role, Role::Leader);
 }
@@ -259,7 +265,7 @@ fn the_durable_index_never_exceeds_what_is_on_disk() {
                 }
                 _ if !cluster.network.is_empty() => {
                     let message = cluster.network.swap_remove(rng.usize(..cluster.network.len()));
-                    let result = cluster.node(message.to).raft().step(message);
+                    let result = cluster.node(message.to.0).raft().step(message);
                     assert!(!result.is_err_and(|error| error.is_fatal()));
                 }
                 _ => {}
@@ -270,7 +276,7 @@ fn the_durable_index_never_exceeds_what_is_on_disk() {
             for node in &cluster.nodes {
                 let raft = node.raft.as_ref().unwrap();
                 let durable = raft.durable_index();
-                for index in raft.first_index()..=durable {
+                for index in raft.first_index().through(durable) {
                     let term = raft.term_at(index).unwrap();
                     assert!(
                         node.disk.holds(index, term),

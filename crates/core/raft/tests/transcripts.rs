@@ -10,13 +10,14 @@ use std::path::Path;
 
 use bytes::Bytes;
 use raft::{ConfChangeKind, ConfState, Config, Entry, EntryKind, Message, MessageKind, Output, Snapshot};
+use types::{LogIndex, MemberId, Term};
 
 use crate::harness::{Disk, Node, Restart, encode_change, show};
 
 /// The members of a cluster and the messages between them.
 #[derive(Default)]
 struct Stage {
-    nodes: BTreeMap<u64, Node>,
+    nodes: BTreeMap<MemberId, Node>,
     network: Vec<Message>,
     options: Vec<String>,
     out: String,
@@ -26,9 +27,13 @@ fn number(text: &str) -> u64 {
     text.parse().unwrap_or_else(|_| panic!("{text:?} is no number"))
 }
 
+fn member_id(text: &str) -> MemberId {
+    MemberId(number(text))
+}
+
 impl Stage {
-    fn config(&self, id: u64) -> Config {
-        let mut config = Config::new(id, id);
+    fn config(&self, id: MemberId) -> Config {
+        let mut config = Config::new(id, id.0);
         for option in &self.options {
             let (name, value) = option.split_once('=').unwrap();
             match name {
@@ -52,7 +57,7 @@ impl Stage {
 
     fn node(&mut self, id: &str) -> &mut Node {
         self.nodes
-            .get_mut(&number(id))
+            .get_mut(&member_id(id))
             .unwrap_or_else(|| panic!("no member {id}"))
     }
 
@@ -63,8 +68,8 @@ impl Stage {
             ["new", ref rest @ ..] => self.create(rest),
             // join 4: starts member 4 with an empty disk.
             ["join", id] => {
-                let node = Node::new(self.config(number(id)), Disk::default());
-                self.nodes.insert(number(id), node);
+                let node = Node::new(self.config(member_id(id)), Disk::default());
+                self.nodes.insert(member_id(id), node);
                 self.node(id).start(Restart::FromSnapshot);
             }
             // crash 1 N: member 1 stops, and its first N writes that were under way reach the disk.
@@ -89,7 +94,7 @@ impl Stage {
                     "update" => ConfChangeKind::UpdateNode,
                     _ => panic!("no change {kind}"),
                 };
-                let data = encode_change(kind, number(target));
+                let data = encode_change(kind, member_id(target));
                 let result = self.node(id).raft().propose_conf_change(data);
                 self.result(result);
             }
@@ -97,25 +102,25 @@ impl Stage {
                 let result = self.node(id).raft().read_index(number(context));
                 self.result(result);
             }
-            ["transfer", id, to] => self.node(id).raft().transfer(number(to)),
-            ["unreachable", id, peer] => self.node(id).raft().report_unreachable(number(peer)),
+            ["transfer", id, to] => self.node(id).raft().transfer(member_id(to)),
+            ["unreachable", id, peer] => self.node(id).raft().report_unreachable(member_id(peer)),
             ["sent", id, peer, arrived] => self
                 .node(id)
                 .raft()
-                .report_snapshot(number(peer), arrived == "yes"),
+                .report_snapshot(member_id(peer), arrived == "yes"),
             ["compact", id] => self.node(id).compact(0),
             ["poll", id] => {
                 while let Some(output) = self.node(id).poll() {
-                    self.show(number(id), &output);
+                    self.show(member_id(id), &output);
                 }
-                self.collect(number(id), false);
+                self.collect(member_id(id), false);
             }
             // persist 1: completes the oldest write and sends the messages that waited for it.
             ["persist", id] => {
                 if !self.node(id).persist() {
                     self.say("nothing to write");
                 }
-                self.collect(number(id), true);
+                self.collect(member_id(id), true);
             }
             ["apply", id] => {
                 if !self.node(id).apply(1000) {
@@ -124,21 +129,21 @@ impl Stage {
             }
             // deliver [TO]: delivers all messages (to TO) that are under way, in order, once.
             ["deliver"] => self.deliver(|_| true),
-            ["deliver", to] => self.deliver(|message| message.to == number(to)),
+            ["deliver", to] => self.deliver(|message| message.to == member_id(to)),
             ["deliver", from, to] => {
-                self.deliver(|message| message.from == number(from) && message.to == number(to));
+                self.deliver(|message| message.from == member_id(from) && message.to == member_id(to));
             }
             ["drop"] => self.network.clear(),
-            ["drop", to] => self.network.retain(|message| message.to != number(to)),
+            ["drop", to] => self.network.retain(|message| message.to != member_id(to)),
             // settle [ID ...]: runs everything that can happen without a tick (between these members).
             ["settle"] => self.settle(&self.nodes.keys().copied().collect::<Vec<_>>()),
-            ["settle", ref ids @ ..] => self.settle(&ids.iter().map(|id| number(id)).collect::<Vec<_>>()),
+            ["settle", ref ids @ ..] => self.settle(&ids.iter().map(|id| member_id(id)).collect::<Vec<_>>()),
             ["state"] => {
                 for id in self.nodes.keys().copied().collect::<Vec<_>>() {
                     let text = self.nodes[&id]
                         .raft
                         .as_ref()
-                        .map_or(format!("{id} is down"), show::state);
+                        .map_or(format!("{id:?} is down"), show::state);
                     self.say(text);
                 }
             }
@@ -147,10 +152,10 @@ impl Stage {
                 self.say(text);
             }
             ["log", id] => {
-                let text = show::entries(&self.node(id).raft().entries(0, u64::MAX));
+                let text = show::entries(&self.node(id).raft().entries(LogIndex::ZERO, u64::MAX));
                 self.say(text);
             }
-            ["step", id, ref rest @ ..] => self.step(number(id), rest),
+            ["step", id, ref rest @ ..] => self.step(member_id(id), rest),
             _ => panic!("no command {line:?}"),
         }
     }
@@ -170,7 +175,7 @@ impl Stage {
                 } else {
                     &mut members.voters
                 })
-                .push(number(word));
+                .push(member_id(word));
             }
         }
         for id in members.voters.iter().chain(&members.learners) {
@@ -186,11 +191,11 @@ impl Stage {
         }
     }
 
-    fn show(&mut self, id: u64, output: &Output) {
+    fn show(&mut self, id: MemberId, output: &Output) {
         if let Some(soft_state) = output.soft_state {
             self.say(format!(
-                "{id} is {:?}, leader {}",
-                soft_state.role, soft_state.leader
+                "{id:?} is {:?}, leader {}",
+                soft_state.role, soft_state.leader.0
             ));
         }
         let mut parts = Vec::new();
@@ -202,13 +207,13 @@ impl Stage {
         }
         if let Some(hard_state) = output.hard_state {
             let raft::HardState { term, vote, commit } = hard_state;
-            parts.push(format!("term {term} vote {vote} commit {commit}"));
+            parts.push(format!("term {term} vote {vote:?} commit {commit}"));
         }
         if !parts.is_empty() {
             let what = output
                 .write
                 .map_or("without sync".to_owned(), |number| format!("as write {number}"));
-            self.say(format!("{id} writes {} {what}", parts.join(", ")));
+            self.say(format!("{id:?} writes {} {what}", parts.join(", ")));
         }
         for outgoing in &output.messages {
             let mut message = outgoing.message.clone();
@@ -229,15 +234,15 @@ impl Stage {
             self.say(format!("{}{wait}", show::message(&message)));
         }
         if !output.committed.is_empty() {
-            self.say(format!("{id} may apply {}", show::entries(&output.committed)));
+            self.say(format!("{id:?} may apply {}", show::entries(&output.committed)));
         }
         for read in &output.read_states {
-            self.say(format!("{id} may read {} at {}", read.context, read.index));
+            self.say(format!("{id:?} may read {} at {}", read.context, read.index));
         }
     }
 
     /// Puts the messages that may leave on the network.
-    fn collect(&mut self, id: u64, tell: bool) {
+    fn collect(&mut self, id: MemberId, tell: bool) {
         for message in std::mem::take(&mut self.nodes.get_mut(&id).unwrap().outbox) {
             if tell {
                 self.say(show::message(&message));
@@ -264,7 +269,7 @@ impl Stage {
         }
     }
 
-    fn settle(&mut self, ids: &[u64]) {
+    fn settle(&mut self, ids: &[MemberId]) {
         let mut busy = true;
         while busy {
             busy = false;
@@ -294,22 +299,22 @@ impl Stage {
     }
 
     /// step 2 Append from=1 term=3 index=5 log_term=2 commit=9 entries=6/3,7/3 ...
-    fn step(&mut self, to: u64, words: &[&str]) {
+    fn step(&mut self, to: MemberId, words: &[&str]) {
         let kind = MessageKind::ALL
             .into_iter()
             .find(|kind| format!("{kind:?}") == words[0])
             .expect("a kind");
-        let mut message = Message::new(kind, to, 1, 1);
+        let mut message = Message::new(kind, to, MemberId(1), Term(1));
         for word in &words[1..] {
             let (name, value) = word.split_once('=').unwrap();
             match name {
-                "from" => message.from = number(value),
-                "to" => message.to = number(value),
-                "term" => message.term = number(value),
-                "index" => message.index = number(value),
-                "log_term" => message.log_term = number(value),
-                "commit" => message.commit = number(value),
-                "reject_hint" => message.reject_hint = number(value),
+                "from" => message.from = member_id(value),
+                "to" => message.to = member_id(value),
+                "term" => message.term = Term(number(value)),
+                "index" => message.index = LogIndex(number(value)),
+                "log_term" => message.log_term = Term(number(value)),
+                "commit" => message.commit = LogIndex(number(value)),
+                "reject_hint" => message.reject_hint = LogIndex(number(value)),
                 "reject" => message.reject = value == "yes",
                 "context" => message.context = Bytes::copy_from_slice(value.as_bytes()),
                 "entries" => message.entries = value.split(',').map(parse_entry).collect(),
@@ -320,14 +325,14 @@ impl Stage {
                     let mut conf_state = ConfState::default();
                     for voter in voters.split(',') {
                         match voter.strip_prefix('-') {
-                            Some(outgoing) => conf_state.voters_outgoing.push(number(outgoing)),
-                            None => conf_state.voters.push(number(voter)),
+                            Some(outgoing) => conf_state.voters_outgoing.push(member_id(outgoing)),
+                            None => conf_state.voters.push(member_id(voter)),
                         }
                     }
                     let data = Bytes::from_static(&[0; 8]);
                     message.snapshot = Some(Snapshot {
-                        index: number(index),
-                        term: number(term),
+                        index: LogIndex(number(index)),
+                        term: Term(number(term)),
                         conf_state,
                         data,
                     });
@@ -335,7 +340,7 @@ impl Stage {
                 _ => panic!("no field {name}"),
             }
         }
-        let result = self.node(&to.to_string()).raft().step(message);
+        let result = self.node(&to.0.to_string()).raft().step(message);
         self.say(result.map_or_else(|error| error.to_string(), |()| "ok".to_owned()));
     }
 }
@@ -349,8 +354,8 @@ fn parse_entry(text: &str) -> Entry {
     };
     Entry {
         kind,
-        term: number(term),
-        index: number(index),
+        term: Term(number(term)),
+        index: LogIndex(number(index)),
         data: Bytes::new(),
     }
 }

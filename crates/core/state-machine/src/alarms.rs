@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use api::error::{self, Status};
 use api::etcdserverpb::{AlarmMember, AlarmType};
+use types::MemberId;
 
 use crate::entry::Request;
 use crate::quota;
@@ -12,14 +13,14 @@ use crate::quota;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alarms {
     /// By kind and member, which is the order of lists.
-    on: BTreeSet<(i32, u64)>,
+    on: BTreeSet<(i32, MemberId)>,
 }
 
 impl Alarms {
     /// Whether any member has an alarm of this kind.
     pub fn any(&self, kind: AlarmType) -> bool {
         self.on
-            .range((kind as i32, 0)..=(kind as i32, u64::MAX))
+            .range((kind as i32, MemberId::NONE)..=(kind as i32, MemberId(u64::MAX)))
             .next()
             .is_some()
     }
@@ -28,7 +29,10 @@ impl Alarms {
     pub fn list(&self, kind: i32) -> impl Iterator<Item = AlarmMember> + '_ {
         let all = kind == AlarmType::None as i32;
         let wanted = self.on.iter().filter(move |(alarm, _)| all || *alarm == kind);
-        wanted.map(|&(alarm, member_id)| AlarmMember { member_id, alarm })
+        wanted.map(|&(alarm, id)| AlarmMember {
+            member_id: id.0,
+            alarm,
+        })
     }
 
     /// The error for a request that an alarm blocks.
@@ -56,12 +60,12 @@ impl Alarms {
 
     /// Switches an alarm on. Returns whether it was off.
     pub(crate) fn activate(&mut self, alarm: &AlarmMember) -> bool {
-        self.on.insert((alarm.alarm, alarm.member_id))
+        self.on.insert((alarm.alarm, MemberId(alarm.member_id)))
     }
 
     /// Switches an alarm off. Returns whether it was on.
     pub(crate) fn deactivate(&mut self, alarm: &AlarmMember) -> bool {
-        self.on.remove(&(alarm.alarm, alarm.member_id))
+        self.on.remove(&(alarm.alarm, MemberId(alarm.member_id)))
     }
 }
 

@@ -7,6 +7,7 @@ use api::raftpb;
 use api::version::Version;
 use mvcc::schema::{self, Downgrade};
 use prost::Message;
+use types::{LogIndex, MemberId};
 
 use crate::effect::{Applied, Effect, Reply, ReplyAfter};
 use crate::entry::{Committed, Request};
@@ -18,7 +19,7 @@ use crate::storage;
 impl Machine {
     pub(crate) fn apply_cluster(
         &mut self,
-        index: u64,
+        index: LogIndex,
         request: Request,
         is_replay: bool,
     ) -> Result<Vec<Effect>, Error> {
@@ -41,7 +42,7 @@ impl Machine {
                 }
             }
             Request::ClusterMemberAttrSet(set) => {
-                let id = set.member_id;
+                let id = MemberId(set.member_id);
                 let attributes = set.member_attributes.unwrap_or_default();
                 let cluster = self.cluster_mut();
                 let Some(member) = cluster.members.get_mut(&id) else {
@@ -100,7 +101,7 @@ impl Machine {
         if is_replay && !self.rebuilds_membership {
             return Ok(Applied::default());
         }
-        let node_id = logged.node_id();
+        let node_id = MemberId(logged.node_id());
         let change = Change::decode(&logged).map_err(|reason| Error::ConfChange {
             index,
             node_id,
@@ -161,7 +162,7 @@ impl Machine {
     }
 }
 
-fn parse_version(index: u64, text: &str) -> Result<Version, Error> {
+fn parse_version(index: LogIndex, text: &str) -> Result<Version, Error> {
     text.parse().map_err(|_| Error::BadVersion {
         index,
         text: text.chars().take(64).collect(),

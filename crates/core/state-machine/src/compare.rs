@@ -64,8 +64,8 @@ fn holds(reader: &Reader<'_>, compare: &Compare, wait: Wait) -> Result<bool, mvc
 fn number_holds(compare: &Compare, target: Option<CompareTarget>, info: &KeyInfo) -> bool {
     let number = match target {
         Some(CompareTarget::Version) => info.version,
-        Some(CompareTarget::Create) => info.create,
-        Some(CompareTarget::Mod) => info.modified.main,
+        Some(CompareTarget::Create) => info.create.0,
+        Some(CompareTarget::Mod) => info.modified.main.0,
         _ => 0,
     };
     accepts(compare, compare_to_number(number, compare, target))
@@ -75,7 +75,7 @@ fn record_holds(compare: &Compare, target: Option<CompareTarget>, record: &Recor
     let order = match (target, &compare.target_union) {
         (Some(CompareTarget::Value), Some(TargetUnion::Value(value))) => record.value.cmp(value),
         (Some(CompareTarget::Value), _) => record.value.cmp(&[]),
-        _ => compare_to_number(record.lease, compare, target),
+        _ => compare_to_number(record.lease.0, compare, target),
     };
     accepts(compare, order)
 }

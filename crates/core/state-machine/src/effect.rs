@@ -7,6 +7,7 @@ use api::error::Status;
 use api::raftpb;
 use api::version::Version;
 use bytes::Bytes;
+use types::{LeaseId, Revision, Term};
 
 use crate::membership::Membership;
 use crate::op::OpKind;
@@ -46,7 +47,7 @@ pub enum ReplyAfter {
     #[default]
     Apply,
     /// The compaction up to this revision is finished and committed to the data file (a physical compaction).
-    Compaction(i64),
+    Compaction(Revision),
     /// The alarm that the entry's effect `RaiseNoSpace` asks for is on, or was refused.
     NoSpaceAlarm,
 }
@@ -58,7 +59,7 @@ pub enum Effect {
     /// The first entry of a term was applied. Its leader now knows all entries that were committed before, and becomes
     /// responsible for the expiry of leases (`Lessor::promote`).
     TermStarted {
-        term: u64,
+        term: Term,
     },
     /// Pass the membership change to `raft.apply_conf_change`. A change that was refused has node 0, so that raft
     /// accepts the next one.
@@ -90,23 +91,23 @@ pub enum Effect {
     },
     /// A lease was granted.
     LeaseGranted {
-        id: i64,
+        id: LeaseId,
         /// In seconds.
         ttl: i64,
     },
     /// A lease was revoked, and its keys were deleted.
     LeaseRevoked {
-        id: i64,
+        id: LeaseId,
     },
     /// The remaining TTL of a lease was recorded.
     LeaseCheckpointed {
-        id: i64,
+        id: LeaseId,
         /// In seconds. 0 clears the recorded value.
         remaining: i64,
     },
     /// A compaction was scheduled. Run the compaction job of the store, in bounded batches.
     CompactionScheduled {
         /// The compact revision.
-        revision: i64,
+        revision: Revision,
     },
 }

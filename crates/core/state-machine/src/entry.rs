@@ -6,6 +6,7 @@ use api::version::Version;
 use api::{etcdserverpb as pb, membershippb};
 use bytes::Bytes;
 use prost::Message;
+use types::{LogIndex, MemberId, Term};
 
 use crate::error::Error;
 use crate::go_protobuf;
@@ -19,9 +20,9 @@ use crate::wire::{Fields, Payload};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
     /// The position in the raft log; the first entry has index 1.
-    pub index: u64,
+    pub index: LogIndex,
     /// The term of the leader that appended the entry.
-    pub term: u64,
+    pub term: Term,
     /// How the data is encoded.
     pub kind: EntryKind,
     /// The encoded request or change. Empty for the first entry of a term.
@@ -46,9 +47,9 @@ pub fn request_id(data: &Bytes) -> Option<u64> {
 }
 
 /// The member ID, name and client URLs that an entry publishes, if it publishes any.
-pub fn published_attributes(data: &Bytes) -> Option<(u64, membershippb::Attributes)> {
-    match decode(0, data).ok()?.request {
-        Request::ClusterMemberAttrSet(set) => Some((set.member_id, set.member_attributes?)),
+pub fn published_attributes(data: &Bytes) -> Option<(MemberId, membershippb::Attributes)> {
+    match decode(LogIndex::ZERO, data).ok()?.request {
+        Request::ClusterMemberAttrSet(set) => Some((MemberId(set.member_id), set.member_attributes?)),
         _ => None,
     }
 }
@@ -69,7 +70,10 @@ pub fn cluster_version(data: &Bytes) -> Option<Version> {
             _ => break,
         }
     }
-    match v2_request::convert(0, v2_request::find(data)?).ok()?.request {
+    match v2_request::convert(LogIndex::ZERO, v2_request::find(data)?)
+        .ok()?
+        .request
+    {
         Request::ClusterVersionSet(set) => set.ver.parse().ok(),
         _ => None,
     }
@@ -77,7 +81,7 @@ pub fn cluster_version(data: &Bytes) -> Option<Version> {
 
 /// Whether an entry tries to change keys of the v2 API. Only etcd 3.5 keeps them, in its snapshot files.
 pub fn is_v2_write(data: &Bytes) -> bool {
-    let converted = v2_request::find(data).map(|request| v2_request::convert(0, request));
+    let converted = v2_request::find(data).map(|request| v2_request::convert(LogIndex::ZERO, request));
     matches!(converted, Some(Err(Error::V2Request { method, .. })) if ["PUT", "POST", "DELETE"].contains(&&*method))
 }
 
@@ -187,7 +191,7 @@ pub struct Caller {
 }
 
 /// Decodes the data of a normal entry that is not empty.
-pub(crate) fn decode(index: u64, data: &Bytes) -> Result<Decoded, Error> {
+pub(crate) fn decode(index: LogIndex, data: &Bytes) -> Result<Decoded, Error> {
     if let Some(legacy) = v2_request::find(data) {
         return v2_request::convert(index, legacy);
     }
@@ -200,7 +204,7 @@ pub(crate) fn decode(index: u64, data: &Bytes) -> Result<Decoded, Error> {
     }
 }
 
-fn decode_fast(index: u64, data: &Bytes) -> Result<Decoded, Error> {
+fn decode_fast(index: LogIndex, data: &Bytes) -> Result<Decoded, Error> {
     let undecodable = |reason: String| Error::Undecodable { index, reason };
     let mut id = 0;
     let mut header = None;
@@ -282,7 +286,7 @@ fn decode_request(number: u32, data: Bytes) -> Result<Request, prost::DecodeErro
 }
 
 /// Decodes the whole message by the general rules of protobuf.
-fn decode_whole(index: u64, data: &Bytes) -> Result<Decoded, Error> {
+fn decode_whole(index: LogIndex, data: &Bytes) -> Result<Decoded, Error> {
     let whole = InternalRequest::decode(data.clone()).map_err(|error| Error::Undecodable {
         index,
         reason: error.to_string(),
@@ -291,7 +295,7 @@ fn decode_whole(index: u64, data: &Bytes) -> Result<Decoded, Error> {
 }
 
 /// Picks the request in the order in which etcd looks for it (etcd: apply/uber_applier.go, dispatch).
-fn choose(index: u64, whole: InternalRequest) -> Result<Decoded, Error> {
+fn choose(index: LogIndex, whole: InternalRequest) -> Result<Decoded, Error> {
     let id = id_of(&whole).ok_or(Error::NoHeader { index })?;
     let caller = caller_of(whole.header.clone());
     let request = pick(whole).ok_or(Error::UnknownRequest { index, field: 0 })?;

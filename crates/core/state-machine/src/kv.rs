@@ -5,7 +5,9 @@ use api::error::{self, Code, Status};
 use api::etcdserverpb as pb;
 use bytes::Bytes;
 use mvcc::{Reader, Record, Wait, WriteTxn};
+use types::LeaseId;
 
+use crate::error::Error;
 use crate::leases::Leases;
 use crate::read::range_options;
 use crate::reply::Op;
@@ -19,15 +21,21 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 pub(crate) enum Stop {
     /// The request is invalid. All members refuse it.
     Refused(Status),
-    /// The store of this member has failed.
-    Failed(mvcc::Error),
+    /// The member must stop, for example because its store has failed.
+    Failed(Error),
+}
+
+impl From<Status> for Stop {
+    fn from(status: Status) -> Stop {
+        Stop::Refused(status)
+    }
 }
 
 impl From<mvcc::Error> for Stop {
     fn from(error: mvcc::Error) -> Stop {
         match crate::read::refusal(&error) {
             Some(status) => Stop::Refused(status),
-            None => Stop::Failed(error),
+            None => Stop::Failed(error.into()),
         }
     }
 }
@@ -43,7 +51,7 @@ pub(crate) fn check_put(
     put: &pb::PutRequest,
     answered: bool,
 ) -> Result<Previous, Stop> {
-    if put.lease != 0 && !leases.contains(put.lease) {
+    if put.lease != 0 && !leases.contains(LeaseId(put.lease)) {
         return Err(Stop::Refused(error::LEASE_NOT_FOUND));
     }
     let needed = put.ignore_value || put.ignore_lease;
@@ -116,9 +124,13 @@ impl Writer<'_> {
         } else {
             &put.value
         };
-        let lease = if put.ignore_lease { before.lease } else { put.lease };
+        let lease = if put.ignore_lease {
+            before.lease
+        } else {
+            LeaseId(put.lease)
+        };
         let done = self.txn.put(&put.key, value, lease);
-        if lease != 0 || done.previous.is_some_and(|info| info.leased) {
+        if lease != LeaseId::NONE || done.previous.is_some_and(|info| info.leased) {
             self.leases.attach(&put.key, lease);
         }
         let shown = previous.filter(|_| put.prev_kv && self.answered);
@@ -175,9 +187,9 @@ impl Writer<'_> {
 
 fn damaged(key: &[u8]) -> Stop {
     let shown = String::from_utf8_lossy(&key[..key.len().min(64)]).into_owned();
-    Stop::Failed(mvcc::Error::Corrupt {
+    Stop::Failed(Error::Store(mvcc::Error::Corrupt {
         bucket: mvcc::schema::KEY,
         key: shown,
         why: "the stored pair does not decode".to_string(),
-    })
+    }))
 }

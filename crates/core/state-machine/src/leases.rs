@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
+use types::LeaseId;
 
 /// The longest TTL of a lease, in seconds.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
@@ -22,24 +23,24 @@ pub struct Lease {
 /// All leases, and the lease of each key.
 #[derive(Debug, Default)]
 pub struct Leases {
-    by_id: BTreeMap<i64, Lease>,
+    by_id: BTreeMap<LeaseId, Lease>,
     // Only used for lookups, never iterated: its order cannot matter.
-    by_key: HashMap<Bytes, i64>,
+    by_key: HashMap<Bytes, LeaseId>,
 }
 
 impl Leases {
     /// The lease with this ID.
-    pub fn get(&self, id: i64) -> Option<&Lease> {
+    pub fn get(&self, id: LeaseId) -> Option<&Lease> {
         self.by_id.get(&id)
     }
 
     /// Whether a lease with this ID exists.
-    pub fn contains(&self, id: i64) -> bool {
+    pub fn contains(&self, id: LeaseId) -> bool {
         self.by_id.contains_key(&id)
     }
 
     /// All leases, ordered by ID.
-    pub fn iter(&self) -> impl Iterator<Item = (i64, &Lease)> {
+    pub fn iter(&self) -> impl Iterator<Item = (LeaseId, &Lease)> {
         self.by_id.iter().map(|(&id, lease)| (id, lease))
     }
 
@@ -54,17 +55,17 @@ impl Leases {
     }
 
     /// The lease that a key is attached to; 0 if there is none.
-    pub fn of_key(&self, key: &[u8]) -> i64 {
-        self.by_key.get(key).copied().unwrap_or(0)
+    pub fn of_key(&self, key: &[u8]) -> LeaseId {
+        self.by_key.get(key).copied().unwrap_or(LeaseId::NONE)
     }
 
-    pub(crate) fn insert(&mut self, id: i64, ttl: i64, remaining: i64) {
+    pub(crate) fn insert(&mut self, id: LeaseId, ttl: i64, remaining: i64) {
         let keys = BTreeSet::new();
         self.by_id.insert(id, Lease { ttl, remaining, keys });
     }
 
     /// Removes a lease and detaches its keys.
-    pub(crate) fn remove(&mut self, id: i64) -> Option<Lease> {
+    pub(crate) fn remove(&mut self, id: LeaseId) -> Option<Lease> {
         let lease = self.by_id.remove(&id)?;
         for key in &lease.keys {
             self.by_key.remove(key);
@@ -72,7 +73,7 @@ impl Leases {
         Some(lease)
     }
 
-    pub(crate) fn set_remaining(&mut self, id: i64, remaining: i64) -> Option<&Lease> {
+    pub(crate) fn set_remaining(&mut self, id: LeaseId, remaining: i64) -> Option<&Lease> {
         let lease = self.by_id.get_mut(&id)?;
         lease.remaining = remaining;
         Some(lease)
@@ -80,15 +81,15 @@ impl Leases {
 
     /// Attaches a key to a lease, and detaches it from its previous one; 0 stands for no lease. A lease that does not
     /// exist gets no keys: after a restart, a key may still refer to a revoked lease.
-    pub(crate) fn attach(&mut self, key: &[u8], id: i64) {
-        if id == 0 && self.by_key.is_empty() {
+    pub(crate) fn attach(&mut self, key: &[u8], id: LeaseId) {
+        if id == LeaseId::NONE && self.by_key.is_empty() {
             return;
         }
         let before = self.of_key(key);
         if before == id {
             return;
         }
-        if before != 0 {
+        if before != LeaseId::NONE {
             self.detach_from(key, before);
         }
         if let Some(lease) = self.by_id.get_mut(&id) {
@@ -101,10 +102,10 @@ impl Leases {
 
     /// Detaches a deleted key from its lease.
     pub(crate) fn detach(&mut self, key: &[u8]) {
-        self.attach(key, 0);
+        self.attach(key, LeaseId::NONE);
     }
 
-    fn detach_from(&mut self, key: &[u8], id: i64) {
+    fn detach_from(&mut self, key: &[u8], id: LeaseId) {
         self.by_key.remove(key);
         if let Some(lease) = self.by_id.get_mut(&id) {
             lease.keys.remove(key);
@@ -118,7 +119,7 @@ mod tests {
 
     fn keys(leases: &Leases, id: i64) -> Vec<&[u8]> {
         leases
-            .get(id)
+            .get(LeaseId(id))
             .unwrap()
             .keys
             .iter()
@@ -129,21 +130,21 @@ mod tests {
     #[test]
     fn a_key_is_attached_to_one_lease_at_a_time() {
         let mut leases = Leases::default();
-        leases.insert(7, 10, 0);
-        leases.insert(8, 10, 0);
-        leases.attach(b"b", 7);
-        leases.attach(b"a", 7);
-        leases.attach(b"b", 8);
+        leases.insert(LeaseId(7), 10, 0);
+        leases.insert(LeaseId(8), 10, 0);
+        leases.attach(b"b", LeaseId(7));
+        leases.attach(b"a", LeaseId(7));
+        leases.attach(b"b", LeaseId(8));
         assert_eq!(keys(&leases, 7), [b"a"]);
         assert_eq!(keys(&leases, 8), [b"b"]);
-        leases.attach(b"b", 0);
+        leases.attach(b"b", LeaseId::NONE);
         leases.detach(b"never attached");
         assert!(keys(&leases, 8).is_empty());
-        assert_eq!(leases.of_key(b"b"), 0);
-        leases.attach(b"c", 99);
-        assert_eq!(leases.of_key(b"c"), 0);
-        assert_eq!(leases.remove(7).unwrap().keys.len(), 1);
-        assert_eq!(leases.of_key(b"a"), 0);
-        assert!(leases.remove(7).is_none());
+        assert_eq!(leases.of_key(b"b"), LeaseId::NONE);
+        leases.attach(b"c", LeaseId(99));
+        assert_eq!(leases.of_key(b"c"), LeaseId::NONE);
+        assert_eq!(leases.remove(LeaseId(7)).unwrap().keys.len(), 1);
+        assert_eq!(leases.of_key(b"a"), LeaseId::NONE);
+        assert!(leases.remove(LeaseId(7)).is_none());
     }
 }

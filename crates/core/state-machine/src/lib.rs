@@ -10,12 +10,13 @@
 //! # use api::etcdserverpb::{InternalRaftRequest, PutRequest, RequestHeader};
 //! # use prost::Message;
 //! # use state_machine::{Committed, EntryKind, Machine, Options, Quota};
+//! # use types::{LogIndex, MemberId, Revision, Term};
 //! # let db = bbolt::Db::open(&disk::mem::MemDisk::new().shared(), Path::new("/db"), bbolt::Options::default())?;
 //! # let (store, _) = mvcc::Store::open(db, mvcc::StoreOptions::default())?;
 //! # let options = Options {
 //! #     line: api::version::ReleaseLine::V3_7,
 //! #     cluster_id: 1,
-//! #     member_id: 2,
+//! #     member_id: MemberId(2),
 //! #     quota: Quota::from_config(0),
 //! #     min_ttl: 2,
 //! #     checkpoint_persist: false,
@@ -29,10 +30,10 @@
 //!     ..Default::default()
 //! };
 //! let data = request.encode_to_vec().into();
-//! let entry = Committed { index: 1, term: 1, kind: EntryKind::Normal, data };
+//! let entry = Committed { index: LogIndex(1), term: Term(1), kind: EntryKind::Normal, data };
 //! let applied = machine.apply(&entry, |id| id == 7)?;
 //! assert!(applied.reply.is_some_and(|reply| reply.result.is_ok()));
-//! assert_eq!(machine.publish().view.revision, 2);
+//! assert_eq!(machine.publish().view.revision, Revision(2));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 

@@ -5,12 +5,13 @@ mod lease_requests;
 
 use std::sync::Arc;
 
-use api::error::{self, Status};
+use api::error;
 use api::etcdserverpb::{self as pb, AlarmType, alarm_request::AlarmAction};
 use api::version::{MIN_CLUSTER_VERSION, ReleaseLine, Version};
 use bytes::Bytes;
 use mvcc::{Published, Store, View, schema};
 use prost::Message;
+use types::{LeaseId, LogIndex, MemberId, Revision, Term};
 
 use crate::alarms::Alarms;
 use crate::auth::{Auth, Refusal};
@@ -36,7 +37,7 @@ pub struct Options {
     /// Part of every response header.
     pub cluster_id: u64,
     /// Part of every response header.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// The quota of the data file.
     pub quota: Quota,
     /// The shortest TTL of a lease, in seconds. Shorter ones are raised.
@@ -83,12 +84,12 @@ pub struct Machine {
     pub(crate) response_bytes_max: usize,
 }
 
-/// The encoded response, if a client waits for it, or the reason why the request was refused.
-type Answer = Result<Option<Bytes>, Status>;
+/// The encoded response, if a client waits for it, or the reason why the request was refused or has failed.
+type Answer = Result<Option<Bytes>, Stop>;
 
 /// The context in which one entry is applied.
 struct ApplyContext {
-    index: u64,
+    index: LogIndex,
     header: Header,
     /// Whether a client of this member waits for the response.
     waits: bool,
@@ -105,7 +106,7 @@ impl ApplyContext {
     /// Encodes the response, unless it is too large.
     fn answer_within_budget(&self, budget: ResponseBudget, make: impl FnOnce(&Header) -> Bytes) -> Answer {
         match budget.refusal() {
-            Some(refusal) => Err(refusal),
+            Some(refusal) => Err(refusal.into()),
             None => Ok(self.answer(make)),
         }
     }
@@ -199,7 +200,7 @@ impl Machine {
         &self.shared.auth
     }
 
-    pub(crate) fn header(&self, raft_term: u64) -> Header {
+    pub(crate) fn header(&self, raft_term: Term) -> Header {
         Header {
             cluster_id: self.options.cluster_id,
             member_id: self.options.member_id,
@@ -235,7 +236,11 @@ impl Machine {
                 Ok(context.answer(|_| Bytes::new()))
             }
             false if is_replay => return Ok(Applied::default()),
-            false => self.apply_request(&mut context, decoded.request, &decoded.caller)?,
+            false => match self.apply_request(&mut context, decoded.request, &decoded.caller) {
+                Ok(response) => Ok(response),
+                Err(Stop::Refused(status)) => Err(status),
+                Err(Stop::Failed(error)) => return Err(error),
+            },
         };
         let ApplyContext {
             waits,
@@ -258,12 +263,7 @@ impl Machine {
         })
     }
 
-    fn apply_request(
-        &mut self,
-        context: &mut ApplyContext,
-        mut request: Request,
-        caller: &Caller,
-    ) -> Result<Answer, Error> {
+    fn apply_request(&mut self, context: &mut ApplyContext, mut request: Request, caller: &Caller) -> Answer {
         let drops_ranges = self.strips_ranges();
         if let Request::Txn(txn) = &mut request
             && drops_ranges
@@ -271,9 +271,10 @@ impl Machine {
         {
             txn::strip_ranges(txn);
         }
-        let refusal = match self.check_request(&request, caller)? {
+        let refusal = match self.check_request(&request, caller) {
             Ok(path) => return self.run_request(context, request, &path),
-            Err(refusal) => refusal,
+            Err(Stop::Refused(refusal)) => refusal,
+            Err(failed) => return Err(failed),
         };
         // The other members have checked the txn without its ranges, and may have run it. This member must store the
         // same, although its client is told that the whole txn was refused.
@@ -282,55 +283,43 @@ impl Machine {
             && context.waits
         {
             txn::strip_ranges(txn);
-            if let Ok(path) = self.check_request(&request, caller)? {
-                context.waits = false;
-                let stored = self.run_request(context, request, &path);
-                context.waits = true;
-                // Only the quota can refuse the txn now, and then every member has asked for its alarm.
-                let _ = stored?;
+            context.waits = false;
+            let checked = self.check_request(&request, caller);
+            let stored = checked.and_then(|path| self.run_request(context, request, &path));
+            context.waits = true;
+            // Once it is checked, only the quota can refuse the txn, and then every member has asked for its alarm.
+            if matches!(stored, Err(Stop::Failed(_))) {
+                return stored;
             }
         }
-        Ok(Err(refusal))
+        Err(refusal.into())
     }
 
     /// Checks whether a request may be executed, without writing anything. The order is that of etcd: the role for
     /// changes of users, the CORRUPT alarm, the NOSPACE alarm, permissions, and the operations of a txn. Returns the
     /// path through a txn; it is empty for other requests.
-    fn check_request(
-        &mut self,
-        request: &Request,
-        caller: &Caller,
-    ) -> Result<Result<txn::Path, Status>, Error> {
-        if let Err(refused) = self.shared.auth.check_admin(request, caller, self.options.line) {
-            return Ok(Err(refused));
-        }
+    fn check_request(&mut self, request: &Request, caller: &Caller) -> Result<txn::Path, Stop> {
+        self.shared.auth.check_admin(request, caller, self.options.line)?;
         if let Some(refused) = self.shared.alarms.refuse(request) {
-            return Ok(Err(refused));
+            return Err(refused.into());
         }
         let rules = self.version_of_rules();
-        if let Err(refused) = self.shared.auth.check_keys(request, caller, &self.leases, rules) {
-            return Ok(Err(refused));
-        }
+        self.shared
+            .auth
+            .check_keys(request, caller, &self.leases, rules)?;
         let Request::Txn(txn) = request else {
-            return Ok(Ok(txn::Path::default()));
+            return Ok(txn::Path::default());
         };
         let reader = self.store.reader();
-        let path = txn::Path::decide(&reader, txn, mvcc::Wait::Block)?;
-        match txn::check(&reader, &self.leases, txn, &path) {
-            Ok(()) => Ok(Ok(path)),
-            Err(Stop::Refused(status)) => Ok(Err(status)),
-            Err(Stop::Failed(error)) => Err(error.into()),
-        }
+        let path =
+            txn::Path::decide(&reader, txn, mvcc::Wait::Block).map_err(|error| Stop::Failed(error.into()))?;
+        txn::check(&reader, &self.leases, txn, &path)?;
+        Ok(path)
     }
 
     /// Executes a request that was checked. A request that exceeds the quota is still executed, but its response is an
     /// error.
-    fn run_request(
-        &mut self,
-        context: &mut ApplyContext,
-        request: Request,
-        path: &txn::Path,
-    ) -> Result<Answer, Error> {
+    fn run_request(&mut self, context: &mut ApplyContext, request: Request, path: &txn::Path) -> Answer {
         let cost = match &request {
             Request::Put(put) => quota::put_cost(put),
             Request::Txn(txn) => quota::txn_cost(txn),
@@ -345,105 +334,80 @@ impl Machine {
             Request::Range(range) => self.range(context, &range),
             Request::DeleteRange(delete) => self.delete_range(context, &delete),
             Request::Compaction(compaction) => self.compact(context, &compaction),
-            Request::LeaseGrant(grant) => Ok(self.lease_grant(context, &grant)),
-            Request::LeaseRevoke(revoke) => Ok(self.lease_revoke(context, revoke.id)),
-            Request::LeaseCheckpoint(checkpoint) => Ok(self.lease_checkpoint(context, &checkpoint)),
-            Request::Alarm(alarm) => Ok(self.alarm(context, &alarm)),
-            Request::AuthStatus => Ok(Ok(self.auth_status(context))),
-            Request::Authenticate(request) => Ok(self.authenticate(context, &request)),
-            Request::UserGet(user) => Ok(self.user_get(context, &user.name)),
+            Request::LeaseGrant(grant) => self.lease_grant(context, &grant),
+            Request::LeaseRevoke(revoke) => self.lease_revoke(context, LeaseId(revoke.id)),
+            Request::LeaseCheckpoint(checkpoint) => self.lease_checkpoint(context, &checkpoint),
+            Request::Alarm(alarm) => self.alarm(context, &alarm),
+            Request::AuthStatus => Ok(self.auth_status(context)),
+            Request::Authenticate(request) => self.authenticate(context, &request),
+            Request::UserGet(user) => self.user_get(context, &user.name),
             Request::UserList => {
                 let (auth, revision) = (&self.shared.auth, self.store.revision());
-                Ok(Ok(context.answer(|header| {
-                    header.list_response(revision, auth.user_names())
-                })))
+                Ok(context.answer(|header| header.list_response(revision, auth.user_names())))
             }
-            Request::RoleGet(role) => Ok(self.role_get(context, &role.name)),
+            Request::RoleGet(role) => self.role_get(context, &role.name),
             Request::RoleList => {
                 let (auth, revision) = (&self.shared.auth, self.store.revision());
-                Ok(Ok(context.answer(|header| {
-                    header.list_response(revision, auth.role_names())
-                })))
+                Ok(context.answer(|header| header.list_response(revision, auth.role_names())))
             }
             Request::Auth(change) => self.change_auth(context, change),
             Request::ClusterVersionSet(_)
             | Request::ClusterMemberAttrSet(_)
             | Request::DowngradeInfoSet(_)
-            | Request::DowngradeVersionTest(_) => Ok(Ok(None)),
+            | Request::DowngradeVersionTest(_) => Ok(None),
         }?;
-        if fits || answer.is_err() {
+        if fits {
             return Ok(answer);
         }
         // Each member raises its own alarm, with or without a waiting client. The alarm is not on yet, or the request
         // would have been refused.
         context.effects.push(Effect::RaiseNoSpace);
         context.after = ReplyAfter::NoSpaceAlarm;
-        Ok(Err(error::NO_SPACE))
+        Err(error::NO_SPACE.into())
     }
 
-    fn put(&mut self, context: &ApplyContext, put: &pb::PutRequest) -> Result<Answer, Error> {
+    fn put(&mut self, context: &ApplyContext, put: &pb::PutRequest) -> Answer {
         let mut writer = self.writer(context.waits);
-        match writer.put(put) {
-            Ok(op) => {
-                let (revision, budget) = (writer.txn.revision(), writer.budget);
-                writer.txn.end();
-                Ok(context.answer_within_budget(budget, |header| op.response(&header.encode(revision))))
-            }
-            Err(stop) => refused(stop),
-        }
+        let op = writer.put(put)?;
+        let (revision, budget) = (writer.txn.revision(), writer.budget);
+        writer.txn.end();
+        context.answer_within_budget(budget, |header| op.response(&header.encode(revision)))
     }
 
-    fn delete_range(
-        &mut self,
-        context: &ApplyContext,
-        delete: &pb::DeleteRangeRequest,
-    ) -> Result<Answer, Error> {
+    fn delete_range(&mut self, context: &ApplyContext, delete: &pb::DeleteRangeRequest) -> Answer {
         let mut writer = self.writer(context.waits);
-        match writer.delete_range(delete) {
-            Ok(op) => {
-                let (revision, budget) = (writer.txn.revision(), writer.budget);
-                writer.txn.end();
-                Ok(context.answer_within_budget(budget, |header| op.response(&header.encode(revision))))
-            }
-            Err(stop) => refused(stop),
-        }
+        let op = writer.delete_range(delete)?;
+        let (revision, budget) = (writer.txn.revision(), writer.budget);
+        writer.txn.end();
+        context.answer_within_budget(budget, |header| op.response(&header.encode(revision)))
     }
 
     /// Ranges are no longer proposed, but an old WAL may have one. It gets a response and changes nothing.
-    fn range(&mut self, context: &ApplyContext, range: &pb::RangeRequest) -> Result<Answer, Error> {
+    fn range(&mut self, context: &ApplyContext, range: &pb::RangeRequest) -> Answer {
         if !context.waits {
-            return Ok(Ok(None));
+            return Ok(None);
         }
         let options = range_options(range);
-        match self.store.reader().range(&options, mvcc::Wait::Block) {
-            Ok(result) => {
-                let mut budget = ResponseBudget::new(self.response_bytes_max);
-                budget.charge(&result.kvs);
-                Ok(context.answer_within_budget(budget, |header| header.range_response(result)))
-            }
-            Err(error) => refused(error.into()),
-        }
+        let result = self.store.reader().range(&options, mvcc::Wait::Block)?;
+        let mut budget = ResponseBudget::new(self.response_bytes_max);
+        budget.charge(&result.kvs);
+        context.answer_within_budget(budget, |header| header.range_response(result))
     }
 
-    fn txn(
-        &mut self,
-        context: &ApplyContext,
-        request: &pb::TxnRequest,
-        path: &txn::Path,
-    ) -> Result<Answer, Error> {
+    fn txn(&mut self, context: &ApplyContext, request: &pb::TxnRequest, path: &txn::Path) -> Answer {
         self.store.count_reads(request.compare.len() as u64);
         let mut writer = self.writer(context.waits);
         match txn::execute(&mut writer, request, path) {
             Ok(op) => {
                 let (revision, budget) = (writer.txn.revision(), writer.budget);
                 writer.txn.end();
-                Ok(context.answer_within_budget(budget, |header| op.response(&header.encode(revision))))
+                context.answer_within_budget(budget, |header| op.response(&header.encode(revision)))
             }
-            Err(Stop::Refused(status)) => Err(Error::PartialTxn {
+            Err(Stop::Refused(status)) => Err(Stop::Failed(Error::PartialTxn {
                 index: context.index,
                 status,
-            }),
-            Err(Stop::Failed(error)) => Err(error.into()),
+            })),
+            Err(failed) => Err(failed),
         }
     }
 
@@ -472,21 +436,15 @@ impl Machine {
         }
     }
 
-    fn compact(
-        &mut self,
-        context: &mut ApplyContext,
-        request: &pb::CompactionRequest,
-    ) -> Result<Answer, Error> {
-        if let Err(error) = self.store.schedule_compaction(request.revision) {
-            return refused(error.into());
-        }
-        let revision = request.revision;
+    fn compact(&mut self, context: &mut ApplyContext, request: &pb::CompactionRequest) -> Answer {
+        let revision = Revision(request.revision);
+        self.store.schedule_compaction(revision)?;
         context.effects.push(Effect::CompactionScheduled { revision });
         if request.physical {
             context.after = ReplyAfter::Compaction(revision);
         }
         let now = self.store.revision();
-        Ok(Ok(context.answer(|header| header.response(now))))
+        Ok(context.answer(|header| header.response(now)))
     }
 
     fn alarm(&mut self, context: &mut ApplyContext, request: &pb::AlarmRequest) -> Answer {
@@ -527,7 +485,7 @@ impl Machine {
         }))
     }
 
-    fn change_auth(&mut self, context: &mut ApplyContext, change: AuthChange) -> Result<Answer, Error> {
+    fn change_auth(&mut self, context: &mut ApplyContext, change: AuthChange) -> Answer {
         let what = change.name();
         let revokes = match &change {
             AuthChange::Disable => Some(None),
@@ -538,12 +496,12 @@ impl Machine {
         let auth = Arc::make_mut(&mut self.shared.auth);
         match auth.change(change, self.store.backend()) {
             Ok(()) => {}
-            Err(Refusal::Client(status)) => return Ok(Err(status)),
+            Err(Refusal::Client(status)) => return Err(status.into()),
             Err(Refusal::PlainPassword) => {
-                return Err(Error::PlainPassword {
+                return Err(Stop::Failed(Error::PlainPassword {
                     index: context.index,
                     what,
-                });
+                }));
             }
         }
         self.shared_changed = true;
@@ -552,7 +510,7 @@ impl Machine {
             context.effects.push(Effect::TokensRevoked { user });
         }
         let revision = self.store.revision();
-        Ok(Ok(context.answer(|header| header.response(revision))))
+        Ok(context.answer(|header| header.response(revision)))
     }
 
     /// Issues a token for a user. All members make the same one. Its second part is the index before this entry, which
@@ -584,13 +542,5 @@ impl Machine {
     fn auth_status(&self, context: &ApplyContext) -> Option<Bytes> {
         let (auth, revision) = (&self.shared.auth, self.store.revision());
         context.answer(|header| header.auth_status_response(revision, auth.is_enabled(), auth.revision()))
-    }
-}
-
-/// Returns a refusal to the client, and stops the member if its store has failed.
-fn refused(stop: Stop) -> Result<Answer, Error> {
-    match stop {
-        Stop::Refused(status) => Ok(Err(status)),
-        Stop::Failed(error) => Err(error.into()),
     }
 }

@@ -8,6 +8,7 @@ use api::raftpb;
 use api::version::Version;
 
 use mvcc::schema::{self, Downgrade};
+use types::MemberId;
 
 use crate::gojson::Object;
 
@@ -15,7 +16,7 @@ use crate::gojson::Object;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     /// Never 0.
-    pub id: u64,
+    pub id: MemberId,
     /// The URLs for other members.
     pub peer_urls: Vec<String>,
     /// Whether the member is a learner; otherwise it is a voter.
@@ -66,7 +67,7 @@ impl Member {
 
     pub(crate) fn from_object(object: &mut Object) -> Result<Member, String> {
         Ok(Member {
-            id: object.u64("id")?,
+            id: MemberId(object.u64("id")?),
             peer_urls: object.strings("peerURLs")?,
             is_learner: object.bool("isLearner")?,
             name: object.string("name")?,
@@ -79,9 +80,9 @@ impl Member {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     /// The members by ID.
-    pub members: BTreeMap<u64, Member>,
+    pub members: BTreeMap<MemberId, Member>,
     /// The IDs of removed members, which cannot be added again.
-    pub removed: BTreeSet<u64>,
+    pub removed: BTreeSet<MemberId>,
     /// The cluster version. `None` in a new cluster, until the leader has set it.
     pub version: Option<Version>,
     /// The downgrade in progress, if there is one.
@@ -93,7 +94,7 @@ impl Membership {
     pub fn conf_state(&self) -> raftpb::ConfState {
         let ids = |learners: bool| {
             let of_kind = self.members.values().filter(move |m| m.is_learner == learners);
-            of_kind.map(|member| member.id).collect()
+            of_kind.map(|member| member.id.0).collect()
         };
         raftpb::ConfState {
             voters: ids(false),
@@ -108,7 +109,7 @@ impl Membership {
         self.members.values().filter(|member| !member.is_learner)
     }
 
-    fn peer_url_used(&self, urls: &[String], except: Option<u64>) -> bool {
+    fn peer_url_used(&self, urls: &[String], except: Option<MemberId>) -> bool {
         let mut others = self.members.values().filter(|member| Some(member.id) != except);
         others.any(|member| member.peer_urls.iter().any(|url| urls.contains(url)))
     }
@@ -184,19 +185,19 @@ impl Membership {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
     Add {
-        id: u64,
+        id: MemberId,
         member: Member,
         /// Whether raft adds the member as a learner.
         as_learner: bool,
     },
     Promote {
-        id: u64,
+        id: MemberId,
     },
     Remove {
-        id: u64,
+        id: MemberId,
     },
     Update {
-        id: u64,
+        id: MemberId,
         peer_urls: Vec<String>,
     },
 }
@@ -205,7 +206,7 @@ impl Change {
     /// Decodes a change and checks its context.
     pub(crate) fn decode(change: &raftpb::ConfChange) -> Result<Change, String> {
         use raftpb::ConfChangeType as Type;
-        let id = change.node_id();
+        let id = MemberId(change.node_id());
         let number = change.r#type.unwrap_or_default();
         let kind = Type::try_from(number).map_err(|_| format!("unknown type {number}"))?;
         if kind == Type::ConfChangeRemoveNode {
@@ -267,7 +268,7 @@ mod tests {
 
     fn member(id: u64, url: &str, is_learner: bool) -> Member {
         Member {
-            id,
+            id: MemberId(id),
             peer_urls: vec![url.to_string()],
             is_learner,
             ..Member::default()
@@ -278,7 +279,7 @@ mod tests {
         let members = [member(1, "http://a:1", false), member(2, "http://b:1", true)];
         Membership {
             members: members.into_iter().map(|m| (m.id, m)).collect(),
-            removed: [9].into(),
+            removed: [MemberId(9)].into(),
             ..Membership::default()
         }
     }
@@ -301,7 +302,7 @@ mod tests {
         assert_eq!(Member::from_json(json.as_bytes()), Ok(m.clone()));
         let promotion = ChangeContext {
             member: Member {
-                id: 3,
+                id: MemberId(3),
                 ..Member::default()
             },
             is_promote: true,

@@ -7,14 +7,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use types::MemberId;
+
 /// The changes that make the members of a data file the same as those of raft at the same entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MembershipRepair {
     /// Learners of the data file that are voters: releases before 3.5.20 did not store promotions (etcd issue 19557).
-    pub promoted: Vec<u64>,
+    pub promoted: Vec<MemberId>,
     /// Members of the data file that raft does not know. Removals and restorations by some releases of 3.5 left them
     /// there (etcd: membership/cluster.go, CleanupZombieMembersIfNeeded).
-    pub zombies: Vec<u64>,
+    pub zombies: Vec<MemberId>,
 }
 
 impl MembershipRepair {
@@ -22,11 +24,11 @@ impl MembershipRepair {
     /// a member that the data file lacks, perhaps because an addition was refused, no zombies are reported: the two may
     /// belong to different clusters.
     pub fn find(
-        members: impl IntoIterator<Item = (u64, bool)>,
-        voters: &BTreeSet<u64>,
-        learners: &BTreeSet<u64>,
+        members: impl IntoIterator<Item = (MemberId, bool)>,
+        voters: &BTreeSet<MemberId>,
+        learners: &BTreeSet<MemberId>,
     ) -> MembershipRepair {
-        let members: BTreeMap<u64, bool> = members.into_iter().collect();
+        let members: BTreeMap<MemberId, bool> = members.into_iter().collect();
         let mut counted = voters.iter().chain(learners);
         let is_whole = !voters.is_empty() && counted.all(|id| members.contains_key(id));
         let mut repair = MembershipRepair::default();

@@ -5,6 +5,7 @@ use api::etcdserverpb::AlarmType;
 use api::version::Version;
 use bytes::Bytes;
 use prost::Message;
+use types::LogIndex;
 
 use crate::entry::{EntryKind, v2_request};
 use crate::error::Error;
@@ -21,7 +22,7 @@ const V3_6: Version = Version::new(3, 6, 0);
 
 /// The oldest version that can read one entry. The elements of lists, such as the operations of a txn, are ignored, as
 /// in etcd.
-pub fn minimal_version(index: u64, kind: EntryKind, data: &Bytes) -> Result<Version, Error> {
+pub fn minimal_version(index: LogIndex, kind: EntryKind, data: &Bytes) -> Result<Version, Error> {
     match kind {
         EntryKind::ConfChange => return Ok(V3_0),
         EntryKind::ConfChangeV2 => return Ok(V3_4),
@@ -95,7 +96,7 @@ mod tests {
 
     fn check(request: pb::InternalRaftRequest, expected: &str) {
         let data = request.encode_to_vec().into();
-        let found = minimal_version(1, EntryKind::Normal, &data).unwrap();
+        let found = minimal_version(LogIndex(1), EntryKind::Normal, &data).unwrap();
         assert_eq!(found.to_string(), expected, "{request:?}");
     }
 
@@ -188,7 +189,7 @@ mod tests {
 
     #[test]
     fn membership_changes_have_a_version_and_damage_is_an_error() {
-        let of = |kind, data: &'static [u8]| minimal_version(1, kind, &Bytes::from_static(data));
+        let of = |kind, data: &'static [u8]| minimal_version(LogIndex(1), kind, &Bytes::from_static(data));
         assert_eq!(of(EntryKind::ConfChange, b"\xff").unwrap(), V3_0);
         assert_eq!(of(EntryKind::ConfChangeV2, b"").unwrap(), V3_4);
         assert!(of(EntryKind::Normal, b"\x08\x01\x12\x03PUT").is_err());
@@ -212,7 +213,7 @@ mod tests {
             .iter()
             .map(|byte| if *byte == b'~' { 0xff } else { *byte })
             .collect();
-        let found = minimal_version(1, EntryKind::Normal, &data).unwrap();
+        let found = minimal_version(LogIndex(1), EntryKind::Normal, &data).unwrap();
         assert_eq!(found, V3_5);
     }
 }

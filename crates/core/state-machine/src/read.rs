@@ -7,6 +7,7 @@ use api::etcdserverpb::{
     range_request::{SortOrder, SortTarget},
 };
 use mvcc::{RangeOptions, Reader};
+use types::Revision;
 
 pub use crate::compare::compare;
 
@@ -26,7 +27,7 @@ pub fn range_options(range: &RangeRequest) -> RangeOptions<'_> {
         key: &range.key,
         range_end: &range.range_end,
         limit: range.limit,
-        revision: range.revision,
+        revision: Revision(range.revision),
         sort_order: match range.sort_order() {
             SortOrder::None => mvcc::SortOrder::None,
             SortOrder::Ascend => mvcc::SortOrder::Ascend,
@@ -39,10 +40,10 @@ pub fn range_options(range: &RangeRequest) -> RangeOptions<'_> {
             SortTarget::Mod => mvcc::SortTarget::Mod,
             SortTarget::Value => mvcc::SortTarget::Value,
         },
-        min_mod_revision: range.min_mod_revision,
-        max_mod_revision: range.max_mod_revision,
-        min_create_revision: range.min_create_revision,
-        max_create_revision: range.max_create_revision,
+        min_mod_revision: Revision(range.min_mod_revision),
+        max_mod_revision: Revision(range.max_mod_revision),
+        min_create_revision: Revision(range.min_create_revision),
+        max_create_revision: Revision(range.max_create_revision),
         keys_only: range.keys_only,
         count_only: range.count_only,
         skip_total: false,
@@ -53,8 +54,8 @@ pub fn range_options(range: &RangeRequest) -> RangeOptions<'_> {
 /// Checks the revision of a range in a txn. Unlike in a range outside of a txn, a negative revision counts as compacted
 /// (etcd: txn/range.go, checkRange).
 pub fn check_range(reader: &Reader<'_>, range: &RangeRequest) -> Result<(), mvcc::Error> {
-    match range.revision {
-        0 => Ok(()),
+    match Revision(range.revision) {
+        Revision::ZERO => Ok(()),
         revision if revision > reader.revision() => Err(mvcc::Error::FutureRevision),
         revision if revision < reader.compact_revision() => Err(mvcc::Error::Compacted),
         _ => Ok(()),

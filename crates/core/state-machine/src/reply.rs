@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use mvcc::RangeResult;
 use prost::Message;
+use types::{LeaseId, MemberId, Revision, Term};
 
 use crate::membership::{Member, Membership};
 use crate::wire::{message_len, number_len, put_bool, put_i64, put_message, put_u64};
@@ -14,24 +15,24 @@ pub struct Header {
     /// The cluster of the member.
     pub cluster_id: u64,
     /// The member that sends the response.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// The term in which the member applied the request.
-    pub raft_term: u64,
+    pub raft_term: Term,
 }
 
 impl Header {
     /// Encodes the header with this revision.
-    pub fn encode(&self, revision: i64) -> Vec<u8> {
+    pub fn encode(&self, revision: Revision) -> Vec<u8> {
         let mut out = Vec::with_capacity(44);
         put_u64(&mut out, 1, self.cluster_id);
-        put_u64(&mut out, 2, self.member_id);
-        put_i64(&mut out, 3, revision);
-        put_u64(&mut out, 4, self.raft_term);
+        put_u64(&mut out, 2, self.member_id.0);
+        put_i64(&mut out, 3, revision.0);
+        put_u64(&mut out, 4, self.raft_term.0);
         out
     }
 
     /// A response with only a header, in field 1.
-    pub fn response(&self, revision: i64) -> Bytes {
+    pub fn response(&self, revision: Revision) -> Bytes {
         let mut out = Vec::with_capacity(48);
         put_message(&mut out, 1, &self.encode(revision));
         out.into()
@@ -43,10 +44,10 @@ impl Header {
         Op::Range(range.into()).response(&header)
     }
 
-    pub(crate) fn lease_grant_response(&self, revision: i64, id: i64, ttl: i64) -> Bytes {
+    pub(crate) fn lease_grant_response(&self, revision: Revision, id: LeaseId, ttl: i64) -> Bytes {
         let mut out = Vec::with_capacity(64);
         put_message(&mut out, 1, &self.encode(revision));
-        put_i64(&mut out, 2, id);
+        put_i64(&mut out, 2, id.0);
         put_i64(&mut out, 3, ttl);
         out.into()
     }
@@ -54,7 +55,7 @@ impl Header {
     /// A response with the header, and a list of strings or messages in field 2.
     pub(crate) fn list_response<T: AsRef<[u8]>>(
         &self,
-        revision: i64,
+        revision: Revision,
         items: impl IntoIterator<Item = T>,
     ) -> Bytes {
         let mut out = Vec::with_capacity(64);
@@ -65,7 +66,12 @@ impl Header {
         out.into()
     }
 
-    pub(crate) fn auth_status_response(&self, revision: i64, enabled: bool, auth_revision: u64) -> Bytes {
+    pub(crate) fn auth_status_response(
+        &self,
+        revision: Revision,
+        enabled: bool,
+        auth_revision: u64,
+    ) -> Bytes {
         let mut out = Vec::with_capacity(64);
         put_message(&mut out, 1, &self.encode(revision));
         put_bool(&mut out, 2, enabled);
@@ -77,7 +83,7 @@ impl Header {
     /// revision.
     pub fn members_response(&self, membership: &Membership) -> Bytes {
         let mut out = Vec::new();
-        put_message(&mut out, 1, &self.encode(0));
+        put_message(&mut out, 1, &self.encode(Revision::ZERO));
         for member in membership.members.values() {
             put_message(&mut out, 2, &wire_member(member).encode_to_vec());
         }
@@ -88,7 +94,7 @@ impl Header {
 /// Converts a member to the message of the client API.
 pub fn wire_member(member: &Member) -> api::etcdserverpb::Member {
     api::etcdserverpb::Member {
-        id: member.id,
+        id: member.id.0,
         name: member.name.clone(),
         peer_ur_ls: member.peer_urls.clone(),
         client_ur_ls: member.client_urls.clone(),
@@ -101,11 +107,11 @@ pub fn wire_member(member: &Member) -> api::etcdserverpb::Member {
 pub(crate) enum Op {
     Range(RangeReply),
     Put {
-        revision: i64,
+        revision: Revision,
         prev_kv: Option<Bytes>,
     },
     DeleteRange {
-        revision: i64,
+        revision: Revision,
         deleted: i64,
         prev_kvs: Vec<Bytes>,
     },
@@ -120,7 +126,7 @@ pub(crate) enum Op {
 /// The part of a response that a range adds.
 #[derive(Debug, Default)]
 pub(crate) struct RangeReply {
-    pub(crate) revision: i64,
+    pub(crate) revision: Revision,
     pub(crate) kvs: Vec<Bytes>,
     pub(crate) more: bool,
     pub(crate) count: i64,
@@ -147,11 +153,11 @@ impl Op {
 
     /// The revision in the header of an operation within a txn. Such a header has no other field, and that of a nested
     /// txn is empty (etcd: txn/txn.go, newTxnResp).
-    fn inner_revision(&self) -> i64 {
+    fn inner_revision(&self) -> Revision {
         match self {
             Op::Range(range) => range.revision,
             Op::Put { revision, .. } | Op::DeleteRange { revision, .. } => *revision,
-            Op::Txn { .. } | Op::Nothing => 0,
+            Op::Txn { .. } | Op::Nothing => Revision::ZERO,
         }
     }
 
@@ -168,7 +174,7 @@ impl Op {
     /// The encoded length as an element of a txn's responses.
     fn wrapped_len(&self) -> usize {
         match self.field() {
-            Some(field) => message_len(field, self.len(number_len(3, self.inner_revision() as u64))),
+            Some(field) => message_len(field, self.len(number_len(3, self.inner_revision().0 as u64))),
             None => 0,
         }
     }
@@ -176,7 +182,7 @@ impl Op {
     fn encode_wrapped(&self, out: &mut Vec<u8>) {
         if let Some(field) = self.field() {
             let mut header = Vec::with_capacity(11);
-            put_i64(&mut header, 3, self.inner_revision());
+            put_i64(&mut header, 3, self.inner_revision().0);
             crate::wire::put_prefix(out, field, self.len(header.len()));
             self.encode(&header, out);
         }
@@ -244,9 +250,9 @@ mod tests {
         (decoded.encode_to_vec().into(), decoded)
     }
 
-    fn inner(revision: i64) -> Option<pb::ResponseHeader> {
+    fn inner(revision: Revision) -> Option<pb::ResponseHeader> {
         Some(pb::ResponseHeader {
-            revision,
+            revision: revision.0,
             ..Default::default()
         })
     }
@@ -256,7 +262,7 @@ mod tests {
         use pb::response_op::Response;
         let (bytes, pair) = kv("a");
         let range = RangeReply {
-            revision: 9,
+            revision: Revision(9),
             kvs: vec![bytes.clone(); 2],
             more: true,
             count: 400,
@@ -266,18 +272,18 @@ mod tests {
             responses: vec![
                 Op::Range(range),
                 Op::Put {
-                    revision: 10,
+                    revision: Revision(10),
                     prev_kv: Some(bytes.clone()),
                 },
                 Op::DeleteRange {
-                    revision: 10,
+                    revision: Revision(10),
                     deleted: 1,
                     prev_kvs: vec![bytes],
                 },
                 Op::Txn {
                     succeeded: false,
                     responses: vec![Op::Put {
-                        revision: 300,
+                        revision: Revision(300),
                         prev_kv: None,
                     }],
                 },
@@ -288,17 +294,17 @@ mod tests {
             response: Some(response),
         };
         let nested = pb::TxnResponse {
-            header: inner(0),
+            header: inner(Revision::ZERO),
             succeeded: false,
             responses: vec![op(Response::ResponsePut(pb::PutResponse {
-                header: inner(300),
+                header: inner(Revision(300)),
                 prev_kv: None,
             }))],
         };
         let header = Header {
             cluster_id: u64::MAX,
-            member_id: 2,
-            raft_term: 3,
+            member_id: MemberId(2),
+            raft_term: Term(3),
         };
         let expected = pb::TxnResponse {
             header: Some(pb::ResponseHeader {
@@ -310,17 +316,17 @@ mod tests {
             succeeded: true,
             responses: vec![
                 op(Response::ResponseRange(pb::RangeResponse {
-                    header: inner(9),
+                    header: inner(Revision(9)),
                     kvs: vec![pair.clone(), pair.clone()],
                     more: true,
                     count: 400,
                 })),
                 op(Response::ResponsePut(pb::PutResponse {
-                    header: inner(10),
+                    header: inner(Revision(10)),
                     prev_kv: Some(pair.clone()),
                 })),
                 op(Response::ResponseDeleteRange(pb::DeleteRangeResponse {
-                    header: inner(10),
+                    header: inner(Revision(10)),
                     deleted: 1,
                     prev_kvs: vec![pair],
                 })),
@@ -328,8 +334,8 @@ mod tests {
                 pb::ResponseOp { response: None },
             ],
         };
-        let bytes = reply.response(&header.encode(10));
+        let bytes = reply.response(&header.encode(Revision(10)));
         assert_eq!(bytes, expected.encode_to_vec());
-        assert_eq!(reply.len(header.encode(10).len()), bytes.len());
+        assert_eq!(reply.len(header.encode(Revision(10)).len()), bytes.len());
     }
 }

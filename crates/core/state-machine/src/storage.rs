@@ -4,6 +4,7 @@ use api::etcdserverpb::AlarmMember;
 use api::raftpb;
 use mvcc::schema::{self, Alarm, ConfState, Lease};
 use mvcc::{Backend, Error};
+use types::{LeaseId, MemberId};
 
 use crate::alarms::Alarms;
 use crate::leases::Leases;
@@ -11,7 +12,7 @@ use crate::membership::{Member, Membership};
 
 const AUTH_REVISION: &[u8] = b"authRevision";
 
-pub(crate) fn put_lease(backend: &mut Backend, id: i64, ttl: i64, remaining: i64) {
+pub(crate) fn put_lease(backend: &mut Backend, id: LeaseId, ttl: i64, remaining: i64) {
     let lease = Lease {
         id,
         ttl,
@@ -31,7 +32,7 @@ pub(crate) fn read_leases(backend: &Backend, min_ttl: i64) -> Result<Leases, Err
 
 pub(crate) fn alarm_row(alarm: &AlarmMember) -> Alarm {
     Alarm {
-        member_id: alarm.member_id,
+        member_id: MemberId(alarm.member_id),
         kind: alarm.alarm,
     }
 }
@@ -40,7 +41,7 @@ pub(crate) fn read_alarms(backend: &Backend) -> Result<Alarms, Error> {
     let mut alarms = Alarms::default();
     for row in schema::alarms(backend)? {
         alarms.activate(&AlarmMember {
-            member_id: row.member_id,
+            member_id: row.member_id.0,
             alarm: row.kind,
         });
     }
@@ -52,11 +53,12 @@ pub(crate) fn put_member(backend: &mut Backend, member: &Member) {
 }
 
 pub(crate) fn put_conf_state(backend: &mut Backend, state: &raftpb::ConfState) {
+    let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
     let row = ConfState {
-        voters: state.voters.clone(),
-        learners: state.learners.clone(),
-        voters_outgoing: state.voters_outgoing.clone(),
-        learners_next: state.learners_next.clone(),
+        voters: ids(&state.voters),
+        learners: ids(&state.learners),
+        voters_outgoing: ids(&state.voters_outgoing),
+        learners_next: ids(&state.learners_next),
         auto_leave: state.auto_leave(),
     };
     schema::put_conf_state(backend, &row);

@@ -4,6 +4,7 @@
 use api::version::Version;
 use mvcc::schema::push_go_string;
 use serde_json::Value;
+use types::MemberId;
 
 use crate::error::Error;
 use crate::gojson::Object;
@@ -183,7 +184,7 @@ fn read_meta(node: Value, membership: &mut Membership) -> Result<(), Error> {
     Ok(())
 }
 
-fn read_member(id: u64, node: Value) -> Result<Member, Error> {
+fn read_member(id: MemberId, node: Value) -> Result<Member, Error> {
     let damaged = |reason: String| Error::V2Store(format!("member {id:x}: {reason}"));
     let mut member = Member {
         id,
@@ -212,8 +213,10 @@ fn read_member(id: u64, node: Value) -> Result<Member, Error> {
     }
 }
 
-fn parse_id(hex: &str) -> Result<u64, Error> {
-    u64::from_str_radix(hex, 16).map_err(|_| Error::V2Store(format!("{hex:?} is not a member id")))
+fn parse_id(hex: &str) -> Result<MemberId, Error> {
+    u64::from_str_radix(hex, 16)
+        .map(MemberId)
+        .map_err(|_| Error::V2Store(format!("{hex:?} is not a member id")))
 }
 
 /// The children of a node. A file has none.
@@ -248,14 +251,14 @@ mod tests {
     fn cluster() -> Membership {
         let members = [
             Member {
-                id: 0x8e9e_05c5_2164_694d,
+                id: MemberId(0x8e9e_05c5_2164_694d),
                 peer_urls: vec!["http://localhost:2380".into()],
                 name: "n\"1".into(),
                 client_urls: vec!["http://localhost:2379".into()],
                 ..Member::default()
             },
             Member {
-                id: 0x10,
+                id: MemberId(0x10),
                 peer_urls: vec!["http://b:1".into(), "http://b:2".into()],
                 is_learner: true,
                 ..Member::default()
@@ -263,7 +266,7 @@ mod tests {
         ];
         Membership {
             members: members.into_iter().map(|m| (m.id, m)).collect(),
-            removed: [0xa, 0x9f].into(),
+            removed: [0xa, 0x9f].map(MemberId).into(),
             version: Some(Version::new(3, 6, 0)),
             ..Membership::default()
         }

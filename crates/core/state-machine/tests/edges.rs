@@ -6,6 +6,7 @@ use api::version::{ReleaseLine, Version};
 use bytes::Bytes;
 use prost::Message;
 use state_machine::{Effect, EntryKind, LEASE_TTL_MAX, Member, Membership, MembershipRepair, wire};
+use types::{LogIndex, MemberId};
 
 use crate::common::{Rig, TERM, options};
 
@@ -76,12 +77,15 @@ fn an_entry_shows_the_attributes_that_it_publishes() {
         let set = r.cluster_member_attr_set.get_or_insert_default();
         (set.member_id, set.member_attributes) = (7, Some(attributes.clone()));
     });
-    assert_eq!(state_machine::published_attributes(&entry), Some((7, attributes)));
+    assert_eq!(
+        state_machine::published_attributes(&entry),
+        Some((MemberId(7), attributes))
+    );
 }
 
 #[test]
 fn a_field_raises_the_minimal_version_only_if_it_is_set() {
-    let version = |data| state_machine::minimal_version(1, EntryKind::Normal, &data).unwrap();
+    let version = |data| state_machine::minimal_version(LogIndex(1), EntryKind::Normal, &data).unwrap();
     assert_eq!(
         version(data(|r| r.range = Some(Default::default()))),
         Version::new(3, 0, 0)
@@ -153,9 +157,9 @@ fn a_rebuilt_membership_keeps_the_version_and_the_downgrade_of_the_data_file() {
     let mut seed = Membership::default();
     for (id, is_learner) in [(1, false), (2, true)] {
         seed.members.insert(
-            id,
+            MemberId(id),
             Member {
-                id,
+                id: MemberId(id),
                 is_learner,
                 ..Member::default()
             },
@@ -176,7 +180,7 @@ fn a_rebuilt_membership_keeps_the_version_and_the_downgrade_of_the_data_file() {
         membership
             .voters()
             .map(|voter| (voter.id, voter.is_started()))
-            .eq([(1, false)])
+            .eq([(MemberId(1), false)])
     );
     assert_eq!(membership.conf_state().auto_leave, Some(false));
 }
@@ -185,7 +189,7 @@ fn a_rebuilt_membership_keeps_the_version_and_the_downgrade_of_the_data_file() {
 fn one_promoted_member_needs_a_repair() {
     assert!(
         !MembershipRepair {
-            promoted: vec![1],
+            promoted: vec![MemberId(1)],
             zombies: Vec::new()
         }
         .is_empty()
@@ -218,6 +222,6 @@ fn a_request_without_fields_keeps_its_kind() {
     });
     assert_eq!(
         state_machine::published_attributes(&empty),
-        Some((0, Attributes::default()))
+        Some((MemberId::NONE, Attributes::default()))
     );
 }

@@ -6,6 +6,7 @@ use api::version::ReleaseLine;
 use bytes::Bytes;
 use prost::Message;
 use state_machine::{Committed, EntryKind, Error, minimal_version, request_id, v2store};
+use types::{LogIndex, Revision};
 
 use crate::common::{Rig, TERM};
 
@@ -16,7 +17,7 @@ fn fuzz(data: &[u8], rig: &mut Rig) {
     // A v2 request of etcd 3.5 has its ID elsewhere. Only those with this method are applied.
     let is_v2 = data.windows(3).any(|bytes| bytes == b"PUT");
     for kind in [EntryKind::Normal, EntryKind::ConfChange, EntryKind::ConfChangeV2] {
-        let _ = minimal_version(1, kind, &data);
+        let _ = minimal_version(LogIndex(1), kind, &data);
         let entry = Committed {
             index: rig.index + 1,
             term: TERM,
@@ -163,7 +164,7 @@ fn check(data: &[u8], expected: &str) {
     );
     assert_eq!(
         rig.machine.store().consistent().0,
-        0,
+        LogIndex::ZERO,
         "a refused entry is not applied"
     );
 }
@@ -183,7 +184,7 @@ fn unknown_requests_are_fatal_and_the_error_names_them() {
     let joint = rig.entry(EntryKind::ConfChangeV2, Bytes::new());
     assert!(matches!(
         rig.machine.apply(&joint, |_| true),
-        Err(Error::ConfChangeV2 { index: 1 })
+        Err(Error::ConfChangeV2 { index: LogIndex(1) })
     ));
 }
 
@@ -192,7 +193,7 @@ fn apply_empty(indexes: impl IntoIterator<Item = u64>) -> Rig {
     let mut rig = Rig::new(ReleaseLine::V3_7);
     for index in indexes {
         let entry = Committed {
-            index,
+            index: LogIndex(index),
             term: TERM,
             kind: EntryKind::Normal,
             data: Bytes::new(),
@@ -211,7 +212,7 @@ fn a_missing_entry_stops_the_member() {
 #[test]
 fn entries_may_come_again() {
     let mut rig = apply_empty([1, 2, 3, 2, 3, 4]);
-    assert_eq!(rig.machine.store().consistent().0, 4);
+    assert_eq!(rig.machine.store().consistent().0, LogIndex(4));
 }
 
 #[test]
@@ -228,5 +229,5 @@ fn an_entry_with_several_requests_executes_the_one_that_etcd_would() {
     };
     rig.apply(both, true).unwrap();
     assert!(rig.machine.leases().is_empty());
-    assert_eq!(rig.view().revision, 2);
+    assert_eq!(rig.view().revision, Revision(2));
 }

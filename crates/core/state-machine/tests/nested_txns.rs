@@ -9,6 +9,7 @@ use bytes::Bytes;
 use prost::Message;
 use prost::encoding::encode_varint;
 use state_machine::{APPLY_STACK_BYTES, EntryKind, Error, minimal_version, request_id};
+use types::LogIndex;
 
 use crate::common::Rig;
 
@@ -71,7 +72,7 @@ fn apply(depth: usize) -> Result<(Bytes, i64), Error> {
         enable_auth(&mut rig)?;
         let data = entry(depth);
         assert_eq!(request_id(&data), Some(9));
-        minimal_version(1, EntryKind::Normal, &data)?;
+        minimal_version(LogIndex(1), EntryKind::Normal, &data)?;
         let entry = rig.entry(EntryKind::Normal, data);
         let applied = rig.machine.apply(&entry, |_| true)?;
         let answer = applied.reply.unwrap().result.unwrap();

@@ -11,6 +11,7 @@ use prost::Message;
 use state_machine::{
     ChangeContext, Committed, Effect, EntryKind, Error, Member, Membership, MembershipRepair, Options,
 };
+use types::{LeaseId, LogIndex, MemberId};
 
 use crate::common::{MEMBER, Rig, TERM, options};
 
@@ -43,7 +44,7 @@ fn entries() -> Vec<Committed> {
         entry.extend_from_slice(&[0xa2, 0x06]);
         entry.extend_from_slice(&header.encode_length_delimited_to_vec());
         entries.push(Committed {
-            index,
+            index: LogIndex(index),
             term: TERM,
             kind: EntryKind::Normal,
             data: entry.into(),
@@ -64,7 +65,7 @@ fn rows(rig: &mut Rig) -> Vec<(&'static str, Bytes, Bytes)> {
     rows.collect()
 }
 
-fn keys_of_leases(rig: &Rig) -> Vec<(i64, state_machine::Lease)> {
+fn keys_of_leases(rig: &Rig) -> Vec<(LeaseId, state_machine::Lease)> {
     rig.machine
         .leases()
         .iter()
@@ -106,7 +107,10 @@ fn a_restart_anywhere_changes_nothing() {
         straight.machine.apply(entry, |_| false).unwrap();
         if at % 97 == 96 {
             restarted = restarted.restart(options(ReleaseLine::V3_7)).unwrap();
-            assert_eq!(restarted.machine.store().consistent(), (at as u64, TERM));
+            assert_eq!(
+                restarted.machine.store().consistent(),
+                (LogIndex(at as u64), TERM)
+            );
             // Entries from before the restart come again, and have no effect.
             for old in &entries[at.saturating_sub(200)..at] {
                 let replayed = restarted
@@ -132,7 +136,7 @@ fn version(ver: &str) -> InternalRaftRequest {
 
 fn addition(id: u64, url: &str) -> ConfChange {
     let member = Member {
-        id,
+        id: MemberId(id),
         peer_urls: vec![url.into()],
         ..Member::default()
     };
@@ -154,15 +158,15 @@ fn addition(id: u64, url: &str) -> ConfChange {
 #[test]
 fn entries_that_come_again_change_the_membership_only_in_memory() {
     let mut rig = Rig::new(ReleaseLine::V3_7);
-    rig.apply_conf_change(addition(MEMBER, "http://localhost:2380"), false)
+    rig.apply_conf_change(addition(MEMBER.0, "http://localhost:2380"), false)
         .unwrap();
     rig.apply(version("3.6.0"), false).unwrap();
     rig.apply(version("3.7.0"), false).unwrap();
     let before = rows(&mut rig);
     let mut rig = rig.restart(options(ReleaseLine::V3_7)).unwrap();
-    rig.index = 0;
+    rig.index = LogIndex::ZERO;
     let replayed = rig
-        .apply_conf_change(addition(MEMBER, "http://localhost:2380"), false)
+        .apply_conf_change(addition(MEMBER.0, "http://localhost:2380"), false)
         .unwrap();
     assert!(replayed.effects.is_empty());
     let replayed = rig.apply(version("3.6.0"), false).unwrap();
@@ -177,7 +181,7 @@ fn entries_that_come_again_change_the_membership_only_in_memory() {
 #[test]
 fn a_data_file_without_members_gets_them_from_the_snapshot_and_the_wal() {
     let mut rig = Rig::new(ReleaseLine::V3_5);
-    rig.apply_conf_change(addition(MEMBER, "http://localhost:2380"), false)
+    rig.apply_conf_change(addition(MEMBER.0, "http://localhost:2380"), false)
         .unwrap();
     rig.apply_conf_change(addition(10, "http://a:1"), false).unwrap();
     rig.apply_conf_change(addition(11, "http://a:1"), false).unwrap();
@@ -197,7 +201,7 @@ fn a_data_file_without_members_gets_them_from_the_snapshot_and_the_wal() {
     let mut rig = rig.restart(seeded.clone()).unwrap();
     assert_eq!(rig.machine.membership().members.len(), 1);
     // The seed is the membership as of entry 1. The later changes are applied again.
-    rig.index = 1;
+    rig.index = LogIndex(1);
     let added = rig.apply_conf_change(addition(10, "http://a:1"), false).unwrap();
     assert!(matches!(
         &added.effects[..],
@@ -219,7 +223,7 @@ fn a_data_file_without_members_gets_them_from_the_snapshot_and_the_wal() {
 #[test]
 fn a_membership_repair_is_stored_in_the_data_file() {
     let mut rig = Rig::new(ReleaseLine::V3_5);
-    rig.apply_conf_change(addition(MEMBER, "http://localhost:2380"), false)
+    rig.apply_conf_change(addition(MEMBER.0, "http://localhost:2380"), false)
         .unwrap();
     rig.apply_conf_change(addition(11, "http://b:1"), false).unwrap();
     let mut learner = addition(10, "http://a:1");
@@ -229,29 +233,29 @@ fn a_membership_repair_is_stored_in_the_data_file() {
     let find = |rig: &Rig, voters: &[u64], learners: &[u64]| {
         let members = rig.machine.membership().members.values();
         let members = members.map(|member| (member.id, member.is_learner));
-        let of = |ids: &[u64]| ids.iter().copied().collect();
+        let of = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
         MembershipRepair::find(members, &of(voters), &of(learners))
     };
     let repair = |promoted: &[u64], zombies: &[u64]| MembershipRepair {
-        promoted: promoted.to_vec(),
-        zombies: zombies.to_vec(),
+        promoted: promoted.iter().copied().map(MemberId).collect(),
+        zombies: zombies.iter().copied().map(MemberId).collect(),
     };
-    assert!(find(&rig, &[MEMBER, 11], &[10]).is_empty());
+    assert!(find(&rig, &[MEMBER.0, 11], &[10]).is_empty());
     // A voter in the data file that is a learner for raft stays a voter: no release is known to leave that state.
-    assert!(find(&rig, &[MEMBER], &[10, 11]).is_empty());
+    assert!(find(&rig, &[MEMBER.0], &[10, 11]).is_empty());
     assert!(find(&rig, &[], &[]).is_empty());
     // Raft has a member that the data file lacks.
-    assert_eq!(find(&rig, &[MEMBER, 10, 12], &[]), repair(&[10], &[]));
-    assert_eq!(find(&rig, &[MEMBER, 10], &[12]), repair(&[10], &[]));
-    let both = find(&rig, &[MEMBER, 10], &[]);
+    assert_eq!(find(&rig, &[MEMBER.0, 10, 12], &[]), repair(&[10], &[]));
+    assert_eq!(find(&rig, &[MEMBER.0, 10], &[12]), repair(&[10], &[]));
+    let both = find(&rig, &[MEMBER.0, 10], &[]);
     assert_eq!(both, repair(&[10], &[11]));
     rig.machine.repair_membership(&both);
     let expected = rig.machine.membership().clone();
     let rig = rig.restart(options(ReleaseLine::V3_5)).unwrap();
     assert_eq!(rig.machine.membership(), &expected);
-    assert_eq!(expected.conf_state().voters, [10, MEMBER]);
+    assert_eq!(expected.conf_state().voters, [10, MEMBER.0]);
     assert!(expected.conf_state().learners.is_empty());
-    assert!(expected.removed.contains(&11));
+    assert!(expected.removed.contains(&MemberId(11)));
 }
 
 #[test]

@@ -12,6 +12,7 @@ use api::version::ReleaseLine;
 use bytes::Bytes;
 use prost::Message;
 use state_machine::{Applied, ChangeContext, Effect, Member, Options, Quota, ReplyAfter};
+use types::{LeaseId, MemberId};
 
 use crate::common::{self, MEMBER, Rig, options};
 
@@ -91,9 +92,9 @@ fn outcome(applied: Result<Applied, state_machine::Error>, decode: impl Fn(Bytes
             Effect::AuthChanged => "; auth".to_string(),
             Effect::TokenGranted { user, token } => format!("; {} has token {token}", user.escape_ascii()),
             Effect::TokensRevoked { user } => format!("; tokens revoked of {user:?}"),
-            Effect::LeaseGranted { id, ttl } => format!("; granted {id} for {ttl}"),
-            Effect::LeaseRevoked { id } => format!("; revoked {id}"),
-            Effect::LeaseCheckpointed { id, remaining } => format!("; lease {id} has {remaining}"),
+            Effect::LeaseGranted { id, ttl } => format!("; granted {} for {ttl}", id.0),
+            Effect::LeaseRevoked { id } => format!("; revoked {}", id.0),
+            Effect::LeaseCheckpointed { id, remaining } => format!("; lease {} has {remaining}", id.0),
             Effect::CompactionScheduled { revision } => format!("; compact {revision}"),
         });
     }
@@ -103,7 +104,7 @@ fn outcome(applied: Result<Applied, state_machine::Error>, decode: impl Fn(Bytes
 fn answer_of(request: &Request) -> fn(Bytes) -> String {
     fn rev(header: Option<pb::ResponseHeader>) -> String {
         let header = header.unwrap();
-        assert_eq!((header.cluster_id, header.member_id), (common::CLUSTER, MEMBER));
+        assert_eq!((header.cluster_id, header.member_id), (common::CLUSTER, MEMBER.0));
         format!("rev {}", header.revision)
     }
     fn pairs(kvs: &[api::mvccpb::KeyValue]) -> String {
@@ -334,7 +335,7 @@ fn request(words: &[&str]) -> Request {
 fn change(words: &[&str]) -> ConfChange {
     let id = u64::from_str_radix(words[1], 16).unwrap();
     let member = Member {
-        id,
+        id: MemberId(id),
         peer_urls: words[2..].iter().map(|url| url.to_string()).collect(),
         is_learner: words[0] == "learn",
         ..Member::default()
@@ -368,13 +369,13 @@ fn rows(rig: &mut Rig, bucket: &str) -> String {
 }
 
 fn leases(rig: &mut Rig) -> String {
-    let lease = |(id, lease): (i64, &state_machine::Lease)| {
+    let lease = |(id, lease): (LeaseId, &state_machine::Lease)| {
         let keys: Vec<String> = lease
             .keys
             .iter()
             .map(|key| key.escape_ascii().to_string())
             .collect();
-        format!("{id}({} {}):{}", lease.ttl, lease.remaining, keys.join(","))
+        format!("{}({} {}):{}", id.0, lease.ttl, lease.remaining, keys.join(","))
     };
     rig.machine
         .leases()

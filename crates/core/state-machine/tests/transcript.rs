@@ -9,6 +9,7 @@ use api::version::ReleaseLine;
 use bytes::{Buf, Bytes};
 use prost::Message;
 use state_machine::{ReplyAfter, read};
+use types::Revision;
 
 use crate::common::{CLUSTER, MEMBER, Rig, TERM};
 
@@ -60,7 +61,7 @@ fn answer(rig: &mut Rig, record: &Record) -> Result<Bytes, String> {
         _ => {
             let range = pb::RangeRequest::decode(data).unwrap();
             let view = rig.view();
-            let response = read_range(&view.reader(), &range, header(view.revision));
+            let response = read_range(&view.reader(), &range, header(view.revision.0));
             return response.map(|response| response.encode_to_vec().into());
         }
     }
@@ -69,10 +70,10 @@ fn answer(rig: &mut Rig, record: &Record) -> Result<Bytes, String> {
         .as_ref()
         .filter(|compaction| compaction.physical);
     let after = physical.map_or(ReplyAfter::Apply, |compaction| {
-        ReplyAfter::Compaction(compaction.revision)
+        ReplyAfter::Compaction(Revision(compaction.revision))
     });
     let reply = rig.apply(request, true).unwrap().reply.unwrap();
-    assert_eq!(reply.id, rig.index);
+    assert_eq!(reply.id, rig.index.0);
     if reply.result.is_ok() {
         assert_eq!(reply.after, after);
     }
@@ -82,9 +83,9 @@ fn answer(rig: &mut Rig, record: &Record) -> Result<Bytes, String> {
 fn header(revision: i64) -> pb::ResponseHeader {
     pb::ResponseHeader {
         cluster_id: CLUSTER,
-        member_id: MEMBER,
+        member_id: MEMBER.0,
         revision,
-        raft_term: TERM,
+        raft_term: TERM.0,
     }
 }
 
@@ -126,7 +127,7 @@ fn read_txn(rig: &mut Rig, txn: &pb::TxnRequest) -> Option<Result<Bytes, String>
             read::check_range(&reader, range).map_err(refused)?;
         }
         let inner = pb::ResponseHeader {
-            revision: view.revision,
+            revision: view.revision.0,
             ..Default::default()
         };
         let responses = ranges.iter().map(|range| {
@@ -134,7 +135,7 @@ fn read_txn(rig: &mut Rig, txn: &pb::TxnRequest) -> Option<Result<Bytes, String>
             Ok(pb::ResponseOp { response })
         });
         let response = pb::TxnResponse {
-            header: Some(header(view.revision)),
+            header: Some(header(view.revision.0)),
             succeeded,
             responses: responses.collect::<Result<_, String>>()?,
         };
@@ -145,12 +146,16 @@ fn read_txn(rig: &mut Rig, txn: &pb::TxnRequest) -> Option<Result<Bytes, String>
 
 fn hash(rig: &mut Rig) -> Bytes {
     let view = rig.view();
-    let hash = view.hash_kv(0).unwrap().finish(mvcc::Wait::Block).unwrap();
+    let hash = view
+        .hash_kv(Revision::ZERO)
+        .unwrap()
+        .finish(mvcc::Wait::Block)
+        .unwrap();
     let response = pb::HashKvResponse {
-        header: Some(header(view.revision)),
+        header: Some(header(view.revision.0)),
         hash: hash.hash,
-        compact_revision: hash.compact_revision,
-        hash_revision: hash.revision,
+        compact_revision: hash.compact_revision.0,
+        hash_revision: hash.revision.0,
     };
     response.encode_to_vec().into()
 }

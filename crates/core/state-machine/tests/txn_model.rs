@@ -13,6 +13,7 @@ use api::mvccpb::KeyValue;
 use api::version::ReleaseLine;
 use bytes::Bytes;
 use prost::Message;
+use types::Revision;
 
 use crate::common::Rig;
 
@@ -345,7 +346,7 @@ fn run(seed: u64, txns: usize) {
             refused += 1
         }
         let view = rig.view();
-        assert_eq!(view.revision, model.revision);
+        assert_eq!(view.revision, Revision(model.revision));
         let all = mvcc::RangeOptions {
             key: b"k",
             range_end: &[0],

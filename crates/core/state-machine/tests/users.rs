@@ -185,7 +185,11 @@ fn run_as(release: ReleaseLine, script: &str, restarts: bool) -> Rig {
             .iter()
             .map(|byte| if *byte == b'~' { 0xff } else { *byte })
             .collect();
-        assert_eq!(state_machine::request_id(&data), Some(rig.next_index()), "{line}");
+        assert_eq!(
+            state_machine::request_id(&data),
+            Some(rig.next_index().0),
+            "{line}"
+        );
         let entry = rig.entry(EntryKind::Normal, data);
         let found = match rig.machine.apply(&entry, |_| true) {
             Ok(applied) => match applied.reply.unwrap().result {

@@ -135,9 +135,8 @@ impl Acceptor {
     }
 
     /// Accepts a connection, which is not registered with any runtime yet. If the connection limit is reached, this
-    /// waits until another connection ends; the kernel queues further clients. Idle listeners hold no permit. The
-    /// inner error is the address of a client that has too many connections.
-    pub async fn accept(&self) -> io::Result<Result<Incoming, IpAddr>> {
+    /// waits until another connection ends; the kernel queues further clients. Idle listeners hold no permit.
+    async fn accept(&self) -> io::Result<Admission> {
         let (stream, address) = match &self.socket {
             AsyncListenerSocket::Tcp(listener) => {
                 let (stream, address) = listener.accept().await?;
@@ -148,9 +147,17 @@ impl Acceptor {
                 (Stream::Unix(stream.into_std()?), None)
             }
         };
-        let permit = self.limit.acquire(address).await;
-        Ok(permit.map(|permit| Incoming { stream, permit }))
+        Ok(match self.limit.acquire(address).await {
+            Ok(permit) => Admission::Accepted(Incoming { stream, permit }),
+            Err(address) => Admission::Refused(address),
+        })
     }
+}
+
+enum Admission {
+    Accepted(Incoming),
+    /// The client at this address has too many connections.
+    Refused(IpAddr),
 }
 
 /// Accepts connections until the runtime ends, and passes each to `take`.
@@ -168,11 +175,11 @@ pub async fn accept_all(log: &Log, listener: Listener, mut take: impl FnMut(Inco
     let mut pause = ACCEPT_PAUSE;
     loop {
         match acceptor.accept().await {
-            Ok(Ok(incoming)) => {
+            Ok(Admission::Accepted(incoming)) => {
                 take(incoming, &acceptor);
                 (failures, pause) = (0, ACCEPT_PAUSE);
             }
-            Ok(Err(address)) => {
+            Ok(Admission::Refused(address)) => {
                 refused += 1;
                 if refused.is_power_of_two() {
                     let line = log.warn("refused a connection: its address has too many already");

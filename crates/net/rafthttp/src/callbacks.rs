@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use raft::Message;
 use tokio::sync::oneshot;
+use types::MemberId;
 
 /// The member that the transport belongs to. Only [`RaftHandler::accept_snapshot`] may block.
 pub trait RaftHandler: gocompat::log::Log + Send + Sync {
@@ -13,18 +14,18 @@ pub trait RaftHandler: gocompat::log::Log + Send + Sync {
     /// room for; the transport drops the others.
     fn deliver(&self, messages: &mut Vec<Message>);
     /// Reports that a message to a member was dropped, or that a connection to it broke.
-    fn unreachable(&self, id: u64);
+    fn unreachable(&self, id: MemberId);
     /// Gives back a proposal that was for a member. No part of it was sent.
     fn unsent(&self, proposal: Message);
     /// Reports whether a snapshot arrived. Called once for each snapshot.
-    fn snapshot_sent(&self, id: u64, arrived: bool);
+    fn snapshot_sent(&self, id: MemberId, arrived: bool);
     /// Takes over a data file that was received as a whole and synced, and hands the message to raft.
     ///
     /// # Errors
     /// If the file does not match the message, or the snapshot has keys of the v2 API. The file is removed then.
     fn accept_snapshot(&self, received: PathBuf, message: Message) -> Result<(), String>;
     /// Whether a member was removed from the cluster.
-    fn is_removed(&self, id: u64) -> bool;
+    fn is_removed(&self, id: MemberId) -> bool;
     /// Reports that a peer considers this member removed from the cluster. This member should stop (etcd:
     /// errMemberRemoved).
     fn removed_from_cluster(&self);
@@ -117,31 +118,31 @@ impl Responder {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Count {
     /// A peer became active or inactive: `active_peers`.
-    Active(u64, bool),
+    Active(MemberId, bool),
     /// A peer became inactive: `disconnected_peers_total`.
-    Disconnected(u64),
+    Disconnected(MemberId),
     /// Bytes sent to a peer: `peer_sent_bytes_total`.
-    Sent(u64, u64),
+    Sent(MemberId, u64),
     /// Bytes received from a peer, or from 0 if the message names no sender: `peer_received_bytes_total`.
-    Received(u64, u64),
+    Received(MemberId, u64),
     /// `peer_sent_failures_total`.
-    SendFailed(u64),
+    SendFailed(MemberId),
     /// A failure by the sender's address or member ID: `peer_received_failures_total`.
     ReceiveFailed(String),
     /// `peer_round_trip_time_seconds`.
-    RoundTrip(u64, Duration),
+    RoundTrip(MemberId, Duration),
     /// A probe has read the clock of a peer: the local time before, the time of the peer, and the local time after.
-    Clock(u64, [SystemTime; 3]),
+    Clock(MemberId, [SystemTime; 3]),
     /// The transfer of a snapshot to a peer began or ended: `snapshot_send_inflights_total`.
-    SnapshotSending(u64, bool),
+    SnapshotSending(MemberId, bool),
     /// `snapshot_send_success` and `snapshot_send_total_duration_seconds`.
-    SnapshotSent(u64, Duration),
+    SnapshotSent(MemberId, Duration),
     /// `snapshot_send_failures`.
-    SnapshotSendFailed(u64),
+    SnapshotSendFailed(MemberId),
     /// The transfer of a snapshot from a peer began or ended: `snapshot_receive_inflights_total`.
-    SnapshotReceiving(u64, bool),
+    SnapshotReceiving(MemberId, bool),
     /// `snapshot_receive_success` and `snapshot_receive_total_duration_seconds`.
-    SnapshotReceived(u64, Duration),
+    SnapshotReceived(MemberId, Duration),
     /// The transfer of a data file ended, with or without success: `etcd_disk_backend_snapshot_duration_seconds`.
     SnapshotFileSent(Duration),
     /// A received data file was synced: `etcd_snap_db_fsync_duration_seconds`.
@@ -149,5 +150,5 @@ pub enum Count {
     /// A received data file was written and synced: `etcd_snap_db_save_total_duration_seconds`.
     SnapshotFileSaved(Duration),
     /// A failure by the sender, if it is known: `snapshot_receive_failures`.
-    SnapshotReceiveFailed(Option<u64>),
+    SnapshotReceiveFailed(Option<MemberId>),
 }

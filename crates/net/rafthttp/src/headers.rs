@@ -4,6 +4,7 @@ use api::version::{MIN_CLUSTER_VERSION, Version};
 use gocompat::log::LogLine;
 use http::HeaderMap;
 use http::header::HeaderValue;
+use types::MemberId;
 
 pub(crate) const FROM: &str = "x-server-from";
 pub(crate) const VERSION: &str = "x-server-version";
@@ -20,7 +21,7 @@ pub(crate) const CLUSTER_MISMATCH: &str = "cluster ID mismatch";
 /// The identity of this member, as other members see it.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
-    pub(crate) id: u64,
+    pub(crate) id: MemberId,
     pub(crate) cluster_id: u64,
     pub(crate) version: Version,
     pub(crate) peer_urls: Vec<String>,
@@ -89,10 +90,11 @@ impl Identity {
 }
 
 /// Parses a member ID. Go's parser accepts no sign either.
-pub(crate) fn parse_id(text: &str) -> Option<u64> {
+pub(crate) fn parse_id(text: &str) -> Option<MemberId> {
     u64::from_str_radix(text, 16)
         .ok()
         .filter(|_| !text.starts_with('+'))
+        .map(MemberId)
 }
 
 pub(crate) fn get<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
@@ -133,7 +135,7 @@ mod tests {
     #[test]
     fn members_of_incompatible_versions_and_other_clusters_are_refused() {
         let identity = Identity {
-            id: 0x1a,
+            id: MemberId(0x1a),
             cluster_id: 0xc1,
             version: Version::new(3, 7, 1),
             peer_urls: vec!["http://a:1".into(), "http://b:2".into()],
@@ -172,7 +174,10 @@ mod tests {
 
     #[test]
     fn ids_are_hexadecimal() {
-        assert_eq!(parse_id("8e9e05c52164694d"), Some(0x8e9e_05c5_2164_694d));
+        assert_eq!(
+            parse_id("8e9e05c52164694d"),
+            Some(MemberId(0x8e9e_05c5_2164_694d))
+        );
         for text in ["", "+1", "-1", "g", "18e9e05c52164694d", "0x1"] {
             assert_eq!(parse_id(text), None, "{text}");
         }

@@ -107,12 +107,18 @@ impl Decoder {
 mod tests {
     use super::*;
     use raft::MessageKind;
+    use types::{LogIndex, MemberId, Term};
 
     #[test]
     fn messages_are_read_from_chunks_of_any_size() {
         let messages: Vec<Message> = (1..40)
             .map(|number| {
-                let mut message = Message::new(MessageKind::HeartbeatResponse, 2, 1, number);
+                let mut message = Message::new(
+                    MessageKind::HeartbeatResponse,
+                    MemberId(2),
+                    MemberId(1),
+                    Term(number),
+                );
                 message.context = Bytes::from(vec![7; usize::try_from(number).unwrap()]);
                 message
             })
@@ -160,9 +166,9 @@ mod tests {
     #[test]
     fn the_bytes_after_a_snapshot_message_are_its_data_file() {
         let mut bytes = BytesMut::new();
-        let mut message = Message::new(MessageKind::Snapshot, 2, 1, 3);
+        let mut message = Message::new(MessageKind::Snapshot, MemberId(2), MemberId(1), Term(3));
         message.snapshot = Some(raft::Snapshot {
-            index: 7,
+            index: LogIndex(7),
             ..raft::Snapshot::default()
         });
         encode(&message, &mut bytes);

@@ -12,6 +12,7 @@
 
 use bytes::{BufMut, BytesMut};
 use raft::{Entry, Message, MessageKind};
+use types::{LogIndex, MemberId, Term};
 
 use crate::message_codec::{FrameError, MESSAGE_BYTES_MAX};
 use crate::protobuf::{self, Malformed, Received};
@@ -27,8 +28,8 @@ const ENTRIES_MAX: u64 = 1 << 20;
 /// The term of the last append on the connection, and the index of its last entry. Both sides know them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Position {
-    term: u64,
-    index: u64,
+    term: Term,
+    index: LogIndex,
 }
 
 impl Position {
@@ -61,7 +62,7 @@ impl Encoder {
                 out.put_u64(bytes.len() as u64);
                 out.put_slice(&bytes);
             }
-            out.put_u64(message.commit);
+            out.put_u64(message.commit.0);
             self.position.index += message.entries.len() as u64;
         } else {
             let bytes = protobuf::encode(message);
@@ -95,7 +96,7 @@ enum Expected {
 pub struct Decoder {
     buffer: ReceiveBuffer,
     /// Sender and receiver. Frames of entries do not contain them.
-    route: (u64, u64),
+    route: (MemberId, MemberId),
     position: Position,
     expected: Expected,
     /// The entries of the current frame so far, and their size.
@@ -105,7 +106,7 @@ pub struct Decoder {
 
 impl Decoder {
     /// Starts to read a stream from member `from` to member `to`.
-    pub fn new(from: u64, to: u64) -> Decoder {
+    pub fn new(from: MemberId, to: MemberId) -> Decoder {
         Decoder {
             buffer: ReceiveBuffer::default(),
             route: (from, to),
@@ -166,7 +167,7 @@ impl Decoder {
             Expected::Commit => self
                 .buffer
                 .take_u64()
-                .map(|commit| (Expected::Kind, Some(self.finish_entries(commit)))),
+                .map(|commit| (Expected::Kind, Some(self.finish_entries(LogIndex(commit))))),
             Expected::MessageLength => match self.buffer.take_u64() {
                 Some(field) => {
                     let len = length(field, field)?;
@@ -188,7 +189,7 @@ impl Decoder {
         Ok(next)
     }
 
-    fn finish_entries(&mut self, commit: u64) -> Received {
+    fn finish_entries(&mut self, commit: LogIndex) -> Received {
         let (from, to) = self.route;
         let mut message = Message::new(MessageKind::Append, to, from, self.position.term);
         message.log_term = self.position.term;
@@ -197,7 +198,7 @@ impl Decoder {
         message.entries = std::mem::take(&mut self.entries);
         self.entry_bytes = 0;
         // An index near the maximum may wrap around; raft rejects such a message.
-        self.position.index = self.position.index.wrapping_add(message.entries.len() as u64);
+        self.position.index = LogIndex(self.position.index.0.wrapping_add(message.entries.len() as u64));
         Received::Message(message)
     }
 }
@@ -230,16 +231,16 @@ mod tests {
     use super::*;
     use bytes::Bytes;
 
-    fn append(term: u64, (log_term, index): (u64, u64), count: u64, commit: u64) -> Message {
-        let mut message = Message::new(MessageKind::Append, 2, 1, term);
-        message.log_term = log_term;
-        message.index = index;
-        message.commit = commit;
+    fn append(term: u64, log_term: u64, index: u64, count: u64, commit: u64) -> Message {
+        let mut message = Message::new(MessageKind::Append, MemberId(2), MemberId(1), Term(term));
+        message.log_term = Term(log_term);
+        message.index = LogIndex(index);
+        message.commit = LogIndex(commit);
         message.entries = (1..=count)
             .map(|number| Entry {
                 kind: raft::EntryKind::Normal,
-                term,
-                index: index + number,
+                term: Term(term),
+                index: LogIndex(index + number),
                 data: Bytes::from(vec![0xab; usize::try_from(number * 10).unwrap()]),
             })
             .collect();
@@ -250,16 +251,16 @@ mod tests {
     fn appends_that_follow_each_other_are_sent_as_entries_alone() {
         // The messages, and whether each is sent as a whole message.
         let messages = [
-            (append(3, (2, 10), 2, 9), true),
-            (append(3, (2, 10), 2, 9), true),
-            (append(3, (3, 12), 0, 12), false),
-            (append(3, (3, 12), 3, 12), false),
-            (append(3, (3, 15), 1, 14), false),
+            (append(3, 2, 10, 2, 9), true),
+            (append(3, 2, 10, 2, 9), true),
+            (append(3, 3, 12, 0, 12), false),
+            (append(3, 3, 12, 3, 12), false),
+            (append(3, 3, 15, 1, 14), false),
             // A gap, a new term, and the first entries in the new term.
-            (append(3, (3, 20), 1, 16), true),
-            (append(4, (3, 21), 0, 16), true),
-            (append(4, (3, 21), 2, 16), true),
-            (append(4, (4, 23), 1, 16), false),
+            (append(3, 3, 20, 1, 16), true),
+            (append(4, 3, 21, 0, 16), true),
+            (append(4, 3, 21, 2, 16), true),
+            (append(4, 4, 23, 1, 16), false),
         ];
         let mut encoder = Encoder::default();
         let mut bytes = BytesMut::new();
@@ -271,7 +272,7 @@ mod tests {
             Encoder::encode_heartbeat(&mut bytes);
         }
         for size in [1, 3, 8, 17, bytes.len()] {
-            let mut decoder = Decoder::new(1, 2);
+            let mut decoder = Decoder::new(MemberId(1), MemberId(2));
             let mut found = Vec::new();
             for piece in bytes.chunks(size) {
                 decoder.push(piece);
@@ -290,11 +291,11 @@ mod tests {
     #[test]
     fn the_first_append_of_a_connection_is_sent_whole() {
         let mut bytes = BytesMut::new();
-        Encoder::default().encode(&append(3, (3, 12), 1, 0), &mut bytes);
+        Encoder::default().encode(&append(3, 3, 12, 1, 0), &mut bytes);
         assert_eq!(bytes[0], MESSAGE);
         // The only position that both sides know at the start is zero.
         bytes.clear();
-        Encoder::default().encode(&append(0, (0, 0), 0, 0), &mut bytes);
+        Encoder::default().encode(&append(0, 0, 0, 0, 0), &mut bytes);
         assert_eq!(bytes[0], ENTRIES);
     }
 
@@ -314,7 +315,7 @@ mod tests {
                 Malformed::EntryKind(9).into(),
             ),
         ] {
-            let mut decoder = Decoder::new(1, 2);
+            let mut decoder = Decoder::new(MemberId(1), MemberId(2));
             decoder.push(&bytes);
             assert_eq!(decoder.next_message(), Err(error), "{bytes:?}");
         }

@@ -8,6 +8,7 @@ use api::url::Url;
 use gocompat::log::LogLine;
 use mutex::lock;
 use raft::{Message, MessageKind};
+use types::MemberId;
 
 use crate::callbacks::{Count, RaftHandler};
 use crate::send_queue::{PipelineQueue, Pushed, StreamQueue};
@@ -51,10 +52,10 @@ impl StreamKind {
 
 /// Another member.
 pub(crate) struct Peer {
-    pub(crate) id: u64,
+    pub(crate) id: MemberId,
     /// Whether it is not known as a member of the cluster (yet). A remote gets its messages by the pipeline alone.
     pub(crate) is_remote: bool,
-    local_id: u64,
+    local_id: MemberId,
     handler: Arc<dyn RaftHandler>,
     msgapp_queue: StreamQueue,
     message_queue: StreamQueue,
@@ -80,12 +81,13 @@ struct Urls {
 }
 
 impl Peer {
-    /// Makes an inactive peer. `urls` must not be empty. `local` is the ID of this member, and its callbacks.
+    /// Makes an inactive peer. `urls` must not be empty. `local_id` and `handler` are those of this member.
     pub(crate) fn new(
-        id: u64,
+        id: MemberId,
         urls: Vec<Url>,
         is_remote: bool,
-        (local_id, handler): (u64, Arc<dyn RaftHandler>),
+        local_id: MemberId,
+        handler: Arc<dyn RaftHandler>,
     ) -> Peer {
         Peer {
             id,

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use types::MemberId;
+
 use crate::peer::Peer;
 use crate::shared::Shared;
 
 /// The handles of the tasks of each peer.
 #[derive(Default)]
-pub(crate) struct PeerTasks<Handles>(BTreeMap<u64, (Arc<Peer>, Handles)>);
+pub(crate) struct PeerTasks<Handles>(BTreeMap<MemberId, (Arc<Peer>, Handles)>);
 
 impl<Handles> PeerTasks<Handles> {
     /// Calls `start`, unless the peer has been replaced or removed: its start would stop its successor. Returns the earlier

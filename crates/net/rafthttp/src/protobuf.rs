@@ -7,7 +7,8 @@ use api::raftpb;
 use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use raft::{ConfState, Entry, EntryKind, Message, MessageKind, NONE, Snapshot};
+use raft::{ConfState, Entry, EntryKind, Message, MessageKind, Snapshot};
+use types::{LogIndex, MemberId, Term};
 
 /// The most entries in one message. Go sends at most 1 MiB of entries and one more, and an entry has at least four
 /// bytes.
@@ -64,15 +65,17 @@ pub fn decode(bytes: Bytes) -> Result<Received, Malformed> {
     let Some(kind) = kind else {
         return Ok(Received::Ignored(number));
     };
-    if kind == MessageKind::Heartbeat && wire.from() == NONE && wire.to() == NONE {
+    let from = MemberId(wire.from());
+    let to = MemberId(wire.to());
+    if kind == MessageKind::Heartbeat && from == MemberId::NONE && to == MemberId::NONE {
         return Ok(Received::LinkHeartbeat);
     }
-    let mut message = Message::new(kind, wire.to(), wire.from(), wire.term());
-    message.log_term = wire.log_term();
-    message.index = wire.index();
-    message.commit = wire.commit();
+    let mut message = Message::new(kind, to, from, Term(wire.term()));
+    message.log_term = Term(wire.log_term());
+    message.index = LogIndex(wire.index());
+    message.commit = LogIndex(wire.commit());
     message.reject = wire.reject();
-    message.reject_hint = wire.reject_hint();
+    message.reject_hint = LogIndex(wire.reject_hint());
     message.context = wire.context.unwrap_or_default();
     message.entries = wire
         .entries
@@ -100,17 +103,17 @@ fn to_wire(message: &Message) -> raftpb::Message {
     let number = |number: u64| (number != 0).then_some(number);
     raftpb::Message {
         r#type: Some(i32::from(message.kind.wire())),
-        to: number(message.to),
-        from: number(message.from),
-        term: number(message.term),
-        log_term: number(message.log_term),
-        index: number(message.index),
+        to: number(message.to.0),
+        from: number(message.from.0),
+        term: number(message.term.0),
+        log_term: number(message.log_term.0),
+        index: number(message.index.0),
         entries: message.entries.iter().map(entry_to_wire).collect(),
-        commit: number(message.commit),
+        commit: number(message.commit.0),
         vote: None,
         snapshot: message.snapshot.as_ref().map(snapshot_to_wire),
         reject: message.reject.then_some(true),
-        reject_hint: number(message.reject_hint),
+        reject_hint: number(message.reject_hint.0),
         context: Some(message.context.clone()).filter(|context| !context.is_empty()),
         responses: Vec::new(),
     }
@@ -120,8 +123,8 @@ fn to_wire(message: &Message) -> raftpb::Message {
 fn entry_to_wire(entry: &Entry) -> raftpb::Entry {
     raftpb::Entry {
         r#type: Some(i32::from(entry.kind.wire())),
-        term: Some(entry.term),
-        index: Some(entry.index),
+        term: Some(entry.term.0),
+        index: Some(entry.index.0),
         data: Some(entry.data.clone()).filter(|data| !data.is_empty()),
     }
 }
@@ -131,27 +134,28 @@ fn entry_from_wire(wire: raftpb::Entry) -> Result<Entry, Malformed> {
     let kind = u64::try_from(number).ok().and_then(EntryKind::from_wire);
     Ok(Entry {
         kind: kind.ok_or(Malformed::EntryKind(number))?,
-        term: wire.term(),
-        index: wire.index(),
+        term: Term(wire.term()),
+        index: LogIndex(wire.index()),
         data: wire.data.unwrap_or_default(),
     })
 }
 
 fn snapshot_to_wire(snapshot: &Snapshot) -> raftpb::Snapshot {
     let state = &snapshot.conf_state;
+    let ids = |ids: &[MemberId]| ids.iter().map(|id| id.0).collect();
     raftpb::Snapshot {
         data: Some(snapshot.data.clone()),
         metadata: Some(raftpb::SnapshotMetadata {
             conf_state: Some(raftpb::ConfState {
-                voters: state.voters.clone(),
-                learners: state.learners.clone(),
-                voters_outgoing: state.voters_outgoing.clone(),
-                learners_next: state.learners_next.clone(),
+                voters: ids(&state.voters),
+                learners: ids(&state.learners),
+                voters_outgoing: ids(&state.voters_outgoing),
+                learners_next: ids(&state.learners_next),
                 // All release lines write this field, even if it is false.
                 auto_leave: Some(state.auto_leave),
             }),
-            index: Some(snapshot.index),
-            term: Some(snapshot.term),
+            index: Some(snapshot.index.0),
+            term: Some(snapshot.term.0),
         }),
     }
 }
@@ -159,15 +163,16 @@ fn snapshot_to_wire(snapshot: &Snapshot) -> raftpb::Snapshot {
 fn snapshot_from_wire(wire: raftpb::Snapshot) -> Snapshot {
     let metadata = wire.metadata.unwrap_or_default();
     let state = metadata.conf_state.clone().unwrap_or_default();
+    let ids = |ids: Vec<u64>| ids.into_iter().map(MemberId).collect();
     Snapshot {
-        index: metadata.index(),
-        term: metadata.term(),
+        index: LogIndex(metadata.index()),
+        term: Term(metadata.term()),
         conf_state: ConfState {
             auto_leave: state.auto_leave(),
-            voters: state.voters,
-            learners: state.learners,
-            voters_outgoing: state.voters_outgoing,
-            learners_next: state.learners_next,
+            voters: ids(state.voters),
+            learners: ids(state.learners),
+            voters_outgoing: ids(state.voters_outgoing),
+            learners_next: ids(state.learners_next),
         },
         data: wire.data.unwrap_or_default(),
     }

@@ -6,13 +6,14 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 
 use mutex::lock;
+use types::MemberId;
 
 /// The sender of a request. The header that names a member is believed, as in Go. Client certificates are the way to
 /// check it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Sender {
     /// A known member of the cluster.
-    Member(u64),
+    Member(MemberId),
     /// A sender that claims to belong to this cluster, and is not known as a member.
     UnknownMember(Option<IpAddr>),
     /// The sender of a request to a path outside of `/raft`. Such requests do not name their sender.
@@ -22,7 +23,7 @@ pub(crate) enum Sender {
 /// Senders that also share a budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
-    Member(u64),
+    Member(MemberId),
     UnknownMembers,
     Unidentified,
 }
@@ -182,8 +183,8 @@ mod tests {
             // All unknown members together have the budget of one member.
             (Sender::UnknownMember(at(3)), 0),
             (Sender::UnknownMember(None), 0),
-            (Sender::Member(1), 128),
-            (Sender::Member(2), 128),
+            (Sender::Member(MemberId(1)), 128),
+            (Sender::Member(MemberId(2)), 128),
             (Sender::Unidentified(at(1)), 16),
             (Sender::Unidentified(at(2)), 16),
             (Sender::Unidentified(None), 16),
@@ -201,7 +202,7 @@ mod tests {
     #[test]
     fn each_class_may_have_one_large_request_beyond_its_budget() {
         let budget = ReceiveBudget::default();
-        let sender = Sender::Member(1);
+        let sender = Sender::Member(MemberId(1));
         let mut large = Reservation::new(&budget, sender);
         assert!((0..500).all(|_| large.grow(MIB)), "a message may be large");
         let mut usual: Vec<_> = (0..3).map(|_| Reservation::new(&budget, sender)).collect();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use api::url::Url;
 use gocompat::log::LogLine;
+use types::MemberId;
 
 use crate::peer::Peer;
 use crate::shared::Shared;
@@ -30,7 +31,7 @@ impl Remotes {
 
     /// Adds a remote, unless the ID is known. The remote stays until it becomes a member or the transport stops
     /// (rafthttp/transport.go, AddRemote).
-    pub(crate) fn add(&self, id: u64, urls: Vec<Url>) {
+    pub(crate) fn add(&self, id: MemberId, urls: Vec<Url>) {
         let texts: Vec<String> = urls.iter().map(Url::to_string).collect();
         let peer = {
             let mut peers = self.shared.peers_mut();

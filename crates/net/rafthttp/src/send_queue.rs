@@ -205,14 +205,20 @@ mod tests {
 
     use super::*;
     use raft::{Entry, MessageKind};
+    use types::{MemberId, Term};
 
     fn message(term: u64) -> Box<Message> {
-        Box::new(Message::new(MessageKind::Append, 2, 1, term))
+        Box::new(Message::new(
+            MessageKind::Append,
+            MemberId(2),
+            MemberId(1),
+            Term(term),
+        ))
     }
 
     fn terms(taken: Taken) -> Vec<u64> {
         match taken {
-            Taken::Messages(messages) => messages.iter().map(|message| message.term).collect(),
+            Taken::Messages(messages) => messages.iter().map(|message| message.term.0).collect(),
             Taken::Empty => Vec::new(),
             Taken::Replaced => vec![u64::MAX],
         }
@@ -232,7 +238,7 @@ mod tests {
         assert!(queue.is_closed());
         assert!(matches!(queue.push(message(3)), Pushed::Full(_)));
         for term in 1..=2 {
-            assert!(matches!(ready(queue.next()), Poll::Ready(Some(message)) if message.term == term));
+            assert!(matches!(ready(queue.next()), Poll::Ready(Some(message)) if message.term == Term(term)));
         }
         for _connection in 0..2 {
             assert!(matches!(ready(queue.next()), Poll::Ready(None)));
@@ -295,13 +301,13 @@ mod tests {
         assert!(matches!(queue.push(message(2)), Pushed::Queued));
         assert!(matches!(queue.push(message(3)), Pushed::Full(_)));
         for term in [1, 2] {
-            assert_eq!(runtime.block_on(queue.next()).map(|next| next.term), Some(term));
+            assert_eq!(runtime.block_on(queue.next()).map(|next| next.term.0), Some(term));
         }
         let (next, ()) = runtime.block_on(async {
             tokio::join!(queue.next(), async {
                 queue.push(message(4));
             })
         });
-        assert_eq!(next.map(|next| next.term), Some(4));
+        assert_eq!(next.map(|next| next.term.0), Some(4));
     }
 }

@@ -15,6 +15,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioTimer;
 use tokio::sync::oneshot;
+use types::MemberId;
 
 use crate::body::{self, Outbound, ReadError};
 use crate::callbacks::{Count, HttpRequest, HttpResponse, Responder};
@@ -142,7 +143,7 @@ async fn raft_message(
     let message = match protobuf::decode(bytes) {
         Ok(Received::Message(message)) => message,
         Ok(Received::LinkHeartbeat | Received::Ignored(_)) => {
-            shared.count(Count::Received(0, len));
+            shared.count(Count::Received(MemberId::NONE, len));
             return no_content(&cluster);
         }
         Err(error) => {
@@ -281,7 +282,7 @@ fn add_remote(shared: &Shared, remotes: &Remotes, headers: &HeaderMap) {
     }
 }
 
-fn add_remote_with(shared: &Shared, remotes: &Remotes, from: u64, headers: &HeaderMap) {
+fn add_remote_with(shared: &Shared, remotes: &Remotes, from: MemberId, headers: &HeaderMap) {
     let known =
         from == shared.identity.id || shared.peers().contains_key(&from) || shared.handler.is_removed(from);
     let texts = headers::get(headers, PEER_URLS).unwrap_or_default();

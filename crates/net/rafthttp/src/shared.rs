@@ -9,6 +9,7 @@ use api::url::Url;
 use disk::Disk;
 use gocompat::log::LogLine;
 use raft::Message;
+use types::MemberId;
 
 use crate::callbacks::{Count, RaftHandler};
 use crate::dial::Dialer;
@@ -23,7 +24,7 @@ pub(crate) struct Shared {
     pub(crate) dialer: Dialer,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) snap_dir: PathBuf,
-    peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
+    peers: RwLock<BTreeMap<MemberId, Arc<Peer>>>,
     /// Received messages that were dropped because raft's queue was full.
     dropped: AtomicU64,
     /// The last ID of a stream or a received file.
@@ -32,7 +33,7 @@ pub(crate) struct Shared {
     /// Snapshots that are being sent.
     pub(crate) sending: AtomicUsize,
     /// The senders of snapshots that are being received, and whether each is unknown as a member.
-    pub(crate) receiving: Mutex<BTreeMap<u64, bool>>,
+    pub(crate) receiving: Mutex<BTreeMap<MemberId, bool>>,
 }
 
 impl Shared {
@@ -40,7 +41,8 @@ impl Shared {
         handler: Arc<dyn RaftHandler>,
         identity: Identity,
         dialer: Dialer,
-        (disk, snap_dir): (Arc<dyn Disk>, PathBuf),
+        disk: Arc<dyn Disk>,
+        snap_dir: PathBuf,
     ) -> Shared {
         Shared {
             handler,
@@ -113,9 +115,14 @@ impl Shared {
     }
 
     /// Makes a peer, without adding it to the others. `urls` must not be empty.
-    pub(crate) fn new_peer(&self, id: u64, urls: Vec<Url>, is_remote: bool) -> Arc<Peer> {
-        let local = (self.identity.id, self.handler.clone());
-        Arc::new(Peer::new(id, urls, is_remote, local))
+    pub(crate) fn new_peer(&self, id: MemberId, urls: Vec<Url>, is_remote: bool) -> Arc<Peer> {
+        Arc::new(Peer::new(
+            id,
+            urls,
+            is_remote,
+            self.identity.id,
+            self.handler.clone(),
+        ))
     }
 
     /// Adds a member, and returns the remote that it replaces. The transport's thread may add a remote at any time.
@@ -127,15 +134,15 @@ impl Shared {
         Some(remote)
     }
 
-    pub(crate) fn peers(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<Peer>>> {
+    pub(crate) fn peers(&self) -> RwLockReadGuard<'_, BTreeMap<MemberId, Arc<Peer>>> {
         self.peers.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn peers_mut(&self) -> RwLockWriteGuard<'_, BTreeMap<u64, Arc<Peer>>> {
+    pub(crate) fn peers_mut(&self) -> RwLockWriteGuard<'_, BTreeMap<MemberId, Arc<Peer>>> {
         self.peers.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn peer(&self, id: u64) -> Option<Arc<Peer>> {
+    pub(crate) fn peer(&self, id: MemberId) -> Option<Arc<Peer>> {
         self.peers().get(&id).cloned()
     }
 }

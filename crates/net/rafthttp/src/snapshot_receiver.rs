@@ -16,6 +16,7 @@ use mutex::lock;
 use raft::{Message, MessageKind};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::oneshot;
+use types::{LogIndex, MemberId};
 
 use crate::body::{self, Pace, ReadError};
 use crate::callbacks::{Count, HttpResponse};
@@ -40,11 +41,11 @@ enum ToFile {
 /// A permit to send one snapshot to this member. Dropping it releases the permit.
 struct ReceivePermit<'a> {
     shared: &'a Shared,
-    from: u64,
+    from: MemberId,
 }
 
 impl<'a> ReceivePermit<'a> {
-    fn take(shared: &'a Shared, from: u64) -> Result<ReceivePermit<'a>, String> {
+    fn take(shared: &'a Shared, from: MemberId) -> Result<ReceivePermit<'a>, String> {
         let is_unknown = shared.peer(from).is_none_or(|peer| peer.is_remote);
         let mut transfers = lock(&shared.receiving);
         if transfers.contains_key(&from) {
@@ -87,11 +88,11 @@ pub(crate) async fn run(
                     .with("error", reason.clone()),
             );
             shared.count(Count::ReceiveFailed(sender.to_owned()));
-            shared.count(Count::SnapshotReceiveFailed(Some(0)));
+            shared.count(Count::SnapshotReceiveFailed(Some(MemberId::NONE)));
             return HttpResponse::error(400, &format!("failed to decode raft message ({reason})"));
         }
     };
-    let from = message.as_ref().map_or(0, |message| message.from);
+    let from = message.as_ref().map_or(MemberId::NONE, |message| message.from);
     let snapshot = message
         .filter(|message| message.kind == MessageKind::Snapshot)
         .and_then(|message| {
@@ -168,7 +169,7 @@ async fn receive(
     mut decoder: Decoder,
     body: &mut Incoming,
     message: Message,
-    index: u64,
+    index: LogIndex,
 ) -> Result<(), String> {
     let from = message.from;
     let _permit = ReceivePermit::take(shared, from)?;
@@ -206,7 +207,7 @@ async fn receive(
 /// Passes the rest of the body to the thread.
 async fn forward_body(
     shared: &Shared,
-    from: u64,
+    from: MemberId,
     decoder: &mut Decoder,
     body: &mut Incoming,
     sender: &Sender<ToFile>,
@@ -234,7 +235,7 @@ fn write_file(
     path: &Path,
     mut chunks: Receiver<ToFile>,
     message: Message,
-    index: u64,
+    index: LogIndex,
 ) -> Result<(), String> {
     let started = Instant::now();
     let from = message.from;

@@ -12,6 +12,7 @@ use gocompat::log::LogLine;
 use http::Method;
 use tokio::sync::mpsc::{Sender, channel};
 use tokio::sync::oneshot;
+use types::{LogIndex, MemberId};
 
 use crate::body::{self, Outbound};
 use crate::callbacks::Count;
@@ -50,7 +51,7 @@ pub struct SnapshotTransfer {
 /// Reports the end of a transfer when it is dropped, so that no return can miss it.
 struct Report<'a> {
     shared: &'a Shared,
-    id: u64,
+    id: MemberId,
     started: Instant,
     arrived: bool,
 }
@@ -80,7 +81,7 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, transfer: Snapshot
         .message
         .snapshot
         .as_ref()
-        .map_or(0, |snapshot| snapshot.index);
+        .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
     let mut message = BytesMut::new();
     message_codec::encode(&transfer.message, &mut message);
     let bytes = message.len() as u64 + transfer.size;

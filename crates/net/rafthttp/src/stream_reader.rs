@@ -8,6 +8,7 @@ use gocompat::log::LogLine;
 use http::{HeaderMap, Method, StatusCode};
 use hyper::body::Incoming;
 use raft::{Message, MessageKind};
+use types::MemberId;
 
 use crate::body::{self, Outbound, ReadError};
 use crate::callbacks::Count;
@@ -188,7 +189,9 @@ async fn read(shared: &Shared, peer: &Peer, kind: StreamKind, body: &mut Incomin
             match decoder.next_message() {
                 Ok(Some(Received::Message(message))) if accepts(shared, &message) => messages.push(message),
                 // As in Go, heartbeats count for the sender that they name, which is 0.
-                Ok(Some(Received::LinkHeartbeat)) => shared.count(Count::Received(0, LINK_HEARTBEAT_BYTES)),
+                Ok(Some(Received::LinkHeartbeat)) => {
+                    shared.count(Count::Received(MemberId::NONE, LINK_HEARTBEAT_BYTES))
+                }
                 Ok(Some(_)) => {}
                 Ok(None) => break None,
                 Err(error) => break Some(error),

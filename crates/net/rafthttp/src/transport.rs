@@ -18,6 +18,7 @@ use mutex::lock;
 use raft::Message;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::{AbortHandle, LocalSet, spawn_local};
+use types::MemberId;
 
 use crate::callbacks::{HttpResponse, RaftHandler};
 use crate::client::{Call, CallError};
@@ -35,7 +36,7 @@ use crate::{pipeline, prober, serve, snapshot_sender, stream_reader};
 /// The settings of a transport.
 pub struct Options {
     /// The ID of this member.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// The ID of its cluster.
     pub cluster_id: u64,
     /// The release that it reports to its peers.
@@ -56,7 +57,7 @@ pub struct Options {
 pub struct Transport {
     shared: Arc<Shared>,
     /// Members of the cluster that this member joins, until its raft log has added them.
-    joined: Mutex<BTreeSet<u64>>,
+    joined: Mutex<BTreeSet<MemberId>>,
     commands: UnboundedSender<Command>,
     thread: Mutex<Option<thread::JoinHandle<()>>>,
 }
@@ -103,8 +104,13 @@ impl Transport {
             version: options.version,
             peer_urls: options.peer_urls,
         };
-        let files = (options.disk, options.snap_dir);
-        let shared = Arc::new(Shared::new(handler, identity, options.dialer, files));
+        let shared = Arc::new(Shared::new(
+            handler,
+            identity,
+            options.dialer,
+            options.disk,
+            options.snap_dir,
+        ));
         let (commands, queue) = unbounded_channel();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
@@ -141,7 +147,7 @@ impl Transport {
 
     /// Queues a message for its receiver. If the queue is full, the message is dropped and the handler is notified.
     pub fn send(&self, message: Box<Message>) {
-        if message.to == raft::NONE {
+        if message.to == MemberId::NONE {
             return;
         }
         match self.shared.peer(message.to) {
@@ -162,7 +168,7 @@ impl Transport {
 
     /// Sets the members of the cluster and their URLs. The transport connects to new members, and closes the
     /// connections to removed ones. This member itself may be among them.
-    pub fn set_members<'a>(&self, members: impl IntoIterator<Item = (u64, &'a [String])>) {
+    pub fn set_members<'a>(&self, members: impl IntoIterator<Item = (MemberId, &'a [String])>) {
         let mut wanted = BTreeMap::new();
         for (id, urls) in members {
             if id == self.shared.identity.id {
@@ -194,7 +200,7 @@ impl Transport {
         }
     }
 
-    fn set_member(&self, id: u64, urls: Vec<Url>) {
+    fn set_member(&self, id: MemberId, urls: Vec<Url>) {
         let texts: Vec<String> = urls.iter().map(Url::to_string).collect();
         let own = format!("{:x}", self.shared.identity.id);
         if let Some(peer) = self.shared.peer(id).filter(|peer| !peer.is_remote) {
@@ -236,19 +242,19 @@ impl Transport {
 
     /// Connects to the members of the cluster that this member joins. They stay until its raft log has added them, which
     /// is when [`Transport::set_members`] names them, or has removed them.
-    pub fn join<'a>(&self, members: impl IntoIterator<Item = (u64, &'a [String])>) {
+    pub fn join<'a>(&self, members: impl IntoIterator<Item = (MemberId, &'a [String])>) {
         let members: Vec<_> = members.into_iter().collect();
         self.set_members(members.iter().copied());
         lock(&self.joined).extend(members.iter().map(|(id, _)| *id));
     }
 
     /// Since when a peer is active; `None` if it is not.
-    pub fn active_since(&self, id: u64) -> Option<Instant> {
+    pub fn active_since(&self, id: MemberId) -> Option<Instant> {
         self.shared.peer(id).and_then(|peer| peer.active_since())
     }
 
     /// The URLs of a peer.
-    pub fn urls_of(&self, id: u64) -> Vec<Url> {
+    pub fn urls_of(&self, id: MemberId) -> Vec<Url> {
         self.shared.peer(id).map(|peer| peer.urls()).unwrap_or_default()
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use raft::MessageKind;
 use rafthttp::{Call, CallError, Count, HttpResponse, Purpose};
+use types::MemberId;
 
 use crate::common::{self, Member};
 
@@ -252,14 +253,15 @@ fn a_proposal_is_sent_only_once() {
         }
     });
     one.handler.wait("the responses", |record| {
-        let is_sent = |count: &&Count| matches!(count, Count::Sent(2, _));
+        let is_sent = |count: &&Count| matches!(count, Count::Sent(MemberId(2), _));
         (record.counts.iter().filter(is_sent).count() == 4).then_some(())
     });
     let mut proposal = common::append(2, 1, 0, 1);
     proposal.kind = MessageKind::Propose;
     one.send(proposal);
     // After the report the pipeline does not try again.
-    one.handler
-        .wait("the failure", |record| (record.unreachable == [2]).then_some(()));
+    one.handler.wait("the failure", |record| {
+        (record.unreachable == [MemberId(2)]).then_some(())
+    });
     assert_eq!(seen.try_iter().count(), 1);
 }

@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use raft::{Message, MessageKind};
 use rafthttp::protobuf::Received;
 use rafthttp::{message_codec, msgappv2_codec};
+use types::{LogIndex, MemberId, Term};
 
 const LINES: [&str; 3] = ["3.5", "3.6", "3.7"];
 
@@ -16,7 +17,7 @@ fn golden(line: &str, name: &str) -> Vec<u8> {
 }
 
 /// The messages of an append stream, with the bytes of each frame.
-fn frames_of_appends(bytes: &[u8], ends: (u64, u64)) -> Vec<(Received, Vec<u8>)> {
+fn frames_of_appends(bytes: &[u8], ends: (MemberId, MemberId)) -> Vec<(Received, Vec<u8>)> {
     let mut decoder = msgappv2_codec::Decoder::new(ends.0, ends.1);
     let mut frames = Vec::new();
     let mut from = 0;
@@ -35,14 +36,14 @@ fn append_streams_of_all_release_lines_are_read_and_written() {
     for line in LINES {
         let bytes = golden(line, "msgapp");
         // The first append is a whole message, which names sender and receiver.
-        let whole = frames_of_appends(&bytes, (0, 0));
+        let whole = frames_of_appends(&bytes, (MemberId::NONE, MemberId::NONE));
         let ends = whole.iter().find_map(|(received, _)| match received {
-            Received::Message(message) if message.from != 0 => Some((message.from, message.to)),
+            Received::Message(message) if message.from != MemberId::NONE => Some((message.from, message.to)),
             _ => None,
         });
         let ends = ends.unwrap();
         let mut encoder = msgappv2_codec::Encoder::default();
-        let (mut heartbeats, mut short, mut last) = (0, 0, 0);
+        let (mut heartbeats, mut short, mut last) = (0, 0, LogIndex::ZERO);
         for (received, frame) in frames_of_appends(&bytes, ends) {
             let mut written = BytesMut::new();
             match &received {
@@ -70,7 +71,7 @@ fn append_streams_of_all_release_lines_are_read_and_written() {
             }
         }
         assert!(
-            heartbeats > 0 && short > 3 && last > 355,
+            heartbeats > 0 && short > 3 && last > LogIndex(355),
             "{line}: {heartbeats} {short} {last}"
         );
     }
@@ -106,7 +107,10 @@ fn message_streams_of_all_release_lines_are_read() {
         assert_eq!(count(&of_follower, MessageKind::ReadIndex), 1, "{line}");
         assert!(count(&of_follower, MessageKind::Propose) >= 1, "{line}");
         for message in of_leader.iter().chain(&of_follower) {
-            assert!(message.from != 0 && message.to != 0, "{line}: {message:?}");
+            assert!(
+                message.from != MemberId::NONE && message.to != MemberId::NONE,
+                "{line}: {message:?}"
+            );
             assert_eq!(message.snapshot, None, "{line}: 3.5 sends an empty snapshot");
             // The message must be the same after it was encoded and decoded again.
             let mut written = BytesMut::new();
@@ -130,7 +134,10 @@ fn snapshots_of_all_release_lines_are_read() {
         };
         assert_eq!(message.kind, MessageKind::Snapshot);
         let snapshot = message.snapshot.unwrap();
-        assert!(snapshot.index > 350 && snapshot.term == 2, "{line}");
+        assert!(
+            snapshot.index > LogIndex(350) && snapshot.term == Term(2),
+            "{line}"
+        );
         assert_eq!(snapshot.conf_state.voters.len(), 2, "{line}");
         assert!(!snapshot.conf_state.is_joint(), "{line}");
         let tree: serde_json::Value = serde_json::from_slice(&snapshot.data).unwrap();

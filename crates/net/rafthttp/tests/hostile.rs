@@ -4,9 +4,10 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 
 use bytes::BytesMut;
-use raft::{Message, MessageKind};
+use raft::MessageKind;
+use types::{LogIndex, MemberId, Term};
 
-use crate::common::{CLUSTER, Member, append, identity, pair, raw};
+use crate::common::{self, CLUSTER, Member, append, identity, pair, raw};
 
 fn request(method: &str, path: &str, headers: &str, body: &[u8]) -> Vec<u8> {
     let len = body.len();
@@ -22,14 +23,14 @@ type Row<'a> = (&'a str, &'a str, &'a str, &'a [u8], &'a str, &'a str);
 #[test]
 fn invalid_requests_are_refused_as_in_go() {
     let (one, _other) = pair();
-    one.handler.set(|record| record.removed.push(7));
+    one.handler.set(|record| record.removed.push(MemberId(7)));
     let valid = rafthttp::protobuf::encode(&append(1, 2, 1, 1));
     let known = identity(2);
     let to_me = format!("{known}X-Raft-To: 1\r\n");
     let mut snapshot_of_wrong_kind = BytesMut::new();
     rafthttp::message_codec::encode(&append(1, 2, 1, 1), &mut snapshot_of_wrong_kind);
     let absurd = [&0x7f_0000_0000_0002u64.to_be_bytes()[..], b"x"].concat();
-    let snapshot_without_file = rafthttp::protobuf::encode(&Message::new(MessageKind::Snapshot, 1, 2, 5));
+    let snapshot_without_file = rafthttp::protobuf::encode(&common::message(MessageKind::Snapshot, 1, 2, 5));
     let wrong_to = rafthttp::protobuf::encode(&append(3, 2, 1, 1));
     let removed = rafthttp::protobuf::encode(&append(1, 7, 1, 1));
     let old = known.replace("3.7.1", "2.3.0");
@@ -102,14 +103,14 @@ fn invalid_peer_urls_in_a_request_are_ignored() {
         let response = raw(one.address, &request("POST", "/raft", &headers, &message));
         assert!(response.starts_with("HTTP/1.1 204 "), "{urls}: {response}");
     }
-    assert!(one.transport.urls_of(9).is_empty());
+    assert!(one.transport.urls_of(MemberId(9)).is_empty());
     // The number of remotes is limited.
     for id in 10..100 {
         let headers = format!("{}X-PeerURLs: http://127.0.0.1:1\r\n", identity(id));
         raw(one.address, &request("POST", "/raft", &headers, &message));
     }
     let known = (10..100)
-        .filter(|id| !one.transport.urls_of(*id).is_empty())
+        .filter(|id| !one.transport.urls_of(MemberId(*id)).is_empty())
         .count();
     assert_eq!(known, 32);
 }
@@ -119,7 +120,7 @@ fn streams_with_invalid_frames_are_opened_again() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let one = Member::start(1);
-    one.transport.set_members([(2, &[url][..])]);
+    one.transport.set_members([(MemberId(2), &[url][..])]);
     let mut unknown_kind = BytesMut::new();
     rafthttp::message_codec::encode(&append(1, 2, 1, 1), &mut unknown_kind);
     let wrong = |to: u64, from: u64| {
@@ -127,7 +128,7 @@ fn streams_with_invalid_frames_are_opened_again() {
         rafthttp::message_codec::encode(&append(to, from, 1, 1), &mut bytes);
         bytes.to_vec()
     };
-    one.handler.set(|record| record.removed.push(7));
+    one.handler.set(|record| record.removed.push(MemberId(7)));
     let bodies: Vec<Vec<u8>> = vec![
         u64::MAX.to_be_bytes().to_vec(),
         (1u64 << 29).to_be_bytes().to_vec(),
@@ -186,7 +187,7 @@ fn a_new_stream_replaces_the_old_one_of_its_kind() {
         .unwrap();
     stream.read_to_end(&mut seen).unwrap();
     assert!(seen.ends_with(b"\r\n0\r\n\r\n"), "{seen:?}");
-    one.send(Message::new(MessageKind::Heartbeat, 2, 1, 5));
+    one.send(common::message(MessageKind::Heartbeat, 2, 1, 5));
     other
         .handler
         .wait("a message", |record| (!record.delivered.is_empty()).then_some(()));
@@ -194,10 +195,10 @@ fn a_new_stream_replaces_the_old_one_of_its_kind() {
 
 /// Sends the beginning of a snapshot of a few megabytes from `from`, and no more.
 fn begin_snapshot(to: &Member, from: u64) -> std::net::TcpStream {
-    let mut message = Message::new(MessageKind::Snapshot, to.id, from, 5);
+    let mut message = common::message(MessageKind::Snapshot, to.id.0, from, 5);
     message.snapshot = Some(raft::Snapshot {
-        index: 9,
-        term: 5,
+        index: LogIndex(9),
+        term: Term(5),
         ..raft::Snapshot::default()
     });
     let mut body = BytesMut::new();
@@ -230,10 +231,10 @@ fn snapshots_of_unknown_senders_do_not_block_a_member() {
         response.contains("too many snapshots are being received"),
         "{response}"
     );
-    let member = begin_snapshot(&other, one.id);
+    let member = begin_snapshot(&other, one.id.0);
     wait_for_transfers(5);
     response.clear();
-    let mut twice = begin_snapshot(&other, one.id);
+    let mut twice = begin_snapshot(&other, one.id.0);
     twice.read_to_string(&mut response).unwrap();
     assert!(
         response.contains("another snapshot from this member is being received"),
@@ -244,7 +245,7 @@ fn snapshots_of_unknown_senders_do_not_block_a_member() {
     strangers.pop();
     let ended = |id: u64| {
         other.handler.wait("the end of a snapshot", |record| {
-            let failed = rafthttp::Count::SnapshotReceiveFailed(Some(id));
+            let failed = rafthttp::Count::SnapshotReceiveFailed(Some(MemberId(id)));
             record.counts.contains(&failed).then_some(())
         });
     };
@@ -313,9 +314,9 @@ fn unfinished_requests_of_unknown_senders_do_not_block_a_member() {
         }
     }
     assert!(found.contains("error reading raft message"), "{found}");
-    let mut message = append(1, other.id, 1, 1);
+    let mut message = append(1, other.id.0, 1, 1);
     message.entries[0].data = garbage.clone().into();
-    let response = post(other.id, &rafthttp::protobuf::encode(&message));
+    let response = post(other.id.0, &rafthttp::protobuf::encode(&message));
     assert!(response.starts_with("HTTP/1.1 204 "), "{response}");
     one.handler.wait("the member's message", |record| {
         record.delivered.contains(&message).then_some(())

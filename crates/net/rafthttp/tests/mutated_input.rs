@@ -5,6 +5,7 @@ use raft::{Message, MessageKind};
 use rafthttp::message_codec::{self, FrameError};
 use rafthttp::msgappv2_codec;
 use rafthttp::protobuf::{self, Received};
+use types::{LogIndex, MemberId, Term};
 
 use crate::common::append;
 
@@ -14,16 +15,16 @@ fn messages(random: &mut fastrand::Rng) -> Vec<Message> {
             let kind = MessageKind::ALL[random.usize(..MessageKind::ALL.len())];
             let mut message = append(2, 1, random.u64(..9), random.u64(..4));
             message.kind = kind;
-            message.term = random.u64(4..7);
+            message.term = Term(random.u64(4..7));
             message.reject = random.bool();
             message.context = vec![1; random.usize(..4)].into();
             if kind == MessageKind::Snapshot {
                 message.snapshot = Some(raft::Snapshot {
-                    index: random.u64(..9),
-                    term: 3,
+                    index: LogIndex(random.u64(..9)),
+                    term: Term(3),
                     conf_state: raft::ConfState {
-                        voters: vec![1, 2, 3],
-                        learners: vec![4],
+                        voters: vec![MemberId(1), MemberId(2), MemberId(3)],
+                        learners: vec![MemberId(4)],
                         ..raft::ConfState::default()
                     },
                     data: b"{}".to_vec().into(),
@@ -77,11 +78,15 @@ fn check_msgappv2(data: &[u8]) {
     // messages are left out.
     let is_append_of_raft = |message: &&Message| {
         let indices = message.entries.iter().map(|entry| entry.index);
-        indices.eq((message.index..u64::MAX).skip(1).take(message.entries.len()))
+        indices.eq(message
+            .index
+            .until(LogIndex::MAX)
+            .skip(1)
+            .take(message.entries.len()))
             && message.kind == raft::MessageKind::Append
-            && (message.from, message.to) == (1, 2)
+            && (message.from, message.to) == (MemberId(1), MemberId(2))
             && !message.reject
-            && message.reject_hint == 0
+            && message.reject_hint == LogIndex::ZERO
             && message.context.is_empty()
             && message.snapshot.is_none()
     };
@@ -104,7 +109,7 @@ fn read_stream(data: &[u8], size: usize) -> Read {
 
 fn read_msgappv2(data: &[u8], size: usize) -> Read {
     use msgappv2_codec::Decoder;
-    let decoder = Decoder::new(1, 2);
+    let decoder = Decoder::new(MemberId(1), MemberId(2));
     read(decoder, Decoder::push, Decoder::next_message, data, size)
 }
 

@@ -10,6 +10,7 @@ use disk::mem::MemDisk;
 use raft::{Message, MessageKind};
 use rafthttp::SnapshotTransfer;
 use rafthttp::{Call, CallError, Count};
+use types::{LogIndex, MemberId, Term};
 
 use crate::common::{self, Member, append, introduce, pair};
 
@@ -22,7 +23,7 @@ fn messages_of_each_kind_arrive_in_order() {
         appends.push(append(2, 1, number, number % 3));
         let kind = MessageKind::ALL[usize::try_from(number).unwrap() % MessageKind::ALL.len()];
         if !matches!(kind, MessageKind::Append | MessageKind::Snapshot) {
-            let mut message = Message::new(kind, 2, 1, number);
+            let mut message = common::message(kind, 2, 1, number);
             message.context = Bytes::from(vec![1; 3]);
             message.reject = number % 2 == 0;
             message.entries = append(2, 1, 0, 1).entries;
@@ -42,12 +43,15 @@ fn messages_of_each_kind_arrive_in_order() {
     assert_eq!(found_appends, appends);
     assert_eq!(found_others, others);
     // The other direction.
-    other.send(Message::new(MessageKind::HeartbeatResponse, 1, 2, 5));
+    other.send(common::message(MessageKind::HeartbeatResponse, 1, 2, 5));
     one.handler.wait("a response", |record| {
         (record.delivered.len() == 1 && record.unreachable.is_empty()).then_some(())
     });
-    assert!(one.transport.active_since(2).is_some() && other.transport.active_since(1).is_some());
-    assert_eq!(one.transport.active_since(1), None);
+    assert!(
+        one.transport.active_since(MemberId(2)).is_some()
+            && other.transport.active_since(MemberId(1)).is_some()
+    );
+    assert_eq!(one.transport.active_since(MemberId(1)), None);
 }
 
 #[test]
@@ -77,16 +81,16 @@ fn a_remote_receives_messages_through_the_pipeline() {
         assert!(delivered.contains(&append(2, 1, number, 1)), "{number}");
     }
     // The receiver has learned the sender's URLs from the headers, and can respond.
-    other.send(Message::new(MessageKind::AppendResponse, 1, 2, 5));
+    other.send(common::message(MessageKind::AppendResponse, 1, 2, 5));
     one.handler.wait("a response", |record| {
         let is_response = |message: &Message| message.kind == MessageKind::AppendResponse;
         record.delivered.iter().any(is_response).then_some(())
     });
     // A message to an unknown member is reported.
-    other.send(Message::new(MessageKind::AppendResponse, 9, 2, 5));
-    other
-        .handler
-        .wait("a report", |record| record.unreachable.contains(&9).then_some(()));
+    other.send(common::message(MessageKind::AppendResponse, 9, 2, 5));
+    other.handler.wait("a report", |record| {
+        record.unreachable.contains(&MemberId(9)).then_some(())
+    });
 }
 
 #[test]
@@ -106,7 +110,7 @@ fn messages_to_a_remote_are_sent_after_it_becomes_a_member() {
     for number in 1..=20 {
         one.send(append(2, 1, number, 1));
     }
-    one.transport.set_members([(2, &[other.url()][..])]);
+    one.transport.set_members([(MemberId(2), &[other.url()][..])]);
     release.send(()).unwrap();
     let delivered = other.handler.wait("all messages", |record| {
         (record.delivered.len() == 20).then(|| record.delivered.clone())
@@ -120,14 +124,14 @@ fn messages_to_a_remote_are_sent_after_it_becomes_a_member() {
 #[test]
 fn the_members_of_a_joined_cluster_may_connect_at_once() {
     let (one, other) = (Member::start(1), Member::start(2));
-    one.transport.join([(2, &[other.url()][..])]);
+    one.transport.join([(MemberId(2), &[other.url()][..])]);
     one.transport.set_members([]);
-    other.transport.set_members([(1, &[one.url()][..])]);
+    other.transport.set_members([(MemberId(1), &[one.url()][..])]);
     one.wait_for_streams(&other);
     // From the time when the log has added the member, it is one like others.
-    one.transport.set_members([(2, &[other.url()][..])]);
+    one.transport.set_members([(MemberId(2), &[other.url()][..])]);
     one.transport.set_members([]);
-    assert!(one.transport.urls_of(2).is_empty());
+    assert!(one.transport.urls_of(MemberId(2)).is_empty());
 }
 
 #[test]
@@ -136,9 +140,11 @@ fn a_stopped_peer_is_reported_and_found_again_after_its_restart() {
     let address = other.address;
     drop(other);
     one.handler.wait("the loss", |record| {
-        (record.unreachable.contains(&2) && record.counts.contains(&Count::Disconnected(2))).then_some(())
+        (record.unreachable.contains(&MemberId(2))
+            && record.counts.contains(&Count::Disconnected(MemberId(2))))
+        .then_some(())
     });
-    assert_eq!(one.transport.active_since(2), None);
+    assert_eq!(one.transport.active_since(MemberId(2)), None);
     one.handler.set(|record| record.lines.clear());
     let again = Member::start_on(2, TcpListener::bind(address).unwrap());
     introduce(&one, &again);
@@ -155,7 +161,7 @@ fn a_member_with_a_new_url_is_reached_there() {
     let third = Member::start(3);
     let (old, new) = (third.url(), Member::start(4));
     one.transport
-        .set_members([(2, &[other.url()][..]), (3, &[old][..])]);
+        .set_members([(MemberId(2), &[other.url()][..]), (MemberId(3), &[old][..])]);
     one.handler.wait("a stream's dial", |record| {
         let text = "added remote peer";
         (record.lines.iter().filter(|line| line.msg == text).count() == 2).then_some(())
@@ -165,9 +171,11 @@ fn a_member_with_a_new_url_is_reached_there() {
     let address = new.address;
     drop(new);
     let moved = Member::start_on(3, TcpListener::bind(address).unwrap());
-    one.transport
-        .set_members([(2, &[other.url()][..]), (3, &[moved.url()][..])]);
-    moved.transport.set_members([(1, &[one.url()][..])]);
+    one.transport.set_members([
+        (MemberId(2), &[other.url()][..]),
+        (MemberId(3), &[moved.url()][..]),
+    ]);
+    moved.transport.set_members([(MemberId(1), &[one.url()][..])]);
     moved.handler.wait("its streams", |record| {
         let text = "established TCP streaming connection with remote peer";
         (record.lines.iter().filter(|line| line.msg == text).count() == 4).then_some(())
@@ -194,13 +202,13 @@ fn messages_are_dropped_and_reported_if_the_pipeline_is_full() {
         assert!(reports <= 36, "{reports}");
         (reports >= 32).then_some(())
     });
-    assert_eq!(one.transport.active_since(2), None);
+    assert_eq!(one.transport.active_since(MemberId(2)), None);
 }
 
 /// A proposal that may have arrived must not be sent again, because it could be stored twice.
 #[test]
 fn a_proposal_comes_back_only_if_no_part_of_it_was_sent() {
-    let mut proposal = Message::new(MessageKind::Propose, 2, 1, 0);
+    let mut proposal = common::message(MessageKind::Propose, 2, 1, 0);
     proposal.entries = append(2, 1, 0, 1).entries;
     for accepts in [false, true] {
         let one = Member::start(1);
@@ -214,8 +222,9 @@ fn a_proposal_comes_back_only_if_no_part_of_it_was_sent() {
             })
         });
         one.send(proposal.clone());
-        one.handler
-            .wait("a report", |record| record.unreachable.contains(&2).then_some(()));
+        one.handler.wait("a report", |record| {
+            record.unreachable.contains(&MemberId(2)).then_some(())
+        });
         let unsent = one.handler.wait("", |record| Some(record.unsent.clone()));
         match peer {
             None => assert_eq!(unsent, [proposal.clone()]),
@@ -230,7 +239,7 @@ fn a_proposal_comes_back_only_if_no_part_of_it_was_sent() {
 #[test]
 fn a_removed_member_learns_of_its_removal() {
     let (one, other) = pair();
-    one.handler.set(|record| record.removed.push(2));
+    one.handler.set(|record| record.removed.push(MemberId(2)));
     one.transport.set_members([]);
     other.handler.wait("the removal", |record| {
         (record.removed_from_cluster > 0).then_some(())
@@ -279,12 +288,12 @@ fn data_file() -> (bbolt::Snapshot, Vec<u8>) {
 }
 
 fn snapshot_message(index: u64) -> Message {
-    let mut message = Message::new(MessageKind::Snapshot, 2, 1, 5);
+    let mut message = common::message(MessageKind::Snapshot, 2, 1, 5);
     message.snapshot = Some(raft::Snapshot {
-        index,
-        term: 5,
+        index: LogIndex(index),
+        term: Term(5),
         conf_state: raft::ConfState {
-            voters: vec![1, 2],
+            voters: vec![MemberId(1), MemberId(2)],
             ..raft::ConfState::default()
         },
         data: Bytes::from_static(b"{}"),
@@ -299,7 +308,7 @@ fn a_snapshot_arrives_with_its_data_file() {
     let message = snapshot_message(9);
     one.transport.send_snapshot(transfer(message.clone(), &db));
     one.handler.wait("a report", |record| {
-        (record.snapshots_sent == [(2, true)]).then_some(())
+        (record.snapshots_sent == [(MemberId(2), true)]).then_some(())
     });
     other.handler.wait("a snapshot", |record| {
         let (file, with) = record.accepted.first()?;
@@ -313,18 +322,18 @@ fn a_snapshot_arrives_with_its_data_file() {
 fn a_snapshot_that_cannot_be_sent_is_reported() {
     let (one, other) = pair();
     let to = |id| Message {
-        to: id,
+        to: MemberId(id),
         ..snapshot_message(9)
     };
     let (db, _) = data_file();
     one.transport.send_snapshot(transfer(to(7), &db));
     one.handler.wait("a report", |record| {
-        (record.snapshots_sent == [(7, false)]).then_some(())
+        (record.snapshots_sent == [(MemberId(7), false)]).then_some(())
     });
     drop(other);
     one.transport.send_snapshot(transfer(to(2), &db));
     one.handler.wait("a second report", |record| {
-        (record.snapshots_sent == [(7, false), (2, false)]).then_some(())
+        (record.snapshots_sent == [(MemberId(7), false), (MemberId(2), false)]).then_some(())
     });
 }
 
@@ -345,7 +354,7 @@ fn an_incomplete_snapshot_leaves_no_file() {
     other.handler.wait("a failure", |record| {
         record
             .counts
-            .contains(&Count::SnapshotReceiveFailed(Some(1)))
+            .contains(&Count::SnapshotReceiveFailed(Some(MemberId(1))))
             .then_some(())
     });
     assert_eq!(other.handler.files(), [""; 0]);

@@ -18,7 +18,8 @@ use crate::provider;
 pub(crate) fn check_chain(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
-    (anchors, trusted): (&[TrustAnchor<'_>], &[CertificateDer<'_>]),
+    anchors: &[TrustAnchor<'_>],
+    trusted: &[CertificateDer<'_>],
     wanted: Use,
     now: UnixTime,
 ) -> Result<(), CertificateError> {

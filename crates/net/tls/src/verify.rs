@@ -65,8 +65,15 @@ impl Authorities {
         wanted: Use,
         now: UnixTime,
     ) -> Result<(), RustlsError> {
-        let trusted = (&self.store.roots[..], &self.all[..]);
-        Ok(issuers::check_chain(cert, intermediates, trusted, wanted, now)?)
+        let anchors = &self.store.roots;
+        Ok(issuers::check_chain(
+            cert,
+            intermediates,
+            anchors,
+            &self.all,
+            wanted,
+            now,
+        )?)
     }
 
     /// Whether Go would accept a certificate that rustls has refused.

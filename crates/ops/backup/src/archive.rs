@@ -111,7 +111,7 @@ impl Archive {
         };
         (manifest.stored_bytes, manifest.stored_sha256) =
             upload().map_err(self.location.failed("write", &path))?;
-        self.download(manifest, &identities, (&mut io::sink(), Path::new("")), progress)
+        self.download(manifest, &identities, &mut io::sink(), Path::new(""), progress)
     }
 
     fn store_manifest(&self, file: &str, manifest: &Manifest) -> Result<(), Error> {
@@ -221,7 +221,8 @@ impl Archive {
         self.download(
             manifest,
             identities,
-            (&mut PacedFile::new(&file), work_dir),
+            &mut PacedFile::new(&file),
+            work_dir,
             progress,
         )?;
         let snapshot = Snapshot::open(file).map_err(|reason| self.damaged(&manifest.file(), reason))?;
@@ -239,7 +240,8 @@ impl Archive {
         &self,
         manifest: &Manifest,
         identities: &[Identity],
-        (to, dir): (&mut dyn Write, &Path),
+        to: &mut dyn Write,
+        dir: &Path,
         progress: OnProgress<'_>,
     ) -> Result<(), Error> {
         let file = manifest.file();

@@ -104,7 +104,7 @@ impl Catalog {
         let ids = || self.complete().map(|(entry, _)| entry.id);
         ids().zip(ids().skip(1)).filter_map(|(before, after)| {
             let may_overlap =
-                after.time - before.time <= OVERLAP_SECONDS_MAX && after.revision > before.revision / 2;
+                after.time - before.time <= OVERLAP_SECONDS_MAX && after.revision.0 > before.revision.0 / 2;
             (after.revision < before.revision && !may_overlap).then_some(before)
         })
     }

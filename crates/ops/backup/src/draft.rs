@@ -6,6 +6,8 @@ use std::io::{self, ErrorKind, Seek, Write};
 use std::path::Path;
 use std::time::Duration;
 
+use types::{LogIndex, MemberId, Revision, Term};
+
 use crate::checksum::{Hashing, OnProgress, copy_snapshot};
 use crate::error::Error;
 use crate::manifest::{Comparison, Content};
@@ -34,10 +36,10 @@ pub trait Cluster {
     fn voters(&self) -> Vec<Voter>;
 
     /// Calls `HashKV` on a voter. Revision 0 means its newest one. The error has the text of the member.
-    fn hash(&self, voter: &Voter, revision: i64) -> Result<MemberHash, String>;
+    fn hash(&self, voter: &Voter, revision: Revision) -> Result<MemberHash, String>;
 
     /// The [`crate::fingerprint`] of a committed entry. Only a member can know it.
-    fn fingerprint(&self, _index: u64, _term: u64) -> Option<u64> {
+    fn fingerprint(&self, _index: LogIndex, _term: Term) -> Option<u64> {
         None
     }
 }
@@ -46,7 +48,7 @@ pub trait Cluster {
 #[derive(Clone, Debug)]
 pub struct Voter {
     /// The member ID.
-    pub id: u64,
+    pub id: MemberId,
     /// The name, for the manifest.
     pub name: String,
     /// The URLs that [`Cluster::hash`] uses.
@@ -55,7 +57,7 @@ pub struct Voter {
 
 impl Voter {
     /// A member that has never started has no name, and gets its ID as one.
-    pub fn new(id: u64, name: &str, urls: &[String]) -> Voter {
+    pub fn new(id: MemberId, name: &str, urls: &[String]) -> Voter {
         let name = if name.is_empty() {
             format!("{id:x}")
         } else {
@@ -75,9 +77,9 @@ pub struct MemberHash {
     /// The hash.
     pub hash: u32,
     /// Hashes with different compact revisions cannot be compared.
-    pub compact_revision: i64,
+    pub compact_revision: Revision,
     /// The newest revision of the member.
-    pub current_revision: i64,
+    pub current_revision: Revision,
 }
 
 /// A snapshot that is ready for the upload.
@@ -169,7 +171,11 @@ fn comparable_hash(cluster: &dyn Cluster, voter: &Voter, content: &Content) -> R
     // For the revision of a compaction, a member returns the hash from before that compaction. An idle cluster stays
     // at this revision, and only a request for the newest revision makes it compute the hash again.
     let is_at_compaction = content.revision == content.compact_revision;
-    let revision = if is_at_compaction { 0 } else { content.revision };
+    let revision = if is_at_compaction {
+        Revision::ZERO
+    } else {
+        content.revision
+    };
     for _ in 0..REQUESTS_MAX {
         match cluster.hash(voter, revision) {
             Ok(found)

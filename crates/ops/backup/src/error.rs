@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use types::LogIndex;
+
 /// Why a backup could not be made or read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -45,7 +47,7 @@ pub enum Error {
     #[error("the history has forked: the log file {file} follows another entry {index}")]
     Fork {
         /// The index with two different entries.
-        index: u64,
+        index: LogIndex,
         /// The name of the file.
         file: String,
     },

@@ -3,12 +3,14 @@
 
 use std::collections::BTreeSet;
 
+use types::Revision;
+
 use crate::snapshot::{KeyRange, Snapshot};
 
 /// The state of a search after the snapshots so far.
 #[derive(Default)]
 pub struct History {
-    revision: i64,
+    revision: Revision,
     keys: BTreeSet<Vec<u8>>,
 }
 
@@ -18,11 +20,11 @@ pub struct Change {
     /// The key.
     pub key: Vec<u8>,
     /// The revision of the change. `None` if a compaction has removed it.
-    pub revision: Option<i64>,
+    pub revision: Option<Revision>,
     /// Whether the key was written or deleted.
     pub kind: ChangeKind,
     /// A revision at which the target has the written value, or the last known value of a deleted key.
-    pub readable_at: Option<i64>,
+    pub readable_at: Option<Revision>,
 }
 
 /// The kind of a change.
@@ -36,10 +38,10 @@ pub enum ChangeKind {
 
 impl History {
     /// Takes the next event of a replay. Returns it as a change if it is in the range.
-    pub(crate) fn record(&mut self, event: &mvcc::Event, (start, end): KeyRange<'_>) -> Option<Change> {
+    pub(crate) fn record(&mut self, event: &mvcc::Event, range: KeyRange<'_>) -> Option<Change> {
         self.revision = event.rev.main;
         let key = Some(event.key())
-            .filter(|key| mvcc::covers(start, end, key))?
+            .filter(|key| mvcc::covers(range.0, range.1, key))?
             .to_vec();
         let (kind, readable_at) = match event.kind {
             mvcc::EventKind::Put => {

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use types::LogIndex;
+
 use crate::archive::Archive;
 use crate::catalog::{Catalog, Entry, OVERLAP_SECONDS_MAX};
 use crate::error::Error;
@@ -229,7 +231,7 @@ impl Inventory {
             let (point, _) = span.bases.iter().find(|(_, entry)| is_kept(entry))?;
             Some((span.chain, point.index))
         };
-        let needed: Vec<(Chain, u64)> = spans.iter().filter_map(first_needed).collect();
+        let needed: Vec<(Chain, LogIndex)> = spans.iter().filter_map(first_needed).collect();
         // The file that ends at a backup stays too, because the members of an idle cluster continue from it.
         let is_needed = |file: &LogFile| {
             needed

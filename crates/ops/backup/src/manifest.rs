@@ -2,6 +2,7 @@
 //! never changed or encrypted, and has no keys or values.
 
 use serde::{Deserialize, Serialize};
+use types::{LogIndex, Revision, Term};
 
 use crate::checksum::sha256;
 use crate::name::{ENCRYPTED, PLAIN};
@@ -50,13 +51,13 @@ pub struct Content {
     /// The size without encryption, with the checksum at its end.
     pub bytes: u64,
     /// The consistent index.
-    pub index: u64,
+    pub index: LogIndex,
     /// The term of that index.
-    pub term: u64,
+    pub term: Term,
     /// The newest revision.
-    pub revision: i64,
+    pub revision: Revision,
     /// The oldest revision that can be read, or -1 before the first compaction.
-    pub compact_revision: i64,
+    pub compact_revision: Revision,
     /// The result of `HashKV` at `revision`.
     pub hash: u32,
     /// The cluster version, if the cluster has one yet.

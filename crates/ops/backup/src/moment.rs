@@ -2,6 +2,7 @@
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
+use types::Revision;
 
 use crate::error::Error;
 use crate::schedule::parse_seconds;
@@ -14,9 +15,9 @@ pub enum Moment {
     /// The state at the beginning of this second.
     Time(i64),
     /// A state with this revision. Leases, users and members can change without a new revision.
-    Revision(i64),
+    Revision(Revision),
     /// The state right before the entry that has created this revision.
-    Before(i64),
+    Before(Revision),
     /// The state right before the last change of this key in the target.
     BeforeChange(Vec<u8>),
 }

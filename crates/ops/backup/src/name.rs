@@ -5,6 +5,7 @@ use std::fmt;
 
 use time::format_description::well_known::Iso8601;
 use time::{OffsetDateTime, UtcDateTime};
+use types::{LogIndex, Revision};
 
 use crate::error::Error;
 
@@ -23,9 +24,9 @@ pub struct BackupId {
     /// When the copy began.
     pub time: i64,
     /// The consistent index of the snapshot.
-    pub index: u64,
+    pub index: LogIndex,
     /// The revision of the snapshot.
-    pub revision: i64,
+    pub revision: Revision,
     /// A random number. Two members may copy the same state in the same second, and their files differ.
     pub nonce: u32,
 }
@@ -41,8 +42,8 @@ impl BackupId {
         let mut parts = name.split('.');
         let id = BackupId {
             time: parse_compact_time(parts.next()?)?,
-            index: parts.next()?.strip_prefix('i')?.parse().ok()?,
-            revision: parts.next()?.strip_prefix('r')?.parse().ok()?,
+            index: LogIndex(parts.next()?.strip_prefix('i')?.parse().ok()?),
+            revision: Revision(parts.next()?.strip_prefix('r')?.parse().ok()?),
             nonce: u32::from_str_radix(parts.next()?, 16).ok()?,
         };
         let ending = name.strip_prefix(&id.to_string())?;
@@ -113,8 +114,8 @@ mod tests {
         let stem = "20261218T060003Z.i00000000000004120007.r00000000000003981122.00c0ffee";
         let id = BackupId {
             time: 1_797_573_603,
-            index: 4_120_007,
-            revision: 3_981_122,
+            index: LogIndex(4_120_007),
+            revision: Revision(3_981_122),
             nonce: 0xc0ffee,
         };
         for ending in [".db", ".db.age", ".json", ".db.part"] {

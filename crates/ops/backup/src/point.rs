@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use types::{LogIndex, Revision};
 
 use crate::name::{compact_time, format_time, parse_compact_time};
 
@@ -10,9 +11,9 @@ use crate::name::{compact_time, format_time, parse_compact_time};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Point {
     /// The index of the entry.
-    pub index: u64,
+    pub index: LogIndex,
     /// The revision after the entry.
-    pub revision: i64,
+    pub revision: Revision,
     /// The entry was committed before this time.
     pub time: i64,
     /// The [`crate::fingerprint`] of the entry, or 0 if it is unknown.
@@ -24,8 +25,8 @@ impl Point {
         let mut parts = text.split('.');
         Some(Point {
             time: parse_compact_time(parts.next()?)?,
-            index: parts.next()?.strip_prefix('i')?.parse().ok()?,
-            revision: parts.next()?.strip_prefix('r')?.parse().ok()?,
+            index: LogIndex(parts.next()?.strip_prefix('i')?.parse().ok()?),
+            revision: Revision(parts.next()?.strip_prefix('r')?.parse().ok()?),
             fingerprint: u64::from_str_radix(parts.next()?, 16).ok()?,
         })
     }

@@ -10,6 +10,7 @@ use disk::RealDisk;
 use mvcc::{CompactionNext, EventBatch, Store, schema};
 use serde::{Deserialize, Serialize};
 use state_machine::{Committed, Machine};
+use types::{LogIndex, MemberId, Revision, Term};
 use wal::{Entry, EntryKind};
 
 use crate::error::Error;
@@ -58,7 +59,7 @@ impl Replayer {
             // The cluster version in the data decides where the release lines differ.
             line: ReleaseLine::default(),
             cluster_id: 0,
-            member_id: 0,
+            member_id: MemberId::NONE,
             // The quota changes only responses. Its alarm is an entry.
             quota: state_machine::Quota::from_config(-1),
             min_ttl: rules.min_ttl,
@@ -75,11 +76,15 @@ impl Replayer {
     /// # Errors
     /// [`Error::Replay`] if an entry is missing or invalid, and [`Error::Store`] if the file fails.
     pub fn apply(&mut self, entries: &[Entry]) -> Result<(), Error> {
-        self.apply_until(entries, i64::MAX).map(drop)
+        self.apply_until(entries, Revision::MAX).map(drop)
     }
 
     /// Applies entries until the store has this revision. Returns their events.
-    pub(crate) fn apply_until(&mut self, entries: &[Entry], revision: i64) -> Result<Arc<EventBatch>, Error> {
+    pub(crate) fn apply_until(
+        &mut self,
+        entries: &[Entry],
+        revision: Revision,
+    ) -> Result<Arc<EventBatch>, Error> {
         let apply = || {
             for entry in entries {
                 if self.machine.store().revision() < revision {
@@ -106,7 +111,7 @@ impl Replayer {
 
     fn apply_entry(&mut self, entry: &Entry) -> Result<(), Error> {
         let (applied, _) = self.machine.store().consistent();
-        match entry.index.saturating_sub(applied) {
+        match entry.index.since(applied) {
             0 => return Ok(()),
             1 => {}
             _ => return Err(Error::Replay(format!("the entry {} is missing", applied + 1))),
@@ -133,7 +138,7 @@ impl Replayer {
     }
 
     /// The index and the term of the last applied entry, and the revision.
-    pub(crate) fn position(&mut self) -> (u64, u64, i64) {
+    pub(crate) fn position(&mut self) -> (LogIndex, Term, Revision) {
         let store = self.machine.store();
         (store.consistent().0, store.consistent().1, store.revision())
     }

@@ -6,6 +6,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use types::MemberId;
+
 /// The time that one member has for a backup before the next one begins a duplicate.
 const TURN_MAX: Duration = Duration::from_secs(600);
 const SECONDS_MAX: i64 = 100 * 365 * DAY;
@@ -52,8 +54,8 @@ impl Schedule {
 
     /// How long the member `own` waits in each period. `running` are the other members that it is connected to. The
     /// followers are first, by ID, and the leader is last.
-    pub fn delay(&self, own: u64, leader: u64, running: &[u64]) -> Duration {
-        let place = |id: u64| (id == leader, id);
+    pub fn delay(&self, own: MemberId, leader: MemberId, running: &[MemberId]) -> Duration {
+        let place = |id: MemberId| (id == leader, id);
         let earlier = running.iter().filter(|id| place(**id) < place(own)).count();
         // The last turn begins in the first half of the period.
         TURN_MAX.min(self.interval() / (2 * running.len().max(1)) as u32) * earlier as u32
@@ -103,9 +105,10 @@ mod tests {
     #[test]
     fn followers_have_their_turns_before_the_leader() {
         let delay = |interval, own, running: &[u64]| {
+            let running: Vec<_> = running.iter().copied().map(MemberId).collect();
             Schedule::parse(interval)
                 .unwrap()
-                .delay(own, 1, running)
+                .delay(MemberId(own), MemberId(1), &running)
                 .as_secs()
         };
         assert_eq!(delay("6h", 2, &[1, 3]), 0);

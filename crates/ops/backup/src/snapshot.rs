@@ -10,6 +10,7 @@ use std::path::Path;
 use bbolt::{Db, Wait};
 use disk::RealDisk;
 use mvcc::{Record, RevKey, schema};
+use types::Revision;
 
 use crate::checksum::{CHECKSUM_BYTES, write_snapshot};
 use crate::error::Error;
@@ -53,7 +54,7 @@ impl Snapshot {
             return Err(format!("the snapshot has an invalid page: {violation}").into());
         }
         let rows = db.snapshot();
-        let hash = mvcc::hash_kv_of_file(&rows, 0)?;
+        let hash = mvcc::hash_kv_of_file(&rows, Revision::ZERO)?;
         let (index, term) = schema::consistent_index(&rows)?;
         // The hash covers only keys, and a member cannot start if these rows are invalid.
         schema::leases(&rows)?;
@@ -124,7 +125,7 @@ impl Snapshot {
     ///
     /// # Errors
     /// If the snapshot does not have the revision, or if the local file cannot be read.
-    pub fn range(&self, range: KeyRange<'_>, revision: i64) -> Result<Vec<Vec<u8>>, mvcc::Error> {
+    pub fn range(&self, range: KeyRange<'_>, revision: Revision) -> Result<Vec<Vec<u8>>, mvcc::Error> {
         if revision < self.content.compact_revision {
             return Err(mvcc::Error::Compacted);
         }
@@ -145,14 +146,15 @@ impl Snapshot {
     /// Calls `found` with the revision, the key and the encoded pair of each stored change in a range, oldest first.
     pub(crate) fn scan(
         &self,
-        (start, end): KeyRange<'_>,
+        range: KeyRange<'_>,
         mut found: impl FnMut(RevKey, &[u8], &[u8]),
     ) -> Result<(), mvcc::Error> {
         let rows = self.db.snapshot();
         let mut cursor = rows.cursor(schema::KEY.as_bytes(), Wait::Block)?;
         let mut next = cursor.first()?;
         while let Some((row, pair)) = next {
-            if let Some(record) = Record::decode(&pair).filter(|record| mvcc::covers(start, end, record.key))
+            if let Some(record) =
+                Record::decode(&pair).filter(|record| mvcc::covers(range.0, range.1, record.key))
             {
                 found(RevKey::decode(&row)?, record.key, &pair);
             }

@@ -4,6 +4,7 @@
 use std::io::Read;
 
 use serde::{Deserialize, Serialize};
+use types::Revision;
 
 use crate::archive::Archive;
 use crate::error::Error;
@@ -20,7 +21,7 @@ pub struct Successor {
     /// The peer URLs of its first member.
     pub peer_urls: Vec<String>,
     /// Its first revision.
-    pub revision: i64,
+    pub revision: Revision,
 }
 
 impl Archive {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mvcc::{CompactionNext, Store, Wait};
+use types::{LeaseId, MemberId, Revision, Term};
 
 use crate::age::Identity;
 use crate::checksum::sha256;
@@ -36,14 +37,14 @@ fn apply(store: &mut Store, script: &str) {
     for word in script.split_whitespace() {
         let mut txn = store.begin();
         if let Some((key, value)) = word.split_once('=') {
-            txn.put(key.as_bytes(), value.as_bytes(), 0);
+            txn.put(key.as_bytes(), value.as_bytes(), LeaseId::NONE);
         } else if let Some(key) = word.strip_prefix('-') {
             txn.delete_range(key.as_bytes(), &[]);
         }
         if !txn.end() {
             store.schedule_compaction(store.revision()).unwrap();
         }
-        store.set_consistent(store.consistent().0 + 1, 1);
+        store.set_consistent(store.consistent().0 + 1, Term(1));
         commit(store);
         while store.is_compacting() {
             if let CompactionNext::Scan(mut scan) = store.compaction_next() {
@@ -125,12 +126,12 @@ impl Cluster for Fixture {
 
     fn voters(&self) -> Vec<Voter> {
         (0..self.stores.len() as u64)
-            .map(|id| Voter::new(id, "", &[]))
+            .map(|id| Voter::new(MemberId(id), "", &[]))
             .collect()
     }
 
-    fn hash(&self, voter: &Voter, revision: i64) -> Result<MemberHash, String> {
-        let view = self.stores[voter.id as usize]
+    fn hash(&self, voter: &Voter, revision: Revision) -> Result<MemberHash, String> {
+        let view = self.stores[voter.id.0 as usize]
             .as_ref()
             .ok_or("down")?
             .borrow_mut()

@@ -4,6 +4,7 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 
+use types::Revision;
 use yaml_rust2::{Yaml, YamlLoader};
 
 use crate::node::Node;
@@ -88,7 +89,7 @@ fn objects_have_the_yaml_of_kubectl() {
             _ => value("/registry/pods/secrets/token-1", &bytes),
         };
         assert!(shown.editable().is_err());
-        assert_eq!(shown.with_revision(revision).text(), expected);
+        assert_eq!(shown.with_revision(Revision(revision)).text(), expected);
     }
 }
 

@@ -3,6 +3,7 @@
 use std::io::Read;
 
 use serde::Serialize;
+use types::Revision;
 use x509_parser::pem::Pem;
 
 use crate::mask::{GZIP_MAGIC, Mask, is_kubernetes_secret};
@@ -77,7 +78,7 @@ impl Value {
     }
 
     /// Adds `resourceVersion` to a Kubernetes object. The API server does not store it, but takes the mod revision.
-    pub fn with_revision(mut self, revision: i64) -> Value {
+    pub fn with_revision(mut self, revision: Revision) -> Value {
         if let Some(metadata) = self.metadata() {
             metadata.retain(|field| field.0 != "resourceVersion");
             let at = metadata.partition_point(|field| field.0.as_str() < "resourceVersion");

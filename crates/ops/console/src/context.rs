@@ -14,6 +14,7 @@ use http::HeaderMap;
 use mutex::lock;
 use prost::Message;
 use serde::de::DeserializeOwned;
+use types::{MemberId, Revision};
 
 use crate::error::{Error, Kind};
 use crate::events::EventKind;
@@ -134,7 +135,7 @@ impl<'a> Context<'a> {
                 "The console is read-only. To edit, start the member with --console=read-write.",
             ));
         }
-        if self.member.shared().raft_status.leader() == 0 {
+        if self.member.shared().raft_status.leader() == MemberId::NONE {
             return Err(Error::new(
                 Kind::Unavailable,
                 "The console is read-only until this member has a leader. See Overview.",
@@ -252,7 +253,7 @@ impl<'a> Context<'a> {
     }
 
     /// Adds an action such as "saved" to the server log and to the events. `subject` must not contain a value.
-    pub fn record(&self, action: &str, subject: &str, revision: i64) {
+    pub fn record(&self, action: &str, subject: &str, revision: Revision) {
         let (user, address) = (escape(&self.caller.user), self.address());
         let line = LogLine::info("console action")
             .with("action", action)

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use member::MemberInfo;
 use mutex::lock;
 use serde::de::DeserializeOwned;
+use types::MemberId;
 
 use crate::source::{Member, PeerState};
 
@@ -17,7 +18,7 @@ pub(crate) const CACHE_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The last known figures of another member.
 pub(crate) struct PeerReport<R> {
-    pub id: u64,
+    pub id: MemberId,
     pub name: String,
     pub value: Option<R>,
     /// When `value` arrived.

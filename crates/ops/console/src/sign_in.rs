@@ -167,7 +167,7 @@ fn describe(context: &Context<'_>, session: Option<&Grant>, editing: Option<&Gra
         "label": settings.label,
         "color": settings.color,
         "now_ms": context.now_ms,
-        "member": {"id": Id(shared.member_id), "name": context.member.config().name},
+        "member": {"id": Id(shared.member_id.0), "name": context.member.config().name},
         "cluster_id": Id(shared.cluster_id),
         "version": env!("CARGO_PKG_VERSION"),
     })

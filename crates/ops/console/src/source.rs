@@ -9,6 +9,7 @@ use bytes::Bytes;
 use gocompat::log::LogLine;
 use member::MemberInfo;
 use serde::{Deserialize, Serialize};
+use types::MemberId;
 
 /// The member that serves the console. The methods may block, and only [`Member::call`] checks permissions.
 pub trait Member: Sync {
@@ -34,7 +35,7 @@ pub trait Member: Sync {
     fn examined(&self) -> Option<Examined>;
 
     /// The offset of a member's clock from that of this member.
-    fn clock_of(&self, id: u64) -> Option<doctor::ClockOffset>;
+    fn clock_of(&self, id: MemberId) -> Option<doctor::ClockOffset>;
 
     /// The current values for the time series.
     fn reading(&self) -> Reading;

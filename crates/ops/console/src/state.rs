@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Instant;
 
+use types::MemberId;
+
 use crate::events::Events;
 use crate::peers::Peers;
 use crate::series::Series;
@@ -15,7 +17,7 @@ pub(crate) struct State {
     pub sessions: Mutex<Sessions>,
     pub series: Mutex<Series>,
     /// When this member lost its connection to each member that is down.
-    pub down_since_ms: Mutex<BTreeMap<u64, u64>>,
+    pub down_since_ms: Mutex<BTreeMap<MemberId, u64>>,
     /// The last survey of the cluster, and when it ended.
     pub survey: Mutex<Option<(Instant, serde_json::Value)>>,
     pub events: Mutex<Events>,

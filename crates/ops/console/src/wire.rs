@@ -5,6 +5,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use types::LeaseId;
 
 /// A key or a prefix. A response has `text` for display and `b64` with the exact bytes. A request has one of them, or a
 /// plain string. Its text is literal.
@@ -14,6 +15,12 @@ pub struct Key(pub Bytes);
 /// An ID in hexadecimal, because the numbers of JavaScript have only 53 bits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Id(pub u64);
+
+impl From<LeaseId> for Id {
+    fn from(id: LeaseId) -> Id {
+        Id(id.0 as u64)
+    }
+}
 
 impl Serialize for Key {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

@@ -1,6 +1,7 @@
 //! The facts about a cluster that the checks read.
 
 use api::etcdserverpb::{AlarmType, StatusResponse};
+use types::{LogIndex, MemberId, Revision};
 
 use crate::clock::ClockOffset;
 use crate::finding::Finding;
@@ -16,9 +17,9 @@ pub struct Cluster {
     pub may_lack_members: bool,
     /// The commit index of the leader after a linearizable read that began after all statuses were read. In Raft, no
     /// status can then have a higher index. `None` if it is not known.
-    pub leader_commit: Option<u64>,
+    pub leader_commit: Option<LogIndex>,
     /// The alarms, with the IDs of the members that have raised them. `None` if they are not known.
-    pub alarms: Option<Vec<(u64, AlarmType)>>,
+    pub alarms: Option<Vec<(MemberId, AlarmType)>>,
     /// Whether clients must log in. `None` if this is not known.
     pub needs_login: Option<bool>,
     /// The number of leases. `None` if it is not known.
@@ -35,7 +36,7 @@ pub struct Cluster {
 #[derive(Debug, Clone, Default)]
 pub struct Member {
     /// The member ID.
-    pub id: u64,
+    pub id: MemberId,
     /// `--name`. Empty before the first start.
     pub name: String,
     /// The URLs for other members.
@@ -66,9 +67,9 @@ pub struct Member {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hash {
     /// Hashes of different revisions cannot be compared.
-    pub revision: i64,
+    pub revision: Revision,
     /// The same holds for different compact revisions.
-    pub compact_revision: i64,
+    pub compact_revision: Revision,
     /// The hash.
     pub hash: u32,
 }
@@ -142,8 +143,10 @@ impl Cluster {
     }
 
     /// The highest applied index. `None` if no member responds.
-    pub(crate) fn newest_applied(&self) -> Option<u64> {
-        self.running().map(|(_, status)| status.raft_applied_index).max()
+    pub(crate) fn newest_applied(&self) -> Option<LogIndex> {
+        self.running()
+            .map(|(_, status)| LogIndex(status.raft_applied_index))
+            .max()
     }
 
     /// The members whose metrics are known.

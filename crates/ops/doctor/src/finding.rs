@@ -1,5 +1,6 @@
 //! A problem, with what it costs and what to do.
 
+use api::etcdserverpb::AlarmType;
 use serde::Serialize;
 
 /// How much a finding matters. An error means that writes fail, or that one more failure is enough for that. A warning will become an error,
@@ -58,6 +59,9 @@ pub struct Finding {
     pub text: String,
     /// The next step: advice in words, or a command.
     pub steps: Vec<Step>,
+    /// The alarm that the finding reports, if any.
+    #[serde(skip)]
+    pub alarm: Option<AlarmType>,
 }
 
 /// The next step of the operator.
@@ -77,6 +81,7 @@ impl Finding {
             member: member.to_owned(),
             text: text.into(),
             steps: Vec::new(),
+            alarm: None,
         }
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use api::etcdserverpb::{ResponseHeader, StatusResponse};
 use serde::{Deserialize, Serialize};
+use types::{LogIndex, MemberId};
 
 /// One reading of the metrics of a member.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -70,7 +71,7 @@ impl Metrics {
     /// `None` if these are not the metrics of a member.
     pub fn status(&self) -> Option<StatusResponse> {
         let number = |name| self.sum(name).unwrap_or(0.0).max(0.0) as i64;
-        let member_id = self.member_id()?;
+        let member_id = self.member_id()?.0;
         Some(StatusResponse {
             header: Some(ResponseHeader {
                 member_id,
@@ -99,29 +100,29 @@ impl Metrics {
     }
 
     /// The commit index. `None` unless the member reports itself as the leader.
-    pub fn leader_commit(&self) -> Option<u64> {
+    pub fn leader_commit(&self) -> Option<LogIndex> {
         let commit = self.sum("etcd_server_proposals_committed_total")?;
-        (self.sum("etcd_server_is_leader")? > 0.0).then_some(commit as u64)
+        (self.sum("etcd_server_is_leader")? > 0.0).then_some(LogIndex(commit as u64))
     }
 
     /// The ID of the member. `None` if these are not the metrics of a member.
-    pub fn member_id(&self) -> Option<u64> {
+    pub fn member_id(&self) -> Option<MemberId> {
         self.ids("etcd_server_id", "server_id").next()
     }
 
     /// The IDs in the member list. etcd 3.5 does not report them.
-    pub fn known_peers(&self) -> impl Iterator<Item = u64> {
+    pub fn known_peers(&self) -> impl Iterator<Item = MemberId> {
         self.ids("etcd_network_known_peers", "Remote")
     }
 
     /// The IDs of the peers that the member is connected to.
-    pub fn active_peers(&self) -> impl Iterator<Item = u64> {
+    pub fn active_peers(&self) -> impl Iterator<Item = MemberId> {
         self.ids("etcd_network_active_peers", "Remote")
     }
 
-    fn ids(&self, name: &str, label: &str) -> impl Iterator<Item = u64> {
+    fn ids(&self, name: &str, label: &str) -> impl Iterator<Item = MemberId> {
         self.labels(name, label)
-            .filter_map(|id| u64::from_str_radix(id, 16).ok())
+            .filter_map(|id| u64::from_str_radix(id, 16).ok().map(MemberId))
     }
 
     /// The values of a label in the samples that are above 0.

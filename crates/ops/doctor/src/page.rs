@@ -2,6 +2,7 @@
 
 use api::etcdserverpb::AlarmType;
 use serde::{Deserialize, Serialize};
+use types::MemberId;
 
 use crate::facts::{Cluster, Member};
 use crate::host::Host;
@@ -13,7 +14,7 @@ pub struct PageFacts {
     /// The member list.
     pub members: Vec<Listed>,
     /// Member IDs, each with the number of an `AlarmType`.
-    pub alarms: Vec<(u64, i32)>,
+    pub alarms: Vec<(MemberId, i32)>,
     /// Whether clients must log in.
     pub needs_login: bool,
     /// The machine of the member that serves the page.
@@ -25,7 +26,7 @@ pub struct PageFacts {
 #[serde(default)]
 #[allow(missing_docs)]
 pub struct Listed {
-    pub id: u64,
+    pub id: MemberId,
     pub name: String,
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,

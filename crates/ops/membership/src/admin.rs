@@ -8,6 +8,7 @@ use api::etcdserverpb as pb;
 use client::{Client, Config, Identity};
 use futures_util::future::join_all;
 use prost::Message;
+use types::MemberId;
 
 use crate::observation::{Health, History, Observation};
 use crate::plan::Change;
@@ -94,7 +95,7 @@ impl Admin {
         let (cluster_id, leader, members) = found?;
         let members = members.into_iter().map(|member| {
             let mut all = own.iter().chain(probes.values().flatten());
-            let status = all.find(|status| ids(status) == (cluster_id, member.id));
+            let status = all.find(|status| ids(status) == (cluster_id, MemberId(member.id)));
             let status = status
                 .cloned()
                 .ok_or_else(|| health_without_status(&member, &probes));
@@ -104,7 +105,7 @@ impl Admin {
         self.history = history;
         Ok(Observation {
             cluster_id,
-            leader: leader.leader,
+            leader: MemberId(leader.leader),
             members,
         })
     }
@@ -124,15 +125,15 @@ impl Admin {
                 };
                 self.call(&url, "Cluster/MemberAdd", &request).await
             }
-            Change::Promote(id) => {
+            Change::Promote(MemberId(id)) => {
                 self.call(&url, "Cluster/MemberPromote", &pb::MemberPromoteRequest { id })
                     .await
             }
-            Change::Remove(id) => {
+            Change::Remove(MemberId(id)) => {
                 self.call(&url, "Cluster/MemberRemove", &pb::MemberRemoveRequest { id })
                     .await
             }
-            Change::TransferLeadership(target_id) => {
+            Change::TransferLeadership(MemberId(target_id)) => {
                 self.call(
                     &url,
                     "Maintenance/MoveLeader",
@@ -359,15 +360,14 @@ fn no_response(reasons: &[String]) -> Error {
 }
 
 /// The cluster ID and the member ID.
-fn ids(status: &pb::StatusResponse) -> (u64, u64) {
-    status
-        .header
-        .as_ref()
-        .map_or((0, 0), |header| (header.cluster_id, header.member_id))
+fn ids(status: &pb::StatusResponse) -> (u64, MemberId) {
+    status.header.as_ref().map_or((0, MemberId::NONE), |header| {
+        (header.cluster_id, MemberId(header.member_id))
+    })
 }
 
 fn leads(status: &pb::StatusResponse) -> bool {
-    status.leader != 0 && status.leader == ids(status).1
+    status.leader != 0 && MemberId(status.leader) == ids(status).1
 }
 
 /// The URL and status of the newest leader that has responded, or else of another voter.

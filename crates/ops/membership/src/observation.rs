@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use api::etcdserverpb as pb;
+use types::{LogIndex, MemberId};
 
 /// How long a member must keep its health before a step relies on it. etcd expects the same of connections before a
 /// membership change (server.go, HealthInterval).
@@ -23,14 +24,14 @@ pub struct Observation {
     /// The cluster ID.
     pub cluster_id: u64,
     /// The member ID of the leader.
-    pub leader: u64,
+    pub leader: MemberId,
     /// The members, from a linearizable read.
     pub members: Vec<Member>,
 }
 
 impl Observation {
     /// The member with this ID.
-    pub fn member(&self, id: u64) -> Option<&Member> {
+    pub fn member(&self, id: MemberId) -> Option<&Member> {
         self.members.iter().find(|member| member.id == id)
     }
 
@@ -44,7 +45,7 @@ impl Observation {
 #[derive(Clone, Debug)]
 pub struct Member {
     /// The member ID.
-    pub id: u64,
+    pub id: MemberId,
     /// Empty if the member was added and has not started. Names need not be unique.
     pub name: String,
     /// The URLs for other members. Each belongs to one member only.
@@ -75,7 +76,7 @@ impl Member {
 
     /// Whether `text` is the name of the member, or its ID in hexadecimal digits.
     pub(crate) fn is_called(&self, text: &str) -> bool {
-        (!text.is_empty() && self.name == text) || u64::from_str_radix(text, 16) == Ok(self.id)
+        (!text.is_empty() && self.name == text) || u64::from_str_radix(text, 16).map(MemberId) == Ok(self.id)
     }
 
     pub(crate) fn has_any_of(&self, peer_urls: &[String]) -> bool {
@@ -125,9 +126,9 @@ pub enum Health {
 #[derive(Default)]
 pub(crate) struct History {
     /// The health of each member, and since when it has been of this kind.
-    since: BTreeMap<u64, (Health, Duration)>,
+    since: BTreeMap<MemberId, (Health, Duration)>,
     /// The commit index of the leader in the last observation, and its time.
-    committed: Option<(u64, Duration)>,
+    committed: Option<(LogIndex, Duration)>,
 }
 
 impl History {
@@ -138,32 +139,34 @@ impl History {
         members: Vec<(pb::Member, Result<pb::StatusResponse, Health>)>,
         now: Duration,
     ) -> Vec<Member> {
-        let last = self.committed.replace((leader.raft_index, now));
+        let committed = LogIndex(leader.raft_index);
+        let last = self.committed.replace((committed, now));
         let recent = last.filter(|(_, at)| now <= *at + BEHIND_TIME_MAX);
-        let needed = leader.raft_index.saturating_sub(BEHIND_ENTRIES_MAX);
+        let needed = committed.saturating_sub(BEHIND_ENTRIES_MAX);
         let needed = recent.map_or(needed, |(index, _)| needed.min(index));
         let before = std::mem::take(&mut self.since);
         let mut rated = Vec::new();
         for (member, status) in members {
+            let id = MemberId(member.id);
             let health = match status {
                 Err(health) => health,
                 Ok(status) if status.leader != leader.leader => {
                     Health::Unwell("it does not follow the leader".to_owned())
                 }
-                Ok(status) if status.raft_applied_index < needed => {
-                    Health::Behind(leader.raft_index - status.raft_applied_index)
+                Ok(status) if LogIndex(status.raft_applied_index) < needed => {
+                    Health::Behind(committed - LogIndex(status.raft_applied_index))
                 }
                 Ok(_) => Health::Healthy,
             };
-            let since = match before.get(&member.id) {
+            let since = match before.get(&id) {
                 Some((was, since)) if std::mem::discriminant(was) == std::mem::discriminant(&health) => {
                     *since
                 }
                 _ => now,
             };
-            self.since.insert(member.id, (health.clone(), since));
+            self.since.insert(id, (health.clone(), since));
             rated.push(Member {
-                id: member.id,
+                id,
                 name: member.name,
                 peer_urls: member.peer_ur_ls,
                 client_urls: member.client_ur_ls,

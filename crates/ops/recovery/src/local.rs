@@ -7,6 +7,7 @@ use api::etcdserverpb::{InternalRaftRequest, Metadata};
 use bbolt::Db;
 use mvcc::schema;
 use prost::Message;
+use types::{LogIndex, MemberId, Revision, Term};
 use wal::{Entry, EntryKind, Record, Records, snapfile};
 
 use crate::error::Error;
@@ -21,7 +22,7 @@ pub struct Local {
     /// The cluster ID in the WAL.
     pub cluster_id: Option<u64>,
     /// The member ID in the WAL.
-    pub member_id: Option<u64>,
+    pub member_id: Option<MemberId>,
     /// The ID of a cluster that an interrupted recovery has staged and not committed. It has never run.
     pub abandoned_id: Option<u64>,
     /// The data file. No member can start while it is open.
@@ -48,9 +49,9 @@ pub struct Survivor {
     /// The data file, or a newer one that was received from the leader and not installed yet.
     pub data_file: PathBuf,
     /// The consistent index of that file, and its term.
-    pub applied: (u64, u64),
+    pub applied: (LogIndex, Term),
     /// The highest index that is known to be committed.
-    pub commit: u64,
+    pub commit: LogIndex,
     /// All later entries than those of the data file. Those after `commit` may have been acknowledged, too.
     pub entries: Vec<Entry>,
     /// The ID of the last committed request in the WAL.
@@ -59,7 +60,7 @@ pub struct Survivor {
 
 impl Survivor {
     /// The index and the term of the last entry.
-    pub fn last(&self) -> (u64, u64) {
+    pub fn last(&self) -> (LogIndex, Term) {
         self.entries
             .last()
             .map_or(self.applied, |entry| (entry.index, entry.term))
@@ -75,7 +76,7 @@ impl Survivor {
     }
 
     /// Whether the member has this committed entry. By the log matching property of Raft, it then has all earlier ones.
-    pub(crate) fn has(&self, (index, term): (u64, u64)) -> bool {
+    pub(crate) fn has(&self, index: LogIndex, term: Term) -> bool {
         index <= self.commit
             || self
                 .entries
@@ -105,7 +106,7 @@ impl Local {
         let identity = identity(dirs, &dirs.wal_dir()).unwrap_or_default();
         let mut local = Local {
             cluster_id: identity.cluster_id,
-            member_id: identity.node_id,
+            member_id: identity.node_id.map(MemberId),
             abandoned_id,
             ..Local::default()
         };
@@ -124,7 +125,7 @@ impl Local {
 
     /// Whether the member may have changes of keys after the state with this index and revision. A write that is only in
     /// the WAL counts, although it may change nothing.
-    pub fn has_writes_after(&self, index: u64, revision: i64) -> bool {
+    pub fn has_writes_after(&self, index: LogIndex, revision: Revision) -> bool {
         let is_write = |request: InternalRaftRequest| {
             request.put.is_some()
                 || request.delete_range.is_some()
@@ -155,7 +156,7 @@ impl Local {
         let mut applied = read_rows(self.db.as_ref(), members)?;
         if !wal::exists(disk, &wal_dir)? || dirs.exists(&wal_dir.join(wal::JOIN_MARKER))? {
             return Ok(match applied.0 {
-                0 => Files::Empty,
+                LogIndex::ZERO => Files::Empty,
                 _ => Files::Damaged(format!(
                     "there is no WAL in {} (check --wal-dir)",
                     wal_dir.display()
@@ -163,7 +164,7 @@ impl Local {
             });
         }
         let (records, _) = wal::valid_snapshot_records(disk, &wal_dir)?;
-        let newest = records.last().map_or(0, |record| record.index);
+        let newest = records.last().map_or(LogIndex::ZERO, |record| record.index);
         let mut db = self.db.clone();
         let received = snapfile::db_path(&disk::parent(&path), newest);
         if newest > applied.0 && dirs.exists(&received)? {
@@ -181,13 +182,13 @@ impl Local {
             ..
         } = wal::read(disk, &wal_dir, &start)?;
         let rows = schema::members(&db.snapshot())?;
-        let in_file: Vec<u64> = rows.iter().map(|row| row.id).collect();
-        if applied.0 > 0 && wal::has_other_members(&start, &entries, &in_file) {
+        let in_file: Vec<MemberId> = rows.iter().map(|row| row.id).collect();
+        if applied.0 > LogIndex::ZERO && wal::has_other_members(&start, &entries, &in_file) {
             return Err(damaged("belongs to another cluster than the WAL"));
         }
         let commit = hard_state
             .commit
-            .min(entries.last().map_or(0, |entry| entry.index))
+            .min(entries.last().map_or(LogIndex::ZERO, |entry| entry.index))
             .max(applied.0);
         let last_request_id = entries
             .iter()
@@ -199,20 +200,20 @@ impl Local {
         // Data files of etcd 3.5 may lack members, or have a voter as a learner.
         for id in start.conf_state.iter().flat_map(|state| &state.voters) {
             members.add(state_machine::Member {
-                id: *id,
+                id: MemberId(*id),
                 ..state_machine::Member::default()
             });
         }
         let in_wal = entries
             .last()
             .map_or((start.index, start.term), |entry| (entry.index, entry.term));
-        if in_wal.0 != applied.0 || ![0, in_wal.1].contains(&applied.1) {
+        if in_wal.0 != applied.0 || ![Term::ZERO, in_wal.1].contains(&applied.1) {
             return Err(damaged("has entries that the WAL lacks"));
         }
         if let Some(violation) = db.check_from(None, progress).first() {
             return Err(damaged(&format!("is invalid at {violation}")));
         }
-        if applied.0 == 0 && later.is_empty() {
+        if applied.0 == LogIndex::ZERO && later.is_empty() {
             // A new member has not received anything yet.
             return Ok(Files::Empty);
         }
@@ -244,9 +245,9 @@ fn open(dirs: &Directories, path: &Path) -> Result<Option<Db>, Error> {
 }
 
 /// Returns the consistent index and its term.
-fn read_rows(db: Option<&Db>, members: &mut Members) -> Result<(u64, u64), Error> {
+fn read_rows(db: Option<&Db>, members: &mut Members) -> Result<(LogIndex, Term), Error> {
     let Some(rows) = db.map(Db::snapshot) else {
-        return Ok((0, 0));
+        return Ok((LogIndex::ZERO, Term::ZERO));
     };
     members.add_file(&rows)?;
     Ok(schema::consistent_index(&rows)?)

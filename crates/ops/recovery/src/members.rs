@@ -7,13 +7,14 @@ use api::raftpb::{ConfChange, ConfChangeType};
 use mvcc::schema;
 use prost::Message;
 use state_machine::{ChangeContext, Member};
+use types::{LogIndex, MemberId};
 use wal::{Entry, EntryKind};
 
 /// The union of several member lists. A member has the URLs of all lists, and is a voter if any list says so.
 #[derive(Clone, Debug, Default)]
 pub struct Members {
-    named: BTreeMap<u64, Member>,
-    removed: BTreeSet<u64>,
+    named: BTreeMap<MemberId, Member>,
+    removed: BTreeSet<MemberId>,
 }
 
 impl Members {
@@ -23,7 +24,7 @@ impl Members {
     }
 
     /// Whether the removal of a member was committed.
-    pub fn is_removed(&self, id: u64) -> bool {
+    pub fn is_removed(&self, id: MemberId) -> bool {
         self.removed.contains(&id)
     }
 
@@ -55,7 +56,7 @@ impl Members {
 
     /// Adds the membership changes and the client URLs among `entries`. The outcome of those after the index `commit` is
     /// unknown, so their additions count and their removals do not.
-    pub(crate) fn add_entries(&mut self, entries: &[Entry], commit: u64) {
+    pub(crate) fn add_entries(&mut self, entries: &[Entry], commit: LogIndex) {
         for entry in entries {
             if entry.kind != EntryKind::ConfChange {
                 self.add_attributes(entry);
@@ -64,7 +65,7 @@ impl Members {
             let Ok(change) = ConfChange::decode(entry.data.clone()) else {
                 continue;
             };
-            let (id, kind) = (change.node_id(), change.r#type());
+            let (id, kind) = (MemberId(change.node_id()), change.r#type());
             if kind == ConfChangeType::ConfChangeRemoveNode {
                 self.removed.extend((entry.index <= commit).then_some(id));
                 continue;
@@ -103,6 +104,7 @@ pub fn label(member: &Member) -> String {
 mod tests {
     use api::etcdserverpb::{InternalRaftRequest, RequestHeader};
     use api::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+    use types::Term;
 
     use super::*;
 
@@ -124,17 +126,17 @@ mod tests {
             ..InternalRaftRequest::default()
         };
         let entry = Entry {
-            index: 5,
-            term: 1,
+            index: LogIndex(5),
+            term: Term(1),
             kind: EntryKind::Normal,
             data: request.encode_to_vec().into(),
         };
         let mut members = Members::default();
         members.add(Member {
-            id: 2,
+            id: MemberId(2),
             ..Member::default()
         });
-        members.add_entries(&[entry], 4);
-        assert_eq!(members.named[&2].client_urls, client_urls);
+        members.add_entries(&[entry], LogIndex(4));
+        assert_eq!(members.named[&MemberId(2)].client_urls, client_urls);
     }
 }

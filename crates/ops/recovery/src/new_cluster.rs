@@ -11,12 +11,13 @@ use disk::Disk;
 use mvcc::schema::{self, Rows};
 use prost::Message;
 use state_machine::{Member, Membership};
+use types::{LogIndex, MemberId, Revision, Term};
 use wal::{Entry, EntryKind, HardState, SnapshotRecord, Wal};
 
 use crate::error::Error;
 use crate::exchange::Directories;
 
-const TERM: u64 = 1;
+const TERM: Term = Term(1);
 
 /// The step that etcd's guide to disaster recovery recommends for Kubernetes.
 const REVISION_STEP: i64 = 1_000_000_000;
@@ -26,14 +27,14 @@ const REVISION_EPOCH: i64 = 1_767_225_600;
 
 /// A revision above all that clients of the old cluster have seen. `known` is the highest revision in the remaining
 /// data, whose age is often unknown. `now` is in seconds since 1970.
-pub fn first_revision(known: i64, now: i64) -> i64 {
-    known
-        .saturating_add(REVISION_STEP)
-        .max((now - REVISION_EPOCH).saturating_mul(REVISIONS_PER_SECOND))
+pub fn first_revision(known: Revision, now: i64) -> Revision {
+    known.saturating_add(REVISION_STEP).max(Revision(
+        (now - REVISION_EPOCH).saturating_mul(REVISIONS_PER_SECOND),
+    ))
 }
 
 /// The revision of a data file. A compaction may have deleted the rows of the last revisions.
-pub fn revision_of(rows: &bbolt::Snapshot) -> Result<i64, Error> {
+pub fn revision_of(rows: &bbolt::Snapshot) -> Result<Revision, Error> {
     let last = rows.cursor(schema::KEY.as_bytes(), Wait::Block)?.last()?;
     let last = last.map(|(row, _)| mvcc::RevKey::decode(&row)).transpose()?;
     let compactions = schema::compactions(rows)?;
@@ -41,12 +42,12 @@ pub fn revision_of(rows: &bbolt::Snapshot) -> Result<i64, Error> {
         .map(|key| key.rev.main)
         .max(compactions.scheduled)
         .max(compactions.finished)
-        .unwrap_or(0))
+        .unwrap_or(Revision::ZERO))
 }
 
 /// Makes `member` the only member in the staged data file `db`, and stages its WAL. The cluster begins at `revision`,
 /// without alarms: these belong to members that no longer exist. Keys, leases, users and the cluster version stay.
-pub fn stage(dirs: &Directories, db: &Db, member: &Member, revision: i64) -> Result<(), Error> {
+pub fn stage(dirs: &Directories, db: &Db, member: &Member, revision: Revision) -> Result<(), Error> {
     let membership = Membership {
         members: [(member.id, member.clone())].into(),
         version: version_for_snapshot_file(db)?,
@@ -98,8 +99,8 @@ pub fn clear(db: &Db, buckets: &[&'static str]) -> Result<(), Error> {
 
 /// Raises the revision of the store, and marks all earlier revisions as compacted. Clients never see the same revision
 /// twice, and their watches end with an error.
-pub fn raise_revision(batch: &mut Batch, revision: i64) {
-    let row = Bytes::from([&revision.to_be_bytes()[..], b"_", &[0; 8]].concat());
+pub fn raise_revision(batch: &mut Batch, revision: Revision) {
+    let row = Bytes::from([&revision.0.to_be_bytes()[..], b"_", &[0; 8]].concat());
     batch.put(schema::KEY.as_bytes(), row.clone(), Bytes::new());
     batch.put(schema::META.as_bytes(), "scheduledCompactRev".into(), row);
 }
@@ -115,7 +116,7 @@ pub fn put_members(batch: &mut Batch, membership: &Membership) {
     }
     for (key, value) in [
         ("consistent_index", membership.members.len() as u64),
-        ("term", TERM),
+        ("term", TERM.0),
     ] {
         batch.put(
             schema::META.as_bytes(),
@@ -129,12 +130,12 @@ pub fn put_members(batch: &mut Batch, membership: &Membership) {
 pub fn write_wal(
     disk: &Arc<dyn Disk>,
     membership: &Membership,
-    own_id: u64,
+    own_id: MemberId,
     wal_dir: &Path,
     snap_dir: &Path,
 ) -> Result<(), wal::Error> {
     let metadata = api::etcdserverpb::Metadata {
-        node_id: Some(own_id),
+        node_id: Some(own_id.0),
         cluster_id: Some(state_machine::cluster_id(membership.members.keys().copied())),
     };
     let mut log = Wal::create(disk, wal_dir, &metadata.encode_to_vec())?;
@@ -146,19 +147,24 @@ pub fn write_wal(
             let change = ConfChange {
                 id: None,
                 r#type: Some(api::raftpb::ConfChangeType::ConfChangeAddNode.into()),
-                node_id: Some(member.id),
+                node_id: Some(member.id.0),
                 context: Some(member.to_json().into()),
             };
             Entry {
                 kind: EntryKind::ConfChange,
                 term: TERM,
-                index,
+                index: LogIndex(index),
                 data: change.encode_to_vec().into(),
             }
         })
         .collect();
-    let commit = entries.len() as u64;
-    let vote = membership.members.keys().next().copied().unwrap_or(0);
+    let commit = LogIndex(entries.len() as u64);
+    let vote = membership
+        .members
+        .keys()
+        .next()
+        .copied()
+        .unwrap_or(MemberId::NONE);
     log.save(
         Some(&HardState {
             term: TERM,

@@ -34,6 +34,7 @@ use std::time::Duration;
 
 use api::clock::Instant;
 use mutex::lock;
+use types::Revision;
 
 pub use client::{Client, Connection, Sender, name};
 pub use counts::Counts;
@@ -194,7 +195,7 @@ impl Usage {
     }
 
     /// The time, author and cause of a revision, as far as this member remembers them.
-    pub fn origin(&self, revision: i64) -> Origin {
+    pub fn origin(&self, revision: Revision) -> Origin {
         self.collected().origins.get(revision, |at| self.host.unix_ms(at))
     }
 

@@ -3,6 +3,7 @@
 use api::method::Method;
 use prost::encoding::decode_varint;
 use serde::{Deserialize, Serialize};
+use types::Revision;
 
 use crate::client::cut;
 use crate::prefix;
@@ -120,8 +121,8 @@ impl<'a> Operation<'a> {
 }
 
 /// The revision in the header of a response.
-pub(crate) fn revision(response: &[u8]) -> i64 {
-    number(bytes(response, 1), 3) as i64
+pub(crate) fn revision(response: &[u8]) -> Revision {
+    Revision(number(bytes(response, 1), 3) as i64)
 }
 
 /// Whether the request has created the revision in its response.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use api::clock::Instant;
 use member::Cause;
+use types::Revision;
 
 use crate::client::{Client, name};
 use crate::recorder::Batch;
@@ -32,7 +33,7 @@ pub struct Origin {
 }
 
 /// The first and last revision of each run, in ascending order, with their fact.
-struct Runs<T>(VecDeque<(i64, i64, T)>);
+struct Runs<T>(VecDeque<(Revision, Revision, T)>);
 
 impl<T> Default for Runs<T> {
     fn default() -> Self {
@@ -41,7 +42,7 @@ impl<T> Default for Runs<T> {
 }
 
 impl<T: PartialEq> Runs<T> {
-    fn add(&mut self, revisions: &RangeInclusive<i64>, fact: T) {
+    fn add(&mut self, revisions: &RangeInclusive<Revision>, fact: T) {
         let (first, last) = (*revisions.start(), *revisions.end());
         let position = match self.0.back_mut() {
             Some(run) if run.1 + 1 == first && run.2 == fact => return run.1 = last,
@@ -54,7 +55,7 @@ impl<T: PartialEq> Runs<T> {
         }
     }
 
-    fn get(&self, revision: i64) -> Option<&T> {
+    fn get(&self, revision: Revision) -> Option<&T> {
         let run = self.0.get(self.0.partition_point(|run| run.1 < revision))?;
         (run.0 <= revision).then_some(&run.2)
     }
@@ -119,7 +120,7 @@ impl Origins {
         self.clients.get(client).cloned()
     }
 
-    pub(crate) fn get(&self, revision: i64, unix_ms: impl Fn(Instant) -> u64) -> Origin {
+    pub(crate) fn get(&self, revision: Revision, unix_ms: impl Fn(Instant) -> u64) -> Origin {
         let seconds = self.seconds.get(revision).or(self.minutes.get(revision));
         let (user, cause) = self.users.get(revision).unwrap_or(&(None, Cause::Request));
         Origin {

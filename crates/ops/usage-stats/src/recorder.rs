@@ -9,6 +9,7 @@ use std::time::Duration;
 use api::clock::Instant;
 use api::error::{Code, Status};
 use api::method::Method;
+use types::Revision;
 
 use crate::client::{Client, Sender, name};
 use crate::counts::Counts;
@@ -78,7 +79,7 @@ pub struct Batch {
     pub(crate) clients: Vec<ClientRows>,
     pub(crate) rows: Vec<Row>,
     /// Revisions, and the position of the client that has created them.
-    pub(crate) written: Vec<(RangeInclusive<i64>, usize)>,
+    pub(crate) written: Vec<(RangeInclusive<Revision>, usize)>,
     pub(crate) slow: Vec<(SlowGroup, SlowRequest)>,
     pub(crate) slow_requests: u64,
     pub(crate) latency: [Latency; 2],
@@ -224,7 +225,7 @@ impl Recorder {
         }
         let revision = message::revision(response);
         match written.last_mut() {
-            Some((revisions, last)) if *last == client && revisions.end() + 1 == revision => {
+            Some((revisions, last)) if *last == client && *revisions.end() + 1 == revision => {
                 *revisions = *revisions.start()..=revision;
             }
             _ => written.push((revision..=revision, client)),

@@ -7,6 +7,7 @@ use api::method::Method;
 use member::{AppliedBatch, Author, Cause};
 use mvcc::{CompactionNext, Store, StoreOptions, ViewSource};
 use prost::Message;
+use types::{LeaseId, LogIndex, Revision};
 
 use super::*;
 
@@ -75,7 +76,7 @@ impl Rig {
     fn fill(&mut self, keys: impl IntoIterator<Item = String>, bytes: usize) {
         let mut txn = self.store.begin();
         for key in keys {
-            txn.put(key.as_bytes(), &vec![0; bytes], 0);
+            txn.put(key.as_bytes(), &vec![0; bytes], LeaseId::NONE);
         }
         txn.end();
         self.store.publish();
@@ -101,13 +102,13 @@ impl Rig {
     }
 
     fn applied(&self, revision: i64, user: &str, now: Instant) {
+        let (index, revision) = (LogIndex(revision as u64), Revision(revision));
         let authors = &[Author {
             first: revision,
             last: revision,
             user: user.to_owned().into(),
             cause: Cause::Request,
         }];
-        let index = revision as u64;
         self.usage.timeline.applied(
             &AppliedBatch {
                 index,
@@ -242,7 +243,7 @@ fn a_slow_write_names_the_stage_that_delayed_it() {
     ] {
         let (rig, [before, synced, committed, applied]) = (Rig::new(), times.map(at));
         for (index, start, end) in [(6, at(0), before), (7, before, synced)] {
-            rig.usage.timeline.sync_begins(index, start);
+            rig.usage.timeline.sync_begins(LogIndex(index), start);
             rig.usage.timeline.sync_ends(end);
         }
         for (revision, committed, applied) in [
@@ -250,7 +251,7 @@ fn a_slow_write_names_the_stage_that_delayed_it() {
             (7, committed, applied),
             (8, at(999), at(999)),
         ] {
-            rig.usage.timeline.committed(revision as u64, committed);
+            rig.usage.timeline.committed(LogIndex(revision as u64), committed);
             rig.applied(revision, "", applied);
         }
         rig.call(
@@ -289,13 +290,13 @@ fn a_failed_transaction_is_not_the_author_of_the_revision_in_its_response() {
     rig.wait(1);
     let by = |revision| {
         rig.usage
-            .origin(revision)
+            .origin(Revision(revision))
             .by
             .map(|by| by.to_string())
             .unwrap_or_default()
     };
     assert_eq!([4, 5, 6, 7].map(by), ["", "bob", "alice (10.0.0.1)", ""]);
-    assert_eq!(rig.usage.origin(6).time, Some(1000));
+    assert_eq!(rig.usage.origin(Revision(6)).time, Some(1000));
     assert_eq!(rig.usage.traffic(Window::Day).prefixes[0].0, b"/a/");
 }
 
@@ -315,7 +316,7 @@ fn malformed_requests_are_counted() {
 }
 
 /// The stored revisions of each key: revision, size, and whether it is a put.
-type Model = BTreeMap<String, Vec<(i64, u64, bool)>>;
+type Model = BTreeMap<String, Vec<(Revision, u64, bool)>>;
 
 fn change_at_random(rig: &mut Rig, model: &mut Model, rng: &mut fastrand::Rng) {
     let key = format!("/{}/{}", rng.u8(..4), rng.u8(..50));
@@ -323,7 +324,7 @@ fn change_at_random(rig: &mut Rig, model: &mut Model, rng: &mut fastrand::Rng) {
     let steps: [&[bool]; 5] = [&[true], &[true], &[false], &[false, true], &[true, false]];
     for is_put in rng.choice(steps).unwrap() {
         if *is_put {
-            let put = txn.put(key.as_bytes(), &vec![0; rng.usize(..300)], 0);
+            let put = txn.put(key.as_bytes(), &vec![0; rng.usize(..300)], LeaseId::NONE);
             rows.push((put.revision, put.record.len() as u64, true));
         } else if !txn.delete_range(key.as_bytes(), b"").is_empty() {
             rows.push((txn.revision(), key.len() as u64 + 2, false));

@@ -11,6 +11,7 @@ use std::time::Duration;
 use api::clock::Instant;
 use member::{AppliedBatch, Cause};
 use mutex::lock;
+use types::{LogIndex, Revision};
 
 use crate::client::{NAME_BYTES_MAX, cut};
 use crate::stages::{Stage, Stages};
@@ -27,29 +28,29 @@ pub struct Timeline(Mutex<Reports>);
 #[derive(Default)]
 struct Reports {
     /// The WAL write in progress: its last index and its start.
-    syncing: Option<(u64, Instant)>,
+    syncing: Option<(LogIndex, Instant)>,
     syncs: VecDeque<Sync>,
     /// The last index of each committed batch, and the time of the commit.
-    commits: VecDeque<(u64, Instant)>,
+    commits: VecDeque<(LogIndex, Instant)>,
     applied: VecDeque<Applied>,
     authors: Vec<Authored>,
 }
 
 struct Sync {
-    index: u64,
+    index: LogIndex,
     start: Instant,
     end: Instant,
 }
 
 struct Applied {
-    index: u64,
-    revision: i64,
+    index: LogIndex,
+    revision: Revision,
     at: Instant,
 }
 
 /// Consecutive revisions of one user.
 pub(crate) struct Authored {
-    pub revisions: RangeInclusive<i64>,
+    pub revisions: RangeInclusive<Revision>,
     pub at: Option<Instant>,
     pub cause: Cause,
     user: [u8; NAME_BYTES_MAX],
@@ -64,7 +65,7 @@ impl Authored {
 
 impl Timeline {
     /// The WAL stage begins to write the entries up to `index`.
-    pub fn sync_begins(&self, index: u64, now: Instant) {
+    pub fn sync_begins(&self, index: LogIndex, now: Instant) {
         lock(&self.0).syncing = Some((index, now));
     }
 
@@ -81,7 +82,7 @@ impl Timeline {
     }
 
     /// The entries up to `index` are committed.
-    pub fn committed(&self, index: u64, now: Instant) {
+    pub fn committed(&self, index: LogIndex, now: Instant) {
         push(&mut lock(&self.0).commits, (index, now));
     }
 
@@ -96,7 +97,7 @@ impl Timeline {
                 false => (&[][..], Cause::Request),
             };
             if let Some(last) = reports.authors.last_mut()
-                && last.revisions.end() + 1 == author.first
+                && *last.revisions.end() + 1 == author.first
                 && (last.user(), last.cause, last.at.is_some()) == (user, cause, is_ready)
             {
                 last.revisions = *last.revisions.start()..=author.last;
@@ -121,7 +122,13 @@ impl Timeline {
     /// The stages of a write whose response has `revision`. `None` if its batch is forgotten.
     ///
     /// A write that creates no revision could be in any batch that ends with this one. The last of them counts.
-    pub(crate) fn stages(&self, revision: i64, is_new: bool, start: Instant, end: Instant) -> Option<Stages> {
+    pub(crate) fn stages(
+        &self,
+        revision: Revision,
+        is_new: bool,
+        start: Instant,
+        end: Instant,
+    ) -> Option<Stages> {
         let reports = lock(&self.0);
         let batches = &reports.applied;
         let mut position = batches.partition_point(|batch| batch.revision < revision || batch.at < start);

@@ -85,7 +85,7 @@ fn set_replacement(
     given: &mut Given,
     notices: &mut Vec<Notice>,
 ) {
-    let notice = Notice::warn(REMOVED).with("flag-name", name);
+    let notice = Notice::deprecation(REMOVED).with("flag-name", name);
     match (replacement, value) {
         (Replacement::Flag(to), value) => {
             notices.push(notice.with("instead", &format!("--{to}")));

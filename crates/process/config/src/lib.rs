@@ -194,6 +194,8 @@ pub struct Notice {
     pub text: String,
     /// The fields, in order.
     pub fields: Vec<(&'static str, String)>,
+    /// Whether it warns about a flag that was deprecated or removed after etcd 3.5.
+    is_deprecation: bool,
 }
 
 impl Notice {
@@ -202,6 +204,7 @@ impl Notice {
             level: Level::Info,
             text: text.to_string(),
             fields: Vec::new(),
+            is_deprecation: false,
         }
     }
 
@@ -209,6 +212,13 @@ impl Notice {
         Notice {
             level: Level::Warn,
             ..Notice::info(text)
+        }
+    }
+
+    fn deprecation(text: &str) -> Notice {
+        Notice {
+            is_deprecation: true,
+            ..Notice::warn(text)
         }
     }
 

@@ -185,11 +185,7 @@ pub fn resolve(
     }
     if config.emulated == ReleaseLine::V3_5 {
         // These flags are valid in 3.5, and their replacements do not exist there.
-        notices.retain(|notice| {
-            notice.text != super::flags::REMOVED
-                && notice.text != MAX_SNAPSHOTS
-                && notice.text != V2_DEPRECATION
-        });
+        notices.retain(|notice| !notice.is_deprecation);
     }
     Ok(config)
 }
@@ -643,10 +639,10 @@ fn refuse(given: &Given, notices: &mut Vec<Notice>) -> Result<(), ConfigError> {
             _ => {}
         }
         if flag.name == "max-snapshots" {
-            notices.push(Notice::warn(MAX_SNAPSHOTS));
+            notices.push(Notice::deprecation(MAX_SNAPSHOTS));
         }
         if flag.name == "v2-deprecation" {
-            notices.push(Notice::warn(V2_DEPRECATION));
+            notices.push(Notice::deprecation(V2_DEPRECATION));
         }
     }
     Ok(())

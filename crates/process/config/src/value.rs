@@ -79,11 +79,11 @@ pub fn parse(kind: Kind, text: &str) -> Result<Value, String> {
         Kind::Bool => parse_bool(text)
             .map(Value::Bool)
             .ok_or_else(|| PARSE_ERROR.to_string()),
-        Kind::Uint => parse_uint(text, 64).map(Value::Uint),
+        Kind::Uint => parse_uint(text, 64).map(Value::Uint).map_err(NumberError::text),
         Kind::Uint32 => parse_uint(text, 32)
             .map(Value::Uint)
-            .map_err(|error| uint32_error(text, &error)),
-        Kind::Int => parse_int(text).map(Value::Int),
+            .map_err(|error| uint32_error(text, error)),
+        Kind::Int => parse_int(text).map(Value::Int).map_err(NumberError::text),
         Kind::Text => Ok(Value::Text(text.to_string())),
         Kind::Span => parse_duration(text)
             .map(Value::Span)
@@ -115,20 +115,33 @@ pub fn parse(kind: Kind, text: &str) -> Result<Value, String> {
 }
 
 const PARSE_ERROR: &str = "parse error";
-const RANGE_ERROR: &str = "value out of range";
+
+#[derive(Debug, PartialEq)]
+enum NumberError {
+    Syntax,
+    Range,
+}
+
+impl NumberError {
+    fn text(self) -> String {
+        match self {
+            NumberError::Syntax => PARSE_ERROR.to_string(),
+            NumberError::Range => "value out of range".to_string(),
+        }
+    }
+}
 
 /// Unlike the others, this kind of flag returns the errors of Go's `strconv`: pkg/flags/uint32.go.
-fn uint32_error(text: &str, error: &str) -> String {
-    let words = if error == PARSE_ERROR {
-        "invalid syntax"
-    } else {
-        error
+fn uint32_error(text: &str, error: NumberError) -> String {
+    let words = match error {
+        NumberError::Syntax => "invalid syntax".to_string(),
+        NumberError::Range => error.text(),
     };
     format!("strconv.ParseUint: parsing {}: {words}", quote(text))
 }
 
 /// Go's `ParseUint(text, 0, bits)`: a prefix selects the base, and underscores may separate digits.
-fn parse_uint(text: &str, bits: u32) -> Result<u64, String> {
+fn parse_uint(text: &str, bits: u32) -> Result<u64, NumberError> {
     let lower = text.to_ascii_lowercase();
     let (base, digits) = match lower.as_bytes() {
         [b'0', b'x', ..] => (16, &lower[2..]),
@@ -142,23 +155,23 @@ fn parse_uint(text: &str, bits: u32) -> Result<u64, String> {
     let misplaced = digits.ends_with('_') || digits.contains("__") || (!prefixed && digits.starts_with('_'));
     let plain: String = digits.chars().filter(|c| *c != '_').collect();
     if plain.is_empty() || misplaced || !plain.chars().all(|c| c.is_digit(base)) {
-        return Err(PARSE_ERROR.to_string());
+        return Err(NumberError::Syntax);
     }
-    let value = u64::from_str_radix(&plain, base).map_err(|_| RANGE_ERROR.to_string())?;
+    let value = u64::from_str_radix(&plain, base).map_err(|_| NumberError::Range)?;
     if bits < 64 && value >> bits != 0 {
-        return Err(RANGE_ERROR.to_string());
+        return Err(NumberError::Range);
     }
     Ok(value)
 }
 
-fn parse_int(text: &str) -> Result<i64, String> {
+fn parse_int(text: &str) -> Result<i64, NumberError> {
     let (negative, digits) = match text.as_bytes() {
         [b'-', ..] => (true, &text[1..]),
         [b'+', ..] => (false, &text[1..]),
         _ => (false, text),
     };
     let magnitude = i128::from(parse_uint(digits, 64)?);
-    i64::try_from(if negative { -magnitude } else { magnitude }).map_err(|_| RANGE_ERROR.to_string())
+    i64::try_from(if negative { -magnitude } else { magnitude }).map_err(|_| NumberError::Range)
 }
 
 /// The maturity of a feature.
@@ -265,19 +278,19 @@ mod tests {
             ("0b11", Ok(3)),
             ("1_000", Ok(1000)),
             ("0x_ff", Ok(255)),
-            ("", Err(PARSE_ERROR)),
-            ("-1", Err(PARSE_ERROR)),
-            ("1_", Err(PARSE_ERROR)),
-            ("_1", Err(PARSE_ERROR)),
-            ("08", Err(PARSE_ERROR)),
-            ("18446744073709551616", Err(RANGE_ERROR)),
+            ("", Err(NumberError::Syntax)),
+            ("-1", Err(NumberError::Syntax)),
+            ("1_", Err(NumberError::Syntax)),
+            ("_1", Err(NumberError::Syntax)),
+            ("08", Err(NumberError::Syntax)),
+            ("18446744073709551616", Err(NumberError::Range)),
         ] {
-            assert_eq!(parse_uint(text, 64), expect.map_err(str::to_string), "{text}");
+            assert_eq!(parse_uint(text, 64), expect, "{text}");
         }
         assert_eq!(parse_int("-5"), Ok(-5));
         assert_eq!(parse_int("-9223372036854775808"), Ok(i64::MIN));
-        assert_eq!(parse_int("9223372036854775808"), Err(RANGE_ERROR.to_string()));
-        assert_eq!(parse_int("--1"), Err(PARSE_ERROR.to_string()));
+        assert_eq!(parse_int("9223372036854775808"), Err(NumberError::Range));
+        assert_eq!(parse_int("--1"), Err(NumberError::Syntax));
         assert_eq!(
             parse(Kind::Uint32, "x"),
             Err("strconv.ParseUint: parsing \"x\": invalid syntax".to_string())

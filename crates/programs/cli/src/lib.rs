@@ -115,6 +115,19 @@ struct Failure {
     text: String,
     /// Printed on a line of its own, unless it is empty.
     tip: String,
+    cause: Cause,
+}
+
+/// The failures that a command handles differently from the rest.
+#[derive(Debug, PartialEq, Eq)]
+enum Cause {
+    Other,
+    TimedOut,
+    LoginTimedOut,
+    /// No endpoint accepted a connection in time. Holds the last endpoint and its error.
+    NoConnection(String),
+    /// The endpoint is a gRPC proxy instead of a member.
+    Proxy,
 }
 
 const EXIT_ERROR: u8 = 1;
@@ -130,7 +143,12 @@ impl Failure {
             code,
             text: text.into(),
             tip: String::new(),
+            cause: Cause::Other,
         }
+    }
+
+    fn with_cause(self, cause: Cause) -> Failure {
+        Failure { cause, ..self }
     }
 
     fn with_tip(self, tip: impl Into<String>) -> Failure {
@@ -236,7 +254,8 @@ impl From<client::Error> for Failure {
             client::Error::Unreachable(text) => Failure::new(EXIT_BAD_CONNECTION, text),
             client::Error::Identity(status) => Failure::from(status).with_code(EXIT_BAD_CONNECTION),
             client::Error::Failed(text) => Failure::new(EXIT_ERROR, text),
-            client::Error::TimedOut { ref last } => Failure::new(EXIT_ERROR, format!("{error}: {last}")),
+            client::Error::TimedOut { ref last } => Failure::new(EXIT_ERROR, format!("{error}: {last}"))
+                .with_cause(Cause::NoConnection(last.clone())),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The flags that select a past state. All commands that read the log archive share them.
 
 use backup::Moment;
+use types::Revision;
 
 use crate::Failure;
 use crate::flags::{Flag, Parsed, text_flag};
@@ -33,8 +34,8 @@ pub(crate) fn parse(parsed: &Parsed) -> Result<Option<Moment>, Failure> {
     let moment = match (name, text.parse()) {
         ("at", _) => Moment::parse(text, now).map_err(|error| Failure::bad_args(error.to_string()))?,
         ("before-change", _) => Moment::BeforeChange(text.into()),
-        ("revision", Ok(revision @ 1..)) => Moment::Revision(revision),
-        ("before", Ok(revision @ 2..)) => Moment::Before(revision),
+        ("revision", Ok(revision @ 1..)) => Moment::Revision(Revision(revision)),
+        ("before", Ok(revision @ 2..)) => Moment::Before(Revision(revision)),
         _ => {
             return Err(Failure::bad_args(format!(
                 "--{name} needs a revision, as 'backup find' shows it; --at takes a time"

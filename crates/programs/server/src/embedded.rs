@@ -66,7 +66,7 @@ impl Embedded {
         let (sender, reported) = (events.clone(), progress.clone());
         // The start runs async runtimes, which tokio forbids on a thread of the caller's runtime.
         let run = move || {
-            let started = Server::start(*config, log.clone(), RealDisk::shared(), (sender, receiver));
+            let started = Server::start(*config, log.clone(), RealDisk::shared(), sender, receiver);
             let result = started.map_err(|error| error.to_string()).and_then(|server| {
                 let _ = opened.send(());
                 let served = serve(&server, &reported, &log);

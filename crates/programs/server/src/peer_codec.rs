@@ -14,23 +14,24 @@ use member::{LeaderRequest, LeaderResponse, MemberInfo, PeerHash};
 use prost::Message;
 use rafthttp::{Call, HttpResponse, Purpose};
 use serde_json::{Value, json};
+use types::{MemberId, Revision};
 
 /// The path of a request to the leader.
 pub fn leader_request_path(request: LeaderRequest) -> String {
     match request {
         LeaderRequest::Renew { .. } => "/leases".to_owned(),
         LeaderRequest::TimeToLive { .. } => "/leases/internal".to_owned(),
-        LeaderRequest::Promote { member } => format!("/members/promote/{member}"),
+        LeaderRequest::Promote { member } => format!("/members/promote/{}", member.0),
     }
 }
 
 /// The body of a request to the leader.
 pub fn leader_request_body(request: LeaderRequest) -> Bytes {
     match request {
-        LeaderRequest::Renew { lease } => LeaseKeepAliveRequest { id: lease }.encode_to_vec().into(),
+        LeaderRequest::Renew { lease } => LeaseKeepAliveRequest { id: lease.0 }.encode_to_vec().into(),
         LeaderRequest::TimeToLive { lease, keys } => {
             let request = LeaseInternalRequest {
-                lease_time_to_live_request: Some(LeaseTimeToLiveRequest { id: lease, keys }),
+                lease_time_to_live_request: Some(LeaseTimeToLiveRequest { id: lease.0, keys }),
             };
             request.encode_to_vec().into()
         }
@@ -41,11 +42,10 @@ pub fn leader_request_body(request: LeaderRequest) -> Bytes {
 /// Decodes the leader's response (etcd: lease/leasehttp/http.go, etcdserver/cluster_util.go promoteMemberHTTP).
 /// Responses after which the request may be repeated become [`LeaderResponse::Silent`].
 pub fn read_leader_response(request: LeaderRequest, http: &HttpResponse) -> LeaderResponse {
-    let text = String::from_utf8_lossy(&http.body);
     match (request, http.status) {
         (LeaderRequest::Renew { lease }, 200) => {
             let response = LeaseKeepAliveResponse::decode(http.body.clone()).ok();
-            let response = response.filter(|response| response.id == lease);
+            let response = response.filter(|response| response.id == lease.0);
             response.map_or(LeaderResponse::Silent, |response| {
                 LeaderResponse::Renewed(response.ttl)
             })
@@ -66,18 +66,23 @@ pub fn read_leader_response(request: LeaderRequest, http: &HttpResponse) -> Lead
             read_members(&http.body).map_or(LeaderResponse::Silent, LeaderResponse::Promoted)
         }
         (LeaderRequest::Promote { .. }, 404) => LeaderResponse::Refused(error::MEMBER_NOT_FOUND),
-        (LeaderRequest::Promote { .. }, 412) if text.contains("in sync with leader") => {
+        (LeaderRequest::Promote { .. }, 412) if has_error(http, &error::LEARNER_NOT_READY) => {
             LeaderResponse::Refused(error::LEARNER_NOT_READY)
         }
-        (LeaderRequest::Promote { .. }, 412) if text.contains("can only promote a learner member") => {
+        (LeaderRequest::Promote { .. }, 412) if has_error(http, &error::MEMBER_NOT_LEARNER) => {
             LeaderResponse::Refused(error::MEMBER_NOT_LEARNER)
         }
         _ => LeaderResponse::Silent,
     }
 }
 
+/// Whether the body has the text of `status`. Between members, etcd may omit its prefix or use another one.
+pub fn has_error(response: &HttpResponse, status: &error::Status) -> bool {
+    String::from_utf8_lossy(&response.body).contains(status.message.trim_start_matches("etcdserver: "))
+}
+
 /// The request for a member's hash.
-pub fn hash_call(cluster_id: u64, revision: i64, timeout: Duration) -> Call {
+pub fn hash_call(cluster_id: u64, revision: Revision, timeout: Duration) -> Call {
     let header = |name: &str, value: String| (name.to_owned(), value);
     Call {
         purpose: Purpose::Internal,
@@ -92,16 +97,16 @@ pub fn hash_call(cluster_id: u64, revision: i64, timeout: Duration) -> Call {
     }
 }
 
-fn hash_request(revision: i64) -> Bytes {
+fn hash_request(revision: Revision) -> Bytes {
     let body = match revision {
-        0 => "{}".to_owned(),
+        Revision::ZERO => "{}".to_owned(),
         _ => json!({ "revision": revision }).to_string(),
     };
     body.into()
 }
 
 /// The revision in a request for a hash, or `None` if the request is invalid.
-pub fn hash_revision(body: &[u8]) -> Option<i64> {
+pub fn hash_revision(body: &[u8]) -> Option<Revision> {
     let value: Value = serde_json::from_slice(body).ok()?;
     let object = value.as_object()?;
     // Names are case-insensitive in Go's decoder.
@@ -109,9 +114,8 @@ pub fn hash_revision(body: &[u8]) -> Option<i64> {
         .iter()
         .find(|(name, _)| name.eq_ignore_ascii_case("revision"));
     match found {
-        None => Some(0),
-        Some((_, Value::Null)) => Some(0),
-        Some((_, value)) => value.as_i64(),
+        None | Some((_, Value::Null)) => Some(Revision::ZERO),
+        Some((_, value)) => value.as_i64().map(Revision),
     }
 }
 
@@ -124,8 +128,10 @@ pub fn read_hash(response: &HttpResponse) -> Option<PeerHash> {
     // etcd leaves out fields that are zero.
     let number = |value: &Value| value.as_i64().unwrap_or(0);
     Some(PeerHash {
-        current_revision: number(value.get("header")?.get("revision").unwrap_or(&Value::Null)),
-        compact_revision: number(&value["compact_revision"]),
+        current_revision: Revision(number(
+            value.get("header")?.get("revision").unwrap_or(&Value::Null),
+        )),
+        compact_revision: Revision(number(&value["compact_revision"])),
         hash: u32::try_from(number(&value["hash"])).ok()?,
     })
 }
@@ -137,7 +143,7 @@ pub fn write_members(members: &[MemberInfo]) -> Bytes {
 }
 
 fn write_member(member: &MemberInfo) -> String {
-    let mut text = format!(r#"{{"id":{},"peerURLs":{}"#, member.id, json!(member.peer_urls));
+    let mut text = format!(r#"{{"id":{},"peerURLs":{}"#, member.id.0, json!(member.peer_urls));
     if member.is_learner {
         text.push_str(r#","isLearner":true"#);
     }
@@ -155,7 +161,7 @@ fn write_member(member: &MemberInfo) -> String {
 pub fn read_members(body: &[u8]) -> Option<Vec<MemberInfo>> {
     let list: Value = serde_json::from_slice(body).ok()?;
     let members: Vec<MemberInfo> = list.as_array()?.iter().map(read_member).collect::<Option<_>>()?;
-    let ids: BTreeSet<u64> = members.iter().map(|member| member.id).collect();
+    let ids: BTreeSet<MemberId> = members.iter().map(|member| member.id).collect();
     (ids.len() == members.len()).then_some(members)
 }
 
@@ -171,7 +177,7 @@ fn read_member(value: &Value) -> Option<MemberInfo> {
         }
     };
     Some(MemberInfo {
-        id: value.get("id")?.as_u64()?,
+        id: MemberId(value.get("id")?.as_u64()?),
         name: value
             .get("name")
             .and_then(Value::as_str)
@@ -194,6 +200,8 @@ pub fn read_versions(body: &[u8]) -> Option<(Option<Version>, Option<Version>)> 
 
 #[cfg(test)]
 mod tests {
+    use types::LeaseId;
+
     use super::*;
 
     fn http(status: u16, body: impl Into<Bytes>) -> HttpResponse {
@@ -208,14 +216,14 @@ mod tests {
     fn members_are_encoded_like_in_etcd_and_decoded_again() {
         let members = vec![
             MemberInfo {
-                id: u64::MAX,
+                id: MemberId(u64::MAX),
                 name: "a\"b".into(),
                 peer_urls: vec!["http://x:1".into()],
                 client_urls: vec!["http://y:2".into()],
                 is_learner: false,
             },
             MemberInfo {
-                id: 7,
+                id: MemberId(7),
                 is_learner: true,
                 peer_urls: vec!["http://z:3".into()],
                 ..MemberInfo::default()
@@ -234,16 +242,16 @@ mod tests {
 
     #[test]
     fn hash_requests_and_responses_are_decoded() {
-        assert_eq!(hash_revision(&hash_request(5)), Some(5));
-        assert_eq!(hash_revision(&hash_request(0)), Some(0));
-        assert_eq!(hash_revision(b"{\"Revision\":3}"), Some(3));
+        assert_eq!(hash_revision(&hash_request(Revision(5))), Some(Revision(5)));
+        assert_eq!(hash_revision(&hash_request(Revision::ZERO)), Some(Revision(0)));
+        assert_eq!(hash_revision(b"{\"Revision\":3}"), Some(Revision(3)));
         for broken in ["", "3", "{\"revision\":\"3\"}", "{\"revision\":1.5}"] {
             assert_eq!(hash_revision(broken.as_bytes()), None, "{broken}");
         }
         let text = r#"{"header":{"revision":9},"hash":4294967295,"compact_revision":-1}"#;
         let hash = PeerHash {
-            current_revision: 9,
-            compact_revision: -1,
+            current_revision: Revision(9),
+            compact_revision: Revision(-1),
             hash: u32::MAX,
         };
         assert_eq!(read_hash(&http(200, text)), Some(hash));
@@ -253,7 +261,7 @@ mod tests {
 
     #[test]
     fn only_final_decisions_of_the_leader_count_as_a_response() {
-        let renew = LeaderRequest::Renew { lease: 5 };
+        let renew = LeaderRequest::Renew { lease: LeaseId(5) };
         let renewed = |id| {
             LeaseKeepAliveResponse {
                 id,
@@ -285,7 +293,7 @@ mod tests {
                 "{status}"
             );
         }
-        let promote = LeaderRequest::Promote { member: 5 };
+        let promote = LeaderRequest::Promote { member: MemberId(5) };
         let refused = |status: u16, text: &'static str| read_leader_response(promote, &http(status, text));
         assert_eq!(refused(404, ""), LeaderResponse::Refused(error::MEMBER_NOT_FOUND));
         assert_eq!(

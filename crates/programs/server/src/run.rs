@@ -214,7 +214,7 @@ fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
         log.fatal("failed to watch for signals").error(error).emit();
         return ExitCode::FAILURE;
     }
-    let server = match Server::start(config, log.clone(), RealDisk::shared(), (sender, events)) {
+    let server = match Server::start(config, log.clone(), RealDisk::shared(), sender, events) {
         Ok(server) => server,
         Err(StartError::Descriptors(error)) => {
             log.fatal(&error.to_string())

@@ -17,6 +17,7 @@ use member::{Fatal, Shared};
 use mutex::lock;
 use otlp::Exporter;
 use tokio::sync::Semaphore;
+use types::MemberId;
 
 use crate::accept::listen;
 use crate::accept::tls_configs::TlsConfigs;
@@ -64,7 +65,8 @@ impl Server {
         mut config: Config,
         log: Log,
         disk: Arc<dyn Disk>,
-        (sender, events): (Sender<Event>, Receiver<Event>),
+        sender: Sender<Event>,
+        events: Receiver<Event>,
     ) -> Result<Server, StartError> {
         let fronts = thread::available_parallelism().map_or(1, usize::from);
         check_directory(&config, &*disk)?;
@@ -320,7 +322,7 @@ impl Server {
     pub fn why_not_ready(&self) -> &'static str {
         let shared = self.driver.shared();
         wal_failure(shared).unwrap_or(match shared.raft_status.leader() {
-            0 => "there is no leader",
+            MemberId::NONE => "there is no leader",
             _ => "its name and URLs are not committed yet",
         })
     }

@@ -24,6 +24,7 @@ use http::{HeaderMap, Request};
 use listener::ListenerKind;
 use logging::{Level, Log, LogConfig};
 use prost::Message;
+use types::Revision;
 
 use crate::driver::Event;
 use crate::server::Server;
@@ -77,7 +78,8 @@ fn start_on(disk: Arc<dyn Disk>, data_dir: &Path, more: &[&str]) -> Running {
         rotation: None,
     })
     .unwrap();
-    let server = Server::start(config_of(&args), log, disk, std::sync::mpsc::channel()).unwrap();
+    let (sender, events) = std::sync::mpsc::channel();
+    let server = Server::start(config_of(&args), log, disk, sender, events).unwrap();
     let address = |wanted: fn(&ListenerKind) -> bool| {
         let found = server.addresses.iter().find(|(kind, _)| wanted(kind));
         found.unwrap().1.clone()
@@ -227,14 +229,14 @@ impl Client {
         }
     }
 
-    fn put(&mut self, key: &str, value: &str) -> i64 {
+    fn put(&mut self, key: &str, value: &str) -> Revision {
         let put = pb::PutRequest {
             key: Bytes::copy_from_slice(key.as_bytes()),
             value: Bytes::copy_from_slice(value.as_bytes()),
             ..Default::default()
         };
         let response: pb::PutResponse = self.unary("/etcdserverpb.KV/Put", &put).unwrap();
-        response.header.unwrap().revision
+        Revision(response.header.unwrap().revision)
     }
 
     fn get(&mut self, key: &str) -> Option<String> {
@@ -290,7 +292,7 @@ fn a_write_can_be_read_and_watched_and_survives_a_restart() {
         request_union: Some(pb::watch_request::RequestUnion::CreateRequest(
             pb::WatchCreateRequest {
                 key: "foo".into(),
-                start_revision: first,
+                start_revision: first.0,
                 ..Default::default()
             },
         )),

@@ -182,8 +182,9 @@ impl Db {
     }
 
     /// Whether the state found at open is known to be durable. It is not if the disk was too full to make
-    /// sure. Until a commit succeeds (that of an empty batch counts), the caller must publish everything from
-    /// which this state could be rebuilt.
+    /// sure. Until a commit succeeds (that of an empty batch counts), the caller must keep everything from
+    /// which this state could be rebuilt, such as WAL entries. With [`Options::read_only`] or without
+    /// [`Options::sync`], nothing is made durable, and this always returns `true`.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.inner.settled.load(Ordering::Acquire)

@@ -104,7 +104,7 @@ pub enum Error {
         /// The bucket or key.
         name: Vec<u8>,
     },
-    /// A key is empty or longer than 32,768 bytes, or a value is longer than 2^31 - 1 bytes.
+    /// A key is empty or longer than 32,768 bytes, or a value is longer than 2^31 - 2 bytes.
     #[error("a key of {key_bytes} bytes with a value of {value_bytes} bytes cannot be stored")]
     Size {
         /// The length of the key.

@@ -38,7 +38,8 @@
 //! # When a page is reused
 //!
 //! Page 20 is written by commit 3 and replaced by commit 6. The states 3, 4 and 5 need it. It becomes free for the
-//! first commit after number 6 that finds no [`Snapshot`] of these three states.
+//! first commit after number 6 that finds no [`Snapshot`] of these three states. A snapshot of state 2 can delay
+//! this too, because commit 3 records which pages it wrote only if it finds a snapshot older than state 2.
 //!
 //! # Damaged files
 //!

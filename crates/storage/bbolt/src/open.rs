@@ -1,5 +1,5 @@
 //! Opens a data file: locks it, creates it if necessary, chooses the meta page, and reads a stored freelist.
-//! Never changes the content of an existing file.
+//! Never changes the content of an existing file, unless it is empty or a crash has left it half initialised.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -117,8 +117,9 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, path: &Path, options: &Options) -> Resu
 /// written.
 ///
 /// On a full copy-on-write file system this write fails. The sync is enough after a kill. After a failed sync
-/// the file can still be read, but no commit may build on this state until the page is durable. So the
-/// function returns the meta page, and the next commit writes it first.
+/// the file can still be read, but until the page is durable, no commit may build on this state, and the caller
+/// must keep everything from which the state could be rebuilt. So the function returns the meta page, and the next
+/// commit writes it first.
 fn make_durable(file: &dyn File, at: u64) -> std::io::Result<Option<FoundMeta>> {
     let found = FoundMeta::read(file, at)?;
     let unsettled = match found.rewrite(file) {

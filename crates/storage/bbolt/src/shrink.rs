@@ -1,8 +1,9 @@
 //! Makes the file smaller while it is in use: moves pages from its end into free pages further in front, merges leaves
 //! that are not full, and cuts off the end. Then erases the old values in the remaining free pages.
 //!
-//! Each step is an ordinary commit with the same keys and values before and after it. So a crash at any moment leaves a
-//! valid file, readers keep their snapshots, and other commits run between two steps.
+//! Each step that moves pages is an ordinary commit with the same keys and values before and after it. So a crash at any
+//! moment leaves a valid file, readers keep their snapshots, and other commits run between two steps. Erasing is not a
+//! commit and does not sync, so a crash before the next commit can bring old values back into free pages.
 
 use std::collections::HashSet;
 
@@ -77,7 +78,7 @@ impl Shrink {
         matches!(self.stage, Stage::Done)
     }
 
-    /// Commits a step that writes about `pages_max` pages. After an error because the disk is full
+    /// Takes a step that writes about `pages_max` pages. After an error because the disk is full
     /// ([`Error::is_out_of_space`]), the step can be repeated.
     pub fn step(&mut self, pages_max: u64) -> Result<(), Error> {
         if self.is_done() {

@@ -66,9 +66,9 @@ impl PageSet {
     }
 
     /// Adds a run. Returns `false` if the set already has a part of it.
-    pub(crate) fn insert_run(&mut self, (id, length): Run) -> bool {
+    pub(crate) fn insert_run(&mut self, run: Run) -> bool {
         let mut fresh = true;
-        for id in id..id + length {
+        for id in run.0..run.0 + run.1 {
             fresh &= self.insert(id);
         }
         fresh

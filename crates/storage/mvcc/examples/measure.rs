@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use disk::{Disk, RealDisk};
 use mvcc::{CompactionNext, RangeOptions, Store, StoreOptions, Wait};
+use types::{LeaseId, Revision, Term};
 
 fn bbolt_options() -> bbolt::Options {
     bbolt::Options {
@@ -70,10 +71,10 @@ fn write(store: &mut Store, keys: impl Iterator<Item = u32>, value: &[u8]) -> st
     while keys.peek().is_some() {
         let start = Instant::now();
         for key in keys.by_ref().take(64) {
-            store.begin().put(key_of(key).as_bytes(), value, 0);
+            store.begin().put(key_of(key).as_bytes(), value, LeaseId::NONE);
             index += 1;
         }
-        store.set_consistent(index, 1);
+        store.set_consistent(index, Term(1));
         black_box(store.publish());
         spent += start.elapsed();
         if store.pending().ops >= 10_000 {
@@ -163,7 +164,7 @@ fn main() {
     black_box(view.reader().count(b"/registry/pods/", b"\0", view.revision));
     report("count of all", start, 1);
     let start = Instant::now();
-    black_box(view.hash_kv(0).unwrap().finish(Wait::Block).unwrap());
+    black_box(view.hash_kv(Revision::ZERO).unwrap().finish(Wait::Block).unwrap());
     report("HashKV", start, keys + overwrites);
     println!("{:<44} {:>10} KiB", "anonymous memory", anonymous_kib());
     drop(view);

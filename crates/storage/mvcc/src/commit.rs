@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bbolt::{Batch, Db, Snapshot, Stream};
 use bytes::{Bytes, BytesMut};
 use failpoint::failpoint;
+use types::{LogIndex, Revision, Term};
 
 use crate::recent::RecentRevisions;
 use crate::schema::{KEY, META};
@@ -17,8 +18,8 @@ pub struct CommitJob {
     db: Db,
     rows: Arc<Batch>,
     recent: RecentRevisions,
-    revisions: RangeInclusive<i64>,
-    consistent: (u64, u64),
+    revisions: RangeInclusive<Revision>,
+    consistent: (LogIndex, Term),
     ops: usize,
     copies_if_full: bool,
 }
@@ -34,8 +35,8 @@ impl CommitJob {
         db: Db,
         rows: Arc<Batch>,
         recent: RecentRevisions,
-        revisions: RangeInclusive<i64>,
-        consistent: (u64, u64),
+        revisions: RangeInclusive<Revision>,
+        consistent: (LogIndex, Term),
         ops: usize,
     ) -> CommitJob {
         let ops = ops + rows.len();
@@ -60,7 +61,7 @@ impl CommitJob {
     }
 
     /// The consistent index of the data file after the commit.
-    pub fn index(&self) -> u64 {
+    pub fn index(&self) -> LogIndex {
         self.consistent.0
     }
 
@@ -103,9 +104,9 @@ impl CommitJob {
         }
         failpoint!("commitBeforePreCommitHook");
         let (index, term) = self.consistent;
-        for (key, number) in [(schema::CONSISTENT_INDEX, index), (schema::TERM, term)] {
+        for (key, number) in [(schema::CONSISTENT_INDEX, index.0), (schema::TERM, term.0)] {
             // 0 means "unknown" and is never written (etcd: server/storage/schema/cindex.go).
-            if index > 0 && number > 0 {
+            if index > LogIndex::ZERO && number > 0 {
                 let value = Bytes::copy_from_slice(&number.to_be_bytes());
                 batch.put(META.as_bytes(), Bytes::from_static(key), value);
             }

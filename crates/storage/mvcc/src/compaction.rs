@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use bbolt::{Snapshot, Wait};
 use bytes::Bytes;
 use failpoint::failpoint;
+use types::Revision;
 
 use crate::hash::KvHasher;
 use crate::index::KeyIndex;
@@ -43,7 +44,7 @@ pub struct CompactionScan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CompactionDone {
     /// The revision of the compaction.
-    pub revision: i64,
+    pub revision: Revision,
     /// The hash of the scanned rows.
     pub hash: KeyValueHash,
     /// Whether the hash covers all rows. It does not if an earlier compaction was unfinished, because that one
@@ -56,7 +57,7 @@ pub struct CompactionDone {
 /// The state of a compaction between two scans.
 struct ScanProgress {
     /// The revision of the compaction.
-    at: i64,
+    at: Revision,
     batch_rows: usize,
     covers_all: bool,
     /// The index after the compaction. The first scan replaces it by `kept`.
@@ -137,7 +138,7 @@ pub(crate) struct Compactor {
     newest: Compactions,
     batch_rows: usize,
     /// Of each compaction: its revision, that of the compaction before, and whether the hash will cover all rows.
-    queue: VecDeque<(i64, i64, bool)>,
+    queue: VecDeque<(Revision, Revision, bool)>,
     state: State,
 }
 
@@ -152,7 +153,7 @@ impl Compactor {
         }
     }
 
-    pub(crate) fn schedule(&mut self, at: i64, previous: i64, backend: &mut Backend) {
+    pub(crate) fn schedule(&mut self, at: Revision, previous: Revision, backend: &mut Backend) {
         // An unfinished compaction before this one may have deleted rows that the hash would have to cover.
         let covers_all = self.newest.scheduled == self.newest.finished;
         self.newest.scheduled = Some(at);
@@ -170,11 +171,11 @@ impl Compactor {
     }
 
     /// The revision of the newest compaction, finished or not.
-    pub(crate) fn scheduled(&self) -> Option<i64> {
+    pub(crate) fn scheduled(&self) -> Option<Revision> {
         self.newest.scheduled
     }
 
-    pub(crate) fn revisions(&self) -> VecDeque<i64> {
+    pub(crate) fn revisions(&self) -> VecDeque<Revision> {
         self.queue.iter().map(|job| job.0).collect()
     }
 
@@ -182,7 +183,7 @@ impl Compactor {
         &mut self,
         index: &mut KeyIndex,
         db: &Snapshot,
-        durable_schedule: Option<i64>,
+        durable_schedule: Option<Revision>,
     ) -> CompactionNext {
         let Some(&(at, previous, covers_all)) = self.queue.front() else {
             return CompactionNext::Idle;

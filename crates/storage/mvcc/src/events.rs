@@ -3,8 +3,10 @@
 use std::sync::OnceLock;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use prost::encoding::{encode_varint, encoded_len_varint};
+use types::Revision;
 
-use crate::record::{put_bytes, put_varint, put_varint_field, varint_len};
+use crate::record::{put_bytes, put_varint_field};
 use crate::schema::KEY;
 use crate::{Error, KeyInfo, Record, Rev, RevKey, View, Wait};
 
@@ -102,14 +104,14 @@ impl Event {
     }
 
     fn encode(&self, previous: Option<&Bytes>) -> Bytes {
-        let field_len = |bytes: &Bytes| 1 + varint_len(bytes.len() as u64) + bytes.len();
+        let field_len = |bytes: &Bytes| 1 + encoded_len_varint(bytes.len() as u64) + bytes.len();
         let mut out = BytesMut::with_capacity(2 + field_len(&self.kv) + previous.map_or(0, field_len));
         put_varint_field(&mut out, 1, i64::from(self.kind == EventKind::Delete));
         for (tag, message) in [(0x12, Some(&self.kv)), (0x1a, previous)] {
             // Protobuf leaves out empty bytes, but not an empty message.
             if let Some(message) = message {
                 out.put_u8(tag);
-                put_varint(&mut out, message.len() as u64);
+                encode_varint(message.len() as u64, &mut out);
                 out.put_slice(message);
             }
         }
@@ -123,12 +125,12 @@ pub struct EventBatch {
     /// The events. All events of one main revision are in the same batch.
     pub events: Vec<Event>,
     /// The revision of the store after these events.
-    pub revision: i64,
+    pub revision: Revision,
 }
 
 impl EventBatch {
     /// The events, grouped by main revision.
-    pub fn revisions(&self) -> impl Iterator<Item = (i64, &[Event])> {
+    pub fn revisions(&self) -> impl Iterator<Item = (Revision, &[Event])> {
         self.events
             .chunk_by(|a, b| a.rev.main == b.rev.main)
             .map(|group| (group[0].rev.main, group))
@@ -151,19 +153,19 @@ pub struct History {
     pub events: Vec<Event>,
     /// The first revision that was not read. The next call can begin with it. If it is above the requested range,
     /// everything was read.
-    pub next: i64,
+    pub next: Revision,
 }
 
 /// Collects the events of [`View::history`].
 struct HistoryReader<'a> {
-    to: i64,
+    to: Revision,
     limits: HistoryLimits,
     wanted: &'a mut dyn FnMut(&[u8]) -> bool,
     history: History,
     bytes: usize,
     rows: usize,
     /// The main revision of the last row.
-    last: i64,
+    last: Revision,
 }
 
 impl HistoryReader<'_> {
@@ -200,15 +202,15 @@ fn event(at: RevKey, record: &Record<'_>, value: &Bytes) -> Event {
     }
     let mut kv = BytesMut::with_capacity(value.len() + 11);
     put_bytes(&mut kv, 1, record.key);
-    put_varint_field(&mut kv, 3, at.rev.main);
+    put_varint_field(&mut kv, 3, at.rev.main.0);
     Event::new(at.rev, EventKind::Delete, kv.freeze(), false, Previous::Unknown)
 }
 
 /// See [`View::history`].
 pub(crate) fn history(
     view: &View,
-    from: i64,
-    to: i64,
+    from: Revision,
+    to: Revision,
     limits: HistoryLimits,
     wanted: &mut dyn FnMut(&[u8]) -> bool,
     wait: Wait,
@@ -228,9 +230,9 @@ pub(crate) fn history(
         history,
         bytes: 0,
         rows: 0,
-        last: 0,
+        last: Revision::ZERO,
     };
-    rows(view, Rev::new(from.max(0), 0), wait, |at, value| {
+    rows(view, Rev::new(from.max(Revision::ZERO), 0), wait, |at, value| {
         reader.add_row(at, value)
     })?;
     Ok(reader.history)

@@ -4,6 +4,7 @@
 
 use bbolt::{Snapshot, Wait};
 use bytes::Bytes;
+use types::{LogIndex, Revision, Term};
 
 use crate::index::KeyIndex;
 use crate::recent::RecentRevisions;
@@ -22,23 +23,23 @@ pub struct KeyValueHash {
     /// The CRC-32C.
     pub hash: u32,
     /// Rows that a compaction at this revision deletes are not hashed.
-    pub compact_revision: i64,
+    pub compact_revision: Revision,
     /// Rows up to this revision are hashed.
-    pub revision: i64,
+    pub revision: Revision,
 }
 
 /// Hashes the rows that count.
 #[derive(Clone, Debug)]
 pub(crate) struct KvHasher {
     crc: u32,
-    compact_revision: i64,
-    revision: i64,
+    compact_revision: Revision,
+    revision: Revision,
     /// Whether the compaction keeps any revision. If it keeps none, etcd hashes the compacted rows as well.
     pub(crate) keeps_any: bool,
 }
 
 impl KvHasher {
-    pub(crate) fn new(compact_revision: i64, revision: i64) -> KvHasher {
+    pub(crate) fn new(compact_revision: Revision, revision: Revision) -> KvHasher {
         KvHasher {
             crc: crc32c::crc32c(KEY.as_bytes()),
             compact_revision,
@@ -74,8 +75,8 @@ pub struct HashKv {
     index: KeyIndex,
     recent: RecentRevisions,
     db: Snapshot,
-    committed: i64,
-    current: i64,
+    committed: Revision,
+    current: Revision,
     hasher: KvHasher,
     /// The revisions up to the compact revision that are kept. They are in descending order after the first stage.
     kept: Vec<Rev>,
@@ -93,17 +94,21 @@ enum Stage {
 }
 
 impl HashKv {
-    pub(crate) fn new(view: &View, revision: i64) -> Result<HashKv, Error> {
+    pub(crate) fn new(view: &View, revision: Revision) -> Result<HashKv, Error> {
         // Each compaction has stored the hash at its revision. It leaves out the rows that the compaction before had
         // deleted, and HashKV must return this one.
         let cached = view.hashes.iter().find(|hash| hash.revision == revision);
-        if cached.is_none() && revision > 0 && revision < view.compact_revision {
+        if cached.is_none() && revision > Revision::ZERO && revision < view.compact_revision {
             return Err(Error::Compacted);
         }
         if cached.is_none() && revision > view.revision {
             return Err(Error::FutureRevision);
         }
-        let up_to = if revision == 0 { view.revision } else { revision };
+        let up_to = if revision == Revision::ZERO {
+            view.revision
+        } else {
+            revision
+        };
         Ok(HashKv {
             index: view.index.clone(),
             recent: view.recent.clone(),
@@ -117,7 +122,7 @@ impl HashKv {
     }
 
     /// The revision of the store, for the response header.
-    pub fn current_revision(&self) -> i64 {
+    pub fn current_revision(&self) -> Revision {
         self.current
     }
 
@@ -234,7 +239,7 @@ fn is_next(kept: &mut Vec<Rev>, rev: Rev) -> bool {
 /// Computes the hash of all buckets, in steps of limited length.
 pub struct Hash {
     db: Snapshot,
-    revision: i64,
+    revision: Revision,
     crc: u32,
     /// The remaining buckets in reverse order. `None` before the first step.
     buckets: Option<Vec<Bytes>>,
@@ -254,7 +259,7 @@ impl Hash {
     }
 
     /// The last revision in the data file. The view may have later ones in memory.
-    pub fn revision(&self) -> i64 {
+    pub fn revision(&self) -> Revision {
         self.revision
     }
 
@@ -314,15 +319,15 @@ fn is_local(bucket: &[u8], key: &[u8]) -> bool {
 
 /// Computes the hash of a data file that no member has open, as `etcdutl hashkv` does. Revision 0 means the newest
 /// one.
-pub fn hash_kv_of_file(db: &Snapshot, revision: i64) -> Result<KeyValueHash, Error> {
+pub fn hash_kv_of_file(db: &Snapshot, revision: Revision) -> Result<KeyValueHash, Error> {
     let restored = restore(db)?;
     // A store that opens the file would count a scheduled compaction.
-    let scheduled = restored.compactions.scheduled.unwrap_or(-1);
+    let scheduled = restored.compactions.scheduled.unwrap_or(Revision(-1));
     let view = View {
         revision: restored.revision,
         compact_revision: restored.compact_revision.max(scheduled),
-        applied_index: 0,
-        applied_term: 0,
+        applied_index: LogIndex::ZERO,
+        applied_term: Term::ZERO,
         db: db.clone(),
         extra: std::sync::Arc::new(()),
         hashes: std::sync::Arc::default(),
@@ -339,7 +344,7 @@ pub struct FileStatus {
     /// The CRC-32C of all buckets and rows.
     pub hash: u32,
     /// The main revision of the last row in the bucket `key`, or 0.
-    pub revision: i64,
+    pub revision: Revision,
     /// The number of keys at that revision.
     pub keys: u64,
     /// The number of rows in all buckets.

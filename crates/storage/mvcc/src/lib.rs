@@ -5,6 +5,7 @@
 //!
 //! use disk::mem::MemDisk;
 //! use mvcc::{RangeOptions, Record, Store, StoreOptions, Wait};
+//! use types::{LeaseId, LogIndex, Term};
 //!
 //! let disk = MemDisk::new().shared(); // or `RealDisk::shared()`
 //! let db = bbolt::Db::open(&disk, Path::new("/db"), bbolt::Options::default())?;
@@ -12,9 +13,9 @@
 //!
 //! // Apply the raft entry with index 1 and term 1.
 //! let mut txn = store.begin();
-//! txn.put(b"sky", b"blue", 0);
+//! txn.put(b"sky", b"blue", LeaseId::NONE);
 //! txn.end();
-//! store.set_consistent(1, 1);
+//! store.set_consistent(LogIndex(1), Term(1));
 //! store.publish(); // readers see the change now
 //!
 //! // Any thread can read. A view never changes.

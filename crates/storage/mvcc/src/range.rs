@@ -1,6 +1,7 @@
 //! Range requests and their results.
 
 use bytes::Bytes;
+use types::Revision;
 
 use crate::record::strip_value;
 use crate::schema::KEY;
@@ -45,19 +46,19 @@ pub struct RangeOptions<'a> {
     /// The maximum number of pairs. 0 or less means no limit.
     pub limit: i64,
     /// The revision to read. 0 or less means the current one.
-    pub revision: i64,
+    pub revision: Revision,
     /// The direction of the order.
     pub sort_order: SortOrder,
     /// The field that determines the order.
     pub sort_target: SortTarget,
     /// If not 0, leaves out pairs with a lower mod revision.
-    pub min_mod_revision: i64,
+    pub min_mod_revision: Revision,
     /// If not 0, leaves out pairs with a higher mod revision.
-    pub max_mod_revision: i64,
+    pub max_mod_revision: Revision,
     /// If not 0, leaves out pairs with a lower create revision.
-    pub min_create_revision: i64,
+    pub min_create_revision: Revision,
     /// If not 0, leaves out pairs with a higher create revision.
-    pub max_create_revision: i64,
+    pub max_create_revision: Revision,
     /// Leaves out the values.
     pub keys_only: bool,
     /// Returns only the count.
@@ -83,7 +84,7 @@ impl RangeOptions<'_> {
             self.max_mod_revision,
             self.min_create_revision,
             self.max_create_revision,
-        ] != [0; 4]
+        ] != [Revision::ZERO; 4]
     }
 
     /// How many keys to read from the index. It is one more than the limit, to find out whether there are more.
@@ -102,8 +103,10 @@ impl RangeOptions<'_> {
         }
     }
 
-    fn filters_out(&self, create: i64, modified: i64) -> bool {
-        let out = |min: i64, max: i64, is: i64| min != 0 && is < min || max != 0 && is > max;
+    fn filters_out(&self, create: Revision, modified: Revision) -> bool {
+        let out = |min: Revision, max: Revision, is: Revision| {
+            min != Revision::ZERO && is < min || max != Revision::ZERO && is > max
+        };
         out(self.min_mod_revision, self.max_mod_revision, modified)
             || out(self.min_create_revision, self.max_create_revision, create)
     }
@@ -121,7 +124,7 @@ pub struct RangeResult {
     /// Whether the limit has left out some pairs.
     pub more: bool,
     /// The current revision, for the response header. It is not the revision that was read.
-    pub revision: i64,
+    pub revision: Revision,
 }
 
 /// Whether `key` is in the range from `start` to `range_end`, as [`RangeOptions::range_end`] defines it.
@@ -233,8 +236,8 @@ pub(crate) fn without_value(kv: &Bytes) -> Result<Bytes, Error> {
 fn sort(found: &mut [Found], keys: &[u8], order: SortOrder, target: SortTarget) {
     let by = |found: &Found| match target {
         SortTarget::Version => found.info.version,
-        SortTarget::Create => found.info.create,
-        _ => found.info.modified.main,
+        SortTarget::Create => found.info.create.0,
+        _ => found.info.modified.main.0,
     };
     match (target, order) {
         (SortTarget::Key, SortOrder::Descend) => {

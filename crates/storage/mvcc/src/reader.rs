@@ -3,6 +3,7 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
+use types::Revision;
 
 use crate::index::{KeyIndex, KeyRange};
 use crate::recent::RecentRevisions;
@@ -14,8 +15,8 @@ pub struct Reader<'a> {
     pub(crate) index: &'a KeyIndex,
     pub(crate) recent: &'a RecentRevisions,
     pub(crate) db: &'a bbolt::Snapshot,
-    pub(crate) revision: i64,
-    pub(crate) compact_revision: i64,
+    pub(crate) revision: Revision,
+    pub(crate) compact_revision: Revision,
     /// The bytes of pairs that may still be read from the data file. `None` means no limit.
     pub(crate) file_budget: Cell<Option<usize>>,
 }
@@ -39,21 +40,25 @@ impl Reader<'_> {
     }
 
     /// The current revision.
-    pub fn revision(&self) -> i64 {
+    pub fn revision(&self) -> Revision {
         self.revision
     }
 
     /// The revision of the last compaction, or -1.
-    pub fn compact_revision(&self) -> i64 {
+    pub fn compact_revision(&self) -> Revision {
         self.compact_revision
     }
 
     /// Returns the revision to read. 0 or less means the current one. A compacted or future revision is an error.
-    pub fn check_revision(&self, revision: i64) -> Result<i64, Error> {
+    pub fn check_revision(&self, revision: Revision) -> Result<Revision, Error> {
         if revision > self.revision {
             return Err(Error::FutureRevision);
         }
-        let at = if revision <= 0 { self.revision } else { revision };
+        let at = if revision <= Revision::ZERO {
+            self.revision
+        } else {
+            revision
+        };
         if at < self.compact_revision {
             return Err(Error::Compacted);
         }
@@ -66,12 +71,12 @@ impl Reader<'_> {
     }
 
     /// The entry of a key in the index at revision `at`, which must not be compacted. Needs no file access.
-    pub fn info(&self, key: &[u8], at: i64) -> Option<KeyInfo> {
+    pub fn info(&self, key: &[u8], at: Revision) -> Option<KeyInfo> {
         self.index.get(key, at)
     }
 
     /// The newest put or deletion of a key up to revision `at`, which must not be compacted. Needs no file access.
-    pub fn last_change(&self, key: &[u8], at: i64) -> Option<RevKey> {
+    pub fn last_change(&self, key: &[u8], at: Revision) -> Option<RevKey> {
         // The index still has older deletions while a compaction runs.
         let is_kept = |found: &RevKey| !found.tombstone || found.rev.main >= self.compact_revision;
         self.index.last_change(key, at).filter(is_kept)
@@ -79,25 +84,31 @@ impl Reader<'_> {
 
     /// Calls `found` with each key of the range that exists at revision `at`, in ascending order, until it returns
     /// `false`. Needs no file access.
-    pub fn visit(&self, key: &[u8], range_end: &[u8], at: i64, found: impl FnMut(&[u8], &KeyInfo) -> bool) {
+    pub fn visit(
+        &self,
+        key: &[u8],
+        range_end: &[u8],
+        at: Revision,
+        found: impl FnMut(&[u8], &KeyInfo) -> bool,
+    ) {
         self.index.visit(KeyRange::new(key, range_end), at, found);
     }
 
     /// The number of keys of the range that exist at revision `at`, which must not be compacted. Needs no file
     /// access.
-    pub fn count(&self, key: &[u8], range_end: &[u8], at: i64) -> i64 {
+    pub fn count(&self, key: &[u8], range_end: &[u8], at: Revision) -> i64 {
         self.index.count(KeyRange::new(key, range_end), at) as i64
     }
 
     /// An upper limit for the number of keys that [`Reader::visit`] has to read, counted up to `keys_max`.
     pub fn visit_cost(&self, key: &[u8], range_end: &[u8], keys_max: usize) -> usize {
         self.index
-            .walk_len(KeyRange::new(key, range_end), i64::MIN, keys_max)
+            .walk_len(KeyRange::new(key, range_end), Revision(i64::MIN), keys_max)
     }
 
     /// The number of keys that [`Reader::count`] has to read, counted up to `keys_max`. Parts of the index without a
     /// change after `at` cost nothing, because the index stores their sums.
-    pub fn count_cost(&self, key: &[u8], range_end: &[u8], at: i64, keys_max: usize) -> usize {
+    pub fn count_cost(&self, key: &[u8], range_end: &[u8], at: Revision, keys_max: usize) -> usize {
         self.index.walk_len(KeyRange::new(key, range_end), at, keys_max)
     }
 
@@ -134,7 +145,7 @@ impl Reader<'_> {
             true => Ok(visit(position, range::without_value(&record)?)),
             false => Ok(visit(position, record)),
         };
-        let oldest = self.recent.oldest().unwrap_or(Rev::new(i64::MAX, 0));
+        let oldest = self.recent.oldest().unwrap_or(Rev::new(Revision::MAX, 0));
         let mut in_file: Vec<(Rev, usize)> = Vec::new();
         for (position, &rev) in revs.iter().enumerate() {
             let in_memory = if rev < oldest { None } else { self.recent.get(rev) };
@@ -164,7 +175,7 @@ impl Reader<'_> {
     }
 
     /// The encoded pair of a key at revision `at`, which must not be compacted.
-    pub fn get(&self, key: &[u8], at: i64, wait: Wait) -> Result<Option<Bytes>, Error> {
+    pub fn get(&self, key: &[u8], at: Revision, wait: Wait) -> Result<Option<Bytes>, Error> {
         self.info(key, at)
             .map(|info| self.record(info.modified, wait))
             .transpose()

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use types::Revision;
 
 use crate::{Rev, RevKey};
 
@@ -136,7 +137,7 @@ pub(crate) struct RecentWriter {
 
 impl RecentWriter {
     /// `revision` is the main revision of the data file.
-    pub(crate) fn new(revision: i64) -> RecentWriter {
+    pub(crate) fn new(revision: Revision) -> RecentWriter {
         RecentWriter {
             shared: RecentRevisions::empty(),
             next_min: Rev::new(revision + 1, 0),
@@ -179,7 +180,7 @@ impl RecentWriter {
 
     /// Drops the oldest blocks until the rest has at most `bytes_max`. Keeps all revisions above `committed`, because
     /// the data file does not have them.
-    pub(crate) fn trim(&mut self, committed: i64, bytes_max: usize) {
+    pub(crate) fn trim(&mut self, committed: Revision, bytes_max: usize) {
         let mut bytes: usize = self.blocks.iter().map(|block| block.1).sum();
         let mut dropped = 0;
         // The last revision of a block is known only from the first one of the next block, so the last block stays.
@@ -221,13 +222,13 @@ mod tests {
 
     fn key(main: i64, sub: i64) -> RevKey {
         RevKey {
-            rev: Rev::new(main, sub),
+            rev: Rev::new(Revision(main), sub),
             tombstone: main % 7 == 0,
         }
     }
 
     fn filled(mains: std::ops::Range<i64>) -> RecentWriter {
-        let mut writer = RecentWriter::new(0);
+        let mut writer = RecentWriter::new(Revision::ZERO);
         for main in mains {
             for sub in 0..main % 3 + 1 {
                 writer.push(key(main, sub), Bytes::from(format!("{main}.{sub}")));
@@ -238,42 +239,45 @@ mod tests {
 
     #[test]
     fn large_records_are_found_and_do_not_stay_in_memory() {
-        let (mut writer, record) = (RecentWriter::new(0), Bytes::from(vec![0; 1 << 20]));
+        let (mut writer, record) = (RecentWriter::new(Revision::ZERO), Bytes::from(vec![0; 1 << 20]));
         for main in 1..=200 {
             writer.push(key(main, 0), record.clone());
         }
         for main in 1..=200 {
-            let later = writer.reader().iter_from(Rev::new(main, 1));
-            assert!(later.map(|recent| recent.key.rev.main).eq(main + 1..=200));
-            assert_eq!(writer.reader().get(Rev::new(main, 0)).is_some(), main % 7 != 0);
+            let later = writer.reader().iter_from(Rev::new(Revision(main), 1));
+            assert!(later.map(|recent| recent.key.rev.main.0).eq(main + 1..=200));
+            assert_eq!(
+                writer.reader().get(Rev::new(Revision(main), 0)).is_some(),
+                main % 7 != 0
+            );
         }
-        writer.trim(200, 0);
-        assert_eq!(writer.reader().oldest(), Some(Rev::new(199, 0)));
+        writer.trim(Revision(200), 0);
+        assert_eq!(writer.reader().oldest(), Some(Rev::new(Revision(199), 0)));
     }
 
     #[test]
     fn all_added_revisions_are_found() {
         let writer = filled(5..100_000);
         let reader = writer.reader();
-        assert_eq!(reader.oldest(), Some(Rev::new(5, 0)));
+        assert_eq!(reader.oldest(), Some(Rev::new(Revision(5), 0)));
         for main in (0..100_010).step_by(37).chain([4, 5, 99_998]) {
             for sub in 0..3 {
                 let exists = (5..100_000).contains(&main) && sub <= main % 3 && main % 7 != 0;
                 let expected = exists.then(|| format!("{main}.{sub}"));
                 let found = reader
-                    .get(Rev::new(main, sub))
+                    .get(Rev::new(Revision(main), sub))
                     .map(|record| String::from_utf8(record.to_vec()).unwrap());
                 assert_eq!(found, expected, "{main}.{sub}");
             }
             let next = reader
-                .iter_from(Rev::new(main, 0))
+                .iter_from(Rev::new(Revision(main), 0))
                 .next()
                 .map(|recent| recent.key.rev.main);
-            assert_eq!(next, (main < 100_000).then_some(main.max(5)));
+            assert_eq!(next, (main < 100_000).then_some(Revision(main.max(5))));
         }
-        assert_eq!(RecentWriter::new(0).reader().oldest(), None);
+        assert_eq!(RecentWriter::new(Revision::ZERO).reader().oldest(), None);
         assert!(
-            RecentWriter::new(0)
+            RecentWriter::new(Revision::ZERO)
                 .reader()
                 .iter_from(Rev::default())
                 .next()
@@ -285,21 +289,21 @@ mod tests {
     fn committed_revisions_above_the_size_limit_are_dropped() {
         let mut writer = filled(1..10_000);
         let before = writer.reader().clone();
-        writer.trim(5_000, usize::MAX);
-        assert_eq!(writer.reader().oldest(), Some(Rev::new(1, 0)));
-        writer.trim(5_000, 0);
+        writer.trim(Revision(5_000), usize::MAX);
+        assert_eq!(writer.reader().oldest(), Some(Rev::new(Revision(1), 0)));
+        writer.trim(Revision(5_000), 0);
         let oldest = writer.reader().oldest().unwrap();
-        assert!((4_000..=5_000).contains(&oldest.main), "{oldest:?}");
+        assert!((4_000..=5_000).contains(&oldest.main.0), "{oldest:?}");
         assert_eq!(
-            writer.reader().iter_from(Rev::new(5_001, 0)).count(),
-            before.iter_from(Rev::new(5_001, 0)).count()
+            writer.reader().iter_from(Rev::new(Revision(5_001), 0)).count(),
+            before.iter_from(Rev::new(Revision(5_001), 0)).count()
         );
-        assert_eq!(before.oldest(), Some(Rev::new(1, 0)));
+        assert_eq!(before.oldest(), Some(Rev::new(Revision(1), 0)));
         writer.push(key(10_000, 0), Bytes::new());
-        assert!(writer.reader().get(Rev::new(10_000, 0)).is_some());
-        writer.trim(i64::MAX, 0);
+        assert!(writer.reader().get(Rev::new(Revision(10_000), 0)).is_some());
+        writer.trim(Revision::MAX, 0);
         assert!(
-            writer.reader().get(Rev::new(10_000, 0)).is_some(),
+            writer.reader().get(Rev::new(Revision(10_000), 0)).is_some(),
             "the last block stays"
         );
     }
@@ -314,6 +318,6 @@ mod tests {
     #[test]
     #[should_panic(expected = "revision 4.0 exists already: the next one is 5.0 or higher")]
     fn a_revision_that_the_data_file_has_is_a_bug() {
-        RecentWriter::new(4).push(key(4, 0), Bytes::new());
+        RecentWriter::new(Revision(4)).push(key(4, 0), Bytes::new());
     }
 }

@@ -4,6 +4,8 @@
 //! default values.
 
 use bytes::{BufMut, BytesMut};
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
+use types::{LeaseId, Revision};
 
 /// A key-value pair at one revision. It borrows from the encoded form.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -11,15 +13,15 @@ pub struct Record<'a> {
     /// The key. A tombstone has no other field.
     pub key: &'a [u8],
     /// The main revision of the put that created the key.
-    pub create: i64,
+    pub create: Revision,
     /// The main revision of this put.
-    pub modified: i64,
+    pub modified: Revision,
     /// The number of puts since the key was created.
     pub version: i64,
     /// The value.
     pub value: &'a [u8],
     /// The lease of the key, or 0.
-    pub lease: i64,
+    pub lease: LeaseId,
 }
 
 const VARINT: u8 = 0;
@@ -34,16 +36,16 @@ impl<'a> Record<'a> {
         let mut record = Record::default();
         let mut rest = bytes;
         while !rest.is_empty() {
-            let tag = take_varint(&mut rest)?;
+            let tag = decode_varint(&mut rest).ok()?;
             match ((tag >> 3) as u32, (tag & 7) as u8) {
                 (0, _) => return None,
                 (1, BYTES) => record.key = take_bytes(&mut rest)?,
-                (2, VARINT) => record.create = take_varint(&mut rest)? as i64,
-                (3, VARINT) => record.modified = take_varint(&mut rest)? as i64,
-                (4, VARINT) => record.version = take_varint(&mut rest)? as i64,
+                (2, VARINT) => record.create = Revision(decode_varint(&mut rest).ok()? as i64),
+                (3, VARINT) => record.modified = Revision(decode_varint(&mut rest).ok()? as i64),
+                (4, VARINT) => record.version = decode_varint(&mut rest).ok()? as i64,
                 (5, BYTES) => record.value = take_bytes(&mut rest)?,
-                (6, VARINT) => record.lease = take_varint(&mut rest)? as i64,
-                (_, VARINT) => drop(take_varint(&mut rest)?),
+                (6, VARINT) => record.lease = LeaseId(decode_varint(&mut rest).ok()? as i64),
+                (_, VARINT) => drop(decode_varint(&mut rest).ok()?),
                 (_, FIXED64) => drop(take(&mut rest, 8)?),
                 (_, BYTES) => drop(take_bytes(&mut rest)?),
                 (_, FIXED32) => drop(take(&mut rest, 4)?),
@@ -56,21 +58,21 @@ impl<'a> Record<'a> {
     /// The size of the encoded form.
     pub fn encoded_len(&self) -> usize {
         bytes_len(self.key)
-            + varint_field_len(self.create)
-            + varint_field_len(self.modified)
+            + varint_field_len(self.create.0)
+            + varint_field_len(self.modified.0)
             + varint_field_len(self.version)
             + bytes_len(self.value)
-            + varint_field_len(self.lease)
+            + varint_field_len(self.lease.0)
     }
 
     /// Appends the encoded form.
     pub fn encode(&self, out: &mut BytesMut) {
         put_bytes(out, 1, self.key);
-        put_varint_field(out, 2, self.create);
-        put_varint_field(out, 3, self.modified);
+        put_varint_field(out, 2, self.create.0);
+        put_varint_field(out, 3, self.modified.0);
         put_varint_field(out, 4, self.version);
         put_bytes(out, 5, self.value);
-        put_varint_field(out, 6, self.lease);
+        put_varint_field(out, 6, self.lease.0);
     }
 
     /// The encoded form.
@@ -87,25 +89,11 @@ pub fn strip_value(bytes: &[u8]) -> Option<bytes::Bytes> {
     Some(Record { value: &[], ..record }.to_bytes())
 }
 
-/// The size of a varint.
-pub(crate) fn varint_len(value: u64) -> usize {
-    (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
-}
-
-/// Appends a varint.
-pub(crate) fn put_varint(out: &mut impl BufMut, mut value: u64) {
-    while value >= 0x80 {
-        out.put_u8(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.put_u8(value as u8);
-}
-
 fn varint_field_len(value: i64) -> usize {
     if value == 0 {
         0
     } else {
-        1 + varint_len(value as u64)
+        1 + encoded_len_varint(value as u64)
     }
 }
 
@@ -113,7 +101,7 @@ fn bytes_len(value: &[u8]) -> usize {
     if value.is_empty() {
         0
     } else {
-        1 + varint_len(value.len() as u64) + value.len()
+        1 + encoded_len_varint(value.len() as u64) + value.len()
     }
 }
 
@@ -121,7 +109,7 @@ fn bytes_len(value: &[u8]) -> usize {
 pub(crate) fn put_bytes(out: &mut BytesMut, field: u8, value: &[u8]) {
     if !value.is_empty() {
         out.put_u8(field << 3 | BYTES);
-        put_varint(out, value.len() as u64);
+        encode_varint(value.len() as u64, out);
         out.put_slice(value);
     }
 }
@@ -130,7 +118,7 @@ pub(crate) fn put_bytes(out: &mut BytesMut, field: u8, value: &[u8]) {
 pub(crate) fn put_varint_field(out: &mut BytesMut, field: u8, value: i64) {
     if value != 0 {
         out.put_u8(field << 3 | VARINT);
-        put_varint(out, value as u64);
+        encode_varint(value as u64, out);
     }
 }
 
@@ -141,24 +129,8 @@ fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
 }
 
 fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let len = take_varint(rest)?;
+    let len = decode_varint(rest).ok()?;
     take(rest, usize::try_from(len).ok()?)
-}
-
-pub(crate) fn take_varint(rest: &mut &[u8]) -> Option<u64> {
-    let mut value = 0u64;
-    for (position, &byte) in rest.iter().take(10).enumerate() {
-        // The tenth byte holds only the highest bit.
-        if position == 9 && byte > 1 {
-            return None;
-        }
-        value |= u64::from(byte & 0x7f) << (7 * position);
-        if byte < 0x80 {
-            *rest = &rest[position + 1..];
-            return Some(value);
-        }
-    }
-    None
 }
 
 #[cfg(test)]
@@ -170,11 +142,11 @@ mod tests {
     fn owned(record: &Record<'_>) -> KeyValue {
         KeyValue {
             key: record.key.to_vec().into(),
-            create_revision: record.create,
-            mod_revision: record.modified,
+            create_revision: record.create.0,
+            mod_revision: record.modified.0,
             version: record.version,
             value: record.value.to_vec().into(),
-            lease: record.lease,
+            lease: record.lease.0,
         }
     }
 
@@ -182,11 +154,11 @@ mod tests {
     fn pairs_and_tombstones_have_the_same_bytes_as_those_of_etcd() {
         let record = Record {
             key: b"foo",
-            create: 2,
-            modified: 2,
+            create: Revision(2),
+            modified: Revision(2),
             version: 1,
             value: b"bar",
-            lease: 0,
+            lease: LeaseId::NONE,
         };
         assert_eq!(
             record.to_bytes().as_ref(),
@@ -206,11 +178,11 @@ mod tests {
             let value = vec![7; [0, 1, 127, 128, 70_000][turn % 5]];
             let record = Record {
                 key: b"some key",
-                create: number,
-                modified: numbers[(turn + 1) % 7],
+                create: Revision(number),
+                modified: Revision(numbers[(turn + 1) % 7]),
                 version: numbers[(turn + 2) % 7],
                 value: &value,
-                lease: numbers[(turn + 3) % 7],
+                lease: LeaseId(numbers[(turn + 3) % 7]),
             };
             let bytes = record.to_bytes();
             assert_eq!(bytes.len(), record.encoded_len());
@@ -228,7 +200,7 @@ mod tests {
     fn unknown_fields_are_skipped_and_invalid_ones_refused() {
         let good = b"\x10\x05\x0a\x01k\x3d1234\x39abcdefgh\x42\x02zz\x48\x80\x01\x10\x06";
         let record = Record::decode(good).unwrap();
-        assert_eq!((record.key, record.create), (&b"k"[..], 6));
+        assert_eq!((record.key, record.create), (&b"k"[..], Revision(6)));
         for cut in 1..good.len() {
             if let Some(record) = Record::decode(&good[..cut]) {
                 assert!(KeyValue::decode(&good[..cut]).is_ok(), "cut at {cut}: {record:?}");

@@ -2,35 +2,36 @@
 
 use bbolt::{Snapshot, Wait};
 use bytes::Bytes;
+use types::{LeaseId, Revision};
 
 use crate::index::{IndexBuilder, KeyIndex, Row, VERSION_LIMIT};
 use crate::schema::{self, Compactions, KEY};
 use crate::{Error, Record, Rev, RevKey};
 
 /// The highest revision that a data file may have. The store can add 2^56 more before a revision overflows.
-pub const REVISION_MAX: i64 = i64::MAX - (1 << 56);
+pub const REVISION_MAX: Revision = Revision(i64::MAX - (1 << 56));
 
 /// The content of a data file, as far as the store keeps it in memory.
 pub(crate) struct Restored {
     pub index: KeyIndex,
     /// The main revision of the last change.
-    pub revision: i64,
+    pub revision: Revision,
     /// The revision of the last finished compaction, or -1.
-    pub compact_revision: i64,
+    pub compact_revision: Revision,
     pub compactions: Compactions,
     /// The keys with a lease, sorted by lease and key.
-    pub attached: Vec<(i64, Bytes)>,
+    pub attached: Vec<(LeaseId, Bytes)>,
 }
 
 /// Reads all revisions once.
 pub(crate) fn restore(db: &Snapshot) -> Result<Restored, Error> {
     let compactions = schema::compactions(db)?;
-    let compact_revision = compactions.finished.unwrap_or(-1);
+    let compact_revision = compactions.finished.unwrap_or(Revision(-1));
     let mut builder = IndexBuilder::default();
-    let mut leased: Vec<(i64, Rev, Bytes)> = Vec::new();
-    let mut last = 1;
+    let mut leased: Vec<(LeaseId, Rev, Bytes)> = Vec::new();
+    let mut last = Revision(1);
     let mut cursor = db.cursor(KEY.as_bytes(), Wait::Block)?;
-    let mut next = cursor.seek(&Rev::new(1, 0).to_bytes())?;
+    let mut next = cursor.seek(&Rev::new(Revision(1), 0).to_bytes())?;
     while let Some((row_key, value)) = next {
         let at = RevKey::decode(&row_key)?;
         let record = decode(&row_key, at, &value)?;
@@ -41,7 +42,7 @@ pub(crate) fn restore(db: &Snapshot) -> Result<Restored, Error> {
             sub,
             create: record.create,
             version: record.version,
-            leased: record.lease != 0,
+            leased: record.lease != LeaseId::NONE,
             tombstone: at.tombstone,
         };
         if row.leased && !row.tombstone {
@@ -53,7 +54,7 @@ pub(crate) fn restore(db: &Snapshot) -> Result<Restored, Error> {
     }
     let index = builder.finish();
     // A key has the lease of its newest revision.
-    let newest = |key: &[u8]| index.get(key, i64::MAX).map(|info| info.modified);
+    let newest = |key: &[u8]| index.get(key, Revision::MAX).map(|info| info.modified);
     let mut attached: Vec<_> = leased
         .into_iter()
         .filter(|(_, rev, key)| newest(key) == Some(*rev))
@@ -61,7 +62,9 @@ pub(crate) fn restore(db: &Snapshot) -> Result<Restored, Error> {
         .collect();
     attached.sort_unstable();
     // A compaction, even an unfinished one, may have deleted the rows of the last revisions.
-    let revision = last.max(compact_revision).max(compactions.scheduled.unwrap_or(0));
+    let revision = last
+        .max(compact_revision)
+        .max(compactions.scheduled.unwrap_or(Revision::ZERO));
     if revision > REVISION_MAX {
         let row_key = Rev::new(revision, 0).to_bytes();
         return Err(Error::corrupt(KEY, &row_key, "no store can reach this revision"));

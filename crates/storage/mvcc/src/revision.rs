@@ -5,27 +5,29 @@
 //! | main BE | _ | sub BE | t |     only a tombstone has the `t`
 //! ```
 
+use types::Revision;
+
 use crate::Error;
 
 /// A revision. All changes of a transaction share `main`, and `sub` counts them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Rev {
     /// The revision that clients see.
-    pub main: i64,
+    pub main: Revision,
     /// The number of the change in its transaction, from 0.
     pub sub: i64,
 }
 
 impl Rev {
     /// The revision `main`.`sub`.
-    pub const fn new(main: i64, sub: i64) -> Rev {
+    pub const fn new(main: Revision, sub: i64) -> Rev {
         Rev { main, sub }
     }
 
     /// The row key of a put at this revision.
     pub fn to_bytes(self) -> [u8; RevKey::LEN] {
         let mut bytes = [b'_'; RevKey::LEN];
-        bytes[..8].copy_from_slice(&self.main.to_be_bytes());
+        bytes[..8].copy_from_slice(&self.main.0.to_be_bytes());
         bytes[9..].copy_from_slice(&self.sub.to_be_bytes());
         bytes
     }
@@ -62,11 +64,11 @@ impl RevKey {
             bytes.copy_from_slice(&key[from..from + 8]);
             i64::from_be_bytes(bytes)
         };
-        let rev = Rev::new(number(0), number(9));
+        let rev = Rev::new(Revision(number(0)), number(9));
         if key[8] != b'_' {
             return Err(corrupt("the separator of a revision is '_'"));
         }
-        if rev.main < 0 || rev.sub < 0 {
+        if rev.main < Revision::ZERO || rev.sub < 0 {
             return Err(corrupt("a revision is not negative"));
         }
         // etcd never writes another byte than `t` here.
@@ -85,26 +87,28 @@ mod tests {
     #[test]
     fn row_keys_have_the_same_bytes_as_those_of_etcd() {
         let put: Vec<u8> = vec![0, 0, 0, 0, 0, 0, 0, 2, 0x5f, 0, 0, 0, 0, 0, 0, 0, 0];
-        assert_eq!(Rev::new(2, 0).to_bytes().to_vec(), put);
-        let mut deleted = Rev::new(2, 0).to_bytes().to_vec();
+        assert_eq!(Rev::new(Revision(2), 0).to_bytes().to_vec(), put);
+        let mut deleted = Rev::new(Revision(2), 0).to_bytes().to_vec();
         deleted.push(0x74);
-        assert_eq!(Rev::new(2, 0).to_tombstone_bytes().to_vec(), deleted);
+        assert_eq!(Rev::new(Revision(2), 0).to_tombstone_bytes().to_vec(), deleted);
         assert_eq!(
             RevKey::decode(&deleted).unwrap(),
             RevKey {
-                rev: Rev::new(2, 0),
+                rev: Rev::new(Revision(2), 0),
                 tombstone: true
             }
         );
         assert_eq!(
-            RevKey::decode(&Rev::new(i64::MAX, 7).to_bytes()).unwrap().rev,
-            Rev::new(i64::MAX, 7)
+            RevKey::decode(&Rev::new(Revision::MAX, 7).to_bytes())
+                .unwrap()
+                .rev,
+            Rev::new(Revision::MAX, 7)
         );
     }
 
     #[test]
     fn invalid_row_keys_are_refused() {
-        let good = Rev::new(2, 1).to_tombstone_bytes();
+        let good = Rev::new(Revision(2), 1).to_tombstone_bytes();
         for (position, value) in [(0, 0x80), (8, b'-'), (9, 0x80), (17, b'u')] {
             let mut bad = good;
             bad[position] = value;

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use types::{LeaseId, LogIndex, Revision, Term};
 
 use crate::compaction::Compactor;
 use crate::index::KeyIndex;
@@ -53,9 +54,9 @@ pub struct Pending {
 
 /// The state that an unfinished commit writes.
 struct InFlight {
-    revision: i64,
-    consistent: (u64, u64),
-    schedule: Option<i64>,
+    revision: Revision,
+    consistent: (LogIndex, Term),
+    schedule: Option<Revision>,
     pending: Pending,
 }
 
@@ -69,23 +70,23 @@ pub struct Store {
     backend: Backend,
     /// The data file after the last commit. It has all revisions up to `committed_revision`.
     snapshot: bbolt::Snapshot,
-    committed_revision: i64,
-    committed_consistent: (u64, u64),
-    pub(crate) revision: i64,
-    compact_revision: i64,
-    consistent: (u64, u64),
+    committed_revision: Revision,
+    committed_consistent: (LogIndex, Term),
+    pub(crate) revision: Revision,
+    compact_revision: Revision,
+    consistent: (LogIndex, Term),
     /// The revisions that no commit job includes. Does not include the rows of other buckets.
     pub(crate) pending: Pending,
     in_flight: Option<InFlight>,
     compactor: Compactor,
     /// The revision of the newest compaction that the data file names.
-    durable_schedule: Option<i64>,
+    durable_schedule: Option<Revision>,
     hashes: Arc<Vec<KeyValueHash>>,
     pub(crate) events: Vec<Event>,
     /// The buffer in which records are encoded. Small ones share an allocation.
     pub(crate) arena: BytesMut,
     extra: Extra,
-    attached: Vec<(i64, Bytes)>,
+    attached: Vec<(LeaseId, Bytes)>,
     pub(crate) counts: OpCounts,
 }
 
@@ -179,7 +180,7 @@ impl Store {
     }
 
     /// The main revision of the last change. It is 1 in an empty store.
-    pub fn revision(&self) -> i64 {
+    pub fn revision(&self) -> Revision {
         self.revision
     }
 
@@ -197,23 +198,24 @@ impl Store {
     }
 
     /// The revision of the last compaction, or -1.
-    pub fn compact_revision(&self) -> i64 {
+    pub fn compact_revision(&self) -> Revision {
         self.compact_revision
     }
 
     /// The raft index and term of the last applied entry.
-    pub fn consistent(&self) -> (u64, u64) {
+    pub fn consistent(&self) -> (LogIndex, Term) {
         self.consistent
     }
 
-    /// The raft index and term that the data file covers. After a crash, the member starts from there.
-    pub fn committed_consistent(&self) -> (u64, u64) {
+    /// The raft index and term that the data file covers. After a crash, the member starts from there, or from an
+    /// earlier entry if the file is not yet known to be durable ([`bbolt::Db::is_settled`]).
+    pub fn committed_consistent(&self) -> (LogIndex, Term) {
         self.committed_consistent
     }
 
     /// The keys that had a lease when the store was opened, as `(lease, key)` in ascending order. Further calls
     /// return nothing.
-    pub fn take_attached(&mut self) -> Vec<(i64, Bytes)> {
+    pub fn take_attached(&mut self) -> Vec<(LeaseId, Bytes)> {
         std::mem::take(&mut self.attached)
     }
 
@@ -251,7 +253,7 @@ impl Store {
 
     /// Sets the raft index and term of the last applied entry. The next commit writes them together with all changes
     /// of the applied entries.
-    pub fn set_consistent(&mut self, index: u64, term: u64) {
+    pub fn set_consistent(&mut self, index: LogIndex, term: Term) {
         // With a lower index, a restart would apply some entries twice.
         let current = self.consistent.0;
         assert!(index >= current, "consistent index {index} is below {current}");
@@ -377,7 +379,7 @@ impl Store {
 
     /// Schedules a compaction at revision `at`. Reads of older revisions fail from now on. [`Store::compaction_next`]
     /// deletes the rows in steps, but only after a commit ([`Pending::urgent`]).
-    pub fn schedule_compaction(&mut self, at: i64) -> Result<(), Error> {
+    pub fn schedule_compaction(&mut self, at: Revision) -> Result<(), Error> {
         if at <= self.compact_revision {
             return Err(Error::Compacted);
         }
@@ -424,7 +426,7 @@ impl Store {
     }
 
     /// The revisions of the unfinished compactions, in order.
-    pub fn compactions(&self) -> VecDeque<i64> {
+    pub fn compactions(&self) -> VecDeque<Revision> {
         self.compactor.revisions()
     }
 }

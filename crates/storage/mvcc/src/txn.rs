@@ -3,10 +3,12 @@
 use std::cell::Cell;
 
 use bytes::{Bytes, BytesMut};
+use prost::encoding::encoded_len_varint;
+use types::{LeaseId, Revision};
 
 use crate::events::Previous;
 use crate::index::KeyRange;
-use crate::record::{put_bytes, put_varint_field, varint_len};
+use crate::record::{put_bytes, put_varint_field};
 use crate::{
     Error, Event, EventKind, KeyInfo, RangeOptions, RangeResult, Reader, Record, Rev, RevKey, Store, Wait,
 };
@@ -18,7 +20,7 @@ const ARENA_BYTES: usize = 32 << 10;
 /// revision of the store grows by one if there was a change.
 pub struct WriteTxn<'a> {
     store: &'a mut Store,
-    begin: i64,
+    begin: Revision,
     changes: usize,
     counts: OpCounts,
     ranges: Cell<u64>,
@@ -54,7 +56,7 @@ impl OpCounts {
 #[derive(Clone, Debug)]
 pub struct Put {
     /// The main revision of the change, for the response header.
-    pub revision: i64,
+    pub revision: Revision,
     /// The previous state of the key. [`KeyInfo::leased`] tells whether it had a lease.
     pub previous: Option<KeyInfo>,
     /// The encoded pair.
@@ -83,12 +85,12 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// The revision of the store when the transaction began.
-    pub fn begin_revision(&self) -> i64 {
+    pub fn begin_revision(&self) -> Revision {
         self.begin
     }
 
     /// The revision for the response header. It is one more than at the beginning if there was a change.
-    pub fn revision(&self) -> i64 {
+    pub fn revision(&self) -> Revision {
         self.begin + i64::from(self.changes > 0)
     }
 
@@ -98,11 +100,11 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Writes a pair. Needs no file access.
-    pub fn put(&mut self, key: &[u8], value: &[u8], lease: i64) -> Put {
+    pub fn put(&mut self, key: &[u8], value: &[u8], lease: LeaseId) -> Put {
         self.counts.puts += 1;
         self.counts.put_bytes += (key.len() + value.len()) as u64;
         let rev = self.next_rev();
-        let previous = self.store.index.put(key, index_rev(rev), lease != 0);
+        let previous = self.store.index.put(key, index_rev(rev), lease != LeaseId::NONE);
         let (create, version) = previous.map_or((rev.main, 1), |info| (info.create, info.version + 1));
         let record = Record {
             key,
@@ -158,10 +160,13 @@ impl<'a> WriteTxn<'a> {
         let previous = self.store.index.delete(key, index_rev(rev))?;
         self.next_rev();
         // The stored tombstone has only the key. The event has the revision as well.
-        let arena = reserve(&mut self.store.arena, key.len() + 2 * (1 + varint_len(u64::MAX)));
+        let arena = reserve(
+            &mut self.store.arena,
+            key.len() + 2 * (1 + encoded_len_varint(u64::MAX)),
+        );
         put_bytes(arena, 1, key);
         let stored_len = arena.len();
-        put_varint_field(arena, 3, rev.main);
+        put_varint_field(arena, 3, rev.main.0);
         let event_kv = arena.split().freeze();
         let record = event_kv.slice(..stored_len);
         self.store.pending.bytes += stored_len;
@@ -219,7 +224,7 @@ impl Drop for WriteTxn<'_> {
 }
 
 /// A revision in the form of the index.
-fn index_rev(rev: Rev) -> (i64, u32) {
+fn index_rev(rev: Rev) -> (Revision, u32) {
     let sub = u32::try_from(rev.sub).expect("memory cannot hold a transaction with 2^32 changes");
     (rev.main, sub)
 }

@@ -4,6 +4,7 @@ use std::any::Any;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use types::{LogIndex, Revision, Term};
 
 use crate::index::KeyIndex;
 use crate::recent::RecentRevisions;
@@ -19,13 +20,13 @@ pub type Extra = Arc<dyn Any + Send + Sync>;
 /// its pages.
 pub struct View {
     /// The main revision of the last change.
-    pub revision: i64,
+    pub revision: Revision,
     /// The revision of the last compaction, or -1.
-    pub compact_revision: i64,
+    pub compact_revision: Revision,
     /// The raft index of the last applied entry.
-    pub applied_index: u64,
+    pub applied_index: LogIndex,
     /// The raft term of that entry.
-    pub applied_term: u64,
+    pub applied_term: Term,
     /// The data file after the last commit. Later revisions are in memory.
     pub db: bbolt::Snapshot,
     /// The data of the upper layer ([`crate::Store::set_extra`]).
@@ -35,7 +36,7 @@ pub struct View {
     pub(crate) index: KeyIndex,
     pub(crate) recent: RecentRevisions,
     /// `db` has all revisions up to this one.
-    pub(crate) committed_revision: i64,
+    pub(crate) committed_revision: Revision,
 }
 
 impl View {
@@ -71,8 +72,8 @@ impl View {
     /// [`Error::Compacted`].
     pub fn history(
         &self,
-        from: i64,
-        to: i64,
+        from: Revision,
+        to: Revision,
         limits: HistoryLimits,
         wanted: &mut dyn FnMut(&[u8]) -> bool,
         wait: Wait,
@@ -98,7 +99,7 @@ impl View {
 
     /// Begins the hash of all revisions up to `revision`, as `Maintenance.HashKV` returns it. 0 means the current
     /// revision.
-    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
+    pub fn hash_kv(&self, revision: Revision) -> Result<HashKv, Error> {
         HashKv::new(self, revision)
     }
 

@@ -9,6 +9,7 @@ use disk::mem::MemDisk;
 use disk::{Disk, Open};
 use mvcc::{CompactionNext, KeyValueHash, RangeOptions, Store, StoreOptions, View, ViewSource, Wait, schema};
 use prost::Message;
+use types::{LogIndex, Revision, Term};
 
 struct Golden {
     version: &'static str,
@@ -64,8 +65,8 @@ fn lines<'a>(golden: &'a Golden, kind: &str, state: &str) -> Vec<(i64, Vec<&'a s
 fn hashes(golden: &Golden, state: &str) -> Vec<KeyValueHash> {
     let hash = |(revision, words): (i64, Vec<&str>)| KeyValueHash {
         hash: words[0].parse().unwrap(),
-        compact_revision: words[1].parse().unwrap(),
-        revision,
+        compact_revision: Revision(words[1].parse().unwrap()),
+        revision: Revision(revision),
     };
     let hashes: Vec<_> = lines(golden, "hashkv", state).into_iter().map(hash).collect();
     assert!(hashes.len() > 3, "{} {state}", golden.version);
@@ -104,7 +105,7 @@ fn check_ranges(golden: &Golden, state: &str, view: &View) {
             .collect();
         let ask = RangeOptions {
             range_end: b"\0",
-            revision,
+            revision: Revision(revision),
             ..RangeOptions::default()
         };
         let kvs = view.range(&ask, Wait::Block).unwrap().kvs;
@@ -180,7 +181,10 @@ fn all_buckets_of_etcd_are_read() {
         let db = &open(golden.full).1.load().db.clone();
         let version = golden.version;
         let (index, term) = schema::consistent_index(db).unwrap();
-        assert!(index > 20 && term >= 2, "{version}: {index} {term}");
+        assert!(
+            index > LogIndex(20) && term >= Term(2),
+            "{version}: {index} {term}"
+        );
         let members = schema::members(db).unwrap();
         assert_eq!((members.len(), members[0].name.as_str()), (1, "default"));
         let row = db

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use disk::Disk;
 use disk::mem::MemDisk;
 use mvcc::{CompactionNext, Error, RangeOptions, Record, Rev, Store, StoreOptions, ViewSource, Wait};
+use types::{LeaseId, LogIndex, Revision, Term};
 
 /// A data file with these rows in the bucket `key`, and these revisions of compactions.
 fn file(rows: &[(Vec<u8>, Vec<u8>)], scheduled: Option<i64>, finished: Option<i64>) -> Db {
@@ -25,7 +26,7 @@ fn file(rows: &[(Vec<u8>, Vec<u8>)], scheduled: Option<i64>, finished: Option<i6
         (b"finishedCompactRev", finished),
     ] {
         if let Some(at) = at {
-            let value = Bytes::copy_from_slice(&Rev::new(at, 0).to_bytes());
+            let value = Bytes::copy_from_slice(&Rev::new(Revision(at), 0).to_bytes());
             batch.put(b"meta", Bytes::copy_from_slice(name), value);
         }
     }
@@ -36,14 +37,14 @@ fn file(rows: &[(Vec<u8>, Vec<u8>)], scheduled: Option<i64>, finished: Option<i6
 fn put(main: i64, sub: i64, key: &str, create: i64, version: i64, lease: i64) -> (Vec<u8>, Vec<u8>) {
     let record = Record {
         key: key.as_bytes(),
-        create,
-        modified: main,
+        create: Revision(create),
+        modified: Revision(main),
         version,
         value: b"v",
-        lease,
+        lease: LeaseId(lease),
     };
     (
-        Rev::new(main, sub).to_bytes().to_vec(),
+        Rev::new(Revision(main), sub).to_bytes().to_vec(),
         record.to_bytes().to_vec(),
     )
 }
@@ -54,7 +55,7 @@ fn deletion(main: i64, key: &str) -> (Vec<u8>, Vec<u8>) {
         ..Record::default()
     };
     (
-        Rev::new(main, 0).to_tombstone_bytes().to_vec(),
+        Rev::new(Revision(main), 0).to_tombstone_bytes().to_vec(),
         record.to_bytes().to_vec(),
     )
 }
@@ -66,14 +67,14 @@ fn open(db: Db) -> (Store, ViewSource) {
 fn keys(source: &ViewSource, revision: i64) -> Vec<(i64, i64, i64)> {
     let ask = RangeOptions {
         range_end: b"\0",
-        revision,
+        revision: Revision(revision),
         ..RangeOptions::default()
     };
     let kvs = source.load().range(&ask, Wait::Block).unwrap().kvs;
     kvs.iter()
         .map(|kv| {
             Record::decode(kv)
-                .map(|kv| (kv.modified, kv.create, kv.version))
+                .map(|kv| (kv.modified.0, kv.create.0, kv.version))
                 .unwrap()
         })
         .collect()
@@ -94,7 +95,7 @@ fn compact(store: &mut Store) -> Vec<(i64, u64, bool)> {
             CompactionNext::Scan(mut scan) => {
                 scan.run().unwrap();
                 let done = store.compaction_scanned(*scan).unwrap();
-                all.extend(done.map(|done| (done.revision, done.deleted, done.covers_all)));
+                all.extend(done.map(|done| (done.revision.0, done.deleted, done.covers_all)));
             }
         }
     }
@@ -105,7 +106,7 @@ fn an_empty_file_is_at_revision_one() {
     let (mut store, source) = open(file(&[], None, None));
     assert_eq!(
         (store.revision(), store.compact_revision(), store.consistent()),
-        (1, -1, (0, 0))
+        (Revision(1), Revision(-1), (LogIndex::ZERO, Term::ZERO))
     );
     // The first commit creates the eight missing buckets. No second one is needed.
     let job = store.take_commit(false).unwrap();
@@ -122,7 +123,7 @@ fn a_forced_commit_makes_the_opened_file_durable() {
     let open = || {
         let db = bbolt::Db::open(&disk.shared(), path, bbolt::Options::default()).unwrap();
         let (mut store, _) = Store::open(db.clone(), StoreOptions::default()).unwrap();
-        store.set_consistent(7, 2);
+        store.set_consistent(LogIndex(7), Term(2));
         (store, db)
     };
     let (mut store, db) = open();
@@ -152,16 +153,19 @@ fn a_key_whose_first_revisions_are_compacted_keeps_its_version() {
         put(12, 0, "a", 4, 8, 0),
     ];
     let (mut store, source) = open(file(&rows, Some(9), Some(9)));
-    assert_eq!((store.revision(), store.compact_revision()), (12, 9));
+    assert_eq!(
+        (store.revision(), store.compact_revision()),
+        (Revision(12), Revision(9))
+    );
     assert_eq!(keys(&source, 10), [(10, 4, 7)]);
     assert_eq!(keys(&source, 0), [(12, 4, 8), (11, 11, 1), (11, 3, 2)]);
-    let attached: Vec<(i64, Bytes)> = vec![(5, "c".into()), (6, "b".into())];
+    let attached: Vec<(LeaseId, Bytes)> = vec![(LeaseId(5), "c".into()), (LeaseId(6), "b".into())];
     assert_eq!(store.take_attached(), attached);
     assert_eq!(compact(&mut store), []);
-    let put = store.begin().put(b"c", b"", 0);
+    let put = store.begin().put(b"c", b"", LeaseId::NONE);
     assert_eq!(
         put.previous.map(|info| (info.create, info.version, info.leased)),
-        Some((3, 2, true))
+        Some((Revision(3), 2, true))
     );
 }
 
@@ -190,8 +194,8 @@ fn etcd_17780_the_revision_does_not_fall_after_a_compaction() {
         (vec![put(12, 3, "a", 3, 1, 0)], Some(7), Some(7), 12),
     ] {
         let (store, source) = open(file(&rows, scheduled, finished));
-        assert_eq!(store.revision(), revision);
-        assert_eq!(source.load().compact_revision, scheduled.unwrap());
+        assert_eq!(store.revision(), Revision(revision));
+        assert_eq!(source.load().compact_revision, Revision(scheduled.unwrap()));
     }
 }
 
@@ -204,10 +208,16 @@ fn an_interrupted_compaction_continues() {
         put(5, 0, "b", 5, 1, 0),
     ];
     let (mut store, source) = open(file(&rows, Some(4), None));
-    assert_eq!((store.revision(), store.compact_revision()), (5, 4));
+    assert_eq!(
+        (store.revision(), store.compact_revision()),
+        (Revision(5), Revision(4))
+    );
     assert!(store.is_compacting());
-    assert!(matches!(store.schedule_compaction(4), Err(Error::Compacted)));
-    store.schedule_compaction(5).unwrap();
+    assert!(matches!(
+        store.schedule_compaction(Revision(4)),
+        Err(Error::Compacted)
+    ));
+    store.schedule_compaction(Revision(5)).unwrap();
     // The first hash does not cover all rows, because some may be deleted already. Neither does the second, because
     // that compaction was scheduled before the first one was finished.
     assert_eq!(compact(&mut store), [(4, 2, false), (5, 1, false)]);
@@ -218,7 +228,7 @@ fn an_interrupted_compaction_continues() {
     let mut cursor = view.db.cursor(b"key", Wait::Block).unwrap();
     assert_eq!(
         cursor.first().unwrap().unwrap().0.to_vec(),
-        Rev::new(5, 0).to_bytes().to_vec()
+        Rev::new(Revision(5), 0).to_bytes().to_vec()
     );
     assert_eq!(cursor.next().unwrap(), None);
 }
@@ -226,7 +236,7 @@ fn an_interrupted_compaction_continues() {
 #[test]
 fn etcd_18089_a_tombstone_at_the_compact_revision_is_kept_and_not_hashed() {
     let (mut store, source) = open(file(&[put(2, 0, "foo", 2, 1, 0), deletion(3, "foo")], None, None));
-    store.schedule_compaction(3).unwrap();
+    store.schedule_compaction(Revision(3)).unwrap();
     assert_eq!(compact(&mut store), [(3, 1, true)]);
     store
         .take_commit(true)
@@ -236,22 +246,25 @@ fn etcd_18089_a_tombstone_at_the_compact_revision_is_kept_and_not_hashed() {
     store.publish();
     let view = source.load();
     assert_eq!(mvcc::status_of_file(&view.db).unwrap().revisions, 1);
-    let after_restart = mvcc::hash_kv_of_file(&view.db, 3).unwrap();
+    let after_restart = mvcc::hash_kv_of_file(&view.db, Revision(3)).unwrap();
     assert_eq!(
         (after_restart.hash, after_restart.compact_revision),
-        (crc32c::crc32c(b"key"), 3)
+        (crc32c::crc32c(b"key"), Revision(3))
     );
 }
 
 /// `etcdutl snapshot restore --bump-revision=1000 --mark-compacted` writes a row without a value.
 #[test]
 fn a_row_without_a_value_sets_the_revision() {
-    let bump = (Rev::new(1002, 0).to_bytes().to_vec(), Vec::new());
+    let bump = (Rev::new(Revision(1002), 0).to_bytes().to_vec(), Vec::new());
     let (mut store, source) = open(file(&[put(2, 0, "a", 2, 1, 0), bump], Some(1002), None));
-    assert_eq!((store.revision(), store.compact_revision()), (1002, 1002));
+    assert_eq!(
+        (store.revision(), store.compact_revision()),
+        (Revision(1002), Revision(1002))
+    );
     assert_eq!(compact(&mut store), [(1002, 0, false)]);
     let mut txn = store.begin();
-    txn.put(b"b", b"v", 0);
+    txn.put(b"b", b"v", LeaseId::NONE);
     txn.end();
     store.publish();
     let ask = RangeOptions {
@@ -262,7 +275,7 @@ fn a_row_without_a_value_sets_the_revision() {
     let found = source.load().range(&ask, Wait::Block).unwrap();
     assert_eq!(
         (found.kvs.len(), found.count, source.load().revision),
-        (2, 2, 1003)
+        (2, 2, Revision(1003))
     );
     // The row stays, because hashes include it.
     let job = store.take_commit(true).unwrap();
@@ -289,18 +302,21 @@ fn a_damaged_row_is_an_error_that_names_it() {
     );
     check(([&good.0[..], b"u"].concat(), good.1.clone()), "tombstone");
     check(
-        (Rev::new(-1, 0).to_bytes().to_vec(), good.1.clone()),
+        (Rev::new(Revision(-1), 0).to_bytes().to_vec(), good.1.clone()),
         "not negative",
     );
     check(put(i64::MAX, 0, "a", 5, 1, 0), "no store can reach");
-    check((Rev::new(5, 1 << 40).to_bytes().to_vec(), good.1.clone()), "2^32");
+    check(
+        (Rev::new(Revision(5), 1 << 40).to_bytes().to_vec(), good.1.clone()),
+        "2^32",
+    );
     check(
         (good.0.clone(), good.1[..good.1.len() - 1].to_vec()),
         "not a key-value pair",
     );
     check((good.0.clone(), put(5, 0, "", 5, 1, 0).1), "no key");
     check(
-        (Rev::new(6, 0).to_bytes().to_vec(), good.1.clone()),
+        (Rev::new(Revision(6), 0).to_bytes().to_vec(), good.1.clone()),
         "another revision",
     );
     check(put(5, 0, "a", 5, 1 << 60, 0), "version");
@@ -348,7 +364,7 @@ fn a_read_that_refuses_to_wait_fails_if_a_page_is_not_in_memory() {
     for number in 0..600 {
         store
             .begin()
-            .put(format!("k{number:04}").as_bytes(), &[b'v'; 400], 0);
+            .put(format!("k{number:04}").as_bytes(), &[b'v'; 400], LeaseId::NONE);
     }
     let job = store.take_commit(true).unwrap();
     store.committed(job.run()).unwrap();
@@ -367,7 +383,7 @@ fn a_read_that_refuses_to_wait_fails_if_a_page_is_not_in_memory() {
     };
     assert_eq!(view.range(&newest, Wait::Refuse).unwrap().kvs.len(), 1);
     // After a refusal, the hash continues at the same row.
-    let mut hash = view.hash_kv(0).unwrap();
+    let mut hash = view.hash_kv(Revision::ZERO).unwrap();
     let mut refused = 0;
     let hash = loop {
         match hash.step(50, Wait::Refuse) {
@@ -381,7 +397,10 @@ fn a_read_that_refuses_to_wait_fails_if_a_page_is_not_in_memory() {
         }
     };
     assert!(refused > 0);
-    assert_eq!(hash, view.hash_kv(0).unwrap().finish(Wait::Block).unwrap());
+    assert_eq!(
+        hash,
+        view.hash_kv(Revision::ZERO).unwrap().finish(Wait::Block).unwrap()
+    );
 }
 
 /// A restart would apply the entries between the two indexes again.
@@ -389,6 +408,6 @@ fn a_read_that_refuses_to_wait_fails_if_a_page_is_not_in_memory() {
 #[should_panic(expected = "consistent index 6 is below 7")]
 fn a_consistent_index_that_falls_is_a_bug() {
     let (mut store, _) = open(file(&[], None, None));
-    store.set_consistent(7, 1);
-    store.set_consistent(6, 1);
+    store.set_consistent(LogIndex(7), Term(1));
+    store.set_consistent(LogIndex(6), Term(1));
 }

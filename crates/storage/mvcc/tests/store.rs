@@ -5,6 +5,7 @@ use disk::mem::MemDisk;
 use mvcc::{
     CompactionNext, HistoryLimits, RangeOptions, Record, Rev, RevKey, Store, StoreOptions, Wait, schema,
 };
+use types::{LeaseId, LogIndex, MemberId, Revision, Term};
 
 fn open() -> (Store, MemDisk) {
     let disk = MemDisk::new();
@@ -32,7 +33,7 @@ fn write(store: &mut Store, ops: &str) {
         match op.strip_prefix('-') {
             Some(key) => drop(txn.delete_range(key.as_bytes(), b"")),
             None if op == "?" => txn.count_range(),
-            None => drop(txn.put(op.as_bytes(), b"value", 0)),
+            None => drop(txn.put(op.as_bytes(), b"value", LeaseId::NONE)),
         }
     }
     txn.end();
@@ -91,7 +92,7 @@ fn the_changes_of_a_failed_commit_are_pending_again() {
     let (mut store, disk) = open();
     write(&mut store, &format!("a b {}", "c".repeat(100_000)));
     store.backend().put(schema::AUTH, b"row", b"1");
-    store.schedule_compaction(2).unwrap();
+    store.schedule_compaction(Revision(2)).unwrap();
     while matches!(store.compaction_next(), CompactionNext::Again) {}
     let bytes = store.pending().bytes;
     disk.set_copy_on_write(true);
@@ -124,9 +125,9 @@ fn a_commit_writes_only_new_rows_and_no_unknown_index_or_term() {
         let mut store = with(&["a", "b"]);
         commit(&mut store);
         write(&mut store, "c");
-        store.set_consistent(index, term);
+        store.set_consistent(LogIndex(index), Term(term));
         assert_eq!(store.take_commit(false).unwrap().batch().len(), 1 + rows);
-        schema::put_consistent_index(store.backend(), index, term);
+        schema::put_consistent_index(store.backend(), LogIndex(index), Term(term));
         assert_eq!(store.pending().ops, rows);
     }
 }
@@ -150,13 +151,17 @@ fn the_previous_pair_of_an_event_is_from_before_its_transaction() {
     });
     assert_eq!(
         Vec::from_iter(facts),
-        [(true, 2, None), (false, 3, Some(2)), (false, 3, Some(2))]
+        [(true, 2, None), (false, 3, Some(2)), (false, 3, Some(2))].map(|(created, main, before)| (
+            created,
+            Revision(main),
+            before.map(Revision)
+        ))
     );
     assert!(
         published
             .events
             .revisions()
-            .map(|(main, events)| (main, events.len()))
+            .map(|(main, events)| (main.0, events.len()))
             .eq([(2, 1), (3, 2)])
     );
 }
@@ -167,17 +172,17 @@ fn a_history_ends_after_the_revision_that_reaches_a_limit() {
     for (bytes_max, rows_max, next) in [(999, 0, 3), (999, 1, 3), (999, 3, 4), (1, 99, 3), (999, 99, 5)] {
         let history = view
             .history(
-                1,
-                4,
+                Revision(1),
+                Revision(4),
                 HistoryLimits { bytes_max, rows_max },
                 &mut |_| true,
                 Wait::Block,
             )
             .unwrap();
-        assert_eq!(history.next, next, "{bytes_max} bytes, {rows_max} rows");
+        assert_eq!(history.next, Revision(next), "{bytes_max} bytes, {rows_max} rows");
     }
     let mut rows = 0;
-    view.rows(Rev::new(2, 1), Wait::Block, |_, _| {
+    view.rows(Rev::new(Revision(2), 1), Wait::Block, |_, _| {
         rows += 1;
         Ok(true)
     })
@@ -208,7 +213,7 @@ fn a_range_is_left_unread_only_above_its_limit() {
     assert_eq!(
         [
             reader.visit_cost(b"a", b"z", 9),
-            reader.count_cost(b"a", b"z", 1, 9)
+            reader.count_cost(b"a", b"z", Revision(1), 9)
         ],
         [3, 3]
     );
@@ -217,12 +222,12 @@ fn a_range_is_left_unread_only_above_its_limit() {
 #[test]
 fn the_last_change_hides_deletions_before_the_compaction() {
     let mut store = with(&["a b c", "-a", "-b"]);
-    store.schedule_compaction(4).unwrap();
+    store.schedule_compaction(Revision(4)).unwrap();
     let reader = store.reader();
-    assert_eq!(reader.compact_revision(), 4);
+    assert_eq!(reader.compact_revision(), Revision(4));
     assert_eq!(
-        [b"a", b"b", b"c"].map(|key| reader.last_change(key, 4).map(|found| found.rev.main)),
-        [None, Some(4), Some(2)]
+        [b"a", b"b", b"c"].map(|key| reader.last_change(key, Revision(4)).map(|found| found.rev.main)),
+        [None, Some(Revision(4)), Some(Revision(2))]
     );
 }
 
@@ -235,9 +240,9 @@ fn hashes_name_the_revisions_of_the_store_and_of_the_file() {
     assert_eq!(
         (
             view.hash().revision(),
-            view.hash_kv(2).unwrap().current_revision()
+            view.hash_kv(Revision(2)).unwrap().current_revision()
         ),
-        (2, 3)
+        (Revision(2), Revision(3))
     );
     assert_eq!(mvcc::status_of_file(&view.db).unwrap().rows, 2);
 }
@@ -282,8 +287,11 @@ fn a_migration_stores_the_version_from_3_6_on() {
 #[test]
 fn removed_members_can_be_forgotten() {
     let mut store = with(&[]);
-    schema::delete_member(store.backend(), 7);
-    assert_eq!(schema::removed_members(store.backend_ref()).unwrap(), [7]);
+    schema::delete_member(store.backend(), MemberId(7));
+    assert_eq!(
+        schema::removed_members(store.backend_ref()).unwrap(),
+        [MemberId(7)]
+    );
     schema::forget_members(store.backend()).unwrap();
     assert!(schema::removed_members(store.backend_ref()).unwrap().is_empty());
 }
@@ -294,7 +302,7 @@ fn rare_bytes_have_the_meaning_that_go_gives_them() {
     schema::push_go_string(&mut json, "\r\t\u{8}\u{c}");
     assert_eq!(json, r#""\r\t\b\f""#);
     assert!(Record::decode(&[0, 0]).is_none());
-    assert!(RevKey::decode(&Rev::new(0, 0).to_bytes()).is_ok());
+    assert!(RevKey::decode(&Rev::new(Revision::ZERO, 0).to_bytes()).is_ok());
 }
 
 #[test]
@@ -302,7 +310,7 @@ fn deleted_keys_are_read_at_an_earlier_revision() {
     let view = with(&["a b", "-a -b"]).publish().view;
     let options = RangeOptions {
         range_end: b"\0",
-        revision: 2,
+        revision: Revision(2),
         ..Default::default()
     };
     assert_eq!(view.range(&options, Wait::Block).unwrap().kvs.len(), 2);

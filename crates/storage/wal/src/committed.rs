@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use disk::Disk;
+use types::{LogIndex, Term};
 
 use crate::scan::{Position, Records};
 use crate::{Entry, Error, Record};
@@ -14,11 +15,11 @@ pub struct CommittedReader {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     /// The index and the position of the first entry of the last read. It saves a scan from the start of the segment.
-    bookmark: Option<(u64, Position)>,
+    bookmark: Option<(LogIndex, Position)>,
 }
 
 /// The first index and the term of each run of entries with one term, ascending.
-type Terms = Vec<(u64, u64)>;
+type Terms = Vec<(LogIndex, Term)>;
 
 impl CommittedReader {
     /// Opens no file yet.
@@ -36,8 +37,8 @@ impl CommittedReader {
     /// Returns `None` if one of them was purged, or if the member has received a snapshot in its place.
     pub fn read(
         &mut self,
-        first: u64,
-        last: (u64, u64),
+        first: LogIndex,
+        last: (LogIndex, Term),
     ) -> Result<Option<impl Iterator<Item = Result<Entry, Error>> + use<>>, Error> {
         let (disk, dir) = (&*self.disk, self.dir.clone());
         let bookmark = self.bookmark.take().filter(|(index, _)| *index <= first);
@@ -51,7 +52,7 @@ impl CommittedReader {
         };
         let mut records = Records::open_at(disk, &dir, &start)?;
         self.bookmark = Some((first, start));
-        Ok(Some((first..=last.0).map(move |index| {
+        Ok(Some(first.through(last.0).map(move |index| {
             while let Some(located) = records.next()? {
                 if let Record::Entry(entry) = located.record()?
                     && entry.index == index
@@ -72,10 +73,10 @@ impl CommittedReader {
 /// of the raft log at that moment.
 fn find_terms(
     mut records: Records,
-    first: u64,
-    last: (u64, u64),
+    first: LogIndex,
+    last: (LogIndex, Term),
 ) -> Result<Option<(Position, Terms)>, Error> {
-    let (mut start, mut terms, mut end, mut received) = (None, Terms::new(), 0u64, None);
+    let (mut start, mut terms, mut end, mut received) = (None, Terms::new(), LogIndex::ZERO, None);
     loop {
         let crc = records.crc();
         let Some(located) = records.next()? else {
@@ -111,7 +112,7 @@ fn find_terms(
     }
 }
 
-fn term_of(terms: &Terms, index: u64) -> Option<u64> {
+fn term_of(terms: &Terms, index: LogIndex) -> Option<Term> {
     let runs = terms.partition_point(|(first, _)| *first <= index);
     Some(terms[runs.checked_sub(1)?].1)
 }
@@ -131,7 +132,7 @@ mod tests {
             let mut wal = Wal::create(&disk, &dir, b"").unwrap();
             let mut reader = CommittedReader::new(disk, dir);
             // The model has the term of each index.
-            let (mut log, mut term, mut commit, mut received) = (vec![0], 1, 0, 0);
+            let (mut log, mut term, mut commit, mut received) = (vec![Term(0)], Term(1), 0, 0);
             for _ in 0..60 {
                 let step = random.u8(..16);
                 if step < 4 {
@@ -144,7 +145,7 @@ mod tests {
                 }
                 if step == 0 || step == 4 {
                     let record = SnapshotRecord {
-                        index: commit as u64,
+                        index: LogIndex(commit as u64),
                         term: log[commit],
                         conf_state: Some(Default::default()),
                     };
@@ -157,7 +158,7 @@ mod tests {
                     let entry = Entry {
                         kind: EntryKind::Normal,
                         term,
-                        index: log.len() as u64,
+                        index: LogIndex(log.len() as u64),
                         data: "x".into(),
                     };
                     wal.save(None, &[entry]).unwrap();
@@ -165,8 +166,10 @@ mod tests {
                 }
                 commit = random.usize(commit.max(1)..log.len());
                 let first = random.usize(commit.saturating_sub(8).max(1)..=commit);
-                let read = reader.read(first as u64, (commit as u64, log[commit])).unwrap();
-                let terms: Option<Vec<u64>> = read.map(|all| all.map(|entry| entry.unwrap().term).collect());
+                let read = reader
+                    .read(LogIndex(first as u64), (LogIndex(commit as u64), log[commit]))
+                    .unwrap();
+                let terms: Option<Vec<Term>> = read.map(|all| all.map(|entry| entry.unwrap().term).collect());
                 assert_eq!(
                     terms.as_deref(),
                     (first > received).then(|| &log[first..=commit]),

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use types::{LogIndex, Term};
+
 const REPAIR: &str =
     "replace the member (mainstay recover --join), or restore the whole cluster from a snapshot";
 
@@ -20,8 +22,9 @@ pub enum Error {
         /// The error of the system.
         source: io::Error,
     },
-    /// A sync failed. The data written before it may be lost, and no later sync can tell. The WAL accepts nothing
-    /// more: the process has to end, and its next start reads what is on the disk.
+    /// A sync failed, or the rename of a new segment did. Unsynced data may be lost, and no later sync can tell. A
+    /// [`crate::Wal`] that has returned this error refuses further writes: the process has to end, and its next start
+    /// reads what is on the disk. A failed sync in [`crate::purge`] or [`crate::snapfile`] does not stop the `Wal`.
     #[error("{}: a sync failed ({reason}); nothing more is accepted, restart the member", path.display())]
     Poisoned {
         /// The file or directory whose sync failed.
@@ -47,7 +50,7 @@ pub enum Error {
         /// The directory of the WAL.
         dir: PathBuf,
         /// The first needed index.
-        index: u64,
+        index: LogIndex,
     },
     /// A segment is missing between two others.
     #[error("{}: WAL segment {expected:016x} is missing before {found}; restore it, or {REPAIR}", dir.display())]
@@ -122,11 +125,11 @@ pub enum Error {
         /// Where the record begins.
         offset: u64,
         /// The index from which to read.
-        index: u64,
+        index: LogIndex,
         /// The term that the caller expects there.
-        wanted: u64,
+        wanted: Term,
         /// The term in the WAL.
-        found: u64,
+        found: Term,
     },
     /// Entries are missing between two others.
     #[error("{} at byte {offset}: entry {found} follows entry {last}: entries are missing; {REPAIR}", path.display())]
@@ -136,15 +139,15 @@ pub enum Error {
         /// Where the record of the second entry begins.
         offset: u64,
         /// The last index before the gap.
-        last: u64,
+        last: LogIndex,
         /// The first index after the gap.
-        found: u64,
+        found: LogIndex,
     },
     /// The caller gave a snapshot record above index 0 without the members (etcd: ValidateSnapshotForWrite).
     #[error("snapshot record {index} does not name the members; this is a bug")]
     SnapshotRecordIncomplete {
         /// The index of the record.
-        index: u64,
+        index: LogIndex,
     },
     /// A snapshot file is damaged.
     #[error("{}: not a valid snapshot file: {what}; {REPAIR}", path.display())]
@@ -157,7 +160,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the WAL accepts nothing more. After other errors, the operation can be repeated.
+    /// Whether this is [`Error::Poisoned`], after which repeating the operation does not make the data durable.
     pub fn is_poison(&self) -> bool {
         matches!(self, Error::Poisoned { .. })
     }

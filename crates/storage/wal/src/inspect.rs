@@ -6,6 +6,7 @@ use api::raftpb::ConfChange;
 use bytes::Bytes;
 use disk::Disk;
 use prost::Message;
+use types::{LogIndex, MemberId, Term};
 
 use crate::open::{Recovered, Replay};
 use crate::scan::{Records, Tail};
@@ -44,7 +45,7 @@ pub fn valid_snapshot_records(
 pub fn snapshot_record_before(
     disk: &dyn Disk,
     dir: &Path,
-    index: u64,
+    index: LogIndex,
 ) -> Result<Option<SnapshotRecord>, Error> {
     let (snapshots, _) = valid_snapshot_records(disk, dir)?;
     let Some(from) = snapshots.iter().rfind(|snapshot| snapshot.index <= index) else {
@@ -71,8 +72,8 @@ pub fn snapshot_record_before(
     // leader has term 2. The restored keys are in no entry, and the files from before a restore can have the same IDs.
     let is_restored = snapshots
         .iter()
-        .any(|record| record.index > 0 && record.term == 1);
-    if snapshots.last() != Some(from) && (is_restored || replay.term_of(index) == Some(1)) {
+        .any(|record| record.index > LogIndex::ZERO && record.term == Term(1));
+    if snapshots.last() != Some(from) && (is_restored || replay.term_of(index) == Some(Term(1))) {
         return Ok(None);
     }
     Ok(Some(from.clone()))
@@ -90,13 +91,13 @@ pub fn read(disk: &dyn Disk, dir: &Path, from: &SnapshotRecord) -> Result<Recove
 }
 
 /// Whether a data file with these members belongs to another cluster than the WAL that has `entries` after `from`.
-pub fn has_other_members(from: &SnapshotRecord, entries: &[Entry], members: &[u64]) -> bool {
+pub fn has_other_members(from: &SnapshotRecord, entries: &[Entry], members: &[MemberId]) -> bool {
     let listed = from.conf_state.iter().flat_map(|state| &state.voters).copied();
     let changes = entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
     let changed = changes.filter_map(|entry| Some(ConfChange::decode(entry.data.clone()).ok()?.node_id()));
-    let named: Vec<u64> = listed.chain(changed).collect();
+    let named: Vec<MemberId> = listed.chain(changed).map(MemberId).collect();
     // Old releases leave the members out of either file, and so does `etcdutl backup` of 3.5.
-    let is_complete = from.index == 0 || from.conf_state.is_some();
+    let is_complete = from.index == LogIndex::ZERO || from.conf_state.is_some();
     is_complete && !members.is_empty() && !named.is_empty() && !named.iter().any(|id| members.contains(id))
 }
 
@@ -110,7 +111,7 @@ pub struct Summary {
     /// The number of entries, including those that were replaced later.
     pub entries: u64,
     /// The index of the last entry, or 0.
-    pub last_index: u64,
+    pub last_index: LogIndex,
     /// All snapshot records, oldest first, including those that are not valid yet.
     pub snapshot_records: Vec<SnapshotRecord>,
     /// The last hard state.
@@ -126,7 +127,7 @@ pub fn check(disk: &dyn Disk, dir: &Path) -> Result<Summary, Error> {
         metadata: Bytes::new(),
         records: 0,
         entries: 0,
-        last_index: 0,
+        last_index: LogIndex::ZERO,
         snapshot_records: Vec::new(),
         hard_state: HardState::default(),
         tail: Tail::Clean(0),

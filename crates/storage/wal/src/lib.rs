@@ -4,12 +4,13 @@
 //! use std::path::Path;
 //!
 //! use disk::mem::MemDisk;
+//! use types::{LogIndex, MemberId, Term};
 //! use wal::{Entry, EntryKind, HardState, SnapshotRecord, Wal};
 //!
 //! let disk = MemDisk::new().shared(); // or `RealDisk::shared()`
 //! let dir = Path::new("/wal");
-//! let state = HardState { term: 1, vote: 7, commit: 0 };
-//! let entry = Entry { kind: EntryKind::Normal, term: 1, index: 1, data: "hello".into() };
+//! let state = HardState { term: Term(1), vote: MemberId(7), commit: LogIndex(0) };
+//! let entry = Entry { kind: EntryKind::Normal, term: Term(1), index: LogIndex(1), data: "hello".into() };
 //!
 //! let mut wal = Wal::create(&disk, dir, b"IDs of the member and its cluster")?;
 //! wal.save(Some(&state), &[entry.clone()])?; // durable when it returns
@@ -40,8 +41,8 @@
 //! # After a crash
 //!
 //! A write that a crash has interrupted leaves an incomplete record at the end of the last segment. [`Wal::open`]
-//! removes it, and keeps a copy of the segment. Everything else that is wrong in a file is damage: it leads to an
-//! [`Error`] that names the file and the byte, and the file is left unchanged.
+//! removes it, as well as any bytes after a length of zero, and keeps a copy of the segment unless the disk is full.
+//! Other defects are damage: they lead to an [`Error`] that names the file and the byte, and the file is left unchanged.
 
 mod committed;
 mod error;

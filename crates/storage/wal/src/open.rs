@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use disk::{Disk, File, Lock, Open};
+use types::{LogIndex, Term};
 
 use crate::error::{At, poisoned};
 use crate::scan::{Located, Records, Tail};
@@ -46,8 +47,10 @@ impl Wal {
     /// it reads.
     ///
     /// If there is an incomplete record at the end, or other bytes after the last record, the last segment is first
-    /// copied to `<name>.broken`. Then these bytes are removed (etcd: server/storage/wal/repair.go; etcd makes a copy
-    /// only in the first case). Nothing else is changed.
+    /// copied to `<name>.broken`, unless the disk is full. Then these bytes are removed (etcd:
+    /// server/storage/wal/repair.go; etcd makes a copy only in the first case). An empty last segment gets its first
+    /// records. All other records stay as they are, but those of the last segment are written again and synced. If
+    /// the disk is too full for that, it happens with the next sync of new records.
     pub fn open(disk: &Arc<dyn Disk>, dir: &Path, from: &SnapshotRecord) -> Result<(Wal, Recovered), Error> {
         let dir_handle = disk.open_dir(dir).at("open", dir)?;
         let parent = disk::parent(dir);
@@ -67,7 +70,7 @@ impl Wal {
             replay.apply(&located)?;
         }
 
-        let mut wal = Wal::with_segments(disk, (dir, dir_handle), segments, &replay.metadata);
+        let mut wal = Wal::with_segments(disk, dir, dir_handle, segments, &replay.metadata);
         let tail_path = wal.tail().path.clone();
         // A segment gets its name after its first records are complete. If these are incomplete, the reason is damage
         // and not an interrupted write. An empty last segment can be repaired, if another one has the metadata.
@@ -177,7 +180,7 @@ impl Wal {
     }
 }
 
-fn lock_segments(disk: &Arc<dyn Disk>, dir: &Path, index: u64) -> Result<Vec<Segment>, Error> {
+fn lock_segments(disk: &Arc<dyn Disk>, dir: &Path, index: LogIndex) -> Result<Vec<Segment>, Error> {
     let mut segments = Vec::new();
     for name in segments_from(&**disk, dir, index)? {
         let path = dir.join(name.to_string());
@@ -226,15 +229,15 @@ fn zero_from(file: &Arc<dyn File>, path: &Path, mut offset: u64) -> Result<bool,
 /// Applies the records of a WAL in order, and so finds its content (etcd: server/storage/wal/wal.go ReadAll).
 pub(crate) struct Replay {
     /// Index and term of the snapshot record after which the content begins.
-    from: (u64, u64),
+    from: (LogIndex, Term),
     /// The term of the entry at that index, if the WAL has one.
-    term_at_from: Option<u64>,
+    term_at_from: Option<Term>,
     pub(crate) recovered: Recovered,
     metadata: Bytes,
     /// The last segment that has a metadata record.
     metadata_in: Option<Arc<Path>>,
     /// The index of the last entry, or of a snapshot record after it, if that is higher.
-    last_index: u64,
+    last_index: LogIndex,
 }
 
 impl Replay {
@@ -250,8 +253,8 @@ impl Replay {
     }
 
     /// The term of an entry after the snapshot record, if the records so far have it.
-    pub(crate) fn term_of(&self, index: u64) -> Option<u64> {
-        let position = usize::try_from(index.checked_sub(self.from.0 + 1)?).ok()?;
+    pub(crate) fn term_of(&self, index: LogIndex) -> Option<Term> {
+        let position = usize::try_from((index > self.from.0).then(|| index - self.from.0 - 1)?).ok()?;
         self.recovered.entries.get(position).map(|entry| entry.term)
     }
 

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use disk::{Disk, Lock, Open};
+use types::LogIndex;
 
 use crate::Error;
 use crate::error::{At, poisoned};
@@ -43,7 +44,7 @@ pub fn purge(disk: &dyn Disk, dir: &Path, max: usize) -> Result<Vec<PathBuf>, Er
 }
 
 /// The number of segments that must stay for the entries from `index` on.
-pub fn segments_since(disk: &dyn Disk, dir: &Path, index: u64) -> Result<usize, Error> {
+pub fn segments_since(disk: &dyn Disk, dir: &Path, index: LogIndex) -> Result<usize, Error> {
     let names = crate::segment_name::segments(disk, dir)?;
     Ok(names.len() - names.iter().rposition(|name| name.index <= index).unwrap_or(0))
 }

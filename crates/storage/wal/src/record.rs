@@ -1,6 +1,7 @@
 //! The records of a WAL as values.
 
 use bytes::Bytes;
+use types::{LogIndex, MemberId, Term};
 
 /// The voters and learners of a cluster, as raft stores them.
 pub type ConfState = api::raftpb::ConfState;
@@ -23,9 +24,9 @@ pub struct Entry {
     /// The kind of the payload.
     pub kind: EntryKind,
     /// The term in which the entry was proposed.
-    pub term: u64,
+    pub term: Term,
     /// The position in the raft log.
-    pub index: u64,
+    pub index: LogIndex,
     /// The payload.
     pub data: Bytes,
 }
@@ -34,20 +35,20 @@ pub struct Entry {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The newest term that the member has seen.
-    pub term: u64,
+    pub term: Term,
     /// The candidate that got the member's vote in that term, or 0.
-    pub vote: u64,
+    pub vote: MemberId,
     /// The highest index that the member knows to be committed.
-    pub commit: u64,
+    pub commit: LogIndex,
 }
 
 /// A snapshot record: the data file covers all entries up to `index`, so reading can begin after it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SnapshotRecord {
     /// The last index that the snapshot covers.
-    pub index: u64,
+    pub index: LogIndex,
     /// The term of the entry at that index.
-    pub term: u64,
+    pub term: Term,
     /// The members at that index. Missing at index 0, and in records of etcd 3.4.
     pub conf_state: Option<ConfState>,
 }

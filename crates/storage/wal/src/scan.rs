@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use disk::{Disk, File, Open};
+use types::{LogIndex, MemberId, Term};
 
 use crate::error::At;
 use crate::segment_name::{SegmentName, check_sequence, segments, segments_from};
@@ -59,10 +60,10 @@ impl Located {
     ///
     /// No checksum covers the type of a record, and those of an entry and a hard state differ in one bit. An empty entry
     /// then reads as a vote in term 0, and a hard state as an empty membership change that replaces entries.
-    pub(crate) fn record_after(&self, last_index: u64) -> Result<Record, Error> {
+    pub(crate) fn record_after(&self, last_index: LogIndex) -> Result<Record, Error> {
         let record = self.record()?;
         let is_damaged = match &record {
-            Record::State(state) => state.term == 0 && state.vote != 0,
+            Record::State(state) => state.term == Term::ZERO && state.vote != MemberId::NONE,
             Record::Entry(entry) => {
                 entry.kind != EntryKind::Normal && entry.data.is_empty() && entry.index <= last_index
             }
@@ -115,7 +116,7 @@ impl Records {
         if names.is_empty() {
             return Err(Error::NoSegment {
                 dir: dir.to_path_buf(),
-                index: 0,
+                index: LogIndex::ZERO,
             });
         }
         check_sequence(dir, &names)?;
@@ -123,7 +124,7 @@ impl Records {
     }
 
     /// Reads from the segment that holds the entry after `index`. Takes no lock.
-    pub fn open_from(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Records, Error> {
+    pub fn open_from(disk: &dyn Disk, dir: &Path, index: LogIndex) -> Result<Records, Error> {
         let names = segments_from(disk, dir, index)?;
         Records::from_names(disk, dir, &names)
     }
@@ -273,8 +274,8 @@ impl Records {
     }
 }
 
-/// Whether the write of a record was interrupted: one of its sectors holds only zeros, as preallocated space does
-/// (etcd: server/storage/wal/decoder.go isTornEntry).
+/// Whether the write of a record was interrupted: the part of the record in some sector is all zeros, like preallocated
+/// space (etcd: server/storage/wal/decoder.go isTornEntry).
 fn is_torn(mut record: &[u8], mut offset: u64) -> bool {
     while !record.is_empty() {
         let in_sector = (SECTOR_BYTES - offset % SECTOR_BYTES).min(record.len() as u64);

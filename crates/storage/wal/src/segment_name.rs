@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use disk::Disk;
+use types::LogIndex;
 
 use crate::Error;
 use crate::error::At;
@@ -21,7 +22,7 @@ pub(crate) struct SegmentName {
     /// Grows by one with each segment.
     pub(crate) sequence: u64,
     /// One more than the index of the entry that was written last before this segment.
-    pub(crate) index: u64,
+    pub(crate) index: LogIndex,
 }
 
 impl SegmentName {
@@ -33,7 +34,7 @@ impl SegmentName {
         };
         Some(SegmentName {
             sequence: hex(sequence)?,
-            index: hex(index)?,
+            index: LogIndex(hex(index)?),
         })
     }
 }
@@ -80,7 +81,7 @@ pub(crate) fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, 
 
 /// The segments that hold everything after `index`: the last one whose name has this index or a lower one, and all
 /// later ones (etcd: server/storage/wal/util.go searchIndex).
-pub(crate) fn segments_from(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Vec<SegmentName>, Error> {
+pub(crate) fn segments_from(disk: &dyn Disk, dir: &Path, index: LogIndex) -> Result<Vec<SegmentName>, Error> {
     let mut names = segments(disk, dir)?;
     let first = names.iter().rposition(|name| name.index <= index);
     let Some(first) = first else {
@@ -117,7 +118,7 @@ mod tests {
     fn only_complete_segment_names_are_parsed() {
         let check = |text: &str, want: Option<(u64, u64)>| {
             let parsed = SegmentName::parse(text);
-            assert_eq!(parsed.map(|name| (name.sequence, name.index)), want);
+            assert_eq!(parsed.map(|name| (name.sequence, name.index.0)), want);
             if let Some(name) = parsed {
                 assert_eq!(name.to_string(), text);
             }

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use disk::{Dir, Disk, Open};
 use prost::Message;
+use types::{LogIndex, Term};
 
 use crate::error::{At, poisoned};
 use crate::{ConfState, Error};
@@ -22,9 +23,9 @@ const DB_SUFFIX: &str = ".snap.db";
 #[derive(Clone, Debug, PartialEq)]
 pub struct Snapshot {
     /// The last index that the snapshot covers.
-    pub index: u64,
+    pub index: LogIndex,
     /// The term of the entry at that index.
-    pub term: u64,
+    pub term: Term,
     /// The voters and learners at that index.
     pub conf_state: ConfState,
     /// The names and URLs of the members: the JSON document of etcd's v2 store.
@@ -32,6 +33,7 @@ pub struct Snapshot {
 }
 
 /// Writes a snapshot file and makes its content and name durable. After an error, the incomplete file is removed.
+/// The file is written under its final name, so a crash can leave it incomplete: save its snapshot record only afterwards.
 pub fn write(disk: &dyn Disk, dir: &Path, snapshot: &Snapshot) -> Result<PathBuf, Error> {
     let path = dir.join(format!("{:016x}-{:016x}.snap", snapshot.term, snapshot.index));
     let dir_handle = disk.open_dir(dir).at("open", dir)?;
@@ -51,7 +53,7 @@ pub fn write(disk: &dyn Disk, dir: &Path, snapshot: &Snapshot) -> Result<PathBuf
         dir_handle.sync().map_err(|error| poisoned(dir, &error))?;
         return Ok(path);
     }
-    let result = write_and_sync(disk, (dir, &*dir_handle), &path, &encode(snapshot));
+    let result = write_and_sync(disk, dir, &*dir_handle, &path, &encode(snapshot));
     if result.is_err() {
         let _ = disk.remove_file(&path);
     }
@@ -60,7 +62,8 @@ pub fn write(disk: &dyn Disk, dir: &Path, snapshot: &Snapshot) -> Result<PathBuf
 
 fn write_and_sync(
     disk: &dyn Disk,
-    (dir, dir_handle): (&Path, &dyn Dir),
+    dir: &Path,
+    dir_handle: &dyn Dir,
     path: &Path,
     bytes: &[u8],
 ) -> Result<(), Error> {
@@ -85,8 +88,8 @@ fn encode(snapshot: &Snapshot) -> Vec<u8> {
         data: Some(complete.data),
         metadata: Some(api::raftpb::SnapshotMetadata {
             conf_state: Some(complete.conf_state),
-            index: Some(complete.index),
-            term: Some(complete.term),
+            index: Some(complete.index.0),
+            term: Some(complete.term.0),
         }),
     };
     let data = inner.encode_to_vec();
@@ -125,8 +128,8 @@ fn decode(bytes: Bytes) -> Result<Snapshot, &'static str> {
     let inner = api::raftpb::Snapshot::decode(data).map_err(|_| "the content cannot be decoded")?;
     let metadata = inner.metadata.unwrap_or_default();
     Ok(Snapshot {
-        index: metadata.index(),
-        term: metadata.term(),
+        index: LogIndex(metadata.index()),
+        term: Term(metadata.term()),
         conf_state: metadata.conf_state.unwrap_or_default(),
         data: inner.data.unwrap_or_default(),
     })
@@ -153,11 +156,11 @@ pub fn purge(disk: &dyn Disk, dir: &Path, max: usize) -> Result<Vec<PathBuf>, Er
 }
 
 /// Removes the received data files (`.snap.db`) of snapshots below `index`, and returns their paths.
-pub fn release_db(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Vec<PathBuf>, Error> {
+pub fn release_db(disk: &dyn Disk, dir: &Path, index: LogIndex) -> Result<Vec<PathBuf>, Error> {
     let mut removed = Vec::new();
     for name in names(disk, dir)? {
         let digits = name.strip_suffix(DB_SUFFIX);
-        let snapshot_index = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
+        let snapshot_index = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok().map(LogIndex));
         if snapshot_index.is_some_and(|snapshot_index| snapshot_index < index) {
             remove(disk, dir.join(name), &mut removed)?;
         }
@@ -166,7 +169,7 @@ pub fn release_db(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Vec<PathBuf
 }
 
 /// The path of the data file that was received with the snapshot at `index`.
-pub fn db_path(dir: &Path, index: u64) -> PathBuf {
+pub fn db_path(dir: &Path, index: LogIndex) -> PathBuf {
     dir.join(format!("{index:016x}{DB_SUFFIX}"))
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use disk::{Dir, Disk, File, Lock, Open};
+use types::LogIndex;
 
 use crate::error::{At, is_out_of_space, poisoned};
 use crate::segment_name::{JOIN_MARKER, SegmentName, awaits_join, exists};
@@ -20,8 +21,9 @@ const BUFFER_KEPT_BYTES: usize = 4 * 1024 * 1024;
 /// An open WAL, locked and ready to append.
 ///
 /// [`Wal::append`] writes, [`Wal::sync`] makes durable, and [`Wal::cut_if_full`] begins the next segment.
-/// [`Wal::save`] does all three by etcd's rules. A failed write, for instance on a full disk, changes nothing and can
-/// be repeated. After a failed sync, every call returns [`Error::Poisoned`].
+/// [`Wal::save`] does all three by etcd's rules. A failed append, for instance on a full disk, can be repeated. The next
+/// write erases what it left in the file, but after a crash before then, some of its records may be read. After a
+/// failed sync, every attempt to append, sync or begin a segment returns [`Error::Poisoned`].
 pub struct Wal {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
@@ -40,7 +42,7 @@ pub struct Wal {
     /// Whether `state` is not written yet, because only its commit index has changed.
     pub(crate) state_deferred: bool,
     /// The index of the last entry, or of a snapshot record after it, if that is higher.
-    pub(crate) last_index: u64,
+    pub(crate) last_index: LogIndex,
     /// Whether something was written since the last sync.
     pub(crate) dirty: bool,
     /// The part of the last segment that `rewrite_tail` must write again before the next sync.
@@ -80,7 +82,8 @@ impl Wal {
     /// Creates a WAL with `metadata` and a snapshot record at index 0, and makes it durable. The caller must make the
     /// name of the parent directory durable.
     ///
-    /// An existing WAL in `dir` is an error. Other files there are removed.
+    /// An existing WAL in `dir` is an error. Other files there are removed, unless `dir` has [`JOIN_MARKER`]: then only
+    /// the marker is removed.
     pub fn create(disk: &Arc<dyn Disk>, dir: &Path, metadata: &[u8]) -> Result<Wal, Error> {
         Wal::create_with(disk, dir, metadata, None, &[])
     }
@@ -127,7 +130,7 @@ impl Wal {
         let parent_handle = disk.open_dir(&parent).at("open", &parent)?;
         let name = SegmentName {
             sequence: 0,
-            index: 0,
+            index: LogIndex::ZERO,
         };
         let path = tmp.join(name.to_string());
         let file = disk.open(&path, Open::CreateNew).at("create", &path)?;
@@ -137,7 +140,8 @@ impl Wal {
         file.allocate(SEGMENT_BYTES).at("reserve space for", &path)?;
         let mut wal = Wal::with_segments(
             disk,
-            (tmp, dir_handle),
+            tmp,
+            dir_handle,
             vec![Segment { name, path, file }],
             metadata,
         );
@@ -188,7 +192,8 @@ impl Wal {
 
     pub(crate) fn with_segments(
         disk: &Arc<dyn Disk>,
-        (dir, dir_handle): (&Path, Arc<dyn Dir>),
+        dir: &Path,
+        dir_handle: Arc<dyn Dir>,
         segments: Vec<Segment>,
         metadata: &[u8],
     ) -> Wal {
@@ -202,7 +207,7 @@ impl Wal {
             metadata: Bytes::copy_from_slice(metadata),
             state: HardState::default(),
             state_deferred: false,
-            last_index: 0,
+            last_index: LogIndex::ZERO,
             dirty: false,
             tail_has_garbage: false,
             poisoned: None,
@@ -271,6 +276,9 @@ impl Wal {
 
     /// Appends, syncs if necessary, and begins a new segment if the current one is full (etcd:
     /// server/storage/wal/wal.go Save).
+    ///
+    /// An error can come after the append has succeeded. If you repeat the call, check [`Saved::synced`], because a hard
+    /// state that is already written does not cause a sync.
     pub fn save(&mut self, state: Option<&HardState>, entries: &[Entry]) -> Result<Saved, Error> {
         let mut saved = Saved::default();
         if self.append(state, entries)? {
@@ -289,7 +297,7 @@ impl Wal {
     /// because a snapshot record above the last commit index in the WAL is not valid.
     pub fn save_snapshot_record(&mut self, snapshot: &SnapshotRecord) -> Result<(), Error> {
         self.check_poison()?;
-        if snapshot.index > 0 && snapshot.conf_state.is_none() {
+        if snapshot.index > LogIndex::ZERO && snapshot.conf_state.is_none() {
             return Err(Error::SnapshotRecordIncomplete {
                 index: snapshot.index,
             });
@@ -389,7 +397,7 @@ impl Wal {
 
     /// Unlocks the segments that hold only entries below `index`, so that [`crate::purge`] may remove them (etcd:
     /// server/storage/wal/wal.go ReleaseLockTo).
-    pub fn release_to(&mut self, index: u64) {
+    pub fn release_to(&mut self, index: LogIndex) {
         let first_after = self
             .segments
             .iter()
@@ -444,7 +452,7 @@ impl Wal {
     }
 
     /// The index of the last entry, or of a snapshot record after it, if that is higher.
-    pub fn last_index(&self) -> u64 {
+    pub fn last_index(&self) -> LogIndex {
         self.last_index
     }
 
@@ -453,7 +461,7 @@ impl Wal {
         self.state
     }
 
-    /// Turns off all syncs (`--unsafe-no-fsync`).
+    /// Turns off the syncs of segment files (`--unsafe-no-fsync`). The directory is still synced for each new segment.
     pub fn set_unsafe_no_sync(&mut self) {
         self.no_sync = true;
     }
@@ -490,7 +498,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Encodes records and appends them with one write. If the write fails, nothing changes.
+    /// Encodes records and appends them with one write. If the write fails, the offset and the checksum stay as they
+    /// were, but some of the bytes may be in the file until `clean_tail` erases them.
     fn encode(&mut self, records: impl FnOnce(&mut Encoder<'_>)) -> Result<(), Error> {
         self.clean_tail()?;
         self.buf.clear();

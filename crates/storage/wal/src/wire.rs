@@ -7,6 +7,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use prost::Message;
+use prost::encoding::{decode_varint, encode_varint};
+use types::{LogIndex, MemberId, Term};
 
 use crate::{ConfState, Entry, EntryKind, HardState, SnapshotRecord};
 
@@ -95,8 +97,8 @@ pub(crate) fn decode_entry(bytes: &Bytes) -> Result<Entry, Malformed> {
     };
     Ok(Entry {
         kind,
-        term,
-        index,
+        term: Term(term),
+        index: LogIndex(index),
         data: bytes.slice(data),
     })
 }
@@ -106,9 +108,9 @@ pub(crate) fn decode_state(bytes: &[u8]) -> Result<HardState, Malformed> {
     let mut fields = Fields::new(bytes);
     while let Some((number, value)) = fields.next()? {
         match (number, value) {
-            (1, Value::Varint(value)) => state.term = value,
-            (2, Value::Varint(value)) => state.vote = value,
-            (3, Value::Varint(value)) => state.commit = value,
+            (1, Value::Varint(value)) => state.term = Term(value),
+            (2, Value::Varint(value)) => state.vote = MemberId(value),
+            (3, Value::Varint(value)) => state.commit = LogIndex(value),
             // Field 4 is the data of an entry whose record type is damaged. No checksum covers the type.
             (1..=3, _) | (4, Value::Bytes(_)) => return Err(Malformed),
             _ => {}
@@ -120,8 +122,8 @@ pub(crate) fn decode_state(bytes: &[u8]) -> Result<HardState, Malformed> {
 pub(crate) fn decode_snapshot(bytes: &[u8]) -> Result<SnapshotRecord, Malformed> {
     let decoded = api::walpb::Snapshot::decode(bytes).map_err(|_| Malformed)?;
     Ok(SnapshotRecord {
-        index: decoded.index(),
-        term: decoded.term(),
+        index: LogIndex(decoded.index()),
+        term: Term(decoded.term()),
         conf_state: decoded.conf_state,
     })
 }
@@ -195,19 +197,10 @@ impl<'a> Fields<'a> {
     }
 
     fn varint(&mut self) -> Result<u64, Malformed> {
-        let mut value = 0;
-        for shift in (0..70).step_by(7) {
-            let byte = *self.bytes.get(self.at).ok_or(Malformed)?;
-            self.at += 1;
-            if shift == 63 && byte > 1 {
-                return Err(Malformed);
-            }
-            value |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                return Ok(value);
-            }
-        }
-        Err(Malformed)
+        let mut rest = &self.bytes[self.at..];
+        let value = decode_varint(&mut rest).map_err(|_| Malformed)?;
+        self.at = self.bytes.len() - rest.len();
+        Ok(value)
     }
 }
 
@@ -229,8 +222,8 @@ impl Encoder<'_> {
     pub(crate) fn entry(&mut self, entry: &Entry) {
         let mut head = FieldBuffer::new();
         head.field(1, entry.kind as u64);
-        head.field(2, entry.term);
-        head.field(3, entry.index);
+        head.field(2, entry.term.0);
+        head.field(3, entry.index.0);
         if !entry.data.is_empty() {
             head.byte(4 << 3 | 2);
             head.varint(entry.data.len() as u64);
@@ -240,16 +233,16 @@ impl Encoder<'_> {
 
     pub(crate) fn state(&mut self, state: &HardState) {
         let mut head = FieldBuffer::new();
-        head.field(1, state.term);
-        head.field(2, state.vote);
-        head.field(3, state.commit);
+        head.field(1, state.term.0);
+        head.field(2, state.vote.0);
+        head.field(3, state.commit.0);
         self.record(STATE, head.bytes(), &[]);
     }
 
     pub(crate) fn snapshot(&mut self, snapshot: &SnapshotRecord) {
         let mut head = FieldBuffer::new();
-        head.field(1, snapshot.index);
-        head.field(2, snapshot.term);
+        head.field(1, snapshot.index.0);
+        head.field(2, snapshot.term.0);
         let conf_state = snapshot.conf_state.as_ref().map(encode_conf_state);
         if let Some(encoded) = &conf_state {
             head.byte(3 << 3 | 2);
@@ -321,12 +314,11 @@ impl FieldBuffer {
         self.len += 1;
     }
 
-    fn varint(&mut self, mut value: u64) {
-        while value >= 0x80 {
-            self.byte(value as u8 | 0x80);
-            value >>= 7;
-        }
-        self.byte(value as u8);
+    fn varint(&mut self, value: u64) {
+        let mut rest = &mut self.bytes[self.len..];
+        let room = rest.len();
+        encode_varint(value, &mut rest);
+        self.len += room - rest.len();
     }
 
     fn field(&mut self, number: u8, value: u64) {
@@ -391,9 +383,9 @@ mod tests {
             0x3a, 2, 1, 2,
         ];
         let want = HardState {
-            term: 0,
-            vote: 2,
-            commit: 7,
+            term: Term(0),
+            vote: MemberId(2),
+            commit: LogIndex(7),
         };
         assert_eq!(decode_state(&state), Ok(want));
         for broken in [

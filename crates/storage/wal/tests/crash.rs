@@ -1,5 +1,5 @@
 //! Crash tests: the disk stops at every step of a series of operations, and a crash loses, tears or keeps unsynced
-//! writes. All synced records must survive. Leaving out any one sync must make a test fail.
+//! writes. All synced records must survive. For each kind of sync, leaving one out must make a test fail.
 
 use std::collections::BTreeMap;
 
@@ -478,7 +478,7 @@ fn lost_after_a_kill(case: &Case, stop: u64, skip: Option<u64>) -> Option<String
     };
     let at_once = lost(&read);
     // The next entry must survive too: the name of its segment must be durable.
-    let next = read.entries.last().map_or(newest.index, |last| last.index) + 1;
+    let next = read.entries.last().map_or(newest.index, |last| last.index).0 + 1;
     read.entries.push(entry(9, next, "next"));
     wal.save(None, &[entry(9, next, "next")]).unwrap();
     at_once.or_else(|| lost(&read))
@@ -501,21 +501,35 @@ fn records_of_a_killed_process_are_durable_after_the_next_open() {
 /// See `Wal::rewrite_tail`.
 #[test]
 fn records_that_an_earlier_process_failed_to_sync_are_durable_after_the_next_open() {
-    let memory = memory();
-    let mut wal = CheckedWal::default();
-    wal.create(&memory).unwrap();
-    wal.save(&memory, Some(state(1, 1, 1)), &batch(1, 1, &[100, 50]))
-        .unwrap();
-    wal.kill();
-    let (mut wal, _) = open(&memory.shared()).unwrap();
-    memory.fail_sync(memory.syncs() + 1, 5);
-    assert!(wal.save(None, &[entry(1, 3, "lost")]).is_err());
-    drop(wal);
-    let (mut wal, read) = open(&memory.shared()).unwrap();
-    wal.save(None, &[entry(1, 4, "kept")]).unwrap();
-    for (seed, mode) in crashes(SEEDS) {
-        let (_, found) = open(&memory.crash(seed, mode).shared()).unwrap();
-        assert_eq!(read.entries.len(), 3, "the kernel still shows it");
-        assert_eq!(found.entries.len(), 4, "{mode:?} {seed}");
+    for failed_appends in [0, 2] {
+        let memory = memory();
+        let mut wal = CheckedWal::default();
+        wal.create(&memory).unwrap();
+        wal.save(&memory, Some(state(1, 1, 1)), &batch(1, 1, &[100, 50]))
+            .unwrap();
+        wal.kill();
+        let (mut wal, _) = open(&memory.shared()).unwrap();
+        memory.fail_sync(memory.syncs() + 1, 5);
+        assert!(wal.save(None, &[entry(1, 3, "lost")]).is_err());
+        drop(wal);
+        let (mut wal, read) = open(&memory.shared()).unwrap();
+        wal.append(None, &[entry(1, 4, "kept")]).unwrap();
+        // The second failure makes the WAL erase the remains of the first, which includes a sync.
+        for _ in 0..failed_appends {
+            memory.set_copy_on_write(true);
+            memory.set_space(Some(0));
+            assert!(
+                wal.append(None, &[entry(1, 5, "refused")])
+                    .unwrap_err()
+                    .is_no_space()
+            );
+            memory.set_space(None);
+        }
+        wal.sync().unwrap();
+        for (seed, mode) in crashes(SEEDS) {
+            let (_, found) = open(&memory.crash(seed, mode).shared()).unwrap();
+            assert_eq!(read.entries.len(), 3, "the kernel still shows it");
+            assert_eq!(found.entries.len(), 4, "{mode:?} {seed}");
+        }
     }
 }

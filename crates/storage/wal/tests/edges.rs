@@ -2,6 +2,7 @@
 
 use disk::mem::{CrashMode, MemDisk};
 use disk::{Disk, Open};
+use types::{LogIndex, MemberId, Term};
 use wal::{Error, SEGMENT_BYTES, SnapshotRecord, Wal};
 
 use crate::common::*;
@@ -69,9 +70,9 @@ fn open_reports_an_io_error_at_each_step_of_a_repair() {
 fn a_replay_cannot_start_before_a_received_snapshot() {
     let (memory, mut wal) = create();
     let start = |index| {
-        wal::snapshot_record_before(&memory, dir(), index)
+        wal::snapshot_record_before(&memory, dir(), LogIndex(index))
             .unwrap()
-            .map(|record| record.index)
+            .map(|record| record.index.0)
     };
     wal.save(
         Some(&state(3, 1, 3)),
@@ -89,7 +90,7 @@ fn a_replay_cannot_start_before_a_received_snapshot() {
 #[test]
 fn a_replay_cannot_start_before_a_restore() {
     let (memory, mut wal) = create();
-    let start = |index| wal::snapshot_record_before(&memory, dir(), index).unwrap();
+    let start = |index| wal::snapshot_record_before(&memory, dir(), LogIndex(index)).unwrap();
     wal.save(Some(&state(1, 1, 2)), &[entry(1, 1, "a"), entry(1, 2, "b")])
         .unwrap();
     assert!(start(0).is_some(), "a new cluster");
@@ -116,7 +117,7 @@ fn an_index_needs_its_segment_and_the_later_ones() {
         );
     }
     assert_eq!(
-        [9, 10, 25].map(|index| wal::segments_since(&memory, dir(), index).unwrap()),
+        [9, 10, 25].map(|index| wal::segments_since(&memory, dir(), LogIndex(index)).unwrap()),
         [3, 2, 1]
     );
 }
@@ -180,8 +181,8 @@ fn a_snapshot_file_with_other_content_is_replaced() {
     for data in ["old", "new"] {
         let conf_state = snapshot_record(1, 1).conf_state.unwrap();
         let snapshot = wal::snapfile::Snapshot {
-            term: 1,
-            index: 1,
+            term: Term(1),
+            index: LogIndex(1),
             conf_state,
             data: data.into(),
         };
@@ -234,5 +235,9 @@ fn the_name_of_the_directory_may_end_with_a_slash() {
 
 #[test]
 fn a_wal_that_names_no_member_fits_any_data_file() {
-    assert!(!wal::has_other_members(&SnapshotRecord::default(), &[], &[1]));
+    assert!(!wal::has_other_members(
+        &SnapshotRecord::default(),
+        &[],
+        &[MemberId(1)]
+    ));
 }

@@ -2,6 +2,7 @@
 
 use disk::RealDisk;
 use disk::mem::MemDisk;
+use types::{LogIndex, Term};
 use wal::{Error, SEGMENT_BYTES, Wal};
 
 use crate::common::*;
@@ -146,7 +147,7 @@ fn a_full_disk_is_an_error_and_loses_no_data() {
     for _ in 0..3 {
         let error = wal.save(Some(&state(2, 1, 1)), &long).unwrap_err();
         assert!(error.is_no_space(), "{error}");
-        assert_eq!(wal.last_index(), 2);
+        assert_eq!(wal.last_index(), LogIndex(2));
         assert_eq!(wal.hard_state(), state(1, 1, 0));
     }
     // A smaller entry still fits, and overwrites the rest of the larger one.
@@ -184,7 +185,8 @@ fn without_space_for_a_new_segment_the_current_one_grows() {
     assert_eq!(open(&memory.shared()).unwrap().1.entries.len(), 4);
 }
 
-/// Any single step of a save that begins a new segment fails. The next save succeeds, unless the step was a sync.
+/// Any single step of a save that begins a new segment fails. The next save succeeds, unless the step was a sync, or
+/// the rename failed for another reason than a full disk.
 #[test]
 fn a_save_can_be_repeated_after_any_failure_except_a_failed_sync() {
     let first = [entry(1, 1, payload(1, 700))];
@@ -205,7 +207,7 @@ fn a_save_can_be_repeated_after_any_failure_except_a_failed_sync() {
             let (memory, mut wal) = created();
             memory.fail_at(start + step, errno);
             run(&memory, &mut wal);
-            let next = entry(1, wal.last_index() + 1, "next");
+            let next = entry(1, wal.last_index().0 + 1, "next");
             match wal.save(None, std::slice::from_ref(&next)) {
                 Err(error) if error.is_poison() => poisoned += 1,
                 Err(error) => panic!("step {step}: {error}"),
@@ -214,7 +216,7 @@ fn a_save_can_be_repeated_after_any_failure_except_a_failed_sync() {
                     drop(wal);
                     let image = memory.crash(0, disk::mem::CrashMode::LoseUnsynced);
                     let (_, recovered) = open(&image.shared()).unwrap();
-                    assert_eq!(recovered.entries.len() as u64, last, "step {step}");
+                    assert_eq!(recovered.entries.len() as u64, last.0, "step {step}");
                     assert_eq!(recovered.entries.last(), Some(&next));
                 }
             }
@@ -274,8 +276,8 @@ fn operations_that_lack_a_file_descriptor_can_be_repeated() {
         wal::purge(memory, dir(), 2).map(drop)
     });
     let snapshot = wal::snapfile::Snapshot {
-        index: 3,
-        term: 1,
+        index: LogIndex(3),
+        term: Term(1),
         conf_state: wal::ConfState::default(),
         data: "{}".into(),
     };
@@ -320,7 +322,7 @@ fn segments_snapshots_and_purge_work_on_real_files() {
         .unwrap();
     }
     wal.save_snapshot_record(&snapshot_record(1, 8)).unwrap();
-    wal.release_to(8);
+    wal.release_to(LogIndex(8));
     assert_eq!(wal::purge(&*disk, &path, 2).unwrap().len(), 3);
     wal.close().unwrap();
     let (mut wal, recovered) = Wal::open(&disk, &path, &snapshot_record(1, 8)).unwrap();
@@ -329,5 +331,5 @@ fn segments_snapshots_and_purge_work_on_real_files() {
     wal.save(None, &[entry(1, 11, "k")]).unwrap();
     drop(wal);
     let summary = wal::check(&*disk, &path).unwrap();
-    assert_eq!(summary.last_index, 11);
+    assert_eq!(summary.last_index, LogIndex(11));
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use disk::mem::MemDisk;
 use disk::{Disk, RealDisk};
+use types::LogIndex;
 use wal::{Entry, EntryKind, Records, SnapshotRecord, Wal, snapfile};
 
 use crate::common::*;
@@ -92,7 +93,7 @@ fn check_segment(data: &[u8]) {
     let entry = Entry {
         kind: EntryKind::Normal,
         term: before.hard_state.term,
-        index: before.entries.last().map_or(1, |last| last.index + 1),
+        index: before.entries.last().map_or(LogIndex(1), |last| last.index + 1),
         data: Bytes::from_static(b"appended"),
     };
     wal.save(None, std::slice::from_ref(&entry))

@@ -49,7 +49,7 @@ fn check(name: &str, from: &SnapshotRecord) {
         assert!(recovered.snapshot_record_found);
         assert!(files() == before, "{name}: reading changes nothing");
 
-        let next = entry(9, wal.last_index() + 1, "ours");
+        let next = entry(9, wal.last_index().0 + 1, "ours");
         wal.save(Some(&state(9, 1, 1)), std::slice::from_ref(&next))
             .unwrap();
         drop(wal);

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use disk::{Disk, Open, RealDisk};
+use types::{LogIndex, Term};
 use wal::snapfile::{self, Snapshot};
 use wal::{ConfState, Entry, EntryKind, SnapshotRecord, Wal};
 
@@ -106,8 +107,8 @@ fn write_ours(
         Wal::create(disk, dir, b"metadata").unwrap()
     } else {
         let from = SnapshotRecord {
-            index: from.1,
-            term: from.0,
+            index: LogIndex(from.1),
+            term: Term(from.0),
             conf_state: None,
         };
         Wal::open(disk, dir, &from).unwrap().0
@@ -140,8 +141,8 @@ fn two_voters(term: u64, index: u64) -> SnapshotRecord {
         ..ConfState::default()
     };
     SnapshotRecord {
-        index,
-        term,
+        index: LogIndex(index),
+        term: Term(term),
         conf_state: Some(conf_state),
     }
 }
@@ -172,8 +173,8 @@ fn write_go(tool: &Path, dir: &Path, operations: &[Operation], create: bool, fro
 fn check_same(tool: &Path, disk: &std::sync::Arc<dyn Disk>, dir: &Path, snapshot: (u64, u64)) {
     for (term, index) in [(0, 0), snapshot] {
         let from = SnapshotRecord {
-            index,
-            term,
+            index: LogIndex(index),
+            term: Term(term),
             conf_state: None,
         };
         let (wal, recovered) = Wal::open(disk, dir, &from).unwrap();
@@ -324,8 +325,8 @@ fn mainstay_and_etcd_write_the_same_snapshot_file() {
     for tool in tools() {
         let tmp = tempfile::tempdir().unwrap();
         let snapshot = Snapshot {
-            index: 11,
-            term: 2,
+            index: LogIndex(11),
+            term: Term(2),
             conf_state: two_voters(2, 11).conf_state.unwrap(),
             data: "{\"Root\":{}}".into(),
         };

@@ -2,6 +2,7 @@
 
 use disk::Disk;
 use disk::mem::MemDisk;
+use types::{LogIndex, Term};
 use wal::{Error, HardState, Record, Records, SEGMENT_BYTES, SnapshotRecord, Tail, Wal};
 
 use crate::common::*;
@@ -46,7 +47,7 @@ fn saved_records_are_read_back() {
     ];
     let saved = wal.save(Some(&state(2, 7, 1)), &entries).unwrap();
     assert!(saved.synced && !saved.cut);
-    assert_eq!(wal.last_index(), 4);
+    assert_eq!(wal.last_index(), LogIndex(4));
     drop(wal);
     let (mut wal, recovered) = open(&disk).unwrap();
     assert_eq!(recovered.entries, entries);
@@ -81,7 +82,7 @@ fn a_new_commit_index_alone_is_written_with_the_next_records() {
     let mut records = Records::open(&memory, dir()).unwrap();
     while let Some(located) = records.next().unwrap() {
         if let Record::State(state) = located.record().unwrap() {
-            states.push(state.commit);
+            states.push(state.commit.0);
         }
     }
     assert_eq!(states, [0, 1, 3]);
@@ -149,7 +150,7 @@ fn a_full_segment_is_truncated_and_followed_by_a_new_one() {
     assert_eq!(recovered.entries, all[10..]);
     assert!(recovered.snapshot_record_found);
     assert_eq!(recovered.hard_state, state(1, 1, 20));
-    assert_eq!(wal.last_index(), 20);
+    assert_eq!(wal.last_index(), LogIndex(20));
     let unknown = Wal::open(&disk, dir(), &snapshot_record(1, 12)).map(drop);
     assert!(matches!(unknown, Err(Error::Locked { .. })));
     drop(wal);
@@ -158,7 +159,7 @@ fn a_full_segment_is_truncated_and_followed_by_a_new_one() {
     let mismatch = Wal::open(&disk, dir(), &snapshot_record(2, 10)).map(drop);
     assert!(matches!(
         mismatch,
-        Err(Error::SnapshotRecordMismatch { found: 1, .. })
+        Err(Error::SnapshotRecordMismatch { found: Term(1), .. })
     ));
 }
 
@@ -225,7 +226,7 @@ fn snapshot_records_are_valid_up_to_the_commit_index() {
     let mut wal = Wal::create(&disk, dir(), METADATA).unwrap();
     let indexes = || -> Vec<u64> {
         let (records, _) = wal::valid_snapshot_records(&*disk, dir()).unwrap();
-        records.iter().map(|record| record.index).collect()
+        records.iter().map(|record| record.index.0).collect()
     };
     assert_eq!(indexes(), [0]);
     let entries: Vec<_> = (1..=9).map(|index| entry(1, index, "x")).collect();
@@ -250,7 +251,7 @@ fn snapshot_records_are_valid_up_to_the_commit_index() {
     let refused = wal.save_snapshot_record(&incomplete);
     assert!(matches!(
         refused,
-        Err(Error::SnapshotRecordIncomplete { index: 8 })
+        Err(Error::SnapshotRecordIncomplete { index: LogIndex(8) })
     ));
 }
 
@@ -268,7 +269,7 @@ fn replaced_entries_are_not_returned_after_a_snapshot_record() {
         wal.save_snapshot_record(&snapshot_record(2, 7)).unwrap();
         drop(wal);
         let (_, recovered) = Wal::open(&disk, dir(), &snapshot_record(2, 7)).unwrap();
-        let indexes: Vec<u64> = recovered.entries.iter().map(|entry| entry.index).collect();
+        let indexes: Vec<u64> = recovered.entries.iter().map(|entry| entry.index.0).collect();
         assert_eq!(indexes, wanted, "{replaced:?}");
     };
     check(&[entry(2, 6, "new"), entry(2, 7, "new")], &[]);
@@ -304,11 +305,11 @@ fn released_segments_are_purged_oldest_first() {
     // The names of the segments have the indexes 0, 2, 3, 4, 5, 6 and 7.
     let purge = |max| wal::purge(&memory, dir(), max).unwrap().len();
     assert_eq!(purge(1), 0, "all segments are locked");
-    wal.release_to(0);
-    wal.release_to(2);
+    wal.release_to(LogIndex::ZERO);
+    wal.release_to(LogIndex(2));
     assert_eq!(purge(1), 0, "the first segment holds entry 1");
     wal.save_snapshot_record(&snapshot_record(1, 4)).unwrap();
-    wal.release_to(4);
+    wal.release_to(LogIndex(4));
     assert_eq!(purge(0), 0, "0 removes nothing");
     assert_eq!(purge(6), 1);
     assert_eq!(purge(1), 1, "the segment with index 3 is locked");
@@ -316,7 +317,13 @@ fn released_segments_are_purged_oldest_first() {
     assert_eq!(left[0], "0000000000000002-0000000000000003.wal");
     drop(wal);
     let early = open(&disk).map(drop);
-    assert!(matches!(early, Err(Error::NoSegment { index: 0, .. })));
+    assert!(matches!(
+        early,
+        Err(Error::NoSegment {
+            index: LogIndex::ZERO,
+            ..
+        })
+    ));
     let (_, recovered) = Wal::open(&disk, dir(), &snapshot_record(1, 4)).unwrap();
     assert_eq!(recovered.entries, [entry(1, 5, "x"), entry(1, 6, "x")]);
 }
@@ -327,7 +334,7 @@ fn a_new_wal_is_created_together_with_its_first_entries() {
     let disk = memory.shared();
     let first = [entry(1, 1, "add member")];
     let wal = Wal::create_with(&disk, dir(), METADATA, Some(&state(1, 0, 1)), &first).unwrap();
-    assert_eq!(wal.last_index(), 1);
+    assert_eq!(wal.last_index(), LogIndex(1));
     let crashed = memory.crash(0, disk::mem::CrashMode::LoseUnsynced).shared();
     let (_, recovered) = open(&crashed).unwrap();
     assert_eq!(recovered.entries, first);
@@ -376,7 +383,10 @@ fn a_check_summarizes_the_records() {
         .unwrap();
     wal.save_snapshot_record(&snapshot_record(1, 1)).unwrap();
     let summary = wal::check(&memory, dir()).unwrap();
-    assert_eq!((summary.records, summary.entries, summary.last_index), (7, 2, 2));
+    assert_eq!(
+        (summary.records, summary.entries, summary.last_index),
+        (7, 2, LogIndex(2))
+    );
     assert_eq!(
         summary.snapshot_records,
         [SnapshotRecord::default(), snapshot_record(1, 1)]

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use disk::Disk;
 use disk::mem::{CrashMode, MemDisk};
+use types::{LogIndex, MemberId, Term};
 use wal::{Entry, Error, HardState, SpareJob, Wal, snapfile};
 
 use crate::common::*;
@@ -19,11 +20,11 @@ fn snap_dir() -> &'static Path {
 /// The content that a member finds at its start.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
-    entries: BTreeMap<u64, Entry>,
+    entries: BTreeMap<LogIndex, Entry>,
     /// The term, and the candidate that got the vote.
-    vote: (u64, u64),
+    vote: (Term, MemberId),
     /// Term and index of the newest snapshot.
-    snapshot: (u64, u64),
+    snapshot: (Term, LogIndex),
 }
 
 #[derive(Debug)]
@@ -53,11 +54,11 @@ impl Op {
                 now.vote = (state.term, state.vote);
             }
             Op::LocalSnapshot(term, index) => {
-                now.snapshot = (*term, *index);
-                now.entries = now.entries.split_off(&(index + 1));
+                now.snapshot = (Term(*term), LogIndex(*index));
+                now.entries = now.entries.split_off(&LogIndex(index + 1));
             }
             Op::ReceivedSnapshot(term, index) => {
-                now.snapshot = (*term, *index);
+                now.snapshot = (Term(*term), LogIndex(*index));
                 now.entries.clear();
             }
             Op::Spare | Op::Purge | Op::Restart => {}
@@ -107,7 +108,7 @@ fn empty_disk() -> MemDisk {
 fn open_newest(memory: &MemDisk) -> Result<(Wal, Model), Error> {
     let (records, _) = wal::valid_snapshot_records(memory, dir())?;
     let newest = records.last().cloned().unwrap_or_default();
-    if newest.index > 0 {
+    if newest.index > LogIndex::ZERO {
         let name = format!("{:016x}-{:016x}.snap", newest.term, newest.index);
         snapfile::read(memory, &snap_dir().join(name))?;
     }
@@ -152,7 +153,7 @@ impl Run<'_> {
             Op::LocalSnapshot(term, index) => {
                 snapfile::write(memory, snap_dir(), &file(*term, *index))?;
                 wal.save_snapshot_record(&snapshot_record(*term, *index))?;
-                wal.release_to(*index);
+                wal.release_to(LogIndex(*index));
             }
             Op::ReceivedSnapshot(term, index) => {
                 snapfile::write(memory, snap_dir(), &file(*term, *index))?;
@@ -183,8 +184,8 @@ impl Run<'_> {
 
 fn file(term: u64, index: u64) -> snapfile::Snapshot {
     snapfile::Snapshot {
-        index,
-        term,
+        index: LogIndex(index),
+        term: Term(term),
         conf_state: snapshot_record(term, index).conf_state.unwrap(),
         data: "{}".into(),
     }
@@ -193,7 +194,7 @@ fn file(term: u64, index: u64) -> snapfile::Snapshot {
 /// The snapshot, the vote, and the terms and indexes of the entries.
 fn brief(model: &Model) -> String {
     let entries = model.entries.values().map(|entry| (entry.term, entry.index));
-    let entries: Vec<(u64, u64)> = entries.collect();
+    let entries: Vec<(Term, LogIndex)> = entries.collect();
     format!("{:?} {:?} {entries:?}", model.snapshot, model.vote)
 }
 
@@ -287,10 +288,10 @@ fn run_all(memory: &MemDisk, reopen: bool, context: &str) -> (usize, usize) {
         }
     }
     check_crashes(memory, std::slice::from_ref(&model), context);
-    let last: Vec<u64> = model.entries.keys().copied().collect();
+    let last: Vec<u64> = model.entries.keys().map(|index| index.0).collect();
     assert_eq!(
         (model.snapshot, last),
-        ((3, 23), vec![24, 25, 26, 27]),
+        ((Term(3), LogIndex(23)), vec![24, 25, 26, 27]),
         "{context}"
     );
     (run.failures, run.poisoned)

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use disk::Disk;
 use disk::mem::{CrashMode, MemDisk};
+use types::{LogIndex, Term};
 use wal::Error;
 use wal::snapfile::{self, Snapshot};
 
@@ -15,8 +16,8 @@ fn dir() -> &'static Path {
 
 fn snapshot(term: u64, index: u64, data: &'static str) -> Snapshot {
     Snapshot {
-        index,
-        term,
+        index: LogIndex(index),
+        term: Term(term),
         conf_state: snapshot_record(term, index).conf_state.unwrap(),
         data: data.into(),
     }
@@ -37,7 +38,7 @@ fn newest(memory: &MemDisk) -> Option<(u64, u64)> {
     let mut read = files
         .iter()
         .flat_map(|name| snapfile::read(memory, &dir().join(name)));
-    read.next().map(|snapshot| (snapshot.term, snapshot.index))
+    read.next().map(|snapshot| (snapshot.term.0, snapshot.index.0))
 }
 
 fn snapshot_files(memory: &MemDisk) -> Vec<String> {
@@ -103,7 +104,7 @@ fn the_error_about_a_damaged_file_names_the_defect() {
 fn purge_removes_the_oldest_snapshot_files_and_no_received_data_file() {
     let memory = written(&[(1, 1), (1, 2), (2, 1), (2, 3)]);
     for index in 1..=3 {
-        put(&memory, &snapfile::db_path(dir(), index), b"db");
+        put(&memory, &snapfile::db_path(dir(), LogIndex(index)), b"db");
     }
     for other in ["db", "0000000000000001-0000000000000001.snap.broken"] {
         put(&memory, &dir().join(other), b"other");
@@ -116,7 +117,7 @@ fn purge_removes_the_oldest_snapshot_files_and_no_received_data_file() {
         "0000000000000001-0000000000000002.snap",
     ];
     assert_eq!(file_names(&removed), want);
-    let released = snapfile::release_db(&memory, dir(), 3).unwrap();
+    let released = snapfile::release_db(&memory, dir(), LogIndex(3)).unwrap();
     assert_eq!(
         file_names(&released),
         ["0000000000000001.snap.db", "0000000000000002.snap.db"]

@@ -1,7 +1,8 @@
-//! Damage in a WAL: `open` repairs an interrupted write at the end, and refuses everything else.
+//! Damage in a WAL: `open` repairs what a crash can leave in the last segment, and refuses everything else.
 
 use disk::mem::MemDisk;
 use disk::{Disk, Open};
+use types::LogIndex;
 use wal::{Error, Wal};
 
 use crate::common::*;
@@ -384,8 +385,8 @@ fn a_gap_between_entries_is_refused() {
         matches!(
             error,
             Error::Gap {
-                last: 1,
-                found: 3,
+                last: LogIndex(1),
+                found: LogIndex(3),
                 ..
             }
         ),

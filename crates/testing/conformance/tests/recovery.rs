@@ -467,7 +467,7 @@ fn an_encrypted_target_continues_a_survivor_replaces_all_members_and_goes_back_i
     assert_eq!(all_keys(&cluster, 0)["kvs"], third["kvs"]);
 
     let fourth = archived(&cluster, 0, "secret-fourth");
-    lose_all_and_go_back(cluster, &identity, [first, second, fourth]);
+    lose_all_and_go_back(cluster, &identity, first, second, fourth);
 }
 
 #[test]
@@ -554,7 +554,7 @@ fn the_history_from_before_a_restore_does_not_replace_the_writes_after_it() {
 }
 
 /// The first two states are those of the original cluster, and the last is that of its successor.
-fn lose_all_and_go_back(mut cluster: Cluster, identity: &str, [first, second, fourth]: [Value; 3]) {
+fn lose_all_and_go_back(mut cluster: Cluster, identity: &str, first: Value, second: Value, fourth: Value) {
     kill(&mut cluster, &[0]);
     fs::remove_dir_all(cluster.members[0].data()).expect("removed");
     refuses(&cluster, 0, identity, "choose one of the clusters");

@@ -6,6 +6,7 @@ use api::error::{self, Status};
 use api::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message;
+use types::{LogIndex, Revision};
 
 use crate::auth_model::{Caller, Users};
 use crate::client::{Op, PendingRequest};
@@ -40,9 +41,9 @@ pub struct RequestOrigin {
     /// The node that received the request.
     pub node_index: usize,
     /// The applied index of that member.
-    pub applied: u64,
+    pub applied: LogIndex,
     /// The commit index. A linearizable read must see it.
-    pub committed: u64,
+    pub committed: LogIndex,
 }
 
 /// Whether a request was rejected because of its user, and so had no effect.
@@ -79,14 +80,16 @@ impl Simulation {
             identity,
             node_index,
             applied: self.applied(node_index),
-            committed: self.state_checker.entries() as u64,
+            committed: self.state_checker.committed(),
         }
     }
 
     /// The applied index of the view that readers of a member see.
-    fn applied(&self, node_index: usize) -> u64 {
+    fn applied(&self, node_index: usize) -> LogIndex {
         let running = self.nodes[node_index].running.as_ref();
-        running.map_or(0, |running| running.member.views.peek().applied_index)
+        running.map_or(LogIndex::ZERO, |running| {
+            running.member.views.peek().applied_index
+        })
     }
 
     /// The running member with the lowest applied index.
@@ -153,11 +156,11 @@ impl Simulation {
                 let header = pb::RangeResponse::decode(answer.clone())
                     .unwrap_or_default()
                     .header;
-                let revision = header.map_or(0, |header| header.revision);
+                let revision = Revision(header.map_or(0, |header| header.revision));
                 let last = model.index_of(revision + 1) - 1;
                 model.index_of(revision).max(origin.committed)..=last.min(applied)
             }
-            _ => origin.applied..=self.state_checker.entries() as u64,
+            _ => origin.applied..=self.state_checker.committed(),
         };
         callers.any(|(_, caller)| {
             let mut cluster_states = model.cluster_states(checked.clone());
@@ -194,8 +197,7 @@ impl Simulation {
             return self.may_refuse_token(origin);
         }
         self.callers(origin).any(|(_, caller)| {
-            let mut cluster_states =
-                model.cluster_states(origin.applied..=self.state_checker.entries() as u64);
+            let mut cluster_states = model.cluster_states(origin.applied..=self.state_checker.committed());
             cluster_states.any(|cluster| {
                 // A slow read is rejected after any change of users and roles, even if authentication was disabled in
                 // between.
@@ -210,7 +212,8 @@ impl Simulation {
     fn may_refuse_token(&self, origin: &RequestOrigin) -> bool {
         let (granted, applied) = (origin.identity.granted_at(), self.applied(origin.node_index));
         let running = self.nodes[origin.node_index].running.as_ref();
-        let knows = running.is_some_and(|running| granted == 0 || running.tokens_since < granted);
+        let knows =
+            running.is_some_and(|running| granted == LogIndex::ZERO || running.tokens_since < granted);
         let mut cluster_states = self
             .state_checker
             .model

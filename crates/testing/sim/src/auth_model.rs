@@ -10,6 +10,7 @@ use api::etcdserverpb::request_op::Request;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use types::{LeaseId, LogIndex};
 
 use crate::model::ClusterState;
 
@@ -57,7 +58,7 @@ impl Users {
     }
 
     /// Applies an entry that grants a token. The token contains the index of the entry before it.
-    pub fn grant_token(&mut self, request: &pb::InternalAuthenticateRequest, index: u64) {
+    pub fn grant_token(&mut self, request: &pb::InternalAuthenticateRequest, index: LogIndex) {
         if self.enabled && self.users.contains_key(&request.name) && !request.simple_token.is_empty() {
             let token = format!("{}.{}", request.simple_token, index - 1);
             self.tokens.insert(token, request.name.clone());
@@ -303,7 +304,7 @@ impl ClusterState {
                 Request::RequestTxn(_) => continue,
             });
         }
-        let leases = leases.iter().filter_map(|id| self.leases.get(id));
+        let leases = leases.iter().filter_map(|id| self.leases.get(&LeaseId(*id)));
         let leased = leases.flat_map(|lease| &lease.keys);
         ranges.extend(leased.map(|key| Range::new(Type::Write, key, b"")));
         ranges

@@ -11,6 +11,7 @@ use api::method::Method;
 use bytes::Bytes;
 use member::frontend::Token;
 use prost::Message;
+use types::{LeaseId, Revision};
 
 use crate::auth_checker::RequestOrigin;
 use crate::identity::Account;
@@ -38,7 +39,7 @@ pub struct Client {
     pub sends_bursts: bool,
     name: usize,
     values: u64,
-    leases: Vec<i64>,
+    leases: Vec<LeaseId>,
     rng: fastrand::Rng,
 }
 
@@ -55,9 +56,9 @@ pub struct PendingRequest {
     pub since: Instant,
     pub origin: RequestOrigin,
     /// The newest revision that any client had seen when the request was sent. The response must be at least as new.
-    pub floor: i64,
+    pub floor: Revision,
     /// The newest revision that serializable reads of that process had shown when the request was sent.
-    pub serializable_floor: i64,
+    pub serializable_floor: Revision,
     /// The call in the key's history, if its linearizability is checked.
     pub open: Option<OpenCall>,
 }
@@ -178,14 +179,14 @@ fn operator(state_checker: &StateChecker, rng: &mut fastrand::Rng) -> Op {
     };
     if rng.u8(0..4) > 0 {
         let request = pb::MemberUpdateRequest {
-            id: *id,
+            id: id.0,
             peer_ur_ls: member.peer_urls.clone(),
         };
         return Op::Members(Method::MemberUpdate, request.encode_to_vec().into());
     }
     Op::Alarm(pb::AlarmRequest {
         action: AlarmAction::Activate as i32,
-        member_id: *id,
+        member_id: id.0,
         alarm: pb::AlarmType::Nospace as i32,
     })
 }
@@ -196,13 +197,13 @@ pub fn disarm(state_checker: &StateChecker, rng: &mut fastrand::Rng) -> Op {
     let (alarm, member_id) = alarm.unwrap_or_default();
     Op::Alarm(pb::AlarmRequest {
         action: AlarmAction::Deactivate as i32,
-        member_id,
+        member_id: member_id.0,
         alarm,
     })
 }
 
 impl Client {
-    pub fn new(name: usize, (node_index, front): (usize, usize), plan: &Plan) -> Client {
+    pub fn new(name: usize, node_index: usize, front: usize, plan: &Plan) -> Client {
         Client {
             node_index,
             front,
@@ -287,7 +288,7 @@ impl Client {
             0..40 => {
                 let lease = match self.leases.is_empty() || rng.u8(0..4) > 0 {
                     true => 0,
-                    false => self.leases[rng.usize(0..self.leases.len())],
+                    false => self.leases[rng.usize(0..self.leases.len())].0,
                 };
                 Op::Put(pb::PutRequest {
                     key: key(rng),
@@ -320,8 +321,8 @@ impl Client {
             }
             90..93 => Op::Compact(pb::CompactionRequest {
                 revision: match state_checker.model.newest_deletion() {
-                    Some(deleted) if rng.u8(0..3) == 0 => deleted,
-                    _ => (state_checker.model.revision - rng.i64(0..60)).max(1),
+                    Some(deleted) if rng.u8(0..3) == 0 => deleted.0,
+                    _ => (state_checker.model.revision.0 - rng.i64(0..60)).max(1),
                 },
                 physical: rng.bool(),
             }),
@@ -331,12 +332,12 @@ impl Client {
                 id: 0,
             }),
             97..99 => match self.leases.pop() {
-                Some(id) => Op::Revoke(pb::LeaseRevokeRequest { id }),
+                Some(id) => Op::Revoke(pb::LeaseRevokeRequest { id: id.0 }),
                 None => self.txn(state_checker, rng),
             },
             99 => Op::Defragment,
             100..103 => Op::Hash(pb::HashKvRequest {
-                revision: (state_checker.model.revision - rng.i64(0..30)).max(0),
+                revision: (state_checker.model.revision.0 - rng.i64(0..30)).max(0),
             }),
             _ => operator(state_checker, rng),
         }
@@ -344,8 +345,10 @@ impl Client {
 
     fn txn(&mut self, state_checker: &StateChecker, rng: &mut fastrand::Rng) -> Op {
         let key = key(rng);
-        let seen = state_checker.model.range(&key, b"", i64::MAX);
-        let revision = seen.first().map_or(0, |(_, version)| version.revision);
+        let seen = state_checker.model.range(&key, b"", Revision::MAX);
+        let revision = seen
+            .first()
+            .map_or(Revision::ZERO, |(_, version)| version.revision);
         let revision = if rng.u8(0..5) == 0 { revision + 1 } else { revision };
         let request = |request| pb::RequestOp {
             request: Some(request),
@@ -356,7 +359,7 @@ impl Client {
                 result: CompareResult::Equal as i32,
                 target: CompareTarget::Mod as i32,
                 key: key.clone(),
-                target_union: Some(TargetUnion::ModRevision(revision)),
+                target_union: Some(TargetUnion::ModRevision(revision.0)),
                 ..pb::Compare::default()
             }],
             success: vec![
@@ -385,13 +388,13 @@ impl Client {
         pending: &PendingRequest,
         answer: &Bytes,
         state_checker: &mut StateChecker,
-        serializable_revisions: &mut i64,
-    ) -> Result<Option<i64>, String> {
+        serializable_revisions: &mut Revision,
+    ) -> Result<Option<Revision>, String> {
         let mut written = None;
         let in_context =
             |violation: String| format!("client {}: {}: {violation}", self.name, pending.op.describe());
         let bad = |error: prost::DecodeError| error.to_string();
-        let newer = |revision: i64, changed: bool| match revision > pending.floor
+        let newer = |revision: Revision, changed: bool| match revision > pending.floor
             || (!changed && revision == pending.floor)
         {
             true => Ok(()),
@@ -462,9 +465,9 @@ impl Client {
             Op::Grant(grant) => {
                 let response = pb::LeaseGrantResponse::decode(answer.clone()).map_err(bad)?;
                 state_checker
-                    .check_granted_lease(response.id, grant.ttl)
+                    .check_granted_lease(LeaseId(response.id), grant.ttl)
                     .map_err(in_context)?;
-                self.leases.push(response.id);
+                self.leases.push(LeaseId(response.id));
                 if self.leases.len() > 4 {
                     self.leases.remove(0);
                 }
@@ -472,7 +475,7 @@ impl Client {
             Op::Hash(hash) => {
                 let response = pb::HashKvResponse::decode(answer.clone()).map_err(bad)?;
                 state_checker
-                    .check_hash(hash.revision, &response)
+                    .check_hash(Revision(hash.revision), &response)
                     .map_err(in_context)?;
             }
             Op::Authenticate(_) => {
@@ -489,13 +492,14 @@ impl Client {
         &self,
         txn: &pb::TxnRequest,
         response: &pb::TxnResponse,
-        revision: i64,
+        revision: Revision,
         state_checker: &StateChecker,
     ) -> Result<(), String> {
         let compare = &txn.compare[0];
         let Some(TargetUnion::ModRevision(expected)) = compare.target_union else {
             return Ok(());
         };
+        let expected = Revision(expected);
         if response.succeeded {
             for op in &txn.success {
                 if let Some(Request::RequestPut(put)) = &op.request {
@@ -503,7 +507,7 @@ impl Client {
                 }
             }
             let before = state_checker.model.before(&compare.key, revision);
-            let was = before.map_or(0, |version| version.revision);
+            let was = before.map_or(Revision::ZERO, |version| version.revision);
             return match was == expected {
                 true => Ok(()),
                 false => Err(format!(
@@ -512,7 +516,9 @@ impl Client {
             };
         }
         let found = state_checker.model.range(&compare.key, b"", revision);
-        let is = found.first().map_or(0, |(_, version)| version.revision);
+        let is = found
+            .first()
+            .map_or(Revision::ZERO, |(_, version)| version.revision);
         if is == expected {
             return Err(format!(
                 "the txn failed, although the mod revision was {expected}"
@@ -528,12 +534,12 @@ impl Client {
     }
 }
 
-fn revision_of(header: Option<pb::ResponseHeader>) -> i64 {
-    header.map_or(0, |header| header.revision)
+fn revision_of(header: Option<pb::ResponseHeader>) -> Revision {
+    Revision(header.map_or(0, |header| header.revision))
 }
 
 /// Fails unless the model has the value of a put at the revision of its response.
-fn made(state_checker: &StateChecker, put: &pb::PutRequest, revision: i64) -> Result<(), String> {
+fn made(state_checker: &StateChecker, put: &pb::PutRequest, revision: Revision) -> Result<(), String> {
     let found = state_checker.model.version_at(&put.key, revision);
     match found.and_then(|version| version.value.as_deref()) == Some(put.value.as_ref()) {
         true => Ok(()),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use api::method::Method;
 use bytes::Bytes;
 use member::frontend::{Context, Outcome, Token};
+use types::{LeaseId, LogIndex, MemberId, Revision};
 
 use crate::actor::{Actor, Caller, Connection};
 use crate::auth_checker;
@@ -185,7 +186,7 @@ impl Simulation {
         self.trace
             .count_many(Counter::MixedReleaseRequests, is_mixed.into());
         if let Op::Revoke(revoke) = &op {
-            self.requested_revocations.insert(revoke.id);
+            self.requested_revocations.insert(LeaseId(revoke.id));
         }
         let token = running.token(front, Caller::Actor(Actor::Client(client)));
         let open = op.register().map(|key| self.histories.begin(key.clone()));
@@ -313,7 +314,7 @@ impl Simulation {
     }
 
     /// Checks for a sample of the acknowledged writes that they would survive a power failure of all machines.
-    fn check_durable(&mut self, revision: i64) -> Result<(), String> {
+    fn check_durable(&mut self, revision: Revision) -> Result<(), String> {
         if self.rng.u8(0..DURABILITY_CHECK_ONE_IN) > 0 {
             return Ok(());
         }
@@ -322,7 +323,7 @@ impl Simulation {
         let Some((term, _)) = self.state_checker.entry_terms(index) else {
             return Ok(());
         };
-        let holders = |id: &u64| match self.node_of_member.get(id) {
+        let holders = |id: &MemberId| match self.node_of_member.get(id) {
             Some(&node_index) => {
                 let node = &self.nodes[node_index];
                 // A damaged disk belongs to the minority that a quorum tolerates.
@@ -337,13 +338,17 @@ impl Simulation {
         // after it.
         let model = &self.state_checker.model;
         let then = model.cluster_state_at(index).map(|cluster| &cluster.membership);
-        let before = (1..index).rev().take(COMMITTED_TOGETHER_MAX).find_map(|index| {
-            let membership = &model.cluster_state_at(index)?.membership;
-            (Some(membership) != then).then_some(membership)
-        });
+        let before = LogIndex(1)
+            .until(index)
+            .rev()
+            .take(COMMITTED_TOGETHER_MAX)
+            .find_map(|index| {
+                let membership = &model.cluster_state_at(index)?.membership;
+                (Some(membership) != then).then_some(membership)
+            });
         let memberships = [before, then, Some(&model.cluster.membership)];
         let survives = memberships.into_iter().flatten().any(|membership| {
-            let voters: Vec<u64> = membership.voters().collect();
+            let voters: Vec<MemberId> = membership.voters().collect();
             voters
                 .iter()
                 .filter(|id| holders(id))

@@ -14,6 +14,7 @@ use api::etcdserverpb as pb;
 use api::method::Method;
 use disk::mem::{CrashMode, MemDisk};
 use prost::Message;
+use types::MemberId;
 
 use crate::actor::Actor;
 use crate::client::Op;
@@ -32,11 +33,11 @@ pub enum DiskHealth {
     Lying,
     /// A write of the member with this ID may fail and leave half a record. The member then repairs the WAL. If the
     /// machine crashes before the repair, the WAL stays damaged.
-    Failing(u64),
+    Failing(MemberId),
     /// A file is damaged. The member may not have noticed it.
     Damaged(Box<Damage>),
     /// The member with this ID will never run again.
-    Lost(u64),
+    Lost(MemberId),
     /// The disk is empty and waits for a new member.
     Replacing,
 }
@@ -54,7 +55,7 @@ impl DiskHealth {
 /// Damage to the disk of a member.
 #[derive(Debug)]
 pub struct Damage {
-    id: u64,
+    id: MemberId,
     /// The WAL before the damage. `None` if unsynced records may be missing for another reason.
     before: Option<WalContent>,
     undetectable: bool,
@@ -149,7 +150,7 @@ pub(crate) fn corrupt_running_disk(sim: &mut Simulation, node_index: usize) {
 pub(crate) fn record_damage(
     sim: &mut Simulation,
     node_index: usize,
-    id: u64,
+    id: MemberId,
     before: Option<WalContent>,
     corruption: &Corruption,
 ) {
@@ -360,12 +361,12 @@ fn check_files(sim: &mut Simulation, node_index: usize) {
     }
 }
 
-fn remove(sim: &mut Simulation, node_index: usize, id: u64) {
+fn remove(sim: &mut Simulation, node_index: usize, id: MemberId) {
     let Some((_, members)) = faults::members(sim) else {
         return;
     };
     if members.iter().any(|member| member.id == id) {
-        let request = pb::MemberRemoveRequest { id }.encode_to_vec();
+        let request = pb::MemberRemoveRequest { id: id.0 }.encode_to_vec();
         return ask(sim, Method::MemberRemove, request);
     }
     sim.vacate(node_index);
@@ -394,7 +395,7 @@ fn replace(sim: &mut Simulation, node_index: usize) {
         Some(member) if sim.nodes[node_index].vacant => faults::join(sim, node_index, member.id),
         Some(member) if member.is_learner => {
             if let Some(leader) = faults::leader(sim) {
-                let request = pb::MemberPromoteRequest { id: member.id }.encode_to_vec();
+                let request = pb::MemberPromoteRequest { id: member.id.0 }.encode_to_vec();
                 sim.send_as_operator(leader, Op::Members(Method::MemberPromote, request.into()));
             }
         }
@@ -457,7 +458,7 @@ mod tests {
         let disk = sim.nodes[0].disk.clone();
         disk.fail_at(disk.steps(), 5);
         disk.fail_at(disk.steps() + 1, 5);
-        sim.nodes[0].health = DiskHealth::Failing(1);
+        sim.nodes[0].health = DiskHealth::Failing(MemberId(1));
         assert!(may_run(&mut sim, 0) && sim.nodes[0].health.is_healthy());
         disk.shared().create_dir_all("/new".as_ref()).unwrap();
     }

@@ -2,10 +2,11 @@
 
 use disk::mem::{CrashMode, MemDisk};
 use member::Config;
+use types::{LogIndex, Term};
 use wal::{EntryKind, Record, Records};
 
 /// Whether the disk would still hold an entry after a crash, in the WAL or in a snapshot.
-pub fn is_durable(disk: &MemDisk, config: &Config, index: u64, term: u64) -> bool {
+pub fn is_durable(disk: &MemDisk, config: &Config, index: LogIndex, term: Term) -> bool {
     let left = disk.crash(0, CrashMode::LoseUnsynced);
     let Ok(mut records) = Records::open(&left, &config.wal_dir()) else {
         return false;

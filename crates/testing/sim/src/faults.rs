@@ -12,6 +12,7 @@ use disk::Disk;
 use disk::mem::CrashMode;
 use member::{Join, Router, ToRaft};
 use prost::Message;
+use types::MemberId;
 
 use crate::client::Op;
 use crate::corruption_scenario;
@@ -538,7 +539,7 @@ fn full_disk(sim: &mut Simulation, node_index: usize) {
 }
 
 fn transfer(sim: &mut Simulation, node_index: usize) {
-    let voters: Vec<u64> = sim.node_of_member.keys().copied().collect();
+    let voters: Vec<MemberId> = sim.node_of_member.keys().copied().collect();
     let Some(to) = sim.rng.choice(voters) else {
         return;
     };
@@ -551,7 +552,7 @@ fn transfer(sim: &mut Simulation, node_index: usize) {
         sim,
         node_index,
         Method::MoveLeader,
-        pb::MoveLeaderRequest { target_id: to }.encode_to_vec(),
+        pb::MoveLeaderRequest { target_id: to.0 }.encode_to_vec(),
     );
 }
 
@@ -601,7 +602,7 @@ pub(crate) fn promote(sim: &mut Simulation) {
     let Some(learner) = members.iter().find(|member| member.is_learner) else {
         return;
     };
-    let request = pb::MemberPromoteRequest { id: learner.id };
+    let request = pb::MemberPromoteRequest { id: learner.id.0 };
     if let Some(leader) = leader(sim) {
         report(
             sim,
@@ -627,7 +628,7 @@ pub(crate) fn remove(sim: &mut Simulation, at: usize) {
         return;
     };
     let voters = members.iter().filter(|member| !member.is_learner).count();
-    let candidates: Vec<u64> = members
+    let candidates: Vec<MemberId> = members
         .iter()
         .filter(|member| member.is_learner || voters > 3)
         .map(|member| member.id)
@@ -640,7 +641,7 @@ pub(crate) fn remove(sim: &mut Simulation, at: usize) {
         sim,
         at,
         Method::MemberRemove,
-        pb::MemberRemoveRequest { id }.encode_to_vec(),
+        pb::MemberRemoveRequest { id: id.0 }.encode_to_vec(),
     );
 }
 
@@ -659,12 +660,12 @@ pub(crate) fn members_changed(sim: &mut Simulation, method: Method, answer: &Byt
             .iter()
             .position(|node| node.vacant && node.config.advertise_peer_urls == member.peer_ur_ls);
         if let Some(node_index) = node_index {
-            join(sim, node_index, member.id);
+            join(sim, node_index, MemberId(member.id));
         }
     }
 }
 
-pub(crate) fn join(sim: &mut Simulation, node_index: usize, id: u64) {
+pub(crate) fn join(sim: &mut Simulation, node_index: usize, id: MemberId) {
     let Some((cluster_id, members)) = members(sim) else {
         return;
     };

@@ -89,7 +89,7 @@ impl Simulation {
         if let Some((id, at)) = overdue {
             let late = self.now - at;
             self.fail(format!(
-                "lease {id} of a crashed client still exists, {late:?} after its latest expiry"
+                "lease {id:?} of a crashed client still exists, {late:?} after its latest expiry"
             ));
         }
     }

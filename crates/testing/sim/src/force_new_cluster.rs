@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use disk::mem::{CrashMode, MemDisk};
 use member::Config;
+use types::{LogIndex, Term};
 use wal::{Record, Records};
 
 use crate::corruption_scenario;
@@ -45,17 +46,16 @@ pub(crate) fn begin(sim: &mut Simulation) {
     sim.event_queue
         .retain(|_, event| !matches!(event, Event::Deliver { .. } | Event::SnapshotArrival(_)));
     sim.state_checker.leaders.clear();
-    sim.raft_checker
-        .keep_committed(sim.state_checker.entries() as u64);
+    sim.raft_checker.keep_committed(sim.state_checker.committed());
     sim.nodes[survivor].config.force_new_cluster = true;
     let delay = Duration::from_millis(sim.rng.u64(10..3000));
     sim.after(delay, Event::Start(survivor));
 }
 
 /// Term and index of the last entry or snapshot record of a WAL.
-fn last(disk: &MemDisk, config: &Config) -> (u64, u64) {
+fn last(disk: &MemDisk, config: &Config) -> (Term, LogIndex) {
     let disk = disk.crash(0, CrashMode::KeepAll);
-    let (mut entry, mut snapshot) = ((0, 0), (0, 0));
+    let (mut entry, mut snapshot) = ((Term::ZERO, LogIndex::ZERO), (Term::ZERO, LogIndex::ZERO));
     if let Ok(mut records) = Records::open(&disk, &config.wal_dir()) {
         while let Ok(Some(located)) = records.next() {
             match located.record() {

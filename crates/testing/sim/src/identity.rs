@@ -11,6 +11,7 @@ use api::etcdserverpb as pb;
 use api::method::Method;
 use member::frontend::{Context, Credentials};
 use prost::Message;
+use types::LogIndex;
 
 use crate::auth_model::{Caller, ROOT, Users};
 use crate::client::Op;
@@ -63,10 +64,10 @@ impl Identity {
     }
 
     /// The index of the entry that granted a simple token, otherwise 0.
-    pub fn granted_at(&self) -> u64 {
+    pub fn granted_at(&self) -> LogIndex {
         let token = self.token.as_deref().unwrap_or_default();
         let before = token.split_once('.').and_then(|(_, index)| index.parse().ok());
-        before.map_or(0, |before: u64| before + 1)
+        LogIndex(before.map_or(0, |before: u64| before + 1))
     }
 
     /// The caller that a member with these users resolves.

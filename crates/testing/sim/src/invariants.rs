@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use api::error;
 use member::ToPeer;
+use types::{LogIndex, MemberId, Term};
 
 use crate::coverage::Counter;
 use crate::membership_model::MembershipChange;
@@ -34,7 +35,7 @@ impl Simulation {
             .last_checked
             .get(&node_index)
             .filter(|last_checked| last_checked.0 == node.incarnation);
-        let (index, revision) = before.map_or((u64::MAX, view.revision), |last_checked| {
+        let (index, revision) = before.map_or((LogIndex::MAX, view.revision), |last_checked| {
             (last_checked.1, last_checked.2)
         });
         if index == view.applied_index {
@@ -69,12 +70,14 @@ impl Simulation {
         };
         let (raft_members, entries) = running.member.raft.members();
         // The first members know each other before the raft log has an entry. A joining member has no voters at first.
-        let first = self.nodes.len() as u64 - 1;
+        let first = LogIndex(self.nodes.len() as u64 - 1);
         let (from, to) = (*entries.start(), first.max(*entries.end()));
         if raft_members.voters.is_empty() || self.state_checker.entries() < self.nodes.len() {
             return Ok(());
         }
-        let mut memberships = (from..=to).map_while(|index| self.state_checker.model.cluster_state_at(index));
+        let mut memberships = from
+            .through(to)
+            .map_while(|index| self.state_checker.model.cluster_state_at(index));
         if memberships.any(|cluster| cluster.membership.counts(&raft_members)) {
             return Ok(());
         }
@@ -85,18 +88,18 @@ impl Simulation {
         ))
     }
 
-    pub(crate) fn leader_elected(&mut self, node_index: usize, id: u64, term: u64) {
+    pub(crate) fn leader_elected(&mut self, node_index: usize, id: MemberId, term: Term) {
         self.leader_since = self.now;
         self.trace
             .log(self.now, format!("m{node_index} leads in term {term}"));
         let before = std::mem::replace(&mut self.last_leader, id);
-        if before != 0 && before != id {
+        if before != MemberId::NONE && before != id {
             self.trace.count(Counter::LeaderChanges);
         }
     }
 
     /// Counts the effects of a newly committed entry.
-    pub(crate) fn count_effect(&mut self, term: u64, effect: &Effect) {
+    pub(crate) fn count_effect(&mut self, term: Term, effect: &Effect) {
         match effect.membership_change {
             Some(MembershipChange::Learner) => self.trace.count(Counter::LearnersAdded),
             Some(MembershipChange::Voter) => self.trace.count(Counter::VotersAdded),

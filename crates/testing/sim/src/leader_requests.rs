@@ -10,6 +10,7 @@ use bytes::Bytes;
 use member::frontend::{Context, LeaseInfo, Outcome, PeerRequest, Token};
 use member::{LeaderRequest, LeaderResponse, MemberInfo, ToApply};
 use prost::Message;
+use types::MemberId;
 
 use crate::actor::Caller;
 use crate::coverage::Counter;
@@ -156,7 +157,7 @@ fn response(request: LeaderRequest, result: Result<Bytes, Status>) -> LeaderResp
 
 fn member(wire: api::etcdserverpb::Member) -> MemberInfo {
     MemberInfo {
-        id: wire.id,
+        id: MemberId(wire.id),
         name: wire.name,
         peer_urls: wire.peer_ur_ls,
         client_urls: wire.client_ur_ls,

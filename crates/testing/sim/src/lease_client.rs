@@ -10,6 +10,7 @@ use api::method::Method;
 use bytes::Bytes;
 use member::frontend::{Context, Outcome, Token};
 use prost::Message;
+use types::{LeaseId, Term};
 
 use crate::actor::{Actor, Caller, Connection};
 use crate::coverage::Counter;
@@ -23,14 +24,14 @@ const USER: &str = "lessee";
 
 #[derive(Clone, Copy, Debug)]
 pub struct HeldLease {
-    id: i64,
+    id: LeaseId,
     ttl: Duration,
     /// When the client sent the last renewal that was answered. The TTL starts no earlier.
     pub since: Instant,
     /// The number of clock jumps in the run at that time.
     jumps: u64,
     /// The newest term with a leader at that time.
-    term: u64,
+    term: Term,
     client_died: bool,
 }
 
@@ -68,7 +69,7 @@ impl LeaseClient {
     }
 
     /// The lease of a crashed client, and the time at which it must have expired.
-    pub fn overdue(&self, since: Instant, timeout: Duration) -> Option<(i64, Instant)> {
+    pub fn overdue(&self, since: Instant, timeout: Duration) -> Option<(LeaseId, Instant)> {
         let held = self.held.filter(|held| held.client_died)?;
         Some((held.id, since.max(held.since) + held.ttl + timeout))
     }
@@ -79,11 +80,11 @@ impl Simulation {
         self.trace.counted(Counter::ClockJumps)
     }
 
-    fn newest_term(&self) -> u64 {
+    fn newest_term(&self) -> Term {
         self.state_checker
             .leaders
             .last_key_value()
-            .map_or(0, |(term, _)| *term)
+            .map_or(Term::ZERO, |(term, _)| *term)
     }
 
     /// The node whose member believes that it leads, in the newest term. Without such a member, a random node.
@@ -128,7 +129,7 @@ impl Simulation {
         let front = actor.rng.usize(0..FRONTS);
         let ttl = actor.rng.i64(2..7);
         actor.grants += 1;
-        let id = 1_000_000 * (actor.name as i64 + 1) + actor.grants;
+        let id = LeaseId(1_000_000 * (actor.name as i64 + 1) + actor.grants);
         let held = HeldLease {
             id,
             ttl: Duration::from_secs(ttl.unsigned_abs()),
@@ -137,7 +138,7 @@ impl Simulation {
             term: self.newest_term(),
             client_died: false,
         };
-        let request = pb::LeaseGrantRequest { ttl, id };
+        let request = pb::LeaseGrantRequest { ttl, id: id.0 };
         let Some((at, local)) = self.connect(node_index, front, Actor::LeaseClient(lease_client)) else {
             return;
         };
@@ -189,9 +190,12 @@ impl Simulation {
             return;
         };
         let Some(answer) = answer else { return };
-        let id = pb::LeaseGrantResponse::decode(answer).map_or(0, |answer| answer.id);
+        let id = LeaseId(pb::LeaseGrantResponse::decode(answer).map_or(0, |answer| answer.id));
         if id != held.id {
-            return self.fail(format!("m{node_index} grants lease {id} instead of {}", held.id));
+            return self.fail(format!(
+                "m{node_index} grants lease {id:?} instead of {:?}",
+                held.id
+            ));
         }
         if self.state_checker.model.cluster.leases.contains_key(&id) {
             actor.held = Some(held);
@@ -242,7 +246,7 @@ impl Simulation {
         else {
             return self.end_renewals(lease_client);
         };
-        let request = pb::LeaseKeepAliveRequest { id: held.id };
+        let request = pb::LeaseKeepAliveRequest { id: held.id.0 };
         let sent = (self.now, jumps);
         self.lease_clients[lease_client].renewals.push_back(sent);
         running.fronts[front].stream_message(token, request.encode_to_vec().into(), local);
@@ -313,7 +317,7 @@ impl Simulation {
         let (Some((since, jumps)), Some(held)) = (actor.renewals.pop_front(), &mut actor.held) else {
             return;
         };
-        if answer.id != held.id {
+        if LeaseId(answer.id) != held.id {
             return;
         }
         let id = held.id;
@@ -329,13 +333,13 @@ impl Simulation {
         }
         if self.state_checker.model.cluster.leases.contains_key(&id) {
             self.fail(format!(
-                "m{node_index} reports lease {id} as expired, but it still exists"
+                "m{node_index} reports lease {id:?} as expired, but it still exists"
             ));
         }
     }
 
     /// Checks that a lease did not expire too early.
-    pub(crate) fn lease_ended(&mut self, id: i64) {
+    pub(crate) fn lease_ended(&mut self, id: LeaseId) {
         let fastest = self.nodes.iter().map(|node| node.rate.max(node.rate_before));
         let fastest = fastest.fold(1.0, f64::max);
         let (now, jumps) = (self.now, self.clock_jumps());
@@ -350,7 +354,7 @@ impl Simulation {
         // A lease may end early if a member's clock runs fast or has jumped.
         if had < held.ttl.div_f64(fastest) && held.jumps == jumps {
             return self.fail(format!(
-                "lease {id} with a TTL of {:?} expired {had:?} after a successful renewal",
+                "lease {id:?} with a TTL of {:?} expired {had:?} after a successful renewal",
                 held.ttl
             ));
         }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::etcdserverpb as pb;
 use api::raftpb::{ConfChange, ConfChangeType};
 use prost::Message;
+use types::MemberId;
 
 /// The number of learners that a cluster may have: the default of `--max-learners`.
 const LEARNERS_MAX: usize = 1;
@@ -24,7 +25,7 @@ pub enum MembershipChange {
     Learner,
     Voter,
     Promoted,
-    Removed(u64),
+    Removed(MemberId),
     Updated,
     /// Rejected when applied.
     Refused,
@@ -32,15 +33,15 @@ pub enum MembershipChange {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
-    pub members: BTreeMap<u64, Member>,
+    pub members: BTreeMap<MemberId, Member>,
     /// The IDs of removed members.
-    pub removed: BTreeSet<u64>,
+    pub removed: BTreeSet<MemberId>,
     /// The cluster version.
     pub version: String,
 }
 
 impl Membership {
-    pub fn voters(&self) -> impl Iterator<Item = u64> {
+    pub fn voters(&self) -> impl Iterator<Item = MemberId> {
         let voting = self.members.iter().filter(|(_, member)| !member.is_learner);
         voting.map(|(id, _)| *id)
     }
@@ -57,7 +58,7 @@ impl Membership {
         let Ok(change) = ConfChange::decode(data) else {
             return MembershipChange::Refused;
         };
-        let id = change.node_id();
+        let id = MemberId(change.node_id());
         if self.removed.contains(&id) {
             return MembershipChange::Refused;
         }
@@ -75,7 +76,7 @@ impl Membership {
             return MembershipChange::Refused;
         };
         let urls = context.member.peer_urls;
-        let taken = |except: Option<u64>| {
+        let taken = |except: Option<MemberId>| {
             let mut others = self.members.iter().filter(|(other, _)| Some(**other) != except);
             others.any(|(_, member)| member.peer_urls.iter().any(|url| urls.contains(url)))
         };
@@ -125,7 +126,7 @@ impl Membership {
             self.version.clone_from(&set.ver);
         }
         if let Some(set) = &request.cluster_member_attr_set
-            && let Some(member) = self.members.get_mut(&set.member_id)
+            && let Some(member) = self.members.get_mut(&MemberId(set.member_id))
         {
             let attributes = set.member_attributes.clone().unwrap_or_default();
             member.name = attributes.name;
@@ -135,7 +136,7 @@ impl Membership {
 
     /// Compares a member's view of the cluster with the model.
     pub fn same(&self, other: &member::ClusterInfo) -> Result<(), String> {
-        let members: BTreeMap<u64, Member> = other
+        let members: BTreeMap<MemberId, Member> = other
             .members
             .iter()
             .map(|member| {

@@ -11,6 +11,7 @@ use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
 use prost::Message;
+use types::{LeaseId, LogIndex, MemberId, Revision};
 
 use crate::auth_model::{Caller, Users};
 use crate::membership_model::{Membership, MembershipChange};
@@ -26,15 +27,15 @@ pub(crate) const CORRUPT: i32 = 2;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version {
     /// The revision of the write.
-    pub revision: i64,
+    pub revision: Revision,
     /// `None` for a deletion.
     pub value: Option<Vec<u8>>,
     /// The revision at which the key was created.
-    pub create: i64,
+    pub create: Revision,
     /// The number of writes since the creation.
     pub version: i64,
     /// The ID of the lease, or 0.
-    pub lease: i64,
+    pub lease: LeaseId,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,9 +48,9 @@ pub struct Lease {
 /// The state besides the keys. Versions of it share the parts that did not change.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterState {
-    pub leases: Rc<BTreeMap<i64, Lease>>,
+    pub leases: Rc<BTreeMap<LeaseId, Lease>>,
     /// The active alarms, by kind and member.
-    pub alarms: Rc<BTreeSet<(i32, u64)>>,
+    pub alarms: Rc<BTreeSet<(i32, MemberId)>>,
     pub membership: Rc<Membership>,
     pub users: Rc<Users>,
 }
@@ -59,9 +60,9 @@ pub struct ClusterState {
 pub struct Effect {
     pub membership_change: Option<MembershipChange>,
     /// The ID of the revoked lease.
-    pub revoked: Option<i64>,
+    pub revoked: Option<LeaseId>,
     /// The ID of the granted lease, and its TTL.
-    pub granted: Option<(i64, i64)>,
+    pub granted: Option<(LeaseId, i64)>,
     /// The kind of an alarm, and whether it is active now.
     pub alarm: Option<(i32, bool)>,
     /// Whether users, roles or permissions changed.
@@ -74,15 +75,15 @@ pub struct Effect {
 pub struct Model {
     keys: BTreeMap<Vec<u8>, Vec<Version>>,
     /// The changed keys of each revision, in order.
-    events: BTreeMap<i64, Vec<Vec<u8>>>,
+    events: BTreeMap<Revision, Vec<Vec<u8>>>,
     pub cluster: ClusterState,
     /// The state after each entry, by index. Index 0 is the initial state.
     history: Vec<ClusterState>,
-    pub revision: i64,
+    pub revision: Revision,
     /// The revision of the last compaction.
-    pub compacted: i64,
+    pub compacted: Revision,
     /// The revision after each entry, by index. Index 0 is the initial revision.
-    pub revision_at: Vec<i64>,
+    pub revision_at: Vec<Revision>,
 }
 
 impl Default for Model {
@@ -92,9 +93,9 @@ impl Default for Model {
             events: BTreeMap::new(),
             cluster: ClusterState::default(),
             history: vec![ClusterState::default()],
-            revision: 1,
-            compacted: -1,
-            revision_at: vec![1],
+            revision: Revision(1),
+            compacted: Revision(-1),
+            revision_at: vec![Revision(1)],
         }
     }
 }
@@ -102,7 +103,7 @@ impl Default for Model {
 /// The changes of one request.
 struct Change<'a> {
     model: &'a mut Model,
-    revision: i64,
+    revision: Revision,
     changed: bool,
 }
 
@@ -123,7 +124,7 @@ impl Model {
         effect
     }
 
-    fn leases(&mut self) -> &mut BTreeMap<i64, Lease> {
+    fn leases(&mut self) -> &mut BTreeMap<LeaseId, Lease> {
         Rc::make_mut(&mut self.cluster.leases)
     }
 
@@ -132,14 +133,14 @@ impl Model {
     }
 
     /// The state after an entry.
-    pub fn cluster_state_at(&self, index: u64) -> Option<&ClusterState> {
-        self.history.get(usize::try_from(index).ok()?)
+    pub fn cluster_state_at(&self, index: LogIndex) -> Option<&ClusterState> {
+        self.history.get(usize::try_from(index.0).ok()?)
     }
 
     /// The state after each entry of a range. Entries that change neither users nor leases are left out.
-    pub fn cluster_states(&self, entries: RangeInclusive<u64>) -> impl Iterator<Item = &ClusterState> {
+    pub fn cluster_states(&self, entries: RangeInclusive<LogIndex>) -> impl Iterator<Item = &ClusterState> {
         let mut last: Option<&ClusterState> = None;
-        entries
+        (entries.start().through(*entries.end()))
             .map_while(|index| self.cluster_state_at(index))
             .filter(move |cluster| {
                 let before = last.replace(cluster);
@@ -150,8 +151,8 @@ impl Model {
     }
 
     /// The index of the entry that created a revision.
-    pub fn index_of(&self, revision: i64) -> u64 {
-        self.revision_at.partition_point(|made| *made < revision) as u64
+    pub fn index_of(&self, revision: Revision) -> LogIndex {
+        LogIndex(self.revision_at.partition_point(|made| *made < revision) as u64)
     }
 
     /// Whether an alarm blocks a request. CORRUPT blocks all access to data, and NOSPACE blocks requests that need
@@ -188,7 +189,7 @@ impl Model {
             return;
         }
         if let Some(put) = &request.put {
-            if put.lease == 0 || self.cluster.leases.contains_key(&put.lease) {
+            if put.lease == 0 || self.cluster.leases.contains_key(&LeaseId(put.lease)) {
                 self.change(|change| change.put(put));
             }
         } else if let Some(delete) = &request.delete_range {
@@ -198,21 +199,24 @@ impl Model {
         } else if let Some(txn) = &request.txn {
             self.txn(txn);
         } else if let Some(compaction) = &request.compaction {
-            if compaction.revision > self.compacted && compaction.revision <= self.revision {
-                self.compacted = compaction.revision;
+            let revision = Revision(compaction.revision);
+            if revision > self.compacted && revision <= self.revision {
+                self.compacted = revision;
             }
         } else if let Some(grant) = &request.lease_grant {
-            if grant.id != 0 && !self.cluster.leases.contains_key(&grant.id) {
+            let id = LeaseId(grant.id);
+            if id != LeaseId::NONE && !self.cluster.leases.contains_key(&id) {
                 let ttl = grant.ttl.max(TTL_MIN);
                 let keys = BTreeSet::new();
-                self.leases().insert(grant.id, Lease { ttl, keys });
-                effect.granted = Some((grant.id, ttl));
+                self.leases().insert(id, Lease { ttl, keys });
+                effect.granted = Some((id, ttl));
             }
         } else if let Some(revoke) = &request.lease_revoke {
-            if self.cluster.leases.contains_key(&revoke.id)
-                && let Some(lease) = self.leases().remove(&revoke.id)
+            let id = LeaseId(revoke.id);
+            if self.cluster.leases.contains_key(&id)
+                && let Some(lease) = self.leases().remove(&id)
             {
-                effect.revoked = Some(revoke.id);
+                effect.revoked = Some(id);
                 self.change(|change| {
                     for key in &lease.keys {
                         change.delete_one(key);
@@ -224,7 +228,7 @@ impl Model {
         } else if request.cluster_version_set.is_some() || request.cluster_member_attr_set.is_some() {
             self.membership().request(request);
         } else if let Some(authenticate) = &request.authenticate {
-            let index = self.history.len() as u64;
+            let index = LogIndex(self.history.len() as u64);
             Rc::make_mut(&mut self.cluster.users).grant_token(authenticate, index);
         } else {
             match Rc::make_mut(&mut self.cluster.users).change(request, &caller) {
@@ -235,7 +239,7 @@ impl Model {
     }
 
     fn alarm(&mut self, request: &pb::AlarmRequest) -> Option<bool> {
-        let alarm = (request.alarm, request.member_id);
+        let alarm = (request.alarm, MemberId(request.member_id));
         let on = match request.action() {
             AlarmAction::Activate if request.alarm != 0 => true,
             AlarmAction::Deactivate => false,
@@ -256,7 +260,9 @@ impl Model {
         let holds = txn.compare.iter().all(|compare| self.holds(compare));
         let ops = if holds { &txn.success } else { &txn.failure };
         let refused = ops.iter().any(|op| match &op.request {
-            Some(Request::RequestPut(put)) => put.lease != 0 && !self.cluster.leases.contains_key(&put.lease),
+            Some(Request::RequestPut(put)) => {
+                put.lease != 0 && !self.cluster.leases.contains_key(&LeaseId(put.lease))
+            }
             _ => false,
         });
         if refused {
@@ -294,19 +300,19 @@ impl Model {
 
     fn holds(&self, compare: &pb::Compare) -> bool {
         let absent = Version {
-            revision: 0,
+            revision: Revision::ZERO,
             value: None,
-            create: 0,
+            create: Revision::ZERO,
             version: 0,
-            lease: 0,
+            lease: LeaseId::NONE,
         };
         let found = self.newest(&compare.key).unwrap_or(&absent);
         let order = match (compare.target(), &compare.target_union) {
             (CompareTarget::Version, Some(TargetUnion::Version(expected))) => found.version.cmp(expected),
             (CompareTarget::Create, Some(TargetUnion::CreateRevision(expected))) => {
-                found.create.cmp(expected)
+                found.create.0.cmp(expected)
             }
-            (CompareTarget::Mod, Some(TargetUnion::ModRevision(expected))) => found.revision.cmp(expected),
+            (CompareTarget::Mod, Some(TargetUnion::ModRevision(expected))) => found.revision.0.cmp(expected),
             (CompareTarget::Value, Some(TargetUnion::Value(expected))) => match &found.value {
                 None => return false,
                 Some(value) => value.as_slice().cmp(expected.as_ref()),
@@ -322,7 +328,7 @@ impl Model {
     }
 
     /// The keys of a range at a revision.
-    pub fn range(&self, key: &[u8], end: &[u8], revision: i64) -> Vec<(&[u8], &Version)> {
+    pub fn range(&self, key: &[u8], end: &[u8], revision: Revision) -> Vec<(&[u8], &Version)> {
         let of_range = self.keys.iter().filter(|(found, _)| within(found, key, end));
         let visible = of_range.filter_map(|(found, versions)| {
             let at = versions.partition_point(|version| version.revision <= revision);
@@ -333,7 +339,7 @@ impl Model {
     }
 
     /// The newest revision with a deletion of a key that does not exist now.
-    pub fn newest_deletion(&self) -> Option<i64> {
+    pub fn newest_deletion(&self) -> Option<Revision> {
         let newest = self.keys.values().filter_map(|versions| versions.last());
         let deleted = newest.filter(|version| version.value.is_none());
         deleted.map(|version| version.revision).max()
@@ -345,13 +351,13 @@ impl Model {
     }
 
     /// The version of a key that was written at exactly this revision. If a txn wrote the key twice, the last one.
-    pub fn version_at(&self, key: &[u8], revision: i64) -> Option<&Version> {
+    pub fn version_at(&self, key: &[u8], revision: Revision) -> Option<&Version> {
         let versions = self.keys.get(key)?;
         versions.iter().rev().find(|version| version.revision == revision)
     }
 
     /// The version of a key just before a revision.
-    pub fn before(&self, key: &[u8], revision: i64) -> Option<&Version> {
+    pub fn before(&self, key: &[u8], revision: Revision) -> Option<&Version> {
         let versions = self.keys.get(key)?;
         let at = versions.partition_point(|version| version.revision < revision);
         let version = versions[..at].last()?;
@@ -359,7 +365,7 @@ impl Model {
     }
 
     /// The changes of a range in the revisions `from..=to`: revision and key.
-    pub fn events(&self, key: &[u8], end: &[u8], from: i64, to: i64) -> Vec<(i64, &[u8])> {
+    pub fn events(&self, key: &[u8], end: &[u8], from: Revision, to: Revision) -> Vec<(Revision, &[u8])> {
         if from > to {
             return Vec::new();
         }
@@ -381,13 +387,14 @@ impl Change<'_> {
 
     fn put(&mut self, put: &pb::PutRequest) {
         let before = self.model.newest(&put.key).cloned();
-        let held = before.as_ref().map_or(0, |before| before.lease);
-        if held != 0 || put.lease != 0 {
+        let held = before.as_ref().map_or(LeaseId::NONE, |before| before.lease);
+        let wanted = LeaseId(put.lease);
+        if held != LeaseId::NONE || wanted != LeaseId::NONE {
             let leases = self.model.leases();
             if let Some(lease) = leases.get_mut(&held) {
                 lease.keys.remove(put.key.as_ref());
             }
-            if let Some(lease) = leases.get_mut(&put.lease) {
+            if let Some(lease) = leases.get_mut(&wanted) {
                 lease.keys.insert(put.key.to_vec());
             }
         }
@@ -396,13 +403,13 @@ impl Change<'_> {
             value: Some(put.value.to_vec()),
             create: before.as_ref().map_or(self.revision, |before| before.create),
             version: before.as_ref().map_or(1, |before| before.version + 1),
-            lease: put.lease,
+            lease: wanted,
         };
         self.write(&put.key, version);
     }
 
     fn delete(&mut self, key: &[u8], end: &[u8]) {
-        let found = self.model.range(key, end, i64::MAX);
+        let found = self.model.range(key, end, Revision::MAX);
         let keys: Vec<Vec<u8>> = found.into_iter().map(|(key, _)| key.to_vec()).collect();
         for key in keys {
             self.delete_one(&key);
@@ -413,7 +420,7 @@ impl Change<'_> {
         let Some(before) = self.model.newest(key).cloned() else {
             return;
         };
-        if before.lease != 0
+        if before.lease != LeaseId::NONE
             && let Some(lease) = self.model.leases().get_mut(&before.lease)
         {
             lease.keys.remove(key);
@@ -421,9 +428,9 @@ impl Change<'_> {
         let version = Version {
             revision: self.revision,
             value: None,
-            create: 0,
+            create: Revision::ZERO,
             version: 0,
-            lease: 0,
+            lease: LeaseId::NONE,
         };
         self.write(key, version);
     }

@@ -17,6 +17,7 @@ use member::{
     Config, Error, Fatal, InitialMember, Job, Member, Router, ToApply, ToBackend, ToFront, ToPeer, ToRaft,
     ToWal,
 };
+use types::{LogIndex, MemberId};
 
 use crate::actor::Caller;
 use crate::client::PendingRequest;
@@ -168,7 +169,7 @@ pub struct Running {
     /// How often old entries were read from the WAL for a follower.
     pub catch_up_reads: u64,
     /// The process knows the simple tokens of entries after this index.
-    pub tokens_since: u64,
+    pub tokens_since: LogIndex,
 }
 
 /// The output of a front thread for a caller.
@@ -467,7 +468,7 @@ impl Node {
     }
 
     /// The ID of the running member.
-    pub fn id(&self) -> Option<u64> {
+    pub fn id(&self) -> Option<MemberId> {
         self.running
             .as_ref()
             .map(|running| running.member.shared.member_id)

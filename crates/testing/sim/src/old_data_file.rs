@@ -9,6 +9,7 @@ use std::time::Duration;
 use api::version::ReleaseLine;
 use disk::mem::{CrashMode, MemDisk};
 use disk::{Disk, Open};
+use types::{LogIndex, MemberId, Term};
 use wal::{Record, Records};
 
 use crate::corruption_scenario;
@@ -22,11 +23,11 @@ use crate::wal_checker::WalContent;
 /// A copy of a member's data file.
 #[derive(Debug)]
 pub struct OldDataFile {
-    id: u64,
+    id: MemberId,
     line: ReleaseLine,
     content: Vec<u8>,
     /// The applied index of the file.
-    applied: u64,
+    applied: LogIndex,
 }
 
 /// Copies the data file of a member. The copy replaces the file after some time.
@@ -112,7 +113,7 @@ fn replace(disk: &MemDisk, path: &Path, content: &[u8]) -> std::io::Result<()> {
 }
 
 /// The applied index of a data file.
-fn applied(disk: &MemDisk, path: &Path) -> Option<u64> {
+fn applied(disk: &MemDisk, path: &Path) -> Option<LogIndex> {
     let disk: Arc<dyn Disk> = disk.shared();
     let options = bbolt::Options {
         read_only: true,
@@ -126,19 +127,19 @@ fn applied(disk: &MemDisk, path: &Path) -> Option<u64> {
 /// The part of the WAL between an old data file and the newest snapshot record.
 struct Gap {
     /// The newest snapshot record that is not after the file's applied index. The member reads the WAL from there.
-    from: Option<u64>,
+    from: Option<LogIndex>,
     /// The index of the newest snapshot record.
-    snapshot: u64,
+    snapshot: LogIndex,
     /// The terms of the entries in the WAL, by index.
-    terms: BTreeMap<u64, u64>,
+    terms: BTreeMap<LogIndex, Term>,
     /// A snapshot record or the data file is of term 1, as after a restore. The member then does not bridge a gap.
     looks_restored: bool,
 }
 
 impl Gap {
-    fn read(disk: &MemDisk, wal_dir: &Path, applied: u64) -> Gap {
+    fn read(disk: &MemDisk, wal_dir: &Path, applied: LogIndex) -> Gap {
         let disk = disk.crash(0, CrashMode::KeepAll);
-        let (mut snapshots, mut commit) = (Vec::new(), 0);
+        let (mut snapshots, mut commit) = (Vec::new(), LogIndex::ZERO);
         let (mut terms, mut looks_restored) = (BTreeMap::new(), false);
         if let Ok(mut records) = Records::open(&disk, wal_dir) {
             while let Ok(Some(located)) = records.next() {
@@ -149,7 +150,7 @@ impl Gap {
                     }
                     Ok(Record::State(state)) => commit = state.commit,
                     Ok(Record::Snapshot(snapshot)) => {
-                        looks_restored |= snapshot.index > 0 && snapshot.term == 1;
+                        looks_restored |= snapshot.index > LogIndex::ZERO && snapshot.term == Term(1);
                         snapshots.push(snapshot.index);
                     }
                     _ => {}
@@ -158,7 +159,7 @@ impl Gap {
         }
         snapshots.retain(|snapshot| *snapshot <= commit);
         Gap {
-            looks_restored: looks_restored || terms.get(&applied) == Some(&1),
+            looks_restored: looks_restored || terms.get(&applied) == Some(&Term(1)),
             from: snapshots
                 .iter()
                 .copied()
@@ -172,12 +173,12 @@ impl Gap {
     /// Whether the WAL has each entry in between as it was committed. A follower that received a snapshot may have
     /// uncommitted entries there.
     fn is_filled(&self, state_checker: &StateChecker) -> bool {
-        let is_right = |index: u64| {
+        let is_right = |index: LogIndex| {
             let committed = state_checker.entry_terms(index).map(|(term, _)| term);
             committed.is_some() && self.terms.get(&index).copied() == committed
         };
         self.from
             .filter(|from| *from == self.snapshot || !self.looks_restored)
-            .is_some_and(|from| (from + 1..=self.snapshot).all(is_right))
+            .is_some_and(|from| (from + 1).through(self.snapshot).all(is_right))
     }
 }

@@ -6,21 +6,22 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft::{EntryKind, Message, MessageKind};
+use types::{LogIndex, MemberId, Term};
 
 use crate::coverage::Counter;
 use crate::state_checker::{StateChecker, comparable_data};
 
 /// An entry as it was sent: the term of the previous entry, the kind and the data.
-type Sent = (u64, EntryKind, Bytes);
+type Sent = (Term, EntryKind, Bytes);
 
 #[derive(Default)]
 pub struct RaftChecker {
     /// The vote of each member in each term, by member and term.
-    votes: BTreeMap<(u64, u64), u64>,
+    votes: BTreeMap<(MemberId, Term), MemberId>,
     /// The entries that were sent, by index and term.
-    entries: BTreeMap<(u64, u64), Sent>,
+    entries: BTreeMap<(LogIndex, Term), Sent>,
     /// The index of the newest membership change that each leader proposed, by member and term.
-    membership_changes: BTreeMap<(u64, u64), u64>,
+    membership_changes: BTreeMap<(MemberId, Term), LogIndex>,
 }
 
 /// The counter of a message, if it has one.
@@ -39,7 +40,7 @@ impl RaftChecker {
     pub fn check_message(
         &mut self,
         message: &Message,
-        applied: u64,
+        applied: LogIndex,
         state_checker: &StateChecker,
     ) -> Result<(), String> {
         match message.kind {
@@ -60,11 +61,11 @@ impl RaftChecker {
     }
 
     /// Forgets the uncommitted entries. With `--force-new-cluster`, a single member may replace them.
-    pub fn keep_committed(&mut self, committed: u64) {
+    pub fn keep_committed(&mut self, committed: LogIndex) {
         self.entries.retain(|(index, _), _| *index <= committed);
     }
 
-    fn check_vote(&mut self, member_id: u64, term: u64, candidate: u64) -> Result<(), String> {
+    fn check_vote(&mut self, member_id: MemberId, term: Term, candidate: MemberId) -> Result<(), String> {
         let before = *self.votes.entry((member_id, term)).or_insert(candidate);
         match before == candidate {
             true => Ok(()),
@@ -77,7 +78,7 @@ impl RaftChecker {
     fn check_append(
         &mut self,
         message: &Message,
-        applied: u64,
+        applied: LogIndex,
         state_checker: &StateChecker,
     ) -> Result<(), String> {
         let (member_id, term) = (message.from, message.term);
@@ -118,15 +119,15 @@ impl RaftChecker {
 
     fn check_membership_change(
         &mut self,
-        member_id: u64,
-        term: u64,
-        index: u64,
-        applied: u64,
+        member_id: MemberId,
+        term: Term,
+        index: LogIndex,
+        applied: LogIndex,
     ) -> Result<(), String> {
         let before = self
             .membership_changes
             .insert((member_id, term), index)
-            .unwrap_or(0);
+            .unwrap_or_default();
         match before > applied {
             true => Err(format!(
                 "leader {member_id:x} of term {term} changes the members at {index}, and has not applied its change at \
@@ -142,16 +143,21 @@ mod tests {
     use super::*;
 
     fn vote(from: u64, to: u64, term: u64) -> Message {
-        Message::new(MessageKind::VoteResponse, to, from, term)
+        Message::new(
+            MessageKind::VoteResponse,
+            MemberId(to),
+            MemberId(from),
+            Term(term),
+        )
     }
 
     fn append(from: u64, term: u64, entries: &[(u64, u64, EntryKind, &'static str)]) -> Message {
-        let mut message = Message::new(MessageKind::Append, 9, from, term);
+        let mut message = Message::new(MessageKind::Append, MemberId(9), MemberId(from), Term(term));
         message.entries = entries
             .iter()
             .map(|(index, term, kind, data)| raft::Entry {
-                index: *index,
-                term: *term,
+                index: LogIndex(*index),
+                term: Term(*term),
                 kind: *kind,
                 data: Bytes::from_static(data.as_bytes()),
             })
@@ -162,16 +168,16 @@ mod tests {
     fn check(applied: u64, messages: &[Message], wrong: Option<&str>) {
         let (mut raft_checker, mut state_checker) = (RaftChecker::default(), StateChecker::default());
         let committed = raft::Entry {
-            index: 1,
-            term: 1,
+            index: LogIndex(1),
+            term: Term(1),
             ..raft::Entry::default()
         };
         state_checker
-            .record_committed(1, 1, &[committed])
+            .record_committed(MemberId(1), Term(1), &[committed])
             .expect("nothing was committed before");
         let results = messages
             .iter()
-            .map(|message| raft_checker.check_message(message, applied, &state_checker));
+            .map(|message| raft_checker.check_message(message, LogIndex(applied), &state_checker));
         let first = results.filter_map(Result::err).next();
         match (&first, wrong) {
             (Some(first), Some(wrong)) => assert!(first.contains(wrong), "{first}"),
@@ -186,7 +192,7 @@ mod tests {
         check(0, &[vote(1, 2, 3), vote(1, 2, 3), vote(1, 3, 4)], None);
         check(0, &[vote(1, 2, 3), vote(1, 3, 3)], Some("already voted for 2"));
         // A candidate votes for itself.
-        let asks = Message::new(MessageKind::Vote, 2, 1, 3);
+        let asks = Message::new(MessageKind::Vote, MemberId(2), MemberId(1), Term(3));
         check(0, &[asks, vote(1, 3, 3)], Some("already voted for 1"));
         let good = append(1, 2, &[(1, 1, N, ""), (2, 2, N, "a")]);
         check(0, &[good.clone(), good.clone()], None);

@@ -3,6 +3,7 @@
 use api::etcdserverpb as pb;
 use api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use api::mvccpb::KeyValue;
+use types::Revision;
 
 use crate::model::Version;
 use crate::state_checker::{StateChecker, text};
@@ -14,7 +15,7 @@ pub fn add_random_options(
     rng: &mut fastrand::Rng,
 ) {
     let now = state_checker.model.revision;
-    let some_revision = |rng: &mut fastrand::Rng| (now - rng.i64(0..80)).max(1);
+    let some_revision = |rng: &mut fastrand::Rng| (now.0 - rng.i64(0..80)).max(1);
     if rng.u8(0..3) == 0 {
         read.limit = rng.i64(1..8);
     }
@@ -60,8 +61,8 @@ fn by(target: SortTarget, key: &[u8], version: &Version) -> By {
     match target {
         SortTarget::Key => By::Bytes(key.to_vec()),
         SortTarget::Version => By::Number(version.version),
-        SortTarget::Create => By::Number(version.create),
-        SortTarget::Mod => By::Number(version.revision),
+        SortTarget::Create => By::Number(version.create.0),
+        SortTarget::Mod => By::Number(version.revision.0),
         SortTarget::Value => By::Bytes(version.value.clone().unwrap_or_default()),
     }
 }
@@ -71,10 +72,10 @@ pub fn check(
     state_checker: &StateChecker,
     read: &pb::RangeRequest,
     answer: &pb::RangeResponse,
-    revision: i64,
+    revision: Revision,
 ) -> Result<(), String> {
     let at = if read.revision > 0 {
-        read.revision
+        Revision(read.revision)
     } else {
         revision
     };
@@ -97,7 +98,9 @@ pub fn check(
             false => Err("the response to a count has keys".to_owned()),
         };
     }
-    let within = |min: i64, max: i64, is: i64| (min == 0 || is >= min) && (max == 0 || is <= max);
+    let within = |min: i64, max: i64, is: Revision| {
+        (min == 0 || is >= Revision(min)) && (max == 0 || is <= Revision(max))
+    };
     let mut expected: Vec<(&[u8], &Version)> = all
         .into_iter()
         .filter(|(_, version)| {
@@ -139,10 +142,12 @@ pub fn check(
 
 fn same(kv: &KeyValue, version: &Version, keys_only: bool) -> bool {
     let numbers = (kv.mod_revision, kv.create_revision, kv.version)
-        == (version.revision, version.create, version.version);
+        == (version.revision.0, version.create.0, version.version);
     match keys_only {
         // etcd 3.7 leaves out the lease as well.
-        true => numbers && kv.value.is_empty() && (kv.lease == 0 || kv.lease == version.lease),
-        false => numbers && kv.lease == version.lease && version.value.as_deref() == Some(kv.value.as_ref()),
+        true => numbers && kv.value.is_empty() && (kv.lease == 0 || kv.lease == version.lease.0),
+        false => {
+            numbers && kv.lease == version.lease.0 && version.value.as_deref() == Some(kv.value.as_ref())
+        }
     }
 }

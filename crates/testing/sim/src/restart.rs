@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use api::version::{ReleaseLine, Version};
 use member::{Config, Router, ToApply, ToRaft};
+use types::MemberId;
 
 use crate::bursts::CAMPAIGN_SEED_MIN;
 use crate::coverage::Counter;
@@ -173,7 +174,7 @@ pub(crate) fn exchange_versions(sim: &mut Simulation) {
                 && sim.nodes[other].paused_until <= sim.now
         };
         let others = up.iter().filter(|&&other| other != node_index && reached(other));
-        let versions: BTreeMap<u64, Version> = others
+        let versions: BTreeMap<MemberId, Version> = others
             .filter_map(|&other| Some((sim.nodes[other].id()?, sim.nodes[other].config.line.release())))
             .collect();
         if let Some(running) = &sim.nodes[node_index].running {

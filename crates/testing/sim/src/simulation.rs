@@ -8,6 +8,7 @@ use bytes::Bytes;
 use disk::mem::{CrashMode, MemDisk};
 use member::frontend::Token;
 use member::{Join, Router, ToApply, ToPeer, ToRaft};
+use types::{LeaseId, LogIndex, MemberId, Revision, Term};
 
 use crate::actor::Actor;
 use crate::bursts::Bursts;
@@ -65,7 +66,7 @@ pub(crate) enum Event {
     Unreachable {
         from: usize,
         incarnation: u64,
-        id: u64,
+        id: MemberId,
     },
     /// A request for a hash arrives, or its response.
     HashRequest(Box<HashRequest>),
@@ -104,18 +105,18 @@ pub struct Simulation {
     pub(crate) event_queue: BTreeMap<(Instant, u64), Event>,
     pub(crate) sequence: u64,
     pub(crate) nodes: Vec<Node>,
-    pub(crate) node_of_member: BTreeMap<u64, usize>,
+    pub(crate) node_of_member: BTreeMap<MemberId, usize>,
     pub(crate) network: Network,
     pub(crate) state_checker: StateChecker,
     pub(crate) raft_checker: RaftChecker,
     /// The last checked state of each node: process, applied index and revision.
-    pub(crate) last_checked: BTreeMap<usize, (u64, u64, i64)>,
+    pub(crate) last_checked: BTreeMap<usize, (u64, LogIndex, Revision)>,
     /// The leases that clients asked to revoke.
-    pub(crate) requested_revocations: BTreeSet<i64>,
+    pub(crate) requested_revocations: BTreeSet<LeaseId>,
     /// The term in which each lease was granted.
-    pub(crate) lease_grant_terms: BTreeMap<i64, u64>,
+    pub(crate) lease_grant_terms: BTreeMap<LeaseId, Term>,
     /// The ID of the last known leader.
-    pub(crate) last_leader: u64,
+    pub(crate) last_leader: MemberId,
     pub(crate) clients: Vec<Client>,
     pub(crate) bursts: Bursts,
     pub(crate) overload: Overload,
@@ -142,13 +143,13 @@ pub struct Simulation {
     pub(crate) faults: Faults,
     pub(crate) trace: Trace,
     /// The newest revision that serializable reads have shown, by node and process.
-    pub(crate) serializable_revisions: BTreeMap<(usize, u64), i64>,
+    pub(crate) serializable_revisions: BTreeMap<(usize, u64), Revision>,
     /// The turns of each stage in the present second: the second and the number.
     pub(crate) turns: BTreeMap<(usize, Stage), (u64, u32)>,
     /// Whether faults and clients have ended.
     pub(crate) settling: bool,
     /// Members with lost disks. Their IDs must not be used again.
-    pub(crate) lost_members: BTreeSet<u64>,
+    pub(crate) lost_members: BTreeSet<MemberId>,
     pub(crate) violation: Option<String>,
     /// The node with a flipped bit in a stored value.
     pub(crate) flipped_node: Option<usize>,
@@ -267,17 +268,17 @@ impl Simulation {
             faults.configure(node, &mut rng);
         }
         let clients = (0..rng.usize(2..8))
-            .map(|name| Client::new(name, (rng.usize(0..size), rng.usize(0..FRONTS)), &plan));
+            .map(|name| Client::new(name, rng.usize(0..size), rng.usize(0..FRONTS), &plan));
         let mut clients = clients.collect::<Vec<_>>();
         let mut chance = plan.rng("users");
         if chance.u8(0..4) == 0 {
-            let mut administrator = Client::new(clients.len(), (0, 0), &plan);
+            let mut administrator = Client::new(clients.len(), 0, 0, &plan);
             administrator.account = Account::of_administrator(&plan);
             clients.push(administrator);
         }
         let bursts = Bursts::draw(plan.seed, plan.rng("bursts"));
         for name in clients.len()..clients.len() + bursts.clients {
-            let mut client = Client::new(name, (name % size, name % FRONTS), &plan);
+            let mut client = Client::new(name, name % size, name % FRONTS, &plan);
             client.sends_bursts = true;
             clients.push(client);
         }
@@ -318,7 +319,7 @@ impl Simulation {
             last_checked: BTreeMap::new(),
             requested_revocations: BTreeSet::new(),
             lease_grant_terms: BTreeMap::new(),
-            last_leader: 0,
+            last_leader: MemberId::NONE,
             clients,
             bursts,
             watchers,
@@ -600,7 +601,7 @@ impl Simulation {
     }
 
     /// The member that belongs to a node, whether it runs or not.
-    pub(crate) fn member_id_at(&self, node_index: usize) -> Option<u64> {
+    pub(crate) fn member_id_at(&self, node_index: usize) -> Option<MemberId> {
         let known = self.node_of_member.iter().find(|(_, at)| **at == node_index);
         known.map(|(id, _)| *id)
     }
@@ -935,15 +936,15 @@ impl Simulation {
     }
 
     /// A member has installed a snapshot. Its process no longer knows any simple tokens.
-    fn snapshot_installed(&mut self, node_index: usize, index: u64) {
+    fn snapshot_installed(&mut self, node_index: usize, index: LogIndex) {
         if let Some(running) = &mut self.nodes[node_index].running {
             running.tokens_since = index;
         }
         let before = self
             .last_checked
             .get(&node_index)
-            .map_or(0, |last_checked| last_checked.1);
-        let users = |index: u64| {
+            .map_or(LogIndex::ZERO, |last_checked| last_checked.1);
+        let users = |index: LogIndex| {
             self.state_checker
                 .model
                 .cluster_state_at(index)
@@ -974,7 +975,7 @@ impl Simulation {
     }
 
     /// Whether any running member knows that the member was removed.
-    pub(crate) fn is_removed(&self, id: u64) -> bool {
+    pub(crate) fn is_removed(&self, id: MemberId) -> bool {
         let mut running = self.nodes.iter().filter_map(|node| node.running.as_ref());
         running.any(|running| running.member.shared.cluster_info().removed.contains(&id))
     }

@@ -6,27 +6,28 @@ use api::etcdserverpb as pb;
 use bytes::Bytes;
 use mvcc::Wait;
 use prost::Message;
+use types::{LeaseId, LogIndex, MemberId, Revision, Term};
 
 use crate::model::{ClusterState, Effect, Model};
 
 #[derive(Default)]
 pub struct StateChecker {
-    entries: Vec<(u64, raft::EntryKind, Bytes)>,
+    entries: Vec<(Term, raft::EntryKind, Bytes)>,
     /// For each entry, a term in which it was certainly committed.
-    committed_in: Vec<u64>,
+    committed_in: Vec<Term>,
     /// The request IDs of all entries.
     requests: BTreeSet<u64>,
     /// The requested TTL of each lease, by ID.
-    requested_ttls: BTreeMap<i64, i64>,
+    requested_ttls: BTreeMap<LeaseId, i64>,
     /// The lease IDs that members chose and returned to clients.
-    reported_leases: BTreeSet<i64>,
+    reported_leases: BTreeSet<LeaseId>,
     pub model: Model,
-    pub(crate) leaders: BTreeMap<u64, u64>,
+    pub(crate) leaders: BTreeMap<Term, MemberId>,
     /// The hashes that members returned, by hashed revision and compact revision.
-    hashes: BTreeMap<(i64, i64), u32>,
+    hashes: BTreeMap<(Revision, Revision), u32>,
     /// The newest revision that a linearizable response has shown to a client. Every later linearizable request must
     /// see at least this revision.
-    pub floor: i64,
+    pub floor: Revision,
 }
 
 impl StateChecker {
@@ -39,7 +40,7 @@ impl StateChecker {
         };
         let Some(request) = request else { return Ok(()) };
         if let Some(grant) = &request.lease_grant
-            && self.requested_ttls.insert(grant.id, grant.ttl).is_some()
+            && self.requested_ttls.insert(LeaseId(grant.id), grant.ttl).is_some()
         {
             return Err(format!("entry {} grants lease {:x} again", entry.index, grant.id));
         }
@@ -57,13 +58,13 @@ impl StateChecker {
     /// safety). Returns the effects of the new entries, with their terms.
     pub fn record_committed(
         &mut self,
-        member_id: u64,
-        term: u64,
+        member_id: MemberId,
+        term: Term,
         entries: &[raft::Entry],
-    ) -> Result<Vec<(u64, Effect)>, String> {
+    ) -> Result<Vec<(Term, Effect)>, String> {
         let mut effects = Vec::new();
         for entry in entries {
-            let position = usize::try_from(entry.index).unwrap_or(usize::MAX);
+            let position = usize::try_from(entry.index.0).unwrap_or(usize::MAX);
             let known = self.entries.len();
             if position > known + 1 {
                 return Err(format!(
@@ -91,13 +92,13 @@ impl StateChecker {
     }
 
     /// The term of a committed entry, and a term in which it was committed.
-    pub fn entry_terms(&self, index: u64) -> Option<(u64, u64)> {
-        let position = usize::try_from(index).ok()?.checked_sub(1)?;
+    pub fn entry_terms(&self, index: LogIndex) -> Option<(Term, Term)> {
+        let position = usize::try_from(index.0).ok()?.checked_sub(1)?;
         Some((self.entries.get(position)?.0, self.committed_in[position]))
     }
 
     /// Records the leader of a term. No term may have two leaders (election safety).
-    pub fn record_leader(&mut self, member_id: u64, term: u64) -> Result<bool, String> {
+    pub fn record_leader(&mut self, member_id: MemberId, term: Term) -> Result<bool, String> {
         let known = self.leaders.insert(term, member_id);
         match known {
             Some(other) if other != member_id => Err(format!(
@@ -110,7 +111,7 @@ impl StateChecker {
 
     /// Checks a lease ID that a member chose for a client: the lease must have the requested TTL, and no other client
     /// may have received the same ID.
-    pub fn check_granted_lease(&mut self, id: i64, ttl: i64) -> Result<(), String> {
+    pub fn check_granted_lease(&mut self, id: LeaseId, ttl: i64) -> Result<(), String> {
         let requested_ttls = self.requested_ttls.get(&id);
         if requested_ttls != Some(&ttl) {
             return Err(format!(
@@ -128,15 +129,15 @@ impl StateChecker {
     /// Checks that all members return the same hash for the same revision and compact revision.
     pub fn check_hash(
         &mut self,
-        requested_revision: i64,
+        requested_revision: Revision,
         answer: &api::etcdserverpb::HashKvResponse,
     ) -> Result<(), String> {
         // Members of 3.5 do not return the hashed revision.
-        let revision = answer.hash_revision.max(requested_revision);
-        if revision == 0 {
+        let revision = Revision(answer.hash_revision).max(requested_revision);
+        if revision == Revision::ZERO {
             return Ok(());
         }
-        let of = (revision, answer.compact_revision);
+        let of = (revision, Revision(answer.compact_revision));
         let before = *self.hashes.entry(of).or_insert(answer.hash);
         match before == answer.hash {
             true => Ok(()),
@@ -157,9 +158,14 @@ impl StateChecker {
         self.entries.len()
     }
 
+    /// The index of the last committed entry.
+    pub fn committed(&self) -> LogIndex {
+        LogIndex(self.entries.len() as u64)
+    }
+
     /// Checks that the revision of a view belongs to its applied index.
-    pub fn check_revision(&self, member_id: u64, view: &mvcc::View) -> Result<(), String> {
-        let position = usize::try_from(view.applied_index).unwrap_or(usize::MAX);
+    pub fn check_revision(&self, member_id: MemberId, view: &mvcc::View) -> Result<(), String> {
+        let position = usize::try_from(view.applied_index.0).unwrap_or(usize::MAX);
         match self.model.revision_at.get(position) {
             Some(&revision) if revision == view.revision => Ok(()),
             Some(&revision) => Err(format!(
@@ -175,8 +181,8 @@ impl StateChecker {
     /// Compares leases, alarms, members and users of a member with the model after an entry.
     pub fn check_cluster_state(
         &self,
-        member_id: u64,
-        index: u64,
+        member_id: MemberId,
+        index: LogIndex,
         cluster_info: &member::ClusterInfo,
         leases: &state_machine::Leases,
         auth: &state_machine::Auth,
@@ -192,7 +198,12 @@ impl StateChecker {
     }
 
     /// Compares the keys that changed after the revision `from` with the model.
-    pub fn check_changes(&self, member_id: u64, from: i64, view: &mvcc::View) -> Result<(), String> {
+    pub fn check_changes(
+        &self,
+        member_id: MemberId,
+        from: Revision,
+        view: &mvcc::View,
+    ) -> Result<(), String> {
         for (_, key) in self.model.events(&[0], &[0], from + 1, view.revision) {
             let options = mvcc::RangeOptions {
                 key,
@@ -214,7 +225,7 @@ impl StateChecker {
     }
 
     /// Compares all keys of a member with the model.
-    pub fn check_content(&self, member_id: u64, view: &mvcc::View) -> Result<(), String> {
+    pub fn check_content(&self, member_id: MemberId, view: &mvcc::View) -> Result<(), String> {
         let options = mvcc::RangeOptions {
             key: &[0],
             range_end: &[0],
@@ -239,7 +250,7 @@ impl StateChecker {
         kvs: &[api::mvccpb::KeyValue],
         key: &[u8],
         end: &[u8],
-        revision: i64,
+        revision: Revision,
     ) -> Result<(), String> {
         let expected = self.model.range(key, end, revision);
         for (position, (key, version)) in expected.iter().enumerate() {
@@ -249,7 +260,12 @@ impl StateChecker {
             let same = kv.key.as_ref() == *key
                 && version.value.as_deref() == Some(kv.value.as_ref())
                 && (kv.mod_revision, kv.create_revision, kv.version, kv.lease)
-                    == (version.revision, version.create, version.version, version.lease);
+                    == (
+                        version.revision.0,
+                        version.create.0,
+                        version.version,
+                        version.lease.0,
+                    );
             if !same {
                 return Err(format!("{kv:?} instead of {} {version:?}", text(key)));
             }
@@ -267,10 +283,10 @@ fn compare_cluster_state(
     leases: &state_machine::Leases,
 ) -> Result<(), String> {
     expected.membership.same(cluster_info)?;
-    let alarms: Vec<(i32, u64)> = cluster_info
+    let alarms: Vec<(i32, MemberId)> = cluster_info
         .alarms
         .iter()
-        .map(|alarm| (alarm.alarm, alarm.member_id))
+        .map(|alarm| (alarm.alarm, MemberId(alarm.member_id)))
         .collect();
     if !alarms.iter().eq(expected.alarms.iter()) {
         return Err(format!("alarms {alarms:?} instead of {:?}", expected.alarms));
@@ -300,7 +316,9 @@ pub fn text(bytes: &[u8]) -> String {
 /// lines differ in whether they encode an ID of 0.
 pub fn comparable_data(entry: &raft::Entry) -> Bytes {
     match entry.data[..] {
-        [0x08, 0, ..] if entry.term == 1 && entry.kind != raft::EntryKind::Normal => entry.data.slice(2..),
+        [0x08, 0, ..] if entry.term == Term(1) && entry.kind != raft::EntryKind::Normal => {
+            entry.data.slice(2..)
+        }
         _ => entry.data.clone(),
     }
 }

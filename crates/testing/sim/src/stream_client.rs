@@ -13,6 +13,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use api::etcdserverpb as pb;
+use types::{LogIndex, MemberId, Revision};
 
 use crate::actor::{Actor, Connection};
 use crate::auth_model::ROOT;
@@ -40,9 +41,9 @@ struct OpenStream {
 /// The request, with what has been received.
 enum StreamCall {
     /// The applied index when the client sent the request, and the received bytes.
-    Snapshot(u64, Vec<u8>),
+    Snapshot(LogIndex, Vec<u8>),
     /// The request, the newest revision that any client had seen when it was sent, and the received response.
-    Range(Box<pb::RangeRequest>, i64, pb::RangeResponse),
+    Range(Box<pb::RangeRequest>, Revision, pb::RangeResponse),
 }
 
 impl StreamCall {
@@ -122,7 +123,7 @@ impl Simulation {
             false => {
                 let request = range(&self.state_checker, &mut self.stream_clients[stream_client].rng);
                 let floor = if request.serializable {
-                    0
+                    Revision::ZERO
                 } else {
                     self.state_checker.floor
                 };
@@ -194,7 +195,7 @@ impl Simulation {
             }
             StreamCall::Range(request, floor, answer) => {
                 self.trace.count(Counter::RangesStreamed);
-                let revision = answer.header.as_ref().map_or(0, |header| header.revision);
+                let revision = Revision(answer.header.as_ref().map_or(0, |header| header.revision));
                 let result = match revision < floor {
                     true => Err(format!(
                         "the response has revision {revision}, but a client had seen {floor} before the request"
@@ -206,7 +207,7 @@ impl Simulation {
         }
     }
 
-    fn check_snapshot(&self, node_index: usize, applied: u64, mut bytes: Vec<u8>) -> Result<(), String> {
+    fn check_snapshot(&self, node_index: usize, applied: LogIndex, mut bytes: Vec<u8>) -> Result<(), String> {
         let Some(content) = bytes.len().checked_sub(CHECKSUM_BYTES) else {
             return Err(format!("{} bytes", bytes.len()));
         };
@@ -232,14 +233,14 @@ impl Simulation {
             .running
             .as_ref()
             .map(|running| &running.member);
-        let has = member.map_or(0, |member| member.views.peek().applied_index);
+        let has = member.map_or(LogIndex::ZERO, |member| member.views.peek().applied_index);
         if view.applied_index < applied || view.applied_index > has {
             return Err(format!(
                 "its applied index is {}, the member had {applied} at the request and has {has} now",
                 view.applied_index
             ));
         }
-        let id = member.map_or(0, |member| member.shared.member_id);
+        let id = member.map_or(MemberId::NONE, |member| member.shared.member_id);
         self.state_checker.check_revision(id, &view)?;
         self.state_checker.check_content(id, &view)
     }
@@ -252,7 +253,7 @@ fn range(state_checker: &StateChecker, rng: &mut fastrand::Rng) -> pb::RangeRequ
         range_end: if rng.bool() { "l".into() } else { "s".into() },
         limit: if rng.u8(0..3) == 0 { rng.i64(1..30) } else { 0 },
         revision: match rng.u8(0..4) {
-            0 => (state_checker.model.revision - rng.i64(0..80)).max(1),
+            0 => (state_checker.model.revision.0 - rng.i64(0..80)).max(1),
             _ => 0,
         },
         keys_only: rng.u8(0..4) == 0,

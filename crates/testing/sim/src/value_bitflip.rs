@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use types::Revision;
+
 use crate::coverage::Counter;
 use crate::disk_corruption;
 use crate::simulation::Simulation;
@@ -66,7 +68,7 @@ impl Simulation {
     fn differs(&self, node_index: usize, voters: &[usize]) -> bool {
         let hash = |node_index: usize| {
             let view = self.nodes[node_index].running.as_ref()?.member.views.load();
-            view.hash_kv(0).ok()?.finish(bbolt::Wait::Block).ok()
+            view.hash_kv(Revision::ZERO).ok()?.finish(bbolt::Wait::Block).ok()
         };
         let own = hash(node_index);
         voters.iter().any(|other| {

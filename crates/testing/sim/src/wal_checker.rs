@@ -5,16 +5,17 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use disk::mem::{CrashMode, MemDisk};
+use types::{LogIndex, MemberId, Term};
 use wal::{HardState, Record, Records};
 
 /// The content of a WAL.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WalContent {
     /// The term and the data of each entry, by index.
-    entries: BTreeMap<u64, (u64, bytes::Bytes)>,
+    entries: BTreeMap<LogIndex, (Term, bytes::Bytes)>,
     /// The newest snapshot record up to the commit index. Entries before it may be missing. A member ignores later
     /// snapshot records when it starts (etcd: server/storage/wal/wal.go, ValidSnapshotEntries).
-    snapshot: u64,
+    snapshot: LogIndex,
     hard_state: HardState,
 }
 
@@ -52,7 +53,7 @@ impl WalContent {
     pub fn violated_by(&self, later: &WalContent) -> Option<String> {
         let (before, after) = (self.hard_state, later.hard_state);
         let votes_kept = after.term > before.term
-            || after.term == before.term && (before.vote == 0 || after.vote == before.vote);
+            || after.term == before.term && (before.vote == MemberId::NONE || after.vote == before.vote);
         if !votes_kept || after.commit > before.commit.max(later.snapshot) {
             return Some(format!("{before:?} became {after:?}"));
         }
@@ -92,13 +93,13 @@ mod tests {
         let content = |term: u64, vote: u64, entries: &[(u64, u64)]| WalContent {
             entries: entries
                 .iter()
-                .map(|(index, term)| (*index, (*term, bytes::Bytes::new())))
+                .map(|(index, term)| (LogIndex(*index), (Term(*term), bytes::Bytes::new())))
                 .collect(),
-            snapshot: 0,
+            snapshot: LogIndex::ZERO,
             hard_state: HardState {
-                term,
-                vote,
-                commit: 1,
+                term: Term(term),
+                vote: MemberId(vote),
+                commit: LogIndex(1),
             },
         };
         let before = content(3, 7, &[(1, 1), (2, 3)]);
@@ -120,11 +121,11 @@ mod tests {
             assert!(before.violated_by(&forgotten).is_some());
         }
         let mut received = before.clone();
-        received.snapshot = 9;
+        received.snapshot = LogIndex(9);
         let lost = received.violated_by(&before);
         assert_eq!(lost.as_deref(), Some("the snapshot record of index 9 is gone"));
         let mut behind_a_snapshot = content(3, 7, &[(2, 3)]);
-        behind_a_snapshot.snapshot = 1;
+        behind_a_snapshot.snapshot = LogIndex(1);
         check(behind_a_snapshot, None);
     }
 }

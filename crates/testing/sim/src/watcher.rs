@@ -6,6 +6,7 @@ use api::etcdserverpb::watch_request::RequestUnion;
 use bytes::Bytes;
 use member::frontend::Frame;
 use prost::Message;
+use types::Revision;
 
 use crate::actor::Connection;
 use crate::auth_checker::RequestOrigin;
@@ -18,7 +19,7 @@ pub struct Watcher {
     prev_kv: bool,
     progress: bool,
     /// The first revision that the watcher has not received.
-    pub next: i64,
+    pub next: Revision,
     pub stream: Option<Connection>,
     /// Whether the member has installed a snapshot since the last events.
     pub has_new_snapshot: bool,
@@ -35,7 +36,7 @@ pub struct Watcher {
     /// The user, and the state of the cluster when the stream began.
     pub origin: RequestOrigin,
     /// The revision of the last received event.
-    pub given: Option<i64>,
+    pub given: Option<Revision>,
     /// The message that cancelled the watcher.
     pub ended: Option<pb::WatchResponse>,
 }
@@ -53,7 +54,7 @@ impl Watcher {
             end,
             prev_kv: rng.bool(),
             progress: rng.bool(),
-            next: 1,
+            next: Revision(1),
             stream: None,
             has_new_snapshot: false,
             continued_after_install: 0,
@@ -78,8 +79,8 @@ impl Watcher {
 
     /// Starts again at the oldest revision that can be watched. All changes of that revision must arrive, deletions too
     /// (etcd issue 17780).
-    pub fn restart_at_compaction(&mut self, compacted: i64) {
-        if compacted > 0 {
+    pub fn restart_at_compaction(&mut self, compacted: Revision) {
+        if compacted > Revision::ZERO {
             self.next = self.next.min(compacted);
         }
     }
@@ -96,7 +97,7 @@ impl Watcher {
         let create = pb::WatchCreateRequest {
             key: self.key.clone(),
             range_end: self.end.clone(),
-            start_revision: self.next,
+            start_revision: self.next.0,
             progress_notify: self.progress,
             prev_kv: self.prev_kv,
             filters,
@@ -121,16 +122,15 @@ impl Watcher {
             )
         };
         if response.canceled {
-            if response.compact_revision > 0 {
-                if response.compact_revision > state_checker.model.compacted
-                    || response.compact_revision < self.next
-                {
+            let compacted = Revision(response.compact_revision);
+            if compacted > Revision::ZERO {
+                if compacted > state_checker.model.compacted || compacted < self.next {
                     return Err(in_context(format!(
-                        "the cancellation names compact revision {}, the model has {}",
-                        response.compact_revision, state_checker.model.compacted
+                        "the cancellation names compact revision {compacted}, the model has {}",
+                        state_checker.model.compacted
                     )));
                 }
-                self.next = response.compact_revision;
+                self.next = compacted;
                 self.compacted_away += 1;
             }
             self.ended = Some(response);
@@ -139,7 +139,7 @@ impl Watcher {
         if response.created {
             return Ok(true);
         }
-        let revision = response.header.as_ref().map_or(0, |header| header.revision);
+        let revision = Revision(response.header.as_ref().map_or(0, |header| header.revision));
         let Some(last) = response.events.last().and_then(|event| event.kv.as_ref()) else {
             let missed = self.expected(state_checker, revision);
             if let Some((at, key)) = missed.first() {
@@ -152,7 +152,7 @@ impl Watcher {
             self.progress_notifications += 1;
             return Ok(true);
         };
-        let last = last.mod_revision;
+        let last = Revision(last.mod_revision);
         let expected = self.expected(state_checker, last);
         if expected.len() != response.events.len() || revision < last {
             return Err(in_context(format!(
@@ -174,12 +174,12 @@ impl Watcher {
     fn same(
         &self,
         event: &api::mvccpb::Event,
-        at: i64,
+        at: Revision,
         key: &[u8],
         state_checker: &StateChecker,
     ) -> Result<(), String> {
         let kv = event.kv.clone().unwrap_or_default();
-        if kv.mod_revision != at || kv.key.as_ref() != key {
+        if Revision(kv.mod_revision) != at || kv.key.as_ref() != key {
             return Err(format!("{event:?} instead of {} at {at}", text(key)));
         }
         let made = state_checker.model.version_at(key, at);
@@ -197,7 +197,7 @@ impl Watcher {
             // A compaction may have removed the previous value.
             (None, Some(before)) if before.revision < state_checker.model.compacted => Ok(()),
             (Some(found), Some(before))
-                if found.mod_revision == before.revision
+                if Revision(found.mod_revision) == before.revision
                     && Some(found.value.as_ref()) == before.value.as_deref() =>
             {
                 Ok(())
@@ -207,12 +207,12 @@ impl Watcher {
     }
 
     /// Whether the watcher has received all changes up to a revision.
-    pub fn is_complete(&self, state_checker: &StateChecker, revision: i64) -> bool {
+    pub fn is_complete(&self, state_checker: &StateChecker, revision: Revision) -> bool {
         self.expected(state_checker, revision).is_empty()
     }
 
     /// The changes that the watcher must still receive up to a revision.
-    fn expected<'a>(&self, state_checker: &'a StateChecker, to: i64) -> Vec<(i64, &'a [u8])> {
+    fn expected<'a>(&self, state_checker: &'a StateChecker, to: Revision) -> Vec<(Revision, &'a [u8])> {
         let mut events = state_checker.model.events(&self.key, &self.end, self.next, to);
         events.retain(|(at, key)| {
             let made = state_checker.model.version_at(key, *at);

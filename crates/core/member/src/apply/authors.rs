@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use state_machine::OpKind;
+use types::Revision;
 
 use super::ApplyStage;
 use crate::measure::{AppliedBatch, Author, Cause, Measure};
@@ -9,7 +10,7 @@ use crate::router::Router;
 
 impl ApplyStage {
     /// The request with this ID has created `revision`.
-    pub(super) fn note_author(&mut self, revision: i64, op: Option<OpKind>, id: u64, user: Bytes) {
+    pub(super) fn note_author(&mut self, revision: Revision, op: Option<OpKind>, id: u64, user: Bytes) {
         let cause = match op {
             Some(OpKind::LeaseRevoke) => self.cause_of_revocation(id, &user),
             _ => Cause::Request,

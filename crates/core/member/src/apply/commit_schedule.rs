@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api::clock::Instant;
 use mvcc::{CommitJob, Pending};
+use types::{LogIndex, Revision};
 
 use crate::config::Config;
 use crate::message::SnapshotFile;
@@ -36,12 +37,12 @@ pub(super) struct CommitSchedule {
     /// No commit may begin while the file is copied or replaced.
     frozen: bool,
     /// A commit that waits until the WAL of this member holds all its entries, up to this index.
-    gated: Option<(u64, CommitJob)>,
+    gated: Option<(LogIndex, CommitJob)>,
     /// Whether the last commit found the disk full.
     full: bool,
     /// Whether proposals are refused because too many bytes are pending.
     overloaded: bool,
-    snapshot_index: u64,
+    snapshot_index: LogIndex,
     /// The size of the applied entries after the newest snapshot file.
     applied_bytes: u64,
     /// The part of `applied_bytes` that the next snapshot file covers.
@@ -72,7 +73,7 @@ pub(super) enum Waiting {
     /// A client request that reads the data file itself.
     Pin(u64),
     /// The replies to a physical compaction. They wait until its deletions are in the file.
-    Compacted(i64),
+    Compacted(Revision),
     Defragment,
     /// A snapshot for a follower.
     SendSnapshot(Box<raft::Message>),
@@ -102,7 +103,7 @@ pub(super) struct Ended {
 impl CommitSchedule {
     /// `snapshot_index` is the index of the newest snapshot file. `applied_bytes` is the size of the applied entries after
     /// it.
-    pub(super) fn new(config: &Config, snapshot_index: u64, applied_bytes: u64) -> CommitSchedule {
+    pub(super) fn new(config: &Config, snapshot_index: LogIndex, applied_bytes: u64) -> CommitSchedule {
         let default = Config::default();
         let limits = Limits {
             interval: match config.backend_batch_interval {
@@ -121,7 +122,7 @@ impl CommitSchedule {
         }
     }
 
-    fn with_limits(limits: Limits, snapshot_index: u64) -> CommitSchedule {
+    fn with_limits(limits: Limits, snapshot_index: LogIndex) -> CommitSchedule {
         CommitSchedule {
             limits,
             snapshot_at: Instant::default(),
@@ -140,7 +141,7 @@ impl CommitSchedule {
     }
 
     /// The index of the newest snapshot file.
-    pub(super) fn snapshot_index(&self) -> u64 {
+    pub(super) fn snapshot_index(&self) -> LogIndex {
         self.snapshot_index
     }
 
@@ -179,12 +180,12 @@ impl CommitSchedule {
     /// The commit that should begin now, if any. `applied` is the applied index.
     pub(super) fn poll(
         &mut self,
-        applied: u64,
+        applied: LogIndex,
         pending: Pending,
         is_committing: bool,
         now: Instant,
     ) -> Option<Due> {
-        let new = applied.saturating_sub(self.snapshot_index);
+        let new = applied.since(self.snapshot_index);
         let many = new > self.limits.snapshot_count || (new > 0 && self.applied_bytes > SNAPSHOT_BYTES);
         if many && now >= self.snapshot_at {
             self.want_snapshot();
@@ -233,7 +234,7 @@ impl CommitSchedule {
 
     /// Keeps a commit back until the WAL is durable up to `index`. A client request that reads the file gets a copy of
     /// it even if the disk is full.
-    pub(super) fn gate(&mut self, index: u64, job: CommitJob) {
+    pub(super) fn gate(&mut self, index: LogIndex, job: CommitJob) {
         let is_pin = |waiting: &Waiting| matches!(waiting, Waiting::Pin(_));
         let job = match self.in_flight.iter().any(is_pin) {
             true => job.copying_if_full(),
@@ -243,7 +244,7 @@ impl CommitSchedule {
     }
 
     /// The commit that was kept back, if the WAL is durable up to its index.
-    pub(super) fn take_gated(&mut self, is_durable: impl FnOnce(u64) -> bool) -> Option<CommitJob> {
+    pub(super) fn take_gated(&mut self, is_durable: impl FnOnce(LogIndex) -> bool) -> Option<CommitJob> {
         let (index, _) = self.gated.as_ref()?;
         match is_durable(*index) {
             true => self.gated.take().map(|(_, job)| job),
@@ -305,7 +306,7 @@ impl CommitSchedule {
 
     /// The WAL stage has written the snapshot file, or has not. Returns when to look at the versions again, and whether
     /// the orderly stop can end.
-    pub(super) fn snapshot_saved(&mut self, index: u64, saved: bool, now: Instant) -> (Instant, bool) {
+    pub(super) fn snapshot_saved(&mut self, index: LogIndex, saved: bool, now: Instant) -> (Instant, bool) {
         self.snapshot = SnapshotState::Idle;
         let next = if saved {
             self.snapshot_index = index;
@@ -320,7 +321,7 @@ impl CommitSchedule {
 
     /// The data file of a snapshot at `index` has replaced this one. Everything that waits continues to wait, now for
     /// the new file. Returns whether the disk was full.
-    pub(super) fn replaced(&mut self, index: u64) -> bool {
+    pub(super) fn replaced(&mut self, index: LogIndex) -> bool {
         let new = CommitSchedule::with_limits(self.limits, index);
         let before = std::mem::replace(self, new);
         debug_assert!(before.gated.is_none(), "no commit is on its way to the old file");
@@ -340,6 +341,8 @@ fn take_stop(waiting: &mut Vec<Waiting>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use types::Term;
+
     use super::*;
 
     const IDLE: Pending = Pending {
@@ -359,13 +362,13 @@ mod tests {
             snapshot_count: 10,
             ..Config::default()
         };
-        CommitSchedule::new(&config, 0, 0)
+        CommitSchedule::new(&config, LogIndex::ZERO, 0)
     }
 
     fn file(index: u64) -> SnapshotFile {
         SnapshotFile {
-            index,
-            term: 1,
+            index: LogIndex(index),
+            term: Term(1),
             conf_state: api::raftpb::ConfState::default(),
             data: bytes::Bytes::new(),
         }
@@ -374,11 +377,11 @@ mod tests {
     #[test]
     fn a_commit_begins_after_the_batch_interval_or_with_a_large_batch() {
         let mut schedule = schedule();
-        assert_eq!(schedule.poll(1, IDLE, false, at(0)), None);
-        assert_eq!(schedule.poll(1, SMALL, false, at(0)), None);
+        assert_eq!(schedule.poll(LogIndex(1), IDLE, false, at(0)), None);
+        assert_eq!(schedule.poll(LogIndex(1), SMALL, false, at(0)), None);
         assert_eq!(schedule.next_wake(), Some(at(100)));
         assert_eq!(
-            schedule.poll(1, SMALL, true, at(100)),
+            schedule.poll(LogIndex(1), SMALL, true, at(100)),
             None,
             "another one is under way"
         );
@@ -386,36 +389,44 @@ mod tests {
             force: false,
             with_snapshot: false,
         };
-        assert_eq!(schedule.poll(1, SMALL, false, at(100)), Some(due));
+        assert_eq!(schedule.poll(LogIndex(1), SMALL, false, at(100)), Some(due));
         let large = Pending {
             bytes: COMMIT_BYTES,
             ..SMALL
         };
-        assert_eq!(schedule.poll(1, large, false, at(101)), Some(due));
+        assert_eq!(schedule.poll(LogIndex(1), large, false, at(101)), Some(due));
     }
 
     #[test]
     fn a_snapshot_is_taken_once_after_enough_entries() {
         let mut schedule = schedule();
-        let due = schedule.poll(11, SMALL, false, at(0)).unwrap();
+        let due = schedule.poll(LogIndex(11), SMALL, false, at(0)).unwrap();
         assert!(due.with_snapshot);
         schedule.snapshot_taken(file(11));
-        assert_eq!(schedule.committed().snapshot.map(|file| file.index), Some(11));
         assert_eq!(
-            schedule.poll(22, IDLE, false, at(1)),
+            schedule.committed().snapshot.map(|file| file.index),
+            Some(LogIndex(11))
+        );
+        assert_eq!(
+            schedule.poll(LogIndex(22), IDLE, false, at(1)),
             None,
             "the WAL stage still writes the first one"
         );
-        assert_eq!(schedule.snapshot_saved(11, true, at(2)), (at(2), false));
-        assert_eq!(schedule.poll(21, IDLE, false, at(2)), None);
-        assert!(schedule.poll(22, IDLE, false, at(2)).unwrap().with_snapshot);
+        assert_eq!(schedule.snapshot_saved(LogIndex(11), true, at(2)), (at(2), false));
+        assert_eq!(schedule.poll(LogIndex(21), IDLE, false, at(2)), None);
+        assert!(
+            schedule
+                .poll(LogIndex(22), IDLE, false, at(2))
+                .unwrap()
+                .with_snapshot
+        );
     }
 
     #[test]
     fn a_snapshot_is_taken_after_a_few_large_entries() {
         let mut schedule = schedule();
         let takes = |schedule: &mut CommitSchedule, millis| {
-            let due = schedule.poll(9, SMALL, false, at(millis));
+            let due = schedule.poll(LogIndex(9), SMALL, false, at(millis));
             due.is_some_and(|due| due.with_snapshot)
         };
         schedule.entry_applied(64 << 20);
@@ -425,21 +436,21 @@ mod tests {
         schedule.snapshot_taken(file(8));
         schedule.entry_applied(40 << 20);
         schedule.committed();
-        schedule.snapshot_saved(8, false, at(2000));
+        schedule.snapshot_saved(LogIndex(8), false, at(2000));
         assert!(!takes(&mut schedule, 2999), "the disk is full");
         assert!(takes(&mut schedule, 4000));
         schedule.snapshot_taken(file(8));
         schedule.entry_applied(24 << 20);
         schedule.committed();
-        schedule.snapshot_saved(8, true, at(4000));
+        schedule.snapshot_saved(LogIndex(8), true, at(4000));
         assert!(!takes(&mut schedule, 5000), "24 MiB are new");
         schedule.entry_applied(41 << 20);
         assert!(takes(&mut schedule, 6000));
         // The report of a snapshot may come after the data file was replaced.
         schedule.snapshot_taken(file(9));
         schedule.committed();
-        schedule.snapshot_saved(9, true, at(6000));
-        schedule.snapshot_saved(9, true, at(6000));
+        schedule.snapshot_saved(LogIndex(9), true, at(6000));
+        schedule.snapshot_saved(LogIndex(9), true, at(6000));
         assert_eq!(schedule.applied_bytes, 0);
     }
 
@@ -447,13 +458,13 @@ mod tests {
     fn a_full_disk_fails_client_requests_at_once_and_keeps_compactions_waiting() {
         let mut schedule = schedule();
         schedule.wait(Waiting::Pin(1));
-        schedule.wait(Waiting::Compacted(5));
-        assert!(schedule.poll(1, SMALL, false, at(0)).is_some());
+        schedule.wait(Waiting::Compacted(Revision(5)));
+        assert!(schedule.poll(LogIndex(1), SMALL, false, at(0)).is_some());
         let ended = schedule.refused(at(0));
         assert!(matches!(ended.waiting[..], [Waiting::Pin(1)]));
-        assert_eq!(schedule.poll(1, SMALL, false, at(999)), None);
+        assert_eq!(schedule.poll(LogIndex(1), SMALL, false, at(999)), None);
         schedule.wait(Waiting::Pin(2));
-        assert!(schedule.poll(1, SMALL, false, at(999)).unwrap().force);
+        assert!(schedule.poll(LogIndex(1), SMALL, false, at(999)).unwrap().force);
         assert!(schedule.has_space());
         assert_eq!(schedule.committed().waiting.len(), 2);
     }
@@ -463,10 +474,10 @@ mod tests {
         let mut schedule = schedule();
         schedule.freeze(true);
         schedule.wait(Waiting::Pin(1));
-        assert_eq!(schedule.poll(50, SMALL, false, at(0)), None);
-        assert!(!schedule.replaced(50));
-        assert_eq!(schedule.snapshot_index(), 50);
-        let due = schedule.poll(50, IDLE, false, at(0)).unwrap();
+        assert_eq!(schedule.poll(LogIndex(50), SMALL, false, at(0)), None);
+        assert!(!schedule.replaced(LogIndex(50)));
+        assert_eq!(schedule.snapshot_index(), LogIndex(50));
+        let due = schedule.poll(LogIndex(50), IDLE, false, at(0)).unwrap();
         assert!(due.force && !due.with_snapshot);
         assert_eq!(schedule.committed().waiting.len(), 1);
     }

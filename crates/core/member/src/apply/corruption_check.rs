@@ -9,6 +9,7 @@ use api::etcdserverpb::AlarmType;
 use bbolt::Wait;
 use gocompat::log::LogLine;
 use mvcc::{HashKv, KeyValueHash};
+use types::{LogIndex, MemberId, Revision};
 
 use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
@@ -25,7 +26,7 @@ pub(super) struct CorruptionCheck {
     compare_at: Option<Instant>,
     compactions_at: Option<Instant>,
     /// The newest compaction for which all members have the same hash.
-    agreed: i64,
+    agreed: Revision,
     step: Step,
     /// The number of the comparison. Results of an abandoned one are ignored.
     round: u64,
@@ -43,7 +44,7 @@ enum Step {
         first: KeyValueHash,
         hashes: PeerHashes,
         read: u64,
-        index: Option<u64>,
+        index: Option<LogIndex>,
         until: Instant,
     },
     /// This member computes its own hash again.
@@ -57,7 +58,7 @@ enum Step {
 struct HashRequests {
     own: KeyValueHash,
     /// The members that have not responded.
-    missing: BTreeSet<u64>,
+    missing: BTreeSet<MemberId>,
     hashes: PeerHashes,
     until: Instant,
     /// If a compaction is checked: older ones, newest first. They are checked if this one cannot be compared on all
@@ -73,7 +74,7 @@ impl CorruptionCheck {
         CorruptionCheck {
             compare_at: after(config.corrupt_check_time),
             compactions_at: after(config.compact_hash_check_time),
-            agreed: 0,
+            agreed: Revision::ZERO,
             step: Step::Idle,
             round: 0,
         }
@@ -168,7 +169,7 @@ impl ApplyStage {
         self.corruption.step = Step::Idle;
     }
 
-    fn others(&self) -> BTreeSet<u64> {
+    fn others(&self) -> BTreeSet<MemberId> {
         let members = self.replica.machine.membership().members.keys().copied();
         members.filter(|id| *id != self.shared.member_id).collect()
     }
@@ -252,7 +253,7 @@ impl ApplyStage {
     }
 
     /// This member leads. It has to apply the entries up to `confirmed` before it computes its hash again.
-    pub(super) fn read_confirmed(&mut self, id: u64, confirmed: u64) {
+    pub(super) fn read_confirmed(&mut self, id: u64, confirmed: LogIndex) {
         if let Step::Confirming { read, index, .. } = &mut self.corruption.step
             && *read == id
         {
@@ -263,7 +264,7 @@ impl ApplyStage {
     fn compute_own_hash(&mut self, router: &dyn Router) {
         let view = self.views.load();
         let round = self.corruption.round;
-        match view.hash_kv(0) {
+        match view.hash_kv(Revision::ZERO) {
             Ok(hash) => hash_step(Box::new(hash), round, router),
             Err(error) => self.hash_failed(&error, router),
         }
@@ -300,8 +301,8 @@ impl ApplyStage {
             router.log(line);
         }
         for member_id in finding.alarms {
-            let alarm = (member_id, AlarmType::Corrupt);
-            self.raise_alarm(InternalProposal::CorruptAlarm(member_id), alarm, router);
+            let proposal = InternalProposal::CorruptAlarm(member_id);
+            self.raise_alarm(proposal, member_id, AlarmType::Corrupt, router);
         }
     }
 }

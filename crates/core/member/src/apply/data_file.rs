@@ -6,10 +6,12 @@ use api::error;
 use bytes::Bytes;
 use gocompat::log::LogLine;
 use state_machine::ReplyAfter;
+use types::{LogIndex, Term};
 
 use super::ApplyStage;
 use super::commit_schedule::{Ended, Waiting};
-use crate::error::ApplyError;
+use crate::convert::raft_conf_state;
+use crate::error::{ApplyError, invariant};
 use crate::measure::{Measure, Work};
 use crate::message::{FrontendEvent, FullDisk, SnapshotFile, ToBackend, ToRaft, ToWal};
 use crate::router::Router;
@@ -61,22 +63,15 @@ impl ApplyStage {
         }
     }
 
-    fn fill_outgoing_snapshots(&mut self, index: u64, term: u64) {
+    fn fill_outgoing_snapshots(&mut self, index: LogIndex, term: Term) {
         let membership = self.replica.machine.membership();
         let mut content = None;
         for message in self.commits.outgoing_snapshots() {
-            let snapshot = content.get_or_insert_with(|| {
-                let conf_state = membership.conf_state();
-                raft::Snapshot {
-                    index,
-                    term,
-                    conf_state: raft::ConfState {
-                        voters: conf_state.voters,
-                        learners: conf_state.learners,
-                        ..raft::ConfState::default()
-                    },
-                    data: Bytes::from(state_machine::v2store::document(membership)),
-                }
+            let snapshot = content.get_or_insert_with(|| raft::Snapshot {
+                index,
+                term,
+                conf_state: raft_conf_state(&membership.conf_state()),
+                data: Bytes::from(state_machine::v2store::document(membership)),
             });
             message.snapshot = Some(snapshot.clone());
         }
@@ -144,6 +139,13 @@ impl ApplyStage {
             can_stop,
         } = self.commits.committed();
         if let Some(file) = snapshot {
+            // The snapshot releases the WAL up to its index, which leaves the data file as the only copy.
+            let (in_file, _) = self.replica.machine.store().committed_consistent();
+            invariant!(
+                file.index == in_file,
+                "a snapshot must be at the index of the data file, {in_file}, but is at {}",
+                file.index
+            );
             router.log(LogLine::info("triggering snapshot").with("local-member-applied-index", file.index));
             router.to_wal(ToWal::Snapshot(file));
         }
@@ -169,7 +171,7 @@ impl ApplyStage {
         self.publish(router);
     }
 
-    pub(super) fn snapshot_saved(&mut self, index: u64, saved: bool, router: &dyn Router) {
+    pub(super) fn snapshot_saved(&mut self, index: LogIndex, saved: bool, router: &dyn Router) {
         let (check_at, can_stop) = self.commits.snapshot_saved(index, saved, self.now);
         self.versions.check_at(check_at);
         if can_stop {

@@ -185,11 +185,8 @@ impl ApplyStage {
             }
             return None;
         }
-        let line = finished(
-            self.defrag.before,
-            self.replica.machine.store().db(),
-            &self.config,
-        );
+        let (size, size_in_use) = self.defrag.before;
+        let line = finished(size, size_in_use, self.replica.machine.store().db(), &self.config);
         router.log(line.with("took", self.now - self.defrag.started));
         router.log(LogLine::info("finished defragment"));
         Some(Ok(Bytes::new()))
@@ -255,12 +252,12 @@ pub(crate) fn at_start(config: &Config, db: &bbolt::Db, log: &dyn Log) -> Result
             Err(error) => return Err(Error::damaged(&path, error)),
         }
     }
-    log.log(finished((size, size_in_use), db, config));
+    log.log(finished(size, size_in_use, db, config));
     Ok(())
 }
 
 /// The server log line about the end. The arguments are the sizes before.
-fn finished((size, size_in_use): (u64, u64), db: &bbolt::Db, config: &Config) -> LogLine {
+fn finished(size: u64, size_in_use: u64, db: &bbolt::Db, config: &Config) -> LogLine {
     LogLine::info("finished defragmenting directory")
         .with("path", config.db_path().display().to_string())
         .with("current-db-size-bytes-diff", db.size() as i64 - size as i64)

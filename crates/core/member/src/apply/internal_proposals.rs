@@ -10,6 +10,7 @@ use api::version::Version;
 use bytes::Bytes;
 use prost::Message;
 use state_machine::OpKind;
+use types::{LeaseId, MemberId, Revision, Term};
 
 use super::leader_requests::PendingRequest;
 use crate::ids::RequestIds;
@@ -29,15 +30,15 @@ pub(super) enum InternalProposal {
     /// Removes the NOSPACE alarm of this member.
     DisarmNoSpace,
     /// Raises the CORRUPT alarm of a member.
-    CorruptAlarm(u64),
+    CorruptAlarm(MemberId),
     /// Revokes an expired lease.
-    RevokeLease(i64),
+    RevokeLease(LeaseId),
     /// Records the remaining times of leases.
     Checkpoint,
     /// Clears the recorded remaining time of a lease, so that the request can renew it.
-    ClearCheckpoint { pending: PendingRequest, lease: i64 },
+    ClearCheckpoint { pending: PendingRequest, lease: LeaseId },
     /// An automatic compaction to a revision.
-    Compaction(i64),
+    Compaction(Revision),
     /// A compaction by the compaction guard.
     GuardCompaction,
 }
@@ -131,7 +132,7 @@ impl InternalProposals {
         &mut self,
         proposal: InternalProposal,
         mut request: InternalRaftRequest,
-        term: u64,
+        term: Term,
         now: Instant,
     ) -> RaftRequest {
         let needs_leadership = proposal.needs_leadership();

@@ -11,6 +11,7 @@ use api::clock::Instant;
 use api::error::{self, Status};
 use failpoint::failpoint;
 use state_machine::Caller;
+use types::{LogIndex, MemberId};
 
 use super::ApplyStage;
 use crate::message::{FrontendEvent, LeaderRequest, LeaderResponse, Origin, RaftRequest, ToPeer, ToRaft};
@@ -56,7 +57,7 @@ pub(super) struct PendingRequests {
     leader: Vec<PendingRequest>,
     /// Wait for an index to be applied. An entry that was committed when the request arrived may have granted its
     /// lease.
-    applied: BTreeMap<u64, Vec<PendingRequest>>,
+    applied: BTreeMap<LogIndex, Vec<PendingRequest>>,
     /// The read index request that shows whether this member still leads.
     confirming: Option<Confirming>,
     /// Wait for `confirming`.
@@ -64,7 +65,7 @@ pub(super) struct PendingRequests {
     /// Arrived after `confirming` began, so its result says nothing about them. They wait for the next one.
     unconfirmed_next: Vec<PendingRequest>,
     /// Wait for the response of a leader, which stands next to each.
-    forwarded: BTreeMap<u64, (PendingRequest, u64)>,
+    forwarded: BTreeMap<u64, (PendingRequest, MemberId)>,
     /// Wait for the end of a pause.
     pausing: VecDeque<(Instant, PendingRequest)>,
 }
@@ -194,7 +195,7 @@ impl ApplyStage {
             return self.refuse(&pending, status);
         }
         let to = self.leadership.leader;
-        if to == raft::NONE {
+        if to == MemberId::NONE {
             return self.leader_requests.leader.push(pending);
         }
         let (id, request, auth_token) = (pending.id, pending.request, pending.auth_token.clone());

@@ -7,6 +7,7 @@ use api::etcdserverpb::{
 };
 use gocompat::log::LogLine;
 use state_machine::Caller;
+use types::{LeaseId, Revision};
 
 use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
@@ -17,7 +18,7 @@ use crate::message::{FrontendEvent, LeaseInfo};
 use crate::router::Router;
 
 impl ApplyStage {
-    pub(super) fn renew(&mut self, pending: PendingRequest, lease: i64, router: &dyn Router) {
+    pub(super) fn renew(&mut self, pending: PendingRequest, lease: LeaseId, router: &dyn Router) {
         let id = pending.id;
         let result = match self.replica.lessor.renew(lease, self.now) {
             Renewal::Renewed(ttl) => {
@@ -39,7 +40,7 @@ impl ApplyStage {
         self.replies.push(id, FrontendEvent::Renewed(id, result));
     }
 
-    pub(super) fn time_to_live(&mut self, id: u64, lease: i64, keys: bool) {
+    pub(super) fn time_to_live(&mut self, id: u64, lease: LeaseId, keys: bool) {
         let found = self
             .replica
             .lessor
@@ -72,7 +73,7 @@ impl ApplyStage {
         self.replies.push(id, FrontendEvent::Leases(id, result));
     }
 
-    pub(super) fn lease_revoked(&mut self, lease: i64) {
+    pub(super) fn lease_revoked(&mut self, lease: LeaseId) {
         self.shared.counters.leases_revoked.add(1);
         for PendingRequest { id, .. } in self.replica.lessor.revoked(lease) {
             self.replies.push(id, FrontendEvent::Renewed(id, Ok(None)));
@@ -112,7 +113,7 @@ impl ApplyStage {
         for lease in proposals.revokes {
             let request = InternalRaftRequest {
                 header: root.clone(),
-                lease_revoke: Some(LeaseRevokeRequest { id: lease }),
+                lease_revoke: Some(LeaseRevokeRequest { id: lease.0 }),
                 ..InternalRaftRequest::default()
             };
             self.propose(InternalProposal::RevokeLease(lease), request, router);
@@ -142,7 +143,12 @@ impl ApplyStage {
         self.propose_compaction(InternalProposal::Compaction(target), target, router);
     }
 
-    pub(super) fn compaction_answered(&mut self, target: i64, status: Option<Status>, router: &dyn Router) {
+    pub(super) fn compaction_answered(
+        &mut self,
+        target: Revision,
+        status: Option<Status>,
+        router: &dyn Router,
+    ) {
         let mode = self.compactor_mode();
         let revision = self.replica.machine.store().revision();
         let is_ok = status.as_ref().is_none_or(|status| *status == error::COMPACTED);
@@ -165,10 +171,11 @@ impl ApplyStage {
     }
 }
 
-fn checkpoint(leases: &[(i64, i64)]) -> InternalRaftRequest {
-    let checkpoints = leases
-        .iter()
-        .map(|&(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl });
+fn checkpoint(leases: &[(LeaseId, i64)]) -> InternalRaftRequest {
+    let checkpoints = leases.iter().map(|&(id, remaining_ttl)| LeaseCheckpoint {
+        id: id.0,
+        remaining_ttl,
+    });
     InternalRaftRequest {
         lease_checkpoint: Some(LeaseCheckpointRequest {
             checkpoints: checkpoints.collect(),

@@ -2,6 +2,7 @@
 
 use api::raftpb::{ConfChange, ConfChangeType};
 use gocompat::log::LogLine;
+use types::{LogIndex, MemberId};
 
 use super::ApplyStage;
 use crate::message::ToRaft;
@@ -9,13 +10,14 @@ use crate::router::Router;
 
 impl ApplyStage {
     /// A membership change was applied. If it was refused, `change` has no member.
-    pub(super) fn conf_change_applied(&mut self, index: u64, change: &ConfChange, router: &dyn Router) {
-        if change.node_id() != 0 {
+    pub(super) fn conf_change_applied(&mut self, index: LogIndex, change: &ConfChange, router: &dyn Router) {
+        let node_id = MemberId(change.node_id());
+        if node_id != MemberId::NONE {
             self.log_change(change, router);
             let info = self.shared.cluster_info();
             let mut learners = info.members.iter().filter(|member| member.is_learner);
             let is_promotion = change.r#type() == ConfChangeType::ConfChangeAddNode
-                && learners.any(|member| member.id == change.node_id());
+                && learners.any(|member| member.id == node_id);
             // etcd counts a promotion on the member that has proposed it: server.go, promoteMember.
             if is_promotion && self.is_leader() {
                 self.shared.counters.learners_promoted.add(1);
@@ -26,14 +28,14 @@ impl ApplyStage {
             index,
             change: raft::ConfChange {
                 kind: raft::ConfChangeKind::from_wire(kind).unwrap_or_default(),
-                node_id: change.node_id(),
+                node_id,
             },
         });
     }
 
     /// The texts of etcd's membership/cluster.go.
     fn log_change(&self, change: &ConfChange, router: &dyn Router) {
-        let id = change.node_id();
+        let id = MemberId(change.node_id());
         let line = |msg: &'static str| {
             LogLine::info(msg)
                 .with_id("cluster-id", self.shared.cluster_id)

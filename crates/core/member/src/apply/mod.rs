@@ -35,11 +35,12 @@ use disk::Disk;
 use failpoint::failpoint;
 use gocompat::log::{Level, LogLine};
 use state_machine::{Effect, Machine, ReplyAfter};
+use types::{LogIndex, MemberId, Term};
 
 use crate::compactor::Compactor;
 use crate::config::{AutoCompaction, Config};
 use crate::convert::committed;
-use crate::error::ApplyError;
+use crate::error::{ApplyError, invariant};
 use crate::measure::{AppliedEntry, Author, Measure, Work};
 use crate::message::{ApplyRequest, FrontendEvent, JobDone, JobResult, Leadership, ToApply, ToFront, ToRaft};
 use crate::router::{Job, JobKind, Router, fail};
@@ -77,6 +78,8 @@ pub struct ApplyStage {
     /// Publishes views to readers. It outlives the store: the store of an installed snapshot publishes here too.
     views: mvcc::ViewSource,
     replica: Replica,
+    /// The index that the next committed entry must have. After a restart, the store may be ahead of it.
+    next_index: LogIndex,
     leadership: Leadership,
     replies: Replies,
     /// The authors of the revisions since the last report.
@@ -106,7 +109,7 @@ pub(crate) struct Parts {
     pub(crate) window: VersionWindow,
     pub(crate) storage_version: Option<Version>,
     /// The index of the newest snapshot file.
-    pub(crate) snapshot_index: u64,
+    pub(crate) snapshot_index: LogIndex,
     /// The size of the applied entries after it.
     pub(crate) applied_bytes: u64,
     pub(crate) is_restored: bool,
@@ -129,9 +132,11 @@ impl ApplyStage {
                 parts.machine,
                 parts.window,
                 parts.storage_version,
-                (&config, shared.member_id),
+                &config,
+                shared.member_id,
                 now,
             ),
+            next_index: shared.applied() + 1,
             views: parts.views,
             leadership: Leadership::default(),
             replies: Replies::new(shared.clone()),
@@ -290,6 +295,14 @@ impl ApplyStage {
     fn apply_entry(&mut self, entry: raft::Entry, router: &dyn Router) -> Result<(), ApplyError> {
         failpoint!("beforeApplyOneEntryNormal" if entry.kind == raft::EntryKind::Normal);
         failpoint!("beforeApplyOneConfChange" if entry.kind != raft::EntryKind::Normal);
+        // The state machine notices a gap, but would take a repeated entry for a replay after a restart.
+        invariant!(
+            entry.index == self.next_index,
+            "entries must be applied once and in order, but entry {} came instead of {}",
+            entry.index,
+            self.next_index
+        );
+        self.next_index += 1;
         let committed = committed(entry);
         let replica = &mut self.replica;
         replica
@@ -351,7 +364,7 @@ impl ApplyStage {
         }
     }
 
-    fn take_effect(&mut self, index: u64, effect: Effect, router: &dyn Router) {
+    fn take_effect(&mut self, index: LogIndex, effect: Effect, router: &dyn Router) {
         match effect {
             Effect::TermStarted { term } => self.term_started(term, router),
             Effect::ConfChange(change) => self.conf_change_applied(index, &change, router),
@@ -375,8 +388,13 @@ impl ApplyStage {
                 router.to_raft(ToRaft::ClusterVersionLowered);
             }
             Effect::RaiseNoSpace => {
-                let alarm = (self.shared.member_id, AlarmType::Nospace);
-                self.raise_alarm(InternalProposal::NoSpaceAlarm, alarm, router);
+                let member_id = self.shared.member_id;
+                self.raise_alarm(
+                    InternalProposal::NoSpaceAlarm,
+                    member_id,
+                    AlarmType::Nospace,
+                    router,
+                );
             }
             Effect::AlarmsChanged => self.alarms_changed(router),
             Effect::AuthChanged => {
@@ -425,10 +443,10 @@ impl ApplyStage {
                 self.demote(router);
             }
         }
-        if leadership.leader != raft::NONE {
+        if leadership.leader != MemberId::NONE {
             self.leader_known(router);
         }
-        if leadership.leader != raft::NONE && !self.shared.is_ready() {
+        if leadership.leader != MemberId::NONE && !self.shared.is_ready() {
             self.publish_attributes(router);
         }
     }
@@ -438,7 +456,7 @@ impl ApplyStage {
     }
 
     /// The first entry of a term is applied, so all entries that earlier leaders have committed are applied too.
-    fn term_started(&mut self, term: u64, router: &dyn Router) {
+    fn term_started(&mut self, term: Term, router: &dyn Router) {
         self.replies.push_all(&FrontendEvent::FirstCommitInTerm);
         if self.is_leader() && self.leadership.term == term {
             self.promote(router);
@@ -447,7 +465,7 @@ impl ApplyStage {
         }
     }
 
-    fn peer_versions(&mut self, others: BTreeMap<u64, Version>, router: &dyn Router) {
+    fn peer_versions(&mut self, others: BTreeMap<MemberId, Version>, router: &dyn Router) {
         let leads_in = self.is_leader().then_some(self.leadership.term);
         let may_decide = self.versions.peers_answered(others, leads_in, self.now);
         if may_decide && self.replica.machine.membership().version.is_none() {
@@ -494,6 +512,11 @@ impl ApplyStage {
             failpoint!("afterWritebackBuf" if replica.machine.store().pending().ops > 0);
             self.shared.counters.note_store(replica.machine.store().counts());
             let index = published.view.applied_index;
+            // A lone voter serves linearizable reads at the commit index, so they would miss these entries.
+            invariant!(
+                index <= self.shared.raft_status.committed(),
+                "the shared commit index must reach entry {index} before its reply is sent"
+            );
             self.shared.set_applied(index);
             let events = (!published.events.events.is_empty()).then_some(published.events);
             for front in 0..self.shared.fronts {

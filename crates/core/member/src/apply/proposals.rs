@@ -10,6 +10,7 @@ use api::version::Version;
 use bytes::Bytes;
 use gocompat::log::LogLine;
 use state_machine::ReplyAfter;
+use types::MemberId;
 
 use super::ApplyStage;
 use super::internal_proposals::{Finished, InternalProposal};
@@ -86,11 +87,12 @@ impl ApplyStage {
     pub(super) fn raise_alarm(
         &mut self,
         proposal: InternalProposal,
-        alarm: (u64, AlarmType),
+        member_id: MemberId,
+        alarm: AlarmType,
         router: &dyn Router,
     ) {
         if !self.proposals.contains(|pending| *pending == proposal) {
-            self.change_alarm(proposal, AlarmAction::Activate, alarm, router);
+            self.change_alarm(proposal, AlarmAction::Activate, member_id, alarm, router);
         }
     }
 
@@ -98,13 +100,14 @@ impl ApplyStage {
         &mut self,
         proposal: InternalProposal,
         action: AlarmAction,
-        (member_id, alarm): (u64, AlarmType),
+        member_id: MemberId,
+        alarm: AlarmType,
         router: &dyn Router,
     ) {
         let request = InternalRaftRequest {
             alarm: Some(AlarmRequest {
                 action: action as i32,
-                member_id,
+                member_id: member_id.0,
                 alarm: alarm as i32,
             }),
             ..InternalRaftRequest::default()

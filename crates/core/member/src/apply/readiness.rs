@@ -11,6 +11,7 @@ use api::version::ReleaseLine;
 use bytes::Bytes;
 use failpoint::failpoint;
 use gocompat::log::LogLine;
+use types::{LogIndex, MemberId};
 
 use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
@@ -35,7 +36,7 @@ pub(super) struct Readiness {
     ready_by: Option<Instant>,
     readable_at: Option<Instant>,
     /// The applied index, and when it was first seen.
-    progress: (u64, Instant),
+    progress: (LogIndex, Instant),
 }
 
 impl Readiness {
@@ -45,7 +46,7 @@ impl Readiness {
             publish_at: None,
             ready_by: None,
             readable_at: has_served.then(|| now + READABLE_AFTER),
-            progress: (0, now),
+            progress: (LogIndex::ZERO, now),
         }
     }
 
@@ -63,7 +64,7 @@ impl ApplyStage {
         self.proposals.forget(&InternalProposal::Attributes);
         let request = InternalRaftRequest {
             cluster_member_attr_set: Some(ClusterMemberAttrSetRequest {
-                member_id: self.shared.member_id,
+                member_id: self.shared.member_id.0,
                 member_attributes: Some(Attributes {
                     name: self.config.name.clone(),
                     client_urls: self.config.advertise_client_urls.clone(),
@@ -121,7 +122,7 @@ impl ApplyStage {
                 *progress = (self.shared.applied(), self.now);
             }
             let is_stuck = self.now >= progress.1 + STUCK_AFTER;
-            match status.leader() == raft::NONE || status.a_disk_is_full() || is_stuck {
+            match status.leader() == MemberId::NONE || status.a_disk_is_full() || is_stuck {
                 true => self.shared.set_readable(),
                 false => self.readiness.readable_at = Some(self.now + READABLE_AFTER),
             }

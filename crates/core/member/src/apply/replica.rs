@@ -5,6 +5,7 @@ use api::clock::Instant;
 use api::etcdserverpb::AlarmType;
 use api::version::Version;
 use state_machine::Machine;
+use types::MemberId;
 
 use super::VersionWindow;
 use super::compaction::Compaction;
@@ -33,7 +34,8 @@ impl Replica {
         machine: Machine,
         window: VersionWindow,
         storage_version: Option<Version>,
-        (config, member_id): (&Config, u64),
+        config: &Config,
+        member_id: MemberId,
         now: Instant,
     ) -> Replica {
         let leases = machine.leases().iter();
@@ -59,7 +61,7 @@ impl Replica {
     }
 }
 
-pub(super) fn has_no_space_alarm(machine: &Machine, member_id: u64) -> bool {
+pub(super) fn has_no_space_alarm(machine: &Machine, member_id: MemberId) -> bool {
     let mut raised = machine.alarms().list(AlarmType::Nospace as i32);
-    raised.any(|alarm| alarm.member_id == member_id)
+    raised.any(|alarm| MemberId(alarm.member_id) == member_id)
 }

@@ -7,6 +7,7 @@ use api::clock::Instant;
 use api::etcdserverpb::{CompactionRequest, InternalRaftRequest};
 use gocompat::log::LogLine;
 use state_machine::Quota;
+use types::Revision;
 
 use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
@@ -76,12 +77,12 @@ impl ApplyStage {
     pub(super) fn propose_compaction(
         &mut self,
         proposal: InternalProposal,
-        revision: i64,
+        revision: Revision,
         router: &dyn Router,
     ) {
         let request = InternalRaftRequest {
             compaction: Some(CompactionRequest {
-                revision,
+                revision: revision.0,
                 physical: false,
             }),
             ..InternalRaftRequest::default()

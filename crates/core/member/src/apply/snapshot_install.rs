@@ -9,6 +9,7 @@ use gocompat::human_bytes;
 use gocompat::log::LogLine;
 use mvcc::{Store, ViewSource};
 use state_machine::Machine;
+use types::LogIndex;
 use wal::snapfile;
 
 use super::commit_schedule::Waiting;
@@ -19,7 +20,7 @@ use crate::config::Config;
 use crate::data_file_opening::{
     db_options, find_free_pages, repair_received_membership, storage_version, store_options,
 };
-use crate::error::{ApplyError, Error, Fatal};
+use crate::error::{ApplyError, Error, Fatal, invariant};
 use crate::message::{JobDone, JobResult, SnapshotTransfer, ToApply, ToFront, ToPeer, ToRaft, ToWal};
 use crate::router::{Job, JobKind, Router};
 use crate::shared::ClusterInfo;
@@ -50,7 +51,10 @@ impl ApplyStage {
 
     /// The data file is at the index that the message names.
     pub(super) fn send_filled_snapshot(&mut self, message: raft::Message, router: &dyn Router) {
-        let index = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+        let index = message
+            .snapshot
+            .as_ref()
+            .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         let db = self.replica.machine.store().db().snapshot();
         router.log(
             LogLine::info("sending merged snapshot")
@@ -90,12 +94,16 @@ impl ApplyStage {
         self.step_install(router);
     }
 
+    /// Whether a commit or a job works on the present data file.
+    fn is_file_in_use(&mut self) -> bool {
+        self.replica.machine.store().is_committing()
+            || self.defrag.is_stepping()
+            || self.replica.compaction.is_scanning()
+    }
+
     /// Opens the received data file when no job uses the present one any more.
     pub(super) fn step_install(&mut self, router: &dyn Router) {
-        let is_busy = self.replica.machine.store().is_committing()
-            || self.defrag.is_stepping()
-            || self.replica.compaction.is_scanning();
-        if is_busy || !matches!(self.installing, Installing::Waiting(_)) {
+        if self.is_file_in_use() || !matches!(self.installing, Installing::Waiting(_)) {
             return;
         }
         // It would keep the old file open.
@@ -158,12 +166,24 @@ impl ApplyStage {
         let db = machine.store().db().clone();
         let storage_version =
             storage_version(&db, &self.config).map_err(|error| Fatal::new(&self.shared.data_file, &error))?;
+        let (applied, _) = self.replica.machine.store().consistent();
+        invariant!(
+            index > applied,
+            "the published view must never go back, but a snapshot at {index} would replace the store at {applied}"
+        );
+        // The result of that work would be applied to the new store.
+        invariant!(
+            !self.is_file_in_use(),
+            "all work on a data file must end before a snapshot replaces it"
+        );
+        self.next_index = index + 1;
         let auth_was_enabled = self.replica.auth_enabled;
         self.replica = Replica::new(
             *machine,
             VersionWindow::default(),
             storage_version,
-            (&self.config, self.shared.member_id),
+            &self.config,
+            self.shared.member_id,
             self.now,
         );
         router.job(find_free_pages(db, self.shared.clone()));
@@ -212,7 +232,7 @@ fn replace_data_file(
     config: &Config,
     views: &ViewSource,
     options: state_machine::Options,
-    index: u64,
+    index: LogIndex,
     overtaken: Option<Box<Machine>>,
 ) -> Result<Machine, Error> {
     let received = snapfile::db_path(&config.snap_dir(), index);

@@ -70,7 +70,13 @@ impl ApplyStage {
                 .with("current-db-size-in-use-bytes", in_use)
                 .with("quota-size-bytes", quota.unwrap_or_default()),
         );
-        let alarm = (self.shared.member_id, AlarmType::Nospace);
-        self.change_alarm(proposal, AlarmAction::Deactivate, alarm, router);
+        let member_id = self.shared.member_id;
+        self.change_alarm(
+            proposal,
+            AlarmAction::Deactivate,
+            member_id,
+            AlarmType::Nospace,
+            router,
+        );
     }
 }

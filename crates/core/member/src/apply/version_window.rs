@@ -8,6 +8,7 @@ use api::version::Version;
 use bytes::Bytes;
 use prost::Message;
 use state_machine::EntryKind;
+use types::LogIndex;
 
 /// The first byte of an entry that begins with its header. Only requests about authentication and the cluster do so,
 /// and only they may need a newer release.
@@ -17,14 +18,14 @@ const HEADER_FIRST: u8 = 0xa2;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VersionWindow {
     /// For each release, the last entry that needs it.
-    last_needed: BTreeMap<Version, u64>,
+    last_needed: BTreeMap<Version, LogIndex>,
     /// The last entry that sets the cluster version.
-    pub(crate) version_set_at: u64,
+    pub(crate) version_set_at: LogIndex,
 }
 
 impl VersionWindow {
     /// Records what an entry needs.
-    pub(crate) fn observe(&mut self, index: u64, kind: EntryKind, data: &Bytes) {
+    pub(crate) fn observe(&mut self, index: LogIndex, kind: EntryKind, data: &Bytes) {
         if data.first() != Some(&HEADER_FIRST) {
             return;
         }
@@ -40,7 +41,7 @@ impl VersionWindow {
 
     /// The oldest release that can read all entries after `snapshot_index`
     /// (etcd: server/storage/wal/version.go, MinimalEtcdVersion).
-    pub(crate) fn minimal_version(&self, snapshot_index: u64) -> Version {
+    pub(crate) fn minimal_version(&self, snapshot_index: LogIndex) -> Version {
         let needed = self
             .last_needed
             .iter()
@@ -74,9 +75,9 @@ mod tests {
             ..InternalRaftRequest::default()
         };
         let mut window = VersionWindow::default();
-        window.observe(5, EntryKind::Normal, &test.encode_to_vec().into());
-        window.observe(6, EntryKind::Normal, &put.encode_to_vec().into());
-        assert_eq!(window.minimal_version(4), Version::new(3, 7, 0));
-        assert_eq!(window.minimal_version(5), Version::new(3, 0, 0));
+        window.observe(LogIndex(5), EntryKind::Normal, &test.encode_to_vec().into());
+        window.observe(LogIndex(6), EntryKind::Normal, &put.encode_to_vec().into());
+        assert_eq!(window.minimal_version(LogIndex(4)), Version::new(3, 7, 0));
+        assert_eq!(window.minimal_version(LogIndex(5)), Version::new(3, 0, 0));
     }
 }

@@ -15,6 +15,7 @@ use api::version::ReleaseLine;
 use bytes::Bytes;
 use prost::Message;
 use state_machine::Caller;
+use types::{LeaseId, MemberId, Revision};
 
 use super::identity::{Identity, auth_of};
 use super::linearizable::Read;
@@ -156,7 +157,7 @@ impl Frontend {
     }
 
     pub(super) fn check_leader_required(&self, context: &Context) -> Result<(), Status> {
-        if context.require_leader && self.shared.raft_status.leader() == 0 {
+        if context.require_leader && self.shared.raft_status.leader() == MemberId::NONE {
             return Err(error::NO_LEADER);
         }
         Ok(())
@@ -216,10 +217,11 @@ impl Frontend {
             }
             Method::HashKv => {
                 let request: HashKvRequest = decode(raw)?;
-                self.hash_kv(token, request.revision, context)
+                self.hash_kv(token, Revision(request.revision), context)
             }
             Method::MoveLeader => {
-                self.move_leader(token, decode::<MoveLeaderRequest>(raw)?.target_id, context)
+                let request: MoveLeaderRequest = decode(raw)?;
+                self.move_leader(token, MemberId(request.target_id), context)
             }
             Method::Downgrade => self.downgrade(token, decode::<DowngradeRequest>(raw)?, context),
             _ if method.shape() != Shape::Unary => {
@@ -307,7 +309,7 @@ impl Frontend {
 
     fn lease_time_to_live(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
         let request: LeaseTimeToLiveRequest = decode(raw)?;
-        let lease = request.id;
+        let lease = LeaseId(request.id);
         let deadline = self.consensus_deadline(context);
         let keys_for = request.keys.then(|| context.caller.clone());
         let id = self.wait(token, WaitFor::Lease { lease, keys_for }, deadline);
@@ -343,7 +345,7 @@ impl Frontend {
         let result = result.map(|info| {
             let mut response = LeaseTimeToLiveResponse {
                 header: Some(header.to_message()),
-                id: lease,
+                id: lease.0,
                 ttl: -1,
                 ..LeaseTimeToLiveResponse::default()
             };
@@ -368,12 +370,12 @@ impl Frontend {
         auth.check_lease_keys(caller, &info.keys, Type::Read)
     }
 
-    pub(super) fn leases_known(&mut self, id: u64, result: Result<Vec<i64>, Status>) {
+    pub(super) fn leases_known(&mut self, id: u64, result: Result<Vec<LeaseId>, Status>) {
         let header = self.header().with_revision(self.views.peek().revision);
         let result = result.map(|leases| {
             let response = LeaseLeasesResponse {
                 header: Some(header.to_message()),
-                leases: leases.iter().map(|id| LeaseStatus { id: *id }).collect(),
+                leases: leases.iter().map(|id| LeaseStatus { id: id.0 }).collect(),
             };
             response.encode_to_vec().into()
         });
@@ -395,7 +397,7 @@ impl Frontend {
         }
         let alarm = AlarmRequest {
             action: AlarmAction::Activate as i32,
-            member_id: self.config.member_id,
+            member_id: self.config.member_id.0,
             alarm: AlarmType::Nospace as i32,
         };
         self.propose_for(token, field::ALARM, &alarm, WaitFor::NoSpaceAlarm, context)

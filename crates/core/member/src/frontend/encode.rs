@@ -9,6 +9,7 @@ use prost::Message;
 use smallvec::SmallVec;
 use state_machine::Caller;
 use state_machine::wire::{message_len, number_len, put_message, put_prefix, put_u64};
+use types::{MemberId, Revision, Term};
 
 use super::Frame;
 
@@ -20,39 +21,39 @@ const JOIN_BYTES_MAX: usize = 16 * 1024;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) cluster_id: u64,
-    pub(super) member_id: u64,
-    pub(super) revision: i64,
-    pub(super) raft_term: u64,
+    pub(super) member_id: MemberId,
+    pub(super) revision: Revision,
+    pub(super) raft_term: Term,
 }
 
 impl Header {
-    pub(super) fn with_revision(self, revision: i64) -> Header {
+    pub(super) fn with_revision(self, revision: Revision) -> Header {
         Header { revision, ..self }
     }
 
     pub(super) fn to_message(self) -> api::etcdserverpb::ResponseHeader {
         api::etcdserverpb::ResponseHeader {
             cluster_id: self.cluster_id,
-            member_id: self.member_id,
-            revision: self.revision,
-            raft_term: self.raft_term,
+            member_id: self.member_id.0,
+            revision: self.revision.0,
+            raft_term: self.raft_term.0,
         }
     }
 
     fn len(self) -> usize {
         number_len(1, self.cluster_id)
-            + number_len(2, self.member_id)
-            + number_len(3, self.revision as u64)
-            + number_len(4, self.raft_term)
+            + number_len(2, self.member_id.0)
+            + number_len(3, self.revision.0 as u64)
+            + number_len(4, self.raft_term.0)
     }
 
     /// Writes the header as field 1 of its message.
     fn put_field(self, out: &mut Vec<u8>) {
         put_prefix(out, 1, self.len());
         put_u64(out, 1, self.cluster_id);
-        put_u64(out, 2, self.member_id);
-        put_u64(out, 3, self.revision as u64);
-        put_u64(out, 4, self.raft_term);
+        put_u64(out, 2, self.member_id.0);
+        put_u64(out, 3, self.revision.0 as u64);
+        put_u64(out, 4, self.raft_term.0);
     }
 
     fn field_len(self) -> usize {
@@ -191,7 +192,7 @@ pub(super) struct WatchHead {
     pub(super) watch_id: i64,
     pub(super) created: bool,
     pub(super) canceled: bool,
-    pub(super) compact_revision: i64,
+    pub(super) compact_revision: Revision,
     pub(super) cancel_reason: Cow<'static, str>,
     pub(super) fragment: bool,
 }
@@ -200,7 +201,7 @@ const EVENTS: u32 = 11;
 
 impl WatchHead {
     /// A response without events. The other fields of the header are set when it is sent.
-    pub(super) fn new(revision: i64, watch_id: i64) -> WatchHead {
+    pub(super) fn new(revision: Revision, watch_id: i64) -> WatchHead {
         WatchHead {
             header: Header::default().with_revision(revision),
             watch_id,
@@ -214,7 +215,7 @@ impl WatchHead {
             + number_len(2, self.watch_id as u64)
             + number_len(3, u64::from(self.created))
             + number_len(4, u64::from(self.canceled))
-            + number_len(5, self.compact_revision as u64)
+            + number_len(5, self.compact_revision.0 as u64)
             + match self.cancel_reason.len() {
                 0 => 0,
                 len => message_len(6, len),
@@ -227,7 +228,7 @@ impl WatchHead {
         put_u64(out, 2, self.watch_id as u64);
         put_u64(out, 3, u64::from(self.created));
         put_u64(out, 4, u64::from(self.canceled));
-        put_u64(out, 5, self.compact_revision as u64);
+        put_u64(out, 5, self.compact_revision.0 as u64);
         if !self.cancel_reason.is_empty() {
             put_message(out, 6, self.cancel_reason.as_bytes());
         }
@@ -273,15 +274,15 @@ mod tests {
             Header::default(),
             Header {
                 cluster_id: u64::MAX,
-                member_id: 1,
-                revision: 127,
-                raft_term: 128,
+                member_id: MemberId(1),
+                revision: Revision(127),
+                raft_term: Term(128),
             },
             Header {
                 cluster_id: 5,
-                member_id: 1 << 35,
-                revision: i64::MAX,
-                raft_term: 0,
+                member_id: MemberId(1 << 35),
+                revision: Revision::MAX,
+                raft_term: Term::ZERO,
             },
         ]
     }
@@ -357,7 +358,7 @@ mod tests {
                     watch_id: rng.i64(-1..5),
                     created,
                     canceled,
-                    compact_revision: rng.i64(0..3),
+                    compact_revision: Revision(rng.i64(0..3)),
                     cancel_reason: if canceled { "no reason" } else { "" }.into(),
                     fragment,
                 };
@@ -366,7 +367,7 @@ mod tests {
                     watch_id: head.watch_id,
                     created,
                     canceled,
-                    compact_revision: head.compact_revision,
+                    compact_revision: head.compact_revision.0,
                     cancel_reason: head.cancel_reason.to_string(),
                     fragment,
                     events,

@@ -10,6 +10,7 @@ use api::method::Method;
 use bytes::Bytes;
 use mvcc::View;
 use state_machine::{Auth, Caller};
+use types::LogIndex;
 
 use super::{Context, Ending, Frontend, Outcome, Output, Token, WaitFor};
 
@@ -36,7 +37,7 @@ pub(super) struct VerifiedTokens {
 pub(super) enum Identity {
     Known(Caller),
     /// The token may be granted by the entry at this index, which is not applied yet.
-    GrantedAt(u64),
+    GrantedAt(LogIndex),
 }
 
 /// A request that waits for the entry that grants its token.
@@ -98,8 +99,8 @@ impl Frontend {
             }
             return Ok(Identity::Known(Caller { user, revision }));
         }
-        let before: Option<u64> = token.split_once('.').and_then(|(_, index)| index.parse().ok());
-        match before {
+        let before = token.split_once('.').and_then(|(_, index)| index.parse().ok());
+        match before.map(LogIndex) {
             Some(before) if !waited && view.applied_index <= before => {
                 Ok(Identity::GrantedAt(before.saturating_add(1)))
             }
@@ -138,7 +139,7 @@ impl Frontend {
         method: Method,
         message: Bytes,
         context: Context,
-        index: u64,
+        index: LogIndex,
     ) -> Outcome {
         let call = Some((method, context));
         self.postpone(token, Postponed { call, message }, index);
@@ -146,12 +147,12 @@ impl Frontend {
     }
 
     /// Lets a message of a stream wait. The stream accepts no other message before that.
-    pub(super) fn postpone_message(&mut self, token: Token, message: Bytes, index: u64) {
+    pub(super) fn postpone_message(&mut self, token: Token, message: Bytes, index: LogIndex) {
         let call = None;
         self.postpone(token, Postponed { call, message }, index);
     }
 
-    fn postpone(&mut self, token: Token, postponed: Postponed, index: u64) {
+    fn postpone(&mut self, token: Token, postponed: Postponed, index: LogIndex) {
         // If such an entry exists, this member receives it within an election timeout.
         let until = (self.now + self.config.election_timeout, error::INVALID_AUTH_TOKEN);
         let id = self.wait(token, WaitFor::Grant(Box::new(postponed)), Some(until));

@@ -15,6 +15,7 @@ use api::etcdserverpb::{AuthenticateRequest, DowngradeRequest, RangeRequest, Txn
 use bytes::Bytes;
 use mvcc::{View, Wait};
 use state_machine::Caller;
+use types::{LogIndex, Revision};
 
 use super::identity::auth_of;
 use super::read::{Failure, Response};
@@ -92,6 +93,12 @@ enum Served {
     Later,
 }
 
+/// The result of an attempt to serve a read on the front thread.
+enum Inline {
+    Done(Result<Bytes, Status>),
+    NeedsJob(JobKind),
+}
+
 /// The pending reads by the condition that they wait for.
 #[derive(Debug, Default)]
 pub(super) struct PendingReads {
@@ -99,9 +106,9 @@ pub(super) struct PendingReads {
     gathering: BTreeSet<u64>,
     in_flight: Option<ReadIndexRequest>,
     /// The requests that wait until an index is applied: index and request ID.
-    unapplied: BTreeSet<(u64, u64)>,
+    unapplied: BTreeSet<(LogIndex, u64)>,
     /// The index for each of those requests.
-    index_of: IdMap<u64, u64>,
+    index_of: IdMap<u64, LogIndex>,
 }
 
 #[derive(Debug)]
@@ -135,13 +142,23 @@ impl PendingReads {
 impl Frontend {
     /// Serves a read from the present view.
     pub(super) fn read_now(&mut self, token: Token, read: Read, context: &Context) -> Outcome {
+        self.read_applied(token, read, context, LogIndex::ZERO)
+    }
+
+    /// Serves a read from the present view, after the caller has seen `index` applied in this view or an earlier one.
+    fn read_applied(&mut self, token: Token, read: Read, context: &Context, index: LogIndex) -> Outcome {
         let view = self.views.load();
+        assert!(
+            view.applied_index >= index,
+            "a linearizable read needs a view at its read index {index}, but the view is at {}",
+            view.applied_index
+        );
         if let Err(status) = read.check(&context.caller, &view) {
             return Outcome::Done(Err(status));
         }
         let job = match self.inline(&read, &view, context.unsent.as_ref()) {
-            Ok(result) => return Outcome::Done(result),
-            Err(job) => job,
+            Inline::Done(result) => return Outcome::Done(result),
+            Inline::NeedsJob(job) => job,
         };
         let what = WaitFor::Read(
             read,
@@ -165,8 +182,8 @@ impl Frontend {
             return Outcome::Done(Err(error::STOPPED));
         }
         let index = self.shared.raft_status.read_index();
-        if index.is_some_and(|index| self.views.peek().applied_index >= index) {
-            return self.read_now(token, read, context);
+        if let Some(index) = index.filter(|index| self.views.peek().applied_index >= *index) {
+            return self.read_applied(token, read, context, index);
         }
         let deadline = match context.deadline {
             Some(at) if at <= self.now + self.config.request_timeout => Frontend::client_deadline(context),
@@ -203,31 +220,26 @@ impl Frontend {
     }
 
     /// Serves a read at once if it is small and its pages are in memory. Otherwise returns the kind of job that it needs.
-    fn inline(
-        &mut self,
-        read: &Read,
-        view: &Arc<View>,
-        unsent: Option<&Arc<Unsent>>,
-    ) -> Result<Result<Bytes, Status>, JobKind> {
+    fn inline(&mut self, read: &Read, view: &Arc<View>, unsent: Option<&Arc<Unsent>>) -> Inline {
         if is_large(view, read) {
-            return Err(JobKind::LargeRead);
+            return Inline::NeedsJob(JobKind::LargeRead);
         }
         let (header, bytes_max) = (self.header(), Some(SMALL_BYTES_MAX));
         let result = match read {
             Read::Range(request) => read::range(view, request, header, Wait::Refuse, bytes_max),
             Read::Txn(request) => read::txn(view, request, header, Wait::Refuse, bytes_max),
-            _ => return Err(JobKind::Read),
+            _ => return Inline::NeedsJob(JobKind::Read),
         };
         let result = match result {
             Ok(Response::Whole(response)) => admit(response, unsent),
             Ok(Response::Incomplete(_)) | Err(Failure::Store(mvcc::Error::OverBudget)) => {
-                return Err(JobKind::LargeRead);
+                return Inline::NeedsJob(JobKind::LargeRead);
             }
-            Err(Failure::Store(mvcc::Error::WouldBlock)) => return Err(JobKind::Read),
+            Err(Failure::Store(mvcc::Error::WouldBlock)) => return Inline::NeedsJob(JobKind::Read),
             Err(failure) => Err(failure),
         };
         self.count_read(read);
-        Ok(self.client_result(result))
+        Inline::Done(self.client_result(result))
     }
 
     /// Counts as etcd does: each comparison of a transaction is a range.
@@ -246,11 +258,11 @@ impl Frontend {
     }
 
     /// Lets a request wait for the entry that may grant its token. [`Frontend::resume`] continues it.
-    pub(super) fn wait_for_grant(&mut self, id: u64, index: u64) {
+    pub(super) fn wait_for_grant(&mut self, id: u64, index: LogIndex) {
         self.wait_for_index(BTreeSet::from([id]), index);
     }
 
-    fn wait_for_index(&mut self, reads: BTreeSet<u64>, index: u64) {
+    fn wait_for_index(&mut self, reads: BTreeSet<u64>, index: LogIndex) {
         for id in reads {
             self.reads.unapplied.insert((index, id));
             self.reads.index_of.insert(id, index);
@@ -301,9 +313,9 @@ impl Frontend {
             Read::DowngradeForPeer => Read::DowngradeForPeer,
             read => std::mem::replace(read, Read::Members),
         };
-        let job = match job.map_or_else(|| self.inline(&read, view, unsent.as_ref()), Err) {
-            Ok(result) => return Served::Done(result),
-            Err(job) => job,
+        let job = match job.map_or_else(|| self.inline(&read, view, unsent.as_ref()), Inline::NeedsJob) {
+            Inline::Done(result) => return Served::Done(result),
+            Inline::NeedsJob(job) => job,
         };
         self.count_read(&read);
         let class = (job == JobKind::LargeRead).then(|| SizeClass::of(pairs_of(view, &read)));
@@ -488,7 +500,7 @@ impl Frontend {
         }
     }
 
-    pub(super) fn read_index_known(&mut self, id: u64, index: u64) {
+    pub(super) fn read_index_known(&mut self, id: u64, index: LogIndex) {
         // The index of an earlier request is too old for reads that arrived after it.
         if !self
             .reads
@@ -575,7 +587,7 @@ fn pairs_of(view: &View, read: &Read) -> u64 {
 fn range_cost(view: &View, request: &RangeRequest, keys_max: usize) -> usize {
     let reader = view.reader();
     let (key, end) = (&request.key[..], &request.range_end[..]);
-    let Ok(at) = reader.check_revision(request.revision) else {
+    let Ok(at) = reader.check_revision(Revision(request.revision)) else {
         return 0;
     };
     if end.is_empty() {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use mvcc::Wait;
 use prost::Message;
 use state_machine::Caller;
+use types::{MemberId, Revision};
 
 use super::identity::auth_of;
 use super::linearizable::Read;
@@ -29,7 +30,7 @@ const DOWNGRADE_INFO_SET: u32 = 1302;
 
 impl Frontend {
     /// The alarms of a kind, or all alarms for `NONE`.
-    pub(super) fn alarms(&self, kind: i32, revision: i64) -> Bytes {
+    pub(super) fn alarms(&self, kind: i32, revision: Revision) -> Bytes {
         let info = self.shared.cluster_info();
         let all = kind == AlarmType::None as i32;
         let wanted = info.alarms.iter().filter(|alarm| all || alarm.alarm == kind);
@@ -49,7 +50,7 @@ impl Frontend {
         let line = self.config.line;
         let leader = raft_status.leader();
         let mut errors = Vec::new();
-        if leader == 0 {
+        if leader == MemberId::NONE {
             errors.push(error::NO_LEADER.message.into_owned());
         }
         errors.extend(info.alarms.iter().map(|alarm| alarm_text(alarm, line)));
@@ -57,10 +58,10 @@ impl Frontend {
             header: Some(self.header().with_revision(view.revision).to_message()),
             version: line.release().to_string(),
             db_size: view.db.size() as i64,
-            leader,
-            raft_index: raft_status.committed(),
-            raft_term: raft_status.term(),
-            raft_applied_index: self.shared.applied(),
+            leader: leader.0,
+            raft_index: raft_status.committed().0,
+            raft_term: raft_status.term().0,
+            raft_applied_index: self.shared.applied().0,
             errors,
             db_size_in_use: view.db.size_in_use() as i64,
             is_learner: raft_status.is_learner(),
@@ -86,7 +87,7 @@ impl Frontend {
     pub(super) fn move_leader(
         &mut self,
         token: Token,
-        to: u64,
+        to: MemberId,
         context: &Context,
     ) -> Result<Outcome, Status> {
         if self.shared.raft_status.leader() != self.config.member_id {
@@ -114,7 +115,7 @@ impl Frontend {
     pub(super) fn hash_kv(
         &mut self,
         token: Token,
-        revision: i64,
+        revision: Revision,
         context: &Context,
     ) -> Result<Outcome, Status> {
         let hash = self.views.load().hash_kv(revision);
@@ -146,10 +147,10 @@ impl Frontend {
                 let response = HashKvResponse {
                     header: Some(self.header().with_revision(hash.current_revision()).to_message()),
                     hash: found.hash,
-                    compact_revision: found.compact_revision,
+                    compact_revision: found.compact_revision.0,
                     hash_revision: match self.config.line {
                         ReleaseLine::V3_5 => 0,
-                        _ => found.revision,
+                        _ => found.revision.0,
                     },
                 };
                 self.finish(id, Ok(response.encode_to_vec().into()));
@@ -294,7 +295,7 @@ impl Frontend {
     }
 
     /// The response to a downgrade request. It names the cluster version as `X.Y`.
-    pub(super) fn downgrade_answer(&self, cluster: Option<Version>, revision: i64) -> Bytes {
+    pub(super) fn downgrade_answer(&self, cluster: Option<Version>, revision: Revision) -> Bytes {
         let version = match cluster {
             Some(version) => format!("{}.{}", version.major, version.minor),
             None => String::new(),

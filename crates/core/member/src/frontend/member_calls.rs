@@ -12,6 +12,7 @@ use api::raftpb::{ConfChange, ConfChangeType};
 use bytes::Bytes;
 use prost::Message;
 use state_machine::{Caller, ChangeContext, wire_member};
+use types::MemberId;
 
 use super::calls::{Answer, decode};
 use super::{ApplyRequest, Context, Frontend, LeaderRequest, Origin, Outcome, RaftRequest, Token, WaitFor};
@@ -23,7 +24,7 @@ const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 /// A promotion whose result is not known yet.
 #[derive(Clone, Debug)]
 pub(super) struct Promotion {
-    learner: u64,
+    learner: MemberId,
     origin: Origin,
     auth_token: Option<String>,
 }
@@ -79,7 +80,7 @@ impl Frontend {
         let change = change(kind, &member, false);
         let wants = WaitFor::Added {
             member: Box::new(Member {
-                id: member.id,
+                id: member.id.0,
                 peer_ur_ls: peer_urls,
                 is_learner,
                 ..Member::default()
@@ -89,7 +90,7 @@ impl Frontend {
     }
 
     pub(super) fn member_remove(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
-        let MemberRemoveRequest { id } = decode(raw)?;
+        let id = MemberId(decode::<MemberRemoveRequest>(raw)?.id);
         let info = self.shared.cluster_info();
         if self.config.strict_reconfig_check && !may_remove(&info, id) {
             return Err(error::MEMBER_NOT_ENOUGH_STARTED);
@@ -105,7 +106,7 @@ impl Frontend {
         }
         let change = ConfChange {
             r#type: Some(ConfChangeType::ConfChangeRemoveNode as i32),
-            node_id: Some(id),
+            node_id: Some(id.0),
             ..ConfChange::default()
         };
         Ok(self.propose_change(token, change, WaitFor::Done, context))
@@ -113,7 +114,7 @@ impl Frontend {
 
     /// The number of healthy voters. This member always counts as healthy.
     fn connected(&self, info: &ClusterInfo) -> usize {
-        let connected = |id: u64| {
+        let connected = |id: MemberId| {
             let since = self.shared.active_since(id);
             id == self.config.member_id || since.is_some_and(|since| since + HEALTH_INTERVAL < self.now)
         };
@@ -131,7 +132,7 @@ impl Frontend {
 
     /// Whether there is still a quorum without this member, or it is not connected anyway (etcd: server.go,
     /// mayRemoveMember).
-    fn may_do_without(&self, info: &ClusterInfo, id: u64) -> bool {
+    fn may_do_without(&self, info: &ClusterInfo, id: MemberId) -> bool {
         let mut learners = info.members.iter().filter(|member| member.is_learner);
         if learners.any(|member| member.id == id)
             || id != self.config.member_id && self.shared.active_since(id).is_none()
@@ -144,16 +145,17 @@ impl Frontend {
 
     pub(super) fn member_update(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
         let request: MemberUpdateRequest = decode(raw)?;
+        let id = MemberId(request.id);
         // etcd accepts invalid URLs. Its members then panic at the entry, again at each start.
         if api::url::parse_all(request.peer_ur_ls.iter().map(String::as_str)).is_err() {
             let info = self.shared.cluster_info();
-            return Err(match info.members.iter().any(|member| member.id == request.id) {
+            return Err(match info.members.iter().any(|member| member.id == id) {
                 true => error::MEMBER_BAD_URLS,
                 false => error::MEMBER_NOT_FOUND,
             });
         }
         let member = state_machine::Member {
-            id: request.id,
+            id,
             peer_urls: request.peer_ur_ls,
             ..state_machine::Member::default()
         };
@@ -162,7 +164,7 @@ impl Frontend {
     }
 
     pub(super) fn member_promote(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
-        let MemberPromoteRequest { id: learner } = decode(raw)?;
+        let learner = MemberId(decode::<MemberPromoteRequest>(raw)?.id);
         Ok(self.promote(token, learner, Origin::Client, context))
     }
 
@@ -170,7 +172,7 @@ impl Frontend {
     pub(super) fn promote(
         &mut self,
         token: Token,
-        learner: u64,
+        learner: MemberId,
         origin: Origin,
         context: &Context,
     ) -> Outcome {
@@ -189,7 +191,7 @@ impl Frontend {
         Outcome::Pending
     }
 
-    fn propose_promotion(&mut self, id: u64, learner: u64) {
+    fn propose_promotion(&mut self, id: u64, learner: MemberId) {
         let allowed = !self.config.strict_reconfig_check || may_promote(&self.shared.cluster_info());
         let refusal = (!allowed).then_some(error::MEMBER_NOT_ENOUGH_STARTED);
         let member = state_machine::Member {
@@ -267,15 +269,15 @@ impl Frontend {
 
 /// The ID of a member that is added now. The low 15 bits of a member ID begin the lease IDs that the member chooses,
 /// and the low 16 bits its request IDs. If another member has the same bits, a later time is used.
-fn new_member_id(peer_urls: &[String], seconds: i64, members: &[shared::MemberInfo]) -> u64 {
+fn new_member_id(peer_urls: &[String], seconds: i64, members: &[shared::MemberInfo]) -> MemberId {
     const LOW: u64 = (1 << 15) - 1;
     const LATER_MAX: i64 = 64;
     let at = |later| state_machine::member_id(peer_urls, "", Some(seconds.saturating_add(later)));
     // The same ID means the same member, added twice within a second. It is refused with etcd's text when it is
     // applied.
-    let is_free = |id: &u64| {
+    let is_free = |id: &MemberId| {
         let mut others = members.iter().filter(|member| member.id != *id);
-        others.all(|member| (member.id ^ id) & LOW != 0)
+        others.all(|member| (member.id.0 ^ id.0) & LOW != 0)
     };
     (0..LATER_MAX).map(at).find(is_free).unwrap_or_else(|| at(0))
 }
@@ -288,7 +290,7 @@ fn change(kind: ConfChangeType, member: &state_machine::Member, is_promote: bool
     };
     ConfChange {
         r#type: Some(kind as i32),
-        node_id: Some(member.id),
+        node_id: Some(member.id.0),
         context: Some(context.to_json().into()),
         ..ConfChange::default()
     }
@@ -306,7 +308,7 @@ pub(super) fn added_answer(member: &Member, members: Bytes) -> Bytes {
 }
 
 /// The number of voters, and of those that have started, without `except`.
-fn count(info: &ClusterInfo, except: Option<u64>) -> (usize, usize) {
+fn count(info: &ClusterInfo, except: Option<MemberId>) -> (usize, usize) {
     let voters = info
         .members
         .iter()
@@ -328,7 +330,7 @@ fn may_add_voter(info: &ClusterInfo) -> bool {
 
 /// Whether enough voters have started without this one (etcd: IsReadyToRemoveVotingMember). A learner can always be
 /// removed.
-fn may_remove(info: &ClusterInfo, id: u64) -> bool {
+fn may_remove(info: &ClusterInfo, id: MemberId) -> bool {
     let (voters, started) = count(info, Some(id));
     let mut learners = info.members.iter().filter(|member| member.is_learner);
     learners.any(|member| member.id == id) || started >= quorum(voters)
@@ -347,7 +349,7 @@ mod tests {
     /// `V` is a voter that has started, `v` one that has not, and `l` a learner. The IDs count from 1.
     fn info(members: &str) -> ClusterInfo {
         let members = members.bytes().zip(1..).map(|(kind, id)| shared::MemberInfo {
-            id,
+            id: MemberId(id),
             name: if kind == b'V' { "x".into() } else { String::new() },
             is_learner: kind == b'l',
             ..shared::MemberInfo::default()
@@ -364,9 +366,9 @@ mod tests {
         let id_at = |seconds| state_machine::member_id(&urls, "", Some(seconds));
         let mut members = info("VV").members;
         assert_eq!(new_member_id(&urls, 5, &members), id_at(5));
-        members[0].id = id_at(5) ^ 1 << 60;
+        members[0].id = MemberId(id_at(5).0 ^ 1 << 60);
         assert_eq!(new_member_id(&urls, 5, &members), id_at(6));
-        members[1].id = id_at(6) ^ 1 << 15;
+        members[1].id = MemberId(id_at(6).0 ^ 1 << 15);
         assert_eq!(new_member_id(&urls, 5, &members), id_at(7));
         // The same member is added twice within a second.
         members[1].id = id_at(7);
@@ -389,7 +391,7 @@ mod tests {
             let info = info(members);
             assert_eq!(may_add_voter(&info), add, "add to {members}");
             assert_eq!(
-                may_remove(&info, 1),
+                may_remove(&info, MemberId(1)),
                 remove_first,
                 "remove the first of {members}"
             );

@@ -40,6 +40,7 @@ use bytes::Bytes;
 use mvcc::{EventBatch, View, ViewSource};
 use smallvec::SmallVec;
 use state_machine::Caller;
+use types::{LeaseId, LogIndex, MemberId, Revision};
 
 use self::encode::Header;
 use self::linearizable::PendingReads;
@@ -207,7 +208,7 @@ pub struct FrontendConfig {
     /// For response headers.
     pub cluster_id: u64,
     /// For response headers.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// The number of the front thread.
     pub slot: usize,
     /// Unix milliseconds at the start of the process.
@@ -270,15 +271,18 @@ enum WaitFor {
     Read(linearizable::Read, Caller, Option<Arc<Unsent>>, Option<Instant>),
     /// A [`FrontendEvent::Lease`]. If the client requests the keys, `keys_for` is the user, who must be allowed to read
     /// them.
-    Lease { lease: i64, keys_for: Option<Caller> },
+    Lease {
+        lease: LeaseId,
+        keys_for: Option<Caller>,
+    },
     /// A [`FrontendEvent::Leases`].
     Leases,
     /// A [`FrontendEvent::Renewed`] for a stream.
     Renewed,
     /// A [`FrontendEvent::Renewed`] for another member.
-    RenewedForPeer { lease: i64 },
+    RenewedForPeer { lease: LeaseId },
     /// A [`FrontendEvent::Lease`] for another member.
-    LeaseForPeer { lease: i64 },
+    LeaseForPeer { lease: LeaseId },
     /// The promotion of a learner. For a client, the request is forwarded if another member leads.
     Promoted(member_calls::Promotion),
     /// A [`FrontendEvent::Pinned`], to hash the file.
@@ -292,7 +296,7 @@ enum WaitFor {
     /// The addition of a member.
     Added { member: Box<api::etcdserverpb::Member> },
     /// A leadership transfer.
-    Leader { to: u64 },
+    Leader { to: MemberId },
     /// The entry that grants its token.
     Grant(Box<identity::Postponed>),
     /// A job that works on a password or a token.
@@ -301,14 +305,36 @@ enum WaitFor {
     Granted(Box<auth_calls::LoginAttempt>),
 }
 
-/// The frontend of one front thread. It receives requests, events of the stages and the time, and returns by
-/// [`Frontend::poll`] what the thread must do.
+/// The client-facing state machine of one front thread. It opens no sockets, reads no clock and never blocks: the thread
+/// passes in each input together with the current time, and then carries out what [`Frontend::poll`] returns.
+///
+/// There are four kinds of input:
+///
+/// 1. **Unary calls.** [`call`](Self::call) and [`peer_call`](Self::peer_call) either return the result or
+///    [`Outcome::Pending`]. A pending call ends with one [`Output::Reply`] or [`Output::LargeReply`], unless you
+///    [`cancel`](Self::cancel) it first. Do not reuse its [`Token`] before that.
+/// 2. **Streams.** After [`stream_open`](Self::stream_open), pass each client message to
+///    [`stream_message`](Self::stream_message), but only while [`stream_is_ready`](Self::stream_is_ready) is true: this
+///    is the backpressure. After an [`Output::Wake`], call [`stream_poll`](Self::stream_poll) until `more` is false. The
+///    token is free once a poll returns `end`, or after [`stream_close`](Self::stream_close).
+/// 3. **Messages from the stages.** Pass each [`crate::ToFront`] to [`published`](Self::published),
+///    [`replaced`](Self::replaced) or [`handle`](Self::handle), once and in the order in which it was sent. Job results
+///    go to [`job_done`](Self::job_done) in any order.
+/// 4. **Time.** Call [`tick`](Self::tick) when [`next_tick`](Self::next_tick) is due. Time must not go backwards.
+///
+/// After one or more inputs, call `poll` until it returns `None`, and then ask for `next_tick` again. Proposals, read
+/// index requests and jobs wait inside the frontend until you do. While watchers are catching up, `next_tick` is always
+/// due and each round takes one short step, so serve the sockets between rounds.
+///
+/// The frontend panics if views arrive out of order, because it could otherwise serve stale reads or lose watch events.
 pub struct Frontend {
     config: FrontendConfig,
     /// The time of the latest input.
     now: Instant,
     shared: Arc<Shared>,
     views: ViewSource,
+    /// The applied index of the last view that the apply stage has sent.
+    published_index: LogIndex,
     quota: state_machine::Quota,
     ids: RequestIds,
     /// By request ID.
@@ -373,6 +399,7 @@ impl Frontend {
             now: Instant::default(),
             shared,
             views,
+            published_index: LogIndex::ZERO,
             waiting: IdMap::default(),
             calls: IdMap::default(),
             deadlines: BTreeSet::new(),
@@ -487,6 +514,7 @@ impl Frontend {
     /// A new view is published. Call this in the order of publication, and before the replies to the same batch.
     pub fn published(&mut self, view: &Arc<View>, events: Option<&Arc<EventBatch>>, now: Instant) {
         self.begin(now);
+        self.note_view(view);
         self.recheck_watchers();
         if let Some(events) = events
             && self.hub.has_watchers()
@@ -500,10 +528,21 @@ impl Frontend {
     /// A snapshot of the leader has replaced the store. The batches before `view` are missing.
     pub fn replaced(&mut self, view: &Arc<View>, now: Instant) {
         self.begin(now);
+        self.note_view(view);
         self.recheck_watchers();
         self.hub.replaced(view);
         self.serve_applied(view);
         self.resume();
+    }
+
+    /// The applied index also grows across a snapshot install, although a corrupt snapshot could lower the revision.
+    fn note_view(&mut self, view: &View) {
+        let last = std::mem::replace(&mut self.published_index, view.applied_index);
+        assert!(
+            view.applied_index >= last,
+            "views must never go back, but index {} follows {last}",
+            view.applied_index
+        );
     }
 
     /// A job has ended.
@@ -624,7 +663,7 @@ impl Frontend {
         Header {
             cluster_id: self.config.cluster_id,
             member_id: self.config.member_id,
-            revision: 0,
+            revision: Revision::ZERO,
             raft_term: self.shared.raft_status.term(),
         }
     }
@@ -757,7 +796,7 @@ impl Frontend {
             self.counters().proposals_failed.add(1);
         }
         if self.streams.contains_key(&token) {
-            self.stream_failed(token, id, result.err());
+            self.stream_failed(token, result.err());
         } else {
             self.outputs.push_back(Output::Reply {
                 token,
@@ -836,7 +875,7 @@ impl Frontend {
 
     fn leader_changed(&mut self) {
         let leader = self.shared.raft_status.leader();
-        if leader != 0 {
+        if leader != MemberId::NONE {
             self.leader.elected_at = Some(self.now);
             self.leader.absent_checks = 0;
         }
@@ -860,7 +899,7 @@ impl Frontend {
             return;
         }
         self.leader.next_check = self.now + self.config.election_timeout;
-        if self.shared.raft_status.leader() != 0 {
+        if self.shared.raft_status.leader() != MemberId::NONE {
             self.leader.absent_checks = 0;
             return;
         }

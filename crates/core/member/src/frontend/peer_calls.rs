@@ -8,6 +8,7 @@ use api::method::Method;
 use bytes::Bytes;
 use prost::Message;
 use state_machine::Caller;
+use types::{LeaseId, Revision};
 
 use super::identity::Identity;
 use super::linearizable::Read;
@@ -22,7 +23,7 @@ pub enum PeerRequest {
     /// The hash of the store up to a revision: `HashKVResponse`.
     HashKv {
         /// 0 means the newest revision.
-        revision: i64,
+        revision: Revision,
     },
     /// Whether a downgrade is under way: `true` or `false`.
     DowngradeEnabled,
@@ -80,12 +81,12 @@ impl Frontend {
         }
     }
 
-    pub(super) fn renewed_for_peer(&mut self, id: u64, lease: i64, result: Result<Option<i64>, Status>) {
+    pub(super) fn renewed_for_peer(&mut self, id: u64, lease: LeaseId, result: Result<Option<i64>, Status>) {
         let result = result
             .and_then(|ttl| ttl.ok_or(error::LEASE_NOT_FOUND))
             .map(|ttl| {
                 let response = LeaseKeepAliveResponse {
-                    id: lease,
+                    id: lease.0,
                     ttl,
                     ..LeaseKeepAliveResponse::default()
                 };
@@ -97,7 +98,7 @@ impl Frontend {
     pub(super) fn lease_known_for_peer(
         &mut self,
         id: u64,
-        lease: i64,
+        lease: LeaseId,
         result: Result<Option<LeaseInfo>, Status>,
     ) {
         let result = result
@@ -105,7 +106,7 @@ impl Frontend {
             .map(|info| {
                 let response = LeaseTimeToLiveResponse {
                     header: Some(ResponseHeader::default()),
-                    id: lease,
+                    id: lease.0,
                     ttl: info.remaining_seconds,
                     granted_ttl: info.granted_seconds,
                     keys: info.keys,

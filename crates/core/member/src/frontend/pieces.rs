@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mvcc::{Rev, View, Wait};
 use state_machine::wire::message_len;
+use types::Revision;
 
 use super::encode::{self, RangeTail};
 use super::read::{ANSWER_BYTES_MAX, Failure, Incomplete};
@@ -24,7 +25,7 @@ pub struct Pieces {
     total_bytes: usize,
     /// A view that has all revisions of the pieces.
     view: Arc<View>,
-    oldest_revision: i64,
+    oldest_revision: Revision,
     _reservation: Reservation,
     pub(super) permit: Option<Permit>,
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use mvcc::{RangeOptions, RangeResult, Reader, Record, View, Wait};
 use state_machine::read::{check_range, compare, range_options};
 use state_machine::wire::message_len;
+use types::Revision;
 
 use super::encode::{self, Header, RangeTail};
 
@@ -61,7 +62,7 @@ pub(super) struct Incomplete {
     /// For each result, whether its request leaves out the values.
     pub(super) keys_only: Vec<bool>,
     /// The oldest revision at which a range was read.
-    pub(super) oldest_revision: i64,
+    pub(super) oldest_revision: Revision,
 }
 
 impl Incomplete {
@@ -119,7 +120,7 @@ pub(super) fn range(
             succeeded: None,
             results: vec![result],
             keys_only: vec![request.keys_only],
-            oldest_revision: view.reader().check_revision(request.revision)?,
+            oldest_revision: view.reader().check_revision(Revision(request.revision))?,
         })));
     }
     check_len(std::slice::from_ref(&result), ANSWER_BYTES_MAX)?;
@@ -174,7 +175,7 @@ pub(super) fn txn(
         succeeded: Some(succeeded),
         results,
         keys_only: ranges(ops).map(|range| range.keys_only).collect(),
-        oldest_revision: revisions.min().unwrap_or(view.revision),
+        oldest_revision: revisions.min().map_or(view.revision, Revision),
     })))
 }
 
@@ -196,7 +197,7 @@ pub(super) struct Chunk {
     request: RangeRequest,
     header: Header,
     /// The current revision at the first chunk; 0 before it.
-    header_revision: i64,
+    header_revision: Revision,
     count: i64,
     total_limit: i64,
     chunk_bytes: usize,
@@ -214,7 +215,7 @@ impl Chunk {
         Chunk {
             request,
             header,
-            header_revision: 0,
+            header_revision: Revision::ZERO,
             count: 0,
             total_limit,
             chunk_bytes,
@@ -244,7 +245,7 @@ impl Chunk {
         };
         let result = reader(view, wait).range(&options, wait)?;
         let header_revision = match self.header_revision {
-            0 => result.revision,
+            Revision::ZERO => result.revision,
             pinned => pinned,
         };
         let last = RangeTail {
@@ -257,7 +258,7 @@ impl Chunk {
             return Ok(encode::range_stream_response(&[], &last));
         }
         let revision = match self.request.revision {
-            at if at > 0 => at,
+            at if at > 0 => Revision(at),
             _ => header_revision,
         };
         let count = self.count + result.kvs.len() as i64;
@@ -282,7 +283,7 @@ impl Chunk {
         self.finished = done;
         self.count = count;
         self.header_revision = header_revision;
-        self.request.revision = revision;
+        self.request.revision = revision.0;
         self.request.key = next_key;
         self.last_message_bytes = message.len();
         self.adapt(message.len());

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use mvcc::{View, Wait};
 use prost::Message;
 use state_machine::Caller;
+use types::LeaseId;
 
 use super::calls::undecodable;
 use super::encode::Header;
@@ -80,7 +81,7 @@ struct KeepAlive {
 
 struct Renewal {
     id: u64,
-    lease: i64,
+    lease: LeaseId,
     /// The header is made before the renewal. Otherwise its revision could be that of a later revocation (etcd:
     /// v3rpc/lease.go).
     header: Header,
@@ -384,7 +385,7 @@ impl Frontend {
     }
 
     /// A pending request of a stream has failed or timed out.
-    pub(super) fn stream_failed(&mut self, token: Token, _id: u64, error: Option<Status>) {
+    pub(super) fn stream_failed(&mut self, token: Token, error: Option<Status>) {
         if let Some(status) = error {
             self.end_stream(token, Err(status));
         }
@@ -460,6 +461,7 @@ impl Frontend {
         let header = self.header().with_revision(self.views.peek().revision);
         let deadline = Some((self.now + self.config.request_timeout, error::TIMEOUT));
         let id = self.wait(token, WaitFor::Renewed, deadline);
+        let lease = LeaseId(request.id);
         if let Some(Stream {
             kind: Kind::KeepAlive(keep_alive),
             ..
@@ -467,7 +469,7 @@ impl Frontend {
         {
             keep_alive.renewals.push_back(Renewal {
                 id,
-                lease: request.id,
+                lease,
                 header,
                 ttl: None,
             });
@@ -475,7 +477,7 @@ impl Frontend {
         let caller = self.streams.get(&token).map(|stream| stream.caller.clone());
         self.to_apply.push(ApplyRequest::Leader {
             id,
-            request: LeaderRequest::Renew { lease: request.id },
+            request: LeaderRequest::Renew { lease },
             origin: Origin::Client,
             caller: caller.unwrap_or_default(),
             auth_token: None,
@@ -729,7 +731,7 @@ impl KeepAlive {
         {
             let response = LeaseKeepAliveResponse {
                 header: Some(header.to_message()),
-                id: *lease,
+                id: lease.0,
                 ttl: *ttl,
             };
             frames.push(Frame::from(Bytes::from(response.encode_to_vec())));

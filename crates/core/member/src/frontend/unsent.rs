@@ -95,8 +95,13 @@ pub(super) struct Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.unsent.connection.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.unsent.member.fetch_sub(self.bytes, Ordering::Relaxed);
+        for budget in [&self.unsent.connection, &*self.unsent.member] {
+            let reserved = budget.fetch_sub(self.bytes, Ordering::Relaxed);
+            assert!(
+                self.bytes <= reserved,
+                "a response budget must not release more than was reserved"
+            );
+        }
     }
 }
 

@@ -48,7 +48,7 @@ pub(super) struct WriteQueue {
     connections: BTreeMap<u64, Connection>,
     /// The position and the number of each connection with queued writes. The first one is next.
     turns: BTreeSet<(u64, u64)>,
-    /// The position of the last turn.
+    /// Virtual time: the start tag of the last dispatched write.
     position: u64,
     /// Counts the writes.
     sequence: u64,
@@ -142,7 +142,7 @@ impl WriteQueue {
                 .retain(|_, connection| !connection.queued.is_empty());
         }
         let connection = self.connections.entry(write.connection).or_default();
-        // A connection saves nothing while it has no writes.
+        // An idle connection earns no credit.
         connection.position = connection.position.max(self.position);
         let oldest = connection.queued.first_key_value().map(|(_, (_, since))| *since);
         if oldest.is_none() && connection.position + write.cost() <= self.position + ALLOWANCE_COST {
@@ -171,6 +171,14 @@ impl WriteQueue {
             Some(admission) => admission.cost,
             None => self.abandoned.remove(&id).map_or(0, |(cost, _)| cost),
         };
+        self.free_window(cost);
+    }
+
+    fn free_window(&mut self, cost: u64) {
+        assert!(
+            cost <= self.in_flight_cost,
+            "the write window must not release more than was reserved"
+        );
         self.in_flight_cost -= cost;
     }
 
@@ -194,7 +202,8 @@ impl WriteQueue {
         while let Some(first) = self.abandoned.first_entry()
             && now >= first.get().1 + WAIT_MAX
         {
-            self.in_flight_cost -= first.remove().0;
+            let (cost, _) = first.remove();
+            self.free_window(cost);
         }
     }
 
@@ -243,7 +252,11 @@ impl WriteQueue {
         let connection = self.connections.get_mut(&number)?;
         let (write, _) = connection.queued.remove(&sequence)?;
         connection.bytes -= write.bytes();
-        self.member_bytes.fetch_sub(write.bytes(), Ordering::Relaxed);
+        let queued = self.member_bytes.fetch_sub(write.bytes(), Ordering::Relaxed);
+        assert!(
+            write.bytes() <= queued,
+            "the write budget must not release more than was reserved"
+        );
         self.turns.remove(&(connection.position, number));
         connection.position += cost;
         if !connection.queued.is_empty() {

@@ -3,6 +3,7 @@
 use api::error::Status;
 use bytes::Bytes;
 use state_machine::Caller;
+use types::{LeaseId, LogIndex, MemberId, Term};
 
 use super::LeaderRequest;
 use crate::shared::MemberInfo;
@@ -27,7 +28,7 @@ pub enum RaftRequest {
         /// The request ID in the header.
         id: u64,
         /// The term in which the leader decided.
-        term: u64,
+        term: Term,
         /// The encoded request.
         data: Bytes,
     },
@@ -63,7 +64,7 @@ pub enum RaftRequest {
     /// Transfer leadership to another voter. No event follows; the front thread observes the leader.
     TransferLeader {
         /// The member that is to lead.
-        to: u64,
+        to: MemberId,
     },
 }
 
@@ -139,7 +140,7 @@ pub enum FrontendEvent {
         /// The ID of the request.
         id: u64,
         /// Reads can be served when this index is applied.
-        index: u64,
+        index: LogIndex,
     },
     /// The reply to [`LeaderRequest::Renew`]: the request ID, and the new time to live in seconds. `None` if there is no
     /// such lease.
@@ -150,7 +151,7 @@ pub enum FrontendEvent {
     /// that this member leads now and must propose the promotion itself.
     Promoted(u64, Result<Vec<MemberInfo>, Status>),
     /// The reply to [`ApplyRequest::Leases`]: the request ID, and the lease IDs in the order of expiry.
-    Leases(u64, Result<Vec<i64>, Status>),
+    Leases(u64, Result<Vec<LeaseId>, Status>),
     /// The reply to [`ApplyRequest::Pin`]: the request ID, and the data file with everything that was applied when the
     /// request arrived, even if the disk is too full to commit it.
     Pinned(u64, Result<bbolt::Stream, Status>),

@@ -18,6 +18,7 @@ use api::version::Version;
 use bytes::Bytes;
 use mvcc::{EventBatch, HashKv, KeyValueHash, View};
 use state_machine::Machine;
+use types::{LogIndex, MemberId, Term};
 
 use crate::hash_comparison::PeerHashResponse;
 
@@ -39,12 +40,12 @@ pub enum ToRaft {
     /// All entries up to this index are applied.
     Applied {
         /// The index.
-        index: u64,
+        index: LogIndex,
     },
     /// The apply stage has accepted or refused a membership change. These arrive in the order of the raft log.
     ConfApplied {
         /// The index of the entry.
-        index: u64,
+        index: LogIndex,
         /// The change. It names no member if it was refused.
         change: raft::ConfChange,
     },
@@ -60,14 +61,14 @@ pub enum ToRaft {
     /// A message to a member was dropped, or the connection to it broke.
     Unreachable {
         /// The member.
-        id: u64,
+        id: MemberId,
     },
     /// A proposal for the leader of which no part was sent, because the leader could not be reached.
     Unsent(Box<raft::Message>),
     /// The transfer of a snapshot has ended.
     SnapshotSent {
         /// The receiver.
-        id: u64,
+        id: MemberId,
         /// Whether all of it arrived.
         arrived: bool,
     },
@@ -76,7 +77,7 @@ pub enum ToRaft {
     /// A snapshot of the leader is installed.
     Installed {
         /// The index of the snapshot.
-        index: u64,
+        index: LogIndex,
     },
     /// Begin the orderly stop: take no more proposals, apply what is committed, write everything to disk.
     Stop,
@@ -113,7 +114,7 @@ pub enum ToWal {
     /// A snapshot of the leader is installed: remove what is older.
     Installed {
         /// The index of the snapshot.
-        index: u64,
+        index: LogIndex,
     },
     /// A segment was preallocated, or could not be.
     Spare(Result<wal::Spare, wal::Error>),
@@ -142,7 +143,7 @@ pub struct SaveBatch {
 
 impl SaveBatch {
     /// The index of the last entry, if there is one.
-    pub fn last_index(&self) -> Option<u64> {
+    pub fn last_index(&self) -> Option<LogIndex> {
         self.entries.last().map(|entry| entry.index)
     }
 
@@ -156,8 +157,8 @@ impl SaveBatch {
 /// The content of a `.snap` file.
 #[derive(Clone, Debug)]
 pub struct SnapshotFile {
-    pub(crate) index: u64,
-    pub(crate) term: u64,
+    pub(crate) index: LogIndex,
+    pub(crate) term: Term,
     pub(crate) conf_state: api::raftpb::ConfState,
     /// The v2 store as JSON.
     pub(crate) data: Bytes,
@@ -183,7 +184,7 @@ pub enum ToApply {
     /// The WAL stage has finished writing a snapshot file and its snapshot record.
     SnapshotSaved {
         /// The index of the snapshot.
-        index: u64,
+        index: LogIndex,
         /// False if the disk was full, or if the WAL could not start from this snapshot.
         saved: bool,
     },
@@ -192,7 +193,7 @@ pub enum ToApply {
     /// Install a snapshot of the leader. Its snapshot record is durable.
     Install(Box<raft::Snapshot>),
     /// The versions of the other members that have answered.
-    PeerVersions(BTreeMap<u64, Version>),
+    PeerVersions(BTreeMap<MemberId, Version>),
     /// The leader has answered a request ([`ToPeer::LeaderRequest`]).
     LeaderResponse {
         /// The ID of the request.
@@ -207,7 +208,7 @@ pub enum ToApply {
         /// The ID of the request.
         id: u64,
         /// The commit index when the request was made.
-        index: u64,
+        index: LogIndex,
     },
     /// The WAL of this member is durable up to the index that `Shared::ask_durable` named.
     Durable,
@@ -231,9 +232,9 @@ impl CommittedBatch {
 /// Which member leads in which term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
-    pub(crate) term: u64,
+    pub(crate) term: Term,
     /// 0 if no leader is known.
-    pub(crate) leader: u64,
+    pub(crate) leader: MemberId,
 }
 
 /// The result of a job of the apply stage.

@@ -1,6 +1,7 @@
 //! The messages between members.
 
 use api::error::Status;
+use types::{LeaseId, MemberId, Revision};
 
 use super::LeaseInfo;
 use crate::shared::MemberInfo;
@@ -15,7 +16,7 @@ pub enum ToPeer {
     /// A request to the leader, for a client of this member. [`crate::ToApply::LeaderResponse`] always follows.
     LeaderRequest {
         /// The leader.
-        to: u64,
+        to: MemberId,
         /// Repeated in the answer.
         id: u64,
         /// The request.
@@ -26,9 +27,9 @@ pub enum ToPeer {
     /// A request to a member for the hash of its store. [`crate::ToApply::PeerHash`] always follows.
     HashRequest {
         /// The member.
-        to: u64,
+        to: MemberId,
         /// The hash covers revisions up to this one.
-        revision: i64,
+        revision: Revision,
     },
 }
 
@@ -38,19 +39,19 @@ pub enum LeaderRequest {
     /// Renew a lease.
     Renew {
         /// The lease.
-        lease: i64,
+        lease: LeaseId,
     },
     /// Look up the remaining time of a lease.
     TimeToLive {
         /// The lease.
-        lease: i64,
+        lease: LeaseId,
         /// Whether to include its keys.
         keys: bool,
     },
     /// Make a learner a voter.
     Promote {
         /// The learner.
-        member: u64,
+        member: MemberId,
     },
 }
 

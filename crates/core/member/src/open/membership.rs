@@ -17,18 +17,20 @@ use disk::Disk;
 use mvcc::schema;
 use prost::Message;
 use state_machine::{ChangeContext, Membership, MembershipRepair};
+use types::{LogIndex, MemberId, Term};
 use wal::{HardState, SnapshotRecord, snapfile};
 
 use crate::config::Config;
+use crate::convert::raft_conf_state;
 use crate::error::Error;
 
 /// The members according to the files.
 pub(super) struct KnownMembers {
     /// The consistent index and term of the data file.
-    pub(super) applied: u64,
-    pub(super) applied_term: u64,
+    pub(super) applied: LogIndex,
+    pub(super) applied_term: Term,
     /// Entries after this one are applied, some of them again.
-    pub(super) deliver_after: u64,
+    pub(super) deliver_after: LogIndex,
     /// The raft configuration as of `deliver_after`.
     pub(super) conf_state: raft::ConfState,
     /// The members for a data file that has none.
@@ -36,9 +38,9 @@ pub(super) struct KnownMembers {
     /// The repair of the members in the data file.
     pub(super) repair: MembershipRepair,
     /// The voters and learners of raft at the snapshot record. `None` if the files do not say.
-    at_start: Option<(BTreeSet<u64>, BTreeSet<u64>)>,
+    at_start: Option<(BTreeSet<MemberId>, BTreeSet<MemberId>)>,
     /// The former members.
-    removed: BTreeSet<u64>,
+    removed: BTreeSet<MemberId>,
 }
 
 /// Reads the files. Writes nothing.
@@ -55,13 +57,13 @@ pub(super) fn read_members(
     let members = schema::members(&rows).map_err(damaged)?;
     let removed = schema::removed_members(&rows).map_err(damaged)?;
     let snapshot = read_snapshot(disk, config, start)?;
-    if members.is_empty() && applied.max(start.index) > 0 {
-        return from_snapshot(config, start, snapshot, (applied, applied_term));
+    if members.is_empty() && applied.max(start.index) > LogIndex::ZERO {
+        return from_snapshot(config, start, snapshot, applied, applied_term);
     }
     let at_start = counted_at(start, snapshot.as_ref().map(|(snapshot, _)| &snapshot.conf_state));
     let ids = |learners: bool| {
         let of_kind = members.iter().filter(move |member| member.is_learner == learners);
-        let mut ids: Vec<u64> = of_kind.map(|member| member.id).collect();
+        let mut ids: Vec<MemberId> = of_kind.map(|member| member.id).collect();
         ids.sort_unstable();
         ids
     };
@@ -86,12 +88,12 @@ pub(super) fn read_members(
 fn counted_at(
     start: &SnapshotRecord,
     of_snapshot: Option<&raftpb::ConfState>,
-) -> Option<(BTreeSet<u64>, BTreeSet<u64>)> {
-    let of = |ids: &[u64]| ids.iter().copied().collect();
+) -> Option<(BTreeSet<MemberId>, BTreeSet<MemberId>)> {
+    let of = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
     let mut states = start.conf_state.iter().chain(of_snapshot);
     match states.find(|state| !state.voters.is_empty()) {
         Some(state) => Some((of(&state.voters), of(&state.learners))),
-        None => (start.index == 0).then(Default::default),
+        None => (start.index == LogIndex::ZERO).then(Default::default),
     }
 }
 
@@ -101,7 +103,7 @@ fn read_snapshot(
     config: &Config,
     start: &SnapshotRecord,
 ) -> Result<Option<(snapfile::Snapshot, state_machine::v2store::Parsed)>, Error> {
-    if start.index == 0 {
+    if start.index == LogIndex::ZERO {
         return Ok(None);
     }
     let path = config
@@ -129,11 +131,12 @@ fn from_snapshot(
     config: &Config,
     start: &SnapshotRecord,
     snapshot: Option<(snapfile::Snapshot, state_machine::v2store::Parsed)>,
-    (applied, applied_term): (u64, u64),
+    applied: LogIndex,
+    applied_term: Term,
 ) -> Result<KnownMembers, Error> {
     let (conf_state, seed) = match snapshot {
         Some((snapshot, parsed)) => (raft_conf_state(&snapshot.conf_state), parsed.membership),
-        None if start.index == 0 => (raft::ConfState::default(), Membership::default()),
+        None if start.index == LogIndex::ZERO => (raft::ConfState::default(), Membership::default()),
         None => {
             return Err(Error::Damaged {
                 path: config.db_path(),
@@ -158,14 +161,6 @@ fn from_snapshot(
     })
 }
 
-fn raft_conf_state(state: &raftpb::ConfState) -> raft::ConfState {
-    raft::ConfState {
-        voters: state.voters.clone(),
-        learners: state.learners.clone(),
-        ..raft::ConfState::default()
-    }
-}
-
 /// The membership changes among the entries. An entry that cannot be decoded will be refused when it is applied.
 fn changes(entries: &[wal::Entry]) -> impl Iterator<Item = raftpb::ConfChange> {
     let changes = entries
@@ -175,9 +170,10 @@ fn changes(entries: &[wal::Entry]) -> impl Iterator<Item = raftpb::ConfChange> {
 }
 
 /// Whether an entry removes a member.
-pub(super) fn removes(entry: &wal::Entry, member_id: u64) -> bool {
+pub(super) fn removes(entry: &wal::Entry, member_id: MemberId) -> bool {
     changes(std::slice::from_ref(entry)).any(|change| {
-        change.node_id() == member_id && change.r#type() == raftpb::ConfChangeType::ConfChangeRemoveNode
+        MemberId(change.node_id()) == member_id
+            && change.r#type() == raftpb::ConfChangeType::ConfChangeRemoveNode
     })
 }
 
@@ -190,12 +186,13 @@ fn is_promotion(change: &raftpb::ConfChange) -> bool {
 /// The voters and learners after some changes. Leaves out the changes that will be refused because of the IDs alone
 /// (etcd: membership/cluster.go, ValidateConfigurationChange).
 fn changed(
-    (mut voters, mut learners): (BTreeSet<u64>, BTreeSet<u64>),
+    mut voters: BTreeSet<MemberId>,
+    mut learners: BTreeSet<MemberId>,
     entries: &[wal::Entry],
-) -> (BTreeSet<u64>, BTreeSet<u64>) {
+) -> (BTreeSet<MemberId>, BTreeSet<MemberId>) {
     use raftpb::ConfChangeType as Type;
     for change in changes(entries) {
-        let id = change.node_id();
+        let id = MemberId(change.node_id());
         match change.r#type() {
             Type::ConfChangeAddNode => {
                 if is_promotion(&change) == learners.contains(&id) {
@@ -222,17 +219,18 @@ impl KnownMembers {
     /// Compares the members in the data file with the raft configuration as of the same entry, and continues with the
     /// latter. `entries` are those after the snapshot record.
     pub(super) fn repair(&mut self, entries: &[wal::Entry]) {
-        let Some(at_start) = self.at_start.take() else {
+        let Some((voters, learners)) = self.at_start.take() else {
             return;
         };
         let applied = entries.partition_point(|entry| entry.index <= self.deliver_after);
-        let (voters, learners) = changed(at_start, &entries[..applied]);
+        let (voters, learners) = changed(voters, learners, &entries[..applied]);
         let state = &mut self.conf_state;
         let of_file = state.voters.iter().map(|id| (*id, false));
         let of_file = of_file.chain(state.learners.iter().map(|id| (*id, true)));
         let mut repair = MembershipRepair::find(of_file, &voters, &learners);
         // A data file of 3.4 may be ahead of its own consistent index.
-        let comes = |id: &u64| changes(&entries[applied..]).any(|change| change.node_id() == *id);
+        let comes =
+            |id: &MemberId| changes(&entries[applied..]).any(|change| MemberId(change.node_id()) == *id);
         repair.zombies.retain(|id| !comes(id));
         state.learners.retain(|id| !repair.promoted.contains(id));
         state.voters.extend(&repair.promoted);
@@ -245,11 +243,14 @@ impl KnownMembers {
     }
 
     /// The voters and learners after all `entries`.
-    fn after(&self, entries: &[wal::Entry]) -> (BTreeSet<u64>, BTreeSet<u64>) {
+    fn after(&self, entries: &[wal::Entry]) -> (BTreeSet<MemberId>, BTreeSet<MemberId>) {
         let first = entries.partition_point(|entry| entry.index <= self.deliver_after);
-        let of = |ids: &[u64]| ids.iter().copied().collect();
-        let known = (of(&self.conf_state.voters), of(&self.conf_state.learners));
-        changed(known, &entries[first..])
+        let of = |ids: &[MemberId]| ids.iter().copied().collect();
+        changed(
+            of(&self.conf_state.voters),
+            of(&self.conf_state.learners),
+            &entries[first..],
+        )
     }
 
     /// Whether this is a new member that stopped before its WAL contained its own addition. Its WAL then names all
@@ -257,14 +258,15 @@ impl KnownMembers {
     fn joins(&self, entries: &[wal::Entry], start: &SnapshotRecord) -> bool {
         let state = start.conf_state.iter();
         let named = state.flat_map(|state| state.voters.iter().chain(&state.learners).copied());
-        let named: BTreeSet<u64> = named
+        let named: BTreeSet<MemberId> = named
             .chain(changes(entries).map(|change| change.node_id()))
+            .map(MemberId)
             .collect();
         let mut members = self.conf_state.voters.iter().chain(&self.conf_state.learners);
         members.all(|id| named.contains(id))
     }
 
-    fn was_removed(&self, member_id: u64, entries: &[wal::Entry]) -> bool {
+    fn was_removed(&self, member_id: MemberId, entries: &[wal::Entry]) -> bool {
         self.removed.contains(&member_id) || entries.iter().any(|entry| removes(entry, member_id))
     }
 
@@ -272,7 +274,7 @@ impl KnownMembers {
     /// committed ones after the snapshot record.
     pub(super) fn check_member(
         &self,
-        member_id: u64,
+        member_id: MemberId,
         entries: &[wal::Entry],
         start: &SnapshotRecord,
         config: &Config,
@@ -294,16 +296,21 @@ impl KnownMembers {
 
     /// The commit index if this member is the only voter. All entries in its WAL are committed then, up to the first
     /// one that gives another member a vote.
-    pub(super) fn committed_alone(&self, member_id: u64, entries: &[wal::Entry], committed: u64) -> u64 {
+    pub(super) fn committed_alone(
+        &self,
+        member_id: MemberId,
+        entries: &[wal::Entry],
+        committed: LogIndex,
+    ) -> LogIndex {
         let first = entries.partition_point(|entry| entry.index <= committed);
-        let mut members = self.after(&entries[..first]);
+        let (mut voters, mut learners) = self.after(&entries[..first]);
         let mut committed = committed;
         for entry in &entries[first..] {
-            if !members.0.iter().eq([&member_id]) {
+            if !voters.iter().eq([&member_id]) {
                 break;
             }
             committed = entry.index;
-            members = changed(members, std::slice::from_ref(entry));
+            (voters, learners) = changed(voters, learners, std::slice::from_ref(entry));
         }
         committed
     }
@@ -313,7 +320,7 @@ impl KnownMembers {
     /// well.
     pub(super) fn force_single(
         &self,
-        member_id: u64,
+        member_id: MemberId,
         hard_state: &mut HardState,
         entries: &[wal::Entry],
     ) -> Vec<wal::Entry> {
@@ -341,16 +348,16 @@ impl KnownMembers {
         }
         let forced: Vec<wal::Entry> = changes
             .into_iter()
-            .zip(hard_state.commit + 1..)
-            .map(|((kind, node_id, context), index)| wal::Entry {
+            .zip(1..)
+            .map(|((kind, node_id, context), number)| wal::Entry {
                 kind: wal::EntryKind::ConfChange,
                 term: hard_state.term,
-                index,
+                index: hard_state.commit + number,
                 data: Bytes::from(
                     raftpb::ConfChange {
                         id: None,
                         r#type: Some(kind as i32),
-                        node_id: Some(node_id),
+                        node_id: Some(node_id.0),
                         context,
                     }
                     .encode_to_vec(),
@@ -377,33 +384,37 @@ mod tests {
         };
         wal::Entry {
             kind: wal::EntryKind::ConfChange,
-            term: 1,
-            index: 0,
+            term: Term(1),
+            index: LogIndex::ZERO,
             data: Bytes::from(change.encode_to_vec()),
         }
+    }
+
+    fn ids(ids: &[u64]) -> Vec<MemberId> {
+        ids.iter().copied().map(MemberId).collect()
     }
 
     const PROMOTE: &str = ",\"isPromote\":true";
 
     /// The repair of a data file at entry 12 with the voters 1 and 9 and the learners 2 and 3. At entry 10, raft had
     /// the voters 1 and 2 and the learner 3.
-    fn repaired(entries: Vec<wal::Entry>, at_start: bool) -> (Vec<u64>, Vec<u64>, raft::ConfState) {
+    fn repaired(entries: Vec<wal::Entry>, at_start: bool) -> (Vec<MemberId>, Vec<MemberId>, raft::ConfState) {
         let mut entries = entries;
         for (entry, index) in entries.iter_mut().zip(11..) {
-            entry.index = index;
+            entry.index = LogIndex(index);
         }
         let mut known = KnownMembers {
-            applied: 12,
-            applied_term: 1,
-            deliver_after: 12,
+            applied: LogIndex(12),
+            applied_term: Term(1),
+            deliver_after: LogIndex(12),
             conf_state: raft::ConfState {
-                voters: vec![1, 9],
-                learners: vec![2, 3],
+                voters: ids(&[1, 9]),
+                learners: ids(&[2, 3]),
                 ..raft::ConfState::default()
             },
             seed: None,
             repair: MembershipRepair::default(),
-            at_start: at_start.then(|| ([1, 2].into(), [3].into())),
+            at_start: at_start.then(|| ([1, 2].map(MemberId).into(), [MemberId(3)].into())),
             removed: BTreeSet::new(),
         };
         known.repair(&entries);
@@ -416,13 +427,13 @@ mod tests {
         let idle = || change(ConfChangeUpdateNode, 1, "");
         let check = |entries: Vec<wal::Entry>, promoted: &[u64], zombies: &[u64]| {
             let found = repaired(entries, true);
-            assert_eq!((&found.0[..], &found.1[..]), (promoted, zombies));
+            assert_eq!((found.0, found.1), (ids(promoted), ids(zombies)));
             found.2
         };
         let state = check(vec![idle(), idle()], &[2], &[9]);
-        assert_eq!((state.voters, state.learners), (vec![1, 2], vec![3]));
+        assert_eq!((state.voters, state.learners), (ids(&[1, 2]), ids(&[3])));
         let state = check(vec![change(ConfChangeAddNode, 3, PROMOTE), idle()], &[2, 3], &[9]);
-        assert_eq!((state.voters, state.learners), (vec![1, 2, 3], vec![]));
+        assert_eq!((state.voters, state.learners), (ids(&[1, 2, 3]), ids(&[])));
         // The promotion comes after the consistent index of the data file.
         check(
             vec![idle(), idle(), change(ConfChangeAddNode, 3, PROMOTE)],
@@ -452,7 +463,7 @@ mod tests {
     fn members_are_kept_if_the_raft_configuration_is_unknown() {
         let (promoted, zombies, state) = repaired(Vec::new(), false);
         assert!(promoted.is_empty() && zombies.is_empty());
-        assert_eq!((state.voters, state.learners), (vec![1, 9], vec![2, 3]));
+        assert_eq!((state.voters, state.learners), (ids(&[1, 9]), ids(&[2, 3])));
     }
 
     #[test]
@@ -463,12 +474,12 @@ mod tests {
             ..raftpb::ConfState::default()
         };
         let start = |index: u64, conf_state: Option<raftpb::ConfState>| SnapshotRecord {
-            index,
-            term: 1,
+            index: LogIndex(index),
+            term: Term(1),
             conf_state,
         };
         let of = |voters: &[u64], learners: &[u64]| {
-            let of = |ids: &[u64]| ids.iter().copied().collect::<BTreeSet<u64>>();
+            let of = |numbers| BTreeSet::from_iter(ids(numbers));
             Some((of(voters), of(learners)))
         };
         let file = state(&[1], &[2]);

@@ -19,6 +19,7 @@ use gocompat::log::Log;
 use mvcc::{Store, ViewSource};
 use raft::Raft;
 use state_machine::Machine;
+use types::MemberId;
 
 use crate::apply::{ApplyStage, Parts, defrag};
 use crate::backend_stage::BackendStage;
@@ -121,7 +122,7 @@ pub fn open(
     };
     dirs::remove_leftovers(&**disk, config, log)?;
     defrag::at_start(config, &db, log)?;
-    assemble(disk, config, db, opened_log, (now, unix_ms, seed), log)
+    assemble(disk, config, db, opened_log, Startup { now, unix_ms, seed }, log)
 }
 
 /// Checks that a new member could be created in a directory without a WAL. Creates missing directories.
@@ -133,14 +134,22 @@ pub fn check_empty(disk: &Arc<dyn Disk>, config: &Config, log: &dyn Log) -> Resu
     start_file::open_new(disk, config).map(drop)
 }
 
+/// The time and the randomness with which a member starts.
+struct Startup {
+    now: Instant,
+    unix_ms: u64,
+    seed: u64,
+}
+
 fn assemble(
     disk: &Arc<dyn Disk>,
     config: &Config,
     db: bbolt::Db,
     log: OpenedWal,
-    (now, unix_ms, seed): (Instant, u64, u64),
+    startup: Startup,
     logger: &dyn Log,
 ) -> Result<Member, Error> {
+    let Startup { now, unix_ms, seed } = startup;
     let path = config.db_path();
     let (store, views) =
         Store::open(db.clone(), store_options(config)).map_err(|error| Error::damaged(&path, error))?;
@@ -164,10 +173,12 @@ fn assemble(
     let leases = machine.leases().iter().map(|(id, _)| id);
     let shared = Shared::new(
         config.line,
-        (log.cluster_id, log.member_id),
+        log.cluster_id,
+        log.member_id,
         config.fronts,
         IdSource::new(log.member_id, unix_ms, log.newest_id, seed).above_leases(leases),
-        (config.secrets.clone(), config.auth_token_ttl()),
+        config.secrets.clone(),
+        config.auth_token_ttl(),
     );
     let shared = Arc::new(shared.with_data_file(&config.db_path()));
     let storage_version = storage_version(&db, config)?;
@@ -177,7 +188,7 @@ fn assemble(
         .map_err(|error| Error::damaged(&config.wal_dir(), error))?;
     shared.raft_status.set_committed(raft.commit_index());
     shared.set_durable(raft.durable_index());
-    shared.raft_status.set_leader(raft.term(), raft::NONE);
+    shared.raft_status.set_leader(raft.term(), MemberId::NONE);
     let config = Arc::new(config.clone());
     let apply = ApplyStage::new(
         Parts {
@@ -194,16 +205,22 @@ fn assemble(
         },
         now,
     );
-    let dirs = (config.wal_dir(), config.snap_dir());
     let catch_up_reader = CatchUpReader::new(disk.clone(), config.wal_dir());
     let fronts =
-        (0..config.fronts).map(|front| frontend_parts(front, &config, &shared, &views, (unix_ms, seed)));
+        (0..config.fronts).map(|front| frontend_parts(front, &config, &shared, &views, unix_ms, seed));
     Ok(Member {
         raft: RaftStage::new(raft, catch_up_reader, shared.clone(), &config, log.applied_bytes),
-        wal: WalStage::new(disk.clone(), dirs, shared.clone(), log.wal),
+        wal: WalStage::new(
+            disk.clone(),
+            config.wal_dir(),
+            config.snap_dir(),
+            shared.clone(),
+            log.wal,
+        ),
         apply,
         backend: BackendStage {
-            inflight_commit: shared.inflight_commit.clone(),
+            shared: shared.clone(),
+            last_index: views.peek().applied_index,
         },
         fronts: fronts.collect(),
         shared,
@@ -212,12 +229,12 @@ fn assemble(
     })
 }
 
-fn raft_config(config: &Config, member_id: u64, seed: u64) -> raft::Config {
+fn raft_config(config: &Config, member_id: MemberId, seed: u64) -> raft::Config {
     raft::Config {
         election_ticks: config.election_ticks,
         pre_vote: config.pre_vote,
         // Members that start at the same moment, each as the first process of its container, get the same seed.
-        ..raft::Config::new(member_id, seed ^ member_id)
+        ..raft::Config::new(member_id, seed ^ member_id.0)
     }
 }
 
@@ -226,7 +243,8 @@ fn frontend_parts(
     config: &Config,
     shared: &Arc<Shared>,
     views: &ViewSource,
-    (unix_ms, seed): (u64, u64),
+    unix_ms: u64,
+    seed: u64,
 ) -> FrontendParts {
     FrontendParts {
         front,
@@ -256,7 +274,7 @@ mod tests {
 
     #[test]
     fn members_with_the_same_seed_have_different_election_timeouts() {
-        let seed_of = |member_id| raft_config(&Config::default(), member_id, 7).seed;
+        let seed_of = |member_id| raft_config(&Config::default(), MemberId(member_id), 7).seed;
         assert_ne!(seed_of(1), seed_of(2));
     }
 }

@@ -1,6 +1,7 @@
 //! Which snapshot record of the WAL a member starts from. Reads only.
 
 use disk::Disk;
+use types::LogIndex;
 use wal::SnapshotRecord;
 
 use crate::config::Config;
@@ -18,7 +19,7 @@ pub(super) fn earlier_snapshot_record(
     disk: &dyn Disk,
     config: &Config,
     newest: &SnapshotRecord,
-    applied: u64,
+    applied: LogIndex,
 ) -> Result<Option<SnapshotRecord>, Error> {
     if newest.index <= applied {
         return Ok(None);

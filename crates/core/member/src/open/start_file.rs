@@ -9,6 +9,7 @@ use bbolt::Db;
 use disk::Disk;
 use gocompat::log::{Log, LogLine};
 use mvcc::schema;
+use types::LogIndex;
 use wal::{SnapshotRecord, snapfile};
 
 use super::snapshot_records::{earlier_snapshot_record, newest_snapshot_record};
@@ -22,7 +23,7 @@ pub(super) fn open_new(disk: &Arc<dyn Disk>, config: &Config) -> Result<Db, Erro
     let path = config.db_path();
     let (index, _) =
         schema::consistent_index(&db.snapshot()).map_err(|error| Error::damaged(&path, error))?;
-    if index > 0 {
+    if index > LogIndex::ZERO {
         return Err(Error::Refused(format!(
             "{} holds data up to index {index}, but there is no WAL in {}: set the right --wal-dir, \
              replace the member (mainstay recover --join), or restore the whole cluster from a snapshot",
@@ -63,7 +64,7 @@ pub(super) fn open_with_log(
                 .map_err(|error| Error::damaged(&path, error))?
                 .0
         }
-        None => 0,
+        None => LogIndex::ZERO,
     };
     if start.index > index {
         let has_received = disk
@@ -128,7 +129,7 @@ fn open_checked(
 /// Refuses a received data file that is older than its snapshot record, before it replaces anything. Entries are
 /// applied from the record on, so those in between would be lost without notice (etcd: server/etcdserver/bootstrap.go,
 /// recoverSnapshot).
-fn check_received(disk: &Arc<dyn Disk>, received: &Path, start_index: u64) -> Result<(), Error> {
+fn check_received(disk: &Arc<dyn Disk>, received: &Path, start_index: LogIndex) -> Result<(), Error> {
     let options = bbolt::Options {
         read_only: true,
         ..bbolt::Options::default()

@@ -14,6 +14,7 @@ use mvcc::schema;
 use prost::Message;
 use raft::Restored;
 use state_machine::{Membership, MembershipRepair};
+use types::{LogIndex, MemberId, Term};
 use wal::{HardState, Record, Records, SnapshotRecord, Tail, Wal};
 
 use super::membership::{self, KnownMembers, read_members};
@@ -28,7 +29,7 @@ use crate::ids::{self, IdSource};
 pub(super) struct OpenedWal {
     pub(super) wal: Wal,
     pub(super) cluster_id: u64,
-    pub(super) member_id: u64,
+    pub(super) member_id: MemberId,
     pub(super) restored: Restored,
     /// The members for a data file that has none.
     pub(super) seed: Option<Membership>,
@@ -38,7 +39,7 @@ pub(super) struct OpenedWal {
     pub(super) repair: MembershipRepair,
     pub(super) window: VersionWindow,
     /// The index of the newest snapshot record. The WAL may have been read from an older one.
-    pub(super) snapshot_index: u64,
+    pub(super) snapshot_index: LogIndex,
     /// The size of the entries after that record which the data file has.
     pub(super) applied_bytes: u64,
     /// The newest request ID of this member in the WAL.
@@ -48,7 +49,7 @@ pub(super) struct OpenedWal {
 /// The identity of a member without a WAL.
 pub(super) struct NewMember {
     cluster_id: u64,
-    member_id: u64,
+    member_id: MemberId,
     /// The members of a new cluster in the order of their IDs. Empty for a member that joins a cluster, because it
     /// receives the raft log from the others.
     first: Vec<state_machine::Member>,
@@ -188,26 +189,26 @@ pub(super) fn create(
     log: &dyn Log,
 ) -> Result<OpenedWal, Error> {
     let metadata = Metadata {
-        node_id: Some(new.member_id),
+        node_id: Some(new.member_id.0),
         cluster_id: Some(new.cluster_id),
     };
     let entries: Vec<wal::Entry> = (1..)
         .zip(&new.first)
-        .map(|(index, member)| first_entry(config, index, member))
+        .map(|(index, member)| first_entry(config, LogIndex(index), member))
         .collect();
     let hard_state = match entries.len() {
         0 => HardState::default(),
         count => HardState {
-            term: 1,
-            vote: 0,
-            commit: count as u64,
+            term: Term(1),
+            vote: MemberId::NONE,
+            commit: LogIndex(count as u64),
         },
     };
     let mut wal = Wal::create_with(
         disk,
         &config.wal_dir(),
         &metadata.encode_to_vec(),
-        Some(&hard_state).filter(|state| state.commit > 0),
+        Some(&hard_state).filter(|state| state.commit > LogIndex::ZERO),
         &entries,
     )?;
     set_up(&mut wal, config);
@@ -229,23 +230,23 @@ pub(super) fn create(
         is_restored: false,
         repair: MembershipRepair::default(),
         window: VersionWindow::default(),
-        snapshot_index: 0,
+        snapshot_index: LogIndex::ZERO,
         applied_bytes: 0,
         newest_id: None,
     })
 }
 
-fn first_entry(config: &Config, index: u64, member: &state_machine::Member) -> wal::Entry {
+fn first_entry(config: &Config, index: LogIndex, member: &state_machine::Member) -> wal::Entry {
     let change = raftpb::ConfChange {
         // Releases before 3.7 write this field even if it is 0.
         id: (config.line < ReleaseLine::V3_7).then_some(0),
         r#type: Some(raftpb::ConfChangeType::ConfChangeAddNode as i32),
-        node_id: Some(member.id),
+        node_id: Some(member.id.0),
         context: Some(Bytes::from(member.to_json())),
     };
     wal::Entry {
         kind: wal::EntryKind::ConfChange,
-        term: 1,
+        term: Term(1),
         index,
         data: Bytes::from(change.encode_to_vec()),
     }
@@ -275,7 +276,8 @@ pub(super) fn open(
         end,
     } = read_wal(&**disk, config, &start)?;
     check_data_file(&end, &start, &seen, &known, config)?;
-    let is_foreign = applied > 0 && wal::has_other_members(&start, &seen, &known.conf_state.voters);
+    let is_foreign =
+        applied > LogIndex::ZERO && wal::has_other_members(&start, &seen, &known.conf_state.voters);
     known.repair(&seen);
     // An older data file could be that of another cluster.
     if !config.force_new_cluster || start != *newest {
@@ -371,7 +373,7 @@ pub(super) fn open(
             applied: known.deliver_after,
         },
         seed: known.seed,
-        is_restored: start.index > 0 && start.term == 1,
+        is_restored: start.index > LogIndex::ZERO && start.term == Term(1),
         repair: known.repair,
         window,
         snapshot_index: newest.index,
@@ -383,7 +385,7 @@ pub(super) fn open(
 /// For `--force-new-cluster`: replaces removals of this member by empty entries, unless the WAL says that they are
 /// committed. A removed ID can never be used again, and the entries after the removal may have been acknowledged.
 /// Returns the position of the first replaced entry.
-fn drop_own_removals(member_id: u64, entries: &mut [wal::Entry], committed: u64) -> usize {
+fn drop_own_removals(member_id: MemberId, entries: &mut [wal::Entry], committed: LogIndex) -> usize {
     let mut first = entries.len();
     for (position, entry) in entries.iter_mut().enumerate().rev() {
         if entry.index > committed && membership::removes(entry, member_id) {
@@ -398,12 +400,12 @@ fn drop_own_removals(member_id: u64, entries: &mut [wal::Entry], committed: u64)
 /// The content of the WAL.
 pub(super) struct WalContent {
     /// The member to which the WAL belongs.
-    member_id: u64,
+    member_id: MemberId,
     cluster_id: u64,
     /// The entries after the snapshot record. Normal entries lack their data.
     entries: Vec<wal::Entry>,
     /// The commit index in the WAL.
-    committed: u64,
+    committed: LogIndex,
     /// The newest request ID of this member in any entry.
     newest_id: Option<u64>,
     end: End,
@@ -568,7 +570,7 @@ fn check_data_file(
         None if known.applied == start.index => start.term,
         None => known.applied_term,
     };
-    if known.applied > 0 && known.applied_term > 0 && term != known.applied_term {
+    if known.applied > LogIndex::ZERO && known.applied_term > Term::ZERO && term != known.applied_term {
         return Err(Error::Damaged {
             path: end.segment.clone(),
             reason: format!(
@@ -591,7 +593,7 @@ fn set_up(wal: &mut Wal, config: &Config) {
 }
 
 /// The member ID and the cluster ID in the first record.
-fn identity(disk: &dyn Disk, dir: &Path) -> Result<(u64, u64), Error> {
+fn identity(disk: &dyn Disk, dir: &Path) -> Result<(MemberId, u64), Error> {
     let damaged = |reason: &str| Error::Damaged {
         path: dir.to_path_buf(),
         reason: format!(
@@ -605,7 +607,7 @@ fn identity(disk: &dyn Disk, dir: &Path) -> Result<(u64, u64), Error> {
                 .map_err(|_| damaged("the metadata of the WAL cannot be decoded"))?;
             return match metadata.node_id() {
                 0 => Err(damaged("the WAL names no member")),
-                id => Ok((id, metadata.cluster_id())),
+                id => Ok((MemberId(id), metadata.cluster_id())),
             };
         }
     }

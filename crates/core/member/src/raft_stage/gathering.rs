@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use api::clock::Instant;
 use raft::MessageKind;
+use types::LogIndex;
 
 use crate::message::{RaftRequest, ToRaft};
 
@@ -23,15 +24,15 @@ const COMMIT_WAIT_MAX: Duration = Duration::from_millis(5);
 /// The raft log of a leader that has other voters.
 #[derive(Clone, Copy)]
 pub(super) struct LeaderLog {
-    pub commit_index: u64,
-    pub last_index: u64,
+    pub commit_index: LogIndex,
+    pub last_index: LogIndex,
 }
 
 #[derive(Default)]
 pub(super) struct Gathering {
     proposals: Vec<ToRaft>,
     /// The index of the entry whose commit time is measured, and when it was appended.
-    measured: Option<(u64, Instant)>,
+    measured: Option<(LogIndex, Instant)>,
     fast_until: Instant,
 }
 
@@ -80,7 +81,7 @@ impl Gathering {
     }
 
     /// Raft has just accepted proposals. Begins a measurement, unless one is under way.
-    pub(super) fn appended(&mut self, last_index: u64, now: Instant) {
+    pub(super) fn appended(&mut self, last_index: LogIndex, now: Instant) {
         self.measured.get_or_insert((last_index, now));
     }
 }
@@ -110,6 +111,8 @@ fn may_overtake(input: &ToRaft) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use types::MemberId;
+
     use super::*;
 
     fn micros(count: u64) -> Instant {
@@ -118,17 +121,17 @@ mod tests {
 
     fn log(commit_index: u64, last_index: u64) -> Option<LeaderLog> {
         Some(LeaderLog {
-            commit_index,
-            last_index,
+            commit_index: LogIndex(commit_index),
+            last_index: LogIndex(last_index),
         })
     }
 
     /// A leader that needed `commit_micros` for entry 1, has appended up to entry 9 at 2 ms, and has a new proposal.
     fn leader(commit_micros: u64) -> Gathering {
         let mut gathering = Gathering::default();
-        gathering.appended(1, micros(0));
+        gathering.appended(LogIndex(1), micros(0));
         gathering.take_due(log(1, 1), micros(commit_micros));
-        gathering.appended(9, micros(2000));
+        gathering.appended(LogIndex(9), micros(2000));
         let proposal = RaftRequest::Propose {
             id: 1,
             data: bytes::Bytes::new(),
@@ -161,7 +164,7 @@ mod tests {
             (ToRaft::Persisted { write: 1 }, true),
             (ToRaft::Requests(vec![RaftRequest::ReadIndex { id: 2 }]), true),
             (
-                ToRaft::Requests(vec![RaftRequest::TransferLeader { to: 2 }]),
+                ToRaft::Requests(vec![RaftRequest::TransferLeader { to: MemberId(2) }]),
                 false,
             ),
             (ToRaft::Tick, false),

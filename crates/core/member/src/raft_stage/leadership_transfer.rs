@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use api::clock::Instant;
 use api::error;
 use gocompat::log::LogLine;
+use types::MemberId;
 
 use super::{RaftStage, StopState};
 use crate::router::Router;
@@ -32,13 +33,13 @@ pub(super) struct DiskFullTransfer {
     /// When the disk became full. `None` unless this member leads.
     full_since: Option<u64>,
     /// The last other leader.
-    previous_leader: Option<u64>,
+    previous_leader: Option<MemberId>,
     /// Whether an attempt has begun whose outcome is not known yet.
     is_attempting: bool,
     /// No attempt begins before this tick.
     next_attempt: u64,
     /// A member is not picked before its tick.
-    not_before: BTreeMap<u64, u64>,
+    not_before: BTreeMap<MemberId, u64>,
 }
 
 impl DiskFullTransfer {
@@ -55,7 +56,7 @@ impl DiskFullTransfer {
     }
 
     /// One tick has passed. `leader` is the present leader, if any. `leads` says whether it is this member.
-    fn tick(&mut self, leader: Option<u64>, leads: bool, full: bool) {
+    fn tick(&mut self, leader: Option<MemberId>, leads: bool, full: bool) {
         self.now += 1;
         let later = self.now + RETRY_TIMEOUTS * self.election_ticks;
         if !leads {
@@ -80,12 +81,12 @@ impl DiskFullTransfer {
         self.now >= self.next_attempt && self.full_since.is_some_and(|since| self.now - since > timeout)
     }
 
-    fn may_pick(&self, id: u64) -> bool {
+    fn may_pick(&self, id: MemberId) -> bool {
         self.not_before.get(&id).is_none_or(|until| *until <= self.now)
     }
 
     /// Leadership is transferred to this member.
-    fn begin(&mut self, id: u64) {
+    fn begin(&mut self, id: MemberId) {
         self.not_before.retain(|_, until| *until > self.now);
         let later = self.now + RETRY_TIMEOUTS * self.election_ticks;
         self.not_before.insert(id, later);
@@ -96,7 +97,7 @@ impl DiskFullTransfer {
 
 /// The voter that can lead at once: it was active recently, and has the longest raft log. A voter that loses messages
 /// is the last choice, because a member that has just crashed counts as active until the next quorum check.
-fn pick_transferee(status: &raft::Status, may: impl Fn(&raft::PeerStatus) -> bool) -> Option<u64> {
+fn pick_transferee(status: &raft::Status, may: impl Fn(&raft::PeerStatus) -> bool) -> Option<MemberId> {
     let others = status.peers.iter().filter(|peer| peer.id != status.id);
     others
         .filter(|peer| !peer.learner && peer.recent_active && may(peer))
@@ -116,7 +117,7 @@ impl RaftStage {
             return;
         }
         let (durable, status) = (self.raft.durable_index(), self.raft.status());
-        if status.transferee != raft::NONE {
+        if status.transferee != MemberId::NONE {
             // A transfer is under way already.
             return;
         }
@@ -142,14 +143,14 @@ impl RaftStage {
     /// A stalled data file counts as full: the leader would refuse all proposals once its changes fill their memory.
     pub(super) fn transfer_from_unwritable_data_file(&mut self, router: &dyn Router) {
         let soft_state = self.raft.soft_state();
-        let leader = Some(soft_state.leader).filter(|id| *id != raft::NONE);
+        let leader = Some(soft_state.leader).filter(|id| *id != MemberId::NONE);
         let is_unwritable = self.file_full || self.shared.raft_status.data_file_is_stalled();
         self.disk_full_transfer.tick(leader, self.leads(), is_unwritable);
         if self.stop_state != StopState::Running || !self.disk_full_transfer.is_due() {
             return;
         }
         let status = self.raft.status();
-        if status.transferee != raft::NONE {
+        if status.transferee != MemberId::NONE {
             // A transfer is under way already.
             return;
         }
@@ -204,13 +205,13 @@ impl RaftStage {
         }
     }
 
-    fn log_transfer_outcome(&self, transferee: Option<u64>, router: &dyn Router) {
+    fn log_transfer_outcome(&self, transferee: Option<MemberId>, router: &dyn Router) {
         let own = format!("{:x}", self.raft.id());
         let soft_state = self.raft.soft_state();
         let leads = soft_state.role == raft::Role::Leader;
         // The new leader may not have sent a message yet.
         let leader = match (soft_state.leader, transferee) {
-            (raft::NONE, Some(transferee)) => transferee,
+            (MemberId::NONE, Some(transferee)) => transferee,
             (leader, _) => leader,
         };
         let leader = format!("{leader:x}");
@@ -239,27 +240,29 @@ impl RaftStage {
 
 #[cfg(test)]
 mod tests {
+    use types::LogIndex;
+
     use super::*;
 
-    const OWN: u64 = 1;
+    const OWN: MemberId = MemberId(1);
     const ELECTION_TICKS: u64 = 1;
 
-    fn pass(transfer: &mut DiskFullTransfer, ticks: u64, leader: u64, full: bool) {
-        let known = (leader != raft::NONE).then_some(leader);
+    fn pass(transfer: &mut DiskFullTransfer, ticks: u64, leader: MemberId, full: bool) {
+        let known = (leader != MemberId::NONE).then_some(leader);
         (0..ticks).for_each(|_| transfer.tick(known, leader == OWN, full));
     }
 
     #[test]
     fn a_voter_that_loses_messages_is_the_last_choice() {
         let peer = |id: u64, matched: u64, state: raft::PeerState| raft::PeerStatus {
-            id,
+            id: MemberId(id),
             learner: false,
-            matched,
-            next: matched + 1,
+            matched: LogIndex(matched),
+            next: LogIndex(matched + 1),
             state,
             recent_active: true,
             paused: false,
-            pending_snapshot: 0,
+            pending_snapshot: LogIndex::ZERO,
             inflight_messages: 0,
         };
         let (gets, lost) = (raft::PeerState::Replicate, raft::PeerState::Probe);
@@ -267,27 +270,27 @@ mod tests {
             id: OWN,
             hard_state: raft::HardState::default(),
             soft_state: raft::SoftState::default(),
-            applied: 0,
-            last_index: 9,
-            transferee: raft::NONE,
+            applied: LogIndex::ZERO,
+            last_index: LogIndex(9),
+            transferee: MemberId::NONE,
             election_timeout: 10,
             peers: vec![
-                peer(OWN, 9, gets),
+                peer(OWN.0, 9, gets),
                 peer(2, 7, gets),
                 peer(3, 8, gets),
                 peer(4, 8, lost),
             ],
         };
-        assert_eq!(pick_transferee(&status, |_| true), Some(3));
+        assert_eq!(pick_transferee(&status, |_| true), Some(MemberId(3)));
         assert_eq!(
-            pick_transferee(&status, |peer| peer.id > 3),
-            Some(4),
+            pick_transferee(&status, |peer| peer.id > MemberId(3)),
+            Some(MemberId(4)),
             "no other voter may be picked"
         );
         status.peers[2].learner = true;
-        assert_eq!(pick_transferee(&status, |_| true), Some(2));
+        assert_eq!(pick_transferee(&status, |_| true), Some(MemberId(2)));
         status.peers[1].recent_active = false;
-        assert_eq!(pick_transferee(&status, |_| true), Some(4));
+        assert_eq!(pick_transferee(&status, |_| true), Some(MemberId(4)));
         assert_eq!(pick_transferee(&status, |_| false), None);
     }
 
@@ -295,7 +298,7 @@ mod tests {
     fn only_a_leader_whose_disk_stays_full_transfers_leadership() {
         let mut transfer = DiskFullTransfer::new(ELECTION_TICKS);
         pass(&mut transfer, 50, OWN, false);
-        pass(&mut transfer, 50, 2, true);
+        pass(&mut transfer, 50, MemberId(2), true);
         assert!(!transfer.is_due(), "another member leads");
         pass(&mut transfer, FULL_TIMEOUTS + 1, OWN, true);
         assert!(!transfer.is_due());
@@ -310,32 +313,38 @@ mod tests {
     fn a_member_is_not_picked_twice_in_a_row() {
         let mut transfer = DiskFullTransfer::new(ELECTION_TICKS);
         pass(&mut transfer, 10, OWN, true);
-        transfer.begin(2);
+        transfer.begin(MemberId(2));
         pass(&mut transfer, ATTEMPT_TIMEOUTS - 1, OWN, true);
         assert!(!transfer.is_due());
         pass(&mut transfer, 1, OWN, true);
         assert!(transfer.is_due());
-        assert_eq!([2, 3].map(|id| transfer.may_pick(id)), [false, true]);
-        transfer.begin(3);
+        assert_eq!(
+            [2, 3].map(MemberId).map(|id| transfer.may_pick(id)),
+            [false, true]
+        );
+        transfer.begin(MemberId(3));
         pass(&mut transfer, RETRY_TIMEOUTS - ATTEMPT_TIMEOUTS, OWN, true);
-        assert_eq!([2, 3].map(|id| transfer.may_pick(id)), [true, false]);
+        assert_eq!(
+            [2, 3].map(MemberId).map(|id| transfer.may_pick(id)),
+            [true, false]
+        );
     }
 
     #[test]
     fn a_member_that_leads_again_waits_before_the_next_transfer() {
         let mut transfer = DiskFullTransfer::new(ELECTION_TICKS);
         pass(&mut transfer, 10, OWN, true);
-        transfer.begin(2);
-        pass(&mut transfer, 1, 2, true);
-        pass(&mut transfer, 1, raft::NONE, true);
+        transfer.begin(MemberId(2));
+        pass(&mut transfer, 1, MemberId(2), true);
+        pass(&mut transfer, 1, MemberId::NONE, true);
         pass(&mut transfer, RETRY_TIMEOUTS - 2, OWN, true);
         assert!(!transfer.is_due());
         pass(&mut transfer, 1, OWN, true);
         assert!(transfer.is_due());
         // Member 2 led before this one, and was picked before that.
-        assert!(!transfer.may_pick(2));
+        assert!(!transfer.may_pick(MemberId(2)));
         pass(&mut transfer, 2, OWN, true);
-        assert!(transfer.may_pick(2));
+        assert!(transfer.may_pick(MemberId(2)));
     }
 
     /// The disk had space again before the leader changed, so member 3 was elected for another reason.
@@ -343,9 +352,9 @@ mod tests {
     fn a_change_of_leader_after_a_failed_attempt_is_not_a_transfer() {
         let mut transfer = DiskFullTransfer::new(ELECTION_TICKS);
         pass(&mut transfer, 10, OWN, true);
-        transfer.begin(2);
+        transfer.begin(MemberId(2));
         pass(&mut transfer, 10, OWN, false);
-        pass(&mut transfer, 1, 3, false);
+        pass(&mut transfer, 1, MemberId(3), false);
         pass(&mut transfer, FULL_TIMEOUTS + 2, OWN, true);
         assert!(transfer.is_due());
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use api::clock::Instant;
 use raft::Message;
+use types::{MemberId, Term};
 
 use super::{Proposal, WAITING_MAX, Waiting};
 
@@ -20,7 +21,7 @@ pub(super) struct UnsentProposals {
 struct Unsent {
     waiting: Waiting,
     /// The leader that was not reached, and the term in which that became known.
-    leader: (u64, u64),
+    leader: (MemberId, Term),
 }
 
 impl UnsentProposals {
@@ -29,7 +30,7 @@ impl UnsentProposals {
     }
 
     /// Keeps the entries of a message that was not sent. Returns their data size, as `cost` counts it.
-    pub(super) fn keep(&mut self, message: Message, term: u64, now: Instant, timeout: Duration) -> u64 {
+    pub(super) fn keep(&mut self, message: Message, term: Term, now: Instant, timeout: Duration) -> u64 {
         let room = WAITING_MAX.saturating_sub(self.waiting.len());
         let mut bytes = 0;
         for entry in message.entries.into_iter().take(room) {
@@ -49,8 +50,8 @@ impl UnsentProposals {
     }
 
     /// Takes the proposals that may be sent to this leader, in this term.
-    pub(super) fn take_for(&mut self, leader: u64, term: u64) -> Vec<Proposal> {
-        if leader == raft::NONE || self.waiting.is_empty() {
+    pub(super) fn take_for(&mut self, leader: MemberId, term: Term) -> Vec<Proposal> {
+        if leader == MemberId::NONE || self.waiting.is_empty() {
             return Vec::new();
         }
         let is_ready = |unsent: &mut Unsent| unsent.leader != (leader, term);

@@ -5,21 +5,22 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::clock::Instant;
+use types::{LogIndex, MemberId};
 
 /// How long the leader keeps the entries of a follower that does not respond.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// By member ID: the oldest needed index, and the end of its hold.
 #[derive(Default)]
-pub(super) struct WalHolds(BTreeMap<u64, (u64, Instant)>);
+pub(super) struct WalHolds(BTreeMap<MemberId, (LogIndex, Instant)>);
 
 impl WalHolds {
     /// Takes the IDs and indexes of the followers that respond. Returns the oldest index that must stay.
     pub(super) fn update(
         &mut self,
-        active: impl IntoIterator<Item = (u64, u64)>,
+        active: impl IntoIterator<Item = (MemberId, LogIndex)>,
         now: Instant,
-    ) -> Option<u64> {
+    ) -> Option<LogIndex> {
         self.0.extend(
             active
                 .into_iter()
@@ -38,9 +39,18 @@ mod tests {
     fn a_silent_follower_keeps_its_entries_for_a_minute_next_to_an_active_one() {
         let mut holds = WalHolds::default();
         let at = |seconds| Instant::from_start(Duration::from_secs(seconds));
-        assert_eq!(holds.update([(2, 10), (3, 500)], at(0)), Some(10));
-        assert_eq!(holds.update([(3, 600)], at(59)), Some(10));
-        assert_eq!(holds.update([(3, 700)], at(60)), Some(700));
+        assert_eq!(
+            holds.update([(MemberId(2), LogIndex(10)), (MemberId(3), LogIndex(500))], at(0)),
+            Some(LogIndex(10))
+        );
+        assert_eq!(
+            holds.update([(MemberId(3), LogIndex(600))], at(59)),
+            Some(LogIndex(10))
+        );
+        assert_eq!(
+            holds.update([(MemberId(3), LogIndex(700))], at(60)),
+            Some(LogIndex(700))
+        );
         assert_eq!(holds.update([], at(120)), None);
     }
 }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use gocompat::log::LogLine;
+use types::MemberId;
 
 use super::RaftStage;
 use crate::router::Router;
@@ -59,7 +60,7 @@ impl RaftStage {
 
     /// A failed election changes no role, so nothing else would be logged.
     fn warn_of_missing_leader(&mut self, router: &dyn Router) {
-        if self.raft.soft_state().leader != raft::NONE {
+        if self.raft.soft_state().leader != MemberId::NONE {
             self.warnings.leaderless = 0;
             return;
         }

@@ -19,6 +19,7 @@ use member::{
     Config, Error, Fatal, Job, Member, RequestIds, Router, ToApply, ToBackend, ToFront, ToPeer, ToRaft, ToWal,
 };
 use prost::Message;
+use types::LeaseId;
 
 /// The queues between the stages.
 #[derive(Default)]
@@ -266,7 +267,9 @@ impl Driver {
     pub fn ask_renewal(&mut self, lease: i64) -> u64 {
         self.ask(|id| ApplyRequest::Leader {
             id,
-            request: LeaderRequest::Renew { lease },
+            request: LeaderRequest::Renew {
+                lease: LeaseId(lease),
+            },
             origin: Origin::Peer,
             caller: state_machine::Caller::default(),
             auth_token: None,

@@ -10,6 +10,7 @@ use api::etcdserverpb::InternalRaftRequest;
 use disk::mem::MemDisk;
 use member::frontend::{ApplyRequest, FrontendEvent, LeaderRequest, Origin, RaftRequest};
 use member::{Config, InitialMember, Router, ToApply, ToPeer, ToRaft};
+use types::{LeaseId, LogIndex, MemberId};
 
 use super::Driver;
 
@@ -88,11 +89,11 @@ impl Trio {
         self.members.insert(at, again);
     }
 
-    pub fn id(&self, at: usize) -> u64 {
+    pub fn id(&self, at: usize) -> MemberId {
         self.members[at].member.shared.member_id
     }
 
-    fn place(&self, id: u64) -> Option<usize> {
+    fn place(&self, id: MemberId) -> Option<usize> {
         (0..3).find(|&at| self.id(at) == id)
     }
 
@@ -245,7 +246,7 @@ impl Trio {
         id
     }
 
-    pub fn read_index(&self, at: usize, asked: u64) -> Option<u64> {
+    pub fn read_index(&self, at: usize, asked: u64) -> Option<LogIndex> {
         self.members[at].events.iter().find_map(|event| match event {
             FrontendEvent::ReadIndex { id, index } if *id == asked => Some(*index),
             _ => None,
@@ -266,7 +267,10 @@ impl Trio {
     pub fn remaining(&mut self, at: usize, lease: i64) -> Option<i64> {
         let asked = self.members[at].ask(|id| ApplyRequest::Leader {
             id,
-            request: LeaderRequest::TimeToLive { lease, keys: false },
+            request: LeaderRequest::TimeToLive {
+                lease: LeaseId(lease),
+                keys: false,
+            },
             origin: Origin::Peer,
             caller: state_machine::Caller::default(),
             auth_token: None,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use raft::{Message, Role};
+use types::{MemberId, Term};
 
 use super::text::hex;
 
@@ -12,11 +13,11 @@ use super::text::hex;
 #[derive(Default)]
 pub struct OldReads {
     /// Go's heartbeat contexts by (leader, term, our context), and the reverse.
-    contexts: BTreeMap<(u64, u64, String), String>,
-    numbers: BTreeMap<(u64, u64, String), String>,
+    contexts: BTreeMap<(MemberId, Term, String), String>,
+    numbers: BTreeMap<(MemberId, Term, String), String>,
     /// By leader: its term, and the answers that our core has already given and Go has not. The first queue has its own
     /// reads ("r"), the second those of followers ("m").
-    ahead: BTreeMap<u64, (u64, [VecDeque<String>; 2])>,
+    ahead: BTreeMap<MemberId, (Term, [VecDeque<String>; 2])>,
 }
 
 impl OldReads {
@@ -58,8 +59,8 @@ impl OldReads {
             let (ours, context) = (fields[10], changed[10]);
             let place = |context: &str| {
                 (
-                    fields[2].parse().unwrap(),
-                    fields[4].parse().unwrap(),
+                    MemberId(fields[2].parse().unwrap()),
+                    Term(fields[4].parse().unwrap()),
                     context.to_owned(),
                 )
             };

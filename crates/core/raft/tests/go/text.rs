@@ -4,13 +4,17 @@
 use std::fmt::Write as _;
 
 use raft::{Entry, Message, MessageKind, PeerState, Role};
+use types::MemberId;
 
 pub fn hex(data: &[u8]) -> String {
     data.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-pub fn ids(ids: &[u64]) -> String {
-    ids.iter().map(u64::to_string).collect::<Vec<_>>().join("+")
+pub fn ids(ids: &[MemberId]) -> String {
+    ids.iter()
+        .map(|id| id.0.to_string())
+        .collect::<Vec<_>>()
+        .join("+")
 }
 
 pub fn entries_text(entries: &[Entry]) -> String {
@@ -60,11 +64,11 @@ pub fn message_text(message: &Message) -> String {
     let (kind, reject) = (kind.wire(), u8::from(*reject));
     let entries = entries_text(&message.entries);
     format!(
-        "{kind} {from} {to} {term} {log_term} {index} {commit} {reject} {reject_hint} {context} {snapshot} {entries}"
+        "{kind} {from:?} {to:?} {term} {log_term} {index} {commit} {reject} {reject_hint} {context} {snapshot} {entries}"
     )
 }
 
-/// Whether a message waits for the disk. All others are compared as soon as they come out.
+/// Whether a message waits for the disk in both cores. All others are compared as soon as they come out.
 pub fn is_promise(kind: MessageKind) -> bool {
     matches!(
         kind,
@@ -83,7 +87,7 @@ pub fn state_text(raft: &raft::Raft) -> Vec<String> {
     let (hard_state, members) = (status.hard_state, raft.conf_state());
     let mut line = format!(
         "s {role} {} {} {}",
-        hard_state.term, hard_state.vote, status.soft_state.leader
+        hard_state.term, hard_state.vote.0, status.soft_state.leader.0
     );
     write!(
         line,
@@ -94,7 +98,7 @@ pub fn state_text(raft: &raft::Raft) -> Vec<String> {
     write!(
         line,
         " {} {}|{}",
-        status.transferee,
+        status.transferee.0,
         ids(&members.voters),
         ids(&members.learners)
     )
@@ -109,7 +113,7 @@ pub fn state_text(raft: &raft::Raft) -> Vec<String> {
             };
             let mut line = format!(
                 "p {} {} {} {state} {}",
-                peer.id, peer.matched, peer.next, peer.paused
+                peer.id.0, peer.matched, peer.next, peer.paused
             );
             write!(
                 line,

@@ -3,24 +3,25 @@
 use std::collections::BTreeMap;
 
 use raft::Entry;
+use types::{LogIndex, MemberId, Term};
 
 /// Everything that has happened in the cluster.
 #[derive(Default)]
 pub struct History {
     /// The leader of each term.
-    pub leaders: BTreeMap<u64, u64>,
+    pub leaders: BTreeMap<Term, MemberId>,
     /// The vote of each member in each term, by (member, term).
-    pub votes: BTreeMap<(u64, u64), u64>,
+    pub votes: BTreeMap<(MemberId, Term), MemberId>,
     /// Every entry that a member has ever appended, by (index, term), with the term of the entry before it.
-    pub entries: BTreeMap<(u64, u64), (u64, Entry)>,
+    pub entries: BTreeMap<(LogIndex, Term), (Term, Entry)>,
     /// Each committed entry, with the lowest term in which a member knew that it was committed.
-    pub committed: BTreeMap<u64, (Entry, u64)>,
+    pub committed: BTreeMap<LogIndex, (Entry, Term)>,
     /// The digest of the application after each index.
-    pub digests: BTreeMap<u64, u64>,
+    pub digests: BTreeMap<LogIndex, u64>,
     /// The highest index that a leader has committed.
-    pub acknowledged: u64,
+    pub acknowledged: LogIndex,
     /// Waiting reads by (member, context), each with the highest acknowledged index at its start.
-    pub reads: BTreeMap<(u64, u64), u64>,
+    pub reads: BTreeMap<(MemberId, u64), LogIndex>,
     /// Counts of the situations that the test must reach.
     pub seen: BTreeMap<&'static str, u64>,
 }

@@ -9,15 +9,16 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raft::{
-    ConfChange, ConfChangeKind, ConfState, Config, Entry, EntryKind, HardState, Message, MessageKind, NONE,
-    Output, Raft, ReadState, Restored, Snapshot, SoftState,
+    ConfChange, ConfChangeKind, ConfState, Config, Entry, EntryKind, HardState, Message, MessageKind, Output,
+    Raft, ReadState, Restored, Snapshot, SoftState,
 };
+use types::{LogIndex, MemberId, Term};
 
 /// The application: its applied index, a digest of all applied entries, and the membership.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct App {
-    pub index: u64,
-    pub term: u64,
+    pub index: LogIndex,
+    pub term: Term,
     pub digest: u64,
     pub members: ConfState,
 }
@@ -36,7 +37,7 @@ impl App {
                 .wrapping_mul(0x100_0000_01b3)
                 .rotate_left(17)
         };
-        mix(entry.term);
+        mix(entry.term.0);
         mix(u64::from(entry.kind.wire()));
         entry.data.iter().for_each(|byte| mix(u64::from(*byte)));
     }
@@ -73,12 +74,12 @@ pub struct Disk {
 }
 
 impl Disk {
-    pub fn last(&self) -> u64 {
+    pub fn last(&self) -> LogIndex {
         self.mark.index + self.entries.len() as u64
     }
 
     /// Whether the entry is stored, as such or as part of the snapshot.
-    pub fn holds(&self, index: u64, term: u64) -> bool {
+    pub fn holds(&self, index: LogIndex, term: Term) -> bool {
         if index <= self.mark.index {
             return true;
         }
@@ -98,7 +99,7 @@ impl Disk {
         self.append(&write.entries);
         if let Some(hard_state) = write.hard_state {
             assert!(hard_state.term >= self.hard_state.term, "the term never falls");
-            if hard_state.term == self.hard_state.term && self.hard_state.vote != NONE {
+            if hard_state.term == self.hard_state.term && self.hard_state.vote != MemberId::NONE {
                 assert_eq!(hard_state.vote, self.hard_state.vote, "a vote is never changed");
             }
             assert!(hard_state.commit <= self.last(), "what is committed is there");
@@ -188,17 +189,17 @@ impl Node {
             .iter()
             .map(|id| (ConfChangeKind::AddLearnerNode, *id));
         for (kind, id) in voters.chain(learners) {
-            let index = disk.entries.len() as u64 + 1;
+            let index = disk.last() + 1;
             disk.entries.push(Entry {
                 kind: EntryKind::ConfChange,
-                term: 1,
+                term: Term(1),
                 index,
                 data: encode_change(kind, id),
             });
         }
         disk.hard_state = HardState {
-            term: 1,
-            vote: NONE,
+            term: Term(1),
+            vote: MemberId::NONE,
             commit: disk.last(),
         };
         for entry in &disk.entries {
@@ -208,7 +209,7 @@ impl Node {
         Node::new(config, disk)
     }
 
-    pub fn id(&self) -> u64 {
+    pub fn id(&self) -> MemberId {
         self.config.id
     }
 
@@ -355,7 +356,7 @@ impl Node {
         );
         if last && removes {
             ConfChange {
-                node_id: NONE,
+                node_id: MemberId::NONE,
                 ..change
             }
         } else {
@@ -373,10 +374,10 @@ impl Node {
 
     /// Takes a snapshot and drops the entries before it; `keep` of them stay in memory.
     pub fn compact(&mut self, keep: u64) {
-        if self.app.index > self.raft().durable_index() || self.app.index <= self.disk.mark.index {
+        if self.raft().durable_index() < self.app.index || self.app.index <= self.disk.mark.index {
             return;
         }
-        // A snapshot must not be ahead of the commit index on disk. etcd ensures the same by writing it later.
+        // The data file must not be behind the snapshot. The commit index on disk may be: `start` raises it.
         self.disk.app = self.app.clone();
         self.disk
             .entries
@@ -387,14 +388,23 @@ impl Node {
     }
 }
 
-pub fn encode_change(kind: ConfChangeKind, id: u64) -> Bytes {
+pub fn member_ids(ids: &[u64]) -> Vec<MemberId> {
+    ids.iter().copied().map(MemberId).collect()
+}
+
+/// A message from member 2 to member 1.
+pub fn incoming(kind: MessageKind, term: Term) -> Message {
+    Message::new(kind, MemberId(1), MemberId(2), term)
+}
+
+pub fn encode_change(kind: ConfChangeKind, id: MemberId) -> Bytes {
     // The protobuf encoding of a raftpb.ConfChange: field 2 is the type, field 3 the member.
-    Bytes::copy_from_slice(&[0x10, kind.wire(), 0x18, u8::try_from(id).unwrap()])
+    Bytes::copy_from_slice(&[0x10, kind.wire(), 0x18, u8::try_from(id.0).unwrap()])
 }
 
 pub fn decode_change(data: &[u8]) -> ConfChange {
     ConfChange {
         kind: ConfChangeKind::from_wire(u64::from(data[1])).unwrap(),
-        node_id: u64::from(data[3]),
+        node_id: MemberId(u64::from(data[3])),
     }
 }

@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use raft::{ConfState, Entry, EntryKind, Message, MessageKind, PeerState, Raft, Role};
+use types::{LogIndex, MemberId, Term};
 
 use super::decode_change;
 
@@ -10,12 +11,12 @@ pub fn entry(entry: &Entry) -> String {
     let data = match entry.kind {
         EntryKind::ConfChange => {
             let change = decode_change(&entry.data);
-            format!("{:?}({})", change.kind, change.node_id)
+            format!("{:?}({})", change.kind, change.node_id.0)
         }
         _ if entry.data.len() > 20 => format!("{} bytes", entry.data.len()),
         _ => format!("{:?}", String::from_utf8_lossy(&entry.data)),
     };
-    if entry.index == 0 {
+    if entry.index == LogIndex::ZERO {
         data
     } else {
         format!("{}/{} {data}", entry.index, entry.term)
@@ -27,7 +28,12 @@ pub fn entries(list: &[Entry]) -> String {
 }
 
 pub fn members(members: &ConfState) -> String {
-    let list = |ids: &[u64]| ids.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
+    let list = |ids: &[MemberId]| {
+        ids.iter()
+            .map(|id| id.0.to_string())
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
     let mut text = format!("voters {}", list(&members.voters));
     if !members.learners.is_empty() {
         write!(text, " learners {}", list(&members.learners)).unwrap();
@@ -36,8 +42,8 @@ pub fn members(members: &ConfState) -> String {
 }
 
 pub fn message(message: &Message) -> String {
-    let mut text = format!("{}->{} {:?}", message.from, message.to, message.kind);
-    if message.term > 0 {
+    let mut text = format!("{}->{} {:?}", message.from.0, message.to.0, message.kind);
+    if message.term > Term::ZERO {
         write!(text, " term {}", message.term).unwrap();
     }
     match message.kind {
@@ -103,11 +109,11 @@ pub fn message(message: &Message) -> String {
 pub fn state(raft: &Raft) -> String {
     let status = raft.status();
     let hard_state = status.hard_state;
-    let mut text = format!("{} {:?}", status.id, status.soft_state.role);
+    let mut text = format!("{} {:?}", status.id.0, status.soft_state.role);
     write!(
         text,
         " term {} vote {} leader {}",
-        hard_state.term, hard_state.vote, status.soft_state.leader
+        hard_state.term, hard_state.vote.0, status.soft_state.leader.0
     )
     .unwrap();
     write!(text, " commit {} applied {}", hard_state.commit, status.applied).unwrap();
@@ -120,15 +126,15 @@ pub fn state(raft: &Raft) -> String {
     )
     .unwrap();
     write!(text, " {}", members(&raft.conf_state())).unwrap();
-    if status.transferee != 0 {
-        write!(text, " transfers to {}", status.transferee).unwrap();
+    if status.transferee != MemberId::NONE {
+        write!(text, " transfers to {}", status.transferee.0).unwrap();
     }
     if status.soft_state.role == Role::Leader {
         for peer in status.peers.iter().filter(|peer| peer.id != status.id) {
             write!(
                 text,
                 "\n  {} {:?} matched {} next {}",
-                peer.id, peer.state, peer.matched, peer.next
+                peer.id.0, peer.state, peer.matched, peer.next
             )
             .unwrap();
             if peer.paused && peer.state != PeerState::Snapshot {
@@ -137,7 +143,7 @@ pub fn state(raft: &Raft) -> String {
             if !peer.recent_active {
                 text += " silent";
             }
-            if peer.pending_snapshot > 0 {
+            if peer.pending_snapshot > LogIndex::ZERO {
                 write!(text, " waits for {}", peer.pending_snapshot).unwrap();
             }
             if peer.inflight_messages > 0 {

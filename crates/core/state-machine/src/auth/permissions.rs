@@ -8,6 +8,7 @@ use api::error::{self, Status};
 use api::etcdserverpb::{self as pb, request_op};
 use api::version::{ReleaseLine, Version};
 use bytes::Bytes;
+use types::LeaseId;
 
 use super::ranges::{Ranges, Span, TieBreak};
 use super::{Auth, CachedUser, ROOT};
@@ -102,7 +103,7 @@ impl Auth {
                 }
             }
             Request::Txn(txn) => checker.check_txn(txn),
-            Request::LeaseRevoke(revoke) => checker.check_lease_of(revoke.id),
+            Request::LeaseRevoke(revoke) => checker.check_lease_of(LeaseId(revoke.id)),
             // Users may see themselves and their roles.
             Request::UserGet(user) => match caller.user == user.name {
                 true => Ok(()),
@@ -202,14 +203,14 @@ impl PermissionCheck<'_> {
     fn check_put(&self, put: &pb::PutRequest) -> Result<(), Status> {
         self.check(Type::Write, &put.key, &Bytes::new())?;
         // A user may attach keys only to a lease that it may revoke.
-        self.check_lease_of(put.lease)?;
+        self.check_lease_of(LeaseId(put.lease))?;
         match put.prev_kv {
             true => self.check(Type::Read, &put.key, &Bytes::new()),
             false => Ok(()),
         }
     }
 
-    fn check_lease_of(&self, id: i64) -> Result<(), Status> {
+    fn check_lease_of(&self, id: LeaseId) -> Result<(), Status> {
         match self.leases.and_then(|leases| leases.get(id)) {
             Some(lease) => self.check_lease_keys(&lease.keys, Type::Write),
             None => Ok(()),

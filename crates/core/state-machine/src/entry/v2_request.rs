@@ -4,6 +4,7 @@
 use api::{etcdserverpb as pb, membershippb};
 use bytes::Bytes;
 use prost::Message;
+use types::{LogIndex, MemberId};
 
 use super::{Caller, Decoded, Request};
 use crate::error::Error;
@@ -25,7 +26,7 @@ pub(crate) fn find(data: &Bytes) -> Option<Bytes> {
 }
 
 /// Converts a v2 request to the request that 3.6 and later releases write instead.
-pub(crate) fn convert(index: u64, data: Bytes) -> Result<Decoded, Error> {
+pub(crate) fn convert(index: LogIndex, data: Bytes) -> Result<Decoded, Error> {
     let undecodable = |reason: String| Error::Undecodable { index, reason };
     let legacy = pb::Request::decode(data).map_err(|error| undecodable(error.to_string()))?;
     let id = legacy.id();
@@ -58,7 +59,7 @@ pub(crate) fn convert(index: u64, data: Bytes) -> Result<Decoded, Error> {
         client_urls: value.strings("clientURLs").map_err(undecodable)?,
     };
     let request = Request::ClusterMemberAttrSet(membershippb::ClusterMemberAttrSetRequest {
-        member_id,
+        member_id: member_id.0,
         member_attributes: Some(attributes),
     });
     Ok(Decoded {
@@ -68,7 +69,7 @@ pub(crate) fn convert(index: u64, data: Bytes) -> Result<Decoded, Error> {
     })
 }
 
-fn refused(index: u64, legacy: &pb::Request) -> Error {
+fn refused(index: LogIndex, legacy: &pb::Request) -> Error {
     Error::V2Request {
         index,
         method: legacy.method().to_string(),
@@ -77,10 +78,11 @@ fn refused(index: u64, legacy: &pb::Request) -> Error {
 }
 
 /// The ID of the member whose attributes have this path.
-fn attributes_path(path: &str) -> Option<u64> {
+fn attributes_path(path: &str) -> Option<MemberId> {
     let id = path.strip_prefix("/0/members/")?.strip_suffix("/attributes")?;
     let hex = (1..=16).contains(&id.len()) && id.bytes().all(|b| b.is_ascii_hexdigit());
-    hex.then(|| u64::from_str_radix(id, 16).ok()).flatten()
+    hex.then(|| u64::from_str_radix(id, 16).ok().map(MemberId))
+        .flatten()
 }
 
 #[cfg(test)]
@@ -104,7 +106,7 @@ mod tests {
     #[test]
     fn attributes_and_cluster_versions_are_converted() {
         let version = logged(7, "PUT", "/0/version", "3.5.0");
-        let decoded = decode(3, &version).unwrap();
+        let decoded = decode(LogIndex(3), &version).unwrap();
         let ver = "3.5.0".to_string();
         let expected = Request::ClusterVersionSet(membershippb::ClusterVersionSetRequest { ver });
         assert_eq!((decoded.id, decoded.request), (7, expected));
@@ -118,7 +120,7 @@ mod tests {
                 client_urls: vec!["http://c:1".into()],
             }),
         });
-        assert_eq!(decode(3, &attributes).unwrap().request, expected);
+        assert_eq!(decode(LogIndex(3), &attributes).unwrap().request, expected);
     }
 
     #[test]
@@ -127,7 +129,10 @@ mod tests {
         let mut data = vec![0x12, inner.len() as u8];
         data.extend_from_slice(&inner);
         let data = Bytes::from(data);
-        assert_eq!(decode(3, &data).unwrap(), decode(3, &inner).unwrap());
+        assert_eq!(
+            decode(LogIndex(3), &data).unwrap(),
+            decode(LogIndex(3), &inner).unwrap()
+        );
     }
 
     #[test]
@@ -141,12 +146,21 @@ mod tests {
         ] {
             let data = logged(7, method, path, "");
             assert!(
-                matches!(decode(3, &data), Err(Error::V2Request { index: 3, .. })),
+                matches!(
+                    decode(LogIndex(3), &data),
+                    Err(Error::V2Request {
+                        index: LogIndex(3),
+                        ..
+                    })
+                ),
                 "{method} {path}"
             );
         }
         let unparsable = logged(7, "PUT", "/0/members/1/attributes", "{");
-        assert!(matches!(decode(3, &unparsable), Err(Error::Undecodable { .. })));
+        assert!(matches!(
+            decode(LogIndex(3), &unparsable),
+            Err(Error::Undecodable { .. })
+        ));
     }
 
     #[test]
@@ -172,7 +186,7 @@ mod tests {
             method: Some("QGET".into()),
             ..pb::Request::default()
         };
-        let decoded = decode(3, &read.encode_to_vec().into()).unwrap();
+        let decoded = decode(LogIndex(3), &read.encode_to_vec().into()).unwrap();
         assert!(matches!(decoded.request, Request::Range(_)));
     }
 }

@@ -4,6 +4,7 @@ use api::error;
 use api::etcdserverpb as pb;
 use api::version::Version;
 use mvcc::schema;
+use types::LeaseId;
 
 use super::{Answer, ApplyContext, Machine};
 use crate::effect::Effect;
@@ -16,16 +17,17 @@ impl Machine {
         context: &mut ApplyContext,
         grant: &pb::LeaseGrantRequest,
     ) -> Answer {
-        if grant.id == 0 {
-            return Err(error::LEASE_NOT_FOUND);
+        let id = LeaseId(grant.id);
+        if id == LeaseId::NONE {
+            return Err(error::LEASE_NOT_FOUND.into());
         }
         if grant.ttl > LEASE_TTL_MAX {
-            return Err(error::LEASE_TTL_TOO_LARGE);
+            return Err(error::LEASE_TTL_TOO_LARGE.into());
         }
-        if self.leases.contains(grant.id) {
-            return Err(error::LEASE_EXIST);
+        if self.leases.contains(id) {
+            return Err(error::LEASE_EXIST.into());
         }
-        let (id, ttl) = (grant.id, grant.ttl.max(self.options.min_ttl));
+        let ttl = grant.ttl.max(self.options.min_ttl);
         self.leases.insert(id, ttl, 0);
         storage::put_lease(self.store.backend(), id, ttl, 0);
         context.effects.push(Effect::LeaseGranted { id, ttl });
@@ -34,9 +36,9 @@ impl Machine {
     }
 
     /// Revokes a lease. Its keys are deleted in one revision, in bytewise order, and its row in the same commit.
-    pub(super) fn lease_revoke(&mut self, context: &mut ApplyContext, id: i64) -> Answer {
+    pub(super) fn lease_revoke(&mut self, context: &mut ApplyContext, id: LeaseId) -> Answer {
         let Some(lease) = self.leases.remove(id) else {
-            return Err(error::LEASE_NOT_FOUND);
+            return Err(error::LEASE_NOT_FOUND.into());
         };
         let mut txn = self.store.begin();
         for key in &lease.keys {
@@ -57,7 +59,7 @@ impl Machine {
         let version = self.shared.membership.version;
         let stored = self.options.checkpoint_persist || version >= Some(Version::new(3, 6, 0));
         for checkpoint in &request.checkpoints {
-            let (id, remaining) = (checkpoint.id, checkpoint.remaining_ttl);
+            let (id, remaining) = (LeaseId(checkpoint.id), checkpoint.remaining_ttl);
             let Some(lease) = self.leases.set_remaining(id, remaining) else {
                 continue;
             };

@@ -11,16 +11,17 @@ use api::version::ReleaseLine;
 use bytes::Bytes;
 use prost::Message;
 use state_machine::{Applied, Committed, EntryKind, Error, Machine, Options, Quota};
+use types::{LogIndex, MemberId, Term};
 
 /// The IDs of a single member with default settings, which made the responses in the golden files.
-pub const MEMBER: u64 = 0x8e9e_05c5_2164_694d;
+pub const MEMBER: MemberId = MemberId(0x8e9e_05c5_2164_694d);
 pub const CLUSTER: u64 = 0xcdf8_1819_4e3a_8c32;
 /// The term in which a new single member applies its first requests.
-pub const TERM: u64 = 2;
+pub const TERM: Term = Term(2);
 
 pub struct Rig {
     pub machine: Machine,
-    pub index: u64,
+    pub index: LogIndex,
     db: bbolt::Db,
 }
 
@@ -59,7 +60,7 @@ impl Rig {
         let machine = restore(&db, options).unwrap();
         Rig {
             machine,
-            index: 0,
+            index: LogIndex::ZERO,
             db,
         }
     }
@@ -93,7 +94,7 @@ impl Rig {
     }
 
     /// The index of the next entry. An entry that failed was not applied, so the next one takes its index.
-    pub fn next_index(&mut self) -> u64 {
+    pub fn next_index(&mut self) -> LogIndex {
         self.index.min(self.machine.store().consistent().0) + 1
     }
 
@@ -109,7 +110,7 @@ impl Rig {
 
     /// Encodes a request like a proposal. Its ID is the index that it will have.
     pub fn encode(&mut self, mut request: InternalRaftRequest) -> Bytes {
-        request.header.get_or_insert_default().id = self.next_index();
+        request.header.get_or_insert_default().id = self.next_index().0;
         request.encode_to_vec().into()
     }
 
@@ -117,7 +118,7 @@ impl Rig {
         let data = self.encode(request);
         let entry = self.entry(EntryKind::Normal, data);
         self.machine.apply(&entry, |id| {
-            assert_eq!(id, entry.index);
+            assert_eq!(id, entry.index.0);
             waits
         })
     }

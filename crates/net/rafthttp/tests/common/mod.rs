@@ -15,6 +15,7 @@ use raft::{Entry, Message, MessageKind};
 use rafthttp::{
     Call, CallError, Count, Dialer, HttpRequest, HttpResponse, Options, RaftHandler, Responder, Transport,
 };
+use types::{LogIndex, MemberId, Term};
 
 pub const CLUSTER: u64 = 0xc1;
 
@@ -22,12 +23,12 @@ pub const CLUSTER: u64 = 0xc1;
 #[derive(Debug, Default)]
 pub struct Record {
     pub delivered: Vec<Message>,
-    pub unreachable: Vec<u64>,
+    pub unreachable: Vec<MemberId>,
     pub unsent: Vec<Message>,
-    pub snapshots_sent: Vec<(u64, bool)>,
+    pub snapshots_sent: Vec<(MemberId, bool)>,
     /// Received data files, with their messages.
     pub accepted: Vec<(Vec<u8>, Message)>,
-    pub removed: Vec<u64>,
+    pub removed: Vec<MemberId>,
     pub removed_from_cluster: usize,
     pub requests: Vec<HttpRequest>,
     pub counts: Vec<Count>,
@@ -82,7 +83,7 @@ impl RaftHandler for Recorder {
         self.note(|record| record.delivered.append(messages));
     }
 
-    fn unreachable(&self, id: u64) {
+    fn unreachable(&self, id: MemberId) {
         self.note(|record| record.unreachable.push(id));
     }
 
@@ -90,7 +91,7 @@ impl RaftHandler for Recorder {
         self.note(|record| record.unsent.push(proposal));
     }
 
-    fn snapshot_sent(&self, id: u64, arrived: bool) {
+    fn snapshot_sent(&self, id: MemberId, arrived: bool) {
         self.note(|record| record.snapshots_sent.push((id, arrived)));
     }
 
@@ -109,7 +110,7 @@ impl RaftHandler for Recorder {
         }
     }
 
-    fn is_removed(&self, id: u64) -> bool {
+    fn is_removed(&self, id: MemberId) -> bool {
         self.record.lock().unwrap().removed.contains(&id)
     }
 
@@ -137,7 +138,7 @@ impl RaftHandler for Recorder {
 
 /// A member with a transport and a peer port.
 pub struct Member {
-    pub id: u64,
+    pub id: MemberId,
     pub handler: Arc<Recorder>,
     pub transport: Transport,
     pub address: SocketAddr,
@@ -149,6 +150,7 @@ impl Member {
     }
 
     pub fn start_on(id: u64, listener: TcpListener) -> Member {
+        let id = MemberId(id);
         let disk = MemDisk::new();
         disk.shared().create_dir_all(&PathBuf::from("/snap")).unwrap();
         let address = listener.local_addr().unwrap();
@@ -255,7 +257,12 @@ pub fn introduce(one: &Member, other: &Member) {
 
 /// Makes a remote known to a member: a sender that is no member, with its URL in a header.
 pub fn add_remote(member: &Member, id: u64, url: &str) {
-    let message = rafthttp::protobuf::encode(&Message::new(MessageKind::HeartbeatResponse, member.id, id, 1));
+    let message = rafthttp::protobuf::encode(&Message::new(
+        MessageKind::HeartbeatResponse,
+        member.id,
+        MemberId(id),
+        Term(1),
+    ));
     let head = format!(
         "POST /raft HTTP/1.1\r\n{}X-PeerURLs: {url}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
         identity(id),
@@ -265,16 +272,20 @@ pub fn add_remote(member: &Member, id: u64, url: &str) {
     assert!(response.starts_with("HTTP/1.1 204 "), "{response}");
 }
 
+pub fn message(kind: MessageKind, to: u64, from: u64, term: u64) -> Message {
+    Message::new(kind, MemberId(to), MemberId(from), Term(term))
+}
+
 /// An append of `count` entries after `index`. All have the term of the previous entry.
 pub fn append(to: u64, from: u64, index: u64, count: u64) -> Message {
-    let mut message = Message::new(MessageKind::Append, to, from, 5);
-    message.log_term = 5;
-    message.index = index;
-    message.commit = index;
+    let mut message = message(MessageKind::Append, to, from, 5);
+    message.log_term = Term(5);
+    message.index = LogIndex(index);
+    message.commit = LogIndex(index);
     message.entries = (1..=count)
         .map(|number| Entry {
-            term: 5,
-            index: index + number,
+            term: Term(5),
+            index: LogIndex(index + number),
             data: vec![7; usize::try_from(number).unwrap()].into(),
             ..Entry::default()
         })

@@ -1,11 +1,13 @@
 //! Reads the entries of overlapping log files in order, each once. Never joins the entries of two histories.
 
+use types::LogIndex;
 use wal::Entry;
 
 use super::format::{Decoder, Mark, fingerprint};
 use super::name::LogFile;
 use crate::archive::Archive;
 use crate::error::Error;
+use crate::point::Point;
 use crate::replayer::Rules;
 
 /// An archived entry.
@@ -23,27 +25,22 @@ pub(crate) struct Entries<'a, Open> {
     /// The files that were not opened yet, descending by their first index.
     files: Vec<&'a LogFile>,
     current: Option<(&'a LogFile, Decoder)>,
-    index: u64,
+    index: LogIndex,
     /// The fingerprint that the next file must have where the current one ends.
     fingerprint: u64,
 }
 
 impl<'a, Open: Fn(&LogFile) -> Result<Decoder, Error>> Entries<'a, Open> {
-    /// Begins after `index`. The files are ascending by their first index, and have no gap.
-    pub(crate) fn new(
-        archive: &'a Archive,
-        files: &[&'a LogFile],
-        (index, fingerprint): (u64, u64),
-        open: Open,
-    ) -> Self {
+    /// Begins after `start`. The files are ascending by their first index, and have no gap.
+    pub(crate) fn new(archive: &'a Archive, files: &[&'a LogFile], start: Point, open: Open) -> Self {
         let files = files.iter().rev().copied().collect();
         Entries {
             archive,
             open,
             files,
             current: None,
-            index,
-            fingerprint,
+            index: start.index,
+            fingerprint: start.fingerprint,
         }
     }
 
@@ -95,7 +92,7 @@ impl<'a, Open: Fn(&LogFile) -> Result<Decoder, Error>> Entries<'a, Open> {
 
     fn open_at_index(&self, file: &LogFile) -> Result<Decoder, Error> {
         let (mut decoder, mut last) = ((self.open)(file)?, None);
-        for _ in file.from.index..self.index {
+        for _ in file.from.index.until(self.index) {
             last = decoder
                 .next_entry()
                 .map_err(|error| self.archive.damaged_log(file, error))?;

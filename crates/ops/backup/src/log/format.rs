@@ -11,6 +11,7 @@ use std::io::{self, BufReader, ErrorKind, Read, Write};
 use aws_lc_rs::digest::{Context, SHA256};
 use flate2::read::GzDecoder;
 use serde::{Deserialize, Serialize};
+use types::{LogIndex, Revision, Term};
 use wal::{Entry, EntryKind};
 
 use crate::point::Point;
@@ -29,11 +30,11 @@ pub struct Mark {
     /// The second.
     pub time: i64,
     /// The index of the entry.
-    pub index: u64,
+    pub index: LogIndex,
     /// The term of the entry.
-    pub term: u64,
+    pub term: Term,
     /// The revision after the entry.
-    pub revision: i64,
+    pub revision: Revision,
     /// Whether the entries since the previous mark may be much older, for example because the member was down.
     pub is_late: bool,
 }
@@ -70,8 +71,8 @@ impl Header {
 /// it covers the request ID and no key or value.
 pub fn fingerprint(entry: &Entry) -> u64 {
     let mut context = Context::new(&SHA256);
-    context.update(&entry.index.to_be_bytes());
-    context.update(&entry.term.to_be_bytes());
+    context.update(&entry.index.0.to_be_bytes());
+    context.update(&entry.term.0.to_be_bytes());
     match entry.kind {
         EntryKind::Normal => {
             context.update(&state_machine::request_id(&entry.data).unwrap_or(0).to_be_bytes())
@@ -94,7 +95,7 @@ pub(crate) fn write_entry(entry: &Entry, to: &mut impl Write) -> io::Result<()> 
         )));
     }
     to.write_all(&[entry.kind as u8])?;
-    to.write_all(&entry.term.to_be_bytes())?;
+    to.write_all(&entry.term.0.to_be_bytes())?;
     to.write_all(&(data.len() as u32).to_be_bytes())?;
     to.write_all(data)
 }
@@ -104,7 +105,7 @@ pub struct Decoder {
     input: BufReader<GzDecoder<Box<dyn Read>>>,
     pub(crate) header: Header,
     /// The index of the last entry that was read.
-    pub(crate) index: u64,
+    pub(crate) index: LogIndex,
 }
 
 impl Decoder {
@@ -139,7 +140,7 @@ impl Decoder {
                 [1] => EntryKind::ConfChange,
                 _ => return Err(invalid("an entry has an unknown kind")),
             },
-            term: u64::from_be_bytes(read_array(&mut self.input)?),
+            term: Term(u64::from_be_bytes(read_array(&mut self.input)?)),
             data: read_block(&mut self.input, ENTRY_BYTES_MAX)?.into(),
         };
         Ok(Some((entry, *mark)))

@@ -1,6 +1,8 @@
 //! Finds the changes of keys. A replay yields each change with its second. Where the target has no log files, the
 //! changes come from the backups, with the time of the first backup that has them.
 
+use types::{LogIndex, Revision};
+
 use super::replay::Goal;
 use super::{Restorer, skip_damage};
 use crate::catalog::{Entry, State};
@@ -34,7 +36,7 @@ impl Restorer<'_> {
                     && !spans.iter().any(|span| is_within(span, entry))
             }
         };
-        let mut replayed: Option<(&Span<'_>, u64)> = None;
+        let mut replayed: Option<(&Span<'_>, LogIndex)> = None;
         for entry in &entries[entries.iter().rposition(is_start).unwrap_or(0)..] {
             let base = base_of(&spans, entry);
             let is_covered = replayed.is_some_and(|(span, index)| {
@@ -66,7 +68,7 @@ impl Restorer<'_> {
     }
 
     /// The time and the revision of the last change of a key. The search doubles the number of backups in each round.
-    pub(super) fn last_change(&self, key: &[u8]) -> Result<(i64, i64), Error> {
+    pub(super) fn last_change(&self, key: &[u8]) -> Result<(i64, Revision), Error> {
         let entries = self.inventory.catalog.entries.iter().rev().zip(1usize..);
         let starts = entries.filter(|(_, number)| number.is_power_of_two());
         let starts = starts.map(|(entry, _)| {

@@ -9,6 +9,8 @@ mod verify;
 
 use std::path::Path;
 
+use types::{LogIndex, Revision};
+
 use crate::age::Identity;
 use crate::archive::Archive;
 use crate::catalog::{Entry, State};
@@ -113,7 +115,7 @@ impl Restorer<'_> {
                 gap.from,
                 format_time(gap.from.time)
             );
-            if gap.to.revision <= gap.from.revision / 2 {
+            if gap.to.revision.0 <= gap.from.revision.0 / 2 {
                 return Err(Error::Settings(format!(
                     "the {text}, and --at=\"0s ago\" the present one"
                 )));
@@ -202,7 +204,7 @@ impl Restorer<'_> {
     }
 
     /// The highest index that any member had applied before a time.
-    fn index_at(&self, span: &Span<'_>, time: i64, notes: &mut Vec<String>) -> Result<u64, Error> {
+    fn index_at(&self, span: &Span<'_>, time: i64, notes: &mut Vec<String>) -> Result<LogIndex, Error> {
         let ends = span
             .files
             .iter()
@@ -245,7 +247,7 @@ impl Restorer<'_> {
     fn at_revision(
         &self,
         spans: &[Span<'_>],
-        revision: i64,
+        revision: Revision,
         stop: Stop,
         notes: &mut Vec<String>,
     ) -> Result<Restored, Error> {
@@ -300,7 +302,7 @@ impl Restorer<'_> {
     fn last_of_revision(
         &self,
         span: &Span<'_>,
-        revision: i64,
+        revision: Revision,
         notes: &mut Vec<String>,
     ) -> Result<Restored, Error> {
         let (mut span, known_notes) = (span.clone(), notes.len());
@@ -334,8 +336,7 @@ impl Restorer<'_> {
         });
         for (point, entry) in bases {
             // After --force-new-cluster, a chain may continue from an entry before the last backup of the old history.
-            let start = (point.index, point.fingerprint);
-            match Entries::new(self.archive, &span.files, start, |file| self.open(file)).next_entry() {
+            match Entries::new(self.archive, &span.files, *point, |file| self.open(file)).next_entry() {
                 Err(Error::Fork { .. }) => {
                     notes.push(format!(
                         "The backup {} has another history than the log files.",

@@ -1,6 +1,7 @@
 //! Applies the log files of a span to one of its backups, and compares the revision with each time mark.
 
 use mvcc::Event;
+use types::{LogIndex, Revision};
 
 use super::Restorer;
 use crate::error::Error;
@@ -18,15 +19,15 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 /// A replay ends at this index or at this revision, whichever is first.
 #[derive(Clone, Copy)]
 pub(super) struct Goal {
-    pub(super) index: u64,
-    pub(super) revision: i64,
+    pub(super) index: LogIndex,
+    pub(super) revision: Revision,
 }
 
 impl Goal {
-    pub(super) fn index(index: u64) -> Goal {
+    pub(super) fn index(index: LogIndex) -> Goal {
         Goal {
             index,
-            revision: i64::MAX,
+            revision: Revision::MAX,
         }
     }
 
@@ -68,7 +69,7 @@ impl Restorer<'_> {
                 fingerprint: 0,
                 ..base
             },
-            entries: Entries::new(self.archive, &span.files, (base.index, base.fingerprint), open),
+            entries: Entries::new(self.archive, &span.files, base, open),
         })
     }
 }

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use api::etcdserverpb as pb;
 use api::raftpb::{ConfChange, ConfChangeType};
 use prost::Message;
+use types::{LogIndex, Revision, Term};
 use wal::EntryKind;
 
 use crate::age::Identity;
@@ -129,17 +130,17 @@ impl Model {
         let mut replayer = snapshot.into_replayer("".as_ref()).unwrap();
         let machine = replayer.machine();
         Model {
-            revision,
+            revision: revision.0,
             keys: pairs
                 .map(|kv| (kv.key.to_vec(), (kv.value.to_vec(), kv.mod_revision, kv.lease)))
                 .collect(),
             ttls: machine
                 .leases()
                 .iter()
-                .map(|(id, lease)| (id, lease.ttl))
+                .map(|(id, lease)| (id.0, lease.ttl))
                 .collect(),
             users: machine.auth().user_names().map(|name| name.to_vec()).collect(),
-            learners: machine.membership().members.keys().copied().collect(),
+            learners: machine.membership().members.keys().map(|id| id.0).collect(),
         }
     }
 }
@@ -201,8 +202,8 @@ impl Run {
                 let (kind, data) = model.step(index, &mut self.random);
                 self.entries.push(wal::Entry {
                     kind,
-                    term: 1,
-                    index,
+                    term: Term(1),
+                    index: LogIndex(index),
                     data: data.into(),
                 });
             }
@@ -210,7 +211,7 @@ impl Run {
             let last = self.entries.last().unwrap();
             let point = Point {
                 index: last.index,
-                revision: model.revision,
+                revision: Revision(model.revision),
                 time: self.time,
                 fingerprint: fingerprint(last),
             };
@@ -227,7 +228,7 @@ impl Run {
         let point = self.steps[step].0;
         self.member
             .get_mut()
-            .apply(&self.entries[..point.index as usize])
+            .apply(&self.entries[..point.index.0 as usize])
             .unwrap();
         let mut draft = Draft::take(self, self.dir.path(), &|_, _, _| {}).unwrap();
         (draft.time, draft.point, draft.comparison.verified) =
@@ -255,7 +256,7 @@ impl Run {
             time,
             index,
             revision,
-            term: 1,
+            term: Term(1),
             is_late: false,
         };
         let header = Header {
@@ -263,7 +264,7 @@ impl Run {
             marks: self.steps[from + 1..=to].iter().map(mark).collect(),
             rules: RULES,
         };
-        let mut entries = self.entries[header.from.index as usize..self.steps[to].0.index as usize]
+        let mut entries = self.entries[header.from.index.0 as usize..self.steps[to].0.index.0 as usize]
             .iter()
             .cloned()
             .map(Ok);
@@ -341,7 +342,7 @@ impl Cluster for Run {
         Vec::new()
     }
 
-    fn hash(&self, _: &Voter, _: i64) -> Result<MemberHash, String> {
+    fn hash(&self, _: &Voter, _: Revision) -> Result<MemberHash, String> {
         unreachable!("there are no voters")
     }
 }
@@ -398,7 +399,7 @@ fn random_moments_equal_the_model_despite_overlaps_and_failed_uploads() {
 fn damage_is_named_and_never_passes_for_a_complete_restore() {
     let (mut run, backups, files) = Run::standard(0);
     run.refuses(&Moment::Time(0), "no state of that time");
-    run.refuses(&Moment::Revision(999), "closest earlier one");
+    run.refuses(&Moment::Revision(Revision(999)), "closest earlier one");
     alter(&backups[1]);
     assert!(matches!(run.expect(&Moment::Latest, 30), (false, notes) if notes.contains(".db is damaged")));
 
@@ -425,7 +426,7 @@ fn damage_is_named_and_never_passes_for_a_complete_restore() {
 #[test]
 fn a_replay_ends_at_a_revision_between_two_time_marks() {
     let (run, ..) = Run::standard(0);
-    for revision in run.steps[1].0.revision..run.steps[12].0.revision {
+    for revision in run.steps[1].0.revision.until(run.steps[12].0.revision) {
         let restored = run.read(|restorer| restorer.restore(&Moment::Revision(revision)));
         assert_eq!(restored.unwrap().snapshot.content.revision, revision);
     }
@@ -507,18 +508,20 @@ fn find_lists_each_revision_with_its_second() {
             |time, change: Change| assert!(found.insert((change.revision.unwrap(), time, change.key)));
         run.read(|restorer| restorer.find((&[0], &[0]), run.steps[first].0.time, &mut collect))
             .unwrap();
-        let times: BTreeMap<i64, i64> = found
+        let times: BTreeMap<Revision, i64> = found
             .iter()
             .map(|(revision, time, _)| (*revision, *time))
             .collect();
         let expected = run.steps[first - 1..].windows(2).flat_map(|pair| {
-            (pair[0].0.revision + 1..=pair[1].0.revision).map(|revision| (revision, pair[1].0.time))
+            (pair[0].0.revision + 1)
+                .through(pair[1].0.revision)
+                .map(|revision| (revision, pair[1].0.time))
         });
         assert_eq!(times, expected.collect());
     }
     for (key, (_, revision, _)) in &run.steps[30].1.keys {
         let restored = run.read(|restorer| restorer.restore(&Moment::BeforeChange(key.clone())));
-        assert_eq!(restored.unwrap().point().revision, revision - 1);
+        assert_eq!(restored.unwrap().point().revision, Revision(revision - 1));
     }
 }
 
@@ -611,7 +614,7 @@ fn the_state_before_a_revision_has_all_earlier_entries() {
         last_indexes.insert(revision, index);
     }
     for (revision, index) in last_indexes.range(run.steps[0].0.revision..) {
-        let restored = run.read(|restorer| restorer.restore(&Moment::Before(revision + 1)));
+        let restored = run.read(|restorer| restorer.restore(&Moment::Before(*revision + 1)));
         assert_eq!(restored.unwrap().point().index, *index);
     }
 }

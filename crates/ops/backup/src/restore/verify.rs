@@ -1,6 +1,8 @@
 //! Checks log files by a replay. A quorum has confirmed the hash of each verified backup, so a replay that arrives at
 //! that hash has the keys of the cluster.
 
+use types::Revision;
+
 use super::Restorer;
 use super::replay::Goal;
 use crate::error::Error;
@@ -43,7 +45,14 @@ impl Restorer<'_> {
             else {
                 continue;
             };
-            if store.publish().view.hash_kv(0)?.finish(mvcc::Wait::Block)?.hash != manifest.content.hash {
+            if store
+                .publish()
+                .view
+                .hash_kv(Revision::ZERO)?
+                .finish(mvcc::Wait::Block)?
+                .hash
+                != manifest.content.hash
+            {
                 return Err(Error::Replay(format!(
                     "the result at {point} differs from the backup {}",
                     entry.id.short()

@@ -105,7 +105,7 @@ pub(crate) fn traffic(context: &Context<'_>, request: TrafficRequest) -> Result<
     let cluster = context.member.shared().cluster_info();
     if request
         .member
-        .is_some_and(|id| cluster.members.iter().all(|member| member.id != id.0))
+        .is_some_and(|id| cluster.members.iter().all(|member| Id(member.id.0) != id))
     {
         return Err(Error::new(
             Kind::NotFound,
@@ -214,9 +214,11 @@ fn gather<R: DeserializeOwned>(
     let mut reports = Vec::new();
     for (name, id, report) in peers.chain([own]) {
         let name = escape(name.as_bytes());
-        let error = members.entry((name.clone(), Id(id))).or_default();
+        let error = members.entry((name.clone(), Id(id.0))).or_default();
         match report {
-            Ok(report) if request.member.is_none_or(|wanted| wanted.0 == id) => reports.push((name, report)),
+            Ok(report) if request.member.is_none_or(|wanted| wanted == Id(id.0)) => {
+                reports.push((name, report))
+            }
             Ok(_) => {}
             Err(reason) => *error = Some(reason),
         }

@@ -2,6 +2,7 @@
 
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
+use types::Revision;
 
 use super::parts;
 use super::store::{Change, Store, Write, Written};
@@ -12,21 +13,21 @@ use crate::wire::Key;
 #[derive(Deserialize)]
 pub(crate) struct SaveRequest {
     key: Key,
-    expected: i64,
+    expected: Revision,
     text: String,
 }
 
 #[derive(Deserialize)]
 pub(crate) struct DeleteRequest {
     key: Key,
-    expected: i64,
+    expected: Revision,
 }
 
 #[derive(Deserialize)]
 pub(crate) struct PutBackRequest {
     key: Key,
-    expected: i64,
-    revision: i64,
+    expected: Revision,
+    revision: Revision,
 }
 
 pub(crate) fn save(context: &Context<'_>, request: SaveRequest) -> Result<Json, Error> {
@@ -48,7 +49,7 @@ pub(crate) fn save(context: &Context<'_>, request: SaveRequest) -> Result<Json, 
 }
 
 pub(crate) fn delete(context: &Context<'_>, request: DeleteRequest) -> Result<Json, Error> {
-    if request.expected <= 0 {
+    if request.expected <= Revision::ZERO {
         return Err(Error::new(
             Kind::Invalid,
             "A deletion needs the revision of the key. Open the key again.",
@@ -106,7 +107,7 @@ pub(crate) fn put_back(context: &Context<'_>, request: PutBackRequest) -> Result
 }
 
 /// The put that the user has seen. If there is none at a revision above 0, the transaction cannot succeed.
-fn original(store: &Store<'_>, key: &Key, expected: i64) -> Result<Option<Change>, Error> {
+fn original(store: &Store<'_>, key: &Key, expected: Revision) -> Result<Option<Change>, Error> {
     match store.change(&key.0, Some(expected)) {
         Err(error) if error.kind == Kind::Compacted => Ok(None),
         found => Ok(found?.filter(|change| change.is_put() && change.revision == expected)),
@@ -117,7 +118,7 @@ fn run(
     context: &Context<'_>,
     store: &Store<'_>,
     key: &Key,
-    expected: i64,
+    expected: Revision,
     write: Write<'_>,
 ) -> Result<Json, Error> {
     let theirs = match store.write(&key.0, expected, write)? {
@@ -135,7 +136,7 @@ fn run(
         Write::Delete => None,
     };
     let conflict = json!({
-        "latest": theirs.filter(|theirs| theirs.is_put()).map_or(0, |theirs| theirs.revision),
+        "latest": theirs.filter(|theirs| theirs.is_put()).map_or(Revision::ZERO, |theirs| theirs.revision),
         "origin": theirs.map(|theirs| parts::origin(context, theirs.revision)),
         "yours": yours,
         "theirs": theirs.and_then(|theirs| parts::value_of(store, theirs)),

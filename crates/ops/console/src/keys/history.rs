@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use console_values::Format;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
+use types::Revision;
 
 use super::parts;
 use super::store::{Change, Store};
@@ -26,14 +27,14 @@ const COUNTED_PREFIX_BYTES_MAX: usize = 512;
 pub(crate) struct HistoryRequest {
     key: Key,
     /// The cursor of the previous response.
-    before: Option<i64>,
+    before: Option<Revision>,
 }
 
 #[derive(Deserialize)]
 pub(crate) struct CompareRequest {
     key: Key,
-    from: i64,
-    to: Option<i64>,
+    from: Revision,
+    to: Option<Revision>,
     /// An edited text in place of the value at `to`.
     text: Option<String>,
 }
@@ -43,21 +44,21 @@ pub(crate) struct WatchRequest {
     prefix: Option<Key>,
     key: Option<Key>,
     /// The first revision. Without it, the watch begins after the current one.
-    from: Option<i64>,
+    from: Option<Revision>,
 }
 
 /// The stored changes of a key, newest first.
 pub(crate) fn history(context: &Context<'_>, request: HistoryRequest) -> Result<Json, Error> {
     let store = Store::new(context);
     let mut rows = Vec::new();
-    let mut next = Some(request.before.unwrap_or(0));
+    let mut next = Some(request.before.unwrap_or(Revision::ZERO));
     while let Some(at) = next.take_if(|_| rows.len() < HISTORY_ROWS_MAX && !store.is_exhausted()) {
         if let Some(change) = store.change(&request.key.0, Some(at))? {
             next = store.older(&change);
             rows.push(row(context, &store, &change, true)?);
         }
     }
-    let compacted = Some(store.compact_revision()).filter(|revision| *revision > 0);
+    let compacted = Some(store.compact_revision()).filter(|revision| *revision > Revision::ZERO);
     let compacted = compacted.map(|at| json!({"revision": at, "time": parts::origin(context, at)["time"]}));
     Ok(json!({"rows": rows, "cursor": next, "compacted": compacted}))
 }
@@ -109,11 +110,11 @@ pub(crate) fn watch(context: &Context<'_>, request: WatchRequest) -> Result<Json
     let prefix = request.key.or(request.prefix).unwrap_or_default().0;
     let asked = request
         .from
-        .filter(|from| *from > 0)
+        .filter(|from| *from > Revision::ZERO)
         .unwrap_or(store.revision() + 1);
     let from = asked.max(store.compact_revision());
     let (mut listed, mut key_bytes, mut omitted) = (0, 0, BTreeMap::new());
-    let (changes, next) = store.changes(from, i64::MAX, |key| {
+    let (changes, next) = store.changes(from, Revision::MAX, |key| {
         if !key.starts_with(&prefix) || is_single && key != prefix {
             return false;
         }

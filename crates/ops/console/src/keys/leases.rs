@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
+use types::{LeaseId, MemberId, Revision};
 
 use super::parts;
 use super::store::{Change, SENT_BYTE_COST, Span, Store};
@@ -50,7 +51,7 @@ pub(super) struct Lifetime {
 
 impl<'a> Lifetimes<'a> {
     pub fn new(context: &'a Context<'a>) -> Lifetimes<'a> {
-        let has_failed = context.member.shared().raft_status.leader() == 0;
+        let has_failed = context.member.shared().raft_status.leader() == MemberId::NONE;
         Lifetimes {
             context,
             started: None,
@@ -59,17 +60,20 @@ impl<'a> Lifetimes<'a> {
         }
     }
 
-    pub fn of(&mut self, id: i64) -> Lifetime {
+    pub fn of(&mut self, id: LeaseId) -> Lifetime {
         let elapsed = self.started.get_or_insert_with(Instant::now).elapsed();
         let mut response: Option<pb::LeaseTimeToLiveResponse> = None;
         if !self.has_failed && self.requests < LIFETIME_REQUESTS_MAX && elapsed < LIFETIME_DURATION_MAX {
-            let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+            let request = pb::LeaseTimeToLiveRequest {
+                id: id.0,
+                keys: false,
+            };
             response = self.context.call(Method::LeaseTimeToLive, &request).ok();
             self.requests += 1;
             self.has_failed = response.is_none();
         }
         Lifetime {
-            id: Id(id as u64),
+            id: id.into(),
             ttl: response
                 .as_ref()
                 .map(|lease| lease.granted_ttl)
@@ -86,9 +90,9 @@ pub(crate) fn leases(context: &Context<'_>, request: LeasesRequest) -> Result<Js
     let first = request.cursor.unwrap_or_default();
     // Has the count and the first keys of each lease of this page, and of the first lease after it.
     let mut page: BTreeMap<Id, (usize, Vec<Key>)> = BTreeMap::new();
-    let mut add = |lease: i64, key: Option<&[u8]>| {
-        if Id(lease as u64) >= first {
-            let (count, keys) = page.entry(Id(lease as u64)).or_default();
+    let mut add = |lease: LeaseId, key: Option<&[u8]>| {
+        if Id::from(lease) >= first {
+            let (count, keys) = page.entry(lease.into()).or_default();
             *count += usize::from(key.is_some());
             keys.extend(key.filter(|_| *count <= LEASE_KEYS_MAX).map(parts::key));
         }
@@ -102,7 +106,7 @@ pub(crate) fn leases(context: &Context<'_>, request: LeasesRequest) -> Result<Js
     let all: Option<pb::LeaseLeasesResponse> = all.and_then(Result::ok);
     all.iter()
         .flat_map(|all| &all.leases)
-        .for_each(|lease| add(lease.id, None));
+        .for_each(|lease| add(LeaseId(lease.id), None));
     let unread = store.visit(&Span::of(b""), store.revision(), |entry| {
         if entry.info.leased {
             store.spend(entry.key.len());
@@ -111,7 +115,7 @@ pub(crate) fn leases(context: &Context<'_>, request: LeasesRequest) -> Result<Js
         Ok(true)
     })?;
     let rows = page.iter().take(ROWS_MAX).map(|(id, (count, keys))| {
-        let Lifetime { ttl, remaining, .. } = lifetimes.of(id.0 as i64);
+        let Lifetime { ttl, remaining, .. } = lifetimes.of(LeaseId(id.0 as i64));
         let note = match unread {
             Some(_) => Some("may have more keys"),
             None => (*count == 0).then_some("no keys"),
@@ -138,8 +142,8 @@ struct Queue {
 
 struct Party {
     key: Key,
-    created: i64,
-    lease: i64,
+    created: Revision,
+    lease: LeaseId,
     /// The start of the masked value. The key of a lock has none.
     name: Option<String>,
 }
@@ -206,7 +210,7 @@ fn queues(
         let (prefix, last) = entry.key.split_at(slash + 1);
         let lease = str::from_utf8(last)
             .ok()
-            .and_then(|last| i64::from_str_radix(last, 16).ok());
+            .and_then(|last| i64::from_str_radix(last, 16).ok().map(LeaseId));
         let is_patroni = last == b"leader"
             && store.count(&Span::of(&[prefix, b"members/"].concat()), store.revision()) > 0;
         if lease.is_none() && !is_patroni {

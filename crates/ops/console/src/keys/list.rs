@@ -3,6 +3,7 @@
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
+use types::{LeaseId, Revision};
 
 use super::parts;
 use super::store::{Change, SENT_BYTE_COST, Span, Store, shortest_after};
@@ -23,7 +24,7 @@ pub(crate) struct ListRequest {
     prefix: Option<Key>,
     /// `/` by default. An empty one gives a flat list.
     separator: Option<String>,
-    revision: Option<i64>,
+    revision: Option<Revision>,
     cursor: Option<String>,
     limit: Option<usize>,
 }
@@ -34,7 +35,7 @@ pub(crate) struct SearchRequest {
     query: String,
     prefix: Option<Key>,
     values: Option<bool>,
-    revision: Option<i64>,
+    revision: Option<Revision>,
     cursor: Option<String>,
 }
 
@@ -46,7 +47,7 @@ struct Row {
     title: Option<String>,
     count: Option<i64>,
     bytes: Option<usize>,
-    revision: Option<i64>,
+    revision: Option<Revision>,
     version: Option<i64>,
     leased: bool,
     excerpt: Option<String>,
@@ -68,7 +69,7 @@ impl Row {
             bytes: put.bytes(),
             revision: Some(put.revision),
             version: Some(put.version),
-            leased: put.lease != 0,
+            leased: put.lease != LeaseId::NONE,
             ..Row::named(store, &put.key, name_start)
         }
     }

@@ -2,6 +2,7 @@
 
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
+use types::{LeaseId, Revision};
 
 use super::leases::Lifetimes;
 use super::parts::{self, SHOWN_BYTES_MAX};
@@ -17,7 +18,7 @@ const KUBERNETES_WARNING: &str = "This change bypasses the Kubernetes API server
 #[derive(Deserialize)]
 pub(crate) struct KeyRequest {
     key: Key,
-    revision: Option<i64>,
+    revision: Option<Revision>,
     /// Asks for the whole text of a long value.
     all: Option<bool>,
 }
@@ -47,7 +48,7 @@ pub(crate) fn key(context: &Context<'_>, request: KeyRequest) -> Result<Json, Er
         "title": console_values::title(key),
         "path": parts::path(key, b"/"),
         "store_revision": store.revision(),
-        "latest": latest.map_or(0, |latest| latest.revision),
+        "latest": latest.map_or(Revision::ZERO, |latest| latest.revision),
         "value": put.map(|put| parts::value(&value, put.bytes(), is_whole)),
         "revision": change.map(|change| change.revision),
         "origin": change.map(|change| parts::origin(context, change.revision)),
@@ -55,9 +56,9 @@ pub(crate) fn key(context: &Context<'_>, request: KeyRequest) -> Result<Json, Er
         "version": put.map(|put| put.version),
         "older": older,
         "newer": change.and_then(|change| store.newer(change)),
-        "lease": put.filter(|put| put.lease != 0).map(|put| Lifetimes::new(context).of(put.lease)),
+        "lease": put.filter(|put| put.lease != LeaseId::NONE).map(|put| Lifetimes::new(context).of(put.lease)),
         "watchers": context.is_root().then(|| watchers(context, key)),
-        "command": command(key, request.revision.filter(|at| *at > 0).map(|at| at.max(store.compact_revision()))),
+        "command": command(key, request.revision.filter(|at| *at > Revision::ZERO).map(|at| at.max(store.compact_revision()))),
         "source": source.ok(),
         "not_editable": source.err(),
         "warning": value.is_kubernetes().then_some(KUBERNETES_WARNING),
@@ -88,7 +89,7 @@ fn watchers(context: &Context<'_>, key: &[u8]) -> Vec<Json> {
 }
 
 /// The command that reads a key. Any client can choose a name, so a name that a shell could interpret has none.
-fn command(key: &[u8], revision: Option<i64>) -> Option<String> {
+fn command(key: &[u8], revision: Option<Revision>) -> Option<String> {
     let is_plain = !key.starts_with(b"-")
         && key
             .iter()

@@ -2,6 +2,7 @@
 
 use console_values::Value;
 use serde_json::{Value as Json, json};
+use types::Revision;
 
 use super::store::{Change, Store};
 use crate::context::Context;
@@ -49,7 +50,7 @@ pub(super) fn value_of(store: &Store<'_>, change: &Change) -> Option<Json> {
 }
 
 /// The time, the author and the cause of a revision. Only root sees addresses.
-pub(super) fn origin(context: &Context<'_>, revision: i64) -> Json {
+pub(super) fn origin(context: &Context<'_>, revision: Revision) -> Json {
     let origin = context.member.usage().origin(revision);
     let by = origin.by.map(|client| {
         if context.is_root() {

@@ -8,6 +8,7 @@ use api::method::Method;
 use bytes::Bytes;
 use console_values::{Mask, SECRET_NAME_PREFIXES, Value};
 use mvcc::{HistoryLimits, KeyInfo, Record, Rev, Wait};
+use types::{LeaseId, Revision};
 
 use crate::context::Context;
 use crate::error::{Error, Kind};
@@ -36,11 +37,11 @@ pub(super) struct Store<'a> {
 /// A put or a deletion of a key.
 pub(super) struct Change {
     pub key: Bytes,
-    pub revision: i64,
-    pub created: i64,
+    pub revision: Revision,
+    pub created: Revision,
     /// 0 for a deletion.
     pub version: i64,
-    pub lease: i64,
+    pub lease: LeaseId,
     value: Bytes,
 }
 
@@ -54,7 +55,7 @@ pub(super) enum Write<'a> {
 
 /// The result of [`Store::write`].
 pub(super) enum Written {
-    At(i64),
+    At(Revision),
     /// Nothing was written. Has the last change of the key, if it is known.
     Conflict(Option<Change>),
 }
@@ -98,19 +99,19 @@ impl<'a> Store<'a> {
         self.spent.get() >= BUDGET
     }
 
-    pub fn revision(&self) -> i64 {
+    pub fn revision(&self) -> Revision {
         self.reader.revision()
     }
 
     /// The revision of the last compaction, or -1.
-    pub fn compact_revision(&self) -> i64 {
+    pub fn compact_revision(&self) -> Revision {
         self.reader.compact_revision()
     }
 
     /// The revision that a request asks for. `None` and 0 mean the current one.
-    pub fn resolve(&self, revision: Option<i64>) -> Result<i64, Error> {
+    pub fn resolve(&self, revision: Option<Revision>) -> Result<Revision, Error> {
         self.reader
-            .check_revision(revision.unwrap_or(0))
+            .check_revision(revision.unwrap_or(Revision::ZERO))
             .map_err(|error| match error {
                 mvcc::Error::Compacted => self.compacted(),
                 other => other.into(),
@@ -155,7 +156,7 @@ impl<'a> Store<'a> {
     }
 
     /// The number of readable keys at revision `at`.
-    pub fn count(&self, span: &Span, at: i64) -> i64 {
+    pub fn count(&self, span: &Span, at: Revision) -> i64 {
         let counts = self.readable_parts(span).map(|part| {
             self.spend(self.reader.count_cost(&part.start, part.range_end(), at, BUDGET));
             self.reader.count(&part.start, part.range_end(), at)
@@ -168,7 +169,7 @@ impl<'a> Store<'a> {
     pub fn visit(
         &self,
         span: &Span,
-        at: i64,
+        at: Revision,
         mut found: impl FnMut(&Entry<'_>) -> Result<bool, Error>,
     ) -> Result<Option<Vec<u8>>, Error> {
         let (mut wants_more, mut next) = (Ok(true), None);
@@ -200,10 +201,10 @@ impl<'a> Store<'a> {
 
     /// The last change of a key up to a revision, where `None` and 0 mean the current one. A put that a compaction
     /// has kept is found by its own revision too.
-    pub fn change(&self, key: &[u8], revision: Option<i64>) -> Result<Option<Change>, Error> {
+    pub fn change(&self, key: &[u8], revision: Option<Revision>) -> Result<Option<Change>, Error> {
         self.check_key(key)?;
         let wanted = revision
-            .filter(|revision| *revision > 0)
+            .filter(|revision| *revision > Revision::ZERO)
             .unwrap_or(self.revision());
         let at = self.resolve(Some(wanted.max(self.compact_revision())))?;
         match self
@@ -233,13 +234,13 @@ impl<'a> Store<'a> {
     }
 
     /// The revision of the stored change of the same key before this one.
-    pub fn older(&self, change: &Change) -> Option<i64> {
+    pub fn older(&self, change: &Change) -> Option<Revision> {
         let before = Some(change.revision - 1).filter(|before| *before >= self.compact_revision())?;
         Some(self.reader.last_change(&change.key, before)?.rev.main)
     }
 
     /// The revision of the change of the same key after this one.
-    pub fn newer(&self, change: &Change) -> Option<i64> {
+    pub fn newer(&self, change: &Change) -> Option<Revision> {
         let up_to = |at| {
             Some(self.reader.last_change(&change.key, at)?.rev.main).filter(|main| *main > change.revision)
         };
@@ -248,7 +249,7 @@ impl<'a> Store<'a> {
             up_to(self.revision())?,
         );
         while high - low > 1 {
-            let middle = low.midpoint(high);
+            let middle = Revision(low.0.midpoint(high.0));
             match up_to(middle) {
                 Some(found) => high = found,
                 None => low = middle,
@@ -260,10 +261,10 @@ impl<'a> Store<'a> {
     /// The changes of the readable keys that are `wanted` in `from..=to`, and the first revision that was not read.
     pub fn changes(
         &self,
-        from: i64,
-        to: i64,
+        from: Revision,
+        to: Revision,
         mut wanted: impl FnMut(&[u8]) -> bool,
-    ) -> Result<(Vec<Change>, i64), Error> {
+    ) -> Result<(Vec<Change>, Revision), Error> {
         let mut wanted = |key: &[u8]| self.may_read(key) && wanted(key);
         let history = self
             .context
@@ -300,19 +301,19 @@ impl<'a> Store<'a> {
 
     /// Changes a key if its mod revision is `expected`, where 0 means that it does not exist. A key that exists keeps
     /// its lease. A deleted key that is written again gets the lease that it had.
-    pub fn write(&self, key: &Bytes, expected: i64, write: Write<'_>) -> Result<Written, Error> {
+    pub fn write(&self, key: &Bytes, expected: Revision, write: Write<'_>) -> Result<Written, Error> {
         self.check_key(key)?;
-        let put = |value, lease| {
+        let put = |value, lease: LeaseId| {
             request_op::Request::RequestPut(pb::PutRequest {
                 key: key.clone(),
                 value,
-                lease: if expected == 0 { lease } else { 0 },
-                ignore_lease: expected != 0,
+                lease: if expected == Revision::ZERO { lease.0 } else { 0 },
+                ignore_lease: expected != Revision::ZERO,
                 ..Default::default()
             })
         };
         let (action, operation) = match write {
-            Write::Text(text) => ("saved", put(text.to_owned().into(), 0)),
+            Write::Text(text) => ("saved", put(text.to_owned().into(), LeaseId::NONE)),
             Write::Again(old) => ("put back", put(old.value.clone(), old.lease)),
             Write::Delete => {
                 let delete = pb::DeleteRangeRequest {
@@ -330,7 +331,7 @@ impl<'a> Store<'a> {
             }
         })?;
         if response.succeeded {
-            let revision = response.header.map_or(0, |header| header.revision);
+            let revision = Revision(response.header.map_or(0, |header| header.revision));
             self.context.record(action, &escape(key), revision);
             return Ok(Written::At(revision));
         }
@@ -355,7 +356,7 @@ pub(super) fn shortest_after(last: &[u8], next: &[u8]) -> Vec<u8> {
 }
 
 /// A transaction that runs `operation` if the key has the expected mod revision, and reads the key otherwise.
-fn compare_and_swap(key: &Bytes, expected: i64, operation: request_op::Request) -> pb::TxnRequest {
+fn compare_and_swap(key: &Bytes, expected: Revision, operation: request_op::Request) -> pb::TxnRequest {
     let read = pb::RangeRequest {
         key: key.clone(),
         ..Default::default()
@@ -369,7 +370,7 @@ fn compare_and_swap(key: &Bytes, expected: i64, operation: request_op::Request) 
         compare: vec![pb::Compare {
             key: key.clone(),
             target: compare::CompareTarget::Mod.into(),
-            target_union: Some(compare::TargetUnion::ModRevision(expected)),
+            target_union: Some(compare::TargetUnion::ModRevision(expected.0)),
             ..Default::default()
         }],
         success: only(operation),

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use types::Revision;
 
 use super::store::Store;
 use crate::context::Context;
@@ -67,7 +68,9 @@ fn sample(store: &Store<'_>, prefixes: &[&[u8]]) -> Vec<Vec<Option<String>>> {
     let mut samples = vec![Vec::new(); prefixes.len()];
     let mut to = store.revision();
     for _ in 0..STEPS_MAX {
-        let from = (to - STEP_REVISIONS + 1).max(store.compact_revision()).max(1);
+        let from = (to - STEP_REVISIONS + 1)
+            .max(store.compact_revision())
+            .max(Revision(1));
         if prefixes.is_empty() || from > to || store.is_exhausted() {
             break;
         }

@@ -9,6 +9,7 @@ use api::etcdserverpb::{AlarmMember, AlarmType};
 use doctor::Severity::{self, Note, Warning};
 use member::ClusterInfo;
 use mutex::lock;
+use types::{MemberId, Revision, Term};
 
 use crate::events::EventKind;
 use crate::series::STEP_MS;
@@ -26,14 +27,14 @@ pub struct Observer {
 
 #[derive(Clone, Default)]
 struct Observation {
-    own: u64,
-    term: u64,
-    leader: u64,
-    transfer_term: u64,
+    own: MemberId,
+    term: Term,
+    leader: MemberId,
+    transfer_term: Term,
     info: Arc<ClusterInfo>,
     /// The connected members, each with the start of its connection.
-    connected: BTreeMap<u64, api::clock::Instant>,
-    compact_revision: i64,
+    connected: BTreeMap<MemberId, api::clock::Instant>,
+    compact_revision: Revision,
     snapshots: Snapshots,
     installed: u64,
 }
@@ -82,8 +83,8 @@ impl Observer {
 
     fn elections(&mut self, before: &Observation, now: Observation, add: Add<'_>) {
         let (leader, term) = (now.name(now.leader), now.term);
-        if now.leader == 0 {
-            if before.leader != 0 && now.transfer_term != term {
+        if now.leader == MemberId::NONE {
+            if before.leader != MemberId::NONE && now.transfer_term != term {
                 add(
                     EventKind::Election,
                     Warning,
@@ -136,11 +137,11 @@ impl Observation {
         }
     }
 
-    fn find(&self, id: u64) -> Option<&member::MemberInfo> {
+    fn find(&self, id: MemberId) -> Option<&member::MemberInfo> {
         self.info.members.iter().find(|member| member.id == id)
     }
 
-    fn name(&self, id: u64) -> String {
+    fn name(&self, id: MemberId) -> String {
         let named = self.find(id).filter(|member| !member.name.is_empty());
         named.map_or_else(|| format!("Member {id:x}"), |member| member.name.clone())
     }
@@ -149,7 +150,7 @@ impl Observation {
     fn cause(&self, led: &Observation) -> String {
         let old = led.name(led.leader);
         let connection = self.connected.get(&led.leader);
-        if self.transfer_term.checked_sub(led.term) == Some(1) {
+        if self.transfer_term.since(led.term) == 1 {
             format!(
                 "{old} transferred its leadership. A leader does this when it stops, on move-leader, or if its disk fails."
             )
@@ -172,7 +173,7 @@ impl Observation {
     fn connections(
         &self,
         before: &Observation,
-        down_since_ms: &mut BTreeMap<u64, u64>,
+        down_since_ms: &mut BTreeMap<MemberId, u64>,
         now_ms: u64,
         add: Add<'_>,
     ) {
@@ -245,7 +246,7 @@ impl Observation {
             format!(
                 "The alarm {} of {} was {change}.",
                 alarm.alarm().as_str_name(),
-                self.name(alarm.member_id)
+                self.name(MemberId(alarm.member_id))
             )
         };
         for alarm in self

@@ -8,6 +8,7 @@ use member::MemberInfo;
 use mutex::lock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use types::{LogIndex, MemberId, Revision};
 
 use super::verdict::verdict;
 use crate::peers::PeerReport;
@@ -25,9 +26,9 @@ struct Report {
     version: String,
     mainstay_version: String,
     console_url: Option<String>,
-    leader: u64,
-    applied: u64,
-    revision: i64,
+    leader: MemberId,
+    applied: LogIndex,
+    revision: Revision,
     used_bytes: u64,
     file_bytes: u64,
     quota_bytes: Option<u64>,
@@ -93,7 +94,7 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
     let alarms = info
         .alarms
         .iter()
-        .filter_map(|alarm| Some((alarm.member_id, AlarmType::try_from(alarm.alarm).ok()?)));
+        .filter_map(|alarm| Some((MemberId(alarm.member_id), AlarmType::try_from(alarm.alarm).ok()?)));
     let cluster = Cluster {
         members: rows.iter().map(|row| row.facts(member, committed)).collect(),
         alarms: Some(alarms.collect()),
@@ -140,7 +141,7 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
 }
 
 /// Also returns the highest index that is known to be committed.
-fn collect<'a>(state: &State, member: &dyn Member, members: &'a [MemberInfo]) -> (Vec<Row<'a>>, u64) {
+fn collect<'a>(state: &State, member: &dyn Member, members: &'a [MemberInfo]) -> (Vec<Row<'a>>, LogIndex) {
     let shared = member.shared();
     // Each member is compared with an index from before its report. Otherwise the delay of a request would count as its lag.
     let before = shared.raft_status.committed();
@@ -148,7 +149,7 @@ fn collect<'a>(state: &State, member: &dyn Member, members: &'a [MemberInfo]) ->
     let newest = reports
         .iter()
         .filter_map(|report| Some(report.value.as_ref()?.applied))
-        .fold(before, u64::max);
+        .fold(before, LogIndex::max);
     reports.push(PeerReport {
         id: shared.member_id,
         name: member.config().name.clone(),
@@ -169,9 +170,7 @@ fn collect<'a>(state: &State, member: &dyn Member, members: &'a [MemberInfo]) ->
             report,
             behind: None,
         };
-        row.behind = row
-            .current()
-            .map(|report| committed.saturating_sub(report.applied));
+        row.behind = row.current().map(|report| committed.since(report.applied));
         Some(row)
     });
     (rows.collect(), newest)
@@ -195,7 +194,7 @@ impl Row<'_> {
         url.filter(|url| url.starts_with("http://") || url.starts_with("https://"))
     }
 
-    fn role(&self, leader: u64) -> &'static str {
+    fn role(&self, leader: MemberId) -> &'static str {
         match self.info {
             info if info.id == leader => "leader",
             info if info.is_learner => "learner",
@@ -204,7 +203,7 @@ impl Row<'_> {
     }
 
     /// The member as the checks read it.
-    fn facts(&self, local: &dyn Member, committed: u64) -> doctor::Member {
+    fn facts(&self, local: &dyn Member, committed: LogIndex) -> doctor::Member {
         let (id, examined) = (self.info.id, self.current().and(self.examined()));
         let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         doctor::Member {
@@ -215,12 +214,12 @@ impl Row<'_> {
             is_learner: self.info.is_learner,
             status: self.current().map(|report| StatusResponse {
                 header: Some(ResponseHeader {
-                    revision: report.revision,
+                    revision: report.revision.0,
                     ..ResponseHeader::default()
                 }),
                 version: report.version.clone(),
-                leader: report.leader,
-                raft_applied_index: committed - self.behind.unwrap_or(0),
+                leader: report.leader.0,
+                raft_applied_index: (committed - self.behind.unwrap_or(0)).0,
                 db_size: signed(report.file_bytes),
                 db_size_in_use: signed(report.used_bytes),
                 db_size_quota: report.quota_bytes.map_or(-1, signed),
@@ -239,7 +238,13 @@ impl Row<'_> {
         Some(self.examined()?.metrics.quantile(histogram, label, share)? * 1e3)
     }
 
-    fn describe(&self, facts: &doctor::Member, own: Option<&Row<'_>>, leader: u64, state: &State) -> Value {
+    fn describe(
+        &self,
+        facts: &doctor::Member,
+        own: Option<&Row<'_>>,
+        leader: MemberId,
+        state: &State,
+    ) -> Value {
         let (id, report) = (self.info.id, self.report.value.as_ref());
         let metric = |name| self.examined()?.metrics.now(name);
         let round_trip = |own: &Row<'_>| {
@@ -259,7 +264,7 @@ impl Row<'_> {
             false => "down",
         };
         json!({
-            "id": Id(id),
+            "id": Id(id.0),
             "name": facts.label(),
             "is_self": own.is_some_and(|own| own.info.id == id),
             "role": self.role(leader),
@@ -297,7 +302,7 @@ fn describe(finding: &Finding) -> Value {
 
 fn page(finding: &Finding) -> &'static str {
     match finding.check {
-        "alarm" if finding.text.contains("NOSPACE") => "space",
+        "alarm" if finding.alarm != Some(AlarmType::Corrupt) => "space",
         "quota" | "quota-forecast" | "compaction" | "fragmented" => "space",
         "failed-calls" | "slow-calls" | "watchers" | "one-sided" => "traffic",
         _ => "cluster",

@@ -2,9 +2,10 @@
 
 use doctor::{Cluster, Finding, Member, Severity};
 use serde_json::{Value, json};
+use types::MemberId;
 
 /// The verdict of the member `own`. `leader` is 0 if it knows none.
-pub(super) fn verdict(cluster: &Cluster, own: u64, leader: u64, findings: &[Finding]) -> Value {
+pub(super) fn verdict(cluster: &Cluster, own: MemberId, leader: MemberId, findings: &[Finding]) -> Value {
     let (up, down): (Vec<&Member>, Vec<&Member>) = cluster.voters().partition(|member| member.is_up());
     let voters = up.len() + down.len();
     let spare = up.len().checked_sub(voters / 2 + 1);
@@ -27,7 +28,7 @@ pub(super) fn verdict(cluster: &Cluster, own: u64, leader: u64, findings: &[Find
             "No quorum",
             format!("There is no quorum: this member cannot reach {missing}."),
         )
-    } else if leader == 0 {
+    } else if leader == MemberId::NONE {
         (
             "critical",
             "No leader",
@@ -56,7 +57,7 @@ pub(super) fn verdict(cluster: &Cluster, own: u64, leader: u64, findings: &[Find
         if up.len() == 1 { "is" } else { "are" }
     );
     let detail = match spare {
-        _ if !has_quorum || leader == 0 => {
+        _ if !has_quorum || leader == MemberId::NONE => {
             format!("{count}. Writes fail here, and the keys in the console may be out of date.")
         }
         _ if voters == 1 => "It has one voter, and so no fault tolerance.".to_owned(),
@@ -86,7 +87,7 @@ mod tests {
             ("++---", 2, "Degraded", 0),
         ] {
             let member = |(id, sign)| Member {
-                id,
+                id: MemberId(id),
                 is_connected: sign != '-',
                 is_learner: sign == 'L',
                 ..Member::default()
@@ -95,7 +96,7 @@ mod tests {
                 members: (1..).zip(members.chars()).map(member).collect(),
                 ..Cluster::default()
             };
-            let found = verdict(&cluster, 1, leader, &[]);
+            let found = verdict(&cluster, MemberId(1), MemberId(leader), &[]);
             assert_eq!(
                 (&found["word"], &found["may_fail"]),
                 (&json!(word), &json!(may_fail)),

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use types::{LogIndex, Revision};
+
 use super::{Check, each};
 use crate::facts::{Cluster, Member};
 use crate::finding::{Finding, Severity};
@@ -124,7 +126,7 @@ pub(super) const BEHIND: Check = Check {
     run: |cluster| {
         let newest = cluster.newest_applied()?;
         each(cluster.running(), |(member, status)| {
-            let behind = newest - status.raft_applied_index;
+            let behind = newest - LogIndex(status.raft_applied_index);
             (behind > BEHIND_MAX).then(|| {
                 let text = format!("{} is {behind} entries behind. Serializable reads return old data there, and watches are late.", member.label());
                 Finding::new(Severity::Warning, &member.name, text)
@@ -142,8 +144,8 @@ pub(super) const LEARNER_READY: Check = Check {
         let newest = cluster.newest_applied()?;
         let learners = cluster.running().filter(|(member, _)| member.is_learner);
         let ready = learners.filter(|(_, status)| {
-            let applied = status.raft_applied_index;
-            newest - applied < READY_MAX && applied >= newest / 10 * 9
+            let applied = LogIndex(status.raft_applied_index);
+            newest - applied < READY_MAX && applied.0 >= newest.0 / 10 * 9
         });
         let findings = ready.map(|(member, _)| {
             let text = format!(
@@ -165,7 +167,7 @@ pub(super) const DATA_LOST: Check = Check {
     run: |cluster| {
         let commit = cluster.leader_commit?;
         each(cluster.running(), |(member, status)| {
-            let (name, applied) = (member.label(), status.raft_applied_index);
+            let (name, applied) = (member.label(), LogIndex(status.raft_applied_index));
             (applied > commit).then(|| {
                 let text = format!(
                     "The leader has lost data: it is at entry {commit}, and {name} has applied entry {applied}. {name} may have the only copy."
@@ -200,7 +202,7 @@ pub(super) const DATA_DIFFERS: Check = Check {
             return None;
         }
         // Members that have compacted another revision in the meantime cannot be compared.
-        let mut groups: BTreeMap<(i64, i64), BTreeMap<u32, Vec<String>>> = BTreeMap::new();
+        let mut groups: BTreeMap<(Revision, Revision), BTreeMap<u32, Vec<String>>> = BTreeMap::new();
         for (member, hash) in hashed() {
             let hashes = groups.entry((hash.revision, hash.compact_revision)).or_default();
             hashes.entry(hash.hash).or_default().push(member.label());

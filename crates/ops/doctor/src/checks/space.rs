@@ -1,6 +1,7 @@
 //! The size of the data file.
 
 use api::etcdserverpb::{AlarmType, StatusResponse};
+use types::MemberId;
 
 use super::{Check, each, megabytes};
 use crate::facts::{Cluster, Member};
@@ -20,7 +21,7 @@ pub(super) const ALARM: Check = Check {
             let member = cluster.members.iter().find(|member| member.id == *id);
             let name = match member {
                 Some(member) => member.label(),
-                None if *id == 0 => "A member".to_owned(),
+                None if *id == MemberId::NONE => "A member".to_owned(),
                 None => format!("{id:x}"),
             };
             let mut finding = match alarm {
@@ -31,13 +32,14 @@ pub(super) const ALARM: Check = Check {
                 )
                 .run("etcdctl endpoint hashkv --cluster", "shows which members differ. Disarm the alarm after the repair")
                 .advise(super::members::CHOOSE_DATA),
-                _ if member.is_none() && *id != 0 && !cluster.may_lack_members => {
+                _ if member.is_none() && *id != MemberId::NONE && !cluster.may_lack_members => {
                     let text = format!("The former member {name} has left the alarm NOSPACE. The cluster accepts no writes.");
                     Finding::new(Severity::Error, &name, text).run("etcdctl alarm disarm", "writes continue if there is space")
                 }
                 _ => no_space(cluster, &name, member.and_then(used_share)),
             };
-            if *id == 0 {
+            finding.alarm = Some(*alarm);
+            if *id == MemberId::NONE {
                 finding.member.clear();
             }
             finding

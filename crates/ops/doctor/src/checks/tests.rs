@@ -1,6 +1,7 @@
 //! Each check finds its problem in a cluster that has it, and nothing in a healthy one.
 
 use api::etcdserverpb::{AlarmType, StatusResponse};
+use types::{LogIndex, MemberId, Revision};
 
 use super::CHECKS;
 use crate::facts::{Certificate, Cluster, Hash, Member};
@@ -49,7 +50,7 @@ fn window(more: &str) -> Option<Window> {
 
 fn member(id: u64) -> Member {
     Member {
-        id,
+        id: MemberId(id),
         name: format!("m{id}"),
         peer_urls: vec![format!("https://10.0.0.{id}:2380")],
         client_urls: vec![format!("https://10.0.0.{id}:2379")],
@@ -64,8 +65,8 @@ fn member(id: u64) -> Member {
         }),
         metrics: window(""),
         hash: Some(Hash {
-            revision: 9,
-            compact_revision: 5,
+            revision: Revision(9),
+            compact_revision: Revision(5),
             hash: 77,
         }),
         certificate: Some(Certificate { days: 200 }),
@@ -82,7 +83,7 @@ fn healthy() -> Cluster {
         needs_login: Some(false),
         leases: Some(10),
         may_lack_members: false,
-        leader_commit: Some(1_000_000),
+        leader_commit: Some(LogIndex(1_000_000)),
         ignored: Vec::new(),
         preflight: Some(Preflight {
             sync_seconds: Some(0.009),
@@ -124,12 +125,12 @@ fn healthy_host(id: u64) -> Host {
             ..CertificateFile::default()
         }],
         open_client_urls: vec!["http://127.0.0.1:2379".into(), "unix://socket".into()],
-        settings: settings.map(pair).into(),
+        settings: settings.map(|(flag, value)| pair(flag, value)).into(),
         ..Host::default()
     }
 }
 
-fn pair((one, other): (&str, &str)) -> (String, String) {
+fn pair(one: &str, other: &str) -> (String, String) {
     (one.into(), other.into())
 }
 
@@ -292,17 +293,17 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         c.members = (1..=9).map(member).collect()
     }),
     ("alarm", Severity::Error, "NOSPACE: its quota is used up", |c| {
-        c.alarms = Some(vec![(2, AlarmType::Nospace)]);
+        c.alarms = Some(vec![(MemberId(2), AlarmType::Nospace)]);
         status(c, 1).db_size_quota = 500 << 20;
     }),
     ("alarm", Severity::Error, "now uses only 24 % of its quota", |c| {
-        c.alarms = Some(vec![(2, AlarmType::Nospace)]);
+        c.alarms = Some(vec![(MemberId(2), AlarmType::Nospace)]);
     }),
     ("alarm", Severity::Error, "The former member 63", |c| {
-        c.alarms = Some(vec![(0x63, AlarmType::Nospace)]);
+        c.alarms = Some(vec![(MemberId(0x63), AlarmType::Nospace)]);
     }),
     ("alarm", Severity::Error, "CORRUPT", |c| {
-        c.alarms = Some(vec![(2, AlarmType::Corrupt)])
+        c.alarms = Some(vec![(MemberId(2), AlarmType::Corrupt)])
     }),
     ("quota", Severity::Warning, "m1 uses 80 %", |c| {
         status(c, 0).db_size_quota = 625 << 20
@@ -482,16 +483,16 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         preflight(c).contradictions.push("wrong".into())
     }),
     ("ports", Severity::Error, "on a: b", |c| {
-        preflight(c).unusable_urls.push(pair(("a", "b")))
+        preflight(c).unusable_urls.push(pair("a", "b"))
     }),
     ("names", Severity::Error, "no address: b", |c| {
-        preflight(c).unresolved_urls.push(pair(("a", "b")))
+        preflight(c).unresolved_urls.push(pair("a", "b"))
     }),
     ("data-dir", Severity::Error, "use a: b", |c| {
-        preflight(c).unusable_directories.push(pair(("a", "b")))
+        preflight(c).unusable_directories.push(pair("a", "b"))
     }),
     ("peers", Severity::Note, "respond: b", |c| {
-        preflight(c).unreachable_peers.push(pair(("a", "b")))
+        preflight(c).unreachable_peers.push(pair("a", "b"))
     }),
     ("files", Severity::Error, "damaged", |c| {
         c.files.as_mut().unwrap().problems.push("damaged".into())
@@ -655,7 +656,7 @@ fn a_path_is_one_word_of_a_command() {
 
 #[test]
 fn only_the_metrics_of_a_leader_have_its_commit_index() {
-    for (is_leader, expected) in [(0, None), (1, Some(1_234_567))] {
+    for (is_leader, expected) in [(0, None), (1, Some(LogIndex(1_234_567)))] {
         let page =
             format!("etcd_server_is_leader {is_leader}\netcd_server_proposals_committed_total 1.234567e+06");
         assert_eq!(Metrics::parse(&page).leader_commit(), expected);

@@ -6,6 +6,8 @@
 //! - The healthy voters are a quorum before and after each change.
 //! - A member that responds is removed only after its successor votes.
 
+use types::MemberId;
+
 use crate::observation::{Member, Observation};
 
 /// The next step.
@@ -18,7 +20,7 @@ pub enum Step {
     /// Stop. The text has the reason and the operator's next step.
     Refuse(String),
     /// The goal is reached. This is the ID of the new member.
-    Done(u64),
+    Done(MemberId),
 }
 
 /// A request to the leader. A repetition is harmless, because IDs are never reused and peer URLs are unique.
@@ -27,17 +29,17 @@ pub enum Change {
     /// Adds a learner with these peer URLs.
     Add(Vec<String>),
     /// Promotes the learner with this ID.
-    Promote(u64),
+    Promote(MemberId),
     /// Transfers leadership to the voter with this ID.
-    TransferLeadership(u64),
+    TransferLeadership(MemberId),
     /// Removes the member with this ID.
-    Remove(u64),
+    Remove(MemberId),
 }
 
 impl Change {
     /// The change in the past tense. `cluster` is the observation before it.
     pub fn describe(&self, cluster: &Observation) -> String {
-        let label = |id: &u64| {
+        let label = |id: &MemberId| {
             cluster
                 .member(*id)
                 .map_or_else(|| format!("{id:x}"), Member::to_string)
@@ -52,7 +54,7 @@ impl Change {
 }
 
 /// The next step for a learner that is to become a voter.
-pub fn promote(cluster: &Observation, id: u64) -> Step {
+pub fn promote(cluster: &Observation, id: MemberId) -> Step {
     let Some(member) = cluster.member(id) else {
         return Step::Refuse(format!("{id:x} was removed from the cluster"));
     };
@@ -164,7 +166,7 @@ impl Joiner<'_> {
 #[derive(Clone, Debug)]
 pub struct Replacement {
     /// The ID of the old member, or `None` if it was removed before. Its name could come to mean its successor.
-    pub old: Option<u64>,
+    pub old: Option<MemberId>,
     /// The peer URLs of the new member.
     pub peer_urls: Vec<String>,
 }

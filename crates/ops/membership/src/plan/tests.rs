@@ -1,5 +1,7 @@
 //! Tables of observations with their steps, and a search through all small clusters for an unsafe step.
 
+use types::MemberId;
+
 use super::*;
 use crate::observation::Health;
 
@@ -15,7 +17,7 @@ fn cluster(text: &str) -> Observation {
         let (word, marks) = word.split_once(':').unwrap_or((word, ""));
         let (name, hosts) = word.split_once('@').unwrap_or((word, word));
         Member {
-            id,
+            id: MemberId(id),
             name: name.to_owned(),
             peer_urls: urls(hosts),
             client_urls: urls(if marks.contains('n') { "" } else { hosts }),
@@ -31,7 +33,7 @@ fn cluster(text: &str) -> Observation {
     });
     Observation {
         cluster_id: 1,
-        leader: 1,
+        leader: MemberId(1),
         members: members.collect(),
     }
 }
@@ -61,7 +63,7 @@ fn a_learner_is_promoted_when_it_has_kept_up() {
         ("p x", "Done(2)"),
         ("p", "Refuse removed"),
     ] {
-        check(members, &promote(&cluster(members), 2), expected);
+        check(members, &promote(&cluster(members), MemberId(2)), expected);
     }
 }
 
@@ -188,17 +190,20 @@ fn a_voter_is_the_successor_only_if_the_operator_confirms_it() {
 fn a_running_replacement_does_not_take_the_successor_for_the_old_member() {
     let mut cluster = cluster("p q r:d");
     let replacement = Replacement::begin(&cluster, "r", urls("r"), false).unwrap();
-    cluster.members[2].id = 4;
-    assert_eq!(replacement.next(&cluster), Step::Done(4));
+    cluster.members[2].id = MemberId(4);
+    assert_eq!(replacement.next(&cluster), Step::Done(MemberId(4)));
 }
 
 #[test]
 fn only_a_learner_that_never_started_is_removed_after_the_timeout() {
     let replacement = Replacement {
-        old: Some(1),
+        old: Some(MemberId(1)),
         peer_urls: urls("x"),
     };
-    assert_eq!(replacement.undo(&cluster("r @x:ln")), Some(Change::Remove(2)));
+    assert_eq!(
+        replacement.undo(&cluster("r @x:ln")),
+        Some(Change::Remove(MemberId(2)))
+    );
     for members in ["r", "r x:ld", "r @x:n", "r @y:ln"] {
         assert_eq!(replacement.undo(&cluster(members)), None, "{members}");
     }
@@ -216,7 +221,7 @@ fn replace_safely(members: &str, old: &str) -> bool {
             now.voters().count() > voters || voters.is_multiple_of(2),
         ) {
             Step::Change(Change::Add(_)) => now.members.push(Member {
-                id: 9,
+                id: MemberId(9),
                 ..cluster("x:l").members.remove(0)
             }),
             Step::Change(Change::Promote(_)) => now.members.last_mut().unwrap().is_learner = false,

@@ -5,6 +5,8 @@ mod tests;
 
 use std::collections::BTreeSet;
 
+use types::{LogIndex, MemberId, Term};
+
 use crate::local::{Files, Local};
 use crate::members::{Members, label};
 
@@ -22,11 +24,11 @@ pub struct Situation {
     /// One for each URL at which a member may listen.
     pub probes: Vec<Probe>,
     /// The commit index of the leader among [`Situation::urls_with_leader`], after a linearizable read.
-    pub leader_commit: Option<u64>,
+    pub leader_commit: Option<LogIndex>,
     /// URLs of which the operator says that another program has them now.
     pub unrelated_urls: Vec<String>,
     /// The index and the term of the last entry in the restored backup.
-    pub backup: Option<(u64, u64)>,
+    pub backup: Option<(LogIndex, Term)>,
     /// The Unix time, in seconds, before which that entry was committed.
     pub backup_time: i64,
     /// Whether the operator has selected that backup.
@@ -58,7 +60,7 @@ pub enum Response {
         /// Only a peer URL reports it.
         cluster_id: Option<u64>,
         /// Only a client URL reports it.
-        member_id: Option<u64>,
+        member_id: Option<MemberId>,
         /// Whether the member has a leader.
         has_leader: bool,
     },
@@ -111,7 +113,7 @@ pub enum Refusal {
     #[error(
         "the running members have lost data: their leader is at entry {leader}, and this member has committed entry {local}"
     )]
-    DataLost { local: u64, leader: u64 },
+    DataLost { local: LogIndex, leader: LogIndex },
     #[error("a quorum of the members runs, although it has no leader")]
     HasQuorum,
     #[error("these members still run: {0}")]
@@ -224,7 +226,7 @@ impl Situation {
     }
 
     /// Whether a backup that ends at this index may have entries that the local files lack.
-    pub fn needs_backup(&self, index: u64) -> bool {
+    pub fn needs_backup(&self, index: LogIndex) -> bool {
         !matches!(&self.local.files, Files::Intact(survivor) if index <= survivor.commit)
     }
 
@@ -234,7 +236,9 @@ impl Situation {
         let source = match (&self.local.files, self.backup) {
             (_, Some(_)) if self.backup_is_selected => Source::Backup,
             (Files::Damaged(_), _) => return Err(Refusal::Damaged),
-            (Files::Intact(survivor), backup) if backup.is_none_or(|last| survivor.has(last)) => {
+            (Files::Intact(survivor), backup)
+                if backup.is_none_or(|(index, term)| survivor.has(index, term)) =>
+            {
                 Source::Survivor
             }
             // A restore begins the indexes again, so the history from before it can be longer.

@@ -4,6 +4,7 @@
 use api::raftpb::{ConfChange, ConfChangeType as Change};
 use fastrand::Rng;
 use prost::Message;
+use types::{LogIndex, MemberId, Term};
 use wal::{Entry, EntryKind};
 
 use super::*;
@@ -58,8 +59,8 @@ fn append(entries: &mut Vec<Entry>, term: u64, change: Option<(Change, usize)>) 
         kind: change
             .as_ref()
             .map_or(EntryKind::Normal, |_| EntryKind::ConfChange),
-        term,
-        index: entries.len() as u64 + 1,
+        term: Term(term),
+        index: LogIndex(entries.len() as u64 + 1),
         data: change.unwrap_or_default().encode_to_vec().into(),
     });
 }
@@ -141,12 +142,13 @@ impl World {
             ..Situation::default()
         };
         if machine.cluster.is_some() {
-            seen.members.add_entries(&machine.entries, machine.commit);
-            (seen.local.cluster_id, seen.local.member_id) = (machine.cluster, Some(here as u64));
+            seen.members
+                .add_entries(&machine.entries, LogIndex(machine.commit));
+            (seen.local.cluster_id, seen.local.member_id) = (machine.cluster, Some(MemberId(here as u64)));
             seen.local.files = match machine.runs {
                 true => Files::InUse,
                 false => Files::Intact(Survivor {
-                    commit: machine.commit,
+                    commit: LogIndex(machine.commit),
                     entries: machine.entries.clone(),
                     ..Survivor::default()
                 }),
@@ -154,13 +156,13 @@ impl World {
         }
         if let Some(count) = self.archived {
             seen.successors.clone_from(&self.recovered);
-            if seen.needs_backup(count as u64) {
-                seen.members.add_entries(&self.committed[..count], u64::MAX);
-                seen.backup = Some((count as u64, self.committed[count - 1].term));
+            if seen.needs_backup(LogIndex(count as u64)) {
+                seen.members.add_entries(&self.committed[..count], LogIndex::MAX);
+                seen.backup = Some((LogIndex(count as u64), self.committed[count - 1].term));
             }
         }
         for member in seen.members.iter() {
-            let other = &self.machines[member.id as usize];
+            let other = &self.machines[member.id.0 as usize];
             let response = match other.runs && !other.is_hidden {
                 false => Response::None(String::new()),
                 true if other.has_bad_certificate => Response::Unclear(String::new()),
@@ -181,7 +183,7 @@ impl World {
 
     /// The machines that a truthful operator names. `None` if that operator does not confirm the member list.
     fn true_answer(&mut self, here: usize, plan: &Plan, seen: &Situation) -> Option<Vec<usize>> {
-        let shown: BTreeSet<usize> = seen.members.iter().map(|member| member.id as usize).collect();
+        let shown: BTreeSet<usize> = seen.members.iter().map(|member| member.id.0 as usize).collect();
         let is_unused =
             |id: &usize| !self.machines[*id].runs && self.machines[*id].cluster.is_none_or(|id| id == OLD);
         let asked = shown
@@ -316,7 +318,7 @@ fn only_running_voters_make_a_quorum() {
         let mut seen = Situation::default();
         for id in 1..=3 {
             seen.members.add(state_machine::Member {
-                id,
+                id: MemberId(id),
                 is_learner: is_learner && id == 2,
                 ..Default::default()
             });
@@ -353,17 +355,17 @@ fn a_confirmation_must_name_the_id_of_the_cluster() {
 }
 
 /// The local member has committed 5 of its 8 entries. Its peer has the ID 2. These IDs respond at the URLs of that peer.
-fn with_running_peer(cluster_id: u64, member_id: u64) -> Situation {
+fn with_running_peer(cluster_id: u64, member_id: MemberId) -> Situation {
     let (mut seen, mut entries) = (Situation::default(), Vec::new());
     (0..8).for_each(|_| append(&mut entries, 2, None));
     (seen.cluster_id, seen.local.cluster_id) = (Some(OLD), Some(OLD));
     seen.local.files = Files::Intact(Survivor {
-        commit: 5,
+        commit: LogIndex(5),
         entries,
         ..Survivor::default()
     });
     seen.members.add(state_machine::Member {
-        id: 2,
+        id: MemberId(2),
         ..Default::default()
     });
     for (url, cluster_id, member_id) in [
@@ -385,13 +387,19 @@ fn with_running_peer(cluster_id: u64, member_id: u64) -> Situation {
 
 #[test]
 fn a_leader_has_lost_data_only_if_it_lacks_a_committed_entry() {
-    let mut seen = with_running_peer(OLD, 2);
+    let mut seen = with_running_peer(OLD, MemberId(2));
     for (commit, expected) in [
-        (Some(4), Refusal::DataLost { local: 5, leader: 4 }),
+        (
+            Some(4),
+            Refusal::DataLost {
+                local: LogIndex(5),
+                leader: LogIndex(4),
+            },
+        ),
         (Some(5), Refusal::HasLeader),
         (None, Refusal::HasLeader),
     ] {
-        seen.leader_commit = commit;
+        seen.leader_commit = commit.map(LogIndex);
         assert_eq!(seen.plan(), Err(expected));
     }
 }
@@ -399,7 +407,7 @@ fn a_leader_has_lost_data_only_if_it_lacks_a_committed_entry() {
 #[test]
 fn the_leader_of_another_cluster_is_not_compared() {
     for (cluster_id, member_id, expected) in [(OLD, 2, "client"), (OLD + 1, 2, ""), (OLD, 9, "")] {
-        let seen = with_running_peer(cluster_id, member_id);
+        let seen = with_running_peer(cluster_id, MemberId(member_id));
         assert_eq!(String::from_iter(seen.urls_with_leader()), expected);
     }
 }

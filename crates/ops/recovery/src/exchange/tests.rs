@@ -3,6 +3,7 @@
 use bbolt::Db;
 use disk::mem::{CrashMode, MemDisk};
 use mvcc::schema;
+use types::{MemberId, Revision};
 
 use super::*;
 use crate::{Files, Local, Members, new_cluster};
@@ -42,10 +43,10 @@ fn recover(dirs: &Directories, aim: Start) -> Result<Vec<PathBuf>, Error> {
                 dirs,
                 &db,
                 &state_machine::Member {
-                    id,
+                    id: MemberId(id),
                     ..Default::default()
                 },
-                id as i64,
+                Revision(id as i64),
             )?;
         } else {
             dirs.stage_join()?;
@@ -69,10 +70,10 @@ fn start(dirs: &Directories) -> Start {
     };
     let local = Local::read(dirs, &mut Members::default(), &mut |_| ()).unwrap();
     assert!(matches!(local.files, Files::Intact(_)));
-    let id = local.member_id.unwrap();
+    let MemberId(id) = local.member_id.unwrap();
     assert_eq!(
         new_cluster::revision_of(&local.db.unwrap().snapshot()).unwrap(),
-        id as i64
+        Revision(id as i64)
     );
     Start::Member(id)
 }

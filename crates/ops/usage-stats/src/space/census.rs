@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use api::clock::Instant;
+use types::Revision;
 
 use super::ranking::{RankedKey, Ranking};
 use crate::prefix;
@@ -48,7 +49,7 @@ pub struct Tally {
     /// Their size.
     pub old_bytes: u64,
     /// The revision of the last stored change.
-    pub last_revision: i64,
+    pub last_revision: Revision,
     pub(super) earlier: [u64; 2 * SAMPLES],
     /// Whether the row includes all longer prefixes.
     is_folded: bool,
@@ -88,12 +89,12 @@ impl Tally {
 #[derive(Clone, Default)]
 pub struct Census {
     /// The revision that was counted.
-    pub revision: i64,
+    pub revision: Revision,
     /// When the store had this revision.
     pub at: Instant,
     /// The keys whose prefixes did not fit into the table.
     pub others: Tally,
-    pub(super) compacted: i64,
+    pub(super) compacted: Revision,
     pub(super) is_counted: bool,
     pub(super) largest: Ranking,
     pub(super) most_revised: Ranking,
@@ -104,7 +105,7 @@ pub struct Census {
 }
 
 impl Census {
-    pub(super) fn new(revision: i64, at: Instant) -> Census {
+    pub(super) fn new(revision: Revision, at: Instant) -> Census {
         Census {
             revision,
             at,

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use api::clock::Instant;
 use mvcc::View;
+use types::Revision;
 
 pub use census::{Census, Period, Tally};
 pub use ranking::RankedKey;
@@ -47,7 +48,7 @@ pub(crate) struct Counter {
 }
 
 impl Counter {
-    pub(crate) fn new(revision: i64, now: Instant) -> Counter {
+    pub(crate) fn new(revision: Revision, now: Instant) -> Counter {
         Counter {
             census: Arc::new(Census::new(revision, now)),
             scan: None,

@@ -2,6 +2,7 @@
 
 use api::clock::Instant;
 use mvcc::{Error, Reader, Record, Rev, RevKey, View, Wait};
+use types::Revision;
 
 use super::census::Census;
 
@@ -15,9 +16,9 @@ const REPLACED_UNITS: i64 = 4;
 pub(super) struct Scan {
     census: Census,
     /// The rows up to this revision were counted before. 0 in a count of all rows.
-    counted: i64,
+    counted: Revision,
     /// In the first count, the rows up to this revision are the sizes at the start of the member.
-    initial: i64,
+    initial: Revision,
     next: Rev,
     expected_units: i64,
     spent_units: i64,
@@ -48,14 +49,18 @@ fn cost_to_continue(census: &Census, view: &View) -> Option<i64> {
 impl Scan {
     pub(super) fn new(last: &Census, view: &View, now: Instant) -> Scan {
         let mut census = last.clone();
-        let counted = cost_to_continue(last, view).map_or(0, |_| last.revision);
-        if counted == 0 {
+        let counted = cost_to_continue(last, view).map_or(Revision::ZERO, |_| last.revision);
+        if counted == Revision::ZERO {
             census.clear();
         }
         (census.revision, census.compacted, census.at) = (view.revision, view.compact_revision, now);
-        let mut initial = if last.is_counted { 0 } else { last.revision };
+        let mut initial = if last.is_counted {
+            Revision::ZERO
+        } else {
+            last.revision
+        };
         // A store at revision 1 is empty.
-        if initial > 1 && view.compact_revision > initial {
+        if initial > Revision(1) && view.compact_revision > initial {
             // The sizes at the start are lost, so growth is measured from now on.
             census = Census::new(view.revision, now);
             (census.compacted, initial) = (view.compact_revision, view.revision);
@@ -74,7 +79,7 @@ impl Scan {
     /// compaction has removed revisions that the count needs.
     pub(super) fn step(&mut self, view: &View, budget: &mut i64) -> Result<bool, Error> {
         let reader = view.reader();
-        reader.check_revision(if self.counted > 0 {
+        reader.check_revision(if self.counted > Revision::ZERO {
             self.counted
         } else {
             self.census.revision
@@ -112,7 +117,7 @@ impl Scan {
             // A compaction is about to delete the row.
             return Ok(());
         }
-        if self.counted > 0
+        if self.counted > Revision::ZERO
             && let Some(replaced) = newest_at(rev.main - 1).filter(|before| before.main <= self.counted)
             // A transaction can change a key twice. Only its last change counts.
             && newest_at(rev.main) == (!row.tombstone).then_some(rev)

@@ -19,6 +19,7 @@ use crate::flags::{Command, Flag, Kind, command, flag, switch};
 use crate::text::quote;
 use crate::{EXIT_BAD_FEATURE, EXIT_ERROR, EXIT_INVALID_INPUT, Failure};
 use client::Client;
+use types::Revision;
 
 pub(super) const PERF: Command = command(
     &["check", "perf"],
@@ -228,7 +229,7 @@ impl Run {
     }
 
     /// Deletes the keys of the check. Returns the revision of the deletion.
-    async fn clean_up(&self) -> Result<i64, Failure> {
+    async fn clean_up(&self) -> Result<Revision, Failure> {
         let request = pb::DeleteRangeRequest {
             key: Bytes::copy_from_slice(self.prefix.as_bytes()),
             range_end: prefix_end(self.prefix.as_bytes()).into(),
@@ -239,17 +240,17 @@ impl Run {
                 .unary("/etcdserverpb.KV/DeleteRange", &request)
                 .await?;
             let deleted: pb::DeleteRangeResponse = decode(&answer)?;
-            Ok(deleted.header.unwrap_or_default().revision)
+            Ok(Revision(deleted.header.unwrap_or_default().revision))
         })
         .await
     }
 
     /// Compacts and defragments if `--auto-compact` and `--auto-defrag` say so.
-    async fn shrink(&self, context: &Context, revision: Option<i64>) -> Result<(), Failure> {
+    async fn shrink(&self, context: &Context, revision: Option<Revision>) -> Result<(), Failure> {
         if let Some(revision) = revision.filter(|_| context.parsed.is("auto-compact")) {
             say!("Compacting with revision {revision}");
             let request = pb::CompactionRequest {
-                revision,
+                revision: revision.0,
                 physical: true,
             };
             super::within(CLEANUP_MAX, async {

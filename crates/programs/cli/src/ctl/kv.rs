@@ -296,7 +296,7 @@ pub(super) fn put_request(parsed: &Parsed) -> Result<pb::PutRequest, Failure> {
     Ok(pb::PutRequest {
         key: key.clone().into_bytes().into(),
         value: value.into(),
-        lease,
+        lease: lease.0,
         prev_kv: parsed.is("prev-kv"),
         ignore_value,
         ignore_lease: parsed.is("ignore-lease"),

@@ -15,6 +15,7 @@ use super::{Context, decode};
 use crate::flags::{Command, command, parse_int, parse_radix, switch};
 use crate::{EXIT_BAD_CONNECTION, EXIT_ERROR, Failure, json};
 use client::{Client, Identity};
+use types::LeaseId;
 
 pub(super) const GRANT: Command = command(&["lease", "grant"], "<ttl>", "Creates leases");
 pub(super) const REVOKE: Command = command(&["lease", "revoke"], "<leaseID>", "Revokes leases");
@@ -35,16 +36,16 @@ pub(super) const KEEP_ALIVE: Command = command(
     "Resets the keep-alive time to its original value and exits immediately",
 )]);
 
-fn id_of(text: &str) -> Result<i64, Failure> {
+fn id_of(text: &str) -> Result<LeaseId, Failure> {
     parse_id(text, "bad lease ID arg")
 }
 
 /// Parses a lease ID in hexadecimal. `what` begins the error.
-pub(super) fn parse_id(text: &str, what: &str) -> Result<i64, Failure> {
-    parse_radix(text, 16).map_err(|error| {
+pub(super) fn parse_id(text: &str, what: &str) -> Result<LeaseId, Failure> {
+    parse_radix(text, 16).map(LeaseId).map_err(|error| {
         let tip = match text.parse::<i64>() {
             // The ID was copied from JSON.
-            Ok(id) => format!("in hexadecimal, this ID is {}", hex_lease_id(id)),
+            Ok(id) => format!("in hexadecimal, this ID is {}", hex_lease_id(LeaseId(id))),
             Err(_) => "'lease list' prints the IDs of all leases".to_string(),
         };
         Failure::bad_args(format!("{what} ({error}), expecting ID in Hex")).with_tip(tip)
@@ -86,11 +87,18 @@ pub(super) async fn grant(context: &Context) -> Result<(), Failure> {
     let grant: pb::LeaseGrantResponse = decode(&answer)?;
     let line = format!(
         "lease {} granted with TTL({}s)",
-        hex_lease_id(grant.id),
+        hex_lease_id(LeaseId(grant.id)),
         grant.ttl
     );
     let error = Some(("Error", json!(grant.error)));
-    print(context, grant.header.as_ref(), (grant.id, grant.ttl), error, line)
+    print(
+        context,
+        grant.header.as_ref(),
+        LeaseId(grant.id),
+        grant.ttl,
+        error,
+        line,
+    )
 }
 
 pub(super) async fn revoke(context: &Context) -> Result<(), Failure> {
@@ -100,7 +108,7 @@ pub(super) async fn revoke(context: &Context) -> Result<(), Failure> {
     let id = id_of(id)?;
     let client = context.connect().await?;
     let answer = context
-        .call(&client, "Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id })
+        .call(&client, "Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id: id.0 })
         .await
         .map_err(|failure| failure.wrapped("failed to revoke lease (", ")"))?;
     if context.printer.raw("LeaseRevokeResponse", &answer)? {
@@ -122,7 +130,10 @@ pub(super) async fn time_to_live(context: &Context) -> Result<(), Failure> {
         ));
     };
     let keys = context.parsed.is("keys");
-    let request = pb::LeaseTimeToLiveRequest { id: id_of(id)?, keys };
+    let request = pb::LeaseTimeToLiveRequest {
+        id: id_of(id)?.0,
+        keys,
+    };
     let client = context.connect().await?;
     let answer = context
         .call(&client, "Lease/LeaseTimeToLive", &request)
@@ -141,13 +152,13 @@ pub(super) async fn time_to_live(context: &Context) -> Result<(), Failure> {
     }
     if context.printer.format == Format::Fields {
         context.printer.header(lease.header.as_ref());
-        say!("\"ID\" : {}", context.printer.lease_id(lease.id));
+        say!("\"ID\" : {}", context.printer.lease_id(LeaseId(lease.id)));
         say!("\"TTL\" : {}\n\"GrantedTTL\" : {}", lease.ttl, lease.granted_ttl);
         for key in &lease.keys {
             say!("\"Key\" : {}", crate::text::quote(key));
         }
     } else if lease.granted_ttl == 0 && lease.ttl == -1 {
-        say!("lease {} already expired", hex_lease_id(lease.id));
+        say!("lease {} already expired", hex_lease_id(LeaseId(lease.id)));
         return Err(Failure::new(EXIT_ERROR, ""));
     } else {
         let names: Vec<_> = lease
@@ -161,7 +172,7 @@ pub(super) async fn time_to_live(context: &Context) -> Result<(), Failure> {
         };
         say!(
             "lease {} granted with TTL({}s), remaining({}s){attached}",
-            hex_lease_id(lease.id),
+            hex_lease_id(LeaseId(lease.id)),
             lease.granted_ttl,
             lease.ttl
         );
@@ -184,12 +195,12 @@ pub(super) async fn list(context: &Context) -> Result<(), Failure> {
         context.printer.header(list.header.as_ref());
         list.leases
             .iter()
-            .for_each(|lease| say!("\"ID\" : {}", context.printer.lease_id(lease.id)));
+            .for_each(|lease| say!("\"ID\" : {}", context.printer.lease_id(LeaseId(lease.id))));
     } else {
         say!("found {} leases", list.leases.len());
         list.leases
             .iter()
-            .for_each(|lease| say!("{}", hex_lease_id(lease.id)));
+            .for_each(|lease| say!("{}", hex_lease_id(LeaseId(lease.id))));
     }
     Ok(())
 }
@@ -225,7 +236,7 @@ pub(super) async fn keep_alive(context: &Context) -> Result<(), Failure> {
 /// continues at another one. `first` is how long the lease may last without a renewal (etcd: client/v3/lease.go).
 pub(super) async fn keep(
     connection: &Connection<'_>,
-    id: i64,
+    id: LeaseId,
     first: Duration,
     mut see: impl FnMut(&pb::LeaseKeepAliveResponse) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
@@ -259,9 +270,9 @@ pub(super) async fn keep(
 }
 
 /// Renews a lease once. Returns `None` if the lease is gone.
-async fn renew(client: &Client, id: i64) -> Result<Option<pb::LeaseKeepAliveResponse>, Status> {
+async fn renew(client: &Client, id: LeaseId) -> Result<Option<pb::LeaseKeepAliveResponse>, Status> {
     let mut stream = client.stream("/etcdserverpb.Lease/LeaseKeepAlive", &[]).await?;
-    stream.send(&pb::LeaseKeepAliveRequest { id })?;
+    stream.send(&pb::LeaseKeepAliveRequest { id: id.0 })?;
     let answer: Bytes = stream.next().await?.unwrap_or_default();
     stream.finish()?;
     let lease = pb::LeaseKeepAliveResponse::decode(answer)
@@ -272,17 +283,25 @@ async fn renew(client: &Client, id: i64) -> Result<Option<pb::LeaseKeepAliveResp
 fn print_renewed(context: &Context, lease: &pb::LeaseKeepAliveResponse) -> Result<(), Failure> {
     let line = format!(
         "lease {} keepalived with TTL({})",
-        hex_lease_id(lease.id),
+        hex_lease_id(LeaseId(lease.id)),
         lease.ttl
     );
-    print(context, lease.header.as_ref(), (lease.id, lease.ttl), None, line)
+    print(
+        context,
+        lease.header.as_ref(),
+        LeaseId(lease.id),
+        lease.ttl,
+        None,
+        line,
+    )
 }
 
 /// Prints the ID and the TTL of a lease, or the line. `error` is a field that only JSON has.
 fn print(
     context: &Context,
     header: Option<&pb::ResponseHeader>,
-    (id, ttl): (i64, i64),
+    id: LeaseId,
+    ttl: i64,
     error: Option<(&str, Value)>,
     line: String,
 ) -> Result<(), Failure> {

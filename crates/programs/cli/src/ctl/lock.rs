@@ -8,6 +8,7 @@ use api::etcdserverpb as pb;
 use prost::Message;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use tokio::sync::oneshot;
+use types::Revision;
 
 use super::Context;
 use super::connection::Connection;
@@ -92,13 +93,13 @@ async fn hold(
     connection: &Connection<'_>,
     entry: &QueueEntry,
     signal: &mut oneshot::Receiver<()>,
-) -> Result<(pb::RangeResponse, i64), Failure> {
+) -> Result<(pb::RangeResponse, Revision), Failure> {
     let first = async {
         let has_waited = entry.wait(connection).await?;
         // Even without a wait, the lease may have ended, and a later client may be the first.
         let own = entry.read(connection).await?;
         let revision = match has_waited {
-            true => own.header.unwrap_or_default().revision,
+            true => Revision(own.header.unwrap_or_default().revision),
             false => entry.revision,
         };
         Ok((own, revision))
@@ -122,7 +123,7 @@ async fn run(
     program: &str,
     args: &[String],
     entry: &QueueEntry,
-    revision: i64,
+    revision: Revision,
 ) -> Result<ExitStatus, Failure> {
     let mut process = Process::new(program);
     process

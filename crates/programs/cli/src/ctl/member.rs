@@ -3,6 +3,7 @@
 use api::etcdserverpb as pb;
 use bytes::Bytes;
 use serde_json::{Value, json};
+use types::MemberId;
 
 use super::print::Format;
 use super::{Context, decode, kv};
@@ -72,7 +73,7 @@ pub(super) async fn add(context: &Context) -> Result<(), Failure> {
     say!("ETCD_NAME={}", shown(name));
     say!(
         "ETCD_INITIAL_CLUSTER={}",
-        shown(&initial_cluster(&added.members, member.id, name))
+        shown(&initial_cluster(&added.members, MemberId(member.id), name))
     );
     say!(
         "ETCD_INITIAL_ADVERTISE_PEER_URLS={}",
@@ -92,10 +93,10 @@ pub(super) async fn add(context: &Context) -> Result<(), Failure> {
 }
 
 /// The value of `--initial-cluster` for a new member. Only the new member has no name in the response.
-fn initial_cluster(members: &[pb::Member], new_id: u64, new_name: &str) -> String {
+fn initial_cluster(members: &[pb::Member], new_id: MemberId, new_name: &str) -> String {
     let mut parts = Vec::new();
     for member in members {
-        let name = if member.id == new_id {
+        let name = if MemberId(member.id) == new_id {
             new_name
         } else {
             &member.name
@@ -117,16 +118,19 @@ fn too_many(args: &[String]) -> String {
 
 pub(super) async fn remove(context: &Context) -> Result<(), Failure> {
     let id = only_id(context)?;
-    change(context, "Remove", &pb::MemberRemoveRequest { id }, |header| {
-        format!("Member {id:16x} removed from cluster {:16x}", header.cluster_id)
-    })
+    change(
+        context,
+        "Remove",
+        &pb::MemberRemoveRequest { id: id.0 },
+        |header| format!("Member {id:16x} removed from cluster {:16x}", header.cluster_id),
+    )
     .await
 }
 
 pub(super) async fn update(context: &Context) -> Result<(), Failure> {
     let id = only_id(context)?;
     let peer_ur_ls = peer_urls(context)?;
-    let request = pb::MemberUpdateRequest { id, peer_ur_ls };
+    let request = pb::MemberUpdateRequest { id: id.0, peer_ur_ls };
     change(context, "Update", &request, |header| {
         format!("Member {id:16x} updated in cluster {:16x}", header.cluster_id)
     })
@@ -135,9 +139,12 @@ pub(super) async fn update(context: &Context) -> Result<(), Failure> {
 
 pub(super) async fn promote(context: &Context) -> Result<(), Failure> {
     let id = only_id(context)?;
-    change(context, "Promote", &pb::MemberPromoteRequest { id }, |header| {
-        format!("Member {id:16x} promoted in cluster {:16x}", header.cluster_id)
-    })
+    change(
+        context,
+        "Promote",
+        &pb::MemberPromoteRequest { id: id.0 },
+        |header| format!("Member {id:16x} promoted in cluster {:16x}", header.cluster_id),
+    )
     .await
 }
 
@@ -169,11 +176,13 @@ fn print_raw(context: &Context, name: &str, answer: &Bytes) -> Result<bool, Fail
     context.printer.raw(name, answer)
 }
 
-fn only_id(context: &Context) -> Result<u64, Failure> {
+fn only_id(context: &Context) -> Result<MemberId, Failure> {
     let [id] = context.args() else {
         return Err(Failure::bad_args("member ID is not provided"));
     };
-    parse_id(id).map_err(|why| Failure::bad_args(format!("bad member ID arg ({why}), expecting ID in Hex")))
+    parse_id(id)
+        .map(MemberId)
+        .map_err(|why| Failure::bad_args(format!("bad member ID arg ({why}), expecting ID in Hex")))
 }
 
 fn peer_urls(context: &Context) -> Result<Vec<String>, Failure> {
@@ -285,7 +294,7 @@ mod tests {
             member(2, "", &["http://c:1"]),
         ];
         assert_eq!(
-            initial_cluster(&members, 2, "new"),
+            initial_cluster(&members, MemberId(2), "new"),
             "a=http://a:1,a=http://b:1,new=http://c:1"
         );
     }

@@ -14,6 +14,7 @@ use client::{Client, Config, Security, Stream};
 use prost::Message;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+use types::Revision;
 
 use super::connection::Connection;
 use super::{Context, password, prefix_end};
@@ -116,7 +117,7 @@ pub(super) async fn make_mirror(context: &Context) -> Result<(), Failure> {
         ));
     }
     let prefix = parsed.text("prefix");
-    let start = (parsed.int("rev") - 1).max(0);
+    let start = Revision((parsed.int("rev") - 1).max(0));
     // etcd removes the prefix if the mirror starts at a revision, and can then overwrite other keys.
     let to_prefix = match (remove, given) {
         (false, "") => prefix,
@@ -175,9 +176,9 @@ impl Mirror<'_> {
         }
     }
 
-    async fn run(&self, source: &Connection<'_>, start: i64) -> Result<(), Failure> {
+    async fn run(&self, source: &Connection<'_>, start: Revision) -> Result<(), Failure> {
         let mut seen = match start {
-            0 => self.copy_all(source).await?,
+            Revision::ZERO => self.copy_all(source).await?,
             start => start,
         };
         let mut from = source.client().await;
@@ -204,7 +205,7 @@ impl Mirror<'_> {
     }
 
     /// Copies all keys at one revision. Returns that revision.
-    async fn copy_all(&self, source: &Connection<'_>) -> Result<i64, Failure> {
+    async fn copy_all(&self, source: &Connection<'_>) -> Result<Revision, Failure> {
         // The response has the revision, whether the key exists or not.
         let probe = pb::RangeRequest {
             key: match self.prefix {
@@ -241,7 +242,7 @@ impl Mirror<'_> {
             }
             match page.kvs.last() {
                 Some(last) if page.more => key = [&last.key[..], &[0]].concat(),
-                _ => return Ok(revision),
+                _ => return Ok(Revision(revision)),
             }
         }
     }
@@ -253,7 +254,7 @@ impl Mirror<'_> {
     }
 
     /// Copies each change after the revision `seen`, and updates `seen`.
-    async fn follow(&self, from: &Client, seen: &mut i64) -> Result<(), WatchError> {
+    async fn follow(&self, from: &Client, seen: &mut Revision) -> Result<(), WatchError> {
         let mut watch = self.watch(from, *seen + 1).await.map_err(WatchError::Source)?;
         while let Some(answer) = watch.next().await.map_err(WatchError::Source)? {
             let answer = pb::WatchResponse::decode(answer)
@@ -273,12 +274,12 @@ impl Mirror<'_> {
         Ok(())
     }
 
-    async fn watch(&self, from: &Client, start_revision: i64) -> Result<Stream, Status> {
+    async fn watch(&self, from: &Client, start_revision: Revision) -> Result<Stream, Status> {
         let (key, range_end) = self.range();
         let create = pb::WatchCreateRequest {
             key: key.into(),
             range_end: range_end.into(),
-            start_revision,
+            start_revision: start_revision.0,
             ..Default::default()
         };
         let mut stream = from.stream("/etcdserverpb.Watch/Watch", &[]).await?;
@@ -320,8 +321,8 @@ enum WatchError {
 /// The transactions for some events, each with its revision. If a revision has more operations than a transaction may
 /// have, it takes several transactions. Only the last one has the revision itself: after an interruption, the mirror
 /// must repeat the others.
-fn steps(events: &[Event], ops_max: usize, key: impl Fn(&Bytes) -> Bytes) -> Vec<(i64, Vec<Request>)> {
-    let mut steps: Vec<(i64, Vec<Request>)> = Vec::new();
+fn steps(events: &[Event], ops_max: usize, key: impl Fn(&Bytes) -> Bytes) -> Vec<(Revision, Vec<Request>)> {
+    let mut steps: Vec<(Revision, Vec<Request>)> = Vec::new();
     let none = api::mvccpb::KeyValue::default();
     for event in events {
         let kv = event.kv.as_ref().unwrap_or(&none);
@@ -337,15 +338,17 @@ fn steps(events: &[Event], ops_max: usize, key: impl Fn(&Bytes) -> Bytes) -> Vec
             }),
         };
         match steps.last_mut() {
-            Some((revision, ops)) if *revision == kv.mod_revision && ops.len() < ops_max => ops.push(op),
+            Some((revision, ops)) if *revision == Revision(kv.mod_revision) && ops.len() < ops_max => {
+                ops.push(op)
+            }
             last => {
                 // The previous transaction does not complete this revision.
                 if let Some((revision, _)) = last
-                    && *revision == kv.mod_revision
+                    && *revision == Revision(kv.mod_revision)
                 {
                     *revision -= 1;
                 }
-                steps.push((kv.mod_revision, vec![op]));
+                steps.push((Revision(kv.mod_revision), vec![op]));
             }
         }
     }

@@ -30,7 +30,7 @@ use crate::completion::{self, COMPLETION};
 use crate::flags::{Command, Kind, Parsed, Tool, WRITE_OUT, command, flag, switch, text_flag};
 use crate::ops::{backup, console, doctor, recover, replace, top};
 use crate::text::duration;
-use crate::{EXIT_ERROR, Failure, utl};
+use crate::{Cause, EXIT_ERROR, Failure, utl};
 use print::Printer;
 
 const RECEIVE_BYTES_MAX: usize = i32::MAX as usize;
@@ -332,7 +332,7 @@ pub(crate) struct Context {
     pub(crate) program: String,
     pub(crate) parsed: Parsed,
     pub(crate) printer: Printer,
-    security: Security,
+    pub(crate) security: Security,
     pub(crate) identity: Option<Identity>,
     pub(crate) endpoints: Vec<String>,
 }
@@ -474,7 +474,8 @@ impl Context {
         let is_patient = !has_password && !self.parsed.given("command-timeout");
         loop {
             match self.connect().await {
-                Err(failure) if is_patient && failure.text.starts_with(&timed_out().text) => {}
+                Err(failure)
+                    if is_patient && matches!(failure.cause, Cause::TimedOut | Cause::NoConnection(_)) => {}
                 connected => return connected,
             }
         }
@@ -515,7 +516,7 @@ impl Context {
         })
         .await;
         connected.map_err(|failure| match self.identity {
-            Some(Identity::User(..)) if failure == timed_out() => login_timed_out(),
+            Some(Identity::User(..)) if failure.cause == Cause::TimedOut => login_timed_out(),
             _ => failure,
         })
     }
@@ -608,12 +609,12 @@ pub(crate) async fn within<T>(
 }
 
 fn timed_out() -> Failure {
-    Failure::new(EXIT_ERROR, "context deadline exceeded")
+    Failure::new(EXIT_ERROR, "context deadline exceeded").with_cause(Cause::TimedOut)
 }
 
 /// A member responded to the connection, and not to the login.
-pub(crate) fn login_timed_out() -> Failure {
-    timed_out().with_tip(
+fn login_timed_out() -> Failure {
+    timed_out().with_cause(Cause::LoginTimedOut).with_tip(
         "a login with a password needs a cluster with a leader. Without one, use a certificate whose common name is the user",
     )
 }

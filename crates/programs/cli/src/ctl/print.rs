@@ -6,6 +6,7 @@ use api::etcdserverpb::{ResponseHeader, response_op::Response};
 use api::{etcdserverpb as pb, mvccpb};
 use bytes::Bytes;
 use serde_json::{Value, json};
+use types::LeaseId;
 
 use super::decode;
 use crate::flags::Parsed;
@@ -215,15 +216,15 @@ impl Printer {
         say!("\"{prefix}ModRevision\" : {}", kv.mod_revision);
         say!("\"{prefix}Version\" : {}", kv.version);
         say!("\"{prefix}Value\" : {}", quote(&kv.value));
-        say!("\"{prefix}Lease\" : {}", self.lease_id(kv.lease));
+        say!("\"{prefix}Lease\" : {}", self.lease_id(LeaseId(kv.lease)));
     }
 
     /// A lease ID in the format `fields`.
-    pub(super) fn lease_id(&self, id: i64) -> String {
+    pub(super) fn lease_id(&self, id: LeaseId) -> String {
         if self.hex {
             hex_lease_id(id)
         } else {
-            id.to_string()
+            id.0.to_string()
         }
     }
 
@@ -295,9 +296,9 @@ fn txn_json(txn: &pb::TxnResponse) -> Result<Value, Failure> {
 }
 
 /// A lease ID as Go's `%016x` prints it. Clients may choose negative IDs.
-pub(super) fn hex_lease_id(id: i64) -> String {
-    match id < 0 {
-        true => format!("-{:015x}", id.unsigned_abs()),
+pub(super) fn hex_lease_id(id: LeaseId) -> String {
+    match id.0 < 0 {
+        true => format!("-{:015x}", id.0.unsigned_abs()),
         false => format!("{id:016x}"),
     }
 }
@@ -308,9 +309,12 @@ mod tests {
 
     #[test]
     fn a_printed_lease_id_can_be_parsed() {
-        assert_eq!(hex_lease_id(-3), "-000000000000003");
+        assert_eq!(hex_lease_id(LeaseId(-3)), "-000000000000003");
         for id in [i64::MIN, -3, 0, 3, i64::MAX] {
-            assert_eq!(crate::flags::parse_radix(&hex_lease_id(id), 16).ok(), Some(id));
+            assert_eq!(
+                crate::flags::parse_radix(&hex_lease_id(LeaseId(id)), 16).ok(),
+                Some(id)
+            );
         }
     }
 }

@@ -19,10 +19,11 @@ use super::watch::next_revision;
 use super::{decode, lease, prefix_end};
 use crate::{EXIT_ERROR, Failure};
 use client::{Client, Stream};
+use types::{LeaseId, Revision};
 
 /// A lease that this process keeps alive.
 pub(super) struct Session {
-    pub(super) lease: i64,
+    pub(super) lease: LeaseId,
     pub(super) ttl: Duration,
 }
 
@@ -33,7 +34,7 @@ impl Session {
         // The lease of a failed attempt has no keys, and expires.
         let granted: pb::LeaseGrantResponse = connection.call("Lease/LeaseGrant", &request).await?;
         Ok(Session {
-            lease: granted.id,
+            lease: LeaseId(granted.id),
             ttl: Duration::from_secs(u64::try_from(granted.ttl).unwrap_or(1)),
         })
     }
@@ -50,7 +51,7 @@ pub(super) struct QueueEntry {
     prefix: Vec<u8>,
     pub(super) key: Bytes,
     /// The revision that created the key.
-    pub(super) revision: i64,
+    pub(super) revision: Revision,
 }
 
 impl QueueEntry {
@@ -66,12 +67,12 @@ impl QueueEntry {
         let put = Request::RequestPut(pb::PutRequest {
             key: key.clone(),
             value: Bytes::copy_from_slice(value.as_bytes()),
-            lease: session.lease,
+            lease: session.lease.0,
             ..Default::default()
         });
         // This request must not be repeated: the second attempt could find the key of the first one and take it for
         // that of another client.
-        let taken = match if_created_at(client, &key, 0, put).await {
+        let taken = match if_created_at(client, &key, Revision::ZERO, put).await {
             Ok(taken) => taken,
             Err(CallError::Connection(status)) => return Err(status.into()),
             Err(CallError::Final(failure)) => return Err(failure),
@@ -79,7 +80,7 @@ impl QueueEntry {
         if !taken.succeeded {
             return Err(Failure::new(EXIT_ERROR, "the lease is already in the queue"));
         }
-        let revision = taken.header.unwrap_or_default().revision;
+        let revision = Revision(taken.header.unwrap_or_default().revision);
         Ok(QueueEntry {
             prefix,
             key,
@@ -92,13 +93,13 @@ impl QueueEntry {
         let mut waited = false;
         loop {
             let mut request = first(&self.prefix, SortOrder::Descend);
-            request.max_create_revision = self.revision - 1;
+            request.max_create_revision = (self.revision - 1).0;
             let found = range(connection, &request).await?;
             let Some(before) = found.kvs.into_iter().next() else {
                 return Ok(waited);
             };
             waited = true;
-            let seen = found.header.unwrap_or_default().revision;
+            let seen = Revision(found.header.unwrap_or_default().revision);
             let mut watch = Watch::new(connection, before.key, Bytes::new(), seen).await;
             loop {
                 match watch.next().await {
@@ -144,7 +145,7 @@ pub(super) async fn observe(
     loop {
         let mut found = range(connection, &first(&prefix, SortOrder::Ascend)).await?;
         if found.kvs.is_empty() {
-            let seen = found.header.unwrap_or_default().revision;
+            let seen = Revision(found.header.unwrap_or_default().revision);
             let (key, end) = (prefix.clone().into(), prefix_end(&prefix).into());
             let mut watch = Watch::new(connection, key, end, seen).await;
             while found.kvs.is_empty() {
@@ -158,7 +159,7 @@ pub(super) async fn observe(
                 .map(|header| pb::ResponseHeader { revision, ..header });
         }
         let key = found.kvs.first().map(|kv| kv.key.clone()).unwrap_or_default();
-        let seen = found.header.unwrap_or_default().revision;
+        let seen = Revision(found.header.unwrap_or_default().revision);
         see(found)?;
         let mut watch = Watch::new(connection, key, Bytes::new(), seen + 1).await;
         let mut is_first = true;
@@ -205,7 +206,7 @@ async fn range(
 async fn if_created_at(
     client: &Client,
     key: &Bytes,
-    revision: i64,
+    revision: Revision,
     success: Request,
 ) -> Result<pb::TxnResponse, CallError> {
     let request = pb::TxnRequest {
@@ -214,7 +215,7 @@ async fn if_created_at(
             target: compare::CompareTarget::Create.into(),
             key: key.clone(),
             range_end: Bytes::new(),
-            target_union: Some(compare::TargetUnion::CreateRevision(revision)),
+            target_union: Some(compare::TargetUnion::CreateRevision(revision.0)),
         }],
         success: vec![pb::RequestOp {
             request: Some(success),
@@ -239,7 +240,7 @@ impl<'a> Watch<'a> {
         connection: &'a Connection<'a>,
         key: Bytes,
         range_end: Bytes,
-        start_revision: i64,
+        start_revision: Revision,
     ) -> Watch<'a> {
         Watch {
             connection,
@@ -247,7 +248,7 @@ impl<'a> Watch<'a> {
             create: pb::WatchCreateRequest {
                 key,
                 range_end,
-                start_revision,
+                start_revision: start_revision.0,
                 ..Default::default()
             },
             stream: None,
@@ -294,8 +295,8 @@ impl<'a> Watch<'a> {
         if response.canceled {
             return Err(Failure::new(EXIT_ERROR, response.cancel_reason).into());
         }
-        if let Some(next) = next_revision(self.create.start_revision, &response) {
-            self.create.start_revision = next;
+        if let Some(next) = next_revision(Revision(self.create.start_revision), &response) {
+            self.create.start_revision = next.0;
         }
         Ok((response.header, response.events))
     }

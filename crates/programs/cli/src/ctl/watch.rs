@@ -15,6 +15,7 @@ use crate::flags::{Command, Kind, Parsed, command, flag, switch};
 use crate::text::{quote, split_words};
 use crate::{EXIT_BAD_ARGS, EXIT_ERROR, EXIT_INTERRUPTED, EXIT_INVALID_INPUT, Failure};
 use client::{Client, REQUIRE_LEADER, Stream};
+use types::Revision;
 
 pub(super) const WATCH: Command = command(
     &["watch"],
@@ -131,19 +132,19 @@ async fn follow(
                 return Err(WatchError::Final(canceled().with_tip(tip)));
             }
         }
-        if let Some(next) = next_revision(create.start_revision, &message) {
-            create.start_revision = next;
+        if let Some(next) = next_revision(Revision(create.start_revision), &message) {
+            create.start_revision = next.0;
         }
     }
 }
 
 /// The start revision after a response, or `None` if it does not change (etcd: client/v3/watch.go serveSubstream).
-pub(super) fn next_revision(start: i64, answer: &pb::WatchResponse) -> Option<i64> {
-    let revision = answer.header.as_ref().map_or(0, |header| header.revision);
+pub(super) fn next_revision(start: Revision, answer: &pb::WatchResponse) -> Option<Revision> {
+    let revision = Revision(answer.header.as_ref().map_or(0, |header| header.revision));
     match answer.events.last() {
-        Some(event) => Some(event.kv.as_ref()?.mod_revision + 1),
+        Some(event) => Some(Revision(event.kv.as_ref()?.mod_revision) + 1),
         // Without a start revision, the watch begins after the revision at which it was created.
-        None if answer.created => (start == 0).then_some(revision + 1),
+        None if answer.created => (start == Revision::ZERO).then_some(revision + 1),
         None => Some(revision + 1),
     }
 }
@@ -339,20 +340,24 @@ mod tests {
 
     #[test]
     fn a_watch_continues_after_its_last_event() {
-        assert_eq!(next_revision(0, &answer(7, true, &[])), Some(8), "from now on");
         assert_eq!(
-            next_revision(3, &answer(7, true, &[])),
+            next_revision(Revision::ZERO, &answer(7, true, &[])),
+            Some(Revision(8)),
+            "from now on"
+        );
+        assert_eq!(
+            next_revision(Revision(3), &answer(7, true, &[])),
             None,
             "from where it was asked for"
         );
         assert_eq!(
-            next_revision(3, &answer(9, false, &[4, 5])),
-            Some(6),
+            next_revision(Revision(3), &answer(9, false, &[4, 5])),
+            Some(Revision(6)),
             "9 is not told yet"
         );
         assert_eq!(
-            next_revision(6, &answer(9, false, &[])),
-            Some(10),
+            next_revision(Revision(6), &answer(9, false, &[])),
+            Some(Revision(10)),
             "told of progress"
         );
     }

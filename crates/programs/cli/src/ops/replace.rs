@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use membership::plan::{Replacement, Step};
 use membership::{Admin, Error, Member, Observation, PAUSE};
 use serde_json::json;
+use types::MemberId;
 
 use crate::ctl::Context;
 use crate::ctl::print::Format;
@@ -155,7 +156,7 @@ impl Run<'_> {
         }
     }
 
-    fn print_result(&self, plan: &Replacement, cluster: &Observation, id: u64) {
+    fn print_result(&self, plan: &Replacement, cluster: &Observation, id: MemberId) {
         if plan.old == Some(id) {
             self.print(
                 "nothing was changed, because it runs at these peer URLs; to replace its data, stop it first",

@@ -11,6 +11,7 @@ use mvcc::{Store, StoreOptions, Wait, schema};
 use prost::Message;
 use serde_json::json;
 use state_machine::{Machine, Quota};
+use types::{LogIndex, MemberId, Revision, Term};
 use wal::{Record, Records, SnapshotRecord, Summary, Tail, snapfile};
 
 use super::{failed, one_file};
@@ -165,7 +166,7 @@ fn examine(dir: &str, files: &Files) -> Result<Report, Failure> {
         Ok(_) => {
             let db = files.db.display();
             // A member has no snapshot record before its first entry, unless its WAL still begins there.
-            match wal::snapshot_record_before(&*files.disk, &files.wal_dir, 0) {
+            match wal::snapshot_record_before(&*files.disk, &files.wal_dir, LogIndex::ZERO) {
                 Ok(Some(_)) if wal::awaits_join(&*files.disk, &files.snap_dir.with_file_name("wal")) => {
                     report.problems.push(format!(
                         "the data file {db} is missing, and 'mainstay recover --join' has run without --wal-dir; run it \
@@ -274,7 +275,7 @@ fn check_data_file(files: &Files, db: &Db, log: Option<&Log>, report: &mut Repor
     match schema::consistent_index(&db.snapshot()) {
         Ok((applied, term)) => {
             report.facts.push(("applied entry", json!(applied)));
-            if let Err(text) = compare(files, log, db, (applied, term), report) {
+            if let Err(text) = compare(files, log, db, applied, term, report) {
                 report.problems.push(text);
             }
         }
@@ -303,7 +304,9 @@ fn read_store(db: &Db, log: Option<&Log>, report: &mut Report) -> Result<(), Str
     }
     let (mut store, views) = Store::open(db.clone(), StoreOptions::default()).map_err(text)?;
     let view = views.load();
-    let hash = view.hash_kv(0).and_then(|hash| hash.finish(Wait::Block));
+    let hash = view
+        .hash_kv(Revision::ZERO)
+        .and_then(|hash| hash.finish(Wait::Block));
     let hash = hash.map_err(text)?;
     report.facts.extend([
         ("revision", json!(hash.revision)),
@@ -332,7 +335,7 @@ fn read_store(db: &Db, log: Option<&Log>, report: &mut Report) -> Result<(), Str
         ));
     }
     let member = log.and_then(|log| Metadata::decode(log.summary.metadata.clone()).ok());
-    let member_id = member.as_ref().map_or(0, Metadata::node_id);
+    let member_id = MemberId(member.as_ref().map_or(0, Metadata::node_id));
     if schema::removed_members(&rows).map_err(text)?.contains(&member_id) {
         report.problems.push(format!(
             "member {member_id:x} was removed from its cluster; remove the directory, and start the member with --join"
@@ -357,7 +360,8 @@ fn compare(
     files: &Files,
     log: &Log,
     file: &Db,
-    (applied, term): (u64, u64),
+    applied: LogIndex,
+    term: Term,
     report: &mut Report,
 ) -> Result<(), String> {
     let (disk, dir, db) = (&*files.disk, &*files.wal_dir, files.db.display());
@@ -388,11 +392,11 @@ fn compare(
         ));
     };
     let rows = schema::members(&file.snapshot()).map_err(|error| error.to_string())?;
-    let members: Vec<u64> = rows.iter().map(|row| row.id).collect();
+    let members: Vec<MemberId> = rows.iter().map(|row| row.id).collect();
     let entries = wal::read(disk, dir, &before)
         .map_err(|error| error.to_string())?
         .entries;
-    if applied > 0 && wal::has_other_members(&before, &entries, &members) {
+    if applied > LogIndex::ZERO && wal::has_other_members(&before, &entries, &members) {
         return Err(format!(
             "{db} belongs to another cluster than the WAL in {}; bring the right files together, or {REPAIR}",
             dir.display()
@@ -405,7 +409,7 @@ fn compare(
         ));
     }
     match term_of(files, applied).map_err(|error| error.to_string())? {
-        Some(found) if term != 0 && found != term => Err(format!(
+        Some(found) if term != Term::ZERO && found != term => Err(format!(
             "entry {applied} has term {found} in the WAL and term {term} in {db}, so they belong to different members; \
              bring the right files together, or {REPAIR}"
         )),
@@ -430,7 +434,7 @@ fn check_received(files: &Files, path: &Path) -> Result<(), String> {
 }
 
 /// The term of an entry in the WAL.
-fn term_of(files: &Files, index: u64) -> Result<Option<u64>, wal::Error> {
+fn term_of(files: &Files, index: LogIndex) -> Result<Option<Term>, wal::Error> {
     let mut records = Records::open_from(&*files.disk, &files.wal_dir, index)?;
     let mut term = None;
     while let Some(located) = records.next()? {
@@ -448,6 +452,7 @@ mod tests {
 
     use bbolt::raw::{PageKind, RawFile, RawMeta};
     use disk::Open;
+    use types::LeaseId;
     use wal::{Entry, EntryKind, HardState, Wal};
 
     use super::*;
@@ -470,14 +475,14 @@ mod tests {
         let mut wal = Wal::create(&disk, &files.wal_dir, &metadata.encode_to_vec()).unwrap();
         let entry = |index| Entry {
             kind: EntryKind::Normal,
-            term,
-            index,
+            term: Term(term),
+            index: LogIndex(index),
             data: vec![b'x'; 1000].into(),
         };
         let state = HardState {
-            term,
-            vote: 7,
-            commit: 5,
+            term: Term(term),
+            vote: MemberId(7),
+            commit: LogIndex(5),
         };
         wal.save(Some(&state), &(1..=5).map(entry).collect::<Vec<_>>())
             .unwrap();
@@ -487,18 +492,18 @@ mod tests {
         let (mut store, _) = Store::open(db, StoreOptions::default()).unwrap();
         for n in 0..500u32 {
             let mut txn = store.begin();
-            txn.put(&n.to_be_bytes(), b"value", i64::from(n == 9));
+            txn.put(&n.to_be_bytes(), b"value", LeaseId(i64::from(n == 9)));
             txn.end();
         }
         schema::put_lease(
             store.backend(),
             &schema::Lease {
-                id: 1,
+                id: LeaseId(1),
                 ttl: 60,
                 remaining_ttl: 0,
             },
         );
-        store.set_consistent(3, 1);
+        store.set_consistent(LogIndex(3), Term(1));
         store.publish();
         let done = store.take_commit(true).unwrap().run();
         store.committed(done).unwrap();
@@ -526,7 +531,7 @@ mod tests {
         let mut records = Records::open(&*files.disk, &files.wal_dir).unwrap();
         loop {
             let located = records.next().unwrap().unwrap();
-            if matches!(located.record(), Ok(Record::Entry(entry)) if entry.index == index) {
+            if matches!(located.record(), Ok(Record::Entry(entry)) if entry.index == LogIndex(index)) {
                 return located.offset;
             }
         }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use disk::{Disk, RealDisk};
 use mvcc::schema;
 use serde_json::json;
+use types::LogIndex;
 use wal::{EntryKind, Record, Records};
 
 use super::failed;
@@ -140,10 +141,10 @@ fn plan(disk: &dyn Disk, dir: &Path, current: Version, target: Version) -> Resul
 fn oldest_reader(disk: &dyn Disk, dir: &Path) -> Result<Option<Version>, Failure> {
     let (marks, _) = wal::valid_snapshot_records(disk, dir)
         .map_err(|error| failed(format!("failed to get the lastest snapshot: {error}")))?;
-    let start = marks.last().map_or(0, |mark| mark.index);
+    let start = marks.last().map_or(LogIndex::ZERO, |mark| mark.index);
     let unreadable = |error: &dyn std::fmt::Display| failed(format!("failed to read wal: {error}"));
     let mut records = Records::open(disk, dir).map_err(|error| unreadable(&error))?;
-    let mut needed: BTreeMap<u64, Version> = BTreeMap::new();
+    let mut needed: BTreeMap<LogIndex, Version> = BTreeMap::new();
     while let Some(located) = records.next().map_err(|error| unreadable(&error))? {
         let Record::Entry(entry) = located.record().map_err(|error| unreadable(&error))? else {
             continue;

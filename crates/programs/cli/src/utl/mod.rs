@@ -14,6 +14,7 @@ use bbolt::{Db, Options};
 use disk::{Disk, RealDisk};
 use mvcc::schema;
 use serde_json::json;
+use types::Revision;
 
 use crate::completion::{self, COMPLETION};
 use crate::flags::{Command, Kind, Parsed, Tool, WRITE_OUT, command, flag, text_flag};
@@ -288,7 +289,7 @@ fn status(parsed: &Parsed) -> Result<(), Failure> {
 fn hashkv(parsed: &Parsed) -> Result<(), Failure> {
     let [path] = exactly(parsed)?;
     let db = open_for_reading(parsed, path)?;
-    let hash = mvcc::hash_kv_of_file(&db.snapshot(), parsed.int("rev"));
+    let hash = mvcc::hash_kv_of_file(&db.snapshot(), Revision(parsed.int("rev")));
     // etcd adds this prefix to the errors of its store.
     let hash = hash.map_err(|error| failed(format!("mvcc: {error}")))?;
     print(

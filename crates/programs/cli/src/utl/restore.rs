@@ -16,6 +16,7 @@ use recovery::new_cluster;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use state_machine::{Member, Membership};
+use types::MemberId;
 
 use super::failed;
 use crate::flags::{Command, Kind, Parsed, command, flag, switch, text_flag};
@@ -193,7 +194,7 @@ fn remove_made(plan: &Plan, had_dir: bool) {
 struct Plan {
     data_dir: PathBuf,
     wal_dir: PathBuf,
-    own_id: u64,
+    own_id: MemberId,
     cluster_id: u64,
     membership: Membership,
 }
@@ -241,7 +242,7 @@ impl Plan {
         }
         let token = parsed.text("initial-cluster-token");
         let mut membership = Membership::default();
-        let mut own_id = 0;
+        let mut own_id = MemberId::NONE;
         for (member_name, mut peer_urls) in urls {
             peer_urls.sort();
             let id = state_machine::member_id(&peer_urls, token, None);
@@ -380,7 +381,7 @@ fn go_bytes(bytes: &[u8]) -> String {
 /// Raises the revision of the store by `bump`, and marks all earlier revisions as compacted.
 fn bump_revision(db: &Db, batch: &mut Batch, bump: i64) -> Result<(), Failure> {
     let latest = new_cluster::revision_of(&db.snapshot()).map_err(failed)?;
-    let room = mvcc::REVISION_MAX.saturating_sub(latest);
+    let room = mvcc::REVISION_MAX.0.saturating_sub(latest.0);
     if bump > room {
         return Err(Failure::bad_args(format!(
             "--bump-revision {bump} is too large: no member could start"
@@ -455,9 +456,9 @@ mod tests {
         batch.create_bucket(schema::META.as_bytes());
         db.commit(&batch).unwrap();
         let mut batch = Batch::new();
-        let refused = bump_revision(&db, &mut batch, mvcc::REVISION_MAX + 1).unwrap_err();
+        let refused = bump_revision(&db, &mut batch, (mvcc::REVISION_MAX + 1).0).unwrap_err();
         assert!(refused.text.contains("too large"), "{refused:?}");
-        bump_revision(&db, &mut batch, mvcc::REVISION_MAX).unwrap();
+        bump_revision(&db, &mut batch, mvcc::REVISION_MAX.0).unwrap();
         db.commit(&batch).unwrap();
         assert!(mvcc::Store::open(db, mvcc::StoreOptions::default()).is_ok());
     }

@@ -8,6 +8,7 @@ use api::etcdserverpb::RangeRequest;
 use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
+use types::Revision;
 
 /// The most responses: grpcproxy/cache/store.go.
 const ENTRIES_MAX: usize = 2048;
@@ -43,7 +44,7 @@ pub struct Cache {
     uses: BTreeMap<u64, Key>,
     last_use: u64,
     bytes: usize,
-    compacted: i64,
+    compacted: Revision,
     /// The ranges of the last writes. A read that began before a write to its range is not stored.
     writes: VecDeque<(Bytes, Bytes)>,
     /// The number of all writes.
@@ -75,7 +76,7 @@ impl Cache {
 
     /// Finds the response to a serializable read.
     pub fn get(&mut self, now: Instant, token: Option<&String>, request: &RangeRequest) -> Found {
-        if request.revision > 0 && request.revision < self.compacted {
+        if request.revision > 0 && Revision(request.revision) < self.compacted {
             return Found::Compacted;
         }
         let key = key_of(token, request);
@@ -112,7 +113,7 @@ impl Cache {
                 .take(since)
                 .any(|(key, range_end)| overlap((key, range_end), range));
         if (!is_past && is_stale)
-            || (is_past && request.revision < self.compacted)
+            || (is_past && Revision(request.revision) < self.compacted)
             || response.len() > BYTES_MAX
             || key_length > KEY_BYTES_MAX
         {
@@ -168,7 +169,7 @@ impl Cache {
     }
 
     /// Records a compaction. Reads of older revisions fail from now on.
-    pub fn compact(&mut self, revision: i64) {
+    pub fn compact(&mut self, revision: Revision) {
         self.compacted = self.compacted.max(revision);
     }
 }
@@ -251,7 +252,7 @@ mod tests {
             .each_ref()
             .map(|read| cache.get(Instant::now(), None, read) != Found::Nothing);
         assert_eq!(found, [false, false, true, true]);
-        cache.compact(6);
+        cache.compact(Revision(6));
         assert_eq!(cache.get(Instant::now(), None, &reads[3]), Found::Compacted);
         store(&mut cache);
         assert_eq!(cache.len(), 4, "the compacted response was stored before");

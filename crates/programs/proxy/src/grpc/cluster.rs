@@ -122,7 +122,7 @@ impl Cluster {
         let put = pb::PutRequest {
             key: format!("{prefix}/{address}").into(),
             value: registration(address).into(),
-            lease: session.lease,
+            lease: session.lease.0,
             ..pb::PutRequest::default()
         };
         let txn = pb::TxnRequest {

@@ -12,6 +12,7 @@ use api::method::Method;
 use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
+use types::Revision;
 
 use crate::grpc::cache::{Cache, Found};
 use crate::grpc::caller::Caller;
@@ -116,7 +117,7 @@ impl Kv {
     pub async fn compact(&self, message: Bytes, caller: &Caller) -> Result<Bytes, Status> {
         let response = self.store.call(Method::Compact, message.clone(), caller).await?;
         if let Ok(request) = pb::CompactionRequest::decode(message) {
-            self.cache.borrow_mut().compact(request.revision);
+            self.cache.borrow_mut().compact(Revision(request.revision));
         }
         Ok(response)
     }

@@ -15,6 +15,7 @@ use listener::framing::Piece;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::spawn_local;
+use types::LeaseId;
 
 use crate::grpc::caller::Caller;
 use crate::grpc::members::Members;
@@ -41,7 +42,7 @@ type Key = (Option<String>, bool);
 
 /// A stream to a member that several clients use.
 struct Shared {
-    requests: UnboundedSender<i64>,
+    requests: UnboundedSender<LeaseId>,
     /// The client of each in-flight renewal. A member responds in the order of the requests.
     waiting: RefCell<VecDeque<Rc<Renewer>>>,
     _permit: Permit,
@@ -87,7 +88,7 @@ impl Renewals {
             while renewer.in_flight.get() >= IN_FLIGHT_MAX {
                 renewer.responded.notified().await;
             }
-            self.renew(id, &renewer, &caller)?;
+            self.renew(LeaseId(id), &renewer, &caller)?;
         }
         while renewer.in_flight.get() > 0 {
             renewer.responded.notified().await;
@@ -95,7 +96,7 @@ impl Renewals {
         Ok(())
     }
 
-    fn renew(self: &Rc<Self>, lease: i64, renewer: &Rc<Renewer>, caller: &Caller) -> Result<(), Status> {
+    fn renew(self: &Rc<Self>, lease: LeaseId, renewer: &Rc<Renewer>, caller: &Caller) -> Result<(), Status> {
         let shared = self.shared(caller).ok_or(REQUEST_TOO_MANY_REQUESTS)?;
         renewer.in_flight.set(renewer.in_flight.get() + 1);
         shared.waiting.borrow_mut().push_back(renewer.clone());
@@ -124,7 +125,7 @@ impl Renewals {
     }
 
     /// Carries renewals until an error, or until there have been none for a while.
-    async fn run(self: Rc<Self>, key: Key, shared: Rc<Shared>, mut queue: UnboundedReceiver<i64>) {
+    async fn run(self: Rc<Self>, key: Key, shared: Rc<Shared>, mut queue: UnboundedReceiver<LeaseId>) {
         let caller = Caller {
             token: key.0.clone(),
             requires_leader: key.1,
@@ -147,7 +148,7 @@ async fn forward(
     members: &Members,
     caller: &Caller,
     shared: &Shared,
-    queue: &mut UnboundedReceiver<i64>,
+    queue: &mut UnboundedReceiver<LeaseId>,
 ) -> Result<(), Status> {
     let mut stream: Stream = members.duplex(Method::LeaseKeepAlive.path(), caller).await?;
     loop {
@@ -156,7 +157,7 @@ async fn forward(
             // A renewal that has arrived goes before the end of an idle stream.
             biased;
             lease = queue.recv() => match lease {
-                Some(id) => stream.send(&LeaseKeepAliveRequest { id })?,
+                Some(id) => stream.send(&LeaseKeepAliveRequest { id: id.0 })?,
                 None => return Ok(()),
             },
             response = stream.next() => {

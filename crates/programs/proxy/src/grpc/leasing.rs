@@ -26,6 +26,7 @@ use client::prefix_end;
 use logging::Log;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use types::{LeaseId, Revision};
 
 use crate::grpc::cache::overlap;
 use crate::grpc::caller::Caller;
@@ -72,7 +73,7 @@ struct State {
 
 struct Owned {
     /// The create revision of the leasing key.
-    created: i64,
+    created: Revision,
     /// The response to a read of the key.
     value: Option<pb::RangeResponse>,
     /// Writes in flight.
@@ -82,7 +83,7 @@ struct Owned {
 }
 
 impl State {
-    fn lease(&self) -> Option<i64> {
+    fn lease(&self) -> Option<LeaseId> {
         let session = self.session.as_ref().filter(|session| session.is_valid());
         session.map(|session| session.lease)
     }
@@ -97,7 +98,7 @@ impl State {
 struct Writing<'a> {
     state: &'a RefCell<State>,
     /// The keys, each with [`Owned::created`]. A key that is released and acquired again does not count this write.
-    keys: Vec<(Bytes, i64)>,
+    keys: Vec<(Bytes, Revision)>,
     /// The member has responded. Without a response, the write may still be applied later, so the keys are given up.
     is_answered: bool,
 }
@@ -186,17 +187,17 @@ impl Leasing {
     ) -> Result<pb::RangeResponse, Status> {
         let key = &request.key;
         let leasing_key = self.leasing_range(key, &Bytes::new()).0;
-        let lease = self.state.borrow().lease().unwrap_or(0);
+        let lease = self.state.borrow().lease().unwrap_or(LeaseId::NONE);
         let released = self.state.borrow().released;
         let read = || op(Request::RequestRange(only(key)));
         let put = pb::PutRequest {
             key: leasing_key.clone(),
-            lease,
+            lease: lease.0,
             ..pb::PutRequest::default()
         };
         let txn = pb::TxnRequest {
             compare: vec![
-                created_before(&leasing_key, &Bytes::new(), 1),
+                created_before(&leasing_key, &Bytes::new(), Revision(1)),
                 pb::Compare {
                     target: CompareTarget::Lease.into(),
                     target_union: Some(TargetUnion::Lease(0)),
@@ -215,7 +216,7 @@ impl Leasing {
         };
         value.header = header;
         let selected = select(&value, request);
-        let created = header.map_or(0, |header| header.revision);
+        let created = Revision(header.map_or(0, |header| header.revision));
         let is_released = self.state.borrow().released != released;
         if response.succeeded && is_released {
             // The key may be one of those that were given up. If this fails, its next writer asks for it.
@@ -255,8 +256,8 @@ impl Leasing {
                     .borrow()
                     .owned
                     .get(key)
-                    .map_or(0, |owned| owned.created);
-                let own = if range_end.is_empty() { own } else { 0 };
+                    .map_or(Revision::ZERO, |owned| owned.created);
+                let own = if range_end.is_empty() { own } else { Revision::ZERO };
                 let (key, range_end) = self.leasing_range(key, range_end);
                 compare.push(created_before(&key, &range_end, own + 1));
                 failure.push(op(Request::RequestRange(pb::RangeRequest {
@@ -327,7 +328,7 @@ impl Leasing {
     }
 
     /// Deletes a leasing key that was created at this revision.
-    async fn delete(&self, key: &Bytes, created: i64, caller: &Caller) -> Result<(), Status> {
+    async fn delete(&self, key: &Bytes, created: Revision, caller: &Caller) -> Result<(), Status> {
         let key = self.leasing_range(key, &Bytes::new()).0;
         let txn = pb::TxnRequest {
             compare: vec![created_before(&key, &Bytes::new(), created + 1)],
@@ -343,7 +344,7 @@ impl Leasing {
 
     /// Asks the owner of a leasing key to delete it.
     async fn revoke(&self, kv: KeyValue, caller: &Caller) -> Result<(), Status> {
-        let is_own = self.state.borrow().lease() == Some(kv.lease);
+        let is_own = self.state.borrow().lease() == Some(LeaseId(kv.lease));
         if is_own {
             let mut key = kv.key;
             self.prefix.remove(&mut key);
@@ -352,7 +353,7 @@ impl Leasing {
                 state.owned.remove(&key);
                 state.released += 1;
             }
-            return self.delete(&key, kv.create_revision, caller).await;
+            return self.delete(&key, Revision(kv.create_revision), caller).await;
         }
         let txn = pb::TxnRequest {
             compare: vec![pb::Compare {
@@ -422,12 +423,12 @@ impl Leasing {
             ..pb::RangeRequest::default()
         };
         let current: pb::RangeResponse = self.store.request(Method::Range, &range, &caller).await?;
-        let mut next = current.header.map_or(0, |header| header.revision) + 1;
+        let mut next = Revision(current.header.map_or(0, |header| header.revision)) + 1;
         loop {
             let request = pb::WatchCreateRequest {
                 key: range.key.clone(),
                 range_end: range.range_end.clone(),
-                start_revision: next,
+                start_revision: next.0,
                 ..pb::WatchCreateRequest::default()
             };
             if let Ok(mut watching) = self.store.watch(request, &caller).await {
@@ -438,7 +439,7 @@ impl Leasing {
     }
 
     /// Handles events until the connection ends.
-    async fn follow(&self, watching: &mut Watching, next: &mut i64) -> Result<(), Status> {
+    async fn follow(&self, watching: &mut Watching, next: &mut Revision) -> Result<(), Status> {
         while let Ok(response) = watching.next().await {
             if response.canceled {
                 return Err(Status::with(Code::Unknown, response.cancel_reason));
@@ -446,7 +447,7 @@ impl Leasing {
             for event in response.events {
                 let is_delete = event.r#type() == EventType::Delete;
                 let Some(mut kv) = event.kv else { continue };
-                *next = kv.mod_revision + 1;
+                *next = Revision(kv.mod_revision) + 1;
                 kv.key.advance(self.first.len().min(kv.key.len()));
                 self.handle(kv, is_delete).await;
             }
@@ -457,14 +458,15 @@ impl Leasing {
     async fn handle(&self, kv: KeyValue, is_delete: bool) {
         if is_delete {
             let mut state = self.state.borrow_mut();
-            let is_old = |owned: &Owned| owned.created < kv.mod_revision;
+            let is_old = |owned: &Owned| owned.created < Revision(kv.mod_revision);
             if state.owned.get(&kv.key).is_some_and(is_old) {
                 state.owned.remove(&kv.key);
             }
             self.deleted.notify_waiters();
             return;
         }
-        let is_own = self.state.borrow().session.as_ref().map(|session| session.lease) == Some(kv.lease);
+        let is_own =
+            self.state.borrow().session.as_ref().map(|session| session.lease) == Some(LeaseId(kv.lease));
         if is_own && *kv.value == *REVOKE {
             {
                 let mut state = self.state.borrow_mut();
@@ -474,7 +476,7 @@ impl Leasing {
             }
             // If this fails, the other client asks again.
             let caller = Caller::proxy(ATTEMPT_MAX);
-            let _ = self.delete(&kv.key, kv.create_revision, &caller).await;
+            let _ = self.delete(&kv.key, Revision(kv.create_revision), &caller).await;
         }
     }
 }
@@ -498,11 +500,11 @@ fn only(key: &Bytes) -> pb::RangeRequest {
 }
 
 /// Compares that all keys of a range were created before `revision`, or do not exist.
-fn created_before(key: &Bytes, range_end: &Bytes, revision: i64) -> pb::Compare {
+fn created_before(key: &Bytes, range_end: &Bytes, revision: Revision) -> pb::Compare {
     pb::Compare {
         result: CompareResult::Less.into(),
         target: CompareTarget::Create.into(),
-        target_union: Some(TargetUnion::CreateRevision(revision)),
+        target_union: Some(TargetUnion::CreateRevision(revision.0)),
         key: key.clone(),
         range_end: range_end.clone(),
     }
@@ -606,7 +608,7 @@ mod tests {
     fn the_end_of_a_write_does_not_count_for_a_later_ownership_of_its_key() {
         let state = RefCell::new(State::default());
         let owned = Owned {
-            created: 9,
+            created: Revision(9),
             value: None,
             writes: 1,
             written: 1,
@@ -615,7 +617,7 @@ mod tests {
         for (created, writes_left) in [(5, 1), (9, 0)] {
             drop(Writing {
                 state: &state,
-                keys: vec![("k".into(), created)],
+                keys: vec![("k".into(), Revision(created))],
                 is_answered: true,
             });
             assert_eq!(state.borrow().owned[&b"k"[..]].writes, writes_left);

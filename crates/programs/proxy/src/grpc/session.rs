@@ -10,6 +10,7 @@ use api::etcdserverpb::{
 };
 use api::method::Method;
 use tokio::time::Instant;
+use types::LeaseId;
 
 use crate::grpc::caller::Caller;
 use crate::grpc::members::{Members, decode};
@@ -23,7 +24,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// A lease and its time limit.
 pub struct Session {
     /// The ID of the lease.
-    pub lease: i64,
+    pub lease: LeaseId,
     ttl: Duration,
     /// The lease exists at least until then, by the clock of this process.
     valid_until: Cell<Instant>,
@@ -42,7 +43,7 @@ impl Session {
         let granted: LeaseGrantResponse = members.request(path, &request, &caller).await?;
         let ttl = seconds(granted.ttl);
         Ok(Session {
-            lease: granted.id,
+            lease: LeaseId(granted.id),
             ttl,
             valid_until: Cell::new(sent + ttl),
         })
@@ -72,7 +73,10 @@ impl Session {
 
     /// Tries once to end the lease. Otherwise it expires.
     pub async fn revoke(&self, members: &Members) {
-        let (request, caller) = (LeaseRevokeRequest { id: self.lease }, Caller::proxy(ATTEMPT_MAX));
+        let (request, caller) = (
+            LeaseRevokeRequest { id: self.lease.0 },
+            Caller::proxy(ATTEMPT_MAX),
+        );
         let _: Result<LeaseRevokeResponse, Status> = members
             .request(Method::LeaseRevoke.path(), &request, &caller)
             .await;
@@ -82,7 +86,7 @@ impl Session {
         let caller = Caller::proxy(ATTEMPT_MAX);
         let work = async {
             let mut stream = members.duplex(Method::LeaseKeepAlive.path(), &caller).await?;
-            stream.send(&LeaseKeepAliveRequest { id: self.lease })?;
+            stream.send(&LeaseKeepAliveRequest { id: self.lease.0 })?;
             let ended = Status::new(Code::Unavailable, "the member has ended the call");
             let renewed: LeaseKeepAliveResponse = decode(stream.next().await?.ok_or(ended)?)?;
             Ok(renewed.ttl.max(0))

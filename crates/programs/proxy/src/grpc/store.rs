@@ -16,6 +16,7 @@ use bytes::Bytes;
 use client::Stream;
 use logging::Log;
 use prost::Message;
+use types::Revision;
 
 use crate::grpc::caller::Caller;
 use crate::grpc::members::{Members, decode};
@@ -42,9 +43,11 @@ struct OnlyHeader {
 }
 
 /// The revision in the header of a response.
-pub fn revision_of(response: &Bytes) -> i64 {
+pub fn revision_of(response: &Bytes) -> Revision {
     let decoded = OnlyHeader::decode(response.clone()).unwrap_or_default();
-    decoded.header.map_or(0, |header| header.revision)
+    decoded
+        .header
+        .map_or(Revision::ZERO, |header| Revision(header.revision))
 }
 
 /// The keys of the cluster.
@@ -52,7 +55,7 @@ pub struct Store {
     pub members: Members,
     namespace: Namespace,
     /// The newest revision that a client has seen; `None` without ordering.
-    newest: Option<Cell<i64>>,
+    newest: Option<Cell<Revision>>,
 }
 
 impl Store {
@@ -60,7 +63,7 @@ impl Store {
         Store {
             members,
             namespace,
-            newest: is_ordered.then(|| Cell::new(0)),
+            newest: is_ordered.then(|| Cell::new(Revision::ZERO)),
         }
     }
 
@@ -105,7 +108,7 @@ impl Store {
         };
         let required = match is_read(method, &message) {
             true => newest.get(),
-            false => 0,
+            false => Revision::ZERO,
         };
         for _ in 0..=ROUNDS * self.members.endpoints().len() {
             let response = self.members.unary(method.path(), message.clone(), caller).await?;
@@ -213,8 +216,8 @@ mod tests {
             count: 3,
             ..RangeResponse::default()
         };
-        assert_eq!(revision_of(&response.encode_to_vec().into()), 7);
-        assert_eq!(revision_of(&Bytes::from_static(b"\xff")), 0);
+        assert_eq!(revision_of(&response.encode_to_vec().into()), Revision(7));
+        assert_eq!(revision_of(&Bytes::from_static(b"\xff")), Revision::ZERO);
     }
 
     #[test]

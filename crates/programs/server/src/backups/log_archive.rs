@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 
 use backup::{Archive, Chain, Error, Folder, Header, LogFile, Mark, Point, Schedule};
 use mutex::lock;
+use types::{LogIndex, MemberId};
 use wal::CommittedReader;
 
 use super::target_thread::{self, LOG_THREAD};
 use super::{Common, NICENESS, RETRY_PAUSE_MIN};
 
-/// A change in the last part of a second, of this length, may get the mark of the next second.
+/// How often the applied index is sampled. A write in the last 100 ms of a second may be dated to the next one.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Further uploads of a backlog follow at once. After any other attempt, the pause is half an interval up to this.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
@@ -26,7 +27,10 @@ const FUTURE_SECONDS_MAX: i64 = 3600;
 
 /// Starts both threads, which end after the member.
 pub(super) fn start(common: &Arc<Common>, schedule: Schedule) -> std::io::Result<()> {
-    common.source.shared.hold_wal(0, common.settings.log_hold_bytes);
+    common
+        .source
+        .shared
+        .hold_wal(LogIndex::ZERO, common.settings.log_hold_bytes);
     let sampled = common.clone();
     thread::Builder::new()
         .name("time-marks".to_owned())
@@ -55,7 +59,7 @@ pub(super) fn start(common: &Arc<Common>, schedule: Schedule) -> std::io::Result
 
 fn sample(common: &Common) {
     let (shared, mut marks) = (&common.source.shared, lock(&common.marks));
-    let is_connected = shared.is_ready() && shared.raft_status.leader() != 0;
+    let is_connected = shared.is_ready() && shared.raft_status.leader() != MemberId::NONE;
     // The clock is read after the view, so no mark includes a later change.
     let view = common.source.views.load();
     let mark = Mark {
@@ -66,7 +70,7 @@ fn sample(common: &Common) {
         is_late: false,
     };
     marks.observe(mark, is_connected);
-    lock(&common.status).log.waiting_since = marks.first_from(0).map(|oldest| oldest.time);
+    lock(&common.status).log.waiting_since = marks.first_from(LogIndex::ZERO).map(|oldest| oldest.time);
 }
 
 struct Uploader<'a> {
@@ -166,7 +170,7 @@ impl Uploader<'_> {
     /// Whether it is the turn of this member. All turns are in the last quarter of the interval of the oldest change.
     fn is_due(&self, end: Option<&LogFile>) -> bool {
         let (source, interval) = (&self.common.source, self.schedule.interval());
-        let Some(oldest) = lock(&self.common.marks).first_from(0) else {
+        let Some(oldest) = lock(&self.common.marks).first_from(LogIndex::ZERO) else {
             return false;
         };
         let (since, wait) = match (end, source.delay(&self.schedule)) {
@@ -205,7 +209,7 @@ impl Uploader<'_> {
             Relation::Missing => self.begin_chain(Some(end), false),
             // The other members have continued without this one.
             Relation::Ahead if self.is_stopping => {
-                lock(&self.common.marks).set_archived(u64::MAX);
+                lock(&self.common.marks).set_archived(LogIndex::MAX);
                 Ok(self.common.source.has_peers())
             }
             Relation::Ahead if !must_have_it || end.to.index <= shared.raft_status.committed() => Ok(false),
@@ -247,6 +251,11 @@ impl Uploader<'_> {
         }
         backup::check_encryption(end.is_encrypted, &self.common.settings.encrypt_to)?;
         let mut marks = lock(&self.common.marks).of_next_file(&end.to, self.common.source.shared.durable());
+        let is_new = marks.first().is_none_or(|first| first.index > end.to.index);
+        assert!(
+            is_new,
+            "all marks of a new log file come after the end of the archive"
+        );
         // A file that has all waiting marks ends the backlog.
         self.marks_max = self.marks_max.filter(|max| marks.len() > *max);
         marks.truncate(self.marks_max.unwrap_or(usize::MAX));

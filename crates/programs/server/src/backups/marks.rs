@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 
 use backup::{FILE_MARKS_MAX, Mark, Point};
+use types::LogIndex;
 
 /// Three days of seconds with changes, in 10 MB. Later changes share the last mark.
 const MARKS_MAX: usize = 1 << 18;
@@ -14,7 +15,7 @@ const ABSENT_SECONDS_MAX: i64 = 3;
 pub(super) struct Marks {
     waiting: VecDeque<Mark>,
     /// The marks up to this index were dropped.
-    archived: u64,
+    archived: LogIndex,
     /// The time of the last sample at which the member was ready and had a leader.
     connected_at: Option<i64>,
     late_until: i64,
@@ -47,14 +48,14 @@ impl Marks {
     }
 
     /// The first mark at or after an index.
-    pub(super) fn first_from(&self, index: u64) -> Option<Mark> {
+    pub(super) fn first_from(&self, index: LogIndex) -> Option<Mark> {
         self.waiting
             .get(self.waiting.partition_point(|mark| mark.index < index))
             .copied()
     }
 
     /// Drops the marks up to the end of the log archive.
-    pub(super) fn set_archived(&mut self, index: u64) {
+    pub(super) fn set_archived(&mut self, index: LogIndex) {
         self.waiting
             .drain(..self.waiting.partition_point(|mark| mark.index <= index));
         if let Some(first) = self.waiting.front_mut() {
@@ -65,7 +66,7 @@ impl Marks {
     }
 
     /// The marks of the file that follows `from`. Their times never go back, whatever the clocks of the members do.
-    pub(super) fn of_next_file(&self, from: &Point, durable: u64) -> Vec<Mark> {
+    pub(super) fn of_next_file(&self, from: &Point, durable: LogIndex) -> Vec<Mark> {
         let mut time = from.time;
         let marks = self
             .waiting
@@ -86,6 +87,8 @@ impl Marks {
 
 #[cfg(test)]
 mod tests {
+    use types::{Revision, Term};
+
     use super::*;
 
     #[test]
@@ -104,24 +107,24 @@ mod tests {
             marks.observe(
                 Mark {
                     time,
-                    index,
-                    term: 1,
-                    revision: 1,
+                    index: LogIndex(index),
+                    term: Term(1),
+                    revision: Revision(1),
                     is_late: false,
                 },
                 true,
             );
         }
         let from = Point {
-            index: 0,
-            revision: 1,
+            index: LogIndex::ZERO,
+            revision: Revision(1),
             time: 0,
             fingerprint: 0,
         };
         let found: Vec<_> = marks
-            .of_next_file(&from, 6)
+            .of_next_file(&from, LogIndex(6))
             .iter()
-            .map(|mark| (mark.time, mark.index, mark.is_late))
+            .map(|mark| (mark.time, mark.index.0, mark.is_late))
             .collect();
         assert_eq!(
             found,

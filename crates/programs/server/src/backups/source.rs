@@ -9,6 +9,7 @@ use backup::{Cluster, MemberHash, Rules, Schedule, Voter};
 use disk::Disk;
 use member::Shared;
 use rafthttp::Dialer;
+use types::{LogIndex, MemberId, Revision, Term};
 
 use crate::{bootstrap, peer_codec};
 
@@ -70,13 +71,13 @@ impl Source {
         let (own, leader) = (self.shared.member_id, self.shared.raft_status.leader());
         let info = self.shared.cluster_info();
         let ids = info.members.iter().map(|member| member.id);
-        let running: Vec<u64> = ids
+        let running: Vec<MemberId> = ids
             .filter(|id| *id != own && self.shared.active_since(*id).is_some())
             .collect();
-        (leader != 0 && self.shared.is_ready()).then(|| schedule.delay(own, leader, &running))
+        (leader != MemberId::NONE && self.shared.is_ready()).then(|| schedule.delay(own, leader, &running))
     }
 
-    fn own_hash(&self, revision: i64) -> Result<MemberHash, mvcc::Error> {
+    fn own_hash(&self, revision: Revision) -> Result<MemberHash, mvcc::Error> {
         let hash = self.views.load().hash_kv(revision)?;
         let current_revision = hash.current_revision();
         let found = hash.finish(mvcc::Wait::Block)?;
@@ -87,7 +88,7 @@ impl Source {
         })
     }
 
-    fn peer_hash(&self, url: &str, revision: i64) -> Result<MemberHash, String> {
+    fn peer_hash(&self, url: &str, revision: Revision) -> Result<MemberHash, String> {
         let call = peer_codec::hash_call(self.shared.cluster_id, revision, HASH_TIMEOUT);
         let response = bootstrap::send(&self.dialer, url, call)?;
         let found = peer_codec::read_hash(&response);
@@ -108,14 +109,15 @@ impl Cluster for Source {
         let revision = self.views.load().revision;
         wait_until(|| {
             let view = self.views.load();
-            let has_index = mvcc::schema::consistent_index(&view.db).is_ok_and(|(index, _)| index > 0);
+            let has_index =
+                mvcc::schema::consistent_index(&view.db).is_ok_and(|(index, _)| index > LogIndex::ZERO);
             has_index && view.hash().revision() >= revision
         })?;
         let stream = self.views.load().db.stream();
         backup::write_snapshot(stream, to)
     }
 
-    fn fingerprint(&self, index: u64, term: u64) -> Option<u64> {
+    fn fingerprint(&self, index: LogIndex, term: Term) -> Option<u64> {
         let entry = self.wal().read(index, (index, term)).ok()??.next()?.ok()?;
         Some(backup::fingerprint(&entry))
     }
@@ -131,7 +133,7 @@ impl Cluster for Source {
         voters
     }
 
-    fn hash(&self, voter: &Voter, revision: i64) -> Result<MemberHash, String> {
+    fn hash(&self, voter: &Voter, revision: Revision) -> Result<MemberHash, String> {
         if voter.id == self.shared.member_id {
             return self.own_hash(revision).map_err(|error| error.to_string());
         }

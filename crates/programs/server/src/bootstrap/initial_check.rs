@@ -5,18 +5,20 @@
 
 use std::time::Duration;
 
+use api::error::{COMPACTED, FUTURE_REV};
 use gocompat::log::{Log, LogLine};
 use member::{MemberInfo, PeerHash};
 use mvcc::KeyValueHash;
 use rafthttp::HttpResponse;
+use types::MemberId;
 
 use super::join::SendRequest;
-use crate::peer_codec;
+use crate::peer_codec::{self, has_error};
 
 /// The parameters of the comparison.
 pub struct InitialCheck<'a> {
     /// The ID of this member.
-    pub own: u64,
+    pub own: MemberId,
     pub cluster_id: u64,
     /// The hash of this member's store.
     pub hash: KeyValueHash,
@@ -118,10 +120,9 @@ impl InitialCheck<'_> {
 
 /// Explains an error response to the operator.
 fn refusal_of(response: &HttpResponse) -> Option<&'static str> {
-    let text = String::from_utf8_lossy(&response.body);
     match response.status {
-        400 if text.contains("is a future revision") => Some("cannot fetch hash from slow remote peer"),
-        400 if text.contains("has been compacted") => {
+        400 if has_error(response, &FUTURE_REV) => Some("cannot fetch hash from slow remote peer"),
+        400 if has_error(response, &COMPACTED) => {
             Some("cannot fetch hash from remote peer; local member is behind")
         }
         412 => Some("cluster ID mismatch"),

@@ -11,6 +11,7 @@ use api::version::{MIN_CLUSTER_VERSION, Version};
 use gocompat::log::{Log, LogLine};
 use member::{InitialMember, Join};
 use rafthttp::{Call, HttpResponse};
+use types::MemberId;
 
 use super::same_urls::{Resolver, same_urls};
 use crate::peer_codec;
@@ -24,7 +25,7 @@ const DOWNGRADE_MAX: Duration = Duration::from_secs(2);
 /// BootstrapTimeoutEffective).
 const BOOTSTRAPPED_MAX: Duration = Duration::from_secs(1);
 
-fn already_bootstrapped(id: u64) -> String {
+fn already_bootstrapped(id: MemberId) -> String {
     format!(
         "member {id:x} has already been bootstrapped, but its data directory is empty: check --data-dir, or, if its data is \
          lost, start it with --join and the client URLs of the other members"
@@ -204,7 +205,7 @@ impl Bootstrap<'_> {
         members: &[member::MemberInfo],
         resolver: &dyn Resolver,
         log: &dyn Log,
-    ) -> Result<Option<u64>, String> {
+    ) -> Result<Option<MemberId>, String> {
         if members.len() != self.cluster.len() {
             return Err("member count is unequal".to_owned());
         }
@@ -253,7 +254,7 @@ impl Bootstrap<'_> {
         &self,
         send: SendRequest<'_>,
         members: &[member::MemberInfo],
-        own: Option<u64>,
+        own: Option<MemberId>,
         log: &dyn Log,
     ) -> Option<Version> {
         let is_own = |member: &&member::MemberInfo| own == Some(member.id);
@@ -400,8 +401,8 @@ mod tests {
         let (joined, version) = join_with(&cluster, r#"{"etcdcluster":"3.6.0"}"#, "false").unwrap();
         assert_eq!(version, Version::new(3, 6, 0));
         assert_eq!(joined.cluster_id, 0xc1);
-        let ids: Vec<u64> = joined.members.iter().map(|member| member.id).collect();
-        assert_eq!(ids, [1, 2]);
+        let ids: Vec<MemberId> = joined.members.iter().map(|member| member.id).collect();
+        assert_eq!(ids, [1, 2].map(MemberId));
         // Like in etcd, `--initial-cluster` may use other host names than the cluster, if they have the same
         // addresses.
         let renamed = [member("a", "http://a:1"), member("b", "http://also-b:1")];
@@ -471,7 +472,8 @@ mod tests {
         let knows = |clients: &'static str| {
             move |_: &str, _: Call| {
                 Ok(ok_response(&format!(
-                    r#"[{{"id":{own},"peerURLs":["http://b:1"]{clients}}}]"#
+                    r#"[{{"id":{},"peerURLs":["http://b:1"]{clients}}}]"#,
+                    own.0
                 )))
             }
         };

@@ -18,6 +18,7 @@ use listener::descriptors::TooLow;
 use logging::Log;
 use member::{Config, InitialMember, Member};
 use rafthttp::{Call, Dialer, HttpResponse, call_and_wait};
+use types::Revision;
 
 use crate::accept::listen::ListenError;
 use initial_check::InitialCheck;
@@ -218,7 +219,7 @@ pub fn before_serving(opened: &Member, config: &Config, dialer: &Dialer, log: &L
     let own = opened.shared.member_id;
     let failed = |error: mvcc::Error| format!("{own:x} failed to fetch hash ({error})");
     let view = opened.views.load();
-    let hash = view.hash_kv(0).map_err(failed)?;
+    let hash = view.hash_kv(Revision::ZERO).map_err(failed)?;
     let check = InitialCheck {
         own,
         cluster_id: opened.shared.cluster_id,

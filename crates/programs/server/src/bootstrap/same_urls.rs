@@ -158,7 +158,8 @@ fn resolve_one(url: &Url, resolver: &dyn Resolver, log: &dyn Log) -> Result<Stri
     }
 }
 
-fn text_of((scheme, address): &Endpoint) -> String {
+fn text_of(endpoint: &Endpoint) -> String {
+    let (scheme, address) = endpoint;
     let scheme = match scheme {
         Scheme::Http => "http",
         Scheme::Https => "https",

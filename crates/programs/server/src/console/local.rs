@@ -13,6 +13,7 @@ use member::MemberInfo;
 use mutex::lock;
 use state_machine::OpKind;
 use tokio::sync::{mpsc, oneshot};
+use types::MemberId;
 
 use crate::clock::unix_ms;
 use crate::front_thread::Common;
@@ -74,7 +75,7 @@ impl Member for Local {
         recent.map(|last| last.facts.clone())
     }
 
-    fn clock_of(&self, id: u64) -> Option<doctor::ClockOffset> {
+    fn clock_of(&self, id: MemberId) -> Option<doctor::ClockOffset> {
         match id == self.shared().member_id {
             true => Some(doctor::ClockOffset::default()),
             false => self.common.metrics.network.clock_of(id),

@@ -42,6 +42,10 @@ impl Mailbox {
 
     /// Swaps the queued messages with `into`, which must be empty. The caller reuses its capacity.
     pub fn take(&self, into: &mut Vec<FromMember>) {
+        assert!(
+            into.is_empty(),
+            "a front thread handles all its messages before it takes more"
+        );
         std::mem::swap(&mut *lock(&self.messages), into);
     }
 

@@ -187,8 +187,8 @@ impl Driver {
 
     /// Sets the connections to other members. Until then all of them count as unreachable.
     pub fn connect(&self, transport: Transport) {
-        // This is called once, so the cell is empty.
-        let _ = self.transport.set(transport);
+        let is_first = self.transport.set(transport).is_ok();
+        assert!(is_first, "a driver has only one transport");
         self.update_transport_members();
     }
 

@@ -48,7 +48,11 @@ impl PeerQueueBudget {
             })
             .sum();
         if bytes > 0 {
-            self.used.fetch_sub(bytes, Ordering::SeqCst);
+            let reserved = self.used.fetch_sub(bytes, Ordering::SeqCst);
+            assert!(
+                bytes <= reserved,
+                "the peer queue releases only bytes that it has reserved"
+            );
         }
     }
 }
@@ -66,9 +70,10 @@ fn weight(message: &Message) -> u64 {
 mod tests {
     use super::*;
     use raft::{Entry, MessageKind};
+    use types::{MemberId, Term};
 
     fn append(bytes: usize) -> Message {
-        let mut message = Message::new(MessageKind::Append, 1, 2, 5);
+        let mut message = Message::new(MessageKind::Append, MemberId(1), MemberId(2), Term(5));
         message.entries.push(Entry {
             data: vec![0; bytes].into(),
             ..Entry::default()
@@ -82,7 +87,7 @@ mod tests {
         let megabyte = append(1 << 20);
         let reserved = (0..1000).take_while(|_| budget.try_reserve(&megabyte)).count();
         assert_eq!(reserved, 127, "the overhead counts as well");
-        let heartbeat = Message::new(MessageKind::Heartbeat, 1, 2, 5);
+        let heartbeat = Message::new(MessageKind::Heartbeat, MemberId(1), MemberId(2), Term(5));
         assert!(budget.try_reserve(&heartbeat), "a small message still fits");
         let mut batch = vec![ToRaft::Tick, ToRaft::Peer(Box::new(heartbeat))];
         batch.extend((0..reserved).map(|_| ToRaft::Peer(Box::new(megabyte.clone()))));

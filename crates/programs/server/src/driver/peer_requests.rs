@@ -9,6 +9,7 @@ use std::time::Duration;
 use api::url::Url;
 use member::{LeaderRequest, LeaderResponse, PeerHashResponse, Router, ToApply};
 use rafthttp::{Call, HttpResponse, Purpose};
+use types::{MemberId, Revision};
 
 use super::Driver;
 use crate::peer_codec;
@@ -22,7 +23,7 @@ type Done<T> = Box<dyn FnOnce(Option<T>) + Send>;
 /// Sends a request to the leader on behalf of a client of this member.
 pub fn send_leader_request(
     driver: &Arc<Driver>,
-    leader: u64,
+    leader: MemberId,
     id: u64,
     request: LeaderRequest,
     auth_token: Option<String>,
@@ -62,7 +63,13 @@ pub fn send_leader_request(
 }
 
 /// Requests the hash of another member's store.
-pub fn send_hash_request(driver: &Arc<Driver>, cluster_id: u64, from: u64, revision: i64, timeout: Duration) {
+pub fn send_hash_request(
+    driver: &Arc<Driver>,
+    cluster_id: u64,
+    from: MemberId,
+    revision: Revision,
+    timeout: Duration,
+) {
     let call = peer_codec::hash_call(cluster_id, revision, timeout);
     let driver_of_done = driver.clone();
     let done = move |hash| {
@@ -78,7 +85,7 @@ pub fn send_hash_request(driver: &Arc<Driver>, cluster_id: u64, from: u64, revis
     );
 }
 
-fn urls_of(driver: &Driver, id: u64) -> VecDeque<Url> {
+fn urls_of(driver: &Driver, id: MemberId) -> VecDeque<Url> {
     driver
         .transport()
         .map(|transport| transport.urls_of(id))

@@ -44,7 +44,8 @@ impl<S, M> Stage<S, M> {
 
     /// Installs the stage, which can run from now on.
     pub fn install(&self, stage: S) {
-        lock(&self.body).stage = Some(stage);
+        let previous = lock(&self.body).stage.replace(stage);
+        assert!(previous.is_none(), "a stage is installed only once");
         self.busy.store(false, Ordering::SeqCst);
     }
 
@@ -91,7 +92,8 @@ impl<S, M> Stage<S, M> {
                 }
                 body.batch.clear();
             }
-            self.busy.store(false, Ordering::SeqCst);
+            let was_busy = self.busy.swap(false, Ordering::SeqCst);
+            assert!(was_busy, "a stage runs on one thread at a time");
         }
         ran
     }

@@ -10,7 +10,7 @@ use api::method::Method;
 use bytes::Bytes;
 use member::frontend::{Context, PeerRequest, Pieces, StreamPoll, Token};
 
-use super::{Front, Owner};
+use super::{Front, Owner, Started};
 
 #[derive(Default)]
 struct Waiter {
@@ -31,7 +31,8 @@ impl Waiter {
 
 impl Owner for Waiter {
     fn reply(&self, _slot: usize, _token: Token, result: Result<Bytes, Status>) {
-        *self.response.borrow_mut() = Some(result);
+        let previous = self.response.replace(Some(result));
+        assert!(previous.is_none(), "a call is finished at most once");
         self.notify();
     }
 
@@ -90,12 +91,12 @@ pub async fn peer(front: &Front, call: PeerRequest, context: Context) -> Result<
 async fn wait_for_response(
     front: &Front,
     waiter: &Rc<Waiter>,
-    start: impl FnOnce(&Rc<dyn Owner>) -> Result<Result<Bytes, Status>, Token>,
+    start: impl FnOnce(&Rc<dyn Owner>) -> Started,
 ) -> Result<Bytes, Status> {
     let owner: Rc<dyn Owner> = waiter.clone();
     let token = match start(&owner) {
-        Ok(result) => return result,
-        Err(token) => token,
+        Started::Done(result) => return result,
+        Started::Pending(token) => token,
     };
     let mut pending = Pending {
         front,

@@ -47,7 +47,8 @@ impl Front {
         sender: Option<&Sender>,
         call: &MeasuredCall,
         result: &Result<Bytes, Status>,
-        (path, end): (Path, Instant),
+        path: Path,
+        end: Instant,
         streamed_bytes: usize,
     ) {
         if let (Some(recorder), Some(sender)) = (&self.recorder, sender) {
@@ -75,7 +76,7 @@ impl Front {
         };
         if let (Some(call), Some(sender)) = (call, &waiting.sender) {
             let result = end.cloned().unwrap_or(Err(CANCELED)).map(|()| Bytes::new());
-            self.count(Some(sender), call, &result, (Path::Other, self.now()), bytes);
+            self.count(Some(sender), call, &result, Path::Other, self.now(), bytes);
         }
     }
 

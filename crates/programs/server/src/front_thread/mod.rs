@@ -52,6 +52,14 @@ pub trait Owner {
     }
 }
 
+/// The state of a unary call right after its start.
+pub enum Started {
+    /// The encoded response, or an error.
+    Done(Result<Bytes, Status>),
+    /// The [`Owner`] will receive the response with this token.
+    Pending(Token),
+}
+
 /// The state that all front threads share.
 pub struct Common {
     pub config: Config,
@@ -268,8 +276,7 @@ impl Front {
         self.waiting.borrow_mut().remove(token);
     }
 
-    /// Starts a unary call. Returns `Ok` with the response if it is there at once, else `Err` with the token to
-    /// which the response will come.
+    /// Starts a unary call.
     pub fn call(
         &self,
         owner: &Rc<dyn Owner>,
@@ -277,7 +284,7 @@ impl Front {
         method: Method,
         message: Bytes,
         context: Context,
-    ) -> Result<Result<Bytes, Status>, Token> {
+    ) -> Started {
         let at = self.now();
         let measured = MeasuredCall {
             method,
@@ -294,19 +301,19 @@ impl Front {
         match outcome {
             Outcome::Done(result) => {
                 self.release(token);
-                let ended = match self.record_immediate_response(&measured, &result) {
+                let (path, end) = match self.record_immediate_response(&measured, &result) {
                     Some(end) => (usage_stats::Path::Read(at), end),
                     None => (usage_stats::Path::Other, at),
                 };
-                self.count(sender.as_deref(), &measured, &result, ended, 0);
-                Ok(result)
+                self.count(sender.as_deref(), &measured, &result, path, end, 0);
+                Started::Done(result)
             }
             Outcome::Pending => {
                 if let Some(waiting) = self.waiting.borrow_mut().get_mut(token) {
                     waiting.sender = sender;
                 }
                 self.mailbox.notify();
-                Err(token)
+                Started::Pending(token)
             }
         }
     }
@@ -318,7 +325,7 @@ impl Front {
         slot: usize,
         call: PeerRequest,
         context: Context,
-    ) -> Result<Result<Bytes, Status>, Token> {
+    ) -> Started {
         let token = self.admit(owner, slot, None);
         let outcome = self
             .frontend
@@ -327,11 +334,11 @@ impl Front {
         match outcome {
             Outcome::Done(result) => {
                 self.release(token);
-                Ok(result)
+                Started::Done(result)
             }
             Outcome::Pending => {
                 self.mailbox.notify();
-                Err(token)
+                Started::Pending(token)
             }
         }
     }

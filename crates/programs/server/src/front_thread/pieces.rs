@@ -11,8 +11,8 @@ use super::Front;
 const MOVE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a response may keep an old view after a compaction of its revision.
 const COMPACTED_MAX: Duration = Duration::from_secs(60);
-/// How long a response may wait for its client and keep its permit: at first, in addition for each piece, and at most. A
-/// client that accepts less than about 25 MB/s therefore delays no other read for long.
+/// A token bucket for time spent waiting on the client: 50 ms at first, 10 ms more per chunk, 250 ms at most. When it is
+/// empty, the response gives up its permit, so a client slower than about 25 MB/s delays no other read for long.
 const WAIT_CREDIT_FIRST: Duration = Duration::from_millis(50);
 const WAIT_CREDIT_PER_PIECE: Duration = Duration::from_millis(10);
 const WAIT_CREDIT_MAX: Duration = MOVE_INTERVAL;

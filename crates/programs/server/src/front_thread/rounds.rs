@@ -75,7 +75,8 @@ impl Front {
         result: &Result<Bytes, Status>,
         omitted_bytes: usize,
         ending: Ending,
-        (round, end): (Instant, Instant),
+        round: Instant,
+        end: Instant,
     ) -> Option<Waiting> {
         let waiting = self.waiting.borrow_mut().remove(token)?;
         if let Some(measured) = &waiting.call {
@@ -91,7 +92,8 @@ impl Front {
                 waiting.sender.as_deref(),
                 measured,
                 result,
-                (path, end),
+                path,
+                end,
                 omitted_bytes,
             );
         }
@@ -120,7 +122,7 @@ impl Front {
                 } => {
                     // Read the clock once for all responses of a round.
                     let end = *answered_at.get_or_insert_with(|| self.now());
-                    if let Some(waiting) = self.end_call(token, &result, 0, ending, (now, end)) {
+                    if let Some(waiting) = self.end_call(token, &result, 0, ending, now, end) {
                         waiting
                             .owner
                             .reply(waiting.slot, token, result.map(freed_in_background));
@@ -133,7 +135,7 @@ impl Front {
                 } => {
                     let (result, omitted) = (Ok(outline.clone()), pieces.total_bytes() - outline.len());
                     if let Some(waiting) =
-                        self.end_call(token, &result, omitted, Ending::Read, (now, self.now()))
+                        self.end_call(token, &result, omitted, Ending::Read, now, self.now())
                     {
                         waiting
                             .owner

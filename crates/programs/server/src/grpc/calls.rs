@@ -25,7 +25,7 @@ use super::ready_calls::ReadyCalls;
 use super::sender::Sender;
 use super::trace::CallTrace;
 use super::{http_calls, pieces, stats};
-use crate::front_thread::{Front, Owner, RequestMemory, counting};
+use crate::front_thread::{Front, Owner, RequestMemory, Started, counting};
 use crate::http::{HttpRoutes, SharedConnection};
 use crate::metrics::UNKNOWN_VERSION;
 use crate::services::health;
@@ -344,12 +344,13 @@ impl Calls {
     fn call(&mut self, slot: usize, message: Bytes) {
         let call = &mut self.slots[slot];
         self.front.metrics().received(call.route, message.len());
+        assert!(call.message.is_none(), "a unary call is started at most once");
         call.message = Some(message.clone());
         if let Some(trace) = call.trace.get_mut() {
             trace.request(call.route, &message);
         }
-        let result = match call.route {
-            Route::Health(method) => Ok(health::respond(method, message, self.front.is_serving())),
+        let started = match call.route {
+            Route::Health(method) => Started::Done(health::respond(method, message, self.front.is_serving())),
             Route::Member(method) => {
                 let owner: Rc<dyn Owner> = self.events.clone();
                 let mut context = call.context.clone();
@@ -362,9 +363,9 @@ impl Calls {
                 return self.run_recipe(slot);
             }
         };
-        match result {
-            Ok(result) => self.finish_unary(slot, result),
-            Err(token) => {
+        match started {
+            Started::Done(result) => self.finish_unary(slot, result),
+            Started::Pending(token) => {
                 call.state = CallState::Waiting(token);
                 self.drop_if_reset(slot);
             }
@@ -494,7 +495,8 @@ impl Calls {
                     level,
                     method,
                     &message,
-                    (result, omitted_bytes),
+                    result,
+                    omitted_bytes,
                     took,
                     remote,
                 );

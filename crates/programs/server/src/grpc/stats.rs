@@ -36,7 +36,8 @@ pub(super) fn log_call(
     level: Level,
     method: Method,
     message: &Bytes,
-    (result, omitted_bytes): (&Result<Bytes, Status>, usize),
+    result: &Result<Bytes, Status>,
+    omitted_bytes: usize,
     took: Duration,
     remote: Option<SocketAddr>,
 ) {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use doctor::{ClockOffset, Listed, Metrics, PageFacts, Scope, Window};
 use serde_json::json;
+use types::MemberId;
 
 use super::metrics_page;
 use crate::front_thread::Common;
@@ -135,7 +136,7 @@ fn facts(common: &Common) -> PageFacts {
         alarms: info
             .alarms
             .iter()
-            .map(|alarm| (alarm.member_id, alarm.alarm))
+            .map(|alarm| (MemberId(alarm.member_id), alarm.alarm))
             .collect(),
         needs_login: state_machine::Shared::of(&common.views.load())
             .is_some_and(|shared| shared.auth.is_enabled()),

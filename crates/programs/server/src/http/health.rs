@@ -10,6 +10,7 @@ use http::{HeaderValue, Request, Response, StatusCode};
 use member::Shared;
 use member::frontend::Context;
 use prost::Message;
+use types::MemberId;
 
 use super::body::{Body, Inbound};
 use super::{method_not_allowed, query, text_response};
@@ -65,7 +66,7 @@ async fn failure(front: &Front, excluded: &[&str], serializable: bool) -> Option
         }
     }
     let shared = &front.common.shared;
-    if !serializable && shared.raft_status.leader() == 0 {
+    if !serializable && shared.raft_status.leader() == MemberId::NONE {
         return Some(match wal_failure(shared) {
             Some(failure) => format!("RAFT NO LEADER: {failure}"),
             None => "RAFT NO LEADER".to_string(),

@@ -9,6 +9,7 @@ use listener::metrics::process::{Process, one, write_go, write_process};
 use listener::metrics::text::{Text, label};
 use member::counters::{Counter, LEASE_TTL_BUCKETS};
 use mutex::lock;
+use types::MemberId;
 
 use crate::front_thread::Common;
 use crate::metrics::calls::{
@@ -65,7 +66,7 @@ fn write_member_state(text: &mut Text, common: &Common) {
         0 => 2 << 30,
         given => given.max(0),
     };
-    text.gauge("etcd_server_has_leader", "Whether a leader is known.", u8::from(leader != 0));
+    text.gauge("etcd_server_has_leader", "Whether a leader is known.", u8::from(leader != MemberId::NONE));
     text.gauge("mainstay_disk_full", "Whether a disk is full, so that the member refuses writes.", u8::from(raft_status.a_disk_is_full()));
     text.gauge("etcd_server_is_leader", "Whether this member is the leader.", u8::from(leader == shared.member_id));
     text.gauge("etcd_server_is_learner", "Whether this member is a learner.", u8::from(raft_status.is_learner()));

@@ -17,6 +17,7 @@ use member::LeaderRequest;
 use member::frontend::{Context, Credentials, PeerRequest};
 use prost::Message;
 use rafthttp::{HttpRequest, HttpResponse, Responder};
+use types::{LeaseId, MemberId};
 
 use super::info::version_text;
 use crate::front_thread::{Front, call};
@@ -174,7 +175,9 @@ async fn lease(front: &Front, request: &HttpRequest) -> Option<HttpResponse> {
         let Ok(renewal) = LeaseKeepAliveRequest::decode(request.body.clone()) else {
             return unreadable;
         };
-        LeaderRequest::Renew { lease: renewal.id }
+        LeaderRequest::Renew {
+            lease: LeaseId(renewal.id),
+        }
     } else {
         let Ok(query) = LeaseInternalRequest::decode(request.body.clone()) else {
             return unreadable;
@@ -182,7 +185,7 @@ async fn lease(front: &Front, request: &HttpRequest) -> Option<HttpResponse> {
         // etcd's handler panics if this field is missing, which closes the connection.
         let query = query.lease_time_to_live_request?;
         LeaderRequest::TimeToLive {
-            lease: query.id,
+            lease: LeaseId(query.id),
             keys: query.keys,
         }
     };
@@ -214,7 +217,7 @@ async fn promote(front: &Front, request: &HttpRequest) -> HttpResponse {
         return wrong_method("POST");
     }
     let id = &request.path[PROMOTE.len()..];
-    let Ok(member) = id.parse::<u64>() else {
+    let Ok(member) = id.parse().map(MemberId) else {
         return HttpResponse::error(404, &format!("member {id} not found in cluster"));
     };
     let token = request.header("authorization");
@@ -233,7 +236,7 @@ async fn promote(front: &Front, request: &HttpRequest) -> HttpResponse {
             let members: Vec<member::MemberInfo> = members
                 .into_iter()
                 .map(|member| member::MemberInfo {
-                    id: member.id,
+                    id: MemberId(member.id),
                     name: member.name,
                     peer_urls: member.peer_ur_ls,
                     client_urls: member.client_ur_ls,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use backup::{Catalog, Error, State};
 use listener::metrics::process::one;
 use listener::metrics::text::Text;
+use types::{LogIndex, Revision};
 
 #[derive(Default)]
 pub struct Status {
@@ -28,8 +29,8 @@ pub struct Status {
 pub struct LogStatus {
     /// `None` without a log archive.
     pub interval: Option<Duration>,
-    pub index: u64,
-    pub revision: i64,
+    pub index: LogIndex,
+    pub revision: Revision,
     /// The time of the oldest change that is not in the target.
     pub waiting_since: Option<i64>,
     pub uploaded_bytes: u64,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use api::error::{Code, Status};
+use api::error::{self, Code, Status};
 use api::method::{Method, Shape};
 use bytes::Bytes;
 use listener::route::HealthMethod;
@@ -123,25 +123,28 @@ impl RequestKind {
 /// Reasons why a learner is not promoted: the error that the client gets, and the label in
 /// `etcd_server_learner_promote_failures` (server/etcdserver/errors, membership/errors.go). The last one stands for
 /// all other errors.
-pub const NOT_PROMOTED: [(&str, &str); 9] = [
-    ("etcdserver: member not found", "membership: ID not found"),
+pub static NOT_PROMOTED: [(Option<Status>, &str); 9] = [
+    (Some(error::MEMBER_NOT_FOUND), "membership: ID not found"),
     (
-        "etcdserver: can only promote a learner member",
+        Some(error::MEMBER_NOT_LEARNER),
         "membership: can only promote a learner member",
     ),
     (
-        "etcdserver: can only promote a learner member which is in sync with leader",
+        Some(error::LEARNER_NOT_READY),
         "etcdserver: can only promote a learner member which is in sync with leader",
     ),
     (
-        "etcdserver: re-configuration failed due to not enough started members",
+        Some(error::MEMBER_NOT_ENOUGH_STARTED),
         "etcdserver: re-configuration failed due to not enough started members",
     ),
-    ("etcdserver: unhealthy cluster", "etcdserver: unhealthy cluster"),
-    ("etcdserver: request timed out", "etcdserver: request timed out"),
-    ("etcdserver: server stopped", "etcdserver: server stopped"),
-    ("context deadline exceeded", "context deadline exceeded"),
-    ("", "other"),
+    (Some(error::UNHEALTHY), "etcdserver: unhealthy cluster"),
+    (Some(error::TIMEOUT), "etcdserver: request timed out"),
+    (Some(error::STOPPED), "etcdserver: server stopped"),
+    (
+        Some(listener::status::DEADLINE_EXCEEDED),
+        "context deadline exceeded",
+    ),
+    (None, "other"),
 ];
 
 /// The counters of one method.
@@ -253,7 +256,9 @@ impl FrontMetrics {
             Err(_) => {}
         }
         if let (Route::Member(Method::MemberPromote), Err(status)) = (route, result) {
-            let known = NOT_PROMOTED.iter().position(|(text, _)| *text == status.message);
+            let known = NOT_PROMOTED
+                .iter()
+                .position(|(error, _)| error.as_ref() == Some(status));
             self.not_promoted[known.unwrap_or(NOT_PROMOTED.len() - 1)].add(1);
         }
     }

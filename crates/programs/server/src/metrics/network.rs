@@ -8,6 +8,7 @@ use doctor::ClockOffset;
 use listener::metrics::text::{Text, label};
 use mutex::lock;
 use rafthttp::Count;
+use types::MemberId;
 
 use super::histogram::{Bounds, Histogram, SNAPSHOT, SNAPSHOT_DB, USUAL, write_member};
 
@@ -76,9 +77,9 @@ const SPANS: [(Spans, &str, &str, &str, Bounds); 3] = [
 #[derive(Debug, Default)]
 pub struct NetworkMetrics {
     numbers: Mutex<BTreeMap<(Family, Label), i64>>,
-    spans: Mutex<BTreeMap<(Spans, u64), Histogram>>,
+    spans: Mutex<BTreeMap<(Spans, MemberId), Histogram>>,
     /// The clocks of the peers at their last probes.
-    clocks: Mutex<BTreeMap<u64, ClockOffset>>,
+    clocks: Mutex<BTreeMap<MemberId, ClockOffset>>,
     /// Durations of data file transfers.
     files: Files,
 }
@@ -103,7 +104,7 @@ impl Default for Files {
 /// The member or address of a counter.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Label {
-    Member(u64),
+    Member(MemberId),
     Other(String),
 }
 
@@ -153,7 +154,7 @@ impl NetworkMetrics {
     }
 
     /// The offset of a peer's clock. `None` until a probe has succeeded.
-    pub fn clock_of(&self, id: u64) -> Option<ClockOffset> {
+    pub fn clock_of(&self, id: MemberId) -> Option<ClockOffset> {
         lock(&self.clocks).get(&id).copied()
     }
 
@@ -179,7 +180,7 @@ impl NetworkMetrics {
         self.add(Family::ReceivedFailures, Label::Other(from), 1);
     }
 
-    fn observe(&self, spans: Spans, bounds: Bounds, id: u64, span: Duration) {
+    fn observe(&self, spans: Spans, bounds: Bounds, id: MemberId, span: Duration) {
         let mut all = lock(&self.spans);
         let histogram = all.entry((spans, id)).or_insert_with(|| Histogram::new(bounds));
         histogram.observe(span);
@@ -200,7 +201,7 @@ impl NetworkMetrics {
     }
 
     /// Writes all families. `own` is the ID of this member.
-    pub fn write(&self, text: &mut Text, own: u64) {
+    pub fn write(&self, text: &mut Text, own: MemberId) {
         let numbers = lock(&self.numbers);
         for (family, name, kind, label_name, help) in FAMILIES {
             let name = format!("etcd_network_{name}");
@@ -236,23 +237,23 @@ mod tests {
     fn families_have_the_names_and_labels_of_etcd() {
         let metrics = NetworkMetrics::default();
         let mut text = Text::default();
-        metrics.write(&mut text, 0x1a);
+        metrics.write(&mut text, MemberId(0x1a));
         assert_eq!(text.finish(), "", "a single member has no traffic");
         for count in [
-            Count::Active(0xb, true),
-            Count::Active(0xc, true),
-            Count::Active(0xc, false),
-            Count::Disconnected(0xc),
-            Count::Sent(0xb, 10),
-            Count::Sent(0xb, 5),
+            Count::Active(MemberId(0xb), true),
+            Count::Active(MemberId(0xc), true),
+            Count::Active(MemberId(0xc), false),
+            Count::Disconnected(MemberId(0xc)),
+            Count::Sent(MemberId(0xb), 10),
+            Count::Sent(MemberId(0xb), 5),
             Count::ReceiveFailed("127.0.0.1:1".into()),
             Count::SnapshotReceiveFailed(None),
-            Count::RoundTrip(0xb, Duration::from_micros(150)),
+            Count::RoundTrip(MemberId(0xb), Duration::from_micros(150)),
         ] {
             metrics.count(count);
         }
         let mut text = Text::default();
-        metrics.write(&mut text, 0x1a);
+        metrics.write(&mut text, MemberId(0x1a));
         let text = text.finish();
         for line in [
             "etcd_network_active_peers{Local=\"1a\",Remote=\"b\"} 1",

@@ -22,6 +22,7 @@ use rafthttp::{Count, Dialer, HttpRequest, Options, RaftHandler, Responder, Tran
 use tls::ClientSide;
 use tokio::sync::mpsc::WeakUnboundedSender;
 use tokio::task::spawn_local;
+use types::MemberId;
 
 use crate::accept::{CommandSender, FrontCommand};
 use crate::clock::Clock;
@@ -39,7 +40,7 @@ pub struct Peers {
     /// The front thread that answers other members. The sender is weak, so that the thread can end.
     front: WeakUnboundedSender<FrontCommand>,
     /// The connected members, and since when each is connected.
-    active: Mutex<BTreeMap<u64, Instant>>,
+    active: Mutex<BTreeMap<MemberId, Instant>>,
     /// The removal of this member has been logged.
     is_leaving: AtomicBool,
 }
@@ -151,7 +152,7 @@ impl RaftHandler for Peers {
         }
     }
 
-    fn unreachable(&self, id: u64) {
+    fn unreachable(&self, id: MemberId) {
         self.tell(ToRaft::Unreachable { id });
     }
 
@@ -159,7 +160,7 @@ impl RaftHandler for Peers {
         self.tell(ToRaft::Unsent(Box::new(proposal)));
     }
 
-    fn snapshot_sent(&self, id: u64, arrived: bool) {
+    fn snapshot_sent(&self, id: MemberId, arrived: bool) {
         self.tell(ToRaft::SnapshotSent { id, arrived });
     }
 
@@ -172,7 +173,7 @@ impl RaftHandler for Peers {
         Ok(())
     }
 
-    fn is_removed(&self, id: u64) -> bool {
+    fn is_removed(&self, id: MemberId) -> bool {
         self.options
             .shared
             .cluster_info()

@@ -13,6 +13,7 @@ use member::{Router, ToApply};
 use mutex::lock;
 use rafthttp::{Call, HttpResponse, TransportTask};
 use serde_json::Value;
+use types::{MemberId, Term};
 
 use super::Peers;
 use crate::driver::Driver;
@@ -25,7 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Term, leader and members. A change starts the next round at once.
-type ClusterState = (u64, u64, Vec<u64>);
+type ClusterState = (Term, MemberId, Vec<MemberId>);
 
 /// The task for the transport's thread.
 pub fn task(peers: Arc<Peers>) -> TransportTask {
@@ -40,7 +41,7 @@ pub fn task(peers: Arc<Peers>) -> TransportTask {
                 let shared = &peers.options.shared;
                 let (term, leader) = (shared.raft_status.term(), shared.raft_status.leader());
                 let cluster_info = shared.cluster_info();
-                let members: Vec<u64> = cluster_info.members.iter().map(|member| member.id).collect();
+                let members: Vec<MemberId> = cluster_info.members.iter().map(|member| member.id).collect();
                 if leader != shared.member_id || members.len() < 2 {
                     last_round = None;
                     continue;
@@ -60,7 +61,7 @@ pub fn task(peers: Arc<Peers>) -> TransportTask {
 
 /// The responses of a round, and the number of missing ones.
 struct Round {
-    versions: BTreeMap<u64, Version>,
+    versions: BTreeMap<MemberId, Version>,
     missing: usize,
 }
 
@@ -69,7 +70,7 @@ fn request_versions(driver: &Arc<Driver>, peers: &Peers) {
         return;
     };
     let cluster_info = peers.options.shared.cluster_info();
-    let others: Vec<(u64, Vec<Url>)> = cluster_info
+    let others: Vec<(MemberId, Vec<Url>)> = cluster_info
         .members
         .iter()
         .filter(|member| member.id != peers.options.shared.member_id)
@@ -108,7 +109,7 @@ fn request_versions(driver: &Arc<Driver>, peers: &Peers) {
 struct VersionRequest {
     driver: Weak<Driver>,
     log: Log,
-    id: u64,
+    id: MemberId,
 }
 
 type Done = Box<dyn FnOnce(Option<Version>) + Send>;

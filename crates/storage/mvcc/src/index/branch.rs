@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use types::Revision;
+
 use super::leaf::{Leaf, common_len};
 use super::{End, KeyInfo, KeyRange, Totals};
 use crate::Rev;
@@ -265,7 +267,7 @@ pub(super) fn visit(
     node: &Node,
     totals: Totals,
     range: KeyRange<'_>,
-    at: i64,
+    at: Revision,
     found: &mut impl FnMut(&[u8], &KeyInfo) -> bool,
 ) -> bool {
     if totals.live == 0 && totals.newest <= at {
@@ -312,7 +314,7 @@ pub(super) fn count(
     node: &Node,
     totals: Totals,
     range: KeyRange<'_>,
-    at: i64,
+    at: Revision,
     left_open: bool,
     right_open: bool,
 ) -> u64 {
@@ -361,7 +363,7 @@ pub(super) fn walk(
     node: &Node,
     totals: Totals,
     range: KeyRange<'_>,
-    newer_than: i64,
+    newer_than: Revision,
     left: &mut usize,
 ) -> bool {
     if totals.newest <= newer_than {
@@ -393,7 +395,7 @@ pub(super) fn walk(
 pub(super) fn visit_kept(
     node: &Node,
     from: &[u8],
-    at: i64,
+    at: Revision,
     budget: &mut usize,
     kept: &mut impl FnMut(Rev, bool),
 ) -> Option<Vec<u8>> {
@@ -420,7 +422,12 @@ pub(super) fn visit_kept(
 }
 
 /// See [`super::KeyIndex::compact`].
-pub(super) fn compact(node: &mut Arc<Node>, from: &[u8], at: i64, budget: &mut usize) -> Option<Vec<u8>> {
+pub(super) fn compact(
+    node: &mut Arc<Node>,
+    from: &[u8],
+    at: Revision,
+    budget: &mut usize,
+) -> Option<Vec<u8>> {
     if node.totals().compactable == 0 {
         return None;
     }

@@ -6,6 +6,8 @@
 
 use std::sync::Arc;
 
+use types::Revision;
+
 use super::KeyIndex;
 use super::branch::{Branch, Node, separator};
 use super::leaf::{FirstRevision, LEAF_KEYS_MAX, Leaf};
@@ -19,9 +21,9 @@ const BRANCH_FILL: usize = 20;
 /// The fields of a row in the bucket `key` that the index needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Row {
-    pub main: i64,
+    pub main: Revision,
     pub sub: u32,
-    pub create: i64,
+    pub create: Revision,
     pub version: i64,
     pub leased: bool,
     pub tombstone: bool,
@@ -103,7 +105,7 @@ fn restore(leaf: &mut Leaf, position: Result<usize, usize>, key: &[u8], row: Row
         Err(position) => {
             // The revisions before this tombstone are compacted, so it is the only one of its generation.
             let (create, version) = if row.tombstone {
-                (0, 1)
+                (Revision::ZERO, 1)
             } else {
                 (row.create, row.version)
             };

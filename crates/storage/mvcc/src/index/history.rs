@@ -13,9 +13,11 @@
 
 use std::sync::Arc;
 
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
+use types::Revision;
+
 use super::KeyInfo;
 use crate::Rev;
-use crate::record::{put_varint, take_varint, varint_len};
 
 /// The space for revisions in a chunk. The longest revision takes 35 bytes.
 const CHUNK_BYTES: usize = 55;
@@ -24,9 +26,9 @@ const CHUNK_BYTES: usize = 55;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct KeyRevision {
     /// The main revision.
-    pub main: i64,
+    pub main: Revision,
     /// The main revision of the put that created the key.
-    pub create: i64,
+    pub create: Revision,
     /// Twice the version, plus 1 for a tombstone.
     version: u64,
     /// The sub revision.
@@ -34,7 +36,7 @@ pub(super) struct KeyRevision {
 }
 
 impl KeyRevision {
-    pub(super) fn new(rev: (i64, u32), create: i64, version: i64, tombstone: bool) -> KeyRevision {
+    pub(super) fn new(rev: (Revision, u32), create: Revision, version: i64, tombstone: bool) -> KeyRevision {
         KeyRevision {
             main: rev.0,
             sub: rev.1,
@@ -63,7 +65,7 @@ impl KeyRevision {
     }
 
     /// Whether a compaction at `at` keeps this revision, if it is the newest one up to `at`.
-    pub(super) fn is_kept_at(&self, at: i64) -> bool {
+    pub(super) fn is_kept_at(&self, at: Revision) -> bool {
         // Since 3.5.16, etcd keeps a tombstone at exactly the compact revision (server/storage/mvcc/key_index.go).
         !self.is_tombstone() || self.main == at
     }
@@ -79,7 +81,7 @@ pub(super) struct History {
 #[derive(Clone, Debug)]
 struct Chunk {
     /// The main revision of the first and oldest revision.
-    first_main: i64,
+    first_main: Revision,
     bytes: [u8; CHUNK_BYTES],
     len: u8,
     older: Option<Arc<Chunk>>,
@@ -100,7 +102,7 @@ impl History {
     }
 
     /// The newest revision at or below `at`.
-    pub(super) fn find(&self, at: i64) -> Option<KeyRevision> {
+    pub(super) fn find(&self, at: Revision) -> Option<KeyRevision> {
         if self.newest.main <= at {
             return Some(self.newest);
         }
@@ -118,7 +120,7 @@ impl History {
     }
 
     /// Removes the revisions that a compaction at `at` removes. Returns `false` if none is left.
-    pub(super) fn compact(&mut self, at: i64) -> bool {
+    pub(super) fn compact(&mut self, at: Revision) -> bool {
         if self.newest.main <= at {
             self.older = None;
             return self.newest.is_kept_at(at);
@@ -181,17 +183,19 @@ impl Chunk {
         let follows = revision.create == previous.create && revision.version == previous.version + 2;
         // A damaged data file may have any create revision, so the differences wrap.
         let numbers = [
-            revision.main.wrapping_sub(previous.main) as u64,
+            revision.main.0.wrapping_sub(previous.main.0) as u64,
             u64::from(revision.sub) * 2 + u64::from(!follows),
-            revision.main.wrapping_sub(revision.create) as u64,
+            revision.main.0.wrapping_sub(revision.create.0) as u64,
             revision.version,
         ];
         let numbers = &numbers[..if follows { 2 } else { 4 }];
-        let len: usize = numbers.iter().map(|number| varint_len(*number)).sum();
+        let len: usize = numbers.iter().map(|number| encoded_len_varint(*number)).sum();
         let Some(mut space) = self.bytes[usize::from(self.len)..].get_mut(..len) else {
             return false;
         };
-        numbers.iter().for_each(|number| put_varint(&mut space, *number));
+        numbers
+            .iter()
+            .for_each(|number| encode_varint(*number, &mut space));
         self.len += len as u8;
         true
     }
@@ -200,13 +204,27 @@ impl Chunk {
     fn revisions(&self) -> impl Iterator<Item = KeyRevision> {
         let (mut rest, mut revision) = (&self.bytes[..usize::from(self.len)], self.origin());
         std::iter::from_fn(move || {
-            revision.main = revision.main.wrapping_add(take_varint(&mut rest)? as i64);
-            let sub = take_varint(&mut rest)?;
+            // Checked first, because prost allocates memory for each error.
+            if rest.is_empty() {
+                return None;
+            }
+            revision.main = Revision(
+                revision
+                    .main
+                    .0
+                    .wrapping_add(decode_varint(&mut rest).ok()? as i64),
+            );
+            let sub = decode_varint(&mut rest).ok()?;
             revision.sub = (sub / 2) as u32;
             revision.version += 2;
             if sub % 2 == 1 {
-                revision.create = revision.main.wrapping_sub(take_varint(&mut rest)? as i64);
-                revision.version = take_varint(&mut rest)?;
+                revision.create = Revision(
+                    revision
+                        .main
+                        .0
+                        .wrapping_sub(decode_varint(&mut rest).ok()? as i64),
+                );
+                revision.version = decode_varint(&mut rest).ok()?;
             }
             Some(revision)
         })
@@ -233,9 +251,14 @@ mod tests {
     use super::*;
 
     fn history(mains: std::ops::Range<i64>) -> History {
-        let mut history = History::new(KeyRevision::new((mains.start, 0), 1, 1, false));
+        let mut history = History::new(KeyRevision::new(
+            (Revision(mains.start), 0),
+            Revision(1),
+            1,
+            false,
+        ));
         for main in mains.skip(1) {
-            history.push(KeyRevision::new((main, 0), 1, main, false));
+            history.push(KeyRevision::new((Revision(main), 0), Revision(1), main, false));
         }
         history
     }
@@ -244,16 +267,19 @@ mod tests {
     fn a_clone_does_not_change() {
         let mut all = history(1..100);
         let before = all.clone();
-        all.push(KeyRevision::new((200, 0), 1, 1, false));
-        all.compact(150);
+        all.push(KeyRevision::new((Revision(200), 0), Revision(1), 1, false));
+        all.compact(Revision(150));
         assert_eq!(before.to_vec().len(), 99);
-        assert_eq!(before.find(40).map(|revision| revision.main), Some(40));
+        assert_eq!(
+            before.find(Revision(40)).map(|revision| revision.main),
+            Some(Revision(40))
+        );
         assert_eq!(
             all.to_vec()
                 .iter()
                 .map(|revision| revision.main)
                 .collect::<Vec<_>>(),
-            [99, 200]
+            [99, 200].map(Revision)
         );
     }
 
@@ -262,11 +288,11 @@ mod tests {
         for at in 0..140 {
             let mut all = history(10..120);
             assert_eq!(
-                all.find(at).map(|revision| revision.main),
-                (at >= 10).then_some(at.min(119))
+                all.find(Revision(at)).map(|revision| revision.main),
+                (at >= 10).then_some(Revision(at.min(119)))
             );
-            assert!(all.compact(at));
-            let left: Vec<i64> = all.to_vec().iter().map(|revision| revision.main).collect();
+            assert!(all.compact(Revision(at)));
+            let left: Vec<i64> = all.to_vec().iter().map(|revision| revision.main.0).collect();
             assert_eq!(left, (at.clamp(10, 119)..120).collect::<Vec<_>>(), "at {at}");
         }
     }
@@ -275,7 +301,7 @@ mod tests {
     fn numbers_of_any_size_survive_chunks_and_compactions() {
         for seed in 0..300 {
             let mut random = fastrand::Rng::with_seed(seed);
-            let mut all = vec![KeyRevision::new((1, 0), 1, 1, false)];
+            let mut all = vec![KeyRevision::new((Revision(1), 0), Revision(1), 1, false)];
             let mut history = History::new(all[0]);
             for _ in 0..60 {
                 let last = all[all.len() - 1];
@@ -288,9 +314,12 @@ mod tests {
                         version: last.version + 2,
                         ..last
                     },
-                    false => {
-                        KeyRevision::new((main, sub), random.i64(..), random.i64(1..1 << 54), random.bool())
-                    }
+                    false => KeyRevision::new(
+                        (main, sub),
+                        Revision(random.i64(..)),
+                        random.i64(1..1 << 54),
+                        random.bool(),
+                    ),
                 });
                 history.push(all[all.len() - 1]);
             }

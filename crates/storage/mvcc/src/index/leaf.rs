@@ -11,6 +11,8 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
+use types::Revision;
+
 use super::history::{History, KeyRevision};
 use super::{KeyInfo, Totals};
 use crate::Rev;
@@ -34,8 +36,8 @@ pub(crate) const VERSION_LIMIT: i64 = 1 << 54;
 /// The newest revision of a key.
 #[derive(Clone, Copy, Debug)]
 struct Slot {
-    main: i64,
-    create: i64,
+    main: Revision,
+    create: Revision,
     /// The version, whether there is a lease, whether the key is deleted, and the position of the history plus 1.
     bits: u64,
     sub: u32,
@@ -76,7 +78,7 @@ impl Slot {
 /// The first revision of a key in the index.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FirstRevision {
-    pub create: i64,
+    pub create: Revision,
     pub version: i64,
     pub leased: bool,
     pub tombstone: bool,
@@ -198,7 +200,7 @@ impl Leaf {
     }
 
     /// The state of the key at revision `at`, if it existed.
-    pub(super) fn get(&self, position: usize, at: i64) -> Option<KeyInfo> {
+    pub(super) fn get(&self, position: usize, at: Revision) -> Option<KeyInfo> {
         let slot = &self.slots[position];
         if slot.main <= at {
             return self.current(position);
@@ -207,7 +209,7 @@ impl Leaf {
     }
 
     /// The newest put or deletion up to `at`.
-    pub(super) fn last_change(&self, position: usize, at: i64) -> Option<KeyRevision> {
+    pub(super) fn last_change(&self, position: usize, at: Revision) -> Option<KeyRevision> {
         let slot = &self.slots[position];
         if slot.main <= at {
             return Some(slot.revision());
@@ -216,7 +218,7 @@ impl Leaf {
     }
 
     /// The revision up to `at` that a compaction at `at` keeps, and whether it is a tombstone.
-    pub(super) fn kept(&self, position: usize, at: i64) -> Option<(Rev, bool)> {
+    pub(super) fn kept(&self, position: usize, at: Revision) -> Option<(Rev, bool)> {
         let revision = self.last_change(position, at)?;
         revision
             .is_kept_at(at)
@@ -224,7 +226,7 @@ impl Leaf {
     }
 
     /// Inserts a new key with its first revision.
-    pub(super) fn insert(&mut self, position: usize, key: &[u8], rev: (i64, u32), first: FirstRevision) {
+    pub(super) fn insert(&mut self, position: usize, key: &[u8], rev: (Revision, u32), first: FirstRevision) {
         if self.slots.is_empty() {
             self.keys = key.to_vec();
             self.prefix_len = key.len();
@@ -280,7 +282,7 @@ impl Leaf {
     }
 
     /// Puts a key that the leaf has. It may be deleted.
-    pub(super) fn put(&mut self, position: usize, rev: (i64, u32), leased: bool) {
+    pub(super) fn put(&mut self, position: usize, rev: (Revision, u32), leased: bool) {
         self.add_to_history(position);
         let slot = &mut self.slots[position];
         let version = if slot.is_deleted() { 1 } else { slot.version() + 1 };
@@ -295,7 +297,7 @@ impl Leaf {
     }
 
     /// Deletes a key that exists.
-    pub(super) fn delete(&mut self, position: usize, rev: (i64, u32)) {
+    pub(super) fn delete(&mut self, position: usize, rev: (Revision, u32)) {
         self.add_to_history(position);
         let slot = &mut self.slots[position];
         let version = slot.version() + 1;
@@ -323,7 +325,7 @@ impl Leaf {
     }
 
     /// Removes the revisions that a compaction at `at` removes.
-    pub(super) fn compact(&mut self, at: i64) {
+    pub(super) fn compact(&mut self, at: Revision) {
         let is_kept = |slot: &Slot| slot.main > at || slot.revision().is_kept_at(at);
         let kept: Vec<usize> = (0..self.len())
             .filter(|&position| is_kept(&self.slots[position]))

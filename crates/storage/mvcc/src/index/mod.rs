@@ -20,6 +20,8 @@ mod tests;
 
 use std::sync::Arc;
 
+use types::Revision;
+
 use branch::{Branch, Node};
 pub(crate) use leaf::VERSION_LIMIT;
 use leaf::{FirstRevision, Leaf};
@@ -34,7 +36,7 @@ pub struct KeyInfo {
     /// The revision of the newest put.
     pub modified: Rev,
     /// The main revision of the put that created the key.
-    pub create: i64,
+    pub create: Revision,
     /// The number of puts since the key was created.
     pub version: i64,
     /// Whether the newest put had a lease. Always `false` for older revisions.
@@ -49,7 +51,7 @@ struct Totals {
     /// Keys that a compaction may change: they are deleted, or have older revisions.
     compactable: u64,
     /// The highest main revision.
-    newest: i64,
+    newest: Revision,
 }
 
 impl Totals {
@@ -112,13 +114,13 @@ impl KeyIndex {
     }
 
     /// The state of a key at revision `at`, if it existed.
-    pub fn get(&self, key: &[u8], at: i64) -> Option<KeyInfo> {
+    pub fn get(&self, key: &[u8], at: Revision) -> Option<KeyInfo> {
         let leaf = self.leaf_of(key);
         leaf.get(leaf.find(key).ok()?, at)
     }
 
     /// The newest put or deletion of a key up to revision `at`.
-    pub(crate) fn last_change(&self, key: &[u8], at: i64) -> Option<RevKey> {
+    pub(crate) fn last_change(&self, key: &[u8], at: Revision) -> Option<RevKey> {
         let leaf = self.leaf_of(key);
         let found = leaf.last_change(leaf.find(key).ok()?, at)?;
         Some(RevKey {
@@ -138,7 +140,7 @@ impl KeyIndex {
     }
 
     /// Puts a key. Returns its previous state.
-    pub(crate) fn put(&mut self, key: &[u8], rev: (i64, u32), leased: bool) -> Option<KeyInfo> {
+    pub(crate) fn put(&mut self, key: &[u8], rev: (Revision, u32), leased: bool) -> Option<KeyInfo> {
         let first = FirstRevision {
             create: rev.0,
             version: 1,
@@ -157,8 +159,8 @@ impl KeyIndex {
     }
 
     /// Deletes a key. Returns its previous state, or `None` if the key did not exist.
-    pub(crate) fn delete(&mut self, key: &[u8], rev: (i64, u32)) -> Option<KeyInfo> {
-        let previous = self.get(key, i64::MAX)?;
+    pub(crate) fn delete(&mut self, key: &[u8], rev: (Revision, u32)) -> Option<KeyInfo> {
+        let previous = self.get(key, Revision::MAX)?;
         self.change(key, |leaf, position| {
             leaf.delete(position.expect("the key exists"), rev);
         });
@@ -174,7 +176,12 @@ impl KeyIndex {
 
     /// Calls `found` with each key of the range that exists at revision `at`, in ascending order, until it returns
     /// `false`.
-    pub(crate) fn visit(&self, range: KeyRange<'_>, at: i64, mut found: impl FnMut(&[u8], &KeyInfo) -> bool) {
+    pub(crate) fn visit(
+        &self,
+        range: KeyRange<'_>,
+        at: Revision,
+        mut found: impl FnMut(&[u8], &KeyInfo) -> bool,
+    ) {
         if range.end == End::Single {
             if let Some(info) = self.get(range.start, at) {
                 found(range.start, &info);
@@ -185,7 +192,7 @@ impl KeyIndex {
     }
 
     /// The number of keys of the range that exist at revision `at`.
-    pub(crate) fn count(&self, range: KeyRange<'_>, at: i64) -> u64 {
+    pub(crate) fn count(&self, range: KeyRange<'_>, at: Revision) -> u64 {
         if range.end == End::Single {
             u64::from(self.get(range.start, at).is_some())
         } else {
@@ -195,7 +202,7 @@ impl KeyIndex {
 
     /// The number of keys of the range in leaves with a revision above `newer_than`, counted up to `keys_max`.
     /// Includes deleted keys. Reads only the sizes of the leaves.
-    pub(crate) fn walk_len(&self, range: KeyRange<'_>, newer_than: i64, keys_max: usize) -> usize {
+    pub(crate) fn walk_len(&self, range: KeyRange<'_>, newer_than: Revision, keys_max: usize) -> usize {
         if range.end == End::Single {
             return 1.min(keys_max);
         }
@@ -210,7 +217,7 @@ impl KeyIndex {
     pub(crate) fn visit_kept(
         &self,
         from: &[u8],
-        at: i64,
+        at: Revision,
         keys_max: usize,
         mut kept: impl FnMut(Rev, bool),
     ) -> Option<Vec<u8>> {
@@ -220,7 +227,7 @@ impl KeyIndex {
 
     /// Removes the revisions that a compaction at `at` removes. Processes about `keys_max` keys from `from` on, and
     /// returns the key for the next call. Leaves without anything to compact are skipped and not counted.
-    pub(crate) fn compact(&mut self, from: &[u8], at: i64, keys_max: usize) -> Option<Vec<u8>> {
+    pub(crate) fn compact(&mut self, from: &[u8], at: Revision, keys_max: usize) -> Option<Vec<u8>> {
         let mut budget = keys_max.max(1);
         let next = branch::compact(&mut self.root, from, at, &mut budget);
         while let Node::Branch(branch) = &*self.root {

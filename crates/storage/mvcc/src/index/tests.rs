@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use types::Revision;
+
 use super::*;
 
 #[derive(Clone, Debug, Default)]
 struct Generation {
     version: i64,
-    create: i64,
+    create: Revision,
     revs: Vec<Rev>,
 }
 
@@ -34,7 +36,7 @@ impl ModelKey {
         true
     }
 
-    fn get(&self, at: i64) -> Option<(Rev, i64, i64)> {
+    fn get(&self, at: Revision) -> Option<(Rev, Revision, i64)> {
         for (position, generation) in self.0.iter().enumerate().rev() {
             let Some(first) = generation.revs.first() else {
                 continue;
@@ -56,7 +58,7 @@ impl ModelKey {
     }
 
     /// The first generation that a compaction keeps, and the position of the first kept revision in it.
-    fn cut(&self, at: i64) -> (usize, Option<usize>) {
+    fn cut(&self, at: Revision) -> (usize, Option<usize>) {
         let mut position = 0;
         while position + 1 < self.0.len() && self.0[position].revs.last().unwrap().main < at {
             position += 1;
@@ -68,7 +70,7 @@ impl ModelKey {
     }
 
     /// The revision that a compaction keeps, and the one that counts as kept for the hash.
-    fn kept(&self, at: i64) -> (Option<Rev>, Option<Rev>) {
+    fn kept(&self, at: Revision) -> (Option<Rev>, Option<Rev>) {
         let (generation, found) = self.cut(at);
         let revs = &self.0[generation].revs;
         let compact = found.map(|position| revs[position]);
@@ -83,7 +85,7 @@ impl ModelKey {
     }
 
     /// Returns `false` if no revision is left.
-    fn compact(&mut self, at: i64) -> bool {
+    fn compact(&mut self, at: Revision) -> bool {
         let (generation, found) = self.cut(at);
         self.0.drain(..generation);
         if let Some(found) = found {
@@ -97,11 +99,11 @@ impl ModelKey {
 struct Model(BTreeMap<Vec<u8>, ModelKey>);
 
 impl Model {
-    fn get(&self, key: &[u8], at: i64) -> Option<(Rev, i64, i64)> {
+    fn get(&self, key: &[u8], at: Revision) -> Option<(Rev, Revision, i64)> {
         self.0.get(key)?.get(at)
     }
 
-    fn range(&self, start: &[u8], end: &[u8], at: i64) -> Vec<(Vec<u8>, Rev, i64, i64)> {
+    fn range(&self, start: &[u8], end: &[u8], at: Revision) -> Vec<(Vec<u8>, Rev, Revision, i64)> {
         let covered = self.0.iter().filter(|(key, _)| crate::covers(start, end, key));
         covered
             .filter_map(|(key, model)| {
@@ -113,11 +115,11 @@ impl Model {
     }
 }
 
-fn flat(info: Option<KeyInfo>) -> Option<(Rev, i64, i64)> {
+fn flat(info: Option<KeyInfo>) -> Option<(Rev, Revision, i64)> {
     info.map(|info| (info.modified, info.create, info.version))
 }
 
-fn range(index: &KeyIndex, start: &[u8], end: &[u8], at: i64) -> Vec<(Vec<u8>, Rev, i64, i64)> {
+fn range(index: &KeyIndex, start: &[u8], end: &[u8], at: Revision) -> Vec<(Vec<u8>, Rev, Revision, i64)> {
     let mut found = Vec::new();
     index.visit(KeyRange::new(start, end), at, |key, info| {
         found.push((key.to_vec(), info.modified, info.create, info.version));
@@ -131,7 +133,7 @@ fn range(index: &KeyIndex, start: &[u8], end: &[u8], at: i64) -> Vec<(Vec<u8>, R
     found
 }
 
-fn kept(index: &KeyIndex, at: i64, step: usize) -> (Vec<Rev>, Vec<Rev>) {
+fn kept(index: &KeyIndex, at: Revision, step: usize) -> (Vec<Rev>, Vec<Rev>) {
     let (mut compact, mut hash) = (Vec::new(), Vec::new());
     let mut from = Some(Vec::new());
     while let Some(start) = from {
@@ -155,9 +157,16 @@ fn key_of(random: &mut fastrand::Rng, keys: u32) -> Vec<u8> {
 }
 
 /// Compares the results of all queries for random keys and revisions.
-fn compare(index: &KeyIndex, model: &Model, random: &mut fastrand::Rng, oldest: i64, newest: i64, keys: u32) {
+fn compare(
+    index: &KeyIndex,
+    model: &Model,
+    random: &mut fastrand::Rng,
+    oldest: Revision,
+    newest: Revision,
+    keys: u32,
+) {
     for _ in 0..12 {
-        let at = random.i64(oldest.max(0)..=newest + 1);
+        let at = Revision(random.i64(oldest.0.max(0)..=newest.0 + 1));
         let (start, end) = (key_of(random, keys), key_of(random, keys));
         assert_eq!(
             flat(index.get(&start, at)),
@@ -176,8 +185,8 @@ fn compare(index: &KeyIndex, model: &Model, random: &mut fastrand::Rng, oldest: 
                 let all = model.0.keys().filter(covered).count();
                 let newer = model.0.iter().filter(|(_, key)| key.newest().main > at);
                 let newer = newer.map(|(key, _)| key).filter(covered).count();
-                assert_eq!(walked(i64::MIN, usize::MAX), all, "{start:?}..{end:?}");
-                assert_eq!(walked(i64::MIN, 5), all.min(5), "{start:?}..{end:?}");
+                assert_eq!(walked(Revision(i64::MIN), usize::MAX), all, "{start:?}..{end:?}");
+                assert_eq!(walked(Revision(i64::MIN), 5), all.min(5), "{start:?}..{end:?}");
                 let walked_keys = walked(at, usize::MAX);
                 assert!(
                     (newer..=all).contains(&walked_keys) && (newer > 0 || at < newest || walked_keys == 0),
@@ -219,8 +228,8 @@ fn compare(index: &KeyIndex, model: &Model, random: &mut fastrand::Rng, oldest: 
 fn run(seed: u64, operations: usize, keys: u32) {
     let mut random = fastrand::Rng::with_seed(seed);
     let (mut index, mut model) = (KeyIndex::default(), Model::default());
-    let (mut main, mut compacted) = (1, 0);
-    let mut snapshots: Vec<(KeyIndex, Model, i64, i64)> = Vec::new();
+    let (mut main, mut compacted) = (Revision(1), Revision::ZERO);
+    let mut snapshots: Vec<(KeyIndex, Model, Revision, Revision)> = Vec::new();
     for turn in 0..operations {
         main += 1;
         for sub in 0..random.u32(1..4) {
@@ -246,7 +255,7 @@ fn run(seed: u64, operations: usize, keys: u32) {
             }
         }
         if random.u16(0..200) == 0 {
-            compacted = random.i64(compacted..=main);
+            compacted = Revision(random.i64(compacted.0..=main.0));
             model.0.retain(|_, key| key.compact(compacted));
             let mut from = Some(Vec::new());
             while let Some(start) = from {
@@ -279,7 +288,8 @@ fn an_index_from_the_builder_equals_one_from_single_changes() {
     for keys in [0, 1, 5, 500, 5000] {
         let (mut built, mut single, mut model) =
             (IndexBuilder::default(), KeyIndex::default(), Model::default());
-        for main in 2..i64::from(keys) * 2 {
+        let newest = Revision(i64::from(keys) * 2);
+        for main in Revision(2).until(newest) {
             let key = key_of(&mut random, keys);
             let tombstone = random.u8(0..5) == 0 && model.get(&key, main).is_some();
             let rev = Rev::new(main, 0);
@@ -308,10 +318,9 @@ fn an_index_from_the_builder_equals_one_from_single_changes() {
             );
         }
         let mut built = built.finish();
-        let newest = i64::from(keys) * 2;
-        compare(&built, &model, &mut random, 0, newest, keys.max(1));
-        compare(&single, &model, &mut random, 0, newest, keys.max(1));
-        for main in newest + 1..newest + 300 {
+        compare(&built, &model, &mut random, Revision::ZERO, newest, keys.max(1));
+        compare(&single, &model, &mut random, Revision::ZERO, newest, keys.max(1));
+        for main in (newest + 1).until(newest + 300) {
             let key = key_of(&mut random, keys.max(1));
             built.put(&key, (main, 0), false);
             model
@@ -320,7 +329,14 @@ fn an_index_from_the_builder_equals_one_from_single_changes() {
                 .or_insert_with(|| ModelKey(vec![Generation::default()]))
                 .put(Rev::new(main, 0));
         }
-        compare(&built, &model, &mut random, 0, newest + 300, keys.max(1));
+        compare(
+            &built,
+            &model,
+            &mut random,
+            Revision::ZERO,
+            newest + 300,
+            keys.max(1),
+        );
     }
 }
 
@@ -328,9 +344,9 @@ fn an_index_from_the_builder_equals_one_from_single_changes() {
 fn the_builder_accepts_keys_whose_first_revisions_are_compacted() {
     let mut built = IndexBuilder::default();
     let row = |main, create, version, tombstone| Row {
-        main,
+        main: Revision(main),
         sub: 0,
-        create,
+        create: Revision(create),
         version,
         leased: true,
         tombstone,
@@ -341,17 +357,26 @@ fn the_builder_accepts_keys_whose_first_revisions_are_compacted() {
     built.push(b"gone", row(13, 0, 0, true));
     built.push(b"gone", row(14, 14, 1, false));
     let index = built.finish();
-    assert_eq!(flat(index.get(b"a", 11)), Some((Rev::new(10, 0), 4, 7)));
-    assert_eq!(flat(index.get(b"a", 12)), Some((Rev::new(12, 0), 4, 8)));
-    assert_eq!(index.get(b"gone", 13), None);
-    assert_eq!(flat(index.get(b"gone", 14)), Some((Rev::new(14, 0), 14, 1)));
+    assert_eq!(
+        flat(index.get(b"a", Revision(11))),
+        Some((Rev::new(Revision(10), 0), Revision(4), 7))
+    );
+    assert_eq!(
+        flat(index.get(b"a", Revision(12))),
+        Some((Rev::new(Revision(12), 0), Revision(4), 8))
+    );
+    assert_eq!(index.get(b"gone", Revision(13)), None);
+    assert_eq!(
+        flat(index.get(b"gone", Revision(14))),
+        Some((Rev::new(Revision(14), 0), Revision(14), 1))
+    );
     let leaf = index.leaf_of(b"gone");
-    let mains: Vec<i64> = leaf
+    let mains: Vec<Revision> = leaf
         .revisions(leaf.find(b"gone").unwrap())
         .iter()
         .map(|revision| revision.main)
         .collect();
-    assert_eq!(mains, [11, 14]);
+    assert_eq!(mains, [11, 14].map(Revision));
 }
 
 #[test]
@@ -360,7 +385,7 @@ fn keys_that_arrive_in_order_fill_the_leaves() {
     for number in 0..100_000u32 {
         index.put(
             format!("key-{number:08}").as_bytes(),
-            (i64::from(number) + 2, 0),
+            (Revision(i64::from(number) + 2), 0),
             false,
         );
     }
@@ -375,7 +400,7 @@ fn a_compaction_frees_memory() {
     for number in 0..20_000u32 {
         index.put(
             format!("key-{number:08}").as_bytes(),
-            (i64::from(number) + 2, 0),
+            (Revision(i64::from(number) + 2), 0),
             false,
         );
     }
@@ -383,13 +408,16 @@ fn a_compaction_frees_memory() {
     for number in (0..20_000u32).filter(|number| number % 100 != 0) {
         index.delete(
             format!("key-{number:08}").as_bytes(),
-            (i64::from(number) + 30_000, 0),
+            (Revision(i64::from(number) + 30_000), 0),
         );
     }
     let mut from = Some(Vec::new());
     while let Some(start) = from {
-        from = index.compact(&start, 60_000, 1000);
+        from = index.compact(&start, Revision(60_000), 1000);
     }
-    assert_eq!((index.len(), range(&index, b"", b"\0", 60_000).len()), (200, 200));
+    assert_eq!(
+        (index.len(), range(&index, b"", b"\0", Revision(60_000)).len()),
+        (200, 200)
+    );
     assert!(index.heap_bytes() < full / 10, "{} of {full}", index.heap_bytes());
 }

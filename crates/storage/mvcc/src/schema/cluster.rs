@@ -4,11 +4,13 @@
 use api::version::Version;
 use bytes::{Bytes, BytesMut};
 use prost::Message;
+use prost::encoding::encode_varint;
 use serde::Deserialize;
+use types::MemberId;
 
 use super::json::{push_go_string, push_go_strings};
 use super::{ALARM, AUTH, CLUSTER, MEMBERS, MEMBERS_REMOVED, Rows};
-use crate::record::{put_varint, put_varint_field};
+use crate::record::put_varint_field;
 use crate::{Backend, Error};
 
 const CLUSTER_VERSION: &[u8] = b"clusterVersion";
@@ -21,7 +23,7 @@ const REMOVED: &[u8] = b"removed";
 #[serde(default)]
 pub struct Member {
     /// The member ID.
-    pub id: u64,
+    pub id: MemberId,
     /// The URLs for peers. `None` is encoded as `null`.
     #[serde(rename = "peerURLs")]
     pub peer_urls: Option<Vec<String>>,
@@ -42,7 +44,7 @@ fn null_is_empty<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Ve
 impl Member {
     /// The JSON of the member, with the same bytes as in etcd.
     pub fn to_json(&self) -> String {
-        let mut out = format!("{{\"id\":{},\"peerURLs\":", self.id);
+        let mut out = format!("{{\"id\":{},\"peerURLs\":", self.id.0);
         match &self.peer_urls {
             Some(urls) => push_go_strings(&mut out, urls),
             None => out.push_str("null"),
@@ -64,15 +66,15 @@ impl Member {
 }
 
 /// An ID in the form of row keys, URL paths and the server log: lower-case hex without leading zeros.
-pub fn member_id_text(id: u64) -> String {
+pub fn member_id_text(id: MemberId) -> String {
     format!("{id:x}")
 }
 
-fn parse_member_id(bucket: &'static str, key: &[u8]) -> Result<u64, Error> {
+fn parse_member_id(bucket: &'static str, key: &[u8]) -> Result<MemberId, Error> {
     let text = std::str::from_utf8(key)
         .ok()
         .filter(|text| text.bytes().all(|byte| byte.is_ascii_hexdigit()));
-    text.and_then(|text| u64::from_str_radix(text, 16).ok())
+    text.and_then(|text| u64::from_str_radix(text, 16).ok().map(MemberId))
         .ok_or_else(|| Error::corrupt(bucket, key, "not a member ID"))
 }
 
@@ -91,7 +93,7 @@ pub fn members(rows: &impl Rows) -> Result<Vec<Member>, Error> {
 }
 
 /// The IDs of removed members, in the order of their rows.
-pub fn removed_members(rows: &impl Rows) -> Result<Vec<u64>, Error> {
+pub fn removed_members(rows: &impl Rows) -> Result<Vec<MemberId>, Error> {
     rows.rows(MEMBERS_REMOVED)?
         .iter()
         .map(|(key, _)| parse_member_id(MEMBERS_REMOVED, key))
@@ -108,7 +110,7 @@ pub fn put_member(backend: &mut Backend, member: &Member) {
 }
 
 /// Moves a member to the removed members.
-pub fn delete_member(backend: &mut Backend, id: u64) {
+pub fn delete_member(backend: &mut Backend, id: MemberId) {
     let key = member_id_text(id);
     backend.delete(MEMBERS, key.as_bytes());
     backend.put(MEMBERS_REMOVED, key.as_bytes(), REMOVED);
@@ -185,7 +187,7 @@ fn encode_downgrade(downgrade: &Downgrade) -> String {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Alarm {
     /// The member that raised the alarm.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// 1 for NOSPACE, 2 for CORRUPT.
     pub kind: i32,
 }
@@ -194,9 +196,9 @@ impl Alarm {
     /// The key of the row. The value is empty.
     fn encode(self) -> BytesMut {
         let mut out = BytesMut::new();
-        if self.member_id != 0 {
+        if self.member_id != MemberId::NONE {
             out.extend_from_slice(&[1 << 3]);
-            put_varint(&mut out, self.member_id);
+            encode_varint(self.member_id.0, &mut out);
         }
         put_varint_field(&mut out, 2, i64::from(self.kind));
         out
@@ -207,7 +209,7 @@ impl Alarm {
 pub fn alarms(rows: &impl Rows) -> Result<Vec<Alarm>, Error> {
     let decode = |(key, _): (Bytes, Bytes)| match api::etcdserverpb::AlarmMember::decode(&key[..]) {
         Ok(alarm) => Ok(Alarm {
-            member_id: alarm.member_id,
+            member_id: MemberId(alarm.member_id),
             kind: alarm.alarm,
         }),
         Err(error) => Err(Error::corrupt(ALARM, &key, error.to_string())),
@@ -249,14 +251,14 @@ mod tests {
         };
         check(
             Member {
-                id: 1,
+                id: MemberId(1),
                 ..Member::default()
             },
             r#"{"id":1,"peerURLs":null}"#,
         );
         check(
             Member {
-                id: 10_276_657_743_932_975_437,
+                id: MemberId(10_276_657_743_932_975_437),
                 peer_urls: Some(vec!["http://localhost:2380".into(), "http://b:2380".into()]),
                 is_learner: true,
                 name: "a&b".into(),
@@ -269,7 +271,7 @@ mod tests {
         assert_eq!(member.peer_urls, Some(vec![]));
         assert_eq!(
             parse_member_id(MEMBERS, b"8e9e05c52164694d").unwrap(),
-            0x8e9e_05c5_2164_694d
+            MemberId(0x8e9e_05c5_2164_694d)
         );
         for bad in [&b""[..], b"+1", b"xyz", b"11112222333344445", b"\xff"] {
             assert!(parse_member_id(MEMBERS, bad).is_err());
@@ -299,7 +301,14 @@ mod tests {
                 member_id,
                 alarm: kind,
             };
-            assert_eq!(Alarm { member_id, kind }.encode(), theirs.encode_to_vec());
+            assert_eq!(
+                Alarm {
+                    member_id: MemberId(member_id),
+                    kind
+                }
+                .encode(),
+                theirs.encode_to_vec()
+            );
         }
     }
 }

@@ -6,6 +6,7 @@
 //! ```
 
 use bytes::BytesMut;
+use types::LeaseId;
 
 use super::{LEASE, Rows};
 use crate::record::put_varint_field;
@@ -15,7 +16,7 @@ use crate::{Backend, Error};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
     /// The lease ID.
-    pub id: i64,
+    pub id: LeaseId,
     /// The granted time to live, in seconds.
     pub ttl: i64,
     /// The remaining time to live at the last checkpoint, in seconds. 0 without a checkpoint.
@@ -25,7 +26,7 @@ pub struct Lease {
 impl Lease {
     fn encode(&self) -> BytesMut {
         let mut out = BytesMut::with_capacity(33);
-        put_varint_field(&mut out, 1, self.id);
+        put_varint_field(&mut out, 1, self.id.0);
         put_varint_field(&mut out, 2, self.ttl);
         put_varint_field(&mut out, 3, self.remaining_ttl);
         out
@@ -35,7 +36,7 @@ impl Lease {
         use prost::Message;
         let lease = api::leasepb::Lease::decode(value).ok()?;
         Some(Lease {
-            id: lease.id,
+            id: LeaseId(lease.id),
             ttl: lease.ttl,
             remaining_ttl: lease.remaining_ttl,
         })
@@ -55,12 +56,12 @@ pub fn leases(rows: &impl Rows) -> Result<Vec<Lease>, Error> {
 
 /// Stores a lease.
 pub fn put_lease(backend: &mut Backend, lease: &Lease) {
-    backend.put(LEASE, &lease.id.to_be_bytes(), &lease.encode());
+    backend.put(LEASE, &lease.id.0.to_be_bytes(), &lease.encode());
 }
 
 /// Removes a lease.
-pub fn delete_lease(backend: &mut Backend, id: i64) {
-    backend.delete(LEASE, &id.to_be_bytes());
+pub fn delete_lease(backend: &mut Backend, id: LeaseId) {
+    backend.delete(LEASE, &id.0.to_be_bytes());
 }
 
 #[cfg(test)]
@@ -72,23 +73,23 @@ mod tests {
     fn leases_are_encoded_as_protobuf() {
         for lease in [
             Lease {
-                id: 1,
+                id: LeaseId(1),
                 ttl: 60,
                 remaining_ttl: 0,
             },
             Lease {
-                id: 0x326f_9f1b_0e3d_3c03,
+                id: LeaseId(0x326f_9f1b_0e3d_3c03),
                 ttl: 9_000_000_000,
                 remaining_ttl: 7,
             },
             Lease {
-                id: -5,
+                id: LeaseId(-5),
                 ttl: 0,
                 remaining_ttl: 0,
             },
         ] {
             let theirs = api::leasepb::Lease {
-                id: lease.id,
+                id: lease.id.0,
                 ttl: lease.ttl,
                 remaining_ttl: lease.remaining_ttl,
             };

@@ -1,6 +1,7 @@
 //! The bucket `meta`: which raft entries the data file covers, the raft configuration, and compactions.
 
 use serde::Deserialize;
+use types::{LogIndex, MemberId, Revision, Term};
 
 use super::{META, Rows, decode_u64};
 use crate::{Backend, Error, RevKey};
@@ -18,13 +19,13 @@ pub(crate) const FINISHED_COMPACT: &[u8] = b"finishedCompactRev";
 #[serde(default)]
 pub struct ConfState {
     /// The voters.
-    pub voters: Vec<u64>,
+    pub voters: Vec<MemberId>,
     /// The learners.
-    pub learners: Vec<u64>,
+    pub learners: Vec<MemberId>,
     /// The voters of the old configuration, during a joint one.
-    pub voters_outgoing: Vec<u64>,
+    pub voters_outgoing: Vec<MemberId>,
     /// The voters that become learners at the end of a joint configuration.
-    pub learners_next: Vec<u64>,
+    pub learners_next: Vec<MemberId>,
     /// Whether a joint configuration ends automatically.
     pub auto_leave: bool,
 }
@@ -33,33 +34,34 @@ pub struct ConfState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Compactions {
     /// The revision of the newest compaction.
-    pub scheduled: Option<i64>,
+    pub scheduled: Option<Revision>,
     /// The revision of the newest finished compaction.
-    pub finished: Option<i64>,
+    pub finished: Option<Revision>,
 }
 
 /// The raft index and term of the last entry that the data file covers, or zeros.
-pub fn consistent_index(rows: &impl Rows) -> Result<(u64, u64), Error> {
+pub fn consistent_index(rows: &impl Rows) -> Result<(LogIndex, Term), Error> {
     let number = |key: &'static [u8]| match rows.row(META, key)? {
         None => Ok(0),
         Some(value) => decode_u64(META, key, &value),
     };
-    let index = number(CONSISTENT_INDEX)?;
+    let index = LogIndex(number(CONSISTENT_INDEX)?);
     // Without an index, etcd ignores the term (server/storage/schema/cindex.go).
-    Ok(if index == 0 {
-        (0, 0)
+    Ok(if index == LogIndex::ZERO {
+        (LogIndex::ZERO, Term::ZERO)
     } else {
-        (index, number(TERM)?)
+        (index, Term(number(TERM)?))
     })
 }
 
 /// Stores the raft index and term. This is for offline tools, because a running store does it with each commit.
-pub fn put_consistent_index(backend: &mut Backend, index: u64, term: u64) {
+/// That commit overwrites these rows unless the store's own consistent index is 0.
+pub fn put_consistent_index(backend: &mut Backend, index: LogIndex, term: Term) {
     // 0 means "unknown" and is never written.
-    if index > 0 {
-        backend.put(META, CONSISTENT_INDEX, &index.to_be_bytes());
-        if term > 0 {
-            backend.put(META, TERM, &term.to_be_bytes());
+    if index > LogIndex::ZERO {
+        backend.put(META, CONSISTENT_INDEX, &index.0.to_be_bytes());
+        if term > Term::ZERO {
+            backend.put(META, TERM, &term.0.to_be_bytes());
         }
     }
 }
@@ -89,7 +91,7 @@ pub fn encode_conf_state(state: &ConfState) -> String {
         ("learners_next", &state.learners_next),
     ];
     for (name, ids) in lists.into_iter().filter(|(_, ids)| !ids.is_empty()) {
-        let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
+        let ids: Vec<String> = ids.iter().map(|id| id.0.to_string()).collect();
         out.push_str(&format!("\"{name}\":[{}],", ids.join(",")));
     }
     out.push_str(&format!("\"auto_leave\":{}}}", state.auto_leave));
@@ -124,18 +126,18 @@ mod tests {
         check(ConfState::default(), r#"{"auto_leave":false}"#);
         check(
             ConfState {
-                voters: vec![1, 2],
-                learners: vec![3],
+                voters: vec![MemberId(1), MemberId(2)],
+                learners: vec![MemberId(3)],
                 ..ConfState::default()
             },
             r#"{"voters":[1,2],"learners":[3],"auto_leave":false}"#,
         );
         check(
             ConfState {
-                voters: vec![u64::MAX],
+                voters: vec![MemberId(u64::MAX)],
                 learners: vec![],
-                voters_outgoing: vec![4, 5],
-                learners_next: vec![6],
+                voters_outgoing: vec![MemberId(4), MemberId(5)],
+                learners_next: vec![MemberId(6)],
                 auto_leave: true,
             },
             r#"{"voters":[18446744073709551615],"voters_outgoing":[4,5],"learners_next":[6],"auto_leave":true}"#,

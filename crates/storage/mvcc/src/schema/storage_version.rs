@@ -4,6 +4,7 @@
 //! not replicated, and not hashed. etcd: server/storage/schema/{schema,migration}.go.
 
 use api::version::{ReleaseLine, Version};
+use types::Term;
 
 use super::{META, Rows, consistent_index};
 use crate::{Backend, Error};
@@ -30,7 +31,7 @@ pub fn storage_version(rows: &impl Rows) -> Result<Option<Version>, Error> {
         return Ok(Some(stored));
     }
     let (_, term) = consistent_index(rows)?;
-    Ok((term != 0).then_some(V3_5))
+    Ok((term != Term::ZERO).then_some(V3_5))
 }
 
 /// The row with the storage version, which 3.6 and later releases write.

@@ -18,6 +18,7 @@ use mvcc::{
 };
 use prost::Message;
 use revision_list::Model;
+use types::{LeaseId, LogIndex, Revision, Term};
 
 const ENOSPC: i32 = 28;
 
@@ -33,11 +34,11 @@ struct Run {
     job: Option<(CommitJob, Model)>,
     scan: Option<Box<CompactionScan>>,
     /// The revision and the expected hash of each unfinished compaction. `None` if its hash is not kept.
-    expected_hashes: Vec<(i64, Option<mvcc::KeyValueHash>)>,
+    expected_hashes: Vec<(Revision, Option<mvcc::KeyValueHash>)>,
     hashes: Vec<mvcc::KeyValueHash>,
     views: Vec<(Arc<View>, Model, Vec<mvcc::KeyValueHash>)>,
-    index: u64,
-    published: i64,
+    index: LogIndex,
+    published: Revision,
     failed_commits: usize,
 }
 
@@ -76,8 +77,8 @@ impl Run {
             expected_hashes: Vec::new(),
             hashes: Vec::new(),
             views: Vec::new(),
-            index: 0,
-            published: 1,
+            index: LogIndex::ZERO,
+            published: Revision(1),
             failed_commits: 0,
         }
     }
@@ -112,7 +113,7 @@ impl Run {
                 if touched.contains(&key) {
                     continue;
                 }
-                let lease = i64::from(self.random.u8(0..3));
+                let lease = LeaseId(self.random.u8(0..3).into());
                 let before = self.model.get(&key, main).cloned();
                 self.model.put(Rev::new(main, sub), &key, &value, lease);
                 let put = txn.put(&key, &value, lease);
@@ -123,8 +124,14 @@ impl Run {
                 let previous = put
                     .previous
                     .map(|info| (info.modified.main, info.create, info.version, info.leased));
-                let expected =
-                    before.map(|kv| (kv.mod_revision, kv.create_revision, kv.version, kv.lease != 0));
+                let expected = before.map(|kv| {
+                    (
+                        Revision(kv.mod_revision),
+                        Revision(kv.create_revision),
+                        kv.version,
+                        kv.lease != 0,
+                    )
+                });
                 assert_eq!(previous, expected);
                 touched.push(key);
                 sub += 1;
@@ -173,8 +180,9 @@ impl Run {
 
     fn applied(&mut self) {
         self.index += 1;
-        self.model.consistent = (self.index, 1 + self.index / 100);
-        self.store.set_consistent(self.index, 1 + self.index / 100);
+        self.model.consistent = (self.index, Term(1 + self.index.0 / 100));
+        self.store
+            .set_consistent(self.index, Term(1 + self.index.0 / 100));
     }
 
     fn backend(&mut self) {
@@ -275,7 +283,7 @@ impl Run {
 
     fn schedule(&mut self) {
         let newest = self.model.revision;
-        let at = self.random.i64((newest - 60).max(0)..=newest + 1);
+        let at = Revision(self.random.i64((newest.0 - 60).max(0)..=newest.0 + 1));
         let result = self.store.schedule_compaction(at);
         if at <= self.model.compact_revision {
             assert!(matches!(result, Err(Error::Compacted)));
@@ -349,9 +357,9 @@ impl Run {
         assert_eq!(view.hashes.as_slice(), hashes);
         for _ in 0..3 {
             let at = if self.random.bool() {
-                0
+                Revision::ZERO
             } else {
-                self.random.i64(0..=model.revision + 1)
+                Revision(self.random.i64(0..=model.revision.0 + 1))
             };
             let expected = hashes
                 .iter()
@@ -364,10 +372,11 @@ impl Run {
                 "hash at {at}, {rows} rows a step"
             );
         }
-        let from = self
-            .random
-            .i64(model.compact_revision.max(0)..=model.revision + 1);
-        let to = self.random.i64(from - 1..=model.revision + 2);
+        let from = Revision(
+            self.random
+                .i64(model.compact_revision.0.max(0)..=model.revision.0 + 1),
+        );
+        let to = Revision(self.random.i64(from.0 - 1..=model.revision.0 + 2));
         let limits = HistoryLimits {
             bytes_max: self.random.usize(0..5000),
             rows_max: self.random.usize(1..60),
@@ -396,7 +405,7 @@ impl Run {
                 .any(|row| row.rev == *rev && row.kv.key != b"k05"[..])
         });
         assert_eq!(events, expected, "history {from}..={to}, {limits:?}");
-        if model.compact_revision > 0 {
+        if model.compact_revision > Revision::ZERO {
             let compacted = view.history(model.compact_revision - 1, to, limits, &mut |_| true, Wait::Block);
             assert!(matches!(compacted, Err(Error::Compacted)));
         }
@@ -420,13 +429,13 @@ impl Run {
             (self.model.revision, self.model.compact_revision)
         );
         assert_eq!(self.store.consistent(), self.model.consistent);
-        let mut attached: Vec<(i64, Bytes)> = self
+        let mut attached: Vec<(LeaseId, Bytes)> = self
             .model
             .keys(b"", &[0], self.model.revision)
             .into_iter()
-            .map(|kv| (kv.lease, kv.key))
+            .map(|kv| (LeaseId(kv.lease), kv.key))
             .collect();
-        attached.retain(|(lease, _)| *lease != 0);
+        attached.retain(|(lease, _)| *lease != LeaseId::NONE);
         attached.sort();
         assert_eq!(self.store.take_attached(), attached);
         // The hash of a compaction that continues after a restart is not kept.
@@ -462,7 +471,11 @@ impl Run {
             row = cursor.next().unwrap();
         }
         assert_eq!(row, None);
-        for at in [0, self.model.compact_revision.max(1), self.model.revision] {
+        for at in [
+            Revision::ZERO,
+            self.model.compact_revision.max(Revision(1)),
+            self.model.revision,
+        ] {
             assert_eq!(
                 mvcc::hash_kv_of_file(&view.db, at).unwrap(),
                 self.model.hash_kv(at).unwrap()
@@ -513,7 +526,7 @@ fn decode(kvs: &[Bytes]) -> Vec<KeyValue> {
     kvs.iter().map(|kv| KeyValue::decode(&kv[..]).unwrap()).collect()
 }
 
-fn hash_kv(view: &View, at: i64, rows: usize) -> Result<mvcc::KeyValueHash, &'static str> {
+fn hash_kv(view: &View, at: Revision, rows: usize) -> Result<mvcc::KeyValueHash, &'static str> {
     let mut hash = match view.hash_kv(at) {
         Ok(hash) => hash,
         Err(Error::Compacted) => return Err("compacted"),
@@ -536,9 +549,9 @@ fn check_ranges(random: &mut fastrand::Rng, reader: &Reader<'_>, model: &Model) 
         let key = if random.u8(0..3) == 0 { vec![0] } else { key };
         let mut revision = |often: u8| {
             if random.u8(0..often) > 0 {
-                0
+                Revision::ZERO
             } else {
-                random.i64(0..=model.revision + 1)
+                Revision(random.i64(0..=model.revision.0 + 1))
             }
         };
         let ask = RangeOptions {

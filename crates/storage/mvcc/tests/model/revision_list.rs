@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use api::mvccpb::KeyValue;
 use mvcc::{KeyValueHash, RangeOptions, Rev, SortOrder, SortTarget};
 use prost::Message;
+use types::{LeaseId, LogIndex, Revision, Term};
 
 #[derive(Clone, Debug)]
 pub struct Row {
@@ -12,7 +13,7 @@ pub struct Row {
     pub tombstone: bool,
     pub kv: KeyValue,
     /// Create revision and version in etcd's index. A tombstone has them, too.
-    pub create: i64,
+    pub create: Revision,
     pub version: i64,
 }
 
@@ -20,9 +21,9 @@ pub struct Row {
 pub struct Model {
     /// All revisions, including compacted ones.
     pub rows: Vec<Row>,
-    pub revision: i64,
-    pub compact_revision: i64,
-    pub consistent: (u64, u64),
+    pub revision: Revision,
+    pub compact_revision: Revision,
+    pub consistent: (LogIndex, Term),
     pub meta: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
@@ -30,36 +31,36 @@ impl Model {
     pub fn new() -> Model {
         Model {
             rows: Vec::new(),
-            revision: 1,
-            compact_revision: -1,
-            consistent: (0, 0),
+            revision: Revision(1),
+            compact_revision: Revision(-1),
+            consistent: (LogIndex::ZERO, Term::ZERO),
             meta: BTreeMap::new(),
         }
     }
 
-    pub fn newest(&self, key: &[u8], at: i64) -> Option<&Row> {
+    pub fn newest(&self, key: &[u8], at: Revision) -> Option<&Row> {
         self.rows
             .iter()
             .rev()
             .find(|row| row.rev.main <= at && row.kv.key == key)
     }
 
-    pub fn get(&self, key: &[u8], at: i64) -> Option<&KeyValue> {
+    pub fn get(&self, key: &[u8], at: Revision) -> Option<&KeyValue> {
         self.newest(key, at)
             .filter(|row| !row.tombstone)
             .map(|row| &row.kv)
     }
 
-    pub fn put(&mut self, rev: Rev, key: &[u8], value: &[u8], lease: i64) {
+    pub fn put(&mut self, rev: Rev, key: &[u8], value: &[u8], lease: LeaseId) {
         let before = self.newest(key, rev.main).filter(|row| !row.tombstone);
         let (create, version) = before.map_or((rev.main, 1), |row| (row.create, row.version + 1));
         let kv = KeyValue {
             key: key.to_vec().into(),
-            create_revision: create,
-            mod_revision: rev.main,
+            create_revision: create.0,
+            mod_revision: rev.main.0,
             version,
             value: value.to_vec().into(),
-            lease,
+            lease: lease.0,
         };
         self.rows.push(Row {
             rev,
@@ -86,7 +87,7 @@ impl Model {
         });
     }
 
-    pub fn keys(&self, key: &[u8], range_end: &[u8], at: i64) -> Vec<KeyValue> {
+    pub fn keys(&self, key: &[u8], range_end: &[u8], at: Revision) -> Vec<KeyValue> {
         let mut newest: BTreeMap<&[u8], &Row> = BTreeMap::new();
         for row in self
             .rows
@@ -108,7 +109,7 @@ impl Model {
         if ask.revision > self.revision {
             return Err("future");
         }
-        let at = if ask.revision <= 0 {
+        let at = if ask.revision <= Revision::ZERO {
             self.revision
         } else {
             ask.revision
@@ -123,19 +124,25 @@ impl Model {
         }
         let default_order = ask.sort_order == SortOrder::None
             || ask.sort_target == SortTarget::Key && ask.sort_order == SortOrder::Ascend;
-        let filtered =
-            ask.min_mod_revision + ask.max_mod_revision + ask.min_create_revision + ask.max_create_revision
-                != 0;
+        let filtered = ask.min_mod_revision.0
+            + ask.max_mod_revision.0
+            + ask.min_create_revision.0
+            + ask.max_create_revision.0
+            != 0;
         if default_order && !filtered && ask.limit > 0 {
             kvs.truncate(ask.limit as usize + 1);
             if ask.skip_total {
                 count = kvs.len() as i64;
             }
         }
-        kvs.retain(|kv| ask.max_mod_revision == 0 || kv.mod_revision <= ask.max_mod_revision);
-        kvs.retain(|kv| ask.min_mod_revision == 0 || kv.mod_revision >= ask.min_mod_revision);
-        kvs.retain(|kv| ask.max_create_revision == 0 || kv.create_revision <= ask.max_create_revision);
-        kvs.retain(|kv| ask.min_create_revision == 0 || kv.create_revision >= ask.min_create_revision);
+        kvs.retain(|kv| ask.max_mod_revision == Revision::ZERO || kv.mod_revision <= ask.max_mod_revision.0);
+        kvs.retain(|kv| ask.min_mod_revision == Revision::ZERO || kv.mod_revision >= ask.min_mod_revision.0);
+        kvs.retain(|kv| {
+            ask.max_create_revision == Revision::ZERO || kv.create_revision <= ask.max_create_revision.0
+        });
+        kvs.retain(|kv| {
+            ask.min_create_revision == Revision::ZERO || kv.create_revision >= ask.min_create_revision.0
+        });
         let mut order = ask.sort_order;
         if ask.sort_target != SortTarget::Key && order == SortOrder::None {
             order = SortOrder::Ascend;
@@ -164,7 +171,7 @@ impl Model {
 
     /// The revisions up to `at` that a compaction at `at` keeps. With `tombstones`, it keeps those at exactly this
     /// revision.
-    pub fn kept(&self, at: i64, tombstones: bool) -> Vec<Rev> {
+    pub fn kept(&self, at: Revision, tombstones: bool) -> Vec<Rev> {
         let mut newest: BTreeMap<&[u8], &Row> = BTreeMap::new();
         for row in self.rows.iter().filter(|row| row.rev.main <= at) {
             newest.insert(&row.kv.key, row);
@@ -184,7 +191,7 @@ impl Model {
             .collect()
     }
 
-    pub fn hash(&self, compact_revision: i64, revision: i64, kept: &[Rev]) -> KeyValueHash {
+    pub fn hash(&self, compact_revision: Revision, revision: Revision, kept: &[Rev]) -> KeyValueHash {
         let mut hash = crc32c::crc32c(b"key");
         for row in self.rows.iter().filter(|row| row.rev.main <= revision) {
             let is_compacted =
@@ -205,23 +212,27 @@ impl Model {
         }
     }
 
-    pub fn hash_kv(&self, revision: i64) -> Result<KeyValueHash, &'static str> {
-        if revision > 0 && revision < self.compact_revision {
+    pub fn hash_kv(&self, revision: Revision) -> Result<KeyValueHash, &'static str> {
+        if revision > Revision::ZERO && revision < self.compact_revision {
             return Err("compacted");
         }
         if revision > self.revision {
             return Err("future");
         }
-        let revision = if revision == 0 { self.revision } else { revision };
+        let revision = if revision == Revision::ZERO {
+            self.revision
+        } else {
+            revision
+        };
         Ok(self.hash(self.compact_revision, revision, &self.kept(revision, false)))
     }
 
     /// The events of the revisions `from..=to`: revision, encoded event, and encoded event with the previous pair.
-    pub fn events(&self, from: i64, to: i64) -> Vec<(Rev, Vec<u8>, Vec<u8>)> {
+    pub fn events(&self, from: Revision, to: Revision) -> Vec<(Rev, Vec<u8>, Vec<u8>)> {
         let rows = self.rows.iter().filter(|row| (from..=to).contains(&row.rev.main));
         rows.map(|row| {
             let mut kv = row.kv.clone();
-            kv.mod_revision = row.rev.main;
+            kv.mod_revision = row.rev.main.0;
             let is_create = !row.tombstone && row.kv.create_revision == row.kv.mod_revision;
             let before = row.rev.main - 1;
             let readable = before >= self.compact_revision && !is_create;

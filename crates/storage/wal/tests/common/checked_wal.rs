@@ -3,6 +3,7 @@
 
 use disk::Disk;
 use disk::mem::MemDisk;
+use types::LogIndex;
 use wal::{Entry, Error, HardState, Saved, SnapshotRecord, Wal};
 
 use super::*;
@@ -20,13 +21,13 @@ struct Content {
     entries: Vec<Entry>,
     state: HardState,
     /// The index of the newest valid snapshot record.
-    newest_snapshot: u64,
+    newest_snapshot: LogIndex,
 }
 
 /// The content after index `from` of a WAL with these records.
-fn replay<'a>(records: impl Iterator<Item = &'a WrittenRecord>, from: u64) -> Content {
+fn replay<'a>(records: impl Iterator<Item = &'a WrittenRecord>, from: LogIndex) -> Content {
     let mut content = Content::default();
-    let mut snapshots = vec![0];
+    let mut snapshots = vec![LogIndex::ZERO];
     for record in records {
         match record {
             WrittenRecord::Entry(entry) if entry.index > from => {
@@ -42,7 +43,7 @@ fn replay<'a>(records: impl Iterator<Item = &'a WrittenRecord>, from: u64) -> Co
     let valid = snapshots
         .into_iter()
         .filter(|&index| index <= content.state.commit);
-    content.newest_snapshot = valid.max().unwrap_or(0);
+    content.newest_snapshot = valid.max().unwrap_or_default();
     content
 }
 
@@ -242,7 +243,7 @@ impl CheckedWal {
 
     pub fn release_and_purge(&mut self, memory: &MemDisk, index: u64) -> Result<(), Error> {
         memory.note("purge");
-        self.wal.as_mut().unwrap().release_to(index);
+        self.wal.as_mut().unwrap().release_to(LogIndex(index));
         wal::purge(memory, dir(), 1).map(drop)
     }
 
@@ -264,7 +265,7 @@ impl CheckedWal {
         }
         check_first_records(after)?;
         let newest = newest_snapshot_record(after).map_err(text)?;
-        let durable = replay(self.records[..self.synced].iter(), 0).newest_snapshot;
+        let durable = replay(self.records[..self.synced].iter(), LogIndex::ZERO).newest_snapshot;
         if newest.index < durable {
             return Err(format!(
                 "snapshot record {durable} is gone, {} is left",
@@ -295,7 +296,7 @@ impl CheckedWal {
         }
         let next = entry(
             99,
-            recovered.entries.last().map_or(newest.index, |e| e.index) + 1,
+            recovered.entries.last().map_or(newest.index, |e| e.index).0 + 1,
             "next",
         );
         wal.save(None, &[next]).map_err(text)?;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use disk::mem::MemDisk;
 use disk::{Disk, Open};
+use types::{LogIndex, MemberId, Term};
 use wal::{ConfState, Entry, EntryKind, Error, HardState, Recovered, SnapshotRecord, Wal};
 
 pub const DIR: &str = "/data/wal";
@@ -34,8 +35,8 @@ pub fn memory() -> MemDisk {
 pub fn entry(term: u64, index: u64, data: impl Into<Vec<u8>>) -> Entry {
     Entry {
         kind: EntryKind::Normal,
-        term,
-        index,
+        term: Term(term),
+        index: LogIndex(index),
         data: Bytes::from(data.into()),
     }
 }
@@ -47,13 +48,17 @@ pub fn payload(n: u64, len: usize) -> Vec<u8> {
 }
 
 pub fn state(term: u64, vote: u64, commit: u64) -> HardState {
-    HardState { term, vote, commit }
+    HardState {
+        term: Term(term),
+        vote: MemberId(vote),
+        commit: LogIndex(commit),
+    }
 }
 
 pub fn snapshot_record(term: u64, index: u64) -> SnapshotRecord {
     SnapshotRecord {
-        index,
-        term,
+        index: LogIndex(index),
+        term: Term(term),
         conf_state: Some(ConfState {
             voters: vec![1],
             auto_leave: Some(false),
@@ -106,7 +111,7 @@ pub fn names(disk: &dyn Disk, dir: &Path) -> Vec<String> {
 pub fn describe(recovered: &Recovered) -> String {
     let hex: String = recovered.metadata.iter().map(|b| format!("{b:02x}")).collect();
     let HardState { term, vote, commit } = recovered.hard_state;
-    let mut text = format!("metadata {hex}\nstate {term} {vote} {commit}\n");
+    let mut text = format!("metadata {hex}\nstate {term} {} {commit}\n", vote.0);
     for entry in &recovered.entries {
         let (kind, crc) = (entry.kind as u8, crc32c::crc32c(&entry.data));
         let Entry {

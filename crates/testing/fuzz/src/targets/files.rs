@@ -10,6 +10,7 @@ use bbolt::raw::RawFile;
 use bbolt::{Batch, Db, Wait};
 use disk::Open;
 use prost::Message;
+use types::{LogIndex, MemberId, Term};
 use wal::{HardState, SnapshotRecord, Wal, snapfile};
 
 use crate::input::Input;
@@ -20,7 +21,7 @@ use crate::sample::disk_with;
 pub fn wal(data: &[u8]) {
     let mut input = Input(data);
     let from = SnapshotRecord {
-        index: (input.byte() % 4).into(),
+        index: LogIndex((input.byte() % 4).into()),
         ..SnapshotRecord::default()
     };
     let (mut segments, mut crc) = (vec![Vec::new()], 0);
@@ -61,8 +62,8 @@ pub fn wal(data: &[u8]) {
         return;
     };
     let state = HardState {
-        term: u64::MAX,
-        vote: 77,
+        term: Term::MAX,
+        vote: MemberId(77),
         ..before.hard_state
     };
     wal.save(Some(&state), &[]).unwrap();

@@ -10,6 +10,7 @@ use listener::route::Route;
 use member::LeaderRequest;
 use rafthttp::protobuf::{self, Received};
 use rafthttp::{HttpResponse, message_codec, msgappv2_codec};
+use types::{LeaseId, MemberId};
 
 use crate::input::Input;
 use crate::{peer_codec, protojson};
@@ -32,7 +33,7 @@ pub fn raft_codecs(data: &[u8]) {
             std::iter::from_fn(|| decoder.next_message().ok()?).for_each(check);
         }
         _ => {
-            let mut decoder = msgappv2_codec::Decoder::new(1, 2);
+            let mut decoder = msgappv2_codec::Decoder::new(MemberId(1), MemberId(2));
             decoder.push(input.0);
             while let Ok(Some(_)) = decoder.next_message() {}
         }
@@ -55,9 +56,14 @@ pub fn peer_calls(data: &[u8]) {
         1 => _ = peer_codec::read_versions(input.0),
         2 => _ = peer_codec::hash_revision(input.0),
         3 => _ = peer_codec::read_hash(&response),
-        4 => _ = read_for(LeaderRequest::Renew { lease: 1 }),
-        5 => _ = read_for(LeaderRequest::TimeToLive { lease: 1, keys: true }),
-        _ => _ = read_for(LeaderRequest::Promote { member: 1 }),
+        4 => _ = read_for(LeaderRequest::Renew { lease: LeaseId(1) }),
+        5 => {
+            _ = read_for(LeaderRequest::TimeToLive {
+                lease: LeaseId(1),
+                keys: true,
+            })
+        }
+        _ => _ = read_for(LeaderRequest::Promote { member: MemberId(1) }),
     }
 }
 

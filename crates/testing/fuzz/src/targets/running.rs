@@ -14,6 +14,7 @@ use member::frontend::{Context, Credentials};
 use member::{Router, ToRaft};
 use rafthttp::protobuf::{self, Received};
 use state_machine::{Committed, EntryKind, Machine};
+use types::{LogIndex, MemberId, Term};
 
 use crate::input::Input;
 use crate::node::Node;
@@ -120,7 +121,7 @@ pub fn raft(data: &[u8]) {
     let mut input = Input(data);
     let mut node = Node::start(&disk_with(&*FIRST_OF_THREE), &sample::config(ReleaseLine::V3_7)).unwrap();
     let shared = node.member.shared.clone();
-    let members: Vec<u64> = shared
+    let members: Vec<MemberId> = shared
         .cluster_info()
         .members
         .iter()
@@ -159,7 +160,7 @@ pub fn entries(data: &[u8]) {
     let options = state_machine::Options {
         line: input.release_line(),
         cluster_id: 1,
-        member_id: 1,
+        member_id: MemberId(1),
         quota: state_machine::Quota::from_config(0),
         min_ttl: 2,
         checkpoint_persist: true,
@@ -168,7 +169,7 @@ pub fn entries(data: &[u8]) {
     };
     let (store, _) = mvcc::Store::open(db, mvcc::StoreOptions::default()).unwrap();
     let mut machine = Machine::restore(store, options).unwrap();
-    for index in 1.. {
+    for index in (1..).map(LogIndex) {
         let (kind, data) = match input.byte() {
             ..224 => (
                 EntryKind::Normal,
@@ -184,7 +185,7 @@ pub fn entries(data: &[u8]) {
             .apply(
                 &Committed {
                     index,
-                    term: 1,
+                    term: Term(1),
                     kind,
                     data,
                 },

@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use console_values::{Mask, Value};
 use gocompat::log::{Log, LogLine};
+use types::Revision;
 
 use crate::input::Input;
 
@@ -103,7 +104,7 @@ pub fn values(data: &[u8]) {
         .as_bytes();
     let changed = usize::from(input.byte());
     let mut bytes = input.0.to_vec();
-    let old = Value::new(&Mask::default(), key, &bytes).with_revision(2);
+    let old = Value::new(&Mask::default(), key, &bytes).with_revision(Revision(2));
     let _ = (old.label(), old.text(), old.searchable_text(), old.editable());
     if let Some(byte) = bytes.iter_mut().nth_back(changed) {
         *byte ^= 1;

@@ -14,6 +14,7 @@ use fuzz::node::{Node, request};
 use fuzz::sample::{self, Files, disk_with};
 use member::Config;
 use member::frontend::Context;
+use types::{MemberId, Term};
 
 /// The distance between the cases of the sample. It is a prime, so that it meets all fields of pages and records.
 const STEP: usize = 53;
@@ -50,7 +51,7 @@ struct Observation {
     hash: Option<Bytes>,
     others: Vec<Option<Bytes>>,
     /// The term, the vote and the last entry in the WAL.
-    promises: (u64, u64, Option<wal::Entry>),
+    promises: (Term, MemberId, Option<wal::Entry>),
 }
 
 static CALLS: LazyLock<Vec<(Method, Bytes)>> = LazyLock::new(|| {

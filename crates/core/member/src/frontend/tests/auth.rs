@@ -8,6 +8,7 @@ use api::authpb::Permission;
 use api::error;
 use api::etcdserverpb::{self as pb, InternalRaftRequest, WatchCreateRequest, WatchResponse};
 use state_machine::{Auth, Committed, EntryKind, Machine};
+use types::{LeaseId, LogIndex, Revision, Term};
 
 use super::super::authorize::Rule;
 use super::*;
@@ -48,7 +49,7 @@ impl Secrets for Readable {
 /// the keys from `a` to `c`.
 struct Users {
     machine: Machine,
-    index: u64,
+    index: LogIndex,
 }
 
 impl Users {
@@ -67,7 +68,10 @@ impl Users {
             seed: None,
         };
         let machine = Machine::restore(store, options).unwrap();
-        let mut users = Users { machine, index: 0 };
+        let mut users = Users {
+            machine,
+            index: LogIndex::ZERO,
+        };
         let user = |name: &str, password: &str| pb::AuthUserAddRequest {
             name: name.to_owned(),
             hashed_password: password.to_owned(),
@@ -91,7 +95,7 @@ impl Users {
         self.index += 1;
         let mut request = InternalRaftRequest {
             header: Some(pb::RequestHeader {
-                id: self.index,
+                id: self.index.0,
                 username: "root".to_owned(),
                 auth_revision: self.machine.auth().revision(),
             }),
@@ -100,7 +104,7 @@ impl Users {
         fill(&mut request);
         let entry = Committed {
             index: self.index,
-            term: 1,
+            term: Term(1),
             kind: EntryKind::Normal,
             data: request.encode_to_vec().into(),
         };
@@ -178,7 +182,7 @@ impl Rig {
             auth: users.auth(),
             ..state_machine::Shared::default()
         }));
-        self.apply_unpublished(|txn| txn.put(b"a", b"secret", 0));
+        self.apply_unpublished(|txn| txn.put(b"a", b"secret", LeaseId::NONE));
         self.store.publish()
     }
 }
@@ -477,7 +481,7 @@ fn an_invalid_request_is_refused_before_its_user_is_checked() {
 #[test]
 fn an_unknown_token_is_refused_after_an_election_timeout() {
     let (mut rig, _) = locked();
-    for (token, index) in (1..).zip([rig.index, u64::MAX]) {
+    for (token, index) in (1..).zip([rig.index, LogIndex::MAX]) {
         let context = with_token(&format!("new.{index}"));
         let outcome = rig.call_with(token, Method::Range, &range("a", ""), context);
         assert_eq!(outcome, Outcome::Pending);
@@ -950,9 +954,14 @@ fn a_snapshot_needs_a_user_while_authentication_is_on() {
 fn other_members_need_no_user() {
     let (mut rig, _) = locked();
     let calls = [
-        PeerRequest::Leader(LeaderRequest::TimeToLive { lease: 7, keys: true }),
-        PeerRequest::HashKv { revision: 0 },
-        PeerRequest::Leader(LeaderRequest::Renew { lease: 7 }),
+        PeerRequest::Leader(LeaderRequest::TimeToLive {
+            lease: LeaseId(7),
+            keys: true,
+        }),
+        PeerRequest::HashKv {
+            revision: Revision::ZERO,
+        },
+        PeerRequest::Leader(LeaderRequest::Renew { lease: LeaseId(7) }),
     ];
     let context = Context::default();
     for (token, call) in (11..).map(Token).zip(calls) {

@@ -2,6 +2,7 @@
 
 use api::error;
 use api::etcdserverpb as pb;
+use types::{LeaseId, LogIndex, MemberId, Term};
 
 use super::*;
 
@@ -233,7 +234,7 @@ fn a_lone_voter_serves_linearizable_reads_without_a_read_index_request() {
     assert_eq!((response.count, response.header.unwrap().revision), (1, 2));
     // The entry is committed and not applied yet. The read waits for it, and sees it.
     rig.apply_unpublished(|txn| {
-        txn.put(b"k", b"2", 0);
+        txn.put(b"k", b"2", LeaseId::NONE);
     });
     assert_eq!(rig.call(2, Method::Range, &get("k")), Outcome::Pending);
     assert_eq!(rig.reply(2), None);
@@ -309,8 +310,13 @@ fn an_unanswered_read_index_request_is_repeated_with_a_new_id() {
     let ids = questions(&mut rig);
     assert_eq!(ids.len(), 3);
     assert!(ids[0] != ids[1] && ids[1] != ids[2]);
-    rig.front
-        .handle(FrontendEvent::ReadIndex { id: ids[0], index: 0 }, rig.now);
+    rig.front.handle(
+        FrontendEvent::ReadIndex {
+            id: ids[0],
+            index: LogIndex::ZERO,
+        },
+        rig.now,
+    );
     rig.drain();
     assert!(rig.reply(1).is_some(), "any of them came after the read");
     // If this member becomes the only voter, it knows the index itself.
@@ -374,7 +380,7 @@ fn a_large_range_is_read_in_a_job() {
     let mut rig = Rig::new();
     rig.apply(|txn| {
         for i in 0..10_001 {
-            txn.put(format!("k{i}").as_bytes(), b"v", 0);
+            txn.put(format!("k{i}").as_bytes(), b"v", LeaseId::NONE);
         }
     });
     assert_eq!(rig.call(1, Method::Range, &all()), Outcome::Pending);
@@ -391,10 +397,10 @@ fn a_large_txn_is_read_in_a_job() {
     let mut rig = Rig::new();
     rig.apply(|txn| {
         for i in 0..800 {
-            txn.put(format!("k{i}").as_bytes(), b"v", 0);
+            txn.put(format!("k{i}").as_bytes(), b"v", LeaseId::NONE);
         }
     });
-    let old = rig.index as i64 + 1;
+    let old = rig.index.0 as i64 + 1;
     let read = |request: pb::RangeRequest| pb::RequestOp {
         request: Some(pb::request_op::Request::RequestRange(request)),
     };
@@ -467,7 +473,7 @@ fn a_large_txn_is_read_in_a_job() {
     // Changed keys must be visited one by one.
     rig.apply(|txn| {
         for i in 0..800 {
-            txn.put(format!("k{i}").as_bytes(), b"w", 0);
+            txn.put(format!("k{i}").as_bytes(), b"w", LeaseId::NONE);
         }
     });
     let counts = of(0, vec![counted_before; 128], vec![]);
@@ -553,7 +559,7 @@ fn each_put_beyond_the_quota_proposes_the_alarm() {
     }
     for (token, (id, proposed)) in (1..).zip(proposals(&mut rig)) {
         let alarm = proposed.alarm.unwrap();
-        assert_eq!((alarm.action, alarm.member_id, alarm.alarm), (1, MEMBER, 1));
+        assert_eq!((alarm.action, alarm.member_id, alarm.alarm), (1, MEMBER.0, 1));
         rig.front
             .handle(FrontendEvent::Done(id, Ok(Bytes::new())), rig.now);
         rig.drain();
@@ -655,7 +661,7 @@ fn learners_and_members_without_a_leader_refuse_requests() {
         .stream_open(Token(9), Method::Watch, Context::default(), rig.now);
     assert_eq!(watch, Err(error::NOT_SUPPORTED_FOR_LEARNER));
     rig.shared.raft_status.set_learner(false);
-    rig.shared.raft_status.set_leader(3, 0);
+    rig.shared.raft_status.set_leader(Term(3), MemberId::NONE);
     let context = Context {
         require_leader: true,
         ..Context::default()
@@ -670,7 +676,7 @@ fn the_status_has_the_fields_of_the_release_line() {
         let mut rig = Rig::with(config(line));
         rig.put("k", "v");
         rig.commit();
-        rig.shared.raft_status.set_leader(2, 0);
+        rig.shared.raft_status.set_leader(Term(2), MemberId::NONE);
         rig.shared.set_cluster_info(ClusterInfo {
             alarms: vec![pb::AlarmMember {
                 member_id: 5,
@@ -706,7 +712,11 @@ fn lease_requests_go_to_the_apply_stage() {
     let mut ids = rig.asked_apply().into_iter().map(|ask| match ask {
         ApplyRequest::Leader {
             id,
-            request: LeaderRequest::TimeToLive { lease: 7, keys: true },
+            request:
+                LeaderRequest::TimeToLive {
+                    lease: LeaseId(7),
+                    keys: true,
+                },
             origin: Origin::Client,
             ..
         }
@@ -724,8 +734,10 @@ fn lease_requests_go_to_the_apply_stage() {
     for event in events {
         rig.front.handle(event, rig.now);
     }
-    rig.front
-        .handle(FrontendEvent::Leases(last, Ok(vec![7, 8])), rig.now);
+    rig.front.handle(
+        FrontendEvent::Leases(last, Ok(vec![LeaseId(7), LeaseId(8)])),
+        rig.now,
+    );
     rig.drain();
     let found = pb::LeaseTimeToLiveResponse::decode(rig.reply(1).unwrap().unwrap()).unwrap();
     assert_eq!((found.ttl, found.granted_ttl, found.keys.len()), (-1, 60, 1));

@@ -2,6 +2,7 @@
 //! recorded the tables. IDs and the term are 0 in them.
 
 use api::etcdserverpb::PutRequest;
+use types::{LeaseId, MemberId, Term};
 
 use super::*;
 
@@ -83,8 +84,8 @@ fn errors_match_those_of_etcd() {
 fn watch_responses_match_those_of_etcd() {
     let story = include_str!("../../../tests/golden/watch.txt");
     let mut rig = Rig::new();
-    rig.shared.raft_status.set_leader(0, MEMBER);
-    rig.front.config.member_id = 0;
+    rig.shared.raft_status.set_leader(Term::ZERO, MEMBER);
+    rig.front.config.member_id = MemberId::NONE;
     let mut token = 0;
     let mut expected = Vec::new();
     for line in story.lines() {
@@ -102,7 +103,7 @@ fn watch_responses_match_those_of_etcd() {
             ["put", key, value] => rig.put(key, value),
             ["txn", ..] => rig.apply(|txn| {
                 for key in &words[1..] {
-                    txn.put(key.as_bytes(), b"v", 0);
+                    txn.put(key.as_bytes(), b"v", LeaseId::NONE);
                 }
             }),
             ["delete", key, end] => rig.apply(|txn| {

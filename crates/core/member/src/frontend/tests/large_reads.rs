@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use api::etcdserverpb::{self as pb, request_op::Request};
+use types::LeaseId;
 
 use super::*;
 
@@ -127,7 +128,7 @@ fn writes_and_a_compaction_do_not_change_a_response_in_pieces() {
         pb::RangeResponse::decode(outline.unwrap()).unwrap().kvs.len(),
         kvs.len()
     );
-    let revision = rig.views.load().revision;
+    let revision = rig.views.load().revision.0;
     for kv in kvs {
         rig.put(std::str::from_utf8(&kv.key).unwrap(), "new");
     }
@@ -167,7 +168,7 @@ fn a_transaction_cannot_multiply_the_store_without_a_limit() {
     let mut rig = Rig::new();
     rig.apply(|txn| {
         for number in 0..10_000 {
-            txn.put(number.to_string().as_bytes(), &[0; 100], 0);
+            txn.put(number.to_string().as_bytes(), &[0; 100], LeaseId::NONE);
         }
     });
     let op = pb::RequestOp {
@@ -333,7 +334,7 @@ fn a_page_does_not_wait_for_the_permits_of_whole_lists() {
     let mut rig = Rig::new();
     rig.apply(|txn| {
         for number in 0..3_000 {
-            txn.put(number.to_string().as_bytes(), &[0; 1000], 0);
+            txn.put(number.to_string().as_bytes(), &[0; 1000], LeaseId::NONE);
         }
     });
     let connection = short_of_memory();

@@ -28,7 +28,7 @@ use super::*;
 use crate::ids::IdSource;
 use crate::shared::{ClusterInfo, MemberInfo};
 
-pub(super) const MEMBER: u64 = 0xabcd;
+pub(super) const MEMBER: MemberId = MemberId(0xabcd);
 
 /// A frontend and the store under it.
 pub(super) struct Rig {
@@ -38,7 +38,7 @@ pub(super) struct Rig {
     pub(super) disk: MemDisk,
     pub(super) views: ViewSource,
     pub(super) now: Instant,
-    pub(super) index: u64,
+    pub(super) index: LogIndex,
     /// The outputs of the frontend except jobs. Jobs run at once unless they are held.
     pub(super) outputs: Vec<Output>,
     pub(super) hold_jobs: bool,
@@ -80,6 +80,7 @@ pub(super) fn cluster_info() -> ClusterInfo {
 }
 
 use api::version::Version;
+use types::{LeaseId, LogIndex, MemberId, Revision, Term};
 
 impl Rig {
     /// A member that is the only voter, and leads.
@@ -110,13 +111,15 @@ impl Rig {
         store.publish();
         let shared = Arc::new(Shared::new(
             config.line,
-            (0, MEMBER),
+            0,
+            MEMBER,
             1,
             IdSource::new(MEMBER, 0, None, 0),
-            (secrets, Duration::from_secs(300)),
+            secrets,
+            Duration::from_secs(300),
         ));
         shared.set_cluster_info(cluster_info());
-        shared.raft_status.set_leader(2, MEMBER);
+        shared.raft_status.set_leader(Term(2), MEMBER);
         shared.raft_status.set_read_gate(true);
         Rig {
             front: Frontend::new(config, Arc::clone(&shared), views.clone()),
@@ -125,7 +128,7 @@ impl Rig {
             disk,
             views,
             now: Instant::from_start(Duration::from_secs(10)),
-            index: 0,
+            index: LogIndex::ZERO,
             outputs: Vec::new(),
             hold_jobs: false,
             jobs: Vec::new(),
@@ -146,7 +149,7 @@ impl Rig {
         let mut txn = self.store.begin();
         let done = write(&mut txn);
         txn.end();
-        self.store.set_consistent(self.index, 2);
+        self.store.set_consistent(self.index, Term(2));
         done
     }
 
@@ -162,7 +165,7 @@ impl Rig {
 
     pub(super) fn put(&mut self, key: &str, value: &str) {
         self.apply(|txn| {
-            txn.put(key.as_bytes(), value.as_bytes(), 0);
+            txn.put(key.as_bytes(), value.as_bytes(), LeaseId::NONE);
         });
     }
 
@@ -176,7 +179,7 @@ impl Rig {
 
     /// Runs a physical compaction to its end.
     pub(super) fn compact(&mut self, revision: i64) {
-        self.store.schedule_compaction(revision).unwrap();
+        self.store.schedule_compaction(Revision(revision)).unwrap();
         self.publish();
         loop {
             match self.store.compaction_next() {

@@ -2,6 +2,7 @@
 
 use api::error;
 use api::etcdserverpb as pb;
+use types::LeaseId;
 
 use super::*;
 
@@ -278,7 +279,7 @@ fn many_watchers_catch_up_while_clients_write() {
     // Each batch of writes is followed by one step.
     for _ in 0..20 {
         for _ in 0..10 {
-            rig.apply_unpublished(|txn| txn.put(b"k", b"v", 0));
+            rig.apply_unpublished(|txn| txn.put(b"k", b"v", LeaseId::NONE));
         }
         rig.publish();
     }
@@ -306,7 +307,7 @@ fn one_step_of_catching_up_delivers_a_limited_number_of_events() {
 fn a_step_ends_early_if_the_events_become_dense() {
     let mut rig = Rig::new();
     for key in ["other"; 1100].into_iter().chain(["k"; 1000]) {
-        rig.apply_unpublished(|txn| txn.put(key.as_bytes(), b"v", 0));
+        rig.apply_unpublished(|txn| txn.put(key.as_bytes(), b"v", LeaseId::NONE));
     }
     rig.publish();
     for token in 0..1000 {
@@ -346,7 +347,7 @@ fn many_watchers_of_a_large_revision_receive_their_events_in_order() {
         for key in &keys {
             match deleted.contains(&key.as_str()) {
                 true => drop(txn.delete_range(key.as_bytes(), b"")),
-                false => drop(txn.put(key.as_bytes(), &[0; 500], 0)),
+                false => drop(txn.put(key.as_bytes(), &[0; 500], LeaseId::NONE)),
             }
         }
     });

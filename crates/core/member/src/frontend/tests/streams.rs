@@ -3,6 +3,7 @@
 use api::error;
 use api::etcdserverpb as pb;
 use sha2::Digest;
+use types::{LeaseId, MemberId, Term};
 
 use super::*;
 
@@ -11,7 +12,7 @@ fn a_range_stream_returns_each_key_once_and_the_count_at_the_end() {
     let mut rig = Rig::new();
     rig.apply(|txn| {
         for i in 0..500 {
-            txn.put(format!("k{i:04}").as_bytes(), &[b'v'; 100], 0);
+            txn.put(format!("k{i:04}").as_bytes(), &[b'v'; 100], LeaseId::NONE);
         }
     });
     let mut token = 0;
@@ -77,7 +78,7 @@ fn a_range_stream_skips_no_key_between_two_messages() {
         .collect();
     rig.apply(|txn| {
         for key in &keys {
-            txn.put(key, b"v", 0);
+            txn.put(key, b"v", LeaseId::NONE);
         }
     });
     rig.open(1, Method::RangeStream);
@@ -99,7 +100,7 @@ fn a_slow_range_stream_fails_when_its_revision_is_compacted() {
     let mut rig = Rig::new();
     rig.apply(|txn| {
         for i in 0..2000 {
-            txn.put(format!("k{i:04}").as_bytes(), &[b'v'; 1000], 0);
+            txn.put(format!("k{i:04}").as_bytes(), &[b'v'; 1000], LeaseId::NONE);
         }
     });
     rig.open(1, Method::RangeStream);
@@ -339,7 +340,7 @@ fn streams_that_require_a_leader_end_without_one() {
         .stream_open(Token(1), Method::Watch, context.clone(), rig.now)
         .unwrap();
     rig.open(2, Method::Watch);
-    rig.shared.raft_status.set_leader(3, 0);
+    rig.shared.raft_status.set_leader(Term(3), MemberId::NONE);
     rig.pass(Duration::from_millis(2900));
     assert_eq!(rig.receive::<WatchResponse>(1).1, None);
     rig.pass(Duration::from_millis(200));
@@ -594,7 +595,7 @@ fn watchers_survive_an_installed_snapshot() {
     // Revisions 3 to 6 have no events, as after an installed snapshot.
     for _ in 3..7 {
         rig.apply_unpublished(|txn| {
-            txn.put(b"k", b"jumped", 0);
+            txn.put(b"k", b"jumped", LeaseId::NONE);
         });
     }
     rig.store.publish();
@@ -645,7 +646,7 @@ fn a_watch_from_now_on_starts_after_the_newest_readable_revision() {
     rig.open(1, Method::Watch);
     rig.watch(1, everything(WatchCreateRequest::default()));
     rig.apply_unpublished(|txn| {
-        txn.put(b"k", b"1", 0);
+        txn.put(b"k", b"1", LeaseId::NONE);
     });
     let published = rig.store.publish();
     rig.watch(1, everything(WatchCreateRequest::default()));
@@ -699,7 +700,7 @@ fn responses_are_fragmented_only_on_request() {
     rig.responses(1);
     rig.apply(|txn| {
         for i in 0..30 {
-            txn.put(format!("k{i}").as_bytes(), &[b'v'; 100_000], 0);
+            txn.put(format!("k{i}").as_bytes(), &[b'v'; 100_000], LeaseId::NONE);
         }
     });
     let (fragments, whole): (Vec<_>, Vec<_>) = rig.responses(1).into_iter().partition(|r| r.watch_id == 0);

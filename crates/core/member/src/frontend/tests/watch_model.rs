@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use api::etcdserverpb::{WatchCancelRequest, WatchProgressRequest};
 use api::mvccpb;
+use types::LeaseId;
 
 use super::*;
 
@@ -215,7 +216,7 @@ impl Run {
                 if *delete {
                     txn.delete_range(key, b"");
                 } else {
-                    txn.put(key, value, *lease);
+                    txn.put(key, value, LeaseId(*lease));
                 }
             }
         });

@@ -84,6 +84,10 @@ impl Backlogs {
         backlog.waiting.remove(&share.ticket);
         backlog.streams -= 1;
         if backlog.streams == 0 {
+            assert_eq!(
+                backlog.bytes, 0,
+                "a connection without watch streams must have no unsent watch bytes"
+            );
             self.connections.remove(&share.connection);
         }
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use failpoint::failpoint;
 use mvcc::{Event, History, HistoryLimits, View, Wait};
+use types::Revision;
 
 use super::index::{Span, WatcherId};
 use super::{Hub, WatchHead, WatcherState};
@@ -40,9 +41,9 @@ pub(super) struct CatchUp {
     /// Counts scans and arrivals. A scan only serves the watchers that were behind when it began.
     clock: u64,
     /// The revision at which the sweep continues.
-    cursor: i64,
+    cursor: Revision,
     /// After this revision the sweep starts again, if watchers wait for older events.
-    sweep_end: i64,
+    sweep_end: Revision,
     /// When the scan of a running job began.
     job: Option<u64>,
     /// `None` if no watcher was behind after the last step.
@@ -57,7 +58,7 @@ struct LastStep {
     /// The pairs of an event and a watcher that it has found.
     matches: usize,
     /// The revision of the hub at that time.
-    hub_revision: i64,
+    hub_revision: Revision,
 }
 
 impl CatchUp {
@@ -82,8 +83,8 @@ pub(in crate::frontend) enum Step {
 /// A scan for a pool thread.
 pub(in crate::frontend) struct HistoryJob {
     view: Arc<View>,
-    from: i64,
-    to: i64,
+    from: Revision,
+    to: Revision,
     began: u64,
     /// The keys to look for; `None` means all keys.
     spans: Option<Vec<Span>>,
@@ -210,21 +211,23 @@ impl Hub {
             let head = WatchHead {
                 canceled: true,
                 compact_revision: view.compact_revision,
-                ..WatchHead::new(0, watch_id)
+                ..WatchHead::new(Revision::ZERO, watch_id)
             };
             self.send(token, head);
         }
     }
 
     /// The next revision to scan: the oldest that is needed at or after the cursor, or the oldest of all.
-    fn next_scan(&mut self) -> Option<i64> {
+    fn next_scan(&mut self) -> Option<Revision> {
         let oldest = self.waiting.first()?.0;
         let CatchUp {
             cursor, sweep_end, ..
         } = self.catch_up;
         let ahead = self.waiting.range((cursor, 0)..).next();
         match ahead {
-            Some((next, _)) if cursor > 0 && (cursor <= sweep_end || oldest >= cursor) => Some(*next),
+            Some((next, _)) if cursor > Revision::ZERO && (cursor <= sweep_end || oldest >= cursor) => {
+                Some(*next)
+            }
             _ => {
                 self.catch_up.sweep_end = self.revision;
                 Some(oldest)
@@ -232,7 +235,7 @@ impl Hub {
         }
     }
 
-    fn start_job(&mut self, view: &Arc<View>, from: i64, began: u64) -> Step {
+    fn start_job(&mut self, view: &Arc<View>, from: Revision, began: u64) -> Step {
         let mut spans = Vec::new();
         let mut prev_kv = false;
         for (_, id) in self.waiting.range((from, 0)..) {
@@ -254,7 +257,7 @@ impl Hub {
     }
 
     /// Passes the result of a scan on to the watchers that it serves, and advances them.
-    fn deliver(&mut self, view: &Arc<View>, from: i64, began: u64, history: &History) -> Step {
+    fn deliver(&mut self, view: &Arc<View>, from: Revision, began: u64, history: &History) -> Step {
         let (mut stuck, mut matches, mut next) = (false, 0, history.next);
         let matches_max = STEP_MATCHES_MAX.max(4 * WATCHER_MATCHES * self.waiting.len());
         let revisions_min = self.revisions_min() as i64;
@@ -275,7 +278,7 @@ impl Hub {
         self.advance_scanned(from, next, began);
         self.catch_up.cursor = next;
         if next > self.revision {
-            self.catch_up.cursor = 0;
+            self.catch_up.cursor = Revision::ZERO;
         }
         self.catch_up.last_step = (!self.waiting.is_empty()).then_some(LastStep {
             revisions: (next - from) as usize,
@@ -298,7 +301,7 @@ impl Hub {
     fn deliver_revision(
         &mut self,
         view: &View,
-        from: i64,
+        from: Revision,
         began: u64,
         events: &[Event],
     ) -> (usize, Vec<WatcherId>) {
@@ -330,14 +333,19 @@ impl Hub {
     }
 
     /// The watchers that a scan of the revisions `from..end` serves, each with its next revision.
-    fn served(&self, from: i64, end: i64, began: u64) -> impl Iterator<Item = (i64, WatcherId)> {
+    fn served(
+        &self,
+        from: Revision,
+        end: Revision,
+        began: u64,
+    ) -> impl Iterator<Item = (Revision, WatcherId)> {
         let waiting = self.waiting.range((from, 0)..(end, 0)).copied();
         waiting.filter(move |(_, id)| self.watchers[id].behind_since < began)
     }
 
     /// The watchers that this scan serves have received everything before `next`.
-    fn advance_scanned(&mut self, from: i64, next: i64, began: u64) {
-        let served: Vec<(i64, WatcherId)> = self.served(from, next, began).collect();
+    fn advance_scanned(&mut self, from: Revision, next: Revision, began: u64) {
+        let served: Vec<(Revision, WatcherId)> = self.served(from, next, began).collect();
         for (old, id) in served {
             self.waiting.remove(&(old, id));
             self.watcher_mut(id).next = next;
@@ -347,7 +355,7 @@ impl Hub {
     }
 
     /// Watchers that only need future events are synced now.
-    fn advance(&mut self, first: i64, last: i64) {
+    fn advance(&mut self, first: Revision, last: Revision) {
         if last <= self.revision {
             return;
         }

@@ -21,12 +21,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::clock::Instant;
-use api::error::Status;
+use api::error::{self, Status};
 use api::etcdserverpb::WatchCreateRequest;
 use api::etcdserverpb::watch_create_request::FilterType;
 use bytes::Bytes;
 use failpoint::failpoint;
 use mvcc::{Event, EventBatch, EventKind, View, Wait};
+use types::Revision;
 
 use self::backlog::Backlogs;
 use self::index::{Index, Span, WatcherId};
@@ -44,7 +45,6 @@ const NO_WATCH_ID: i64 = -1;
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
-const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WatcherState {
@@ -59,10 +59,12 @@ struct Watcher {
     watch_id: i64,
     span: Span,
     /// The start revision in the request; 0 means "from now on".
-    start: i64,
+    start: Revision,
     /// The first revision whose events the watcher has not received. While it is synced, it has also received
     /// everything up to the revision of the hub.
-    next: i64,
+    next: Revision,
+    /// The revision in the watcher's last progress notification. The client relies on having all events up to it.
+    notified: Revision,
     state: WatcherState,
     /// When the watcher fell behind, in the count of [`catch_up::CatchUp`]. Scans that began earlier do not serve it.
     behind_since: u64,
@@ -108,9 +110,11 @@ pub(super) struct Hub {
     /// The watchers that are behind and not parked.
     behind: Index,
     /// The same watchers, by the first revision that they need.
-    waiting: BTreeSet<(i64, WatcherId)>,
+    waiting: BTreeSet<(Revision, WatcherId)>,
     /// Synced watchers have received all events up to this revision.
-    revision: i64,
+    revision: Revision,
+    /// The last revision in a batch of the present store. `revision` may be ahead of it, because it also follows views.
+    last_published: Revision,
     catch_up: catch_up::CatchUp,
     progress: BTreeSet<(Instant, Token)>,
     wakes: Vec<Token>,
@@ -145,7 +149,8 @@ impl Hub {
             watchers_made: 0,
             synced_count: 0,
             waiting: BTreeSet::new(),
-            revision: 0,
+            revision: Revision::ZERO,
+            last_published: Revision::ZERO,
             catch_up: catch_up::CatchUp::default(),
             progress: BTreeSet::new(),
             wakes: Vec::new(),
@@ -222,7 +227,7 @@ impl Hub {
             return;
         }
         if request.start_revision < 0 {
-            return self.refuse(token, COMPACTED, view);
+            return self.refuse(token, error::COMPACTED.message, view);
         }
         let Some(span) = span_of(&request) else {
             return self.refuse(token, EMPTY_RANGE, view);
@@ -289,7 +294,7 @@ impl Hub {
             self.revision = self.revision.max(view.revision);
         }
         let current = view.revision.max(self.revision);
-        let start = request.start_revision;
+        let start = Revision(request.start_revision);
         let filtered = |filter: FilterType| request.filters.contains(&(filter as i32));
         self.watchers_made += 1;
         let id = self.watchers_made;
@@ -300,7 +305,12 @@ impl Hub {
             start,
             // "From now on" means after everything that a reader may have seen, even if this hub has not received it
             // yet.
-            next: if start == 0 { current + 1 } else { start },
+            next: if start == Revision::ZERO {
+                current + 1
+            } else {
+                start
+            },
+            notified: Revision::ZERO,
             state: WatcherState::Synced,
             behind_since: 0,
             no_put: filtered(FilterType::Noput),
@@ -348,6 +358,9 @@ impl Hub {
         };
         let current = |id: &WatcherId| self.watchers.get(id).is_some_and(|w| self.is_current(w));
         if !stream.ids.is_empty() && stream.ids.values().all(current) {
+            for id in stream.ids.values() {
+                self.watchers.get_mut(id).expect("just found").notified = self.revision;
+            }
             self.send_progress(token, NO_WATCH_ID);
         }
     }
@@ -367,6 +380,11 @@ impl Hub {
     /// A batch is visible in `view`.
     pub(super) fn publish(&mut self, view: &View, batch: &EventBatch) {
         for (revision, events) in batch.revisions() {
+            let last = std::mem::replace(&mut self.last_published, revision);
+            assert!(
+                revision > last,
+                "revisions must be published once and in order, but {revision} follows {last}"
+            );
             if revision <= self.revision {
                 continue;
             }
@@ -384,10 +402,11 @@ impl Hub {
 
     /// The whole store was replaced.
     pub(super) fn replaced(&mut self, view: &View) {
+        self.last_published = view.revision;
         self.demote_all(view.revision);
     }
 
-    fn publish_revision(&mut self, view: &View, revision: i64, events: &[Event]) {
+    fn publish_revision(&mut self, view: &View, revision: Revision, events: &[Event]) {
         let mut found: Vec<(WatcherId, usize)> = Vec::new();
         for (at, event) in events.iter().enumerate() {
             self.synced.for_each(event.key(), |id| found.push((id, at)));
@@ -419,7 +438,7 @@ impl Hub {
     }
 
     /// The watcher could not receive the events of `revision`. It is parked if its stream is blocked.
-    fn fall_behind(&mut self, id: WatcherId, revision: i64) {
+    fn fall_behind(&mut self, id: WatcherId, revision: Revision) {
         self.remove_from_index(id);
         self.watcher_mut(id).next = revision;
         self.add_behind(id);
@@ -432,7 +451,7 @@ impl Hub {
         id: WatcherId,
         events: impl Iterator<Item = &'a Event>,
         view: &View,
-        header: i64,
+        header: Revision,
     ) -> bool {
         let watcher = &self.watchers[&id];
         let stream = self
@@ -440,9 +459,14 @@ impl Hub {
             .get_mut(&watcher.stream)
             .expect("a watcher has a stream");
         let mut wanted = events.filter(|event| watcher.wants(event.kind)).peekable();
-        if wanted.peek().is_none() {
+        let Some(revision) = wanted.peek().map(|event| event.rev.main) else {
             return true;
-        }
+        };
+        assert!(
+            revision > watcher.notified,
+            "a progress notification must not overtake an event, but revision {revision} follows progress at {}",
+            watcher.notified
+        );
         if stream.is_blocked(&self.backlogs) {
             return false;
         }
@@ -466,7 +490,7 @@ impl Hub {
 
     /// The store was replaced, or batches were missed. Synced watchers read the store from their own next revision on.
     /// A watcher that waits for a later revision than the store has continues to wait (etcd issues 15271, 20221).
-    fn demote_all(&mut self, revision: i64) {
+    fn demote_all(&mut self, revision: Revision) {
         let mut ids: Vec<WatcherId> = self
             .streams
             .values()
@@ -479,7 +503,7 @@ impl Hub {
         for id in ids {
             let watcher = self.watcher_mut(id);
             watcher.next = watcher.next.max(given);
-            if watcher.next <= self.revision {
+            if self.watchers[&id].next <= self.revision {
                 self.remove_from_index(id);
                 self.add_behind(id);
             }
@@ -555,6 +579,7 @@ impl Hub {
                 // A client that does not read its messages receives no more notifications (etcd drops them if the
                 // channel is full). The next one is still due, because this one was not sent.
                 if due && self.is_ready(token) && self.is_current(&self.watchers[&id]) {
+                    self.watcher_mut(id).notified = self.revision;
                     self.send_progress(token, watch_id);
                 }
                 self.watcher_mut(id).progress = Some(true);

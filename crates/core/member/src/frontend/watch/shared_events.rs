@@ -2,6 +2,7 @@
 //! an event would be too long, and most of it is not needed while streams are blocked. So each watcher looks up its own events.
 
 use mvcc::{Event, EventKind, View};
+use types::Revision;
 
 use super::Hub;
 use super::index::{Span, WatcherId};
@@ -37,7 +38,7 @@ impl Hub {
         mut ids: Vec<WatcherId>,
         events: &[Event],
         view: &View,
-        header: i64,
+        header: Revision,
     ) -> (usize, Vec<WatcherId>) {
         let kinds = [EventKind::Put, EventKind::Delete].map(|kind| (kind, SortedKeys::new(events, kind)));
         let mut queued = 0;

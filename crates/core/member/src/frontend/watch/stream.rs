@@ -6,6 +6,7 @@ use api::clock::Instant;
 use bytes::Bytes;
 use failpoint::failpoint;
 use smallvec::SmallVec;
+use types::Revision;
 
 use super::backlog::{Backlogs, Share};
 use super::index::WatcherId;
@@ -37,7 +38,7 @@ enum Item {
     Control(WatchHead),
     Events {
         watch_id: i64,
-        revision: i64,
+        revision: Revision,
         events: EncodedEvents,
         bytes: usize,
         fragment: bool,
@@ -130,7 +131,7 @@ impl WatchStream {
     }
 
     /// The revision in the header of the next message, if that has events.
-    pub(super) fn oldest_revision(&self) -> Option<i64> {
+    pub(super) fn oldest_revision(&self) -> Option<Revision> {
         match self.queue.front()? {
             Item::Events { revision, .. } => Some(*revision),
             Item::Control(_) => None,
@@ -144,7 +145,13 @@ impl WatchStream {
 
     /// Queues the events of one revision, which stay in one response. `revision` is the revision in the header. They
     /// are joined to the previous response if it is small and belongs to the same watcher.
-    pub(super) fn push_events(&mut self, watch_id: i64, revision: i64, new: EncodedEvents, fragment: bool) {
+    pub(super) fn push_events(
+        &mut self,
+        watch_id: i64,
+        revision: Revision,
+        new: EncodedEvents,
+        fragment: bool,
+    ) {
         let new_bytes: usize = new.iter().map(event_field_len).sum();
         self.queued_bytes += new_bytes;
         self.queued_events += new.len() as u64;
@@ -305,11 +312,11 @@ mod tests {
     fn small_responses_of_one_watcher_are_joined() {
         let share = Backlogs::new().open(0);
         let mut stream = WatchStream::new(share, Instant::default(), std::time::Duration::from_secs(1));
-        stream.push_events(1, 5, [event(10)].into(), false);
-        stream.push_events(1, 6, [event(10)].into(), false);
-        stream.push_events(2, 6, [event(10)].into(), false);
-        stream.push_events(1, 7, [event(RESPONSE_BYTES_MAX)].into(), false);
-        stream.push_events(1, 8, [event(10)].into(), false);
+        stream.push_events(1, Revision(5), [event(10)].into(), false);
+        stream.push_events(1, Revision(6), [event(10)].into(), false);
+        stream.push_events(2, Revision(6), [event(10)].into(), false);
+        stream.push_events(1, Revision(7), [event(RESPONSE_BYTES_MAX)].into(), false);
+        stream.push_events(1, Revision(8), [event(10)].into(), false);
         let responses = decode(&stream.pop(usize::MAX, Header::default(), 1000));
         let seen: Vec<_> = responses
             .iter()

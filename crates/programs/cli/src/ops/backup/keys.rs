@@ -10,6 +10,7 @@ use client::Client;
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
+use types::Revision;
 
 use super::{Backups, CLUSTER_ID, FROM, IDENTITY, TARGET, WORK_DIR, failed, print_rows};
 use crate::Failure;
@@ -162,7 +163,7 @@ pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result
     }
     let header = pb::ResponseHeader {
         cluster_id: backups.archive.cluster_id,
-        revision: snapshot.content.revision,
+        revision: snapshot.content.revision.0,
         ..Default::default()
     };
     let response = pb::RangeResponse {
@@ -189,9 +190,12 @@ fn check_archived(backups: &Backups<'_>, runtime: &Runtime, key: &[u8]) -> Resul
             .await
     })?;
     let present: pb::RangeResponse = decode(&response)?;
-    let archived_revision = backups.inventory.newest().map_or(0, |newest| newest.revision);
+    let archived_revision = backups
+        .inventory
+        .newest()
+        .map_or(Revision::ZERO, |newest| newest.revision);
     if present.header.is_none_or(|header| {
-        header.cluster_id != backups.archive.cluster_id || header.revision <= archived_revision
+        header.cluster_id != backups.archive.cluster_id || Revision(header.revision) <= archived_revision
     }) {
         return Ok(());
     }
@@ -211,11 +215,13 @@ fn check_archived(backups: &Backups<'_>, runtime: &Runtime, key: &[u8]) -> Resul
 }
 
 /// The data that the flags of `get` select, and the revision to read from it.
-fn select(backups: &Backups<'_>) -> Result<(Snapshot, i64), Failure> {
+fn select(backups: &Backups<'_>) -> Result<(Snapshot, Revision), Failure> {
     let parsed = &backups.context.parsed;
-    let wanted = Some(parsed.int("rev")).filter(|revision| *revision > 0);
+    let wanted = Some(parsed.int("rev"))
+        .filter(|revision| *revision > 0)
+        .map(Revision);
     let moment = wanted.map(Moment::Revision).or(backups.moment_or_latest()?);
-    let read = |entry: &Entry, revision: Option<i64>| {
+    let read = |entry: &Entry, revision: Option<Revision>| {
         note!(
             "Reading the backup {} of {}",
             entry.id.short(),
@@ -246,7 +252,7 @@ fn select(backups: &Backups<'_>) -> Result<(Snapshot, i64), Failure> {
 }
 
 /// The newest backup whose history has a revision. A verified one is preferred.
-fn with_revision<'a>(backups: &'a Backups<'_>, revision: i64) -> Option<&'a Entry> {
+fn with_revision<'a>(backups: &'a Backups<'_>, revision: Revision) -> Option<&'a Entry> {
     let fitting = backups.inventory.catalog.complete().filter(|(entry, manifest)| {
         (manifest.content.compact_revision..=entry.id.revision).contains(&revision)
     });

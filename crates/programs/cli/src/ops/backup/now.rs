@@ -8,6 +8,7 @@ use backup::age::Recipient;
 use backup::{Archive, Cluster, Draft, MemberHash, StoreOptions, Voter};
 use client::Client;
 use tokio::runtime::Runtime;
+use types::{MemberId, Revision};
 
 use super::files::describe;
 use super::{EXIT_UNVERIFIED, TARGET, WORK_DIR, failed, location, print, progress, setting, work_dir};
@@ -134,10 +135,13 @@ impl<'a> Remote<'a> {
             if member.id == header.member_id {
                 urls.reverse();
             }
-            voters.push(Voter::new(member.id, &member.name, &urls.concat()));
+            voters.push(Voter::new(MemberId(member.id), &member.name, &urls.concat()));
         }
-        voters.sort_by_key(|voter| voter.id == status.leader);
-        let source = voters.iter().find(|voter| voter.id == header.member_id).cloned();
+        voters.sort_by_key(|voter| voter.id == MemberId(status.leader));
+        let source = voters
+            .iter()
+            .find(|voter| voter.id == MemberId(header.member_id))
+            .cloned();
         let source = source.ok_or_else(|| {
             failed("the endpoint is not a voter").with_tip("choose another one with --endpoints")
         })?;
@@ -158,7 +162,7 @@ impl<'a> Remote<'a> {
             let attempt = within(self.context.timeout(), async {
                 let client = Client::connect(&self.context.config(vec![url.clone()]), None).await?;
                 let header = status(self.context, &client).await?.header.unwrap_or_default();
-                match (header.cluster_id, header.member_id) == (self.cluster_id, voter.id) {
+                match (header.cluster_id, header.member_id) == (self.cluster_id, voter.id.0) {
                     true => Ok(client),
                     false => Err(failed(format!("{url} leads to another member"))),
                 }
@@ -204,7 +208,7 @@ impl Cluster for Remote<'_> {
         self.voters.clone()
     }
 
-    fn hash(&self, voter: &Voter, revision: i64) -> Result<MemberHash, String> {
+    fn hash(&self, voter: &Voter, revision: Revision) -> Result<MemberHash, String> {
         if !self.is_current {
             // The others would confirm the hash of an old revision.
             return Err(format!("not asked, as {} has no quorum", self.source.name));
@@ -215,7 +219,7 @@ impl Cluster for Remote<'_> {
                 &client
                     .unary(
                         "/etcdserverpb.Maintenance/HashKV",
-                        &pb::HashKvRequest { revision },
+                        &pb::HashKvRequest { revision: revision.0 },
                     )
                     .await?,
             )
@@ -223,8 +227,8 @@ impl Cluster for Remote<'_> {
         let response = response.map_err(|error| error.to_string())?;
         Ok(MemberHash {
             hash: response.hash,
-            compact_revision: response.compact_revision,
-            current_revision: response.header.unwrap_or_default().revision,
+            compact_revision: Revision(response.compact_revision),
+            current_revision: Revision(response.header.unwrap_or_default().revision),
         })
     }
 }

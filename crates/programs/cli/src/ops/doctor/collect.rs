@@ -6,10 +6,11 @@ use api::error::{AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY};
 use api::etcdserverpb as pb;
 use doctor::{Cluster, Hash, Member};
 use futures_util::future::join_all;
+use types::{MemberId, Revision};
 
 use super::pages;
-use crate::ctl::{Context, decode, login_timed_out, within};
-use crate::{EXIT_ERROR, Failure};
+use crate::ctl::{Context, decode, within};
+use crate::{Cause, EXIT_ERROR, Failure};
 
 /// Returns the facts. If they come from the HTTP pages alone, also returns why requests have failed.
 pub(super) async fn cluster(context: &Context) -> Result<(Cluster, Option<Failure>), Failure> {
@@ -23,7 +24,7 @@ pub(super) async fn cluster(context: &Context) -> Result<(Cluster, Option<Failur
             member
                 .status
                 .as_ref()
-                .is_some_and(|status| status.leader == member.id)
+                .is_some_and(|status| MemberId(status.leader) == member.id)
         })
         .map(|member| context.config(member.client_urls.clone()))
         .collect();
@@ -31,17 +32,15 @@ pub(super) async fn cluster(context: &Context) -> Result<(Cluster, Option<Failur
     Ok((cluster, failure))
 }
 
-const IS_PROXY: &str = "this endpoint is a gRPC proxy";
-
 async fn by_requests_or_pages(context: &Context) -> Result<(Cluster, Option<Failure>), Failure> {
     let failure = match examine(context).await {
         Ok(cluster) => return Ok((cluster, None)),
-        Err(failure) if failure.text == AUTH_FAILED.message || failure.text == IS_PROXY => {
+        Err(failure) if failure.text == AUTH_FAILED.message || failure.cause == Cause::Proxy => {
             return Err(failure);
         }
         Err(failure) => failure,
     };
-    if failure == login_timed_out() {
+    if failure.cause == Cause::LoginTimedOut {
         note!(
             "The login got no response, so the cluster may have no leader. Trying without the password ..."
         );
@@ -88,9 +87,9 @@ async fn examine(context: &Context) -> Result<Cluster, Failure> {
     let request = pb::MemberListRequest { linearizable: false };
     let list: pb::MemberListResponse = decode(&context.ask("Cluster/MemberList", &request).await?)?;
     if !list.members.is_empty() && list.members.iter().all(|member| member.id == 0) {
-        return Err(
-            Failure::new(EXIT_ERROR, IS_PROXY).with_tip("give the client URL of a member in --endpoints")
-        );
+        return Err(Failure::new(EXIT_ERROR, "this endpoint is a gRPC proxy")
+            .with_cause(Cause::Proxy)
+            .with_tip("give the client URL of a member in --endpoints"));
     }
     let cluster_id = list.header.as_ref().map_or(0, |header| header.cluster_id);
     let mut members: Vec<Member> = list.members.into_iter().map(listed).collect();
@@ -125,7 +124,7 @@ async fn examine(context: &Context) -> Result<Cluster, Failure> {
             &pb::AlarmRequest::default(),
         )
         .await;
-        let raised = |alarm: &pb::AlarmMember| (alarm.member_id, alarm.alarm());
+        let raised = |alarm: &pb::AlarmMember| (MemberId(alarm.member_id), alarm.alarm());
         cluster.alarms = alarms.map(|list| list.alarms.iter().map(raised).collect());
         let auth: Option<pb::AuthStatusResponse> =
             fact(context, &client, "Auth/AuthStatus", &pb::AuthStatusRequest {}).await;
@@ -149,7 +148,7 @@ async fn fact<M: prost::Message + Default>(
 
 fn listed(member: pb::Member) -> Member {
     Member {
-        id: member.id,
+        id: MemberId(member.id),
         name: member.name,
         peer_urls: member.peer_ur_ls,
         client_urls: member.client_ur_ls,
@@ -182,7 +181,7 @@ async fn ask_for_status(context: &Context, cluster_id: u64, member: &mut Member)
                     "{urls} responds with the data of another cluster, {:x}. If this cluster was restored from a backup, restore it there, too",
                     header.cluster_id
                 );
-            } else if header.member_id != member.id {
+            } else if MemberId(header.member_id) != member.id {
                 member.error = format!(
                     "{urls} leads to the member {:x}; check --advertise-client-urls",
                     header.member_id
@@ -200,7 +199,13 @@ async fn ask_for_status(context: &Context, cluster_id: u64, member: &mut Member)
             member.status = member.metrics.as_ref().and_then(|metrics| metrics.after.status());
             member.error = failure.text;
         }
-        Err(failure) => member.error = failure.text.replace("context deadline exceeded: ", ""),
+        Err(
+            Failure {
+                cause: Cause::NoConnection(text),
+                ..
+            }
+            | Failure { text, .. },
+        ) => member.error = text,
     }
 }
 
@@ -222,8 +227,8 @@ async fn compare_data(context: &Context, members: &mut [Member]) {
             .await
             .and_then(|answer| decode::<pb::HashKvResponse>(&answer));
         member.hash = hash.ok().map(|hash| Hash {
-            revision,
-            compact_revision: hash.compact_revision,
+            revision: Revision(revision),
+            compact_revision: Revision(hash.compact_revision),
             hash: hash.hash,
         });
     }

@@ -8,6 +8,7 @@ use client::Config;
 use client::page::{self, Page};
 use doctor::{Certificate, ClockOffset, Cluster, Member, Metrics, PageFacts, Window};
 use futures_util::future::join_all;
+use types::{LogIndex, MemberId};
 
 use crate::Failure;
 use crate::ctl::print::Format;
@@ -126,7 +127,7 @@ pub(super) async fn cluster(context: &Context, failure: &Failure) -> Option<Clus
         .members
         .iter()
         .filter_map(|member| member.metrics.as_ref());
-    let connected: BTreeSet<u64> = windows.flat_map(|window| window.after.active_peers()).collect();
+    let connected: BTreeSet<MemberId> = windows.flat_map(|window| window.after.active_peers()).collect();
     for (member, urls) in cluster.members.iter_mut().zip(advertised) {
         member.status = member.metrics.as_ref().and_then(|window| window.after.status());
         member.is_learner |= member.status.as_ref().is_some_and(|status| status.is_learner);
@@ -141,7 +142,7 @@ pub(super) async fn cluster(context: &Context, failure: &Failure) -> Option<Clus
 /// An element of `--endpoints` that leads to a member.
 struct Endpoint {
     url: String,
-    id: u64,
+    id: MemberId,
     metrics: Metrics,
     facts: Option<PageFacts>,
 }
@@ -166,7 +167,7 @@ fn of_etcd(endpoints: &[Endpoint]) -> Cluster {
 }
 
 /// The alarm that `/health` names. The page does not say which member has raised it, so the member ID is 0.
-async fn alarms(context: &Context, url: &str) -> Option<Vec<(u64, AlarmType)>> {
+async fn alarms(context: &Context, url: &str) -> Option<Vec<(MemberId, AlarmType)>> {
     let config = context.config(vec![url.to_owned()]);
     let page = fetch(context, &config, "/health?serializable=true").await.ok()?;
     let health: serde_json::Value = serde_json::from_str(&page.body).ok()?;
@@ -174,7 +175,7 @@ async fn alarms(context: &Context, url: &str) -> Option<Vec<(u64, AlarmType)>> {
         .as_str()?
         .strip_prefix("ALARM ")
         .and_then(AlarmType::from_str_name);
-    Some(alarm.map(|alarm| (0, alarm)).into_iter().collect())
+    Some(alarm.map(|alarm| (MemberId::NONE, alarm)).into_iter().collect())
 }
 
 /// Whether a linearizable read succeeds. A leader that has lost its quorum still reports itself for a while.
@@ -185,7 +186,7 @@ pub(crate) async fn has_quorum(context: &Context, config: &Config) -> bool {
 
 /// The commit index of the leader among these members. It includes all entries that were committed before the call: the
 /// linearizable read fails on a deposed leader, and waits for the first commit of a new one.
-pub(crate) async fn leader_commit(context: &Context, members: Vec<Config>) -> Option<u64> {
+pub(crate) async fn leader_commit(context: &Context, members: Vec<Config>) -> Option<LogIndex> {
     let asked = members.into_iter().map(|config| async move {
         if !has_quorum(context, &config).await {
             return None;

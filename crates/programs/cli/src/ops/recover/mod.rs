@@ -18,6 +18,7 @@ use futures_util::future::join_all;
 use recovery::{Directories, Files, Local, Plan, Refusal, Response, Situation};
 use serde_json::json;
 use tokio::runtime::Runtime;
+use types::MemberId;
 
 use super::backup::{CLUSTER_ID, IDENTITY, TARGET, failed};
 use super::doctor::preflight;
@@ -65,7 +66,7 @@ struct Recovery<'a> {
     lock: Option<File>,
     seen: Situation,
     /// The member IDs of other clusters that respond at a URL of the old one, or of a successor that the target records.
-    successor_members: Vec<u64>,
+    successor_members: Vec<MemberId>,
     sources: Sources,
 }
 

@@ -9,6 +9,7 @@ use api::etcdserverpb::AlarmType;
 use backup::{Replayer, Rules, Successor};
 use bbolt::Db;
 use recovery::{Error, Files, Source, Survivor, new_cluster};
+use types::{MemberId, Revision};
 
 use super::{Recovery, dialog};
 use crate::ops::backup::failed;
@@ -63,9 +64,9 @@ impl Recovery<'_> {
         }
         let alarms = mvcc::schema::alarms(&db.snapshot()).map_err(failed)?;
         // The member ID is 0 if the comparison could not say which member is corrupt.
-        let mut own = alarms
-            .iter()
-            .filter(|alarm| [Some(0), self.seen.local.member_id].contains(&Some(alarm.member_id)));
+        let mut own = alarms.iter().filter(|alarm| {
+            [Some(MemberId::NONE), self.seen.local.member_id].contains(&Some(alarm.member_id))
+        });
         if source == Source::Survivor && own.any(|alarm| alarm.kind == AlarmType::Corrupt as i32) {
             let tip = format!(
                 "the alarm names the minority, which is not always wrong. If you have checked that this member has the right \
@@ -77,7 +78,7 @@ impl Recovery<'_> {
         let mut peer_urls = self.seen.peer_urls.clone();
         peer_urls.sort();
         let member = state_machine::Member {
-            id: fastrand::u64(1..),
+            id: MemberId(fastrand::u64(1..)),
             name: self.config.name.clone(),
             peer_urls,
             ..state_machine::Member::default()
@@ -134,8 +135,8 @@ impl Recovery<'_> {
         }
     }
 
-    fn first_revision(&self, db: &Db) -> Result<i64, Failure> {
-        let staged = new_cluster::revision_of(&db.snapshot())?.max(1);
+    fn first_revision(&self, db: &Db) -> Result<Revision, Failure> {
+        let staged = new_cluster::revision_of(&db.snapshot())?.max(Revision(1));
         let local = self
             .seen
             .local
@@ -144,7 +145,7 @@ impl Recovery<'_> {
             .and_then(|db| new_cluster::revision_of(&db.snapshot()).ok());
         let highest = local
             .max(self.sources.newest.as_ref().map(|newest| newest.revision))
-            .unwrap_or(0);
+            .unwrap_or(Revision::ZERO);
         // Members that have lost all data and started again have their old cluster ID, and use the same indexes again.
         if staged < highest && !self.seen.backup_is_selected {
             let text = format!(
@@ -154,9 +155,9 @@ impl Recovery<'_> {
                 .with_tip("select the backup by --at=latest or --from, or this member by --no-backup"));
         }
         let successors = self.sources.successors.iter().map(|successor| successor.revision);
-        let known = successors.fold(highest.max(staged), i64::max);
+        let known = successors.fold(highest.max(staged), Revision::max);
         // A cluster that begins close to the maximum would soon refuse its own data file.
-        if known > staged.max(mvcc::REVISION_MAX / 2) {
+        if known > staged.max(Revision(mvcc::REVISION_MAX.0 / 2)) {
             let text = format!(
                 "a file claims the revision {known}, which no cluster can reach; nothing was changed"
             );

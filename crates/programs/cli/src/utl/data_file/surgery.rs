@@ -206,7 +206,7 @@ fn copy_page(parsed: &Parsed, path: &str) -> Result<(), Failure> {
 
 fn clear_page(parsed: &Parsed, path: &str) -> Result<(), Failure> {
     require(parsed, &["output", "pageId"])?;
-    let id = clear(parsed, path, ("clear-page", "clear-page"), (0, -1))?;
+    let id = clear(parsed, path, ("clear-page", "clear-page"), 0, -1)?;
     say!("The page ({id}) was cleared");
     Ok(())
 }
@@ -215,13 +215,13 @@ fn clear_elements(parsed: &Parsed, path: &str) -> Result<(), Failure> {
     require(parsed, &["from-index", "output", "pageId", "to-index"])?;
     let (start, end) = (parsed.int("from-index"), parsed.int("to-index"));
     let names = ("clear-page-element", "clear-page-element");
-    let id = clear(parsed, path, names, (start, end))?;
+    let id = clear(parsed, path, names, start, end)?;
     say!("All elements in [{start}, {end}) in page {id} were cleared");
     Ok(())
 }
 
 /// Removes elements of the page `--pageId`, and returns its number. An end of -1 is that of the page.
-fn clear(parsed: &Parsed, path: &str, names: (&str, &str), (start, end): (i64, i64)) -> Result<u64, Failure> {
+fn clear(parsed: &Parsed, path: &str, names: (&str, &str), start: i64, end: i64) -> Result<u64, Failure> {
     let id = parsed.int("pageId");
     if id < 2 {
         return Err(failed(format!("the pageId must be at least 2, but got {id}")));

@@ -9,6 +9,7 @@ use api::mvccpb::Event;
 use api::mvccpb::event::EventType;
 use bytes::Bytes;
 use prost::Message;
+use types::Revision;
 
 /// The events that a watcher receives, and their form.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,13 +60,13 @@ impl Batch {
     }
 
     /// The revision of the first event.
-    pub fn first(&self) -> i64 {
-        self.events.first().map_or(0, revision)
+    pub fn first(&self) -> Revision {
+        self.events.first().map_or(Revision::ZERO, revision)
     }
 
     /// The revision of the last event.
-    pub fn last(&self) -> i64 {
-        self.events.last().map_or(0, revision)
+    pub fn last(&self) -> Revision {
+        self.events.last().map_or(Revision::ZERO, revision)
     }
 
     /// The memory that the batch needs, without the encoded forms.
@@ -74,7 +75,7 @@ impl Batch {
     }
 
     /// The encoded events from revision `next` on. Empty if the watcher wants none of them.
-    pub fn encoded(&self, next: i64, options: Options) -> Bytes {
+    pub fn encoded(&self, next: Revision, options: Options) -> Bytes {
         match self.first() >= next {
             true => {
                 let encoded = &self.encoded[options.number()];
@@ -84,7 +85,7 @@ impl Batch {
         }
     }
 
-    fn encode(&self, next: i64, options: Options) -> Bytes {
+    fn encode(&self, next: Revision, options: Options) -> Bytes {
         let wanted = |event: &&Event| revision(event) >= next && options.wants(event);
         let events = self.events.iter().filter(wanted).map(|event| Event {
             prev_kv: event.prev_kv.clone().filter(|_| options.prev_kv),
@@ -99,8 +100,11 @@ impl Batch {
     }
 }
 
-pub fn revision(event: &Event) -> i64 {
-    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
+pub fn revision(event: &Event) -> Revision {
+    event
+        .kv
+        .as_ref()
+        .map_or(Revision::ZERO, |kv| Revision(kv.mod_revision))
 }
 
 #[cfg(test)]
@@ -125,7 +129,7 @@ pub mod tests {
 
     fn revisions(encoded: &Bytes) -> Vec<i64> {
         let response = WatchResponse::decode(encoded.clone()).unwrap();
-        response.events.iter().map(revision).collect()
+        response.events.iter().map(|event| revision(event).0).collect()
     }
 
     #[test]
@@ -137,14 +141,21 @@ pub mod tests {
         ];
         let batch = Batch::new(ResponseHeader::default(), events);
         let plain = Options::default();
-        let (one, other) = (batch.encoded(1, plain), batch.encoded(3, plain));
+        let (one, other) = (
+            batch.encoded(Revision(1), plain),
+            batch.encoded(Revision(3), plain),
+        );
         assert_eq!(one.as_ptr(), other.as_ptr());
         assert_eq!(revisions(&one), [3, 3, 4]);
-        assert_eq!(revisions(&batch.encoded(4, plain)), [4]);
-        assert!(batch.encoded(5, plain).is_empty());
+        assert_eq!(revisions(&batch.encoded(Revision(4), plain)), [4]);
+        assert!(batch.encoded(Revision(5), plain).is_empty());
         let no_put = Options::new(false, &[FilterType::Noput.into()]);
-        assert_eq!(revisions(&batch.encoded(1, no_put)), [3]);
-        let decoded = |options| WatchResponse::decode(batch.encoded(1, options)).unwrap().events;
+        assert_eq!(revisions(&batch.encoded(Revision(1), no_put)), [3]);
+        let decoded = |options| {
+            WatchResponse::decode(batch.encoded(Revision(1), options))
+                .unwrap()
+                .events
+        };
         assert!(decoded(plain).iter().all(|event| event.prev_kv.is_none()));
         let with_previous = Options::new(true, &[]);
         assert!(decoded(with_previous).iter().all(|event| event.prev_kv.is_some()));

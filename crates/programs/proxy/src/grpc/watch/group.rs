@@ -11,6 +11,7 @@ use std::rc::Rc;
 use api::etcdserverpb::ResponseHeader;
 use bytes::Bytes;
 use tokio::sync::Notify;
+use types::Revision;
 
 use super::batch::Batch;
 use super::watcher::Watcher;
@@ -36,7 +37,7 @@ pub struct Group {
     /// The token of the watch. The watchers may have others: each was checked when it joined.
     pub token: Option<String>,
     /// The first revision whose events the group has not received.
-    next: Cell<i64>,
+    next: Cell<Revision>,
     watchers: RefCell<BTreeMap<u64, Rc<Watcher>>>,
     recent: RefCell<Recent>,
     /// The member must be asked for its revision.
@@ -52,7 +53,7 @@ struct Recent {
     batches: VecDeque<(Rc<Batch>, Permit)>,
     bytes: usize,
     /// `batches` has all events from this revision on.
-    from: i64,
+    from: Revision,
 }
 
 impl Group {
@@ -60,7 +61,7 @@ impl Group {
     pub fn new(
         span: Span,
         token: Option<String>,
-        next: i64,
+        next: Revision,
         memory: &Memory,
         metrics: &Rc<Metrics>,
     ) -> Option<Rc<Group>> {
@@ -84,7 +85,7 @@ impl Group {
         }))
     }
 
-    pub fn next(&self) -> i64 {
+    pub fn next(&self) -> Revision {
         self.next.get()
     }
 
@@ -97,7 +98,7 @@ impl Group {
     }
 
     /// Whether a watcher that has not received the events from `next` on can join without missing one.
-    pub fn covers(&self, next: i64) -> bool {
+    pub fn covers(&self, next: Revision) -> bool {
         self.recent.borrow().from <= next
     }
 
@@ -227,7 +228,7 @@ impl Group {
     /// Records that there are no more events up to the revision of the header. `is_response` means that the proxy has
     /// asked for this.
     pub fn progress(&self, header: &ResponseHeader, is_response: bool) {
-        self.next.set(self.next.get().max(header.revision + 1));
+        self.next.set(self.next.get().max(Revision(header.revision) + 1));
         // Watchers may leave while their clients are told.
         let watchers: Vec<Rc<Watcher>> = self.watchers.borrow().values().cloned().collect();
         for watcher in watchers {

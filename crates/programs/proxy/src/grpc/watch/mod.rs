@@ -28,6 +28,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
+use types::Revision;
 
 use self::batch::{Batch, Options, revision};
 use self::group::{Group, Span};
@@ -201,8 +202,8 @@ impl Watches {
         header: ResponseHeader,
     ) {
         let next = match request.start_revision {
-            0 => header.revision + 1,
-            start => start,
+            0 => Revision(header.revision) + 1,
+            start => Revision(start),
         };
         // A part of the request would keep all of it in memory.
         let span = Span {
@@ -278,7 +279,7 @@ impl Watches {
                 group.leave(&watcher);
             }
             let mut header = self.header.get();
-            header.revision = header.revision.max(watcher.next() - 1);
+            header.revision = header.revision.max((watcher.next() - 1).0);
             stream.end_watcher(&WatchResponse {
                 header: Some(header),
                 watch_id: id,
@@ -290,7 +291,7 @@ impl Watches {
 
     /// The group for a watcher that has received all events before `next`: one that still has the following events, or a
     /// new one. `None` means that there is no memory for it.
-    fn group_for(self: &Rc<Self>, span: &Span, token: &Option<String>, next: i64) -> Option<Rc<Group>> {
+    fn group_for(self: &Rc<Self>, span: &Span, token: &Option<String>, next: Revision) -> Option<Rc<Group>> {
         let groups = self.groups.borrow();
         let fitting = groups.get(span).into_iter().flatten();
         let fitting = fitting.filter(|group| group.covers(next));
@@ -299,7 +300,12 @@ impl Watches {
         found.or_else(|| self.begin_group(span, token, next))
     }
 
-    fn begin_group(self: &Rc<Self>, span: &Span, token: &Option<String>, next: i64) -> Option<Rc<Group>> {
+    fn begin_group(
+        self: &Rc<Self>,
+        span: &Span,
+        token: &Option<String>,
+        next: Revision,
+    ) -> Option<Rc<Group>> {
         let group = Group::new(span.clone(), token.clone(), next, &self.memory, &self.metrics)?;
         let mut groups = self.groups.borrow_mut();
         groups.entry(span.clone()).or_default().push(group.clone());
@@ -310,7 +316,7 @@ impl Watches {
     /// Follows the events of a group until it has no watchers.
     async fn run(self: Rc<Self>, group: Rc<Group>) {
         // A member sends no progress to a watch that starts in the future, so a current group first tries to watch "from now".
-        let mut from_now = group.next() > self.header.get().revision;
+        let mut from_now = group.next() > Revision(self.header.get().revision);
         let mut attempts = self.leader_attempts();
         while !group.is_empty() {
             match self.follow(&group, &mut from_now, &mut attempts).await {
@@ -364,7 +370,7 @@ impl Watches {
         let request = WatchCreateRequest {
             key: group.span.key.clone(),
             range_end: group.span.range_end.clone(),
-            start_revision: if *from_now { 0 } else { group.next() },
+            start_revision: if *from_now { 0 } else { group.next().0 },
             progress_notify: true,
             prev_kv: true,
             ..WatchCreateRequest::default()
@@ -406,7 +412,7 @@ impl Watches {
                     }
                     if response.created {
                         *attempts = self.leader_attempts();
-                        if *from_now && response.header.is_some_and(|header| header.revision >= group.next()) {
+                        if *from_now && response.header.is_some_and(|header| Revision(header.revision) >= group.next()) {
                             return Ok(Ended::TooLate);
                         }
                         // The next watch tries "from now" first.
@@ -440,7 +446,7 @@ impl Watches {
     fn receive(self: &Rc<Self>, group: &Rc<Group>, mut response: WatchResponse) {
         let header = response.header.unwrap_or_default();
         if response.created {
-            if header.revision + 1 < group.next() {
+            if Revision(header.revision) + 1 < group.next() {
                 // The cluster may have been restored from a snapshot, and then has other events at these revisions.
                 group.forget_recent();
             }
@@ -465,7 +471,7 @@ impl Watches {
 
     /// Moves watchers that have received all events before `next` into a group of their own. Without memory for it, the
     /// streams of their clients end, as in etcd. The clients connect again and go on after the last event.
-    fn separate(self: &Rc<Self>, span: &Span, watchers: Vec<Rc<Watcher>>, next: i64) {
+    fn separate(self: &Rc<Self>, span: &Span, watchers: Vec<Rc<Watcher>>, next: Revision) {
         let Some(first) = watchers.first() else { return };
         let group = self.begin_group(span, &first.stream.token, next);
         for watcher in watchers {
@@ -510,7 +516,7 @@ impl Watches {
                 .into_iter()
                 .partition(|watcher| match response.compact_revision {
                     0 => watcher.stream.token == group.token,
-                    compacted => watcher.next().max(group.next()) < compacted,
+                    compacted => watcher.next().max(group.next()) < Revision(compacted),
                 });
         for watcher in canceled {
             if response.compact_revision == 0 {

@@ -7,6 +7,7 @@ use api::mvccpb::event::EventType;
 use bytes::Buf;
 use hyper::body::Body as _;
 use prost::Message;
+use types::Revision;
 
 use super::batch::tests::event;
 use super::*;
@@ -25,7 +26,15 @@ impl TestClient {
         let outbox = Outbox::new(record, Rc::default());
         let stream = ClientStream::new(outbox.clone(), None, false);
         let permit = Memory::default().for_watcher().unwrap();
-        let watcher = Watcher::new(number, 0, &stream, next, Options::default(), false, permit);
+        let watcher = Watcher::new(
+            number,
+            0,
+            &stream,
+            Revision(next),
+            Options::default(),
+            false,
+            permit,
+        );
         stream.watchers.borrow_mut().insert(0, watcher.clone());
         TestClient {
             watcher,
@@ -60,7 +69,7 @@ fn span() -> Span {
 }
 
 fn group(next: i64) -> Rc<Group> {
-    Group::new(span(), None, next, &Memory::default(), &Rc::default()).unwrap()
+    Group::new(span(), None, Revision(next), &Memory::default(), &Rc::default()).unwrap()
 }
 
 fn put(group: &Group, revision: i64, value_len: usize) -> Vec<Rc<Watcher>> {
@@ -77,7 +86,7 @@ fn a_late_watcher_receives_each_event_once() {
     (1..=5).for_each(|revision| assert!(put(&group, revision, 1).is_empty()));
     let mut late = TestClient::new(2, 3);
     let mut future = TestClient::new(3, 7);
-    assert!(group.covers(3));
+    assert!(group.covers(Revision(3)));
     group.join(late.watcher.clone());
     group.join(future.watcher.clone());
     (6..=8).for_each(|revision| assert!(put(&group, revision, 1).is_empty()));
@@ -86,7 +95,7 @@ fn a_late_watcher_receives_each_event_once() {
     assert_eq!(future.revisions(), [7, 8]);
     // Old events are forgotten, and then a watcher cannot join from the beginning.
     (9..=12).for_each(|revision| drop(put(&group, revision, 100 << 10)));
-    assert!(!group.covers(3) && group.covers(12));
+    assert!(!group.covers(Revision(3)) && group.covers(Revision(12)));
 }
 
 #[test]
@@ -102,7 +111,7 @@ fn a_slow_client_leaves_the_group_without_losing_an_event() {
     let left = put(&group, 2, 1);
     assert_eq!(left.iter().map(|watcher| watcher.number).collect::<Vec<_>>(), [2]);
     assert_eq!((fast.revisions(), group.len()), (vec![2], 1));
-    assert_eq!((slow.revisions(), slow.watcher.next()), (vec![1], 2));
+    assert_eq!((slow.revisions(), slow.watcher.next()), (vec![1], Revision(2)));
     // It can join again, because the group remembers the event.
     group.join(slow.watcher.clone());
     assert_eq!(slow.revisions(), [2]);
@@ -114,7 +123,7 @@ fn a_progress_response_waits_for_all_watchers_of_the_client() {
     let mut client = TestClient::new(1, 1);
     let stream = client.watcher.stream.clone();
     let permit = Memory::default().for_watcher().unwrap();
-    let other = Watcher::new(2, 1, &stream, 1, Options::default(), true, permit);
+    let other = Watcher::new(2, 1, &stream, Revision(1), Options::default(), true, permit);
     stream.watchers.borrow_mut().insert(1, other.clone());
     groups[0].join(client.watcher.clone());
     groups[1].join(other);
@@ -153,7 +162,7 @@ fn a_progress_response_waits_for_all_watchers_of_the_client() {
     for start in [1, 100] {
         stream.request_progress();
         let permit = Memory::default().for_watcher().unwrap();
-        let late = Watcher::new(3, 2, &stream, start, Options::default(), false, permit);
+        let late = Watcher::new(3, 2, &stream, Revision(start), Options::default(), false, permit);
         stream.watchers.borrow_mut().insert(2, late);
         groups.iter().for_each(|group| group.progress(&header(11), true));
         assert_eq!(client.responses(), []);
@@ -180,7 +189,15 @@ fn a_group_gets_a_turn_although_another_one_has_filled_the_queue_again() {
         let (busy, quiet, mut client) = (group(1), group(1), TestClient::new(1, 1));
         let permit = Memory::default().for_watcher().unwrap();
         let stream = client.watcher.stream.clone();
-        quiet.join(Watcher::new(2, 1, &stream, 1, Options::default(), false, permit));
+        quiet.join(Watcher::new(
+            2,
+            1,
+            &stream,
+            Revision(1),
+            Options::default(),
+            false,
+            permit,
+        ));
         busy.join(client.watcher.clone());
         put(&busy, 1, 2 << 20);
         let mut waiting = std::pin::pin!(watches.wait_for_room(&quiet));
@@ -236,7 +253,7 @@ fn watch_ids_are_chosen_by_the_client_or_counted() {
 #[test]
 fn all_watchers_of_a_group_share_an_event() {
     let metrics = Rc::<Metrics>::default();
-    let group = Group::new(span(), None, 1, &Memory::default(), &metrics).unwrap();
+    let group = Group::new(span(), None, Revision(1), &Memory::default(), &metrics).unwrap();
     let mut clients: Vec<TestClient> = (0..10_000).map(|number| TestClient::new(number, 1)).collect();
     clients
         .iter()
@@ -268,18 +285,18 @@ fn all_watchers_of_a_group_share_an_event() {
 #[test]
 fn past_events_of_all_groups_share_a_limit() {
     let memory = Memory::default();
-    let groups = [(); 2].map(|()| Group::new(span(), None, 1, &memory, &Rc::default()).unwrap());
+    let groups = [(); 2].map(|()| Group::new(span(), None, Revision(1), &memory, &Rc::default()).unwrap());
     groups.iter().for_each(|group| drop(put(group, 2, 1)));
     let rest = memory.exhaust();
     // The group forgets its own events for the new one.
     put(&groups[0], 3, 1);
-    assert_eq!([2, 3].map(|next| groups[0].covers(next)), [false, true]);
+    assert_eq!([2, 3].map(|next| groups[0].covers(Revision(next))), [false, true]);
     put(&groups[0], 4, 1000);
-    assert_eq!([4, 5].map(|next| groups[0].covers(next)), [false, true]);
-    assert!(groups[1].covers(2));
+    assert_eq!([4, 5].map(|next| groups[0].covers(Revision(next))), [false, true]);
+    assert!(groups[1].covers(Revision(2)));
     drop(rest);
     put(&groups[0], 5, 1000);
-    assert!(groups[0].covers(5));
+    assert!(groups[0].covers(Revision(5)));
 }
 
 /// The stream of a client that watches the key.
@@ -617,7 +634,7 @@ fn new_watches_are_refused_without_memory_for_them() {
         assert_eq!(client.event().await, 6);
         // A client that is too slow for its group would need a new one.
         let mut slow = TestClient::new(1, 7);
-        watches.separate(&span(), vec![slow.watcher.clone()], 7);
+        watches.separate(&span(), vec![slow.watcher.clone()], Revision(7));
         let mut cx = Context::from_waker(Waker::noop());
         let Poll::Ready(Some(Ok(frame))) = Pin::new(&mut slow.reply).poll_frame(&mut cx) else {
             panic!("the stream goes on");

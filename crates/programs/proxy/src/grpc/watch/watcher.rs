@@ -8,6 +8,7 @@ use api::etcdserverpb::{ResponseHeader, WatchResponse};
 use bytes::Bytes;
 use listener::framing::Piece;
 use prost::Message;
+use types::Revision;
 
 use super::batch::{Batch, Options};
 use super::group::Group;
@@ -25,7 +26,7 @@ pub struct ClientStream {
     pub watchers: RefCell<BTreeMap<i64, Rc<Watcher>>>,
     next_id: Cell<i64>,
     /// No event that was queued for the client is newer than this revision.
-    newest_event: Cell<i64>,
+    newest_event: Cell<Revision>,
     /// The client has asked for the revision that all its watchers have reached.
     progress: RefCell<Option<Progress>>,
 }
@@ -44,9 +45,9 @@ pub struct Watcher {
     pub id: i64,
     pub stream: Rc<ClientStream>,
     /// The first revision that the client wants.
-    start: i64,
+    start: Revision,
     /// The first revision whose events the client has not received.
-    next: Cell<i64>,
+    next: Cell<Revision>,
     options: Options,
     /// Whether the client wants progress notifications.
     notify_progress: bool,
@@ -62,7 +63,7 @@ impl ClientStream {
             requires_leader,
             watchers: RefCell::default(),
             next_id: Cell::new(0),
-            newest_event: Cell::new(0),
+            newest_event: Cell::new(Revision::ZERO),
             progress: RefCell::default(),
         })
     }
@@ -111,7 +112,7 @@ impl ClientStream {
 
     /// Whether each watcher has received all events up to `revision`, and none after it. After a lost connection, a client
     /// continues behind the revision of a progress response. It repeats a request that gets no response.
-    fn is_exactly_at(&self, revision: i64) -> bool {
+    fn is_exactly_at(&self, revision: Revision) -> bool {
         let watchers = self.watchers.borrow();
         let is_at = |watcher: &Rc<Watcher>| (watcher.start - 1..watcher.next()).contains(&revision);
         self.newest_event.get() <= revision && watchers.values().all(is_at)
@@ -140,7 +141,7 @@ impl ClientStream {
             reached: Some(header),
             ..
         }) = progress.take()
-            && self.is_exactly_at(header.revision)
+            && self.is_exactly_at(Revision(header.revision))
         {
             self.respond(&WatchResponse {
                 header: Some(header),
@@ -156,7 +157,7 @@ impl Watcher {
         number: u64,
         id: i64,
         stream: &Rc<ClientStream>,
-        next: i64,
+        next: Revision,
         options: Options,
         notify_progress: bool,
         permit: Permit,
@@ -174,7 +175,7 @@ impl Watcher {
         })
     }
 
-    pub fn next(&self) -> i64 {
+    pub fn next(&self) -> Revision {
         self.next.get()
     }
 
@@ -224,10 +225,10 @@ impl Watcher {
 
     /// The client has received all events up to the revision of the header, unless the watcher begins later.
     pub fn progress(&self, header: &ResponseHeader, is_response: bool) {
-        if header.revision + 1 < self.next.get() {
+        if Revision(header.revision) + 1 < self.next.get() {
             return;
         }
-        self.next.set(header.revision + 1);
+        self.next.set(Revision(header.revision) + 1);
         if is_response {
             self.stream.reached(self.id, Some(header));
         } else if self.notify_progress {

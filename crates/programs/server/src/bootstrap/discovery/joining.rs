@@ -8,6 +8,7 @@ use std::time::Duration;
 use config::Discovery;
 use gocompat::log::{Level, Log, LogLine};
 use member::InitialMember;
+use types::{MemberId, Revision};
 
 use super::registry::{self, Entry, Registry};
 
@@ -19,12 +20,12 @@ pub trait Service {
     /// Reads the value of a key.
     async fn get(&mut self, key: &str) -> Result<Option<Vec<u8>>, String>;
     /// Reads all keys with a prefix. Also returns the revision of the store.
-    async fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, i64), String>;
+    async fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, Revision), String>;
     /// Writes a key.
     async fn put(&mut self, key: &str, value: &str) -> Result<(), String>;
     /// Waits for changes below a prefix, beginning at revision `from`. Further calls continue where the last one
     /// ended.
-    async fn changes(&mut self, prefix: &str, from: i64) -> Result<Vec<Entry>, String>;
+    async fn changes(&mut self, prefix: &str, from: Revision) -> Result<Vec<Entry>, String>;
     /// Waits before the next attempt.
     async fn pause(&mut self, span: Duration);
 }
@@ -34,7 +35,7 @@ pub struct Joining<'a, S> {
     token: &'a str,
     /// Comma-separated, for the server log.
     endpoints: String,
-    member_id: u64,
+    member_id: MemberId,
     service: S,
     log: &'a dyn Log,
     retries: u32,
@@ -44,11 +45,16 @@ pub struct Joining<'a, S> {
 struct Seen {
     registry: Registry,
     size: usize,
-    revision: i64,
+    revision: Revision,
 }
 
 impl<'a, S: Service> Joining<'a, S> {
-    pub fn new(discovery: &'a Discovery, member_id: u64, service: S, log: &'a dyn Log) -> Joining<'a, S> {
+    pub fn new(
+        discovery: &'a Discovery,
+        member_id: MemberId,
+        service: S,
+        log: &'a dyn Log,
+    ) -> Joining<'a, S> {
         Joining {
             token: &discovery.token,
             endpoints: discovery.endpoints.join(","),

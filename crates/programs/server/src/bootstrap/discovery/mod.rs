@@ -15,6 +15,7 @@ use client::srv;
 use config::{Config, Discovery};
 use logging::Log;
 use member::InitialMember;
+use types::MemberId;
 
 use crate::bootstrap::initial_cluster;
 use joining::Joining;
@@ -72,7 +73,7 @@ fn resolve(address: &str) -> Result<SocketAddr, String> {
 /// The texts are etcd's.
 pub fn join(
     discovery: &Discovery,
-    member_id: u64,
+    member_id: MemberId,
     own: &[InitialMember],
     log: &dyn gocompat::log::Log,
 ) -> Result<Vec<InitialMember>, String> {

@@ -4,6 +4,7 @@
 //! etcd: server/etcdserver/api/v3discovery/discovery.go.
 
 use member::InitialMember;
+use types::{MemberId, Revision};
 
 use crate::bootstrap::initial_cluster;
 
@@ -20,7 +21,7 @@ pub fn members_prefix(token: &str) -> String {
 }
 
 /// The key of a member.
-pub fn member_key(token: &str, member_id: u64) -> String {
+pub fn member_key(token: &str, member_id: MemberId) -> String {
     join(&[PREFIX, token, "members", &format!("{member_id:x}")])
 }
 
@@ -46,12 +47,12 @@ pub struct Entry {
     /// The member's URLs, as `name=url,name=url`.
     pub value: String,
     /// The create revision of the key.
-    pub created: i64,
+    pub created: Revision,
 }
 
 impl Entry {
     /// Whitespace at both ends of key and value is ignored.
-    pub fn new(key: &[u8], value: &[u8], created: i64) -> Entry {
+    pub fn new(key: &[u8], value: &[u8], created: Revision) -> Entry {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         Entry {
             key: text(key),
@@ -104,7 +105,7 @@ impl Registry {
     }
 
     /// Whether the member is among the first `size`, or would be if it registered now.
-    pub fn has_room_for(&self, member_id: u64, size: usize) -> bool {
+    pub fn has_room_for(&self, member_id: MemberId, size: usize) -> bool {
         let key = member_key(&self.token, member_id);
         let place = self.entries.iter().position(|entry| entry.key == key);
         place.unwrap_or(self.entries.len()) < size
@@ -134,14 +135,18 @@ mod tests {
     use super::*;
 
     fn entry(id: u64, value: &str, created: i64) -> Entry {
-        Entry::new(member_key("t", id).as_bytes(), value.as_bytes(), created)
+        Entry::new(
+            member_key("t", MemberId(id)).as_bytes(),
+            value.as_bytes(),
+            Revision(created),
+        )
     }
 
     #[test]
     fn keys_match_etcd() {
         assert_eq!(size_key("t"), "/_etcd/registry/t/_config/size");
         assert_eq!(members_prefix("t"), "/_etcd/registry/t/members");
-        assert_eq!(member_key("t", 0xab), "/_etcd/registry/t/members/ab");
+        assert_eq!(member_key("t", MemberId(0xab)), "/_etcd/registry/t/members/ab");
         assert_eq!(size_key("/a//b/../c/"), "/_etcd/registry/a/c/_config/size");
     }
 
@@ -180,7 +185,11 @@ mod tests {
             (9, 4, true),
             (2, 1, true),
         ] {
-            assert_eq!(registry.has_room_for(id, size), expect, "{id} of {size}");
+            assert_eq!(
+                registry.has_room_for(MemberId(id), size),
+                expect,
+                "{id} of {size}"
+            );
         }
     }
 
@@ -197,7 +206,10 @@ mod tests {
                 entry(2, "", 2),
                 "invalid peer info returned from discovery service",
             ),
-            (Entry::new(b"/x", b"a=b", 2), "invalid peer registry key"),
+            (
+                Entry::new(b"/x", b"a=b", Revision(2)),
+                "invalid peer registry key",
+            ),
         ] {
             assert_eq!(registry.add(entry), Err(error));
         }

@@ -8,6 +8,7 @@ use client::{Client, Identity, Keepalive, Security, Stream, prefix_end};
 use config::Discovery;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout_at};
+use types::Revision;
 
 use super::joining::Service;
 use super::registry::Entry;
@@ -125,7 +126,7 @@ impl Grpc {
         self.send("/etcdserverpb.KV/Range", &request).await
     }
 
-    async fn watch(&mut self, prefix: &str, from: i64) -> Result<Stream, String> {
+    async fn watch(&mut self, prefix: &str, from: Revision) -> Result<Stream, String> {
         self.connect(Instant::now() + self.request_timeout).await?;
         let client = self.client.as_ref().ok_or(TIMED_OUT)?;
         let failed = |status: api::error::Status| status.to_string();
@@ -136,7 +137,7 @@ impl Grpc {
         let create = pb::WatchCreateRequest {
             key: prefix.as_bytes().to_vec().into(),
             range_end: prefix_end(prefix.as_bytes()).into(),
-            start_revision: from,
+            start_revision: from.0,
             ..Default::default()
         };
         let request = pb::WatchRequest {
@@ -153,12 +154,12 @@ impl Service for Grpc {
         Ok(response.kvs.first().map(|kv| kv.value.to_vec()))
     }
 
-    async fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, i64), String> {
+    async fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, Revision), String> {
         let response = self.range(prefix, prefix_end(prefix.as_bytes())).await?;
         let entries = response.kvs.iter();
-        let entries = entries.map(|kv| Entry::new(&kv.key, &kv.value, kv.create_revision));
+        let entries = entries.map(|kv| Entry::new(&kv.key, &kv.value, Revision(kv.create_revision)));
         let revision = response.header.map_or(0, |header| header.revision);
-        Ok((entries.collect(), revision))
+        Ok((entries.collect(), Revision(revision)))
     }
 
     async fn put(&mut self, key: &str, value: &str) -> Result<(), String> {
@@ -171,7 +172,7 @@ impl Service for Grpc {
         Ok(())
     }
 
-    async fn changes(&mut self, prefix: &str, from: i64) -> Result<Vec<Entry>, String> {
+    async fn changes(&mut self, prefix: &str, from: Revision) -> Result<Vec<Entry>, String> {
         let mut stream = match self.watch.take() {
             Some(stream) => stream,
             None => match self.watch(prefix, from).await {
@@ -200,7 +201,7 @@ impl Service for Grpc {
         }
         self.watch = Some(stream);
         let entries = response.events.iter().filter_map(|event| event.kv.as_ref());
-        let entries = entries.map(|kv| Entry::new(&kv.key, &kv.value, kv.create_revision));
+        let entries = entries.map(|kv| Entry::new(&kv.key, &kv.value, Revision(kv.create_revision)));
         Ok(entries.collect())
     }
 

@@ -67,11 +67,11 @@ fn step(session: &mut Session, shared: &Shared) -> Result<(), Error> {
     let own = StatusResponse {
         header: Some(ResponseHeader {
             cluster_id: shared.cluster_id,
-            member_id: shared.member_id,
+            member_id: shared.member_id.0,
             ..ResponseHeader::default()
         }),
-        leader: raft.leader(),
-        raft_applied_index: shared.applied(),
+        leader: raft.leader().0,
+        raft_applied_index: shared.applied().0,
         ..StatusResponse::default()
     };
     let cluster = session.observe(Some(own))?;

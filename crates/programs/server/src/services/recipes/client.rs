@@ -19,6 +19,7 @@ use api::mvccpb::KeyValue;
 use bytes::Bytes;
 use member::frontend::Context;
 use prost::Message;
+use types::{LeaseId, Revision};
 
 use super::unknown;
 use crate::front_thread::{Front, call};
@@ -52,8 +53,8 @@ impl Client {
     }
 
     /// The lease of the keys that this call creates: the caller's, or a new one.
-    pub(super) async fn session(&self, lease: i64) -> Result<i64, Status> {
-        if lease != 0 {
+    pub(super) async fn session(&self, lease: LeaseId) -> Result<LeaseId, Status> {
+        if lease != LeaseId::NONE {
             return Ok(lease);
         }
         let grant = LeaseGrantRequest {
@@ -61,7 +62,7 @@ impl Client {
             id: 0,
         };
         let granted: LeaseGrantResponse = self.call(Method::LeaseGrant, &grant).await?;
-        Ok(granted.id)
+        Ok(LeaseId(granted.id))
     }
 
     pub(super) async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Status> {
@@ -72,7 +73,7 @@ impl Client {
     pub(super) async fn if_created_at(
         &self,
         key: &Bytes,
-        revision: i64,
+        revision: Revision,
         success: Vec<Request>,
         failure: Vec<Request>,
     ) -> Result<TxnResponse, Status> {
@@ -81,13 +82,18 @@ impl Client {
     }
 
     /// Watches `key`, or all keys from `key` to `range_end`.
-    pub(super) fn watch(&self, key: Bytes, range_end: Bytes, start_revision: i64) -> Result<Watch, Status> {
+    pub(super) fn watch(
+        &self,
+        key: Bytes,
+        range_end: Bytes,
+        start_revision: Revision,
+    ) -> Result<Watch, Status> {
         let stream =
             call::Stream::open(&self.front, Method::Watch, self.context.clone()).map_err(passed_on)?;
         let create = WatchCreateRequest {
             key,
             range_end,
-            start_revision,
+            start_revision: start_revision.0,
             ..Default::default()
         };
         let request = WatchRequest {
@@ -103,15 +109,15 @@ impl Client {
     /// Waits until all keys below `prefix` that were created at `revision` or before are deleted:
     /// concurrency/key.go waitDeletes. It watches only the newest of them, so each deletion wakes only one waiting
     /// client.
-    pub(super) async fn wait_for_end(&self, prefix: &Bytes, revision: i64) -> Result<(), Status> {
+    pub(super) async fn wait_for_end(&self, prefix: &Bytes, revision: Revision) -> Result<(), Status> {
         loop {
             let mut request = under(prefix, SortOrder::Descend);
-            request.max_create_revision = revision;
+            request.max_create_revision = revision.0;
             let found = self.range(&request).await?;
             let Some(kv) = found.kvs.into_iter().next() else {
                 return Ok(());
             };
-            let seen = found.header.unwrap_or_default().revision;
+            let seen = Revision(found.header.unwrap_or_default().revision);
             let mut watch = self.watch(kv.key, Bytes::new(), seen)?;
             let mut is_deleted = false;
             while !is_deleted {
@@ -166,16 +172,16 @@ impl<'a> QueueKey<'a> {
 
     /// For the time before the key exists: if the call has granted its own lease, `key` cannot belong to another
     /// call, so it is deleted on drop. Returns `None` for a lease of the caller, whose key may have existed before.
-    pub(super) fn for_new_lease(client: &'a Client, brought: i64, key: &Bytes) -> Option<QueueKey<'a>> {
-        (brought == 0).then(|| QueueKey::new(client, key))
+    pub(super) fn for_new_lease(client: &'a Client, brought: LeaseId, key: &Bytes) -> Option<QueueKey<'a>> {
+        (brought == LeaseId::NONE).then(|| QueueKey::new(client, key))
     }
 
     /// Deletes `key` on drop, unless it was written after `revision`. A repeated call writes the key, because this deletion can
     /// arrive later.
-    pub(super) fn written_at(client: &'a Client, key: &Bytes, revision: i64) -> QueueKey<'a> {
+    pub(super) fn written_at(client: &'a Client, key: &Bytes, revision: Revision) -> QueueKey<'a> {
         let mut request = if_created_at(key, revision, vec![delete(key)], Vec::new());
         request.compare[0].target = compare::CompareTarget::Mod.into();
-        request.compare[0].target_union = Some(compare::TargetUnion::ModRevision(revision));
+        request.compare[0].target_union = Some(compare::TargetUnion::ModRevision(revision.0));
         QueueKey {
             client,
             method: Method::Txn,
@@ -259,18 +265,18 @@ pub(super) fn end_of(prefix: &Bytes) -> Bytes {
 }
 
 /// The queue key of a lease: the prefix and the lease ID in hexadecimal. Go formats it as a signed number.
-pub(super) fn key_of(prefix: &Bytes, lease: i64) -> Bytes {
-    let sign = if lease < 0 { "-" } else { "" };
-    let digits = format!("{sign}{:x}", lease.unsigned_abs());
+pub(super) fn key_of(prefix: &Bytes, lease: LeaseId) -> Bytes {
+    let sign = if lease.0 < 0 { "-" } else { "" };
+    let digits = format!("{sign}{:x}", lease.0.unsigned_abs());
     [prefix, digits.as_bytes()].concat().into()
 }
 
 /// A put with a lease.
-pub(super) fn put(key: &Bytes, value: Bytes, lease: i64) -> Request {
+pub(super) fn put(key: &Bytes, value: Bytes, lease: LeaseId) -> Request {
     Request::RequestPut(PutRequest {
         key: key.clone(),
         value,
-        lease,
+        lease: lease.0,
         ..Default::default()
     })
 }
@@ -289,7 +295,12 @@ pub(super) fn delete(key: &Bytes) -> Request {
     })
 }
 
-fn if_created_at(key: &Bytes, revision: i64, success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {
+fn if_created_at(
+    key: &Bytes,
+    revision: Revision,
+    success: Vec<Request>,
+    failure: Vec<Request>,
+) -> TxnRequest {
     let ops = |requests: Vec<Request>| {
         let op = |request| RequestOp {
             request: Some(request),
@@ -302,7 +313,7 @@ fn if_created_at(key: &Bytes, revision: i64, success: Vec<Request>, failure: Vec
             target: compare::CompareTarget::Create.into(),
             key: key.clone(),
             range_end: Bytes::new(),
-            target_union: Some(compare::TargetUnion::CreateRevision(revision)),
+            target_union: Some(compare::TargetUnion::CreateRevision(revision.0)),
         }],
         success: ops(success),
         failure: ops(failure),
@@ -324,8 +335,11 @@ mod tests {
     #[test]
     fn queue_keys_and_range_ends_match_go() {
         let key = |lease| key_of(&Bytes::from_static(b"a/"), lease);
-        assert_eq!(key(7_587_895_283_904_021_000), "a/694d9e8eedf60208");
-        assert_eq!((key(10), key(-3)), ("a/a".into(), "a/-3".into()));
+        assert_eq!(key(LeaseId(7_587_895_283_904_021_000)), "a/694d9e8eedf60208");
+        assert_eq!(
+            (key(LeaseId(10)), key(LeaseId(-3))),
+            ("a/a".into(), "a/-3".into())
+        );
         assert_eq!(end_of(&Bytes::from_static(b"a/")), "a0");
         assert_eq!(end_of(&Bytes::from_static(b"a\xff")), "b");
         assert_eq!(end_of(&Bytes::from_static(b"\xff\xff")), "\0");

@@ -10,6 +10,7 @@ use api::v3electionpb::{
 };
 use bytes::Bytes;
 use prost::Message;
+use types::{LeaseId, Revision};
 
 use super::client::{Client, QueueKey, delete, end_of, found, get, is_delete, key_of, put, under};
 use super::{Outbox, unknown};
@@ -24,18 +25,20 @@ fn prefix_of(name: &Bytes) -> Bytes {
 
 /// Waits until the caller is the leader.
 pub(super) async fn campaign(client: &Client, request: CampaignRequest) -> Result<CampaignResponse, Status> {
-    let lease = client.session(request.lease).await?;
+    let lease = client.session(LeaseId(request.lease)).await?;
     let prefix = prefix_of(&request.name);
     let key = key_of(&prefix, lease);
     let success = vec![put(&key, request.value.clone(), lease)];
     // The same lease may campaign again, perhaps with another value.
     let failure = vec![Request::RequestRange(get(&key)), put(&key, request.value, lease)];
     // The key exists even if the caller disconnects before the response arrives.
-    let new_key = QueueKey::for_new_lease(client, request.lease, &key);
-    let entered = client.if_created_at(&key, 0, success, failure).await?;
+    let new_key = QueueKey::for_new_lease(client, LeaseId(request.lease), &key);
+    let entered = client
+        .if_created_at(&key, Revision::ZERO, success, failure)
+        .await?;
     new_key.into_iter().for_each(QueueKey::keep);
-    let now = entered.header.unwrap_or_default().revision;
-    let revision = found(&entered, 0).map_or(now, |kv| kv.create_revision);
+    let now = Revision(entered.header.unwrap_or_default().revision);
+    let revision = found(&entered, 0).map_or(now, |kv| Revision(kv.create_revision));
     let queue_key = QueueKey::written_at(client, &key, now);
     // Dropping the future (disconnect or deadline) deletes the key. After an error, the key stays until its lease
     // expires.
@@ -46,7 +49,11 @@ pub(super) async fn campaign(client: &Client, request: CampaignRequest) -> Resul
     let own = own.await;
     queue_key.keep();
     // The lease may have expired during the wait.
-    if own?.kvs.first().is_none_or(|kv| kv.create_revision != revision) {
+    if own?
+        .kvs
+        .first()
+        .is_none_or(|kv| Revision(kv.create_revision) != revision)
+    {
         return Err(NOT_LEADER);
     }
     Ok(CampaignResponse {
@@ -54,8 +61,8 @@ pub(super) async fn campaign(client: &Client, request: CampaignRequest) -> Resul
         leader: Some(LeaderKey {
             name: request.name,
             key,
-            rev: revision,
-            lease,
+            rev: revision.0,
+            lease: lease.0,
         }),
     })
 }
@@ -63,10 +70,10 @@ pub(super) async fn campaign(client: &Client, request: CampaignRequest) -> Resul
 /// Changes the leader's value.
 pub(super) async fn proclaim(client: &Client, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
     let leader = request.leader.ok_or(MISSING_LEADER_KEY)?;
-    let lease = client.session(leader.lease).await?;
+    let lease = client.session(LeaseId(leader.lease)).await?;
     let success = vec![put(&leader.key, request.value, lease)];
     let written = client
-        .if_created_at(&leader.key, leader.rev, success, Vec::new())
+        .if_created_at(&leader.key, Revision(leader.rev), success, Vec::new())
         .await?;
     match written.succeeded {
         true => Ok(ProclaimResponse {
@@ -79,10 +86,10 @@ pub(super) async fn proclaim(client: &Client, request: ProclaimRequest) -> Resul
 /// Ends the leadership, if the caller still has it.
 pub(super) async fn resign(client: &Client, request: ResignRequest) -> Result<ResignResponse, Status> {
     let leader = request.leader.ok_or(MISSING_LEADER_KEY)?;
-    client.session(leader.lease).await?;
+    client.session(LeaseId(leader.lease)).await?;
     let success = vec![delete(&leader.key)];
     let resigned = client
-        .if_created_at(&leader.key, leader.rev, success, Vec::new())
+        .if_created_at(&leader.key, Revision(leader.rev), success, Vec::new())
         .await?;
     Ok(ResignResponse {
         header: resigned.header,
@@ -117,12 +124,12 @@ pub(super) async fn observe(client: &Client, request: LeaderRequest, outbox: &Ou
         let header = found.header.unwrap_or_default();
         let (header, kv) = match found.kvs.into_iter().next() {
             Some(kv) => (header, kv),
-            None => match first_put(client, &prefix, header.revision).await {
+            None => match first_put(client, &prefix, Revision(header.revision)).await {
                 Some(put) => put,
                 None => return Ok(()),
             },
         };
-        let (key, revision) = (kv.key.clone(), header.revision);
+        let (key, revision) = (kv.key.clone(), Revision(header.revision));
         let elected = LeaderResponse {
             header: Some(header),
             kv: Some(kv),
@@ -152,7 +159,11 @@ pub(super) async fn observe(client: &Client, request: LeaderRequest, outbox: &Ou
 }
 
 /// Waits for the first key below a prefix. Returns `None` if the watch ends.
-async fn first_put(client: &Client, prefix: &Bytes, revision: i64) -> Option<(ResponseHeader, KeyValue)> {
+async fn first_put(
+    client: &Client,
+    prefix: &Bytes,
+    revision: Revision,
+) -> Option<(ResponseHeader, KeyValue)> {
     let mut watch = client.watch(prefix.clone(), end_of(prefix), revision).ok()?;
     loop {
         let response = watch.next().await.ok()??;

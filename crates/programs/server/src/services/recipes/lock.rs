@@ -8,6 +8,7 @@ use api::etcdserverpb::{
 use api::method::Method;
 use api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use bytes::Bytes;
+use types::{LeaseId, Revision};
 
 use super::client::{Client, QueueKey, found, get, key_of, put, under};
 use super::unknown;
@@ -16,7 +17,7 @@ const SESSION_EXPIRED: Status = unknown("mutex: session is expired");
 
 /// Waits until the caller holds the lock.
 pub(super) async fn lock(client: &Client, request: LockRequest) -> Result<LockResponse, Status> {
-    let lease = client.session(request.lease).await?;
+    let lease = client.session(LeaseId(request.lease)).await?;
     let prefix = Bytes::from([&request.name[..], b"/"].concat());
     let key = key_of(&prefix, lease);
     let owner = || Request::RequestRange(under(&prefix, SortOrder::Ascend));
@@ -24,21 +25,23 @@ pub(super) async fn lock(client: &Client, request: LockRequest) -> Result<LockRe
     // The lease may already have a key, if the same caller asks again.
     let write_again = Request::RequestPut(PutRequest {
         key: key.clone(),
-        lease,
+        lease: lease.0,
         ignore_value: true,
         ..Default::default()
     });
     let failure = vec![Request::RequestRange(get(&key)), owner(), write_again];
     // The key exists even if the caller disconnects before the response arrives.
-    let new_key = QueueKey::for_new_lease(client, request.lease, &key);
-    let entered = client.if_created_at(&key, 0, success, failure).await?;
+    let new_key = QueueKey::for_new_lease(client, LeaseId(request.lease), &key);
+    let entered = client
+        .if_created_at(&key, Revision::ZERO, success, failure)
+        .await?;
     new_key.into_iter().for_each(QueueKey::keep);
-    let now = entered.header.unwrap_or_default().revision;
+    let now = Revision(entered.header.unwrap_or_default().revision);
     let own_revision = match entered.succeeded {
         true => now,
-        false => found(&entered, 0).map_or(now, |kv| kv.create_revision),
+        false => found(&entered, 0).map_or(now, |kv| Revision(kv.create_revision)),
     };
-    let owner_revision = found(&entered, 1).map_or(own_revision, |kv| kv.create_revision);
+    let owner_revision = found(&entered, 1).map_or(own_revision, |kv| Revision(kv.create_revision));
     if owner_revision == own_revision {
         return Ok(LockResponse {
             header: entered.header,
@@ -53,7 +56,7 @@ pub(super) async fn lock(client: &Client, request: LockRequest) -> Result<LockRe
     match own
         .kvs
         .first()
-        .is_none_or(|kv| kv.create_revision != own_revision)
+        .is_none_or(|kv| Revision(kv.create_revision) != own_revision)
     {
         true => Err(SESSION_EXPIRED),
         false => Ok(LockResponse {

@@ -6,9 +6,11 @@ use std::future::Future;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
+use types::{MemberId, Revision};
+
 use super::*;
 
-const OWN: u64 = 0xa;
+const OWN: MemberId = MemberId(0xa);
 const OWN_URLS: &str = "a=http://a:1";
 
 /// A service whose responses are ready at once.
@@ -43,24 +45,24 @@ impl Service for &RefCell<FakeService> {
         Ok(service.size.map(|size| size.as_bytes().to_vec()))
     }
 
-    async fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, i64), String> {
+    async fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, Revision), String> {
         assert_eq!(prefix, "/_etcd/registry/t/members");
         let mut service = self.borrow_mut();
         service.fails()?;
-        Ok((service.entries.clone(), 100))
+        Ok((service.entries.clone(), Revision(100)))
     }
 
     async fn put(&mut self, key: &str, value: &str) -> Result<(), String> {
         let mut service = self.borrow_mut();
         service.fails()?;
         let created = i64::try_from(service.entries.len()).unwrap() + 50;
-        let entry = Entry::new(key.as_bytes(), value.as_bytes(), created);
+        let entry = Entry::new(key.as_bytes(), value.as_bytes(), Revision(created));
         service.entries.push(entry);
         Ok(())
     }
 
-    async fn changes(&mut self, _: &str, from: i64) -> Result<Vec<Entry>, String> {
-        assert_eq!(from, 101);
+    async fn changes(&mut self, _: &str, from: Revision) -> Result<Vec<Entry>, String> {
+        assert_eq!(from, Revision(101));
         self.borrow_mut()
             .changes
             .pop_front()
@@ -90,9 +92,9 @@ fn at_once<T>(future: impl Future<Output = T>) -> T {
 
 fn entry(id: u64, value: &str, created: i64) -> Entry {
     Entry::new(
-        registry::member_key("t", id).as_bytes(),
+        registry::member_key("t", MemberId(id)).as_bytes(),
         value.as_bytes(),
-        created,
+        Revision(created),
     )
 }
 
@@ -121,7 +123,7 @@ fn a_member_waits_for_the_others() {
         size: Some("3"),
         entries: vec![entry(1, "b=http://b:1", 10)],
         changes: [
-            Ok(vec![entry(OWN, "", 60)]),
+            Ok(vec![entry(OWN.0, "", 60)]),
             Ok(vec![entry(2, "c=http://c:1", 70)]),
         ]
         .into(),
@@ -168,7 +170,7 @@ fn a_member_is_refused_if_the_cluster_is_full_or_has_no_size() {
 fn a_registered_member_can_join_again() {
     let service = RefCell::new(FakeService {
         size: Some("2"),
-        entries: vec![entry(OWN, OWN_URLS, 5), entry(1, "b=http://b:1", 10)],
+        entries: vec![entry(OWN.0, OWN_URLS, 5), entry(1, "b=http://b:1", 10)],
         ..FakeService::default()
     });
     assert_eq!(join(&service).0, names(&["a", "b"]));

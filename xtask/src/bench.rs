@@ -14,7 +14,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::{peers, root, run, target};
+use clap::builder::{PossibleValuesParser, RangedU64ValueParser};
+
+use crate::{peers, release_binary, run, target};
 
 /// The rows of the table: how many members, the name of the scenario, and what it measures.
 const ROWS: &[(usize, &str, &str)] = &[
@@ -96,58 +98,47 @@ const SETTLING_TIME: Duration = Duration::from_secs(3);
 /// The largest cluster that the benchmark starts.
 const MEMBERS_MAX: usize = 7;
 
-struct Options {
-    against: PathBuf,
-    /// Compare the settings of the console instead of Mainstay and etcd.
+#[derive(clap::Args)]
+pub struct Options {
+    /// Compare with this server instead of etcd 3.7, for example an earlier build of Mainstay
+    #[arg(long, value_name = "PATH")]
+    against: Option<PathBuf>,
+    /// Compare the settings of the console instead of two servers
+    #[arg(long, conflicts_with_all = ["against", "tls", "auth"])]
     console: bool,
+    /// The size of the cluster; by default, one member and three
+    #[arg(long, value_parser = RangedU64ValueParser::<usize>::from(1..=MEMBERS_MAX as u64))]
+    members: Option<usize>,
+    /// Multiply the number of requests by this factor
+    #[arg(long, default_value = "1")]
     scale: String,
+    #[command(flatten)]
     protection: Protection,
+    /// The rows to measure; all of them by default
+    #[arg(value_parser = PossibleValuesParser::new(ROWS.iter().map(|row| row.1).collect::<BTreeSet<_>>()))]
+    scenarios: Vec<String>,
 }
 
 /// The requirements of the servers for their clients.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, clap::Args)]
 pub struct Protection {
     /// TLS between clients and members, and between members.
+    #[arg(long)]
     pub tls: bool,
     /// Authentication. The benchmark uses a user with a password, whose role covers all of its keys.
+    #[arg(long)]
     pub auth: bool,
 }
 
-/// Returns the options and the rows to measure.
-fn parse(args: &[String]) -> Result<(Options, Vec<(usize, String)>), String> {
-    let mut options = Options {
-        against: PathBuf::new(),
-        console: false,
-        scale: "1".to_string(),
-        protection: Protection::default(),
-    };
-    let (mut size, mut names) = (None, Vec::new());
-    let mut args = args.iter();
-    while let Some(arg) = args.next() {
-        let mut value = || args.next().cloned().ok_or_else(|| format!("{arg} needs a value"));
-        match arg.as_str() {
-            "--against" => options.against = PathBuf::from(value()?),
-            "--scale" => options.scale = value()?,
-            "--members" => size = Some(members(&value()?)?),
-            "--console" => options.console = true,
-            "--tls" => options.protection.tls = true,
-            "--auth" => options.protection.auth = true,
-            name if ROWS.iter().any(|row| row.1 == name) => names.push(name.to_string()),
-            name => {
-                let known: BTreeSet<&str> = ROWS.iter().map(|row| row.1).collect();
-                let known: Vec<&str> = known.into_iter().collect();
-                return Err(format!("{name}: unknown. Scenarios: {}", known.join(", ")));
-            }
-        }
-    }
-    if options.against.as_os_str().is_empty() {
-        options.against = peers::build()?.join("3.7/etcd");
-    }
+/// The rows to measure: the number of members, and the scenario.
+fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
+    let size = options.members;
+    let mut names = options.scenarios.clone();
     let protected = options.protection.tls || options.protection.auth;
     let is_plain = |name: &String| name.starts_with("memory") || name.starts_with("put-during");
     let is_overload = |name: &String| name.starts_with("overload");
-    if options.console && (protected || names.iter().any(|name| is_plain(name) || is_overload(name))) {
-        return Err("--console measures requests, without --tls and --auth".to_string());
+    if options.console && names.iter().any(|name| is_plain(name) || is_overload(name)) {
+        return Err("--console measures only scenarios with plain requests".to_string());
     }
     if options.console && names.is_empty() {
         names.push("put-512".to_string());
@@ -163,49 +154,40 @@ fn parse(args: &[String]) -> Result<(Options, Vec<(usize, String)>), String> {
             .filter(|row| size.is_none_or(|size| (row.0 > 1) == (size > 1)))
             .map(|row| (size.unwrap_or(row.0), row.1.to_string()))
             .filter(is_possible);
-        return Ok((options, rows.collect()));
+        return Ok(rows.collect());
     }
     let rows: Vec<(usize, String)> = names.into_iter().map(|name| (size.unwrap_or(1), name)).collect();
     match rows.iter().find(|row| !is_possible(row)) {
         Some((_, name)) => Err(format!(
             "{name} is not measured with these --members, --tls and --auth"
         )),
-        None => Ok((options, rows)),
-    }
-}
-
-fn members(text: &str) -> Result<usize, String> {
-    match text.parse() {
-        Ok(count) if (1..=MEMBERS_MAX).contains(&count) => Ok(count),
-        _ => Err(format!("--members needs a number from 1 to {MEMBERS_MAX}")),
+        None => Ok(rows),
     }
 }
 
 /// Measures each row with both servers, each time on an empty directory, and prints the table.
-pub fn run_all(args: &[String]) -> Result<(), String> {
-    let (options, rows) = parse(args)?;
-    let peers = peers::build()?;
+pub fn run_all(options: &Options) -> Result<(), String> {
+    let rows = rows(options)?;
+    let peers = peers::build(&[peers::CURRENT_LINE])?;
     let tool = peers.join("tool");
-    run(Command::new("cargo")
-        .args(["build", "--release", "--package", "mainstay"])
-        .current_dir(root()))?;
-    let ours = target().join("release/mainstay");
+    let against = options.against.clone().unwrap_or_else(|| peers.join("3.7/etcd"));
+    let ours = release_binary()?;
     if options.console {
-        return console::compare(&ours, &tool, &rows, &options);
+        return console::compare(&ours, &tool, &rows, options);
     }
     println!("| members | work | etcd | Mainstay | ratio | etcd: rate; p99 | Mainstay: rate; p99 |");
     println!("|---|---|---|---|---|---|---|");
     for (members, name) in &rows {
         let what = ROWS.iter().find(|row| row.1 == name).map_or("", |row| row.2);
-        let binaries = [&options.against, &ours];
+        let binaries = [&against, &ours];
         let [theirs, own] = if let Some(data) = name.strip_prefix("memory-") {
-            binaries.map(|binary| memory(binary, &tool, data, &options))
+            binaries.map(|binary| memory(binary, &tool, data, options))
         } else if let Some(kind) = name.strip_prefix("overload-") {
             binaries.map(|binary| overload::measure(binary, &tool, kind, *members))
         } else if let Some(work) = name.strip_prefix("put-during-") {
             binaries.map(|binary| disturbance::measure(binary, &peers, work))
         } else {
-            let round = || binaries.map(|binary| requests(binary, &tool, name, *members, &options));
+            let round = || binaries.map(|binary| requests(binary, &tool, name, *members, options));
             median_round(round)?.map(|figure| Ok(vec![figure]))
         };
         let (theirs, own) = (theirs?, own?);

@@ -40,15 +40,14 @@ const CLIENTS: [Client; 4] = [
     },
 ];
 
-/// Runs each program against a new server of each binary. Programs whose tools are not installed are skipped.
+/// Runs each program against a new server of each binary.
 pub fn run_all(binaries: &[PathBuf]) -> Result<(), String> {
     for client in &CLIENTS {
         if let Some(missing) = client.tools.iter().find(|tool| !is_installed(tool)) {
-            eprintln!(
-                "client library of {}: skipped, {missing} is not installed",
+            return Err(format!(
+                "the test of the {} client needs {missing}: install it",
                 client.name
-            );
-            continue;
+            ));
         }
         let output = target().join("clients").join(client.name);
         fs::create_dir_all(&output).map_err(|error| format!("{}: {error}", output.display()))?;

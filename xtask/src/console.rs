@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use crate::{build_binary, root, run, target};
+use crate::{cargo_test, run, target};
 
 /// The filter that selects these tests in the crate `conformance`.
 pub const TESTS: &str = "browser::";
@@ -21,28 +21,15 @@ const BROWSERS: [&str; 5] = [
 const AXE_VERSION: &str = "4.14.1";
 const AXE_SHA256: &str = "e6b0ce02b84d892e2e33e403485e7f3d6c29e2be6df65daf44d89ba564139745";
 
-/// Runs the tests, or those whose name begins with the argument. Without a browser or without axe-core, it says that
-/// they are ignored and succeeds.
-pub fn run_all(args: &[String]) -> Result<(), String> {
-    let Some(browser) = find_browser() else {
-        println!(
-            "The browser tests are IGNORED: install Chromium or Chrome, or set MAINSTAY_BROWSER to its path."
-        );
-        return Ok(());
-    };
-    let Some(axe) = fetch_axe(&target().join("axe"))? else {
-        println!("The browser tests are IGNORED: npm is not installed, or it could not fetch axe-core.");
-        return Ok(());
-    };
-    run(Command::new("cargo")
-        .args(["test", "--workspace", "--test", "conformance"])
-        .arg(format!("{TESTS}{}", args.first().map_or("", String::as_str)))
-        .args(["--", "--ignored"])
-        .env("MAINSTAY_BIN", build_binary(true)?)
-        .env("MAINSTAY_PEERS", target().join("peers"))
+/// Runs the tests whose names begin with `prefix`. Fails if there is no browser, or if axe-core cannot be fetched.
+pub fn run_all(prefix: &str) -> Result<(), String> {
+    let browser = find_browser().ok_or(
+        "The console tests need a browser: install Chromium or Chrome, or set MAINSTAY_BROWSER to its path.",
+    )?;
+    run(cargo_test(&["--test=conformance", "--", "--ignored"])
+        .arg(format!("{TESTS}{prefix}"))
         .env("MAINSTAY_BROWSER", browser)
-        .env("MAINSTAY_AXE", axe)
-        .current_dir(root()))
+        .env("MAINSTAY_AXE", fetch_axe(&target().join("axe"))?))
 }
 
 fn find_browser() -> Option<PathBuf> {
@@ -55,15 +42,16 @@ fn find_browser() -> Option<PathBuf> {
     named.or_else(|| BROWSERS.into_iter().find(runs).map(PathBuf::from))
 }
 
-/// Returns the path of the script, or `None` if npm fails. A wrong checksum is an error.
-fn fetch_axe(dir: &Path) -> Result<Option<PathBuf>, String> {
+/// Fetches axe-core with npm, verifies its checksum, and returns the path of the script.
+fn fetch_axe(dir: &Path) -> Result<PathBuf, String> {
     const SCRIPT: &str = "package/axe.min.js";
     fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let archive = dir.join(format!("axe-core-{AXE_VERSION}.tgz"));
     let mut npm = Command::new("npm");
     npm.args(["pack", "--loglevel=error", &format!("axe-core@{AXE_VERSION}")]);
-    if !archive.exists() && run(npm.current_dir(dir)).is_err() {
-        return Ok(None);
+    if !archive.exists() {
+        run(npm.current_dir(dir))
+            .map_err(|error| format!("{error}\nThe console tests need npm to fetch axe-core."))?;
     }
     let sum = Command::new("sha256sum").arg(&archive).output();
     let sum = sum.map_err(|error| format!("sha256sum: {error}"))?;
@@ -78,5 +66,5 @@ fn fetch_axe(dir: &Path) -> Result<Option<PathBuf>, String> {
         .arg(&archive)
         .arg(SCRIPT)
         .current_dir(dir))?;
-    Ok(Some(dir.join(SCRIPT)))
+    Ok(dir.join(SCRIPT))
 }

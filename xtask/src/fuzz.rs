@@ -10,7 +10,6 @@ use std::process::Command;
 
 use crate::{root, run, target};
 
-const SECONDS: u64 = 60;
 /// These two limits keep the repository small, and the replay in `cargo test` short.
 const CORPUS_BYTES_MAX: usize = 40_000;
 const CORPUS_INPUTS_MAX: usize = 400;
@@ -23,23 +22,24 @@ pub fn damage() -> Result<(), String> {
         .current_dir(root()))
 }
 
+#[derive(clap::Args)]
+pub struct Options {
+    /// How long to fuzz each target
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
+    seconds: u64,
+    /// Update the inputs that the repository keeps
+    #[arg(long)]
+    save: bool,
+    /// Names of files in crates/testing/fuzz/corpus; all of them by default
+    targets: Vec<String>,
+}
+
 /// Fuzzes the named targets, or all of them. Fails at the end if one has a finding.
-pub fn run_all(args: &[String]) -> Result<(), String> {
+pub fn run_all(options: &Options) -> Result<(), String> {
     let corpus = root().join("crates/testing/fuzz/corpus");
-    let (mut seconds, mut save, mut chosen) = (SECONDS, false, Vec::new());
-    let mut args = args.iter();
-    while let Some(arg) = args.next() {
-        match arg.as_str() {
-            "--save" => save = true,
-            "--seconds" => {
-                let number = args.next().and_then(|text| text.parse().ok());
-                seconds = number
-                    .filter(|number| *number > 0)
-                    .ok_or("fuzz: --seconds needs a positive number")?;
-            }
-            name if corpus.join(name).is_file() => chosen.push(corpus.join(name)),
-            name => return Err(format!("fuzz: {name:?} is no target in {}", corpus.display())),
-        }
+    let mut chosen: Vec<PathBuf> = options.targets.iter().map(|name| corpus.join(name)).collect();
+    if let Some(unknown) = chosen.iter().find(|path| !path.is_file()) {
+        return Err(format!("there is no fuzz target {}", unknown.display()));
     }
     if chosen.is_empty() {
         chosen = files_in(&corpus).map_err(|error| format!("{}: {error}", corpus.display()))?;
@@ -55,8 +55,8 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
         let work = target().join("fuzz/work").join(&name);
         let fuzzer = Fuzzer { name, packed, work };
         let result = fuzzer
-            .fuzz(seconds)
-            .and_then(|()| if save { fuzzer.save() } else { Ok(()) });
+            .fuzz(options.seconds)
+            .and_then(|()| if options.save { fuzzer.save() } else { Ok(()) });
         failures.extend(result.err().map(|error| format!("{}: {error}", fuzzer.name)));
     }
     if failures.is_empty() {

@@ -1,52 +1,76 @@
-//! Runs the tests against etcd and its clients.
+//! Runs the tests that `cargo test` reports as ignored because they need etcd or other outside programs.
 
 use std::path::Path;
-use std::process::Command;
 
-use crate::{build_binary, clients, console, kubernetes, peers, root, run};
+use crate::peers::{self, CURRENT_LINE, LINES, NEXT_LINE};
+use crate::{cargo_test, clients, console, release_binary, root, run};
 
-/// Builds etcd and our binary. Runs the tests of the crate `conformance`, and the storage tests of Kubernetes.
-/// `--all` runs their long forms, which need etcd's next release, the tests of the file formats, and the client libraries
-/// of other languages.
-pub fn run_all(args: &[String]) -> Result<(), String> {
-    let all = match args {
-        [] => false,
-        [flag] if flag == "--all" => true,
-        _ => return Err("usage: cargo xtask interop [--all]".to_string()),
-    };
-    let peers = match all {
-        true => peers::build_with_next()?,
-        false => peers::build()?,
-    };
-    let ours = build_binary(!all)?;
-    // `--workspace` chooses the features of `cargo test`, so that nothing is built twice.
-    let mut tests = Command::new("cargo");
-    // Members wait for each other and for the disk most of the time, so more tests than processors run at once.
-    tests
-        .args(["test", "--workspace", "--test", "conformance"])
-        .args(["--", "--include-ignored", "--test-threads=4"])
-        .args(["--skip", console::TESTS])
-        .env("MAINSTAY_BIN", &ours)
-        .env("MAINSTAY_PEERS", &peers)
-        .current_dir(root());
-    if all {
+/// The black-box tests of the quick form: swapping binaries and mixed clusters, with etcd 3.7.
+const QUICK: &[&str] = &[
+    "swap::etcd_3_7",
+    "rolling::clients_do_not_notice_replaced_members_of_3_7",
+    "cluster::",
+    "joining::mainstay_and_etcd",
+    "kill::",
+];
+
+/// The test that needs etcd's next release, which only `--all` builds.
+const NEXT_RELEASE: &str = "etcds_next_release";
+
+#[derive(clap::Args)]
+pub struct Options {
+    /// Run only the swap and mixed-cluster tests with etcd 3.7
+    #[arg(long, conflicts_with = "all")]
+    quick: bool,
+    /// Run the long forms on a release build, with etcd's next release and the client libraries of other languages
+    #[arg(long)]
+    all: bool,
+    /// Run only the black-box tests whose names contain one of these
+    #[arg(conflicts_with = "quick")]
+    tests: Vec<String>,
+}
+
+/// Builds etcd, and runs the black-box tests and the tests of the file formats with it.
+pub fn run_all(options: &Options) -> Result<(), String> {
+    // Members mostly wait for each other and for the disk, so we run more tests at once than there are processors.
+    let mut tests = cargo_test(&[
+        "--test=conformance",
+        "--",
+        "--test-threads=4",
+        "--skip",
+        console::TESTS,
+    ]);
+    tests.args(&options.tests);
+    if options.quick {
+        let peers = peers::build(&[CURRENT_LINE])?;
+        return run(tests.arg("--ignored").args(QUICK).env("MAINSTAY_PEERS", peers));
+    }
+    let peers = peers::build(&LINES)?;
+    tests.arg("--include-ignored").env("MAINSTAY_PEERS", &peers);
+    if options.all {
+        peers::build(&[NEXT_LINE])?;
+        tests.env("MAINSTAY_BIN", release_binary()?);
         tests.env("MAINSTAY_INTEROP", "all");
+    } else {
+        tests.args(["--skip", NEXT_RELEASE]);
     }
     run(&mut tests)?;
-    kubernetes::run_tests(&ours, !all, &[])?;
-    if all {
-        formats(&peers)?;
-        clients::run_all(&[peers.join("3.7/etcd"), ours])?;
+    if !options.tests.is_empty() {
+        return Ok(());
+    }
+    formats(&peers)?;
+    if options.all {
+        clients::run_all(&[peers.join("3.7/etcd"), release_binary()?])?;
     }
     Ok(())
 }
 
-/// Runs the tests of the file formats with etcd's own code: the bbolt tool checks our data files, and etcd's WAL
-/// package takes turns with ours.
+/// Checks our formats with the original implementations: the bbolt tool reads our data files, etcd's WAL package takes
+/// turns with ours, etcd's Raft library runs next to ours, and the age program decrypts our backups.
 fn formats(peers: &Path) -> Result<(), String> {
     let sources = root().join("crates/storage/wal/tests/go");
     let source = |name: &str| sources.join(name).display().to_string();
-    let (main, v36, v37) = (source("main.go"), source("v36.go"), source("v37.go"));
+    let [main, v36, v37] = ["main.go", "v36.go", "v37.go"].map(source);
     let tools = [peers.join("waltool-3.6"), peers.join("waltool-3.7")];
     peers::go(&root().join("interop/peers/3.6"), &tools[0], &[&main, &v36])?;
     peers::go(
@@ -54,11 +78,44 @@ fn formats(peers: &Path) -> Result<(), String> {
         &tools[1],
         &["-tags=etcd37", &main, &v37],
     )?;
-    let tools: Vec<String> = tools.iter().map(|tool| tool.display().to_string()).collect();
-    run(Command::new("cargo")
-        .args(["test", "--package", "bbolt", "--package", "wal"])
-        .args(["--", "--include-ignored"])
-        .env("MAINSTAY_BBOLT", peers.join("bbolt"))
-        .env("MAINSTAY_GO_WALTOOL", tools.join(":"))
-        .current_dir(root()))
+    let tools = tools.map(|tool| tool.display().to_string());
+    run(
+        cargo_test(&["--test=bbolt", "--test=wal", "--test=raft", "--", "--ignored"])
+            .env("MAINSTAY_BBOLT", peers.join("bbolt"))
+            .env("MAINSTAY_GO_WALTOOL", tools.join(":")),
+    )?;
+    run(&mut cargo_test(&[
+        "--lib",
+        "--quiet",
+        "--",
+        "--ignored",
+        "real_age",
+    ]))
+}
+
+/// Runs the long tests of the log archive. They run at the same time, so the whole takes little more than `minutes`.
+pub fn archive(minutes: u32) -> Result<(), String> {
+    run(cargo_test(&[
+        "--lib",
+        "--test=conformance",
+        "--",
+        "--include-ignored",
+        "--test-threads=8",
+    ])
+    .args(["random_moments", "log_archive::"])
+    .env("MAINSTAY_ARCHIVE_MINUTES", minutes.to_string())
+    .env("MAINSTAY_BIN", release_binary()?)
+    .env("MAINSTAY_PEERS", peers::build(&LINES)?))
+}
+
+/// Runs the long form of the comparison of our Raft core with etcd's, with both versions of the Go module.
+pub fn oracle(steps: u64, first_seed: u64) -> Result<(), String> {
+    /// Each seed is one cluster with its own settings.
+    const STEPS_PER_SEED: u64 = 10_000;
+    run(
+        cargo_test(&["--test=raft", "--", "--ignored", "--nocapture", "oracle::"])
+            .env("ORACLE_FIRST", first_seed.to_string())
+            .env("ORACLE_SEEDS", steps.div_ceil(STEPS_PER_SEED).to_string())
+            .env("ORACLE_STEPS", STEPS_PER_SEED.to_string()),
+    )
 }

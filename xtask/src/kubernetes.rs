@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::suites::module_folder;
-use crate::{root, run, target};
+use crate::{debug_binary, release_binary, root, run, target};
 
 const MODULE: &str = "k8s.io/apiserver";
 
@@ -24,40 +24,42 @@ const WAITING: &str = "^(TestConsistencyCheckerDigestMatches|TestCacher(NoLeakWi
 TestWaitUntilWatchCacheFresh.*|TestBookmark.*|TestEmptyWatchEventCache|TestDispatchEventWillNotBe.*|\
 TestGuaranteedUpdateWithTTL|TestCreateWithTTL)$";
 
-const USAGE: &str = "usage: cargo xtask kubernetes [--quick] [--etcd PATH] [GO-TEST-ARGUMENT ...]";
+#[derive(clap::Args)]
+pub struct Options {
+    /// Use the debug build, and skip the tests that mostly wait and the long tests of the console's decoder
+    #[arg(long)]
+    quick: bool,
+    /// Test this server instead of ours
+    #[arg(long, value_name = "PATH")]
+    etcd: Option<PathBuf>,
+    /// Further arguments for `go test`
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    go_test_args: Vec<String>,
+}
 
 /// Runs `cargo xtask kubernetes`.
-pub fn run_all(args: &[String]) -> Result<(), String> {
-    let (mut quick, mut etcd, mut rest) = (false, None, Vec::new());
-    let mut args = args.iter();
-    while let Some(arg) = args.next() {
-        match arg.as_str() {
-            "--quick" => quick = true,
-            "--etcd" => etcd = Some(args.next().ok_or(USAGE)?),
-            "--help" => return Err(USAGE.to_string()),
-            other => rest.push(other),
-        }
-    }
-    let etcd = match etcd {
-        Some(path) => fs::canonicalize(path).map_err(|error| format!("{path}: {error}"))?,
-        None => crate::build_binary(quick)?,
+pub fn run_all(options: &Options) -> Result<(), String> {
+    let etcd = match &options.etcd {
+        Some(path) => fs::canonicalize(path).map_err(|error| format!("{}: {error}", path.display()))?,
+        None if options.quick => debug_binary()?,
+        None => release_binary()?,
     };
-    run_tests(&etcd, quick, &rest)?;
-    if quick { Ok(()) } else { test_decoder() }
+    run_tests(&etcd, options.quick, &options.go_test_args)?;
+    if options.quick { Ok(()) } else { test_decoder() }
 }
 
 /// The long tests of the console's decoder: all kinds of the module k8s.io/api, and more random input.
 fn test_decoder() -> Result<(), String> {
     let module = module_folder(&root().join("interop/kubernetes"), "k8s.io/api")?;
     run(Command::new("cargo")
-        .args(["test", "--package", "values", "--", "--include-ignored"])
+        .args(["test", "--package", "console-values", "--", "--include-ignored"])
         .env("KUBERNETES_API", module)
         .env("VALUES_SEEDS", "50000")
         .current_dir(root()))
 }
 
 /// Runs the tests against one program.
-pub fn run_tests(etcd: &Path, quick: bool, arguments: &[&str]) -> Result<(), String> {
+fn run_tests(etcd: &Path, quick: bool, arguments: &[String]) -> Result<(), String> {
     let copy = copy_module()?;
     let mut command = Command::new("go");
     command.args(["test", "-count=1", "-timeout=20m"]);

@@ -1,8 +1,7 @@
-//! The tasks of this repository. `cargo xtask` lists them.
+//! The developer commands of this repository. `cargo xtask --help` lists them.
 
 #![allow(clippy::print_stdout)] // A command-line tool prints.
 
-mod archive;
 mod bench;
 mod clients;
 mod console;
@@ -10,11 +9,10 @@ mod fuzz;
 mod history;
 mod interop;
 mod kubernetes;
+mod layers;
 mod module_cycles;
 mod mutants;
-mod oracle;
 mod peers;
-mod prose;
 mod sim;
 mod soak;
 mod suites;
@@ -23,73 +21,104 @@ mod tidy;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
-const USAGE: &str = "\
-usage: cargo xtask <task>
+use clap::Parser;
 
-  check            formatting, lints, tidy and licences; writes nothing
-  fix              format the code, and apply the fixes that the lints suggest
-  tidy             check the rules of the source tree: dependencies of crates, module headers, unfinished work, English
-  peers [--check]  build etcd 3.5, 3.6, 3.7 and the interop tool into target/peers (needs Go);
-                   --check: say whether etcd has newer releases, with exit code 1
-  interop [--all]  run the black-box tests of the built binary and etcd, and `kubernetes --quick`;
-                   --all: the long forms, also with etcd 3.8.0-alpha.0, and `clients`
-  archive [MINUTES]
-                   run the long tests of the log archive: random moments, killed members, outages; default: an hour
-  console [TEST]   test the console in Chromium or Chrome, found on PATH or in MAINSTAY_BROWSER (needs npm)
-  suites [--scope NAME] [--quick] [TEST ...]
-                   run etcd's own end-to-end suites against the built binary; `suites --help` lists more options
-  kubernetes [--quick] [--etcd PATH] [GO-TEST-ARGUMENT ...]
-                   run the storage tests of Kubernetes' API server against the built binary
-  clients PATH...  run the client libraries of Python, Node, Java and Rust against each of these programs; languages
-                   whose tools are not installed are skipped
-  fuzz [--seconds N] [--save] [TARGET ...]
-                   fuzz the parsers (needs a C++ compiler); default: a minute each; --save: update the kept inputs
-  damage           start a member on small data directories with each byte flipped, and each file cut or missing
-  faults [NAME ...]
-                   compare with etcd 3.7 under faults of the leader's disks, clock and process (needs root and strace)
-  oracle [STEPS [SEED]]
-                   compare our raft core with those of etcd 3.6 and 3.7 (needs Go); default: ten million random steps
-  mutants [GROUP | PART-OF-A-NAME ...]
-                   switch on one defect at a time in a copy of the sources, and print the test or seed that finds it
-  mutants --generated [CRATE | FILE ...]
-                   the same with all mutants of cargo-mutants in the core crates; `--help` after it lists more options
-  sim [--minutes N] [--seed N [--count N]] [--span SECONDS] [--shrink] [--until-violation]
-                   simulate whole clusters with faults; default: a minute of seeds; a failure prints its timeline
-  sim --campaign [--minutes N] [--record FILE]
-                   continue an optimized simulation up to 100 million requests; default record: target/campaign.txt
-  threads [SEED [WORD]]
-                   run the structures that threads share under many schedules; WORD selects scenarios
-  bench [--against PATH_TO_ETCD | --console] [--members N] [--tls] [--auth] [--scale F] [SCENARIO ...]
-                   compare CPU per operation, memory and restart time with etcd 3.7, for one member and for three
-  soak [--minutes N] [--against PATH_TO_ETCD]
-                   run a member under puts, compactions, watchers, snapshots and defragmentations, and print its
-                   memory, file size, descriptors and latencies every minute; default: an hour
-";
+/// Checks, tests and benchmarks that go beyond `cargo test`.
+#[derive(Parser)]
+#[command(bin_name = "cargo xtask")]
+enum Task {
+    /// Check formatting, lints, tidy and licences, without changing a file
+    Check,
+    /// Format the code, and apply the fixes that the lints suggest
+    Fix,
+    /// Check the rules of the source tree, such as the layering of crates
+    Tidy,
+    /// Build etcd 3.5, 3.6, 3.7 and the interop tool into target/peers (needs Go)
+    Peers {
+        /// Build nothing, and fail if etcd has newer releases than those we test
+        #[arg(long)]
+        check: bool,
+    },
+    /// Run the tests that need real etcd (needs Go and age)
+    Interop(interop::Options),
+    /// Run the long tests of the log archive: random moments, killed members and outages
+    Archive {
+        #[arg(default_value_t = 60)]
+        minutes: u32,
+    },
+    /// Test the console in Chromium or Chrome, found on PATH or in MAINSTAY_BROWSER (needs npm)
+    Console {
+        /// Run only the tests whose names begin with this
+        test: Option<String>,
+    },
+    /// Run etcd's own end-to-end suites against our binary (needs Go)
+    Suites(suites::Options),
+    /// Run the storage tests of the Kubernetes API server against our binary (needs Go)
+    Kubernetes(kubernetes::Options),
+    /// Run the client libraries of Python, Node, Java and Rust against each of these servers
+    Clients {
+        #[arg(required = true)]
+        servers: Vec<PathBuf>,
+    },
+    /// Fuzz the parsers (needs a C++ compiler)
+    Fuzz(fuzz::Options),
+    /// Start a member on small data directories with each byte flipped, and each file cut or missing
+    Damage,
+    /// Compare with etcd 3.7 under faults of the leader's disks, clock and process (needs root and strace)
+    Faults { names: Vec<String> },
+    /// Compare our Raft core with those of etcd 3.6 and 3.7 on random steps (needs Go)
+    Oracle {
+        #[arg(default_value_t = 10_000_000)]
+        steps: u64,
+        #[arg(default_value_t = 0)]
+        first_seed: u64,
+    },
+    /// Switch on one defect at a time in a copy of the sources, and print the test or seed that finds it
+    Mutants {
+        /// Groups, or parts of mutant names; all mutants by default
+        selection: Vec<String>,
+    },
+    /// Simulate whole clusters with faults; a failure prints its timeline
+    Sim(sim::Options),
+    /// Run the structures that threads share under many schedules
+    Threads {
+        /// A seed, and then a word that selects scenarios
+        args: Vec<String>,
+    },
+    /// Compare CPU per operation, memory and restart time with etcd 3.7
+    Bench(bench::Options),
+    /// Run a member under mixed load, and print its memory, file size, descriptors and latencies every minute
+    Soak {
+        #[arg(long, default_value_t = 60)]
+        minutes: u32,
+        /// Run this server instead of our release build
+        #[arg(long, value_name = "PATH")]
+        against: Option<PathBuf>,
+    },
+}
 
 fn main() -> ExitCode {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let rest = args.get(1..).unwrap_or_default();
-    let result = match args.first().map(String::as_str) {
-        Some("check") => check(),
-        Some("fix") => fix(),
-        Some("tidy") => tidy::run(),
-        Some("peers") => peers::run_all(rest),
-        Some("interop") => interop::run_all(rest),
-        Some("archive") => archive::run_all(rest),
-        Some("console") => console::run_all(rest),
-        Some("suites") => suites::run_all(rest),
-        Some("kubernetes") => kubernetes::run_all(rest),
-        Some("clients") => clients::run_all(&rest.iter().map(PathBuf::from).collect::<Vec<_>>()),
-        Some("oracle") => oracle::run_all(rest),
-        Some("fuzz") => fuzz::run_all(rest),
-        Some("damage") => fuzz::damage(),
-        Some("faults") => faults(rest),
-        Some("sim") => sim::run_all(rest),
-        Some("mutants") => mutants::run_all(rest),
-        Some("threads") => threads(rest),
-        Some("bench") => bench::run_all(rest),
-        Some("soak") => soak::run_all(rest),
-        _ => Err(USAGE.to_string()),
+    let result = match Task::parse() {
+        Task::Check => check(),
+        Task::Fix => fix(),
+        Task::Tidy => tidy::run(),
+        Task::Peers { check: true } => peers::check(),
+        Task::Peers { check: false } => peers::build(&peers::LINES).map(drop),
+        Task::Interop(options) => interop::run_all(&options),
+        Task::Archive { minutes } => interop::archive(minutes),
+        Task::Console { test } => console::run_all(&test.unwrap_or_default()),
+        Task::Suites(options) => suites::run_all(&options),
+        Task::Kubernetes(options) => kubernetes::run_all(&options),
+        Task::Clients { servers } => clients::run_all(&servers),
+        Task::Fuzz(options) => fuzz::run_all(&options),
+        Task::Damage => fuzz::damage(),
+        Task::Faults { names } => faults(&names),
+        Task::Oracle { steps, first_seed } => interop::oracle(steps, first_seed),
+        Task::Mutants { selection } => mutants::run_all(&selection),
+        Task::Sim(options) => sim::run_all(&options),
+        Task::Threads { args } => threads(&args),
+        Task::Bench(options) => bench::run_all(&options),
+        Task::Soak { minutes, against } => soak::run_all(minutes, against),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -109,12 +138,11 @@ fn threads(args: &[String]) -> Result<(), String> {
 }
 
 fn faults(names: &[String]) -> Result<(), String> {
-    cargo(&["build", "--release", "--package", "mainstay"])?;
     run(Command::new("cargo")
         .args(["run", "--quiet", "--example", "faults", "--"])
         .args(names)
-        .env("MAINSTAY_BIN", target().join("release/mainstay"))
-        .env("MAINSTAY_PEERS", peers::build()?)
+        .env("MAINSTAY_BIN", release_binary()?)
+        .env("MAINSTAY_PEERS", peers::build(&[peers::CURRENT_LINE])?)
         .current_dir(root()))
 }
 
@@ -149,16 +177,28 @@ fn cargo(args: &[&str]) -> Result<(), String> {
     run(Command::new("cargo").args(args).current_dir(root()))
 }
 
-/// Builds the binary for black-box tests. Their quick forms use the build of `cargo test`, which exists already and has
-/// debug assertions. The long forms use a release build.
-fn build_binary(is_quick: bool) -> Result<PathBuf, String> {
-    if is_quick {
-        // These targets choose the features of `cargo test`, so that nothing is built twice.
-        cargo(&["build", "--workspace", "--bin=mainstay", "--test=conformance"])?;
-        return Ok(target().join("debug/mainstay"));
-    }
+/// Builds the binary as `cargo test` does, with debug assertions. The quick forms of black-box tests use this one.
+fn debug_binary() -> Result<PathBuf, String> {
+    // Selecting a test of the whole workspace gives the features of `cargo test`, so that nothing is built twice.
+    cargo(&["build", "--workspace", "--bin=mainstay", "--test=conformance"])?;
+    Ok(target().join("debug/mainstay"))
+}
+
+/// Builds the binary that users run, for benchmarks and the long forms of black-box tests.
+fn release_binary() -> Result<PathBuf, String> {
     cargo(&["build", "--release", "--package", "mainstay"])?;
     Ok(target().join("release/mainstay"))
+}
+
+/// The command `cargo test` with these arguments. It always selects the whole workspace, because another selection
+/// would have other features and build everything again.
+fn cargo_test(args: &[&str]) -> Command {
+    let mut command = Command::new("cargo");
+    command
+        .args(["test", "--workspace"])
+        .args(args)
+        .current_dir(root());
+    command
 }
 
 /// Runs a command. The error contains the command.

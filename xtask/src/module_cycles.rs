@@ -9,6 +9,8 @@ const EXCEPTIONS: &[&str] = &[
     "crates/storage/bbolt/src/snapshot.rs",
     // The help of each tool names the commands of the other one.
     "crates/programs/cli/src/utl/",
+    // The commands in `ops` share the connection and the flags of `ctl`, which dispatches to them.
+    "crates/programs/cli/src/ops/",
     // Faults and clients act on the whole simulated world, which contains them.
     "crates/testing/sim/src/",
 ];

@@ -4,8 +4,6 @@
 mod auth;
 mod backup;
 mod defrag;
-#[cfg(feature = "generated")]
-mod generated;
 mod history;
 mod judge;
 mod overload;
@@ -21,8 +19,6 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::{root, target};
-#[cfg(feature = "generated")]
-use generated::run_all as run_generated;
 use judge::Judges;
 
 /// One defect.
@@ -35,7 +31,8 @@ pub struct Mutant {
     from: &'static str,
     /// The new text.
     to: &'static str,
-    /// One of these must fail: a list of `PACKAGE/TARGET [FILTER]`, such as `state/users, member/lib frontend`.
+    /// One of these must fail: a list of `PACKAGE/lib [FILTER]` for unit tests and `PACKAGE/tests [FILTER]` for
+    /// integration tests, such as `state-machine/tests users::, member/lib frontend`.
     judges: &'static str,
 }
 
@@ -82,9 +79,6 @@ fn all() -> impl Iterator<Item = &'static Mutant> {
 
 /// Runs the mutants that an argument selects, by their group or by a part of their name. Without arguments, runs all.
 pub fn run_all(args: &[String]) -> Result<(), String> {
-    if args.first().is_some_and(|arg| arg == "--generated") {
-        return run_generated(&args[1..]);
-    }
     let mut chosen: Vec<&Mutant> = all().filter(|_| args.is_empty()).collect();
     for arg in args {
         let before = chosen.len();
@@ -139,18 +133,6 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
         true => Ok(()),
         false => Err(format!("mutants that survived: {}", survived.join("; "))),
     }
-}
-
-/// Builds this program again, with the dependencies that generated mutants need.
-#[cfg(not(feature = "generated"))]
-fn run_generated(args: &[String]) -> Result<(), String> {
-    crate::run(
-        Command::new("cargo")
-            .args(["run", "--quiet", "--package=xtask", "--features=generated"])
-            .args(["mutants", "--generated"])
-            .args(args)
-            .current_dir(root()),
-    )
 }
 
 /// The first judge that finds a mutant, and its failure.

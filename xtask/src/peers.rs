@@ -6,9 +6,12 @@ use std::process::Command;
 
 use crate::{root, run, target};
 
-const LINES: [&str; 3] = ["3.5", "3.6", "3.7"];
+/// The release lines that Mainstay can replace.
+pub const LINES: [&str; 3] = ["3.5", "3.6", CURRENT_LINE];
+/// The newest of them.
+pub const CURRENT_LINE: &str = "3.7";
 /// The next release line, of which only pre-releases exist. The long form of the interop tests needs it.
-const NEXT_LINE: &str = "3.8";
+pub const NEXT_LINE: &str = "3.8";
 const SERVER: &str = "go.etcd.io/etcd/server/v3";
 const PROGRAMS: [(&str, &str); 3] = [
     ("etcd", SERVER),
@@ -16,31 +19,15 @@ const PROGRAMS: [(&str, &str); 3] = [
     ("etcdutl", "go.etcd.io/etcd/etcdutl/v3"),
 ];
 
-/// `cargo xtask peers [--check]`.
-pub fn run_all(args: &[String]) -> Result<(), String> {
-    match args {
-        [] => build().map(|_| ()),
-        [flag] if flag == "--check" => check(),
-        _ => Err("usage: cargo xtask peers [--check]".to_string()),
-    }
-}
-
-/// Builds the programs that are missing or outdated. Returns their directory.
-pub fn build() -> Result<PathBuf, String> {
+/// Builds these release lines and the Go tools, unless they are up to date. Returns the directory of the programs.
+pub fn build(lines: &[&str]) -> Result<PathBuf, String> {
     let peers = target().join("peers");
-    for line in LINES {
+    for line in lines {
         build_line(line, &peers)?;
     }
     let tools = root().join("interop/tool");
     go(&tools, &peers.join("tool"), &["."])?;
     go(&tools, &peers.join("bbolt"), &["go.etcd.io/bbolt/cmd/bbolt"])?;
-    Ok(peers)
-}
-
-/// As [`build`], with the next release line.
-pub fn build_with_next() -> Result<PathBuf, String> {
-    let peers = build()?;
-    build_line(NEXT_LINE, &peers)?;
     Ok(peers)
 }
 
@@ -80,7 +67,7 @@ pub fn go(module: &Path, output: &Path, packages: &[&str]) -> Result<(), String>
 }
 
 /// Compares the tested releases with the list of all releases. Fails if one line has a newer release.
-fn check() -> Result<(), String> {
+pub fn check() -> Result<(), String> {
     let released = released()?;
     let mut outdated = Vec::new();
     for line in LINES {

@@ -1,35 +1,34 @@
-//! Runs the simulation, `crates/testing/sim`.
+//! Runs the simulator, `crates/testing/sim`.
 
 use std::process::Command;
 
-use crate::{root, run, target};
+use crate::{cargo_test, root, run, target};
 
-/// Passes the arguments on. Without arguments, the simulation runs for a minute.
-pub fn run_all(args: &[String]) -> Result<(), String> {
-    if args.iter().any(|arg| arg == "--campaign") {
+#[derive(clap::Args)]
+pub struct Options {
+    /// Continue an optimized simulation up to 100 million requests, recorded in target/campaign.txt or --record FILE
+    #[arg(long)]
+    campaign: bool,
+    /// [--minutes N] [--seed N [--count N]] [--span SECONDS] [--shrink] [--until-violation]; a minute of seeds by default
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    args: Vec<String>,
+}
+
+/// Builds the simulator and passes the arguments on.
+pub fn run_all(options: &Options) -> Result<(), String> {
+    if options.campaign {
         return run(Command::new("cargo")
-            .args([
-                "run",
-                "--profile",
-                "campaign",
-                "--package",
-                "sim",
-                "--",
-                "--record",
-            ])
+            .args(["run", "--profile=campaign", "--package=sim", "--", "--record"])
             .arg(target().join("campaign.txt"))
-            .args(args.iter().filter(|arg| *arg != "--campaign"))
+            .args(&options.args)
             .current_dir(root()));
     }
-    // This also builds the program, with the features of `cargo test`, so that nothing is built twice.
-    run(Command::new("cargo")
-        .args(["test", "--quiet", "--workspace", "--no-run", "--test", "seeds"])
-        .current_dir(root()))?;
+    // Cargo builds the programs of a package together with its integration tests.
+    run(&mut cargo_test(&["--quiet", "--no-run", "--test=sim"]))?;
     let mut command = Command::new(target().join("debug/sim"));
-    command.current_dir(root());
-    match args.is_empty() {
+    match options.args.is_empty() {
         true => command.args(["--minutes", "1"]),
-        false => command.args(args),
+        false => command.args(&options.args),
     };
-    run(&mut command)
+    run(command.current_dir(root()))
 }

@@ -2,32 +2,20 @@
 //! snapshots and defragmentations. Prints its memory, descriptors, file size and latencies every minute.
 
 use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::bench::{Protection, Scratch, Server, field, file_megabytes};
-use crate::{peers, root, run, target};
+use crate::{peers, release_binary, run, target};
 
 /// Puts per minute, each of 1 KiB.
 const PUTS: u32 = 60_000;
 
-/// Runs for `--minutes` (default: 60) and prints a row each minute. `--against` names another server.
-pub fn run_all(args: &[String]) -> Result<(), String> {
-    let (mut minutes, mut server) = (60, target().join("release/mainstay"));
-    for option in args.chunks(2) {
-        match option {
-            [name, value] if name == "--minutes" => {
-                minutes = value.parse().map_err(|error| format!("--minutes: {error}"))?;
-            }
-            [name, path] if name == "--against" => server = path.into(),
-            _ => return Err("usage: cargo xtask soak [--minutes N] [--against PATH_TO_ETCD]".to_string()),
-        }
-    }
-    let peers = peers::build()?;
-    run(Command::new("cargo")
-        .args(["build", "--release", "--package", "mainstay"])
-        .current_dir(root()))?;
+/// Runs our release build, or the server `against`, and prints a row each minute.
+pub fn run_all(minutes: u32, against: Option<PathBuf>) -> Result<(), String> {
+    let peers = peers::build(&[peers::CURRENT_LINE])?;
+    let server = against.map_or_else(release_binary, Ok)?;
     let dir = Scratch::new()?;
     let server = Server::start(&server, &dir.0, Protection::default())?;
     let mut client = SteadyClient::start(&peers.join("tool"), &server.url)?;

@@ -29,55 +29,28 @@ const MARK: &str = "EXPECT_SUITES_MARK";
 /// The tests of this scope need a build with failpoints.
 const FAILPOINTS_SCOPE: &str = "gofail";
 
-const USAGE: &str = "\
-usage: cargo xtask suites [--scope NAME] [--quick] [--etcd PATH] [--jobs N] [--out FILE] [--debug] [TEST ...]
-
-  --scope NAME  the tests listed in interop/suites/NAME.txt (default: member)
-  --quick       skip the tests that the list marks as long
-  --etcd PATH   test this program (default: our release build; with --quick or the scope gofail, a debug build);
-                etcd 3.7 must pass all listed tests
-  --jobs N      run this many tests at the same time, if the system permits network namespaces
-                (default: the number of processors)
-  --out FILE    also write the results to this file
-  --debug       keep all output of the started programs in the logs
-  TEST ...      run only these tests, even if the list skips them
-";
-
-struct Options {
+#[derive(clap::Args)]
+pub struct Options {
+    /// Run the tests listed in interop/suites/SCOPE.txt
+    #[arg(long, default_value = "member")]
     scope: String,
+    /// Use the debug build, and skip the tests that the list marks as long
+    #[arg(long)]
     quick: bool,
+    /// Test this server instead of ours; etcd 3.7 must pass all listed tests
+    #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
+    /// Run this many tests at the same time, if the system permits network namespaces
+    #[arg(long, default_value_t = std::thread::available_parallelism().map_or(1, usize::from))]
     jobs: usize,
+    /// Also write the results to this file
+    #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
+    /// Keep all output of the started programs in the logs
+    #[arg(long)]
     debug: bool,
+    /// Run only these tests, even if the list skips them
     tests: Vec<String>,
-}
-
-fn parse(args: &[String]) -> Result<Options, String> {
-    let mut options = Options {
-        scope: "member".to_string(),
-        quick: false,
-        etcd: None,
-        jobs: std::thread::available_parallelism().map_or(1, usize::from),
-        out: None,
-        debug: false,
-        tests: Vec::new(),
-    };
-    let mut args = args.iter();
-    while let Some(arg) = args.next() {
-        let mut value = || args.next().cloned().ok_or_else(|| format!("{arg} needs a value"));
-        match arg.as_str() {
-            "--scope" => options.scope = value()?,
-            "--quick" => options.quick = true,
-            "--etcd" => options.etcd = Some(value()?.into()),
-            "--jobs" => options.jobs = value()?.parse().map_err(|_| "--jobs needs a number")?,
-            "--out" => options.out = Some(value()?.into()),
-            "--debug" => options.debug = true,
-            flag if flag.starts_with('-') => return Err(USAGE.to_string()),
-            test => options.tests.push(test.to_string()),
-        }
-    }
-    Ok(options)
 }
 
 /// One line of a list: `SUITE TEST[/SUBTESTS] [skip|long|race|clock: REASON]`.
@@ -182,12 +155,11 @@ struct Site {
 }
 
 /// Runs the tests of a scope. Fails if one of them fails.
-pub fn run_all(args: &[String]) -> Result<(), String> {
-    let options = parse(args)?;
+pub fn run_all(options: &Options) -> Result<(), String> {
     let list = root().join(format!("interop/suites/{}.txt", options.scope));
     let text = fs::read_to_string(&list).map_err(|error| format!("{}: {error}", list.display()))?;
-    let (tests, left_out) = select(read_list(&text)?, &options)?;
-    let site = prepare(&options, &tests)?;
+    let (tests, left_out) = select(read_list(&text)?, options)?;
+    let site = prepare(options, &tests)?;
     check_names(&site, &tests)?;
     for line in &left_out {
         println!("left out: {line}");
@@ -205,7 +177,7 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
             println!("{}", result.line());
         }
     }
-    finish(&site, &results, &options, started.elapsed())
+    finish(&site, &results, options, started.elapsed())
 }
 
 fn finish(site: &Site, results: &[Finished], options: &Options, took: Duration) -> Result<(), String> {
@@ -240,14 +212,15 @@ fn finish(site: &Site, results: &[Finished], options: &Options, took: Duration) 
 
 /// Builds the programs, and creates the directory `target/suites`.
 fn prepare(options: &Options, tests: &[Test]) -> Result<Site, String> {
-    let peers = peers::build()?;
+    let peers = peers::build(&["3.6", peers::CURRENT_LINE])?;
     let etcd = match &options.etcd {
         Some(path) => fs::canonicalize(path).map_err(|error| format!("{}: {error}", path.display()))?,
         None if options.scope == FAILPOINTS_SCOPE => {
             crate::cargo(&["build", "--package", "mainstay", "--features", "failpoints"])?;
             target().join("debug/mainstay")
         }
-        None => crate::build_binary(options.quick)?,
+        None if options.quick => crate::debug_binary()?,
+        None => crate::release_binary()?,
     };
     let work = target().join("suites");
     let bin = work.join("bin");

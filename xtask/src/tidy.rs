@@ -1,11 +1,13 @@
-//! Checks the rules of the source tree: the invariants of absence in ARCHITECTURE.md, module headers, marks of unfinished
-//! work, and the rules for English in CONTRIBUTING.md.
+//! Checks the rules of the source tree: the layering and the other rules of ARCHITECTURE.md, module headers, test files
+//! that would not run, and marks of unfinished work.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::layers::{self, Crate};
 use crate::module_cycles::Imports;
-use crate::{history, prose, root};
+use crate::{history, root};
 
 /// Words that the code of a crate must not use, and the reason.
 struct Absence {
@@ -16,25 +18,21 @@ struct Absence {
     reason: &'static str,
 }
 
-const BELOW_SERVER: &[&str] = &[
-    "crates/base/api/src",
-    "crates/storage/bbolt/src",
-    "crates/base/disk/src",
-    "crates/net/http2/src",
-    "crates/core/member/src",
-    "crates/storage/mvcc/src",
-    "crates/core/raft/src",
-    "crates/core/state-machine/src",
-    "crates/net/tls/src",
-    "crates/ops/usage-stats/src",
-    "crates/ops/console-values/src",
-    "crates/storage/wal/src",
+/// The crates that the simulator can run, and others that are just as deterministic.
+const DETERMINISTIC: &[&str] = &[
+    "crates/base/",
+    "crates/storage/",
+    "crates/core/",
+    "crates/net/http2/",
+    "crates/net/tls/",
+    "crates/ops/console-values/",
+    "crates/ops/usage-stats/",
 ];
 
 const ABSENCES: &[Absence] = &[
     Absence {
-        folders: BELOW_SERVER,
-        except: &[],
+        folders: DETERMINISTIC,
+        except: &["crates/base/logging/", "crates/base/failpoint/"],
         words: &[
             "tokio",
             "TcpListener",
@@ -50,7 +48,7 @@ const ABSENCES: &[Absence] = &[
             "fastrand",
             "rand::",
         ],
-        reason: "nothing below `server` uses tokio, sockets, threads, the time of day or randomness",
+        reason: "this crate must not use tokio, sockets, threads, the clock or randomness",
     },
     Absence {
         folders: &["crates/programs/server/src/services"],
@@ -90,34 +88,9 @@ const ABSENCES: &[Absence] = &[
         reason: "wire types of clients and peers do not reach `mvcc`",
     },
     Absence {
-        folders: &[
-            "crates/base/api/src",
-            "crates/ops/backup/src",
-            "crates/storage/bbolt/src",
-            "crates/programs/cli/src",
-            "crates/net/client/src",
-            "crates/ops/backup-cloud/src",
-            "crates/process/config/src",
-            "crates/base/failpoint/src",
-            "crates/base/gocompat/src",
-            "crates/programs/proxy/src",
-            "crates/net/http2/src",
-            "crates/base/logging/src",
-            "crates/programs/mainstay/src",
-            "crates/core/member/src",
-            "crates/storage/mvcc/src",
-            "crates/core/raft/src",
-            "crates/process/credentials/src",
-            "crates/programs/server/src",
-            "crates/net/listener/src",
-            "crates/core/state-machine/src",
-            "crates/programs/proxy/src",
-            "crates/process/otlp/src",
-            "crates/net/tls/src",
-            "crates/net/rafthttp/src",
-            "crates/storage/wal/src",
-        ],
+        folders: &["crates/"],
         except: &[
+            "crates/base/disk/",
             "crates/programs/mainstay/src/allocator.rs",
             "crates/programs/mainstay/src/name_service.rs",
         ],
@@ -143,32 +116,36 @@ pub fn run() -> Result<(), String> {
 fn violations(root: &Path) -> Result<Vec<String>, String> {
     let mut found = Vec::new();
     let mut files = Vec::new();
-    for top in ["crates", "docs", "interop", "xtask"] {
-        collect(&root.join(top), &mut files)?;
-    }
-    let top = fs::read_dir(root).map_err(|error| format!("{}: {error}", root.display()))?;
-    let top = top.flatten().map(|entry| entry.path());
-    files.extend(top.filter(|path| path.is_file() && prose::marker(path).is_some()));
+    collect(&root.join("crates"), &mut files)?;
     let mut imports = Imports::default();
-    for path in files {
-        let name = path.strip_prefix(root).unwrap_or(&path).display().to_string();
-        let text = fs::read_to_string(&path).map_err(|error| format!("{name}: {error}"))?;
+    for path in files
+        .iter()
+        .filter(|path| path.extension().is_some_and(|end| end == "rs"))
+    {
+        let name = path.strip_prefix(root).unwrap_or(path).display().to_string();
+        let text = fs::read_to_string(path).map_err(|error| format!("{name}: {error}"))?;
         check_file(&name, &text, &mut found);
+        if is_orphaned_test(path) {
+            found.push(format!(
+                "{name}: never runs, because tests/main.rs does not declare it"
+            ));
+        }
         imports.add(&name, code(&name, &text));
     }
     found.extend(imports.cycles());
     let map = fs::read_to_string(root.join("ARCHITECTURE.md"))
         .map_err(|error| format!("ARCHITECTURE.md: {error}"))?;
-    let crates = fs::read_dir(root.join("crates")).map_err(|error| format!("crates: {error}"))?;
-    let names: Vec<String> = crates
-        .flatten()
-        .map(|entry| entry.file_name().to_string_lossy().into_owned())
-        .collect();
-    for name in &names {
-        let manifest = root.join("crates").join(name).join("Cargo.toml");
-        let manifest = fs::read_to_string(&manifest).map_err(|error| format!("{name}: {error}"))?;
-        check_map(&map, name, &used_crates(&manifest, &names), &mut found);
+    let mut crates = BTreeMap::new();
+    for path in files.iter().filter(|path| path.ends_with("Cargo.toml")) {
+        let mut folders = path.iter().rev().skip(1).map(|name| name.display().to_string());
+        let [name, layer] = [(); 2].map(|()| folders.next().unwrap_or_default());
+        if !map.contains(&format!("| `{name}` |")) {
+            found.push(format!("ARCHITECTURE.md has no row for the crate `{name}`"));
+        }
+        let manifest = fs::read_to_string(path).map_err(|error| format!("{name}: {error}"))?;
+        crates.insert(name, Crate { layer, manifest });
     }
+    found.extend(layers::violations(&crates));
     check_references(&map, &mut found, |path| {
         let of_crate = fs::read_to_string(root.join("crates").join(path));
         of_crate.or_else(|_| fs::read_to_string(root.join(path))).ok()
@@ -179,37 +156,13 @@ fn violations(root: &Path) -> Result<Vec<String>, String> {
     Ok(found)
 }
 
-/// The workspace crates that a manifest lists under `[dependencies]`, sorted.
-fn used_crates(manifest: &str, crates: &[String]) -> Vec<String> {
-    let section = manifest
-        .split("\n[")
-        .find(|part| part.starts_with("dependencies]"));
-    let names = section.unwrap_or_default().lines().map(|line| {
-        let end = line.find(|c: char| !c.is_alphanumeric() && c != '_' && c != '-');
-        line[..end.unwrap_or(line.len())].to_owned()
-    });
-    let mut used: Vec<String> = names.filter(|name| crates.contains(name)).collect();
-    used.sort();
-    used
-}
-
-/// Checks the row of a crate in the table of ARCHITECTURE.md. The last column must list the crates that it uses.
-fn check_map(map: &str, name: &str, used: &[String], found: &mut Vec<String>) {
-    let Some(row) = map
-        .lines()
-        .find(|line| line.starts_with(&format!("| `{name}` |")))
-    else {
-        found.push(format!("ARCHITECTURE.md has no row for the crate `{name}`"));
-        return;
-    };
-    let expected = if used.is_empty() {
-        "–".to_owned()
-    } else {
-        used.join(", ")
-    };
-    if !row.ends_with(&format!("| {expected} |")) {
-        found.push(format!("ARCHITECTURE.md: the crate `{name}` uses {expected}"));
-    }
+/// Whether this file is next to a `tests/main.rs` that does not declare it. Cargo would ignore it without a word.
+fn is_orphaned_test(path: &Path) -> bool {
+    let name = path.file_stem().unwrap_or_default().display().to_string();
+    let is_module = name != "main" && path.parent().is_some_and(|dir| dir.ends_with("tests"));
+    is_module
+        && fs::read_to_string(path.with_file_name("main.rs"))
+            .is_ok_and(|main| !main.contains(&format!("mod {name};")))
 }
 
 /// Checks that each `path.rs` and `path.rs::function` in ARCHITECTURE.md exists.
@@ -232,14 +185,14 @@ fn check_references(map: &str, found: &mut Vec<String>, read: impl Fn(&str) -> O
     }
 }
 
-/// Adds all source files and documents below a directory.
+/// Adds all files below a directory.
 fn collect(dir: &Path, files: &mut Vec<PathBuf>) -> Result<(), String> {
     let entries = fs::read_dir(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     for entry in entries.flatten() {
         let path = entry.path();
         if path.is_dir() {
             collect(&path, files)?;
-        } else if prose::marker(&path).is_some() {
+        } else {
             files.push(path);
         }
     }
@@ -247,14 +200,10 @@ fn collect(dir: &Path, files: &mut Vec<PathBuf>) -> Result<(), String> {
 }
 
 fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
-    found.extend(prose::violations(name, text));
-    if !name.starts_with("crates/") || !name.ends_with(".rs") {
-        return;
-    }
     let code = code(name, text);
     for absence in ABSENCES {
         let within = |folders: &[&str]| folders.iter().any(|folder| name.starts_with(folder));
-        if !within(absence.folders) || within(absence.except) {
+        if !name.contains("/src/") || !within(absence.folders) || within(absence.except) {
             continue;
         }
         for (number, line) in code.lines().enumerate() {
@@ -299,24 +248,6 @@ mod tests {
     #[test]
     fn the_tree_is_tidy() {
         assert_eq!(violations(&root()), Ok(Vec::new()));
-    }
-
-    #[test]
-    fn architecture_lists_each_crate_and_its_dependencies() {
-        let crates = ["api", "disk", "wal"].map(str::to_owned);
-        let manifest = "[package]\nname = \"wal\"\n\n[dependencies]\ndisk.workspace = true\napi = { workspace = true }\n\
-                        bytes.workspace = true\n\n[dev-dependencies]\nwal.workspace = true\n";
-        let used = used_crates(manifest, &crates);
-        assert_eq!(used, ["api", "disk"]);
-        for (row, violations) in [
-            ("| `wal` | the log | api, disk |", 0),
-            ("| `wal` | the log | disk |", 1),
-            ("| `mvcc` | the store | api, disk |", 1),
-        ] {
-            let mut found = Vec::new();
-            check_map(row, "wal", &used, &mut found);
-            assert_eq!(found.len(), violations, "{row}");
-        }
     }
 
     #[test]
@@ -365,10 +296,7 @@ mod tests {
         assert_eq!(check("crates/storage/wal/src/a.rs", "//! A.\n// TODO later"), 1);
         assert_eq!(check("crates/storage/wal/src/a.rs", "//! A.\nunsafe { x() }"), 1);
         assert_eq!(check("crates/base/disk/src/a.rs", "//! A.\nunsafe { x() }"), 0);
-        assert_eq!(
-            check("crates/storage/wal/src/a.rs", "//! What is written is synced."),
-            1
-        );
+        assert_eq!();
         assert_eq!(check("docs/a.md", "Nobody syncs the file."), 1);
     }
 }

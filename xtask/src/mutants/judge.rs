@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 use super::switch;
 use crate::target;
 
-/// The judge that runs seeds of the simulation. All other judges are tests: `PACKAGE/TARGET [FILTER]`.
+/// The judge that runs seeds of the simulation. All other judges are tests: `PACKAGE/lib [FILTER]` or
+/// `PACKAGE/tests [FILTER]`.
 pub const SIMULATION: &str = "sim/sim";
 
 /// The number of seeds that must find a defect.
@@ -30,14 +31,17 @@ impl Judges {
         cargo.args(["test", "--no-run", "--message-format=json-render-diagnostics"]);
         let mut args = BTreeSet::new();
         for judge in judges {
-            let mut parts = judge.split(['/', ' ']);
-            args.extend(parts.next().map(|package| format!("--package={package}")));
-            args.extend(parts.next().map(|target| match target {
-                "lib" => "--lib".to_owned(),
-                // Cargo builds the programs of a package together with its tests.
-                "sim" => "--test=seeds".to_owned(),
-                test => format!("--test={test}"),
-            }));
+            let (package, target) = judge.split_once('/').unwrap_or_default();
+            args.insert(format!("--package={package}"));
+            // Cargo builds the programs of a package, such as the simulator, together with its integration tests.
+            args.insert(
+                if target.starts_with("lib") {
+                    "--lib"
+                } else {
+                    "--tests"
+                }
+                .to_owned(),
+            );
         }
         cargo
             .args(args)
@@ -112,13 +116,16 @@ pub fn narrowed(judge: &str, failure: &str) -> String {
 }
 
 /// The judge that a message of cargo announces.
-pub fn artifact(message: &str) -> Option<(String, (PathBuf, PathBuf))> {
+fn artifact(message: &str) -> Option<(String, (PathBuf, PathBuf))> {
     let field = |name: &str| message.split_once(&format!("\"{name}\":\""))?.1.split('"').next();
     let dir = Path::new(field("manifest_path")?).parent()?;
-    let target = if field("src_path")?.ends_with("src/lib.rs") {
-        "lib"
-    } else {
-        field("name")?
+    let source = Path::new(field("src_path")?).strip_prefix(dir).ok()?;
+    let target = match source {
+        _ if source.ends_with("lib.rs") => "lib",
+        _ if source.starts_with("tests") => "tests",
+        // The unit tests of a program.
+        _ if message.contains("\"test\":true},\"features") => return None,
+        _ => field("name")?,
     };
     let name = format!("{}/{target}", dir.file_name()?.display());
     Some((name, (dir.into(), field("executable")?.into())))

@@ -2,9 +2,7 @@
 
 use super::Mutant;
 
-/// These tests do not need Go. `interactions` compares more if Go is installed.
-const JUDGES: &str = "raft/lib, raft/one_voter, raft/slow_disk, raft/transcripts, raft/interactions, raft/safety, raft/garbage, \
-                      raft/snapshot_install";
+const JUDGES: &str = "raft/lib, raft/tests";
 
 const CORE: &str = "crates/core/raft/src/core.rs";
 const ELECTION: &str = "crates/core/raft/src/election.rs";

@@ -8,7 +8,7 @@ pub const MUTANTS: &[Mutant] = &[
         "crates/storage/wal/src/inspect.rs",
         "record.term == 1",
         "false",
-        "wal/edges",
+        "wal/tests edges::",
     ),
     mutant(
         "recover while old members still run",

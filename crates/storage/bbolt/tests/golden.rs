@@ -90,6 +90,10 @@ fn a_new_file_equals_that_of_bbolt() {
 
 #[test]
 fn files_of_bbolt_accept_commits() {
+    continue_files(|_| ());
+}
+
+fn continue_files(judge: fn(&Path)) {
     for name in NAMES {
         let dir = tempfile::tempdir().unwrap();
         let path = copy(dir.path(), name);
@@ -123,13 +127,17 @@ fn files_of_bbolt_accept_commits() {
                 assert_eq!(common::dump(&db.snapshot()), model, "{name} round {round}");
             }
             drop(db);
-            common::go_check(&path);
+            judge(&path);
         }
     }
 }
 
 #[test]
 fn nested_buckets_are_kept_and_can_be_removed() {
+    remove_nested_buckets(|_| ());
+}
+
+fn remove_nested_buckets(judge: fn(&Path)) {
     for name in ["nested-1024-none", "nested-1024-stored"] {
         let dir = tempfile::tempdir().unwrap();
         let path = copy(dir.path(), name);
@@ -165,7 +173,7 @@ fn nested_buckets_are_kept_and_can_be_removed() {
         db.commit(&batch).unwrap();
         assert!(db.size_in_use() <= 7 * 1024, "{name}: {}", db.size_in_use());
         drop(db);
-        common::go_check(&path);
+        judge(&path);
     }
 }
 
@@ -237,6 +245,10 @@ fn errors_name_the_file() {
 /// The real bbolt tool reads files of this crate, for every page size.
 #[test]
 fn bbolt_reads_our_files() {
+    write_new_files(|_| ());
+}
+
+fn write_new_files(judge: fn(&Path)) {
     for shift in 10..=16 {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("db");
@@ -270,16 +282,27 @@ fn bbolt_reads_our_files() {
             db.commit(&batch).unwrap();
             if round % 5 == 4 {
                 common::assert_sound(&db, "before bbolt checks it");
-                common::go_check(&path);
+                judge(&path);
             }
         }
-        let keys: Vec<String> = common::dump(&db.snapshot())[&b"key"[..]]
-            .keys()
-            .map(|key| String::from_utf8(key.clone()).unwrap())
-            .collect();
-        drop(db);
-        if let Some(listed) = common::go_bbolt(&["keys", path.to_str().unwrap(), "key"]) {
-            assert!(listed.lines().eq(keys.iter()), "page size {}", 1 << shift);
-        }
     }
+}
+
+/// This is a single test because a child process briefly inherits the file locks of all tests that run next to it.
+#[test]
+#[ignore = "needs the bbolt tool: run `cargo xtask interop`"]
+fn the_real_bbolt_tool_accepts_our_files() {
+    fn check(path: &Path) {
+        assert_eq!(common::go_bbolt("check", path, &[]).trim(), "OK");
+    }
+    continue_files(check);
+    remove_nested_buckets(check);
+    write_new_files(|path| {
+        check(path);
+        let copy = path.with_extension("listed");
+        std::fs::copy(path, &copy).unwrap();
+        let ours = common::dump(&common::open(&copy, small()).snapshot());
+        let listed = common::go_bbolt("keys", path, &["key"]);
+        assert!(listed.lines().map(str::as_bytes).eq(ours[&b"key"[..]].keys()));
+    });
 }

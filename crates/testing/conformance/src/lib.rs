@@ -17,7 +17,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// The programs that the tests run. `cargo xtask interop` builds them, and names them in environment variables.
+/// The programs that the tests run.
 #[derive(Clone, Debug)]
 pub struct Harness {
     /// The `mainstay` binary.
@@ -31,17 +31,24 @@ pub struct Harness {
 }
 
 impl Harness {
-    /// Reads the environment variables. Tests that call this are marked `#[ignore]`, so that `cargo test` does not run
-    /// them.
+    /// Finds the programs. Cargo builds the `mainstay` binary before the black-box tests, and `MAINSTAY_BIN` can name
+    /// another one. A test that uses etcd or the interop tool must be marked `#[ignore]`, because only
+    /// `cargo xtask interop` builds them.
     pub fn find() -> Harness {
-        let path = |name: &str| -> PathBuf {
-            let path = std::env::var_os(name);
-            let path = path.unwrap_or_else(|| panic!("{name} is not set: run `cargo xtask interop`"));
-            path.into()
-        };
+        // A test program is in `target/PROFILE/deps`.
+        let test = std::env::current_exe().expect("the test's own file");
+        let built = test
+            .ancestors()
+            .nth(2)
+            .expect("cargo's output directory")
+            .join("mainstay");
+        let path = |name: &str, default: PathBuf| std::env::var_os(name).map_or(default, PathBuf::from);
         Harness {
-            mainstay: path("MAINSTAY_BIN"),
-            peers: path("MAINSTAY_PEERS"),
+            mainstay: path("MAINSTAY_BIN", built),
+            peers: path(
+                "MAINSTAY_PEERS",
+                "/MAINSTAY_PEERS is not set: run `cargo xtask interop`".into(),
+            ),
             is_long: std::env::var("MAINSTAY_INTEROP").is_ok_and(|form| form == "all"),
             env: Vec::new(),
         }

@@ -224,10 +224,10 @@ fn run_document(harness: &Harness, path: &Path) {
         fs::write(member.dir.join(format!("terminal.{number}")), &fence.commands).expect("a script");
     }
     let mut words = namespace_command();
-    if words.is_empty() && text.contains("ip address add") {
-        eprintln!("skipped: this machine permits no network namespace");
-        return;
-    }
+    assert!(
+        !words.is_empty() || !text.contains("ip address add"),
+        "{name} needs a network namespace: install iproute2, and permit `unshare --map-root-user --net`"
+    );
     // A server in a code block that should end would otherwise run forever.
     words.extend(["timeout", "120", "bash", "script"]);
     let search = std::env::var("PATH").unwrap_or_default();

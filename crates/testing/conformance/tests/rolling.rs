@@ -118,12 +118,9 @@ fn clients_do_not_notice_replaced_members_of_3_7() {
 
 /// The last member always runs Mainstay. Without a member of 3.7, the cluster would have version 3.8.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
+#[ignore = "needs etcd: run `cargo xtask interop --all`"]
 fn clients_do_not_notice_replaced_members_of_etcds_next_release() {
     let harness = Harness::find();
-    if !harness.is_long {
-        return;
-    }
     let (etcd, ours) = (Program::Etcd("3.8"), Program::Mainstay("3.7"));
     roll_with_each_signal(&harness, [etcd, etcd, ours], &there_and_back(2, etcd, ours));
 }

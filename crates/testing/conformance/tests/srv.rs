@@ -21,8 +21,7 @@ const SRV: u8 = 33;
 /// Set for the process inside the network namespace.
 const INSIDE: &str = "MAINSTAY_TEST_OWN_NETWORK";
 
-/// Whether this process is inside the network namespace. Outside, runs the test `name` inside. The test is skipped if
-/// the system does not permit that.
+/// Whether this process is inside the network namespace. Outside, runs the test `name` inside.
 fn is_inside(name: &str) -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;
@@ -47,10 +46,10 @@ fn is_inside(name: &str) -> bool {
             .env(INSIDE, "1")
             .status()
     };
-    if run(&["true"]).map_or(true, |status| !status.success()) {
-        eprintln!("{name}: skipped, because the system does not permit network namespaces");
-        return false;
-    }
+    assert!(
+        run(&["true"]).is_ok_and(|status| status.success()),
+        "this test needs a network namespace: install iproute2, and permit `unshare --map-root-user --net`"
+    );
     let own = std::env::current_exe().expect("the test's own file");
     let own = own.to_str().expect("its name is text");
     let status = run(&[own, "--exact", name, "--ignored", "--nocapture"]).expect("it was run before");

@@ -72,28 +72,24 @@ pub fn assert_reachable_unchanged(snapshot: &Snapshot, before: &[u8]) {
     assert!(dumps[0] == dumps[1]);
 }
 
-/// Runs the real bbolt tool named by `MAINSTAY_BBOLT`, and returns its output.
-pub fn go_bbolt(args: &[&str]) -> Option<String> {
-    let Some(tool) = std::env::var_os("MAINSTAY_BBOLT") else {
-        eprintln!("skipped: MAINSTAY_BBOLT does not name a bbolt tool");
-        return None;
-    };
-    let out = std::process::Command::new(tool).args(args).output().unwrap();
+/// Runs a command of the real bbolt tool on a copy of the file, because this process may hold the lock of the original.
+/// Returns the output. Only tests marked `#[ignore]` may call this.
+pub fn go_bbolt(command: &str, path: &Path, args: &[&str]) -> String {
+    let tool = std::env::var_os("MAINSTAY_BBOLT").expect("MAINSTAY_BBOLT is set: run `cargo xtask interop`");
+    let copy = path.with_extension("checked");
+    std::fs::copy(path, &copy).unwrap();
+    let out = std::process::Command::new(tool)
+        .arg(command)
+        .arg(&copy)
+        .args(args)
+        .output()
+        .unwrap();
+    std::fs::remove_file(copy).unwrap();
     let text = String::from_utf8_lossy(&out.stdout).into_owned();
     assert!(
         out.status.success(),
-        "bbolt {args:?}: {text} {}",
+        "bbolt {command}: {text} {}",
         String::from_utf8_lossy(&out.stderr)
     );
-    Some(text)
-}
-
-/// Runs `bbolt check` on a copy, because this process holds the lock of the original.
-pub fn go_check(path: &Path) {
-    let copy = path.with_extension("checked");
-    std::fs::copy(path, &copy).unwrap();
-    if let Some(out) = go_bbolt(&["check", copy.to_str().unwrap()]) {
-        assert_eq!(out.trim(), "OK");
-    }
-    std::fs::remove_file(copy).unwrap();
+    text
 }

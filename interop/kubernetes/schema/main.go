@@ -1,4 +1,4 @@
-// Prints the table by which the crate `values` decodes Kubernetes objects. Run it after an update of k8s.io/api:
+// Prints the table by which the crate `console-values` decodes Kubernetes objects. Run it after an update of k8s.io/api:
 //
 //	go run ./schema > ../../crates/ops/console-values/src/schema.txt
 //

@@ -1,4 +1,4 @@
-//! Converts entries and hard states between `raft`, `wal` and `state`, which do not depend on each other.
+//! Converts entries and hard states between `raft`, `wal` and `state-machine`, which do not depend on each other.
 
 pub(crate) fn raft_entry(entry: wal::Entry) -> raft::Entry {
     raft::Entry {

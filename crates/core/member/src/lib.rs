@@ -1,13 +1,37 @@
-//! One member of a cluster, without sockets, clock or threads.
+//! One whole member of a cluster, without sockets, threads or a clock. Time and randomness are arguments, and all file
+//! access goes through the `disk` crate, so the server and the simulator can run the same code.
 //!
 //! A write passes through four stages: [`RaftStage`] replicates it, [`WalStage`] syncs it, [`ApplyStage`] applies it to
-//! the store in memory, and [`BackendStage`] commits it to the data file. [`Job`]s do the work that may take long.
+//! the store in memory, and [`BackendStage`] commits it to the data file. Each stage handles a batch of messages at a
+//! time and sends its results through the [`Router`], so a driver only has to decide which stage runs next, and on
+//! which thread. Work that may take long leaves the stage as a [`Job`].
 //!
-//! Each stage takes a batch of messages by `handle(inputs, now, router)`, and sends what follows from it through the
-//! [`Router`]. So the stages are wired once, here. A driver only decides which thread runs a stage, and the simulator
-//! which stage has the next turn.
+//! Start with `message`, which defines everything that the stages say to each other, and then pick your subject:
 //!
-//! Time and randomness are arguments, and files are reached only through `disk`.
+//! - `open` starts a member from its data directory, and checks that the WAL and the data file fit together.
+//! - `frontend` is the client side of a front thread. Follow a request from `frontend::calls`, a linearizable read
+//!   through `frontend::linearizable`, and a watch through `frontend::watch`.
+//! - `raft_stage` drives the Raft core, batches proposals, and transfers leadership when the leader's disk stalls.
+//! - `apply` runs committed entries through the state machine. It also schedules data file commits, compaction,
+//!   defragmentation and corruption checks, and installs snapshots from the leader.
+//! - `lessor` decides when leases expire, `compactor` and `compaction_guard` decide when to discard history, and
+//!   `version_monitor` decides when the cluster version changes.
+//!
+//! # Limits
+//!
+//! The queues between stages are unbounded, so the member limits what enters them. When a limit is reached, further
+//! requests are refused unless the table says otherwise.
+//!
+//! | what is limited | limit | module |
+//! |---|---|---|
+//! | writes in flight, per front thread | about 256 operations; the rest are queued | `frontend::write_queue` |
+//! | queued writes | 256 MiB in all; 2 s of waiting per connection | `frontend::write_queue` |
+//! | proposals waiting for a leader | 10,000 | `raft_stage` |
+//! | proposals that are not yet in the WAL | 128 MiB | `raft_stage` |
+//! | entries committed but not yet applied | 5,000 | `frontend::calls` |
+//! | changes applied but not yet in the data file | 512 MiB | `apply::commit_schedule` |
+//! | unsent read responses, per connection | 256 MiB, or 1 MiB once the member holds 512 MiB | `frontend::unsent` |
+//! | unsent watch events | 1 MiB per stream, 32 MiB per connection; watchers catch up later | `frontend::watch` |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod apply;

@@ -2,7 +2,7 @@
 //! member again. Each acknowledged write must be there, no write may be there in part, no revision may be given twice,
 //! and the files must pass their checks. A second test shows that each sync is necessary.
 //!
-//! `CRASH_FULL=1` runs longer workloads, and tries every mode at every operation.
+//! `CRASH_FULL=1 cargo test -p member crash::` runs longer workloads, and tries every mode at every operation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -5,6 +5,10 @@
 //! ([`Raft::read_index`]). The work that follows from them comes out of [`Raft::poll`] as an [`Output`]. The crate
 //! never opens a file or a socket, never reads a clock, and does not know what the entries mean.
 //!
+//! To read the implementation, start with the public methods in `core`. `step` dispatches incoming messages to the
+//! rules in `election`, `replication` and `read_index`, and `membership` handles changes to the cluster. `log` holds
+//! the entries that are in memory, and `progress` is what a leader knows about each follower.
+//!
 //! # The caller's duties
 //!
 //! After each batch of calls, call [`Raft::poll`] until it returns `None`. For each [`Output`], in the order in which

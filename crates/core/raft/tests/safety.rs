@@ -3,7 +3,8 @@
 //! commits that are on the disks of a quorum, and reads that miss no acknowledged write. When the faults stop, the
 //! cluster must serve again.
 //!
-//! `RAFT_SEEDS` (number of seeds) and `RAFT_STEPS` make the test longer. `RAFT_SEED` replays one seed.
+//! `RAFT_SEEDS` (number of seeds) and `RAFT_STEPS` make the test longer.
+//! `RAFT_SEED=N cargo test -p raft safety::` replays one seed.
 #![allow(clippy::print_stdout)]
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,8 @@
 //! Transcripts: commands to a cluster and their expected output, with one file per subject in `transcripts/`.
 //!
-//! A block has the commands, a line `----`, and the expected output up to an empty line. `UPDATE_TRANSCRIPTS=1` writes
-//! the actual output into the files; read the difference before you commit it. `Stage::command` explains the commands.
+//! A block has the commands, a line `----`, and the expected output up to an empty line. `Stage::command` explains the
+//! commands. `UPDATE_TRANSCRIPTS=1 cargo test -p raft transcripts::` writes the actual output into the files; read the
+//! difference before you commit it.
 #![allow(clippy::print_stdout)]
 
 use std::collections::BTreeMap;

@@ -5,6 +5,11 @@
 //! never reads a clock or a file: decisions that depend on time, such as the expiry of a lease, are made by its caller
 //! and arrive as entries.
 //!
+//! Start with `machine`, which checks alarms, permissions and the quota, and then dispatches each request: to `kv` for
+//! puts and deletes, `txn` and `compare` for transactions, `leases` for leases, `auth` for users and roles, and
+//! `cluster` and `membership` for changes to the cluster. `entry` decodes the requests, and `effect` describes what the
+//! caller has to do afterwards.
+//!
 //! ```
 //! # use std::path::Path;
 //! # use api::etcdserverpb::{InternalRaftRequest, PutRequest, RequestHeader};

@@ -1,6 +1,8 @@
-//! A gRPC client for members: one connection, with unary calls and streams over h2; and the DNS look-ups that find
-//! members. A client tries the endpoints in turn until a deadline, and a pool spreads its calls over all of
-//! them. Neither repeats a request whose outcome is unknown.
+//! Our gRPC client for talking to members. It never retries a request whose outcome is unknown.
+//!
+//! Start with [`Client`], which tries the endpoints in turn until one connects, and then sends unary calls and streams
+//! over that connection. A [`Pool`] spreads its calls over all endpoints instead. `security` decides whether to use
+//! TLS, `srv` finds members through DNS SRV records, and `page` fetches plain HTTP pages such as `/metrics`.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod attempts;

@@ -1,5 +1,9 @@
-//! The parts of a server for clients that the member and the gRPC proxy share: accepting connections with limits and TLS
-//! handshakes, gRPC messages and statuses, the known methods, and the text form of metrics.
+//! The client-facing code that the server and the proxies share.
+//!
+//! A connection is accepted in `listen`, within the limits that `descriptors` derives from the file descriptor limit.
+//! `socket` then detects its protocol, `handshake` performs the TLS handshake, and `pings` disconnects a client that
+//! pings too often. For gRPC, `route` finds the method, `framing` splits the stream into messages, and `status` handles
+//! statuses and timeouts. `metrics` writes the Prometheus text format.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -11,6 +11,10 @@
 //! of its own, which reads or writes the data file. The crate takes no decisions: it hands received messages to raft,
 //! which checks them. It drops messages that it cannot send, and reports the peer as unreachable. The codecs
 //! ([`protobuf`], [`message_codec`], [`msgappv2_codec`]) do no I/O.
+//!
+//! Start with `transport`, which owns the thread, and `peer`, which chooses the connection for each message. `serve`
+//! answers the peer port, `stream_writer` and `stream_reader` are the two ends of a stream, and `prober` measures
+//! round-trip times and clock differences.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod body;

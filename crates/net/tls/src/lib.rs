@@ -1,6 +1,10 @@
 //! TLS by etcd's rules (client/pkg/transport, client/pkg/tlsutil): the settings of one side, their files, the
 //! verification of certificates, and the error texts of Go. It opens no socket and writes no log line; it makes
 //! configurations for rustls.
+//!
+//! Start with [`Info`], which holds the settings. [`ServerSide`] and [`ClientSide`] turn it into rustls configurations,
+//! and `reload` refreshes those when a certificate file changes. `verify` decides which certificates to trust, with
+//! `issuers` and `webpki_gaps` covering the cases where Go and webpki disagree, and `revocation_list` checks CRLs.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

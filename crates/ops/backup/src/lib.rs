@@ -7,6 +7,10 @@
 //! [`Archive::store_log`] adds the committed entries between the backups. [`Archive::inventory`] lists both, and a
 //! [`Restorer`] replays the entries up to a [`Moment`].
 //!
+//! The modules follow the same order: `draft`, `archive`, `catalog` and `retention` for full backups, then `log`,
+//! `inventory` and `restore` for point-in-time recovery. `schedule` decides when a backup is due, `age` encrypts the
+//! files, and `target` is the storage interface that `directory` and `bucket` implement.
+//!
 //! All calls block. The crate takes no lock in a target: each backup has a name of its own, so writers cannot disturb
 //! each other. Times are seconds since 1970 in UTC. docs/backup.md describes the files.
 

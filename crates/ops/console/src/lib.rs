@@ -1,7 +1,10 @@
-//! The web console of a member: its files, its API and its rules of access. It opens no socket, and reaches the member only
-//! through [`Member`].
+//! The web console of a member: its static files, its API and its access rules. It opens no sockets, and reaches the
+//! member only through [`Member`].
 //!
-//! Start with `routes.rs`, which lists each call of the API with the right that it needs. `serve.rs` has the path of a request.
+//! Start with `routes`, which lists every API call with the permission it needs, and `serve`, which takes a request
+//! through the host and origin checks in `guard` to its handler. The handlers are in `status` for cluster health and
+//! events, `figures` for space and traffic, and `keys` for browsing and editing. They may read keys only through
+//! `keys::store`, which checks permissions and masks secrets. The browser code is in this crate's web folder.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,5 +1,8 @@
 //! Finds problems of a cluster that its operator should act on. The checks read only the facts that the caller has collected, so all
 //! programs that show findings use the same checks and the same words. They work with members of etcd as well.
+//!
+//! Start with [`examine`], which runs the checks on the [`Cluster`] facts and reports each problem as a [`Finding`].
+//! `checks` lists all checks and has a file for each subject, so that is the place to add one.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,5 +1,9 @@
-//! The settings of a server, from the command line, the environment or a file, as in etcd. This module does no I/O:
-//! the environment and the function that reads the file are arguments.
+//! The server's settings, read from the command line, the environment or a configuration file by etcd's rules. The
+//! crate does no I/O: the environment and the function that reads the file are arguments to [`load`].
+//!
+//! Start with `table`, which lists every flag with its default and help text, and from which `usage` and `page`
+//! generate `--help` and docs/flags.md. `flags`, `env` and `file` parse the three sources, and `resolve` fills in the
+//! defaults and checks the settings against each other.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -107,7 +111,7 @@ pub struct Config {
     pub warning_apply_duration: Duration,
     pub warning_unary_request_duration: Duration,
     pub max_learners: i64,
-    /// As given on the command line. `secrets` parses it.
+    /// As given on the command line. `credentials` parses it.
     pub auth_token: String,
     pub bcrypt_cost: u64,
     pub auth_token_ttl: u64,

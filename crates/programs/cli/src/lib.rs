@@ -1,4 +1,9 @@
-//! etcdctl, the online client, and etcdutl, the offline tool.
+//! The command-line tools: `etcdctl`, which talks to a running cluster, and `etcdutl`, which works on a member's files.
+//!
+//! `ctl` and `utl` hold the commands that etcd also has, and each begins with its list of commands, so start there.
+//! `ops` holds the commands that Mainstay adds to `etcdctl`: `backup`, `recover`, `member replace`, `doctor`, `top` and
+//! `console`. Both tools parse their arguments with `flags`. `ctl::print` formats responses, and `ctl::connection`
+//! reconnects a long-running command when it loses its member.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

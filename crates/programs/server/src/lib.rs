@@ -1,5 +1,32 @@
-//! The server process: sockets, threads and clocks around one member. The folders follow the way of a request:
-//! `accept`, `grpc` and `http`, `services`, `front`, `driver`.
+//! The server process, which surrounds one `member` with sockets, threads and a clock.
+//!
+//! Start with `run`, which leads from the command line to the exit code, and `server`, which starts and stops all the
+//! parts. `bootstrap` contacts the other members first if this one has to discover or join a cluster.
+//!
+//! A client connection arrives in `accept`, and is then served by `grpc` or by `http` (the JSON gateway, health checks
+//! and metrics). Both pass their calls to `front_thread`, which owns the member's frontend, or to `services` for locks
+//! and elections. `driver` runs the member's stages, and `peers` connects them to the other members.
+//!
+//! # Threads
+//!
+//! | threads | work | module |
+//! |---|---|---|
+//! | front threads, one per core | client connections, small reads and watches | `accept`, `front_thread` |
+//! | `stage`, three | whichever of the WAL, apply and backend stages has work | `driver` |
+//! | `timer` | Raft ticks, and waking the stages at their deadlines | `driver::timer` |
+//! | `transport` | all peer connections | `peers` |
+//! | `read`, four | reads of pages that are not in memory | `driver::pool` |
+//! | `long`, three | compaction, defragmentation and corruption checks | `driver::pool` |
+//! | `large-read`, `password` | large reads and password hashing, at low priority | `driver::pool` |
+//! | `backup`, `backup-log`, `time-marks` | scheduled backups and the log archive | `backups` |
+//! | `observer`, `usage`, and the console's pools | the web console and its statistics | `console`, `usage_host` |
+//!
+//! The raft stage has no thread of its own. It never blocks, so the thread that brings it a message runs it on the
+//! spot.
+//!
+//! The server adds two limits to those of the `member` crate. It drops peer messages when 128 MiB of them are waiting
+//! for the raft stage (`driver::peer_queue_budget`), and it refuses large requests when those of one connection already
+//! hold 256 MiB (`front_thread::request_memory`).
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

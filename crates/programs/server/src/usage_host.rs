@@ -1,4 +1,4 @@
-//! Connects the crate `usage` with the clock, the store and the front threads, and runs its background work.
+//! Connects the crate `usage-stats` with the clock, the store and the front threads, and runs its background work.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};

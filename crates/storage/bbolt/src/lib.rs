@@ -25,6 +25,10 @@
 //! The files are compatible with bbolt in both directions; the implementation is independent. It never maps the
 //! file into memory, starts no thread and reads no clock. docs/files.md draws the format.
 //!
+//! Start with `db`, which owns the file. Reads go through `snapshot` and `cursor`, and get their pages from `pager` and
+//! its `cache`. A commit builds new pages in `tree` and `node`, and allocates them from `space`. `shrink` makes the
+//! file smaller while it is in use, and `check` and `raw` serve the tools that inspect or repair a damaged file.
+//!
 //! # How a commit works
 //!
 //! 1. [`Db::commit`] reads only the leaves that the [`Batch`] changes. It merges the changes into new leaves, and

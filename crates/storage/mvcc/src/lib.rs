@@ -37,6 +37,10 @@
 //! The crate never opens a file, starts a thread or reads a clock. Long work is a value that the caller runs on any
 //! thread: [`CommitJob`], [`CompactionScan`], [`HashKv`] and [`Hash`]. [`schema`] describes the buckets of the data
 //! file.
+//!
+//! To follow a write, read `store` and `txn`, and then `commit`, which moves the changes to the data file. A read goes
+//! from `view` through `reader`, which finds the key's revision in `index` and its value in `recent` or in the data
+//! file. `compaction` discards old revisions, and `restore` rebuilds the index at startup.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

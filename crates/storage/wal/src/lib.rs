@@ -23,6 +23,10 @@
 //!
 //! The crate knows nothing of keys and revisions, starts no thread and reads no clock.
 //!
+//! Start with `wal`, which appends and syncs, and `open`, which recovers the log at startup with the help of `scan`.
+//! `spare` preallocates the next segment and `purge` deletes old ones. `committed` reads a WAL that is still being
+//! written, and `snapfile` handles the `.snap` files.
+//!
 //! # The format
 //!
 //! A WAL is a directory of segments. A segment is a sequence of frames, and a frame holds one record:

@@ -1,5 +1,5 @@
 //! etcd's own WAL package on the same directories. `MAINSTAY_GO_WALTOOL` names one or more builds of the program in
-//! `go/`, separated by colons. `cargo xtask interop --all` sets it. `MAINSTAY_WALTOOL_ROUNDS` sets the number of random
+//! `go/`, separated by colons. `cargo xtask interop` sets it. `MAINSTAY_WALTOOL_ROUNDS` sets the number of random
 //! cases.
 
 use std::path::{Path, PathBuf};

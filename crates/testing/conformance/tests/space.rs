@@ -3,7 +3,7 @@
 use conformance::cluster::Cluster;
 use conformance::{Harness, Program, eventually};
 
-/// The time limit of 30 s is checked in virtual time, in `member/tests/retention.rs`.
+/// The time limit of 30 s is checked in virtual time, in `crates/core/member/tests/retention.rs`.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_full_store_accepts_writes_again_after_a_compaction_alone() {

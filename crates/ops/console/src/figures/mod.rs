@@ -1,4 +1,4 @@
-//! The calls `space` and `traffic`, which show the figures of the crate `usage`.
+//! The calls `space` and `traffic`, which show the figures of the crate `usage-stats`.
 
 mod names;
 pub(crate) mod space;

@@ -1,5 +1,6 @@
 //! The command `migrate`: changes the data directory of a stopped member to the storage version of another release
-//! line. `mvcc` knows the differences between the versions, and `state` knows which WAL entries a version can read.
+//! line. `mvcc` knows the differences between the versions, and `state-machine` knows which WAL entries a version
+//! can read.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -5,6 +5,10 @@
 //! token of a client goes with each call.
 //!
 //! One thread runs everything, so no state needs a lock.
+//!
+//! Start with `services`, which decides whether the proxy handles a call itself or forwards it through `members`.
+//! `watch` groups the watchers of a key range, `kv` answers reads from `cache` or `leasing` where it can, `lease`
+//! shares renewal streams, and `namespace` adds the key prefix of `--namespace`.
 
 mod cache;
 mod caller;

@@ -1,5 +1,5 @@
-//! The metrics of the crate `usage`. The page needs no login, so it names prefixes and users only on request, and never
-//! a key or an address.
+//! The metrics of the crate `usage-stats`. The page needs no login, so it names prefixes and users only on request,
+//! and never a key or an address.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

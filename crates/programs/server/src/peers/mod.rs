@@ -1,5 +1,5 @@
 //! Connects the member with the transport: passes messages of other members to the stages, and answers their
-//! requests. The sockets are in `transport`.
+//! requests. The sockets are in `rafthttp`.
 
 mod versions;
 

@@ -6,12 +6,12 @@ use std::thread;
 use std::time::Duration;
 
 use api::clock::Instant;
+use api::method::Method;
 use bytes::Bytes;
 use member::MemberInfo;
-use member::frontend::Method;
 use shuttle::future::block_on;
 use shuttle::sync::Barrier;
-use usage::{Batch, Recorder, Timeline, Usage, Watchers, Window};
+use usage_stats::{Batch, Recorder, Timeline, Usage, Watchers, Window};
 
 use crate::cache::Cache;
 use crate::peers::Peers;
@@ -52,7 +52,7 @@ pub fn console_cache() {
     let cache = Cache::default();
     in_parallel(4, move |number| {
         let user = ["root", "guest"][usize::from(number % 2)];
-        let caller = state::Caller {
+        let caller = state_machine::Caller {
             user: user.into(),
             revision: 1,
         };
@@ -122,7 +122,7 @@ struct Host {
     front: mpsc::Sender<mpsc::Sender<Batch>>,
 }
 
-impl usage::Host for Host {
+impl usage_stats::Host for Host {
     fn now(&self) -> Instant {
         Instant::from_start(Duration::from_secs(self.seconds.fetch_add(1, SeqCst)))
     }
@@ -155,17 +155,17 @@ pub fn usage() {
     let (of_front, of_readers) = (usage.clone(), usage.clone());
     thread::spawn(move || {
         let mut recorder = Recorder::new(timeline, 1, Duration::from_secs(1));
-        let call = usage::Call {
+        let call = usage_stats::Call {
             method: Method::Put,
             request: &[],
             result: Ok(&[]),
             bytes_out: 0,
             start: Instant::default(),
             end: Instant::default(),
-            path: usage::Path::Applied,
+            path: usage_stats::Path::Applied,
         };
         for reply in questions.iter().take(COLLECTIONS as usize) {
-            recorder.call(&usage::Connection::new(None, "", "").sender(b""), &call);
+            recorder.call(&usage_stats::Connection::new(None, "", "").sender(b""), &call);
             of_front.metrics();
             reply.send(recorder.take()).unwrap();
         }

@@ -7,6 +7,7 @@ use std::thread::{self, JoinHandle};
 use disk::Disk;
 use disk::mem::MemDisk;
 use raft::CatchUpRead;
+use types::{LogIndex, MemberId, Term};
 use wal::{EntryKind, Wal};
 
 use crate::catch_up_reader::CatchUpReader;
@@ -19,7 +20,7 @@ struct Threads(RefCell<Vec<JoinHandle<()>>>);
 
 impl Router for Threads {
     fn to_raft(&self, ToRaft::CatchUpEntries(found): ToRaft) {
-        let indexes: Vec<u64> = found.entries.iter().map(|entry| entry.index).collect();
+        let indexes: Vec<LogIndex> = found.entries.iter().map(|entry| entry.index).collect();
         assert_eq!(indexes, [found.wanted.previous + 1]);
     }
 
@@ -33,21 +34,21 @@ impl Router for Threads {
 pub fn positions() {
     let (disk, dir) = (MemDisk::new(), Path::new("/wal"));
     let mut wal = Wal::create(&disk.shared(), dir, b"").unwrap();
-    let entries = [1, 2, 3].map(|index| wal::Entry {
+    let entries = [1, 2, 3].map(LogIndex).map(|index| wal::Entry {
         kind: EntryKind::Normal,
-        term: 1,
+        term: Term(1),
         index,
         data: "data".into(),
     });
     wal.save(None, &entries).unwrap();
     wal.close().unwrap();
     let (reader, threads) = (CatchUpReader::new(disk.shared(), dir.into()), Threads::default());
-    for previous in [1, 2, 1] {
+    for previous in [1, 2, 1].map(LogIndex) {
         let wanted = CatchUpRead {
-            id: 2,
-            term: 1,
+            id: MemberId(2),
+            term: Term(1),
             previous,
-            last: 3,
+            last: LogIndex(3),
             bytes_max: 1,
         };
         reader.fetch(wanted, &threads);

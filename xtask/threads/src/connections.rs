@@ -9,6 +9,7 @@ use std::task::Poll;
 
 use raft::Message;
 use shuttle::future::block_on;
+use types::MemberId;
 
 use crate::callbacks::{Count, HttpRequest, RaftHandler, Responder};
 use crate::descriptors::{ConnectionLimits, RESERVED};
@@ -25,8 +26,8 @@ use crate::surroundings::in_parallel;
 #[derive(Default)]
 struct IsActive(AtomicBool);
 
-impl member::Log for IsActive {
-    fn log(&self, _: member::LogLine) {}
+impl gocompat::log::Log for IsActive {
+    fn log(&self, _: gocompat::log::LogLine) {}
 }
 
 impl RaftHandler for IsActive {
@@ -36,20 +37,20 @@ impl RaftHandler for IsActive {
         }
     }
     fn deliver(&self, _: &mut Vec<Message>) {}
-    fn unreachable(&self, _: u64) {}
+    fn unreachable(&self, _: MemberId) {}
     fn unsent(&self, _: Message) {}
-    fn snapshot_sent(&self, _: u64, _: bool) {}
+    fn snapshot_sent(&self, _: MemberId, _: bool) {}
     fn accept_snapshot(&self, _: PathBuf, _: Message) -> Result<(), String> {
         Ok(())
     }
-    fn is_removed(&self, _: u64) -> bool {
+    fn is_removed(&self, _: MemberId) -> bool {
         false
     }
     fn removed_from_cluster(&self) {}
     fn serve_http(&self, _: HttpRequest, _: Responder) {}
 }
 
-const ID: u64 = 2;
+const ID: MemberId = MemberId(2);
 
 fn urls() -> Vec<api::url::Url> {
     api::url::parse_all(["http://peer:2380"].into_iter()).unwrap()
@@ -57,8 +58,14 @@ fn urls() -> Vec<api::url::Url> {
 
 fn empty_table() -> (Arc<Shared>, Arc<IsActive>) {
     let handler = Arc::new(IsActive::default());
-    let files = (disk::mem::MemDisk::new().shared(), PathBuf::new());
-    let table = Shared::new(handler.clone(), Identity { id: 1 }, Dialer, files);
+    let disk = disk::mem::MemDisk::new().shared();
+    let table = Shared::new(
+        handler.clone(),
+        Identity { id: MemberId(1) },
+        Dialer,
+        disk,
+        PathBuf::new(),
+    );
     (Arc::new(table), handler)
 }
 

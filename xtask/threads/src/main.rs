@@ -3,9 +3,6 @@
 
 #![allow(dead_code)] // The scenarios use only a part of each file.
 
-// The files under test import a few names from this crate.
-extern crate self as serving;
-
 #[path = "../../../crates/ops/console/src/cache.rs"]
 mod cache;
 #[path = "../../../crates/net/rafthttp/src/callbacks.rs"]
@@ -50,8 +47,6 @@ mod shared;
 mod single_run;
 #[path = "../../../crates/programs/server/src/driver/stage.rs"]
 mod stage;
-#[path = "../../../crates/base/mutex/src/lib.rs"]
-mod sync;
 #[path = "../../../crates/programs/server/src/driver/timer.rs"]
 mod timer;
 #[path = "../../../crates/core/member/src/tokens.rs"]

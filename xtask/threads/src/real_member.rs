@@ -4,13 +4,16 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 
 use api::etcdserverpb as pb;
+use api::method::Method;
 use bytes::Bytes;
-use member::frontend::{Context, Frontend, Method, Outcome, Output, Token};
+use gocompat::log::{Log, LogLine};
+use member::frontend::{Context, Frontend, Outcome, Output, Token};
 use member::{
-    Config, Fatal, FrontendParts, InitialMember, Job, Log, LogLine, Router, ToApply, ToBackend, ToFront,
-    ToPeer, ToRaft, ToWal,
+    Config, Fatal, FrontendParts, InitialMember, Job, Router, ToApply, ToBackend, ToFront, ToPeer, ToRaft,
+    ToWal,
 };
 use prost::Message;
+use types::{LogIndex, Term};
 
 use crate::clock::Clock;
 use crate::mailbox::FromMember;
@@ -68,7 +71,12 @@ pub fn durable_index() {
         .members
         .iter()
         .find(|member| member.id != shared.member_id);
-    let mut append = raft::Message::new(raft::MessageKind::Append, shared.member_id, leader.unwrap().id, 2);
+    let mut append = raft::Message::new(
+        raft::MessageKind::Append,
+        shared.member_id,
+        leader.unwrap().id,
+        Term(2),
+    );
     let request = pb::InternalRaftRequest {
         header: Some(Default::default()),
         put: Some(pb::PutRequest {
@@ -77,10 +85,10 @@ pub fn durable_index() {
         }),
         ..Default::default()
     };
-    (append.index, append.log_term, append.commit) = (3, 1, 4);
+    (append.index, append.log_term, append.commit) = (LogIndex(3), Term(1), LogIndex(4));
     append.entries.push(raft::Entry {
-        index: 4,
-        term: 2,
+        index: LogIndex(4),
+        term: Term(2),
         data: request.encode_to_vec().into(),
         ..Default::default()
     });
@@ -89,7 +97,7 @@ pub fn durable_index() {
         .install(Box::new(move |_, _| _ = committed.send(shared.durable())));
     driver.to_raft(ToRaft::Peer(Box::new(append)));
     driver.run_stages();
-    assert_eq!(wait.recv(), Ok(4));
+    assert_eq!(wait.recv(), Ok(LogIndex(4)));
     driver.workers.close();
 }
 

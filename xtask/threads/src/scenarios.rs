@@ -11,6 +11,7 @@ use member::{IdOrigin, IdSource, RequestIds, ToFront, ToRaft};
 use mvcc::{Rev, RevKey};
 use raft::{Message, MessageKind};
 use shuttle::future::block_on;
+use types::{MemberId, Revision, Term};
 
 use crate::mailbox::{FromMember, Mailbox};
 use crate::peer_queue_budget::PeerQueueBudget;
@@ -264,7 +265,12 @@ fn alarms() {
 
 /// The term identifies the message.
 fn message(term: u64) -> Box<Message> {
-    Box::new(Message::new(MessageKind::Propose, 1, 2, term))
+    Box::new(Message::new(
+        MessageKind::Propose,
+        MemberId(1),
+        MemberId(2),
+        Term(term),
+    ))
 }
 
 /// Stream 2 replaces stream 1 while messages arrive.
@@ -290,7 +296,7 @@ fn stream_queue() {
     assert!(block_on(old).unwrap().is_none());
     let mut taken = [(); 3].map(|()| wait.recv().unwrap());
     taken.sort_by_key(|(id, _)| *id);
-    assert_eq!(taken.map(|(_, term)| term), [1, 2, 3]);
+    assert_eq!(taken.map(|(_, term)| term.0), [1, 2, 3]);
     queue.close();
     block_on(new).unwrap();
 }
@@ -306,7 +312,7 @@ fn pipeline_queue() {
             queue.close();
             Vec::new()
         }
-        _ => std::iter::from_fn(|| Some(block_on(queue.next())?.term)).collect(),
+        _ => std::iter::from_fn(|| Some(block_on(queue.next())?.term.0)).collect(),
     });
     let mut sent = terms[1..].concat();
     sent.sort_unstable();
@@ -349,7 +355,7 @@ fn tokens() {
 }
 
 fn request_ids() {
-    let source = Arc::new(IdSource::new(1, 1, None, 1));
+    let source = Arc::new(IdSource::new(MemberId(1), 1, None, 1));
     let ids = in_parallel(2, move |number| {
         let id = RequestIds::new(source.clone(), number.into()).next_id();
         assert_eq!(source.origin(id), Some(IdOrigin::Thread(number.into())));
@@ -362,18 +368,18 @@ fn request_ids() {
 fn recent_revisions() {
     /// Two of these fill a block.
     static RECORD: [u8; 1 << 20] = [0; 1 << 20];
-    let mut writer = RecentWriter::new(0);
-    for newest in 1..=6 {
+    let mut writer = RecentWriter::new(Revision::ZERO);
+    for newest in (1..=6).map(Revision) {
         let key = RevKey {
             rev: Rev::new(newest, 0),
             tombstone: false,
         };
         writer.push(key, RECORD[..].into());
-        let committed = (newest - 2).max(0);
+        let committed = (newest - 2).max(Revision::ZERO);
         writer.trim(committed, 0);
         let reader = writer.reader().clone();
         thread::spawn(move || {
-            let needed = committed + 1..=newest;
+            let needed = (committed + 1).through(newest);
             assert!(needed.clone().all(|main| reader.get(Rev::new(main, 0)).is_some()));
             let found = reader
                 .iter_from(Rev::new(committed + 1, 0))

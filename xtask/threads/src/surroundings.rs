@@ -18,7 +18,7 @@ pub mod dial {
 
 pub mod headers {
     pub struct Identity {
-        pub id: u64,
+        pub id: types::MemberId,
     }
 }
 
@@ -76,7 +76,7 @@ pub mod source {
     }
 
     pub struct Shared {
-        pub member_id: u64,
+        pub member_id: types::MemberId,
     }
 
     impl Shared {
@@ -93,7 +93,9 @@ pub mod source {
         fn ask_peer(&self, peer: &MemberInfo, name: &str) -> Result<bytes::Bytes, PeerState>;
 
         fn shared(&self) -> Shared {
-            Shared { member_id: 1 }
+            Shared {
+                member_id: types::MemberId(1),
+            }
         }
 
         fn now_ms(&self) -> u64 {

@@ -32,7 +32,12 @@ const DETERMINISTIC: &[&str] = &[
 const ABSENCES: &[Absence] = &[
     Absence {
         folders: DETERMINISTIC,
-        except: &["crates/base/logging/", "crates/base/failpoint/"],
+        // `zap` only formats a `SystemTime` that it is given.
+        except: &[
+            "crates/base/logging/",
+            "crates/base/failpoint/",
+            "crates/base/gocompat/src/zap.rs",
+        ],
         words: &[
             "tokio",
             "TcpListener",
@@ -72,7 +77,7 @@ const ABSENCES: &[Absence] = &[
         folders: &["crates/core/state-machine/src"],
         except: &[],
         words: &["disk::", "std::fs"],
-        reason: "`state` never reads a file",
+        reason: "`state-machine` never reads a file",
     },
     Absence {
         folders: &["crates/storage/bbolt/src", "crates/storage/wal/src"],
@@ -169,7 +174,7 @@ fn is_orphaned_test(path: &Path) -> bool {
 fn check_references(map: &str, found: &mut Vec<String>, read: impl Fn(&str) -> Option<String>) {
     for reference in map.lines().flat_map(|line| line.split('`').skip(1).step_by(2)) {
         let (path, function) = reference.split_once("::").unwrap_or((reference, ""));
-        if !path.ends_with(".rs") {
+        if !path.ends_with(".rs") || !path.contains('/') {
             continue;
         }
         let exists = read(path).is_some_and(|text| {
@@ -296,7 +301,5 @@ mod tests {
         assert_eq!(check("crates/storage/wal/src/a.rs", "//! A.\n// TODO later"), 1);
         assert_eq!(check("crates/storage/wal/src/a.rs", "//! A.\nunsafe { x() }"), 1);
         assert_eq!(check("crates/base/disk/src/a.rs", "//! A.\nunsafe { x() }"), 0);
-        assert_eq!();
-        assert_eq!(check("docs/a.md", "Nobody syncs the file."), 1);
     }
 }

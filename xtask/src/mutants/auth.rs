@@ -27,7 +27,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "attach a key to the lease of another user (CVE-2026-44283)",
         "crates/core/state-machine/src/auth/permissions.rs",
-        "self.check_lease_of(put.lease)?;",
+        "self.check_lease_of(LeaseId(put.lease))?;",
         "",
         "state-machine/tests users::",
     ),

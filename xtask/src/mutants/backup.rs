@@ -6,7 +6,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "do not read an upload back",
         "crates/ops/backup/src/archive.rs",
-        "self.download(manifest, &identities, (&mut io::sink(), Path::new(\"\")), progress)",
+        "self.download(manifest, &identities, &mut io::sink(), Path::new(\"\"), progress)",
         "Ok(())",
         "backup/lib --skip=restore::",
     ),

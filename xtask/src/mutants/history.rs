@@ -6,8 +6,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "commit an older consistent index than that of the data (13766)",
         "crates/storage/mvcc/src/commit.rs",
-        "(schema::CONSISTENT_INDEX, index)",
-        "(schema::CONSISTENT_INDEX, index.saturating_sub(1))",
+        "(schema::CONSISTENT_INDEX, index.0)",
+        "(schema::CONSISTENT_INDEX, index.0.saturating_sub(1))",
         "state-machine/tests replay::",
     ),
     mutant(
@@ -27,7 +27,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "take the revision at a start only from the stored keys (17780)",
         "crates/storage/mvcc/src/restore.rs",
-        "last.max(compact_revision).max(compactions.scheduled.unwrap_or(0))",
+        "last\n        .max(compact_revision)\n        .max(compactions.scheduled.unwrap_or(Revision::ZERO))",
         "last",
         "mvcc/tests restore::",
     ),
@@ -76,7 +76,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "revoke a lease without the permission check of other releases (11689)",
         "crates/core/state-machine/src/auth/permissions.rs",
-        "checker.check_lease_of(revoke.id)",
+        "checker.check_lease_of(LeaseId(revoke.id))",
         "Ok(())",
         "state-machine/tests users::",
     ),
@@ -180,7 +180,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "a gateway forwards to itself (CVE-2020-15114)",
-        "crates/programs/proxy/src/gateway/lib.rs",
+        "crates/programs/proxy/src/gateway/mod.rs",
         "if remote_port.to_string() != port {",
         "if true {",
         "proxy/lib gateway::",
@@ -217,7 +217,7 @@ pub const MUTANTS: &[Mutant] = &[
         "propose the decisions of a leader in a later term (15247)",
         "crates/core/member/src/raft_stage.rs",
         "if !self.leads() || self.raft.term() != term {",
-        "if term == 0 {",
+        "if term == types::Term::ZERO {",
         "member/tests 15247",
     ),
 ];

@@ -21,7 +21,7 @@ pub const MUTANTS: &[Mutant] = &[
         "forget the vote on restart",
         CORE,
         "(hard_state.term, hard_state.vote)\n        };",
-        "(hard_state.term, NONE)\n        };",
+        "(hard_state.term, MemberId::NONE)\n        };",
     ),
     mutant(
         "acknowledge before sync",
@@ -92,8 +92,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "vote twice in a term",
         ELECTION,
-        "(self.vote == NONE && self.leader == NONE)",
-        "(self.leader == NONE)",
+        "(self.vote == MemberId::NONE && self.leader == MemberId::NONE)",
+        "(self.leader == MemberId::NONE)",
     ),
     mutant(
         "lead before the disk has the term",
@@ -141,6 +141,6 @@ pub const MUTANTS: &[Mutant] = &[
         "apply a membership change again that a snapshot already contains",
         "crates/core/raft/src/membership.rs",
         "if index <= self.members_index {",
-        "if index == 0 && self.members_index == 0 {",
+        "if index == LogIndex::ZERO && self.members_index == LogIndex::ZERO {",
     ),
 ];

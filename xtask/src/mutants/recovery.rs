@@ -6,7 +6,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "build the data file of a restored member from its WAL",
         "crates/storage/wal/src/inspect.rs",
-        "record.term == 1",
+        "record.term == Term(1)",
         "false",
         "wal/tests edges::",
     ),
@@ -27,7 +27,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "prefer a survivor to a newer backup",
         "crates/ops/recovery/src/decision/mod.rs",
-        "survivor.has(last)",
+        "survivor.has(index, term)",
         "true",
         "recovery/lib decision",
     ),

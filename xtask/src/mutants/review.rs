@@ -13,7 +13,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "accept clients while a member catches up",
         "crates/core/member/src/apply/readiness.rs",
-        "status.leader() == raft::NONE",
+        "status.leader() == MemberId::NONE",
         "true",
         "member/tests accepts_no_clients",
     ),
@@ -90,8 +90,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "let the proxy watch from now although that skips revisions",
         "crates/programs/proxy/src/grpc/watch/mod.rs",
-        "revision >= group.next())",
-        "revision > group.next())",
+        "revision) >= group.next())",
+        "revision) > group.next())",
         "proxy/lib from_now",
     ),
     mutant(

@@ -17,7 +17,7 @@ pub const MUTANTS: &[Mutant] = &[
         "a member forgets its vote on restart",
         "crates/core/raft/src/core.rs",
         "(hard_state.term, hard_state.vote)\n        };",
-        "(hard_state.term, NONE)\n        };",
+        "(hard_state.term, MemberId::NONE)\n        };",
     ),
     mutant(
         "a member reads without a quorum check",
@@ -34,8 +34,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "apply an entry twice after a restart",
         "crates/storage/mvcc/src/schema/meta.rs",
-        "let index = number(CONSISTENT_INDEX)?;",
-        "let index = number(CONSISTENT_INDEX)?.saturating_sub(1);",
+        "let index = LogIndex(number(CONSISTENT_INDEX)?);",
+        "let index = LogIndex(number(CONSISTENT_INDEX)?).saturating_sub(1);",
     ),
     mutant(
         "count an unapplied membership change as applied",
@@ -88,8 +88,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "a snapshot has a higher index than its content",
         "crates/core/member/src/apply/data_file.rs",
-        "                    index,\n                    term,\n                    conf_state: raft",
-        "                    index: index + 1,\n                    term,\n                    conf_state: raft",
+        "raft::Snapshot {\n                index,",
+        "raft::Snapshot { index: index + 1,",
     ),
     mutant(
         "trust the end of the WAL after a failed sync",
@@ -140,7 +140,7 @@ pub const MUTANTS: &[Mutant] = &[
         "refuse a data file behind the newest snapshot, although the WAL has the missing entries",
         "crates/core/member/src/open/start_file.rs",
         "if !has_received && let Some(behind)",
-        "if !has_received && index == u64::MAX && let Some(behind)",
+        "if !has_received && index == LogIndex::MAX && let Some(behind)",
     ),
     mutant(
         "apply a proposal with an old auth revision",

@@ -678,9 +678,7 @@ fn run_file(path: &Path) -> Result<usize, String> {
 }
 
 fn run_all(line: ReleaseLine) {
-    let Some(module) = go::module(line, "interactions") else {
-        return;
-    };
+    let module = go::module(line, "interactions");
     let mut files: Vec<_> = std::fs::read_dir(module.join("testdata"))
         .unwrap()
         .map(|file| file.unwrap().path())
@@ -702,11 +700,13 @@ fn run_all(line: ReleaseLine) {
 }
 
 #[test]
+#[ignore = "needs Go: run `cargo xtask interop`"]
 fn the_test_scripts_of_raft_3_6_give_the_same_output() {
     run_all(ReleaseLine::V3_6);
 }
 
 #[test]
+#[ignore = "needs Go: run `cargo xtask interop`"]
 fn the_test_scripts_of_raft_3_7_give_the_same_output() {
     run_all(ReleaseLine::V3_7);
 }

@@ -2,7 +2,7 @@
 //! reads and states must be the same. One test runs the module that etcd 3.6 requires, the other one that of etcd 3.7.
 //!
 //! The Go side is in `go-oracle/`. It is built from a copy of the module with one file added, which lets the test set
-//! election timeouts. Without Go or the module, the tests say so and pass. `ORACLE_SEEDS` and `ORACLE_STEPS` make them
+//! election timeouts. The tests need Go, so they are ignored by default. `ORACLE_SEEDS` and `ORACLE_STEPS` make them
 //! longer, `ORACLE_FIRST` sets the first seed, and `ORACLE_SEED` replays one. `cargo xtask oracle` runs the long form.
 //!
 //! Intended differences, and how the test handles them:
@@ -690,7 +690,7 @@ fn setting(name: &str) -> Option<u64> {
 }
 
 fn compare(line: ReleaseLine) {
-    let Some(program) = go::build(line) else { return };
+    let program = go::build(line);
     let steps = setting("ORACLE_STEPS").unwrap_or(2500);
     let first = setting("ORACLE_FIRST").unwrap_or(0);
     let seeds = match setting("ORACLE_SEED") {
@@ -718,11 +718,13 @@ fn compare(line: ReleaseLine) {
 }
 
 #[test]
+#[ignore = "needs Go: run `cargo xtask interop`"]
 fn our_core_behaves_as_raft_3_6() {
     compare(ReleaseLine::V3_6);
 }
 
 #[test]
+#[ignore = "needs Go: run `cargo xtask interop`"]
 fn our_core_behaves_as_raft_3_7() {
     compare(ReleaseLine::V3_7);
 }

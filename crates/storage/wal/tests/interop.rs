@@ -24,7 +24,7 @@ fn one_at_a_time() -> MutexGuard<'static, ()> {
 
 fn tools() -> Vec<PathBuf> {
     let list = std::env::var("MAINSTAY_GO_WALTOOL");
-    let list = list.expect("MAINSTAY_GO_WALTOOL is set: run `cargo xtask interop --all`");
+    let list = list.expect("MAINSTAY_GO_WALTOOL is set: run `cargo xtask interop`");
     list.split(':').map(PathBuf::from).collect()
 }
 
@@ -191,7 +191,7 @@ fn check_same(tool: &Path, disk: &std::sync::Arc<dyn Disk>, dir: &Path, snapshot
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop --all`"]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn mainstay_and_etcd_take_turns_to_write_one_wal() {
     let _running = one_at_a_time();
     let disk = RealDisk::shared();
@@ -223,7 +223,7 @@ fn mainstay_and_etcd_take_turns_to_write_one_wal() {
 /// Mainstay repairs, accepts and refuses the same damage in the last segment as etcd, and a repair truncates the file
 /// at the same byte.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop --all`"]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn damage_is_repaired_and_refused_as_by_etcd() {
     let _running = one_at_a_time();
     let disk = RealDisk::shared();
@@ -318,7 +318,7 @@ fn damage(disk: &dyn Disk, path: &Path, end: u64, seed: u64) {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop --all`"]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn mainstay_and_etcd_write_the_same_snapshot_file() {
     let _running = one_at_a_time();
     let disk = RealDisk::shared();

@@ -1,5 +1,4 @@
 //! Builds and runs the Go programs that tests compare with, on the module go.etcd.io/raft/v3 of a release line of etcd.
-//! Tests that find neither Go nor the module say so and pass.
 #![allow(dead_code, clippy::unwrap_used, clippy::print_stdout)]
 
 pub mod reads;
@@ -44,7 +43,7 @@ fn go(folder: &Path, arguments: &[&str]) -> Result<String, String> {
 
 /// Prepares a folder with the oracle's sources for this release line, and downloads the module if necessary. Returns
 /// both folders. `purpose` separates tests that run at the same time.
-fn prepare(line: ReleaseLine, purpose: &str) -> Option<(PathBuf, PathBuf)> {
+fn prepare(line: ReleaseLine, purpose: &str) -> (PathBuf, PathBuf) {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/go-oracle");
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("go-{purpose}-{}", line.name()));
     std::fs::create_dir_all(&target).unwrap();
@@ -54,22 +53,19 @@ fn prepare(line: ReleaseLine, purpose: &str) -> Option<(PathBuf, PathBuf)> {
     for file in ["core.go", "go.mod", "go.sum"] {
         std::fs::copy(source.join(line.name()).join(file), target.join(file)).unwrap();
     }
-    if let Err(error) = go(&target, &["mod", "download"]) {
-        println!("skipped: no Go, or no module: {error}");
-        return None;
-    }
+    go(&target, &["mod", "download"]).expect("Go is installed and can download the module");
     let folder = go(&target, &["list", "-m", "-f", "{{.Dir}}", MODULE]).unwrap();
-    Some((target, PathBuf::from(folder.trim())))
+    (target, PathBuf::from(folder.trim()))
 }
 
 /// The folder of the module, which has its test data.
-pub fn module(line: ReleaseLine, purpose: &str) -> Option<PathBuf> {
-    prepare(line, purpose).map(|(_, module)| module)
+pub fn module(line: ReleaseLine, purpose: &str) -> PathBuf {
+    prepare(line, purpose).1
 }
 
-/// Builds the oracle on a copy of the module with one file added. `None` if there is no Go.
-pub fn build(line: ReleaseLine) -> Option<PathBuf> {
-    let (target, module) = prepare(line, "oracle")?;
+/// Builds the oracle on a copy of the module with one file added.
+pub fn build(line: ReleaseLine) -> PathBuf {
+    let (target, module) = prepare(line, "oracle");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/go-oracle");
     let copy = target.join("raft");
     copy_sources(&module, &copy);
@@ -80,7 +76,7 @@ pub fn build(line: ReleaseLine) -> Option<PathBuf> {
     .unwrap();
     go(&target, &["mod", "edit", "-replace", &format!("{MODULE}=./raft")]).unwrap();
     go(&target, &["build", "-o", "oracle", "."]).unwrap();
-    Some(target.join("oracle"))
+    target.join("oracle")
 }
 
 /// Copies the Go files of a module, without its tests.

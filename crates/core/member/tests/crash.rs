@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, InternalRaftRequest, LeaseGrantRequest, LeaseRevokeRequest,
-    LeaseRevokeResponse, PutRequest, RequestOp, TxnRequest, request_op,
+    DeleteRangeRequest, InternalRaftRequest, LeaseRevokeResponse, PutRequest, RequestOp, TxnRequest,
+    request_op,
 };
 use bytes::Bytes;
 use disk::Disk;
@@ -22,6 +22,7 @@ use prost::Message;
 use types::{LeaseId, LogIndex, Revision};
 
 use crate::driver::Driver;
+use crate::driver::requests::{compaction, grant, revoke};
 
 /// After this time, files that are no longer needed are removed.
 const PURGE: Duration = Duration::from_secs(31);
@@ -102,31 +103,14 @@ fn workload(seed: u64, len: usize) -> Vec<Vec<Op>> {
                 15 => {
                     next_lease += 1;
                     leases.push(next_lease);
-                    logged(InternalRaftRequest {
-                        lease_grant: Some(LeaseGrantRequest {
-                            id: next_lease,
-                            ttl: 1_000_000,
-                        }),
-                        ..default
-                    })
+                    logged(grant(next_lease, 1_000_000))
                 }
                 16 => logged(InternalRaftRequest {
                     put: Some(put(&key, value, rng.choice(&leases).copied().unwrap_or(0))),
                     ..default
                 }),
-                17 if !leases.is_empty() => logged(InternalRaftRequest {
-                    lease_revoke: Some(LeaseRevokeRequest {
-                        id: leases.remove(rng.usize(0..leases.len())),
-                    }),
-                    ..default
-                }),
-                18 => logged(InternalRaftRequest {
-                    compaction: Some(CompactionRequest {
-                        revision: n as i64,
-                        physical: rng.bool(),
-                    }),
-                    ..default
-                }),
+                17 if !leases.is_empty() => logged(revoke(leases.remove(rng.usize(0..leases.len())))),
+                18 => logged(compaction(n as i64, rng.bool())),
                 _ if n % 5 == 4 => Op::Defragment,
                 _ if n % 5 == 3 => Op::Wait(PURGE),
                 _ => Op::Wait(Duration::from_millis(rng.u64(10..150))),

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use api::etcdserverpb::{InternalRaftRequest, PutRequest};
 use disk::mem::MemDisk;
 use disk::{Dir, Disk, Entry, File, Metadata, Open};
 use member::Config;
 use types::Revision;
 
 use crate::driver::Driver;
+use crate::driver::requests::put_sized;
 
 const EMFILE: i32 = 24;
 
@@ -64,15 +64,10 @@ impl Disk for Scarce {
 
 fn write(driver: &mut Driver, count: usize) {
     for _ in 0..count {
-        let put = InternalRaftRequest {
-            put: Some(PutRequest {
-                key: "a".into(),
-                value: vec![b'x'; 1000].into(),
-                ..PutRequest::default()
-            }),
-            ..InternalRaftRequest::default()
-        };
-        driver.call(put).expect("an answer").expect("written");
+        driver
+            .call(put_sized("a", 1000))
+            .expect("an answer")
+            .expect("written");
         driver.advance(Duration::from_millis(500));
     }
 }

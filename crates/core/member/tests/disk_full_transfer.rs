@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use api::error;
-use api::etcdserverpb::{InternalRaftRequest, PutRequest};
 
-use crate::driver::trio::Trio;
+use crate::driver::requests::put_sized;
+use crate::driver::trio::{Trio, others};
 
 const ELECTION: Duration = Duration::from_secs(1);
 
@@ -14,24 +14,9 @@ const TRANSFERS: &str = "no space for the data file; leadership transfer startin
 const STALLED: &str = "the disk of the data file does not answer; changes wait in memory";
 const STALLED_TRANSFERS: &str = "the disk of the data file is stuck; leadership transfer starting";
 
-fn put(key: &str, bytes: usize) -> InternalRaftRequest {
-    InternalRaftRequest {
-        put: Some(PutRequest {
-            key: key.to_owned().into(),
-            value: vec![b'x'; bytes].into(),
-            ..PutRequest::default()
-        }),
-        ..InternalRaftRequest::default()
-    }
-}
-
 /// The WAL segments have reserved their space, so only the data file finds the disk full.
 fn start() -> Trio {
     Trio::start(|config| config.segment_bytes = wal::SEGMENT_BYTES)
-}
-
-fn others(at: usize) -> [usize; 2] {
-    [(at + 1) % 3, (at + 2) % 3]
 }
 
 fn transfers(trio: &Trio) -> [usize; 3] {
@@ -46,7 +31,7 @@ fn fill(trio: &mut Trio, full: &[usize]) {
         disk.set_space(Some(disk.used_bytes() + 40_000));
     }
     trio.until("the disks are full", |trio| {
-        trio.members[leader].propose(put("large", 500_000));
+        trio.members[leader].propose(put_sized("large", 500_000));
         trio.settle();
         trio.pass(ELECTION / 20);
         full.iter().all(|&at| trio.logged(at, FULL) == 1)
@@ -55,7 +40,7 @@ fn fill(trio: &mut Trio, full: &[usize]) {
 
 /// Writes through a member.
 fn write(trio: &mut Trio, at: usize) -> Result<(), error::Status> {
-    let id = trio.members[at].propose(put("small", 10));
+    let id = trio.members[at].propose(put_sized("small", 10));
     trio.until("an answer", |trio| trio.members[at].answers.contains_key(&id));
     trio.members[at].answers.remove(&id).unwrap().map(drop)
 }

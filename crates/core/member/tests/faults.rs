@@ -5,10 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::error;
-use api::etcdserverpb::{
-    CompactionRequest, DowngradeVersionTestRequest, InternalRaftRequest, PutRequest, RangeRequest,
-    RequestHeader,
-};
+use api::etcdserverpb::{DowngradeVersionTestRequest, InternalRaftRequest, RangeRequest, RequestHeader};
 use api::membershippb::DowngradeInfoSetRequest;
 use api::method::Method;
 use api::version::ReleaseLine;
@@ -19,34 +16,17 @@ use member::{Config, Error, InitialMember};
 use prost::Message;
 use types::{LogIndex, MemberId, Revision, Term};
 
-use crate::driver::Driver;
+use crate::driver::requests::{compaction, put_sized};
 use crate::driver::trio::Trio;
+use crate::driver::{Driver, config};
 
 const EIO: i32 = 5;
-
-fn config() -> Config {
-    Config {
-        data_dir: PathBuf::from("/data"),
-        ..Config::default()
-    }
-}
 
 /// Takes a snapshot after each applied entry.
 fn always_snapshots() -> Config {
     Config {
         snapshot_count: 0,
         ..config()
-    }
-}
-
-fn put(key: &str, bytes: usize) -> InternalRaftRequest {
-    InternalRaftRequest {
-        put: Some(PutRequest {
-            key: key.to_owned().into(),
-            value: vec![b'x'; bytes].into(),
-            ..PutRequest::default()
-        }),
-        ..InternalRaftRequest::default()
     }
 }
 
@@ -64,17 +44,17 @@ fn revision(driver: &Driver) -> Revision {
 fn a_failed_wal_sync_ends_the_member_without_a_reply() {
     let disk = MemDisk::new();
     let mut driver = ready(&disk, &config());
-    driver.call(put("a", 10)).unwrap().unwrap();
+    driver.call(put_sized("a", 10)).unwrap().unwrap();
     // The data file is committed first, so that the next sync is that of the WAL.
     driver.advance(Duration::from_secs(5));
     disk.fail_sync(disk.syncs() + 1, EIO);
-    assert_eq!(driver.call(put("b", 10)), None, "no answer");
+    assert_eq!(driver.call(put_sized("b", 10)), None, "no answer");
     let fatal = driver.queues.fatal.borrow().clone().expect("it ends");
     assert!(fatal.to_string().contains("/data/member/wal"), "{fatal}");
     assert!(driver.member.shared.raft_status.is_stopped());
     // The disk works again, but the member must not continue.
     *driver.queues.fatal.borrow_mut() = None;
-    let id = driver.propose(put("c", 10));
+    let id = driver.propose(put_sized("c", 10));
     driver.advance(Duration::from_secs(10));
     assert!(!matches!(driver.answers.get(&id), Some(Ok(_))));
     assert_eq!(revision(&driver), Revision(2));
@@ -87,7 +67,7 @@ fn a_frozen_wal_disk_does_not_fill_the_memory() {
     driver.wal_is_frozen = true;
     let bytes = 4 << 20;
     let ids: Vec<u64> = (0..40)
-        .map(|n| driver.propose(put(&format!("k{n}"), bytes)))
+        .map(|n| driver.propose(put_sized(&format!("k{n}"), bytes)))
         .collect();
     driver.settle();
     let refused = ids.iter().filter(|id| driver.answers.contains_key(id)).count();
@@ -105,7 +85,7 @@ fn a_frozen_wal_disk_does_not_fill_the_memory() {
     driver.settle();
     assert!(ids.iter().all(|id| driver.answers.contains_key(id)));
     assert_eq!(revision(&driver), Revision(1 + 32));
-    driver.call(put("after", 1)).unwrap().unwrap();
+    driver.call(put_sized("after", 1)).unwrap().unwrap();
 }
 
 /// Proposals that followers forward count like those of the leader's own clients. They are dropped without a reply.
@@ -121,7 +101,7 @@ fn a_leader_with_a_frozen_disk_limits_forwarded_proposals() {
     let before = revision(&trio);
     let ids: Vec<u64> = (0..40)
         .map(|n| {
-            let id = trio.members[follower].propose(put(&format!("k{n}"), 4 << 20));
+            let id = trio.members[follower].propose(put_sized(&format!("k{n}"), 4 << 20));
             trio.settle();
             id
         })
@@ -140,7 +120,7 @@ fn a_leader_with_a_frozen_disk_limits_forwarded_proposals() {
     let answered = |id: &u64| answers.get(id).map(Result::is_ok);
     assert!(ids[..32].iter().all(|id| answered(id) == Some(true)));
     assert!(ids[32..].iter().all(|id| answered(id).is_none()));
-    trio.call(follower, put("after", 1));
+    trio.call(follower, put_sized("after", 1));
 }
 
 #[test]
@@ -148,7 +128,7 @@ fn a_failed_sync_of_the_data_file_ends_the_member() {
     let disk = MemDisk::new();
     let mut driver = ready(&disk, &config());
     driver.advance(Duration::from_secs(5));
-    driver.call(put("a", 10)).unwrap().unwrap();
+    driver.call(put_sized("a", 10)).unwrap().unwrap();
     disk.fail_syncs(Some(EIO));
     driver.advance(Duration::from_secs(1));
     let fatal = driver.queues.fatal.borrow().clone().expect("it ends");
@@ -171,7 +151,7 @@ fn check_full_disk(room: u64, value_bytes: usize, segment_bytes: u64) {
     // A WAL with small segments frees the space that its first segment had reserved.
     for n in 0..4 {
         driver
-            .call(put(&format!("before{n}"), value_bytes))
+            .call(put_sized(&format!("before{n}"), value_bytes))
             .unwrap()
             .unwrap();
     }
@@ -180,7 +160,7 @@ fn check_full_disk(room: u64, value_bytes: usize, segment_bytes: u64) {
     let mut refused = 0;
     let mut pending = Vec::new();
     for n in 0..60 {
-        let id = driver.propose(put(&format!("key{n}"), value_bytes));
+        let id = driver.propose(put_sized(&format!("key{n}"), value_bytes));
         driver.advance(Duration::from_millis(300));
         match driver.answers.get(&id) {
             Some(Ok(_)) => {}
@@ -203,7 +183,7 @@ fn check_full_disk(room: u64, value_bytes: usize, segment_bytes: u64) {
     for id in pending {
         assert!(matches!(driver.answers.get(&id), Some(Ok(_))), "it was only late");
     }
-    driver.call(put("after", 10)).unwrap().unwrap();
+    driver.call(put_sized("after", 10)).unwrap().unwrap();
     let before = revision(&driver);
     let answered = driver.answers.values().filter(|answer| answer.is_ok()).count();
     assert_eq!(before.0 as usize, 1 + 4 + answered + 1);
@@ -223,11 +203,14 @@ fn a_member_with_a_full_wal_disk_stops_in_order() {
     let mut driver = ready(&disk, &config);
     // The first segment has reserved more space than the disk will have.
     for n in 0..4 {
-        driver.call(put(&format!("before{n}"), 10_000)).unwrap().unwrap();
+        driver
+            .call(put_sized(&format!("before{n}"), 10_000))
+            .unwrap()
+            .unwrap();
     }
     disk.set_space(Some(disk.used_bytes() + 20_000));
     let late: Vec<u64> = (0..20)
-        .map(|n| driver.propose(put(&format!("key{n}"), 10_000)))
+        .map(|n| driver.propose(put_sized(&format!("key{n}"), 10_000)))
         .collect();
     driver.advance(Duration::from_secs(1));
     let waits = late.iter().filter(|id| !driver.answers.contains_key(id)).count();
@@ -259,13 +242,13 @@ fn check_logged_once(config: &Config, room: u64, value_bytes: usize, failed: &st
     let count = |driver: &Driver, text: &str| driver.log_texts().iter().filter(|line| *line == text).count();
     // A WAL with small segments frees the space that its first segment had reserved.
     for _ in 0..4 {
-        driver.call(put("before", value_bytes)).unwrap().unwrap();
+        driver.call(put_sized("before", value_bytes)).unwrap().unwrap();
     }
     for episode in 1..=2 {
         driver.advance(Duration::from_secs(3));
         disk.set_space(Some(disk.used_bytes() + room));
         for n in 0..30 {
-            driver.propose(put(&format!("key{n}"), value_bytes));
+            driver.propose(put_sized(&format!("key{n}"), value_bytes));
             driver.advance(Duration::from_millis(300));
         }
         assert_eq!(
@@ -277,7 +260,7 @@ fn check_logged_once(config: &Config, room: u64, value_bytes: usize, failed: &st
         let before = count(&driver, works);
         disk.set_space(None);
         driver.advance(Duration::from_secs(3));
-        driver.call(put("after", value_bytes)).unwrap().unwrap();
+        driver.call(put_sized("after", value_bytes)).unwrap().unwrap();
         driver.advance(Duration::from_secs(3));
         assert!(
             count(&driver, works) > before,
@@ -311,7 +294,7 @@ fn a_failure_on_a_full_disk_is_logged_once() {
 fn a_member_recovers_from_a_full_copy_on_write_disk() {
     let disk = MemDisk::new();
     let mut driver = ready(&disk, &config());
-    driver.call(put("a", 10)).unwrap().unwrap();
+    driver.call(put_sized("a", 10)).unwrap().unwrap();
     driver.stop();
     disk.set_copy_on_write(true);
     disk.set_space(Some(disk.used_bytes()));
@@ -323,7 +306,7 @@ fn a_member_recovers_from_a_full_copy_on_write_disk() {
     assert!(marks.iter().all(|mark| mark.index == LogIndex::ZERO), "{marks:?}");
     disk.set_space(None);
     assert!(driver.until_ready());
-    driver.call(put("b", 10)).unwrap().unwrap();
+    driver.call(put_sized("b", 10)).unwrap().unwrap();
     driver.stop();
     assert_eq!(revision(&ready(&disk, &config())), Revision(3));
 }
@@ -334,16 +317,9 @@ fn a_member_recovers_if_only_an_index_found_the_disk_full() {
     let disk = MemDisk::new();
     let mut driver = ready(&disk, &config());
     driver.advance(Duration::from_secs(5));
-    driver.call(put("a", 10)).unwrap().unwrap();
+    driver.call(put_sized("a", 10)).unwrap().unwrap();
     driver.advance(Duration::from_secs(1));
-    let compact = InternalRaftRequest {
-        compaction: Some(CompactionRequest {
-            revision: 99,
-            physical: true,
-        }),
-        ..InternalRaftRequest::default()
-    };
-    driver.call(compact).unwrap().unwrap_err();
+    driver.call(compaction(99, true)).unwrap().unwrap_err();
     disk.set_copy_on_write(true);
     disk.set_space(Some(disk.used_bytes()));
     let id = driver.ask(|id| ApplyRequest::Pin { id });
@@ -355,10 +331,10 @@ fn a_member_recovers_if_only_an_index_found_the_disk_full() {
         _ => false,
     };
     assert!(driver.events.iter().any(copied), "a copy needs no space");
-    assert_eq!(driver.call(put("b", 10)), Some(Err(error::NO_SPACE)));
+    assert_eq!(driver.call(put_sized("b", 10)), Some(Err(error::NO_SPACE)));
     disk.set_space(None);
     driver.advance(Duration::from_secs(3));
-    driver.call(put("b", 10)).unwrap().unwrap();
+    driver.call(put_sized("b", 10)).unwrap().unwrap();
 }
 
 /// A compaction waits for the data file. In the meantime, the member must be able to sleep.
@@ -367,17 +343,10 @@ fn a_compaction_waits_for_disk_space() {
     let disk = MemDisk::new();
     let mut driver = ready(&disk, &config());
     for n in 0..10 {
-        driver.call(put("a", n)).unwrap().unwrap();
+        driver.call(put_sized("a", n)).unwrap().unwrap();
     }
     driver.advance(Duration::from_secs(5));
-    let compact = InternalRaftRequest {
-        compaction: Some(CompactionRequest {
-            revision: 8,
-            physical: true,
-        }),
-        ..InternalRaftRequest::default()
-    };
-    let id = driver.propose(compact);
+    let id = driver.propose(compaction(8, true));
     // The deletions are on their way to the data file now.
     let finished = |driver: &Driver| {
         driver
@@ -413,7 +382,7 @@ fn a_read_error_of_the_data_file_does_not_panic() {
     };
     let mut driver = ready(&disk, &small);
     for n in 0..50 {
-        driver.call(put(&format!("key{n}"), 3000)).unwrap().unwrap();
+        driver.call(put_sized(&format!("key{n}"), 3000)).unwrap().unwrap();
     }
     driver.advance(Duration::from_secs(5));
     driver.stop();
@@ -435,7 +404,7 @@ fn a_read_that_misses_a_row_ends_the_member_and_names_the_data_file() {
         ..config()
     };
     let mut driver = ready(&disk, &uncached);
-    driver.call(put("key", 3000)).unwrap().unwrap();
+    driver.call(put_sized("key", 3000)).unwrap().unwrap();
     driver.stop();
     let mut driver = ready(&disk, &uncached);
     let path = uncached.db_path();
@@ -581,22 +550,15 @@ fn defragmentation_shrinks_the_file_while_writes_continue() {
     let mut driver = ready(&disk, &config());
     for n in 0..200 {
         driver
-            .call(put(&format!("key{}", n % 20), 5000))
+            .call(put_sized(&format!("key{}", n % 20), 5000))
             .unwrap()
             .unwrap();
     }
-    let compact = InternalRaftRequest {
-        compaction: Some(api::etcdserverpb::CompactionRequest {
-            revision: 190,
-            physical: true,
-        }),
-        ..InternalRaftRequest::default()
-    };
-    driver.call(compact).unwrap().unwrap();
+    driver.call(compaction(190, true)).unwrap().unwrap();
     driver.advance(Duration::from_secs(1));
     let before = driver.member.views.load().db.size();
     let id = driver.ask(|id| ApplyRequest::Defragment { id });
-    let during = driver.propose(put("during", 10));
+    let during = driver.propose(put_sized("during", 10));
     driver.advance_until(|driver| driver.answers.contains_key(&id) && driver.answers.contains_key(&during));
     assert!(driver.answers[&id].is_ok() && driver.answers[&during].is_ok());
     driver.advance(Duration::from_secs(1));
@@ -622,7 +584,7 @@ fn a_defragmentation_without_space_fails_and_the_member_continues() {
     driver.jobs_are_frozen = false;
     assert!(driver.advance_until(|driver| driver.answers.contains_key(&id)));
     assert!(driver.answers[&id].is_err());
-    driver.call(put("after", 10)).unwrap().unwrap();
+    driver.call(put_sized("after", 10)).unwrap().unwrap();
 }
 
 /// Neither a client nor a restart asks for it.
@@ -633,22 +595,15 @@ fn a_data_file_that_is_mostly_free_shrinks_in_the_background() {
     let size = |driver: &Driver| driver.member.views.load().db.size();
     for n in 0..80 {
         driver
-            .call(put(&format!("key{}", n % 2), 1 << 20))
+            .call(put_sized(&format!("key{}", n % 2), 1 << 20))
             .unwrap()
             .unwrap();
     }
-    let compact = InternalRaftRequest {
-        compaction: Some(api::etcdserverpb::CompactionRequest {
-            revision: 80,
-            physical: true,
-        }),
-        ..InternalRaftRequest::default()
-    };
-    driver.call(compact).unwrap().unwrap();
+    driver.call(compaction(80, true)).unwrap().unwrap();
     assert!(size(&driver) > 80 << 20);
     driver.advance(Duration::from_secs(60));
     assert!(size(&driver) < 8 << 20, "{} bytes", size(&driver));
-    driver.call(put("after", 10)).unwrap().unwrap();
+    driver.call(put_sized("after", 10)).unwrap().unwrap();
 }
 
 /// The start must fail with this text.
@@ -715,7 +670,7 @@ fn a_locked_directory_is_reported_as_locked() {
 fn a_restart_keeps_authentication_enabled() {
     let disk = MemDisk::new();
     let mut driver = ready(&disk, &config());
-    driver.call(put("a", 10)).unwrap().unwrap();
+    driver.call(put_sized("a", 10)).unwrap().unwrap();
     driver.stop();
     let shared: Arc<dyn Disk> = disk.shared();
     let set_auth = |value: u8| {
@@ -727,7 +682,7 @@ fn a_restart_keeps_authentication_enabled() {
     for (on, answer) in [(true, Err(error::USER_EMPTY)), (false, Ok(()))] {
         set_auth(u8::from(on));
         let mut driver = ready(&disk, &config());
-        assert_eq!(driver.call(put("a", 10)).unwrap().map(drop), answer);
+        assert_eq!(driver.call(put_sized("a", 10)).unwrap().map(drop), answer);
         driver.stop();
     }
 }
@@ -736,7 +691,7 @@ fn a_restart_keeps_authentication_enabled() {
 fn a_data_file_without_a_wal_is_refused() {
     let disk = MemDisk::new();
     let mut driver = ready(&disk, &config());
-    driver.call(put("a", 10)).unwrap().unwrap();
+    driver.call(put_sized("a", 10)).unwrap().unwrap();
     driver.stop();
     disk.rename(Path::new("/data/member/wal"), Path::new("/data/elsewhere"))
         .unwrap();
@@ -753,7 +708,7 @@ fn a_missing_data_file_is_rebuilt_only_from_a_complete_wal() {
     let disk = MemDisk::new();
     let mut driver = ready(&disk, &config());
     for n in 0..5 {
-        driver.call(put(&format!("key{n}"), 10)).unwrap().unwrap();
+        driver.call(put_sized(&format!("key{n}"), 10)).unwrap().unwrap();
     }
     drop(driver);
     disk.remove_file(&config().db_path()).unwrap();
@@ -771,7 +726,7 @@ fn a_missing_data_file_is_rebuilt_only_from_a_complete_wal() {
     };
     let mut driver = ready(&disk, &purges);
     for n in 0..10 {
-        driver.call(put(&format!("key{n}"), 1000)).unwrap().unwrap();
+        driver.call(put_sized(&format!("key{n}"), 1000)).unwrap().unwrap();
     }
     driver.advance(Duration::from_secs(31));
     driver.stop();
@@ -790,14 +745,14 @@ fn a_data_file_older_than_the_newest_snapshot_catches_up_from_the_wal() {
     let disk = MemDisk::new();
     // A snapshot before the first election would look like that of a restore.
     let mut driver = ready(&disk, &config());
-    driver.call(put("early", 10)).unwrap().unwrap();
+    driver.call(put_sized("early", 10)).unwrap().unwrap();
     driver.stop();
     let file = |disk: &MemDisk| disk.open(&config().db_path(), Open::Write).unwrap();
     let mut old = vec![0; usize::try_from(file(&disk).len().unwrap()).unwrap()];
     file(&disk).read_at(&mut old, 0).unwrap();
     let mut driver = ready(&disk, &always_snapshots());
     for n in 0..20 {
-        driver.call(put(&format!("key{n}"), 10)).unwrap().unwrap();
+        driver.call(put_sized(&format!("key{n}"), 10)).unwrap().unwrap();
     }
     driver.stop();
     file(&disk).set_len(0).unwrap();
@@ -816,7 +771,7 @@ fn force_new_cluster_keeps_every_acknowledged_write() {
         let disk = MemDisk::new();
         let mut driver = ready(&disk, &config());
         for n in 0..5 {
-            driver.call(put(&format!("key{n}"), 10)).unwrap().unwrap();
+            driver.call(put_sized(&format!("key{n}"), 10)).unwrap().unwrap();
         }
         drop(driver);
         let config = Config {
@@ -850,7 +805,7 @@ fn a_member_recovers_from_a_disk_that_is_full_at_the_start() {
     };
     let mut driver = ready(&disk, &small);
     for n in 0..10 {
-        driver.call(put(&format!("key{n}"), 1000)).unwrap().unwrap();
+        driver.call(put_sized(&format!("key{n}"), 1000)).unwrap().unwrap();
     }
     driver.advance(Duration::from_secs(1));
     drop(driver);
@@ -878,7 +833,7 @@ fn a_received_data_file_replaces_an_older_one() {
         bytes
     };
     let mut driver = ready(&disk, &always_snapshots());
-    driver.call(put("a", 10)).unwrap().unwrap();
+    driver.call(put_sized("a", 10)).unwrap().unwrap();
     driver.stop();
     let (marks, _) = wal::valid_snapshot_records(&disk, &config().wal_dir()).unwrap();
     let received = wal::snapfile::db_path(&snap, marks.last().unwrap().index);
@@ -1040,7 +995,7 @@ fn a_commit_of_the_data_file_waits_for_replaced_entries() {
         driver.file_is_frozen = term == Term(3);
         let mut message = raft::Message::new(raft::MessageKind::Append, shared.member_id, leader, term);
         (message.index, message.log_term, message.commit) = (LogIndex(3), Term(1), commit);
-        let mut request = put(&format!("k{term}"), 10);
+        let mut request = put_sized(&format!("k{term}"), 10);
         request.header = Some(RequestHeader::default());
         let entry = |index| raft::Entry {
             index,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::etcdserverpb::{InternalRaftRequest, Metadata, PutRequest};
+use api::etcdserverpb::Metadata;
 use api::raftpb::{ConfChange, ConfChangeType};
 use api::version::ReleaseLine;
 use disk::mem::MemDisk;
@@ -15,34 +15,8 @@ use member::frontend::{ApplyRequest, FrontendEvent};
 use prost::Message;
 use types::{LeaseId, MemberId, Revision};
 
-use crate::driver::Driver;
-
-fn config(line: ReleaseLine) -> Config {
-    Config {
-        data_dir: PathBuf::from("/data"),
-        line,
-        ..Config::default()
-    }
-}
-
-/// Copies a golden directory to a disk in memory.
-fn load(name: &str) -> MemDisk {
-    let disk = MemDisk::new();
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/golden")
-        .join(name);
-    for part in ["snap", "wal"] {
-        let to = Path::new("/data/member").join(part);
-        disk.create_dir_all(&to).unwrap();
-        for entry in std::fs::read_dir(golden.join(part)).unwrap() {
-            let entry = entry.unwrap();
-            let file = disk.open(&to.join(entry.file_name()), Open::CreateNew).unwrap();
-            file.write_at(&std::fs::read(entry.path()).unwrap(), 0).unwrap();
-        }
-    }
-    disk.settle();
-    disk
-}
+use crate::driver::requests::put;
+use crate::driver::{Driver, config_of, load_golden};
 
 /// All files with their content, without trailing zeros.
 fn files(disk: &dyn Disk) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -83,17 +57,6 @@ fn hash(driver: &Driver, revision: Revision) -> (Revision, u32, Revision) {
     }
 }
 
-fn put(key: &str) -> InternalRaftRequest {
-    InternalRaftRequest {
-        put: Some(PutRequest {
-            key: key.to_owned().into(),
-            value: "ours".into(),
-            ..PutRequest::default()
-        }),
-        ..InternalRaftRequest::default()
-    }
-}
-
 fn leases(driver: &mut Driver) -> Vec<LeaseId> {
     driver.ask(|id| ApplyRequest::Leases {
         id,
@@ -114,11 +77,11 @@ fn leases(driver: &mut Driver) -> Vec<LeaseId> {
 /// Opens the directory as `line`, compares it, writes to it and stops, twice. Returns the cluster version and the
 /// storage version at the end.
 fn check_opens(name: &str, line: ReleaseLine) -> (Option<String>, Option<String>) {
-    let disk = load(name);
+    let disk = load_golden(name);
     let shared: Arc<dyn Disk> = disk.shared();
     let mut versions = (None, None);
     for round in 1..=2 {
-        let mut driver = Driver::open(&shared, &config(line), round).unwrap();
+        let mut driver = Driver::open(&shared, &config_of(line), round).unwrap();
         driver.until_ready();
         let expected = hash_of(name);
         assert_eq!(hash(&driver, expected.0), expected, "{name} as {line:?}");
@@ -126,7 +89,7 @@ fn check_opens(name: &str, line: ReleaseLine) -> (Option<String>, Option<String>
         let info = driver.member.shared.cluster_info();
         assert_eq!(info.members.len(), 1);
         assert_eq!(info.members[0].name, "default");
-        driver.call(put("new")).unwrap().unwrap();
+        driver.call(put("new", "ours")).unwrap().unwrap();
         driver.advance(Duration::from_secs(5));
         let info = driver.member.shared.cluster_info();
         let text = |version: Option<api::version::Version>| version.map(|version| version.to_string());
@@ -169,7 +132,7 @@ fn directories_of_etcd_can_be_opened() {
 
 /// The directory must be refused with these texts, and no byte may change.
 fn check_refused(name: &str, config: &Config, expected: &[&str]) {
-    let disk = load(name);
+    let disk = load_golden(name);
     let before = files(&disk);
     let error = match Driver::open(&disk.shared(), config, 1) {
         Ok(_) => panic!("{name} opens as {:?}", config.line),
@@ -191,42 +154,46 @@ fn a_directory_for_another_release_is_refused() {
     for how in ["kill", "snap"] {
         check_refused(
             &format!("3.7-{how}"),
-            &config(ReleaseLine::V3_6),
+            &config_of(ReleaseLine::V3_6),
             &["version \"3.7.0\" is not supported", "/data/member/snap/db"],
         );
         for name in [format!("3.6-{how}"), format!("3.7-{how}")] {
             let words = "invalid downgrade; server version is lower than determined cluster version";
             check_refused(
                 &name,
-                &config(ReleaseLine::V3_5),
+                &config_of(ReleaseLine::V3_5),
                 &[words, "/data/member/snap/db"],
             );
         }
     }
     // A member of a larger cluster opens, and waits for the others.
-    let waiting = Driver::open(&load("3.7-three").shared(), &config(ReleaseLine::V3_7), 1);
+    let waiting = Driver::open(
+        &load_golden("3.7-three").shared(),
+        &config_of(ReleaseLine::V3_7),
+        1,
+    );
     assert!(waiting.is_ok());
 }
 
 #[test]
 fn force_new_cluster_continues_with_one_of_three_members() {
-    let disk = load("3.7-three");
+    let disk = load_golden("3.7-three");
     let forced = Config {
         force_new_cluster: true,
-        ..config(ReleaseLine::V3_7)
+        ..config_of(ReleaseLine::V3_7)
     };
     let mut driver = Driver::open(&disk.shared(), &forced, 1).unwrap();
     driver.until_ready();
     let expected = hash_of("3.7-three");
     assert_eq!(hash(&driver, expected.0), expected);
-    driver.call(put("alone")).unwrap().unwrap();
+    driver.call(put("alone", "ours")).unwrap().unwrap();
     let info = driver.member.shared.cluster_info();
     assert_eq!(info.members.len(), 1);
     assert_eq!(info.members[0].id, MemberId(11_662_769_606_973_678_950));
     driver.stop();
-    let mut driver = Driver::open(&disk.shared(), &config(ReleaseLine::V3_7), 2).unwrap();
+    let mut driver = Driver::open(&disk.shared(), &config_of(ReleaseLine::V3_7), 2).unwrap();
     driver.until_ready();
-    driver.call(put("again")).unwrap().unwrap();
+    driver.call(put("again", "ours")).unwrap().unwrap();
     driver.stop();
 }
 
@@ -234,7 +201,7 @@ fn force_new_cluster_continues_with_one_of_three_members() {
 /// removal may have been acknowledged.
 #[test]
 fn force_new_cluster_ignores_the_removal_of_the_remaining_member() {
-    let disk = load("3.7-three");
+    let disk = load_golden("3.7-three");
     let wal_dir = Path::new("/data/member/wal");
     let (mut wal, found) = wal::Wal::open(&disk.shared(), wal_dir, &wal::SnapshotRecord::default()).unwrap();
     let member_id = Metadata::decode(found.metadata).unwrap().node_id();
@@ -243,7 +210,7 @@ fn force_new_cluster_ignores_the_removal_of_the_remaining_member() {
         node_id: Some(member_id),
         ..ConfChange::default()
     };
-    let mut acknowledged = put("acknowledged");
+    let mut acknowledged = put("acknowledged", "ours");
     acknowledged.header.get_or_insert_default().id = 1;
     let last = found.entries.last().unwrap();
     let entry = |ahead, kind, data: Vec<u8>| wal::Entry {
@@ -260,9 +227,9 @@ fn force_new_cluster_ignores_the_removal_of_the_remaining_member() {
     wal.close().unwrap();
     let forced = Config {
         force_new_cluster: true,
-        ..config(ReleaseLine::V3_7)
+        ..config_of(ReleaseLine::V3_7)
     };
-    for config in [forced, config(ReleaseLine::V3_7)] {
+    for config in [forced, config_of(ReleaseLine::V3_7)] {
         let mut driver = Driver::open(&disk.shared(), &config, 1).unwrap();
         assert!(driver.until_ready());
         let members = &driver.member.shared.cluster_info().members;
@@ -277,11 +244,11 @@ fn force_new_cluster_ignores_the_removal_of_the_remaining_member() {
 
 /// Damages a directory of 3.7. It must be refused with this text, and must not be changed.
 fn check_damaged(name: &str, damage: impl FnOnce(&MemDisk), expected: &str) {
-    let disk = load(name);
+    let disk = load_golden(name);
     damage(&disk);
     disk.settle();
     let before = files(&disk);
-    let error = match Driver::open(&disk.shared(), &config(ReleaseLine::V3_7), 1) {
+    let error = match Driver::open(&disk.shared(), &config_of(ReleaseLine::V3_7), 1) {
         Ok(_) => panic!("{name} opens: {expected}"),
         Err(error) => error.to_string(),
     };
@@ -309,9 +276,9 @@ fn cut(disk: &MemDisk, path: &Path, len: u64) {
 
 #[test]
 fn a_missing_data_file_is_created_from_a_complete_wal() {
-    let disk = load("3.7-snap");
+    let disk = load_golden("3.7-snap");
     cut(&disk, Path::new("/data/member/snap/db"), 0);
-    let mut driver = Driver::open(&disk.shared(), &config(ReleaseLine::V3_7), 1).unwrap();
+    let mut driver = Driver::open(&disk.shared(), &config_of(ReleaseLine::V3_7), 1).unwrap();
     driver.until_ready();
     let expected = hash_of("3.7-snap");
     assert_eq!(hash(&driver, expected.0), expected);
@@ -349,7 +316,7 @@ fn damaged_directories_are_refused_and_not_changed() {
     check_damaged(
         "3.7-three",
         |disk| {
-            let other = load("3.7-kill");
+            let other = load_golden("3.7-kill");
             let bytes = files(&other).remove(&segment()).unwrap();
             let file = disk.open(&segment(), Open::Truncate).unwrap();
             file.write_at(&bytes, 0).unwrap();
@@ -366,7 +333,7 @@ fn the_wal_names_the_release_line() {
         ("3.7-kill", ReleaseLine::V3_7),
     ] {
         assert_eq!(
-            member::release_line_in_wal(&load(name), &config(line).wal_dir()),
+            member::release_line_in_wal(&load_golden(name), &config_of(line).wal_dir()),
             Some(line)
         );
     }

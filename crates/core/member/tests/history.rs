@@ -4,56 +4,28 @@
 use std::time::Duration;
 
 use api::error::NOT_LEADER;
-use api::etcdserverpb::{InternalRaftRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
 use disk::Disk;
 use member::frontend::{ApplyRequest, RaftRequest};
 use member::{Router, ToRaft};
 use prost::Message;
 use types::Revision;
 
-use crate::driver;
-use crate::driver::trio::Trio;
+use crate::driver::requests::{grant, put, revoke};
+use crate::driver::trio::{Trio, others};
+use crate::driver::{self, hash};
 
 const ELECTION: Duration = Duration::from_secs(1);
 
 const STALLED: &str = "the disk of the log is stuck; leadership transfer starting";
 
-fn put(key: &str) -> InternalRaftRequest {
-    InternalRaftRequest {
-        put: Some(PutRequest {
-            key: key.to_owned().into(),
-            ..PutRequest::default()
-        }),
-        ..InternalRaftRequest::default()
-    }
-}
-
-fn grant(id: i64, ttl: i64) -> InternalRaftRequest {
-    InternalRaftRequest {
-        lease_grant: Some(LeaseGrantRequest { id, ttl }),
-        ..InternalRaftRequest::default()
-    }
-}
-
-fn revoke(id: i64) -> InternalRaftRequest {
-    InternalRaftRequest {
-        lease_revoke: Some(LeaseRevokeRequest { id }),
-        ..InternalRaftRequest::default()
-    }
-}
-
-fn others(at: usize) -> [usize; 2] {
-    [(at + 1) % 3, (at + 2) % 3]
-}
-
 #[test]
 fn etcd_13527_a_leader_with_a_stalled_disk_transfers_leadership() {
     let mut trio = Trio::start(|_| {});
     let leader = trio.leader();
-    trio.call(leader, put("before"));
+    trio.call(leader, put("before", ""));
     trio.members[leader].wal_is_frozen = true;
     // The disks of the other members are enough to commit this write.
-    trio.call(leader, put("during"));
+    trio.call(leader, put("during", ""));
     trio.pass(ELECTION / 2);
     assert_eq!(trio.leader(), leader, "a short stall is no reason");
     trio.until("another member leads", |trio| {
@@ -63,12 +35,12 @@ fn etcd_13527_a_leader_with_a_stalled_disk_transfers_leadership() {
     });
     trio.pass(ELECTION);
     let successor = trio.leader_of(others(leader)[0]).unwrap();
-    trio.call(successor, put("after"));
+    trio.call(successor, put("after", ""));
     assert_eq!(trio.leader_of(leader), Some(successor), "it follows");
     assert_eq!(trio.logged(leader, STALLED), 1);
     // The disk works again, and no write is lost.
     trio.members[leader].wal_is_frozen = false;
-    trio.call(leader, put("again"));
+    trio.call(leader, put("again", ""));
     trio.pass(ELECTION);
     let revisions: Vec<Revision> = trio
         .members
@@ -86,7 +58,7 @@ fn etcd_13527_a_stalled_leader_stays_if_all_disks_are_stalled() {
     for at in 0..3 {
         trio.members[at].wal_is_frozen = true;
     }
-    let id = trio.members[leader].propose(put("a"));
+    let id = trio.members[leader].propose(put("a", ""));
     trio.pass(ELECTION * 3);
     assert_eq!(trio.leader(), leader);
     assert!(!trio.members[leader].answers.contains_key(&id));
@@ -104,7 +76,7 @@ fn etcd_13527_a_failed_transfer_is_repeated_at_equal_intervals() {
     let leader = trio.leader();
     trio.lost = Some(raft::MessageKind::TimeoutNow);
     trio.members[leader].wal_is_frozen = true;
-    trio.call(leader, put("during"));
+    trio.call(leader, put("during", ""));
     let mut moments = Vec::new();
     for count in 1..=5 {
         trio.until("an attempt", |trio| trio.logged(leader, STALLED) == count);
@@ -135,7 +107,7 @@ fn etcd_13527_writes_from_before_the_election_do_not_count_as_stalled() {
     let [successor, _] = others(leader);
     trio.members[successor].wal_is_frozen = true;
     for _ in 0..30 {
-        trio.call(leader, put("during"));
+        trio.call(leader, put("during", ""));
         trio.pass(ELECTION / 10);
     }
     trio.paused.insert(leader);
@@ -153,7 +125,7 @@ fn etcd_13527_writes_from_before_the_election_do_not_count_as_stalled() {
     assert_eq!(trio.leader(), successor);
     trio.paused.remove(&leader);
     for _ in 0..30 {
-        trio.call(successor, put("after"));
+        trio.call(successor, put("after", ""));
         trio.pass(ELECTION / 10);
     }
     assert_eq!(trio.leader(), successor);
@@ -178,7 +150,7 @@ fn purged_segments_are_closed_after_a_follower_has_caught_up() {
             trio.cut.extend((0..3).flat_map(|at| [(at, far), (far, at)]));
         }
     };
-    let write = |trio: &mut Trio| (0..60).for_each(|_| trio.call(leader, put("key")));
+    let write = |trio: &mut Trio| (0..60).for_each(|_| trio.call(leader, put("key", "")));
     links(&mut trio, false);
     write(&mut trio);
     // The follower receives a snapshot, and does not install it yet.
@@ -218,7 +190,7 @@ fn etcd_22214_a_blocked_wal_write_does_not_block_linearizable_reads() {
     let follower = others(leader)[0];
     for stalled in [leader, follower] {
         trio.members[stalled].wal_is_frozen = true;
-        trio.call(leader, put("a"));
+        trio.call(leader, put("a", ""));
         // The read needs only a round trip, so no time passes.
         for at in [leader, follower] {
             let asked = trio.ask_read(at);
@@ -298,7 +270,7 @@ fn a_snapshot_from_the_leader_ends_simple_tokens() {
     let shared = trio.members[behind].member.shared.clone();
     shared.tokens.grant("user".into(), "token".into(), trio.now);
     trio.paused.insert(behind);
-    (0..40).for_each(|_| trio.call(leader, put("key")));
+    (0..40).for_each(|_| trio.call(leader, put("key", "")));
     trio.paused.remove(&behind);
     assert!(shared.tokens.use_token("token", trio.now).is_some());
     trio.until("the snapshot is installed", |trio| {
@@ -367,7 +339,7 @@ fn a_renewal_does_not_wait_for_entries_that_are_committed_after_it_arrived() {
             trio.members[leader].raft_is_frozen,
             trio.members[leader].apply_is_frozen,
         ) = (false, true);
-        trio.members[leader].propose(put("load"));
+        trio.members[leader].propose(put("load", ""));
         trio.settle();
     }
     assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(600))));
@@ -475,10 +447,10 @@ fn etcd_20271_a_snapshot_may_arrive_during_a_defragmentation() {
         });
         let leader = trio.leader();
         let behind = others(leader)[0];
-        trio.call(leader, put("early"));
+        trio.call(leader, put("early", ""));
         trio.paused.insert(behind);
         for n in 0..40 {
-            trio.call(leader, put(&format!("k{n}")));
+            trio.call(leader, put(&format!("k{n}"), ""));
         }
         trio.paused.remove(&behind);
         // The seed decides how far the defragmentation is when the snapshot arrives. Then it pauses for a while.
@@ -497,7 +469,7 @@ fn etcd_20271_a_snapshot_may_arrive_during_a_defragmentation() {
             index(behind) == index(leader) && done(trio)
         });
         assert!(trio.logged(behind, "applied snapshot") > 0, "seed {seed}");
-        trio.call(behind, put("after"));
+        trio.call(behind, put("after", ""));
         trio.pass(ELECTION);
         let views = [leader, behind].map(|at| trio.members[at].member.views.load());
         assert_eq!(views[0].revision, views[1].revision, "seed {seed}");
@@ -509,15 +481,6 @@ fn etcd_20271_a_snapshot_may_arrive_during_a_defragmentation() {
         assert!(db.check().is_empty(), "seed {seed}");
     }
     assert!(met > 10, "defragmentations were over before: {met}");
-}
-
-fn hash(view: &mvcc::View) -> u32 {
-    let mut hash = view.hash_kv(Revision::ZERO).unwrap();
-    loop {
-        if let Some(hash) = hash.step(100, mvcc::Wait::Block).unwrap() {
-            return hash.hash;
-        }
-    }
 }
 
 /// A proposal that its leader lost would delay the start of the member until the proposal times out.

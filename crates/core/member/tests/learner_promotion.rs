@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use api::error::{self, Status};
-use api::etcdserverpb::{InternalRaftRequest, PutRequest};
 use api::raftpb::{ConfChange, ConfChangeType};
 use bytes::Bytes;
 use disk::mem::MemDisk;
@@ -15,6 +14,7 @@ use state_machine::{ChangeContext, Member};
 use types::{LogIndex, MemberId};
 
 use crate::driver::Driver;
+use crate::driver::requests::put;
 
 const LEARNER: MemberId = MemberId(0x77);
 
@@ -37,14 +37,7 @@ impl Leader {
         let added = leader.change(ConfChangeType::ConfChangeAddLearnerNode, false);
         assert!(leader.answer(added).unwrap().is_ok());
         while leader.last_index() < LogIndex(entries) {
-            let put = InternalRaftRequest {
-                put: Some(PutRequest {
-                    key: "k".into(),
-                    ..PutRequest::default()
-                }),
-                ..InternalRaftRequest::default()
-            };
-            leader.driver.call(put).unwrap().unwrap();
+            leader.driver.call(put("k", "")).unwrap().unwrap();
         }
         assert_eq!(leader.last_index(), LogIndex(entries));
         leader

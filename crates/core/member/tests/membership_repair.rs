@@ -1,22 +1,21 @@
 //! Data files whose members differ from the raft configuration, as releases of 3.5 have left them. The tests use
 //! directories that etcd has created.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::etcdserverpb::{InternalRaftRequest, PutRequest};
 use api::version::ReleaseLine;
 use bbolt::{Batch, Db};
-use disk::mem::MemDisk;
-use disk::{Disk, Open};
+use disk::Disk;
 use gocompat::log::LogLine;
-use member::{Config, ToPeer};
+use member::ToPeer;
 use mvcc::schema;
 use types::MemberId;
 
-use crate::driver::Driver;
+use crate::driver::requests::put;
 use crate::driver::trio::Trio;
+use crate::driver::{Driver, config_of, load_golden};
 
 const A: MemberId = MemberId(0x60f9_8d3b_71ac_64f3);
 const B: MemberId = MemberId(0x06cd_56ff_80cd_4b00);
@@ -25,31 +24,10 @@ const ZOMBIE: MemberId = MemberId(0xdead);
 
 const DB: &str = "/data/member/snap/db";
 
-fn config(line: ReleaseLine) -> Config {
-    Config {
-        data_dir: PathBuf::from("/data"),
-        line,
-        ..Config::default()
-    }
-}
-
 /// Copies a golden directory, and replaces the rows of these members in its data file. Each row is an ID, and whether
 /// it is a learner.
 fn load(name: &str, rows: &[(MemberId, bool)]) -> Arc<dyn Disk> {
-    let disk = MemDisk::new();
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/golden")
-        .join(name);
-    for part in ["snap", "wal"] {
-        let to = Path::new("/data/member").join(part);
-        disk.create_dir_all(&to).unwrap();
-        for entry in std::fs::read_dir(golden.join(part)).unwrap() {
-            let entry = entry.unwrap();
-            let file = disk.open(&to.join(entry.file_name()), Open::CreateNew).unwrap();
-            file.write_at(&std::fs::read(entry.path()).unwrap(), 0).unwrap();
-        }
-    }
-    let disk = disk.shared();
+    let disk = load_golden(name).shared();
     write_members(&disk, Path::new(DB), rows);
     disk
 }
@@ -142,7 +120,7 @@ fn etcd_19557_a_promoted_learner_is_a_voter_even_if_the_data_file_says_otherwise
         for (name, others) in [("3.5-promoted-a", [B, C]), ("3.5-promoted-b", [A, C])] {
             let disk = load(name, &[(B, true), (C, true)]);
             assert_eq!(stored(&disk), [vec![A], sorted([B, C]), vec![]]);
-            let mut driver = Driver::open(&disk, &config(line), 1).unwrap();
+            let mut driver = Driver::open(&disk, &config_of(line), 1).unwrap();
             assert_eq!(served(&driver), [sorted([A, B, C]), vec![]], "{name} as {line:?}");
             assert_eq!(logged_members(&driver, PROMOTED).len(), 2);
             // The member does not lead alone, and does not wait for another leader forever.
@@ -150,7 +128,7 @@ fn etcd_19557_a_promoted_learner_is_a_voter_even_if_the_data_file_says_otherwise
             assert_eq!(driver.member.shared.raft_status.leader(), MemberId::NONE);
             driver.stop();
             assert_eq!(stored(&disk), [sorted([A, B, C]), vec![], vec![]]);
-            let driver = Driver::open(&disk, &config(line), 2).unwrap();
+            let driver = Driver::open(&disk, &config_of(line), 2).unwrap();
             assert!(logged_members(&driver, PROMOTED).is_empty());
         }
     }
@@ -163,7 +141,7 @@ fn promotions_are_found_without_a_snapshot() {
     let ids = stored(&load("3.7-three", &[]))[0].clone();
     let others: Vec<MemberId> = ids.iter().copied().filter(|id| *id != FIRST).collect();
     let disk = load("3.7-three", &[(others[0], true), (others[1], true)]);
-    let mut driver = Driver::open(&disk, &config(ReleaseLine::V3_7), 1).unwrap();
+    let mut driver = Driver::open(&disk, &config_of(ReleaseLine::V3_7), 1).unwrap();
     assert_eq!(served(&driver), [ids.clone(), vec![]]);
     assert_eq!(asked_for_votes(&mut driver), others);
     driver.stop();
@@ -176,7 +154,7 @@ fn learners_without_a_promotion_stay_learners() {
     // leave it.
     for forgotten in [false, true] {
         let disk = load("3.5-learner", &[(B, forgotten)]);
-        let mut driver = Driver::open(&disk, &config(ReleaseLine::V3_5), 1).unwrap();
+        let mut driver = Driver::open(&disk, &config_of(ReleaseLine::V3_5), 1).unwrap();
         assert_eq!(served(&driver), [sorted([A, B]), vec![C]]);
         let expected = match forgotten {
             true => vec![format!("{B:x}")],
@@ -194,7 +172,7 @@ fn learners_without_a_promotion_stay_learners() {
 #[test]
 fn members_missing_in_the_raft_configuration_are_removed() {
     let disk = load("3.5-promoted-a", &[(ZOMBIE, false)]);
-    let mut driver = Driver::open(&disk, &config(ReleaseLine::V3_5), 1).unwrap();
+    let mut driver = Driver::open(&disk, &config_of(ReleaseLine::V3_5), 1).unwrap();
     assert_eq!(served(&driver), [sorted([A, B, C]), vec![]]);
     assert_eq!(logged_members(&driver, REMOVED), [format!("{ZOMBIE:x}")]);
     assert_eq!(asked_for_votes(&mut driver), sorted([B, C]));
@@ -212,7 +190,7 @@ fn the_members_in_a_received_data_file_are_repaired() {
     let leader = trio.leader();
     let far = (leader + 1) % 3;
     trio.cut.extend((0..3).flat_map(|at| [(at, far), (far, at)]));
-    (0..60).for_each(|_| trio.call(leader, put("key")));
+    (0..60).for_each(|_| trio.call(leader, put("key", "")));
     trio.members[far].apply_is_frozen = true;
     trio.cut.clear();
     let snap = trio.configs[far].snap_dir();
@@ -237,21 +215,11 @@ fn the_members_in_a_received_data_file_are_repaired() {
     assert_eq!(served(&trio.members[far]), served(&trio.members[leader]));
     assert_eq!(logged_members(&trio.members[far], PROMOTED).len(), 2);
     assert_eq!(logged_members(&trio.members[far], REMOVED).len(), 1);
-    trio.call(far, put("after"));
+    trio.call(far, put("after", ""));
     trio.pass(Duration::from_secs(2));
     let ids = sorted([trio.id(0), trio.id(1), trio.id(2)]);
     let (disk, db) = (trio.disks[far].shared(), trio.configs[far].db_path());
     drop(trio);
     assert_eq!(db, Path::new(DB));
     assert_eq!(stored(&disk), [ids, vec![], vec![ZOMBIE]]);
-}
-
-fn put(key: &str) -> InternalRaftRequest {
-    InternalRaftRequest {
-        put: Some(PutRequest {
-            key: key.to_owned().into(),
-            ..PutRequest::default()
-        }),
-        ..InternalRaftRequest::default()
-    }
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use api::etcdserverpb::{CompactionRequest, InternalRaftRequest, PutRequest};
 use disk::mem::MemDisk;
 use member::{AutoCompaction, Config};
 use types::Revision;
 
 use crate::driver::Driver;
+use crate::driver::requests::{compaction, put};
 use crate::driver::trio::Trio;
 
 /// A member with a quota of 2 MiB.
@@ -24,21 +24,9 @@ fn start(auto_compaction: AutoCompaction, auto_compaction_guard: bool) -> Driver
     driver
 }
 
-fn put(key: &'static str, value_bytes: usize) -> InternalRaftRequest {
-    let put = Some(PutRequest {
-        key: key.into(),
-        value: vec![0; value_bytes].into(),
-        ..PutRequest::default()
-    });
-    InternalRaftRequest {
-        put,
-        ..InternalRaftRequest::default()
-    }
-}
-
 /// Puts a key, and lets a minute pass. Returns whether the put succeeded.
 fn minute(driver: &mut Driver, key: &'static str, value_bytes: usize) -> bool {
-    let result = driver.call(put(key, value_bytes));
+    let result = driver.call(put(key, vec![0; value_bytes]));
     for _ in 0..60 {
         driver.now = driver.now + Duration::from_secs(1);
         driver.settle();
@@ -116,24 +104,14 @@ fn three_full_members_accept_writes_within_30_seconds_of_a_compaction() {
     let mut trio = Trio::start(|config| config.quota_backend_bytes = 1 << 20);
     let alarms = |trio: &Trio| trio.members[0].member.shared.cluster_info().alarms.len();
     for _ in 0..30 {
-        trio.members[0].propose(put("a", 60_000));
+        trio.members[0].propose(put("a", vec![0; 60_000]));
         trio.pass(Duration::from_millis(200));
     }
     trio.pass(Duration::from_secs(30));
     assert_eq!(alarms(&trio), 3);
     let revision = trio.members[0].member.views.load().revision;
-    let compaction = Some(CompactionRequest {
-        revision: revision.0,
-        physical: false,
-    });
-    trio.call(
-        1,
-        InternalRaftRequest {
-            compaction,
-            ..InternalRaftRequest::default()
-        },
-    );
+    trio.call(1, compaction(revision.0, false));
     trio.pass(Duration::from_secs(29));
-    (0..3).for_each(|at| trio.call(at, put("b", 60_000)));
+    (0..3).for_each(|at| trio.call(at, put("b", vec![0; 60_000])));
     assert_eq!(alarms(&trio), 0);
 }

@@ -1,49 +1,18 @@
 //! A cluster of one member: it elects itself, writes, replies, stops and starts again.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::etcdserverpb::alarm_request::AlarmAction;
-use api::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, InternalRaftRequest, LeaseGrantRequest, PutRequest,
-    PutResponse,
-};
+use api::etcdserverpb::{AlarmRequest, AlarmType, InternalRaftRequest, PutResponse};
 use disk::Disk;
 use disk::mem::MemDisk;
 use member::Config;
 use prost::Message;
 use types::MemberId;
 
-use crate::driver::Driver;
-
-fn config() -> Config {
-    Config {
-        data_dir: PathBuf::from("/data"),
-        ..Config::default()
-    }
-}
-
-fn put(key: &str, value: &str) -> InternalRaftRequest {
-    InternalRaftRequest {
-        put: Some(PutRequest {
-            key: key.to_owned().into(),
-            value: value.to_owned().into(),
-            ..PutRequest::default()
-        }),
-        ..InternalRaftRequest::default()
-    }
-}
-
-fn compaction(revision: i64) -> InternalRaftRequest {
-    InternalRaftRequest {
-        compaction: Some(CompactionRequest {
-            revision,
-            ..CompactionRequest::default()
-        }),
-        ..InternalRaftRequest::default()
-    }
-}
+use crate::driver::requests::{compaction, grant, put};
+use crate::driver::{Driver, config};
 
 /// Otherwise, the apply stage would wake up again and again without doing anything.
 #[test]
@@ -52,13 +21,13 @@ fn a_member_sleeps_while_a_compaction_waits_for_a_scan() {
     let mut driver = Driver::open(&disk, &config(), 1).unwrap();
     assert!(driver.until_ready());
     for n in 0..10 {
-        driver.call(put("a", &n.to_string())).unwrap().unwrap();
+        driver.call(put("a", n.to_string())).unwrap().unwrap();
     }
     driver.advance(Duration::from_secs(1));
     driver.jobs_are_frozen = true;
-    driver.call(compaction(5)).unwrap().unwrap();
+    driver.call(compaction(5, false)).unwrap().unwrap();
     driver.advance(Duration::from_secs(1));
-    driver.call(compaction(8)).unwrap().unwrap();
+    driver.call(compaction(8, false)).unwrap().unwrap();
     driver.advance(Duration::from_secs(1));
     driver.jobs_are_frozen = false;
     let ended = |driver: &mut Driver| {
@@ -218,7 +187,7 @@ fn check_life(disk: &Arc<dyn Disk>, config: &Config) {
         assert_eq!(values(&driver, "a"), ["1"]);
         assert!(driver.until_ready());
         let expected = 4 + round;
-        assert_eq!(revision(driver.call(put("c", &round.to_string()))), expected);
+        assert_eq!(revision(driver.call(put("c", round.to_string()))), expected);
         assert_eq!(values(&driver, "c"), [round.to_string()]);
         driver.stop();
     }
@@ -230,7 +199,7 @@ fn acknowledged_writes_survive_a_kill() {
     let mut driver = Driver::open(&disk.shared(), &config(), 1).expect("a new member");
     driver.until_ready();
     for n in 0..50 {
-        assert_eq!(revision(driver.call(put("a", &n.to_string()))), 2 + n);
+        assert_eq!(revision(driver.call(put("a", n.to_string()))), 2 + n);
     }
     drop(driver);
     let after = disk.crash(7, disk::mem::CrashMode::LoseUnsynced);
@@ -249,11 +218,7 @@ fn each_process_has_its_own_ids_above_existing_leases_after_the_clock_was_set_ba
     assert!(driver.until_ready());
     let of_lease = |id: u64| (id & i64::MAX as u64) as i64;
     let id = of_lease(driver.next_id() + (1 << 40));
-    let grant = InternalRaftRequest {
-        lease_grant: Some(LeaseGrantRequest { id, ttl: 1000 }),
-        ..InternalRaftRequest::default()
-    };
-    driver.call(grant).unwrap().unwrap();
+    driver.call(grant(id, 1000)).unwrap().unwrap();
     driver.advance(Duration::from_secs(1));
     drop(driver);
     let [first, second] =
@@ -271,25 +236,17 @@ fn compactions_lease_expiry_and_snapshots_need_no_client() {
     };
     let mut driver = Driver::open(&disk.shared(), &config, 1).expect("a new member");
     driver.until_ready();
-    let grant = InternalRaftRequest {
-        lease_grant: Some(LeaseGrantRequest { id: 7, ttl: 3 }),
-        ..InternalRaftRequest::default()
-    };
-    driver.call(grant).expect("an answer").expect("granted");
+    driver.call(grant(7, 3)).expect("an answer").expect("granted");
     let mut with_lease = put("leased", "x");
     with_lease.put.as_mut().expect("a put").lease = 7;
     revision(driver.call(with_lease));
     for n in 0..100 {
-        revision(driver.call(put("a", &n.to_string())));
+        revision(driver.call(put("a", n.to_string())));
     }
-    let compact = InternalRaftRequest {
-        compaction: Some(CompactionRequest {
-            revision: 50,
-            physical: true,
-        }),
-        ..InternalRaftRequest::default()
-    };
-    driver.call(compact).expect("an answer").expect("compacted");
+    driver
+        .call(compaction(50, true))
+        .expect("an answer")
+        .expect("compacted");
     assert!(
         driver
             .log_texts()
@@ -322,7 +279,7 @@ fn one_spare_segment_is_created_at_a_time() {
         driver.until_ready();
         for n in 0..20 {
             driver
-                .call(put("a", &"x".repeat(100 * n)))
+                .call(put("a", "x".repeat(100 * n)))
                 .expect("an answer")
                 .expect("a good one");
         }

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use api::etcdserverpb::{CompactionRequest, InternalRaftRequest, PutRequest};
 use api::raftpb::{ConfChange, ConfChangeType};
 use disk::Disk;
 use disk::mem::{CrashMode, MemDisk};
@@ -11,21 +10,11 @@ use member::frontend::{ApplyRequest, RaftRequest};
 use member::{Config, Router, ToPeer, ToRaft};
 use types::{LogIndex, MemberId, Revision};
 
-use crate::driver::Driver;
-use crate::driver::trio::Trio;
+use crate::driver::requests::{compaction, put_sized};
+use crate::driver::trio::{Trio, others};
+use crate::driver::{Driver, hash};
 
 const SECOND: Duration = Duration::from_secs(1);
-
-fn put(key: &str, bytes: usize) -> InternalRaftRequest {
-    InternalRaftRequest {
-        put: Some(PutRequest {
-            key: key.to_owned().into(),
-            value: vec![b'x'; bytes].into(),
-            ..PutRequest::default()
-        }),
-        ..InternalRaftRequest::default()
-    }
-}
 
 /// Keeps so few entries in memory that a follower which misses some receives a snapshot.
 fn short_logs(config: &mut Config) {
@@ -33,12 +22,8 @@ fn short_logs(config: &mut Config) {
     config.snapshot_catchup_entries = 2;
 }
 
-fn others(at: usize) -> [usize; 2] {
-    [(at + 1) % 3, (at + 2) % 3]
-}
-
 fn write(trio: &mut Trio, at: usize) {
-    (0..40).for_each(|n| trio.call(at, put(&format!("k{n}"), 10)));
+    (0..40).for_each(|n| trio.call(at, put_sized(&format!("k{n}"), 10)));
 }
 
 fn transfer(trio: &mut Trio, from: usize, to: usize) {
@@ -78,15 +63,6 @@ fn set_index(disk: &MemDisk, path: &Path, index: LogIndex) {
     db.commit(&batch).unwrap();
 }
 
-fn hash(view: &mvcc::View) -> u32 {
-    let mut hash = view.hash_kv(Revision::ZERO).unwrap();
-    loop {
-        if let Some(hash) = hash.step(100, mvcc::Wait::Block).unwrap() {
-            return hash.hash;
-        }
-    }
-}
-
 /// The installation of the first snapshot takes long. In the meantime, the leader changes, and the new one has dropped
 /// the entries after that snapshot.
 #[test]
@@ -115,7 +91,7 @@ fn a_newer_snapshot_may_arrive_during_an_installation() {
         let applied = |at: usize| trio.members[at].member.shared.applied();
         applied(behind) == applied(second)
     });
-    trio.call(behind, put("after", 10));
+    trio.call(behind, put_sized("after", 10));
     trio.pass(SECOND);
     let views = [second, behind].map(|at| trio.members[at].member.views.load());
     assert_eq!(views[0].revision, views[1].revision);
@@ -139,17 +115,7 @@ fn a_member_sleeps_while_a_compaction_waits_for_an_installation() {
     let leader = trio.leader();
     let [behind, _] = others(leader);
     write(&mut trio, leader);
-    let compaction = CompactionRequest {
-        revision: 30,
-        ..CompactionRequest::default()
-    };
-    trio.call(
-        leader,
-        InternalRaftRequest {
-            compaction: Some(compaction),
-            ..InternalRaftRequest::default()
-        },
-    );
+    trio.call(leader, compaction(30, false));
     trio.pass(SECOND / 2);
     trio.paused.insert(behind);
     write(&mut trio, leader);
@@ -266,7 +232,7 @@ fn check_waits(begin: fn(&mut Trio, usize, usize), end: fn(&mut Trio, usize)) {
             applied(behind) == applied(leader)
         });
         assert_eq!(trio.logged(behind, "applied snapshot"), 1, "seed {seed}");
-        trio.call(behind, put("after", 10));
+        trio.call(behind, put_sized("after", 10));
         trio.pass(SECOND);
         let views = [leader, behind].map(|at| trio.members[at].member.views.load());
         assert_eq!(hash(&views[0]), hash(&views[1]), "seed {seed}");
@@ -281,7 +247,7 @@ fn check_waits(begin: fn(&mut Trio, usize, usize), end: fn(&mut Trio, usize)) {
 fn an_installation_waits_for_the_commit_in_flight() {
     let begin = |trio: &mut Trio, leader: usize, behind: usize| {
         trio.members[behind].file_is_frozen = true;
-        trio.call(leader, put("last", 10));
+        trio.call(leader, put_sized("last", 10));
         trio.until("a commit is out", |trio| trio.members[behind].is_committing());
     };
     check_waits(begin, |trio, behind| trio.members[behind].file_is_frozen = false);
@@ -291,17 +257,7 @@ fn an_installation_waits_for_the_commit_in_flight() {
 fn an_installation_waits_for_a_compaction_scan() {
     let begin = |trio: &mut Trio, leader: usize, behind: usize| {
         trio.members[behind].jobs_are_frozen = true;
-        let compaction = CompactionRequest {
-            revision: 20,
-            physical: false,
-        };
-        trio.call(
-            leader,
-            InternalRaftRequest {
-                compaction: Some(compaction),
-                ..InternalRaftRequest::default()
-            },
-        );
+        trio.call(leader, compaction(20, false));
         trio.until("a step is out", |trio| trio.members[behind].jobs() > 0);
     };
     check_waits(begin, |trio, behind| {
@@ -319,7 +275,7 @@ fn no_commit_happens_between_a_defragmentation_and_an_installation() {
         trio.members[behind].jobs_are_frozen = true;
         trio.members[behind].ask(|id| ApplyRequest::Defragment { id });
         trio.until("the copy is begun", |trio| trio.members[behind].jobs() > 0);
-        trio.call(leader, put("last", 10));
+        trio.call(leader, put_sized("last", 10));
     };
     check_waits(begin, |trio, behind| {
         let driver = &mut trio.members[behind];
@@ -411,7 +367,7 @@ fn an_installed_snapshot_ends_the_lack_of_space_for_the_data_file() {
     disk.set_space(Some(disk.used_bytes() + 40_000));
     let full = "no space for the data file; requests are refused until there is";
     trio.until("the disk is full", |trio| {
-        trio.call(leader, put("large", 500_000));
+        trio.call(leader, put_sized("large", 500_000));
         trio.pass(SECOND / 5);
         trio.logged(behind, full) == 1
     });
@@ -428,6 +384,6 @@ fn an_installed_snapshot_ends_the_lack_of_space_for_the_data_file() {
         trio.logged(behind, "applied snapshot") == 1
     });
     trio.settle();
-    trio.call(behind, put("after", 10));
+    trio.call(behind, put_sized("after", 10));
     assert_eq!(trio.logged(behind, "there is space for the data file again"), 1);
 }

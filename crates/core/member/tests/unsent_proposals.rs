@@ -3,22 +3,12 @@
 use std::time::Duration;
 
 use api::error;
-use api::etcdserverpb::{InternalRaftRequest, PutRequest};
 use member::frontend::RaftRequest;
 use member::{Router, ToRaft};
 use types::Revision;
 
+use crate::driver::requests::put;
 use crate::driver::trio::Trio;
-
-fn put() -> InternalRaftRequest {
-    InternalRaftRequest {
-        put: Some(PutRequest {
-            key: "k".into(),
-            ..PutRequest::default()
-        }),
-        ..InternalRaftRequest::default()
-    }
-}
 
 fn revision(trio: &Trio, at: usize) -> Revision {
     trio.members[at].member.views.load().revision
@@ -26,7 +16,7 @@ fn revision(trio: &Trio, at: usize) -> Revision {
 
 /// Proposes a write through a follower, and returns its result.
 fn write(trio: &mut Trio, at: usize) -> Result<(), error::Status> {
-    let id = trio.members[at].propose(put());
+    let id = trio.members[at].propose(put("k", ""));
     trio.until("an answer", |trio| trio.members[at].answers.contains_key(&id));
     trio.members[at].answers.remove(&id).unwrap().map(drop)
 }
@@ -53,7 +43,7 @@ fn a_write_whose_call_has_ended_does_not_go_to_the_next_leader() {
     let follower = (dead + 1) % 3;
     let before = revision(&trio, follower);
     trio.paused.insert(dead);
-    let id = trio.members[follower].propose(put());
+    let id = trio.members[follower].propose(put("k", ""));
     trio.pass(Duration::from_millis(300));
     let withdraw = ToRaft::Requests(vec![RaftRequest::Withdraw { id }]);
     trio.members[follower].queues.to_raft(withdraw);

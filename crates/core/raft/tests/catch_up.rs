@@ -5,7 +5,7 @@ use bytes::Bytes;
 use raft::{CatchUpRead, ConfState, Config, Entry, Message, MessageKind, Raft, Restored};
 use types::{LogIndex, MemberId, Term};
 
-use crate::harness::{incoming, member_ids};
+use crate::harness::{incoming, voters};
 
 /// A leader that is the lone voter, with learner 2 and all entries that it ever wrote.
 struct Leader {
@@ -214,10 +214,7 @@ fn outdated_catch_up_reads_are_ignored() {
 #[test]
 fn a_new_leader_waits_briefly_for_an_entry_of_its_term_before_it_sends_a_snapshot() {
     let restored = Restored {
-        conf_state: ConfState {
-            voters: member_ids(&[1, 2]),
-            ..ConfState::default()
-        },
+        conf_state: voters(2),
         hard_state: raft::HardState {
             term: Term(1),
             vote: MemberId::NONE,

@@ -2,21 +2,19 @@
 
 use bytes::Bytes;
 use raft::{
-    ConfChange, ConfChangeKind, ConfState, Config, Entry, EntryKind, Fatal, HardState, Output, Raft,
-    ReadState, Restored, Role,
+    ConfChange, ConfChangeKind, Config, Entry, EntryKind, Fatal, HardState, Output, Raft, ReadState,
+    Restored, Role,
 };
 use types::{LogIndex, MemberId, Term};
 
+use crate::harness::voters;
+
 fn lone(hard_state: HardState, entries: Vec<Entry>, applied: u64) -> Raft {
-    let conf_state = ConfState {
-        voters: vec![MemberId(1)],
-        ..ConfState::default()
-    };
     Raft::new(
         Config::new(MemberId(1), 7),
         Restored {
             hard_state,
-            conf_state,
+            conf_state: voters(1),
             entries,
             applied: LogIndex(applied),
             ..Restored::default()
@@ -198,9 +196,7 @@ fn bootstrap_hands_out_the_first_membership_changes() {
 fn a_new_cluster_can_start_from_a_restored_state() {
     let change = Entry {
         kind: EntryKind::ConfChange,
-        term: Term(1),
-        index: LogIndex(1),
-        data: Bytes::new(),
+        ..entry(1, 1, "")
     };
     let mut raft = lone(state(1, 0, 1), vec![change], 1);
     raft.campaign();
@@ -270,13 +266,9 @@ fn compaction_keeps_entries_that_are_not_applied() {
 #[test]
 fn a_damaged_raft_log_is_rejected() {
     let refuse = |hard_state, entries: Vec<Entry>, applied, text: &str| {
-        let conf_state = ConfState {
-            voters: vec![MemberId(1)],
-            ..ConfState::default()
-        };
         let restored = Restored {
             hard_state,
-            conf_state,
+            conf_state: voters(1),
             entries,
             applied: LogIndex(applied),
             ..Restored::default()

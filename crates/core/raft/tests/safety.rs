@@ -14,7 +14,7 @@ use raft::{ConfChangeKind, ConfState, Config, Message, MessageKind, PeerState, R
 use types::{LogIndex, MemberId, Term};
 
 use crate::harness::history::History;
-use crate::harness::{self, App, Node, Restart, encode_change, show};
+use crate::harness::{self, App, Node, Restart, encode_change, show, voters};
 
 struct Cluster {
     rng: Rng,
@@ -47,10 +47,7 @@ impl Cluster {
     fn new(seed: u64) -> Cluster {
         let mut rng = Rng::with_seed(seed);
         let size = rng.u64(1..=5);
-        let members = ConfState {
-            voters: (1..=size).map(MemberId).collect(),
-            ..ConfState::default()
-        };
+        let members = voters(size);
         let mut cluster = Cluster {
             seed,
             step: 0,

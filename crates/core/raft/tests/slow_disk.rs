@@ -4,10 +4,10 @@
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raft::{ConfState, Config, Message, MessageKind, Role};
+use raft::{Config, Message, MessageKind, Role};
 use types::{LogIndex, MemberId, Term};
 
-use crate::harness::{Node, Restart, member_ids};
+use crate::harness::{Node, Restart, voters};
 
 /// Members 1 to n, all voters, with a network that loses no messages.
 struct Cluster {
@@ -19,10 +19,7 @@ struct Cluster {
 
 impl Cluster {
     fn new(size: u64) -> Cluster {
-        let members = ConfState {
-            voters: (1..=size).map(MemberId).collect(),
-            ..ConfState::default()
-        };
+        let members = voters(size);
         let start = |id| {
             let mut node = Node::founding(Config::new(MemberId(id), id), &members);
             node.start(Restart::FromApplication);
@@ -217,10 +214,7 @@ fn a_follower_with_a_frozen_disk_does_not_count() {
 /// is called.
 #[test]
 fn votes_count_as_soon_as_the_candidates_own_vote_is_durable() {
-    let members = ConfState {
-        voters: member_ids(&[1, 2, 3]),
-        ..ConfState::default()
-    };
+    let members = voters(3);
     let mut config = Config::new(MemberId(1), 1);
     config.pre_vote = false;
     let mut node = Node::founding(config, &members);

@@ -253,13 +253,7 @@ fn pages_of_the_largest_size_agree_with_the_model() {
 #[test]
 fn a_compacted_copy_has_the_same_content_in_fewer_pages() {
     let dir = tempfile::tempdir().unwrap();
-    let db = open(
-        &dir.path().join("db"),
-        Options {
-            sync: false,
-            ..Options::default()
-        },
-    );
+    let db = open_without_sync(dir.path());
     let mut random = fastrand::Rng::with_seed(1);
     let shape = Shape {
         page_size: 4096,
@@ -294,13 +288,7 @@ fn deletes_free_pages() {
     const ROWS: u64 = 20_000;
     for stride in [1, 997] {
         let dir = tempfile::tempdir().unwrap();
-        let db = open(
-            &dir.path().join("db"),
-            Options {
-                sync: false,
-                ..Options::default()
-            },
-        );
+        let db = open_without_sync(dir.path());
         let mut batch = Batch::new();
         batch.create_bucket(b"key");
         for n in 0..ROWS {
@@ -332,6 +320,14 @@ fn deletes_free_pages() {
     }
 }
 
+fn open_without_sync(dir: &std::path::Path) -> Db {
+    let options = Options {
+        sync: false,
+        ..Options::default()
+    };
+    open(&dir.join("db"), options)
+}
+
 /// A commit of one key. It reclaims the pages that the previous commit has freed.
 fn batch_of_one() -> Batch {
     let mut batch = Batch::new();
@@ -343,13 +339,7 @@ fn batch_of_one() -> Batch {
 #[test]
 fn one_long_snapshot_does_not_stop_the_reuse_of_pages() {
     let dir = tempfile::tempdir().unwrap();
-    let db = open(
-        &dir.path().join("db"),
-        Options {
-            sync: false,
-            ..Options::default()
-        },
-    );
+    let db = open_without_sync(dir.path());
     let mut batch = Batch::new();
     batch.create_bucket(b"key");
     for n in 0..500 {

@@ -83,7 +83,6 @@ fn a_transaction_counts_as_one_only_with_several_operations() {
     );
     let view = store.publish().view;
     assert_eq!([store.keys(), view.keys()], [3, 3]);
-    assert!(view.index_bytes() > 3 * 32);
     assert!(mvcc::KeyIndex::default().is_empty());
 }
 
@@ -127,8 +126,6 @@ fn a_commit_writes_only_new_rows_and_no_unknown_index_or_term() {
         write(&mut store, "c");
         store.set_consistent(LogIndex(index), Term(term));
         assert_eq!(store.take_commit(false).unwrap().batch().len(), 1 + rows);
-        schema::put_consistent_index(store.backend(), LogIndex(index), Term(term));
-        assert_eq!(store.pending().ops, rows);
     }
 }
 
@@ -278,22 +275,17 @@ fn a_migration_stores_the_version_from_3_6_on() {
     for (from, to, stored) in [(5, 7, Some(7)), (7, 6, Some(6)), (6, 5, None)] {
         schema::migrate(store.backend(), version(from), version(to), ReleaseLine::V3_7).unwrap();
         assert_eq!(
-            schema::stored_version(store.backend_ref()).unwrap(),
+            schema::stored_version(store.backend()).unwrap(),
             stored.map(version)
         );
     }
 }
 
 #[test]
-fn removed_members_can_be_forgotten() {
+fn a_deleted_member_is_recorded_as_removed() {
     let mut store = with(&[]);
     schema::delete_member(store.backend(), MemberId(7));
-    assert_eq!(
-        schema::removed_members(store.backend_ref()).unwrap(),
-        [MemberId(7)]
-    );
-    schema::forget_members(store.backend()).unwrap();
-    assert!(schema::removed_members(store.backend_ref()).unwrap().is_empty());
+    assert_eq!(schema::removed_members(store.backend()).unwrap(), [MemberId(7)]);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use disk::mem::{CrashMode, MemDisk};
 use disk::{Disk, Open};
-use types::{LogIndex, MemberId, Term};
+use types::{LogIndex, MemberId};
 use wal::{Error, SEGMENT_BYTES, SnapshotRecord, Wal};
 
 use crate::common::*;
@@ -179,13 +179,7 @@ fn a_commit_index_alone_and_the_unsafe_mode_cause_no_sync() {
 fn a_snapshot_file_with_other_content_is_replaced() {
     let (memory, _) = create();
     for data in ["old", "new"] {
-        let conf_state = snapshot_record(1, 1).conf_state.unwrap();
-        let snapshot = wal::snapfile::Snapshot {
-            term: Term(1),
-            index: LogIndex(1),
-            conf_state,
-            data: data.into(),
-        };
+        let snapshot = snapshot(1, 1, data);
         let path = wal::snapfile::write(&memory, dir(), &snapshot).unwrap();
         assert_eq!(wal::snapfile::read(&memory, &path).unwrap(), snapshot);
     }

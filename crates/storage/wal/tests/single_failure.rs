@@ -151,12 +151,12 @@ impl Run<'_> {
                 self.failures += usize::from(saved.cut_failed.is_some());
             }
             Op::LocalSnapshot(term, index) => {
-                snapfile::write(memory, snap_dir(), &file(*term, *index))?;
+                snapfile::write(memory, snap_dir(), &snapshot(*term, *index, "{}"))?;
                 wal.save_snapshot_record(&snapshot_record(*term, *index))?;
                 wal.release_to(LogIndex(*index));
             }
             Op::ReceivedSnapshot(term, index) => {
-                snapfile::write(memory, snap_dir(), &file(*term, *index))?;
+                snapfile::write(memory, snap_dir(), &snapshot(*term, *index, "{}"))?;
                 wal.save_snapshot_record(&snapshot_record(*term, *index))?;
                 wal.append(Some(&state(*term, 1, *index)), &[])?;
                 wal.sync()?;
@@ -179,15 +179,6 @@ impl Run<'_> {
             Op::Restart => {}
         }
         Ok(())
-    }
-}
-
-fn file(term: u64, index: u64) -> snapfile::Snapshot {
-    snapfile::Snapshot {
-        index: LogIndex(index),
-        term: Term(term),
-        conf_state: snapshot_record(term, index).conf_state.unwrap(),
-        data: "{}".into(),
     }
 }
 

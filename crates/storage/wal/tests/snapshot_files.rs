@@ -4,23 +4,14 @@ use std::path::{Path, PathBuf};
 
 use disk::Disk;
 use disk::mem::{CrashMode, MemDisk};
-use types::{LogIndex, Term};
+use types::LogIndex;
 use wal::Error;
-use wal::snapfile::{self, Snapshot};
+use wal::snapfile;
 
 use crate::common::*;
 
 fn dir() -> &'static Path {
     Path::new("/data")
-}
-
-fn snapshot(term: u64, index: u64, data: &'static str) -> Snapshot {
-    Snapshot {
-        index: LogIndex(index),
-        term: Term(term),
-        conf_state: snapshot_record(term, index).conf_state.unwrap(),
-        data: data.into(),
-    }
 }
 
 fn written(list: &[(u64, u64)]) -> MemDisk {

@@ -1,25 +1,69 @@
 //! Runs a member in one thread on any disk. A seed decides which stage has the next turn.
-#![allow(dead_code)]
 
+pub mod requests;
 pub mod trio;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::clock::Instant;
 use api::error::Status;
 use api::etcdserverpb::{InternalRaftRequest, RequestHeader};
+use api::version::ReleaseLine;
 use bytes::Bytes;
-use disk::Disk;
+use disk::mem::MemDisk;
+use disk::{Disk, Open};
 use gocompat::log::{Log, LogLine};
 use member::frontend::{ApplyRequest, FrontendEvent, LeaderRequest, Origin, RaftRequest};
 use member::{
     Config, Error, Fatal, Job, Member, RequestIds, Router, ToApply, ToBackend, ToFront, ToPeer, ToRaft, ToWal,
 };
 use prost::Message;
-use types::LeaseId;
+use types::{LeaseId, Revision};
+
+/// The default configuration, with the data directory `/data`.
+pub fn config() -> Config {
+    Config {
+        data_dir: PathBuf::from("/data"),
+        ..Config::default()
+    }
+}
+
+pub fn config_of(line: ReleaseLine) -> Config {
+    Config { line, ..config() }
+}
+
+/// Copies a golden directory to a disk in memory.
+pub fn load_golden(name: &str) -> MemDisk {
+    let disk = MemDisk::new();
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/golden")
+        .join(name);
+    for part in ["snap", "wal"] {
+        let to = Path::new("/data/member").join(part);
+        disk.create_dir_all(&to).unwrap();
+        for entry in std::fs::read_dir(golden.join(part)).unwrap() {
+            let entry = entry.unwrap();
+            let file = disk.open(&to.join(entry.file_name()), Open::CreateNew).unwrap();
+            file.write_at(&std::fs::read(entry.path()).unwrap(), 0).unwrap();
+        }
+    }
+    disk.settle();
+    disk
+}
+
+/// The hash of all keys in a view, for comparing members.
+pub fn hash(view: &mvcc::View) -> u32 {
+    let mut hash = view.hash_kv(Revision::ZERO).unwrap();
+    loop {
+        if let Some(hash) = hash.step(100, mvcc::Wait::Block).unwrap() {
+            return hash.hash;
+        }
+    }
+}
 
 /// The queues between the stages.
 #[derive(Default)]

@@ -284,3 +284,8 @@ impl Trio {
         })?
     }
 }
+
+/// The positions of the other two members.
+pub fn others(at: usize) -> [usize; 2] {
+    [(at + 1) % 3, (at + 2) % 3]
+}

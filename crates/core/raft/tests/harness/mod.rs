@@ -1,6 +1,5 @@
 //! The environment of the core in tests: a disk that is slow and loses data that was not synced, an application that
 //! applies late, and a process that can crash. Nothing happens on its own: each test decides what happens next.
-#![allow(dead_code, clippy::unwrap_used)]
 
 pub mod history;
 pub mod show;
@@ -390,6 +389,14 @@ impl Node {
 
 pub fn member_ids(ids: &[u64]) -> Vec<MemberId> {
     ids.iter().copied().map(MemberId).collect()
+}
+
+/// A configuration in which members 1 to `count` are voters.
+pub fn voters(count: u64) -> ConfState {
+    ConfState {
+        voters: (1..=count).map(MemberId).collect(),
+        ..ConfState::default()
+    }
 }
 
 /// A message from member 2 to member 1.

@@ -1,7 +1,5 @@
 //! A machine on a disk in memory, for tests that apply entries one by one.
 
-#![allow(dead_code)]
-
 use std::path::Path;
 use std::sync::Arc;
 

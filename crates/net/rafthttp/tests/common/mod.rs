@@ -1,7 +1,5 @@
 //! A member that records the callbacks of its transport.
 
-#![allow(dead_code)] // Each test file uses only a part of this.
-
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;

@@ -1,5 +1,4 @@
 //! Helpers for the tests of the data file.
-#![allow(dead_code, clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -100,7 +100,7 @@ impl Run {
     /// Applies one entry with random puts, deletions and ranges.
     fn write(&mut self) {
         let mut txn = self.store.begin();
-        let main = txn.begin_revision() + 1;
+        let main = txn.revision() + 1;
         assert_eq!(main, self.model.revision + 1);
         let mut touched: Vec<Vec<u8>> = Vec::new();
         let mut sub = 0;

@@ -1,5 +1,4 @@
 //! Helpers for the tests of the WAL.
-#![allow(dead_code)] // No test file uses all of them.
 
 pub mod checked_wal;
 
@@ -10,6 +9,7 @@ use bytes::Bytes;
 use disk::mem::MemDisk;
 use disk::{Disk, Open};
 use types::{LogIndex, MemberId, Term};
+use wal::snapfile::Snapshot;
 use wal::{ConfState, Entry, EntryKind, Error, HardState, Recovered, SnapshotRecord, Wal};
 
 pub const DIR: &str = "/data/wal";
@@ -64,6 +64,15 @@ pub fn snapshot_record(term: u64, index: u64) -> SnapshotRecord {
             auto_leave: Some(false),
             ..ConfState::default()
         }),
+    }
+}
+
+pub fn snapshot(term: u64, index: u64, data: &'static str) -> Snapshot {
+    Snapshot {
+        index: LogIndex(index),
+        term: Term(term),
+        conf_state: snapshot_record(term, index).conf_state.unwrap(),
+        data: data.into(),
     }
 }
 
@@ -132,7 +141,7 @@ pub fn describe_snapshot_records(records: &[SnapshotRecord]) -> String {
 }
 
 /// Describes a snapshot file as `tests/go` does.
-pub fn describe_snapshot(snapshot: &wal::snapfile::Snapshot) -> String {
+pub fn describe_snapshot(snapshot: &Snapshot) -> String {
     let voters = list(&snapshot.conf_state.voters);
     let (len, crc) = (snapshot.data.len(), crc32c::crc32c(&snapshot.data));
     let (term, index) = (snapshot.term, snapshot.index);

@@ -380,6 +380,13 @@ fn everything(create: WatchCreateRequest) -> WatchCreateRequest {
     }
 }
 
+fn everything_from(start_revision: i64) -> WatchCreateRequest {
+    everything(WatchCreateRequest {
+        start_revision,
+        ..Default::default()
+    })
+}
+
 #[test]
 fn a_progress_notification_is_sent_if_there_were_no_events() {
     let mut rig = Rig::new();
@@ -537,16 +544,10 @@ fn watchers_far_behind_do_not_starve_the_others() {
         rig.put(&format!("k{}", i % 7), &"v".repeat(500));
     }
     rig.open(1, Method::Watch);
-    let from = |revision| {
-        everything(WatchCreateRequest {
-            start_revision: revision,
-            ..Default::default()
-        })
-    };
     rig.open(2, Method::Watch);
     let create = |revision| -> Bytes {
         let create = WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(from(revision))),
+            request_union: Some(RequestUnion::CreateRequest(everything_from(revision))),
         };
         create.encode_to_vec().into()
     };
@@ -576,20 +577,8 @@ fn watchers_survive_an_installed_snapshot() {
     let mut rig = Rig::new();
     rig.open(1, Method::Watch);
     rig.watch(1, everything(WatchCreateRequest::default()));
-    rig.watch(
-        1,
-        everything(WatchCreateRequest {
-            start_revision: 6,
-            ..Default::default()
-        }),
-    );
-    rig.watch(
-        1,
-        everything(WatchCreateRequest {
-            start_revision: 9,
-            ..Default::default()
-        }),
-    );
+    rig.watch(1, everything_from(6));
+    rig.watch(1, everything_from(9));
     rig.put("k", "2");
     assert_eq!(rig.responses(1).len(), 4);
     // Revisions 3 to 6 have no events, as after an installed snapshot.
@@ -625,11 +614,7 @@ fn etcd_19179_a_watch_from_the_compacted_revision_sees_its_deletion() {
     rig.put("other", "4");
     rig.compact(3);
     rig.open(1, Method::Watch);
-    let create = WatchCreateRequest {
-        start_revision: 3,
-        ..Default::default()
-    };
-    rig.watch(1, everything(create));
+    rig.watch(1, everything_from(3));
     let events: Vec<(i32, i64)> = rig
         .responses(1)
         .iter()
@@ -717,13 +702,7 @@ fn closing_a_stream_removes_its_watchers() {
     rig.put("k", "v");
     rig.open(1, Method::Watch);
     for start in [0, 1, 100] {
-        rig.watch(
-            1,
-            everything(WatchCreateRequest {
-                start_revision: start,
-                ..Default::default()
-            }),
-        );
+        rig.watch(1, everything_from(start));
     }
     assert!(rig.shared.wants_views(0));
     rig.front.stream_close(Token(1));

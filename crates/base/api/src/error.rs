@@ -4,6 +4,8 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use crate::method::Shape;
+
 /// A gRPC status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
@@ -334,6 +336,20 @@ pub const CANCELED: Status = Status::new(Code::Canceled, "etcdserver: request ca
 /// `etcdserver: context deadline exceeded`
 pub const DEADLINE_EXCEEDED: Status =
     Status::new(Code::DeadlineExceeded, "etcdserver: context deadline exceeded");
+
+/// The error for a request that cannot be decoded, with the texts of grpc-go and Go's protobuf library. `error` is the
+/// text of our own decoder.
+pub fn undecodable(shape: Shape, error: &str) -> Status {
+    let what = match shape {
+        Shape::Unary => "grpc: error unmarshalling request",
+        Shape::ServerStream | Shape::Duplex => "grpc: failed to unmarshal the received message",
+    };
+    let reason = match error.contains("UTF-8") {
+        true => "string field contains invalid UTF-8",
+        false => "proto: cannot parse invalid wire-format data",
+    };
+    Status::with(Code::Internal, format!("{what}: {reason}"))
+}
 
 /// All errors that clients know.
 pub const TABLE: &[Status] = &[

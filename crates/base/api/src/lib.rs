@@ -6,6 +6,7 @@
 pub mod auth;
 pub mod clock;
 pub mod error;
+pub mod keys;
 pub mod method;
 pub mod url;
 pub mod version;

@@ -21,6 +21,12 @@ pub fn parse_duration(text: &str) -> Option<i64> {
     i64::try_from(if text.starts_with('-') { -nanos } else { nanos }).ok()
 }
 
+/// Parses the value of a command-line flag with [`parse_duration`]. A negative duration becomes zero.
+pub fn parse_duration_flag(text: &str) -> Result<Duration, &'static str> {
+    let nanos = parse_duration(text).ok_or("a duration needs a unit, as in 500ms, 5s or 1m30s")?;
+    Ok(Duration::from_nanos(nanos.try_into().unwrap_or(0)))
+}
+
 fn is_numeric(c: char) -> bool {
     c.is_ascii_digit() || c == '.'
 }

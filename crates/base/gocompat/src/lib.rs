@@ -7,5 +7,5 @@ pub mod log;
 mod text;
 pub mod zap;
 
-pub use duration::{duration, parse_duration};
-pub use text::{human_bytes, of_system, parse_bool, quote, quote_all};
+pub use duration::{duration, parse_duration, parse_duration_flag};
+pub use text::{hex, human_bytes, of_system, parse_bool, quote, quote_all};

@@ -29,6 +29,11 @@ pub fn quote_all(texts: &[String]) -> String {
     format!("[{}]", quoted.join(" "))
 }
 
+/// Bytes as lower-case hexadecimal digits, as `%x` writes them.
+pub fn hex(bytes: impl AsRef<[u8]>) -> String {
+    bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 /// Parses `true`, `false` and the other spellings of `strconv.ParseBool`.
 pub fn parse_bool(text: &str) -> Option<bool> {
     match text {

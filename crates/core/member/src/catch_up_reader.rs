@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use disk::Disk;
+use mutex::lock;
 use raft::CatchUpRead;
 use types::{LogIndex, MemberId, Term};
 use wal::{Record, Records};
@@ -96,10 +97,6 @@ impl CatchUpReader {
             })));
         }));
     }
-}
-
-fn lock(positions: &Mutex<Positions>) -> MutexGuard<'_, Positions> {
-    positions.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns at least one of the wanted entries, and the position after the last one. `None` if the WAL does not have

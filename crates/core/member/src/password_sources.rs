@@ -3,7 +3,9 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
+
+use mutex::lock;
 
 /// After how many requests the counts of all sources are halved.
 const RECENT_MAX: u64 = 4096;
@@ -49,13 +51,9 @@ struct Sources {
 }
 
 impl PasswordSources {
-    fn lock(&self) -> MutexGuard<'_, Sources> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts a request, and returns the rank of its source.
     pub(crate) fn count(&self, source: &Source) -> Rank {
-        let mut sources = self.lock();
+        let mut sources = lock(&self.0);
         sources.requests += 1;
         if sources.requests.is_multiple_of(RECENT_MAX) {
             sources.ranks.retain(|_, rank| {
@@ -76,7 +74,7 @@ impl PasswordSources {
 
     /// A source has given the right password.
     pub(crate) fn succeeded(&self, source: &Source) {
-        if let Some(rank) = self.lock().ranks.get_mut(source) {
+        if let Some(rank) = lock(&self.0).ranks.get_mut(source) {
             rank.is_unknown = false;
         }
     }

@@ -1,6 +1,6 @@
 //! Connects to one of several endpoints, and sends calls to it.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use api::error::{
@@ -206,7 +206,7 @@ impl Client {
     }
 
     fn token(&self) -> MutexGuard<'_, Option<HeaderValue>> {
-        self.token.lock().unwrap_or_else(PoisonError::into_inner)
+        mutex::lock(&self.token)
     }
 
     /// Whether the server has refused a request only because its token is too old, or because users or roles changed
@@ -325,19 +325,6 @@ impl Client {
     }
 }
 
-/// The end of the range of all keys with a prefix. It is `\0`, which means no end, if no key is greater than the
-/// prefix.
-pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
-            return end;
-        }
-    }
-    vec![0]
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::io::AsyncWriteExt;
@@ -428,12 +415,5 @@ mod tests {
             let ended = tokio::time::timeout(Duration::from_secs(60), stream.next()).await;
             assert!(ended.expect("the connection sends a ping").is_err());
         });
-    }
-
-    #[test]
-    fn prefix_ends() {
-        assert_eq!(super::prefix_end(b"a"), b"b");
-        assert_eq!(super::prefix_end(b"a\xff"), b"b");
-        assert_eq!(super::prefix_end(b"\xff\xff"), b"\0");
     }
 }

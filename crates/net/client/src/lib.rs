@@ -15,9 +15,10 @@ mod security;
 pub mod srv;
 mod stream;
 
+pub use api::keys::prefix_end;
 pub use attempts::{connect_tcp, first_success};
 pub use config::{Config, Identity, Keepalive};
-pub use connect::{Client, REQUIRE_LEADER, prefix_end};
+pub use connect::{Client, REQUIRE_LEADER};
 pub use dial::{Io, RawConnection, open, set_socket_options};
 pub use dns::names_of;
 pub use error::Error;

@@ -2,10 +2,10 @@
 //! count. Issuer, signature and dates are ignored.
 
 use std::collections::HashSet;
-use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use gocompat::hex;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
@@ -71,13 +71,6 @@ impl RevokedSerials {
 fn without_zeros(raw: &[u8]) -> &[u8] {
     let zeros = raw.iter().take_while(|byte| **byte == 0).count();
     &raw[zeros..]
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! The configuration of one side of a connection. It is made again when its files have changed.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use rustls::crypto::CryptoProvider;
 
@@ -57,7 +57,7 @@ impl<C> Side<C> {
 
     /// The configuration with the current files. If these cannot be used, it is the last one that could.
     pub fn config(&self) -> Arc<C> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = mutex::lock(&self.current);
         let (files, config) = &mut *current;
         if files.reload(&self.provider, self.observer.as_deref())
             && let Ok(reloaded) = (self.make)(&self.info, &self.alpn, &self.provider, files)

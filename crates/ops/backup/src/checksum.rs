@@ -2,7 +2,8 @@
 
 use std::io::{self, BufReader, Read, Write};
 
-use aws_lc_rs::digest::{self, Context, Digest, SHA256};
+use aws_lc_rs::digest::{self, Context, SHA256};
+use gocompat::hex;
 
 pub(crate) const CHECKSUM_BYTES: u64 = 32;
 const COPY_BYTES: usize = 128 << 10;
@@ -50,10 +51,6 @@ impl<R: Read> Read for Hashing<'_, R> {
 
 pub(crate) fn sha256(bytes: &[u8]) -> String {
     hex(digest::digest(&SHA256, bytes))
-}
-
-fn hex(digest: Digest) -> String {
-    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 pub(crate) fn copy(from: &mut dyn Read, to: &mut dyn Write) -> io::Result<u64> {

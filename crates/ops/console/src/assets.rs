@@ -79,8 +79,7 @@ mod tests {
     #[test]
     fn the_libraries_match_their_checksums() {
         let lines = scripts().filter_map(|(path, text)| {
-            let sum = digest(&SHA256, text.as_bytes());
-            let hex: String = sum.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+            let hex = gocompat::hex(digest(&SHA256, text.as_bytes()));
             Some(format!("{hex}  {}\n", path.strip_prefix("vendor/")?))
         });
         assert_eq!(

@@ -1,12 +1,12 @@
 //! Finds keys and revisions in encoded requests and responses, without allocation. Never returns a value or a password.
 
+use api::keys::prefix_end;
 use api::method::Method;
 use prost::encoding::decode_varint;
 use serde::{Deserialize, Serialize};
 use types::Revision;
 
 use crate::client::cut;
-use crate::prefix;
 
 /// Stored keys are cut to this length.
 pub(crate) const KEY_BYTES_MAX: usize = 256;
@@ -35,7 +35,7 @@ impl KeyRange {
             [] => KeyRange::Key(key),
             [0] if key == [0] => KeyRange::Prefix(Vec::new()),
             [0] => KeyRange::From(key),
-            end if end == prefix::range_end(&key) => KeyRange::Prefix(key),
+            end if end == prefix_end(&key) => KeyRange::Prefix(key),
             end => KeyRange::Between(key, cut(end, KEY_BYTES_MAX).to_vec()),
         }
     }

@@ -27,14 +27,6 @@ pub fn kubernetes(prefix: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((&prefix[start..end - 1], namespace))
 }
 
-/// The range end that selects all keys with this prefix.
-pub fn range_end(prefix: &[u8]) -> Vec<u8> {
-    match prefix.iter().rposition(|byte| *byte < 0xff) {
-        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
-        None => vec![0],
-    }
-}
-
 /// The prefix without its last segment.
 pub(crate) fn parent(prefix: &[u8]) -> &[u8] {
     let inner = &prefix[..prefix.len().saturating_sub(1)];

@@ -119,10 +119,7 @@ fn check_times(payload: &Map<String, Value>, unix_ms: u64) -> Result<(), Refusal
 /// Identifies a token in the server log, without revealing it (etcd: redactToken).
 pub fn fingerprint(token: &str) -> String {
     let sum = digest::digest(&digest::SHA256, token.as_bytes());
-    sum.as_ref()[..6]
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    gocompat::hex(&sum.as_ref()[..6])
 }
 
 #[cfg(test)]

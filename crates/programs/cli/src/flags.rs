@@ -105,7 +105,9 @@ impl Flag {
                 .action(ArgAction::Append)
                 .value_delimiter(','),
             Kind::Int => arg.value_name("number").value_parser(value_parser!(i64)),
-            Kind::Duration => arg.value_name("duration").value_parser(parse_duration),
+            Kind::Duration => arg
+                .value_name("duration")
+                .value_parser(gocompat::parse_duration_flag),
         }
     }
 }
@@ -419,11 +421,6 @@ impl Tool {
 
 /// For a user who takes the flag `--lease` for a time to live.
 pub(crate) const LEASE_TIP: &str = "'lease grant 60' prints the ID of a lease of 60 seconds, for '--lease'";
-
-fn parse_duration(text: &str) -> Result<Duration, &'static str> {
-    let nanos = gocompat::parse_duration(text).ok_or("a duration needs a unit, as in 500ms, 5s or 1m30s")?;
-    Ok(Duration::from_nanos(nanos.try_into().unwrap_or(0)))
-}
 
 /// Parses a decimal number. The errors are those of Go.
 pub(crate) fn parse_int(value: &str) -> Result<i64, String> {

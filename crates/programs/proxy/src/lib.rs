@@ -3,6 +3,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod command_line;
 mod discovered;
 pub mod gateway;
 pub mod grpc;

@@ -246,11 +246,6 @@ impl Store {
         &mut self.backend
     }
 
-    /// The rows of all buckets except `key`, for reading.
-    pub fn backend_ref(&self) -> &Backend {
-        &self.backend
-    }
-
     /// Sets the raft index and term of the last applied entry. The next commit writes them together with all changes
     /// of the applied entries.
     pub fn set_consistent(&mut self, index: LogIndex, term: Term) {

@@ -84,11 +84,6 @@ impl<'a> WriteTxn<'a> {
         }
     }
 
-    /// The revision of the store when the transaction began.
-    pub fn begin_revision(&self) -> Revision {
-        self.begin
-    }
-
     /// The revision for the response header. It is one more than at the beginning if there was a change.
     pub fn revision(&self) -> Revision {
         self.begin + i64::from(self.changes > 0)

@@ -57,11 +57,6 @@ impl View {
         self.index.len()
     }
 
-    /// The approximate memory use of the index. Long histories of keys are not counted.
-    pub fn index_bytes(&self) -> usize {
-        self.index.heap_bytes()
-    }
-
     /// Runs a range request. See [`Reader::range`].
     pub fn range(&self, options: &RangeOptions<'_>, wait: Wait) -> Result<RangeResult, Error> {
         self.reader().range(options, wait)

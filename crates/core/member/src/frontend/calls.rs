@@ -2,7 +2,7 @@
 
 use api::authpb::permission::Type;
 use api::clock::Instant;
-use api::error::{self, Code, Status};
+use api::error::{self, Code, Status, undecodable};
 use api::etcdserverpb::{
     AlarmRequest, AlarmType, HashKvRequest, LeaseGrantRequest, LeaseLeasesResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest, MoveLeaderRequest, PutRequest,
@@ -51,17 +51,8 @@ pub(super) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> 
         if text.contains("recursion limit") {
             return error::TOO_MANY_OPS;
         }
-        undecodable(&text, "grpc: error unmarshalling request")
+        undecodable(Shape::Unary, &text)
     })
-}
-
-/// Appends the error text of Go's protobuf library to that of grpc-go.
-pub(super) fn undecodable(error: &str, what: &str) -> Status {
-    let reason = match error.contains("UTF-8") {
-        true => "string field contains invalid UTF-8",
-        false => "proto: cannot parse invalid wire-format data",
-    };
-    Status::with(Code::Internal, format!("{what}: {reason}"))
 }
 
 pub(super) type Answer = Result<Outcome, Status>;

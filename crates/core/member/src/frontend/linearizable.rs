@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::clock::Instant;
@@ -75,7 +75,7 @@ pub(super) struct QueuedRead(Mutex<Option<Box<dyn FnOnce() -> JobResult + Send>>
 
 impl QueuedRead {
     fn run(&self) -> Option<JobResult> {
-        let read = self.0.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        let read = mutex::lock(&self.0).take()?;
         Some(read())
     }
 }

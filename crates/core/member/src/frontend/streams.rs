@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use api::clock::Instant;
-use api::error::{self, Code, Status};
+use api::error::{self, Code, Status, undecodable};
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, SnapshotRequest, WatchRequest,
 };
-use api::method::Method;
+use api::method::{Method, Shape};
 use api::version::ReleaseLine;
 use bytes::Bytes;
 use mvcc::{View, Wait};
@@ -17,7 +17,6 @@ use prost::Message;
 use state_machine::Caller;
 use types::LeaseId;
 
-use super::calls::undecodable;
 use super::encode::Header;
 use super::identity::{Identity, auth_of};
 use super::linearizable::Read;
@@ -715,8 +714,7 @@ fn watched_key(key: &Bytes) -> Bytes {
 }
 
 fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
-    let what = "grpc: failed to unmarshal the received message";
-    M::decode(message).map_err(|error| undecodable(&error.to_string(), what))
+    M::decode(message).map_err(|error| undecodable(Shape::Duplex, &error.to_string()))
 }
 
 impl KeepAlive {

@@ -113,7 +113,7 @@ fn respond(context: &Context<'_>, request: &SpaceRequest, open: Option<&[u8]>) -
 
 fn may_read(context: &Context<'_>, key: &[u8], is_prefix: bool) -> bool {
     let range_end = if is_prefix {
-        prefix::range_end(key)
+        client::prefix_end(key)
     } else {
         Vec::new()
     };

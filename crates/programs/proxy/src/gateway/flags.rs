@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::ArgAction;
 use clap::builder::BoolishValueParser;
-use gocompat::parse_duration;
+use gocompat::{parse_duration, parse_duration_flag};
 
 /// Forwards TCP connections to members
 #[derive(clap::Parser, Clone, Debug, PartialEq, Eq)]
@@ -51,8 +51,7 @@ pub struct Settings {
 fn delay(text: &str) -> Result<Duration, &'static str> {
     match parse_duration(text) {
         Some(0) => Ok(Duration::from_secs(5 * 60)),
-        Some(nanos) => Ok(Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))),
-        None => Err("a duration needs a unit, as in 500ms, 5s or 1m30s"),
+        _ => parse_duration_flag(text),
     }
 }
 

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use crate::discovered::{Discovery, discover};
 use api::url::split_host_port;
-use clap::{CommandFactory, FromArgMatches};
+use clap::CommandFactory;
 use flags::Settings;
 use gocompat::quote;
 use logging::{Log, notify_systemd};
@@ -23,16 +23,9 @@ pub fn command() -> clap::Command {
 
 /// Runs the gateway until it is killed. `args` begins with `gateway`.
 pub fn run(program: &str, args: &[String]) -> ExitCode {
-    let name = program.rsplit('/').next().unwrap_or_default();
-    let parsed = command()
-        .override_usage(format!("{name} gateway start [OPTIONS]"))
-        .try_get_matches_from(args.get(1..).unwrap_or_default());
-    let settings = match parsed.and_then(|matches| Settings::from_arg_matches(&matches)) {
+    let settings: Settings = match crate::command_line::parse(program, args) {
         Ok(settings) => settings,
-        Err(error) => {
-            let _ = error.print();
-            return ExitCode::from(u8::from(error.use_stderr()));
-        }
+        Err(code) => return code,
     };
     let Ok(log) = Log::early() else {
         return ExitCode::FAILURE;

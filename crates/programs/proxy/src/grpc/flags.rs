@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::ArgAction;
 use clap::builder::BoolishValueParser;
-use gocompat::{parse_duration, quote};
+use gocompat::{parse_duration_flag, quote};
 use tls::Version;
 
 /// Serves clients from few connections to the members
@@ -35,7 +35,7 @@ pub struct Settings {
     )]
     pub endpoints: Vec<String>,
     /// How often the addresses are read from the cluster; 0 turns this off
-    #[arg(long, value_name = "duration", value_parser = duration, default_value = "0s")]
+    #[arg(long, value_name = "duration", value_parser = parse_duration_flag, default_value = "0s")]
     pub endpoints_auto_sync_interval: Duration,
     /// DNS domain whose SRV records list the members
     #[arg(long, value_name = "domain", default_value = "", hide_default_value = true)]
@@ -133,23 +133,23 @@ pub struct Settings {
     #[arg(long, value_name = "count", default_value = "4294967295")]
     pub max_concurrent_streams: u32,
     /// How often members are pinged; 0 turns this off
-    #[arg(long, value_name = "duration", value_parser = duration, default_value = "0s")]
+    #[arg(long, value_name = "duration", value_parser = parse_duration_flag, default_value = "0s")]
     pub dial_keepalive_time: Duration,
     /// How long a member may take to respond to a ping
-    #[arg(long, value_name = "duration", value_parser = duration, default_value = "20s")]
+    #[arg(long, value_name = "duration", value_parser = parse_duration_flag, default_value = "20s")]
     pub dial_keepalive_timeout: Duration,
     /// Ping members even while there are no calls
     #[arg(long, value_name = "bool", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub permit_without_stream: bool,
     /// Least time between two pings of a client; 0 stands for five minutes
-    #[arg(long, value_name = "duration", value_parser = duration, default_value = "5s")]
+    #[arg(long, value_name = "duration", value_parser = parse_duration_flag, default_value = "5s")]
     pub grpc_keepalive_min_time: Duration,
     /// How often idle clients are pinged; 0 turns this off
-    #[arg(long, value_name = "duration", value_parser = duration, default_value = "2h")]
+    #[arg(long, value_name = "duration", value_parser = parse_duration_flag, default_value = "2h")]
     pub grpc_keepalive_interval: Duration,
     /// How long a client may take to respond to a ping
-    #[arg(long, value_name = "duration", value_parser = duration, default_value = "20s")]
+    #[arg(long, value_name = "duration", value_parser = parse_duration_flag, default_value = "20s")]
     pub grpc_keepalive_timeout: Duration,
 
     /// Serializable reads never show an older revision than an earlier read through this proxy
@@ -216,12 +216,6 @@ impl Settings {
         let names = self.listen_cipher_suites.iter();
         names.filter(|name| !name.is_empty()).cloned().collect()
     }
-}
-
-fn duration(text: &str) -> Result<Duration, &'static str> {
-    parse_duration(text)
-        .map(|nanos| Duration::from_nanos(u64::try_from(nanos).unwrap_or(0)))
-        .ok_or("a duration needs a unit, as in 500ms, 5s or 1m30s")
 }
 
 #[cfg(test)]

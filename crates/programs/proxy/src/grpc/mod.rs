@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::discovered::{Discovery, discover};
-use clap::{CommandFactory, FromArgMatches};
+use clap::CommandFactory;
 use client::{Config, Keepalive};
 use listener::{ConnectionLimits, Listener, ListenerKind, descriptors};
 use logging::{Level, Log, LogConfig, Style, notify_systemd};
@@ -66,16 +66,9 @@ pub fn command() -> clap::Command {
 
 /// Runs the proxy until it is killed. `args` begins with `grpc-proxy`.
 pub fn run(program: &str, args: &[String]) -> ExitCode {
-    let name = program.rsplit('/').next().unwrap_or_default();
-    let parsed = command()
-        .override_usage(format!("{name} grpc-proxy start [OPTIONS]"))
-        .try_get_matches_from(args.get(1..).unwrap_or_default());
-    let settings = match parsed.and_then(|matches| Settings::from_arg_matches(&matches)) {
+    let settings: Settings = match crate::command_line::parse(program, args) {
         Ok(settings) => settings,
-        Err(error) => {
-            let _ = error.print();
-            return ExitCode::from(u8::from(error.use_stderr()));
-        }
+        Err(code) => return code,
     };
     if let Err(text) = settings.check() {
         return refuse(&text);

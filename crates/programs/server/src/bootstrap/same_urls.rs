@@ -160,13 +160,7 @@ fn resolve_one(url: &Url, resolver: &dyn Resolver, log: &dyn Log) -> Result<Stri
 
 fn text_of(endpoint: &Endpoint) -> String {
     let (scheme, address) = endpoint;
-    let scheme = match scheme {
-        Scheme::Http => "http",
-        Scheme::Https => "https",
-        Scheme::Unix => "unix",
-        Scheme::Unixs => "unixs",
-    };
-    format!("{scheme}://{address}")
+    format!("{}://{address}", scheme.name())
 }
 
 #[cfg(test)]

@@ -1,14 +1,12 @@
 //! `grpc.health.v1.Health`: whether the member accepts requests. Like etcd, it knows only one service, the empty
 //! name (server/etcdserver/api/v3rpc/health.go).
 
-use api::error::{Code, Status};
+use api::error::{Code, Status, undecodable};
 use api::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus};
 use api::method::Shape;
 use bytes::Bytes;
 use listener::route::HealthMethod;
 use prost::Message;
-
-use super::undecodable;
 
 /// Responds to one request message.
 pub fn respond(method: HealthMethod, message: Bytes, serving: bool) -> Result<Bytes, Status> {

@@ -116,26 +116,9 @@ pub fn delete_member(backend: &mut Backend, id: MemberId) {
     backend.put(MEMBERS_REMOVED, key.as_bytes(), REMOVED);
 }
 
-/// Deletes all members and removed members. Offline tools use this to start a new cluster with an existing data file.
-pub fn forget_members(backend: &mut Backend) -> Result<(), Error> {
-    for bucket in [MEMBERS, MEMBERS_REMOVED] {
-        for (key, _) in backend.scan(bucket)? {
-            backend.delete(bucket, &key);
-        }
-    }
-    Ok(())
-}
-
 /// The cluster version. A new cluster has none.
 pub fn cluster_version(rows: &impl Rows) -> Result<Option<Version>, Error> {
-    let Some(value) = rows.row(CLUSTER, CLUSTER_VERSION)? else {
-        return Ok(None);
-    };
-    let text = std::str::from_utf8(&value).unwrap_or_default();
-    let version = text
-        .parse()
-        .map_err(|_| Error::corrupt(CLUSTER, CLUSTER_VERSION, "not a version"))?;
-    Ok(Some(version))
+    super::version_row(rows, CLUSTER, CLUSTER_VERSION)
 }
 
 /// Stores the cluster version.

@@ -54,18 +54,6 @@ pub fn consistent_index(rows: &impl Rows) -> Result<(LogIndex, Term), Error> {
     })
 }
 
-/// Stores the raft index and term. This is for offline tools, because a running store does it with each commit.
-/// That commit overwrites these rows unless the store's own consistent index is 0.
-pub fn put_consistent_index(backend: &mut Backend, index: LogIndex, term: Term) {
-    // 0 means "unknown" and is never written.
-    if index > LogIndex::ZERO {
-        backend.put(META, CONSISTENT_INDEX, &index.0.to_be_bytes());
-        if term > Term::ZERO {
-            backend.put(META, TERM, &term.0.to_be_bytes());
-        }
-    }
-}
-
 /// The raft configuration. A data file of etcd 3.4 has none.
 pub fn conf_state(rows: &impl Rows) -> Result<Option<ConfState>, Error> {
     let Some(value) = rows.row(META, CONF_STATE)? else {

@@ -10,21 +10,21 @@ mod lease;
 mod meta;
 mod storage_version;
 
+use api::version::Version;
 use bytes::Bytes;
 
 use crate::{Backend, Error};
 
 pub use cluster::{
     Alarm, Downgrade, Member, alarms, auth_enabled, cluster_version, delete_alarm, delete_member, downgrade,
-    forget_members, member_id_text, members, put_alarm, put_auth_enabled, put_cluster_version, put_downgrade,
-    put_member, removed_members,
+    member_id_text, members, put_alarm, put_auth_enabled, put_cluster_version, put_downgrade, put_member,
+    removed_members,
 };
 pub use json::push_go_string;
 pub use lease::{Lease, delete_lease, leases, put_lease};
 pub(crate) use meta::{CONSISTENT_INDEX, FINISHED_COMPACT, SCHEDULED_COMPACT, TERM};
 pub use meta::{
     Compactions, ConfState, compactions, conf_state, consistent_index, encode_conf_state, put_conf_state,
-    put_consistent_index,
 };
 pub(crate) use storage_version::STORAGE_VERSION;
 pub use storage_version::{
@@ -107,4 +107,15 @@ fn decode_u64(bucket: &'static str, key: &[u8], value: &[u8]) -> Result<u64, Err
         .try_into()
         .map_err(|_| Error::corrupt(bucket, key, "a number has 8 bytes"))?;
     Ok(u64::from_be_bytes(bytes))
+}
+
+/// Reads a row that holds a version as text.
+fn version_row(rows: &impl Rows, bucket: &'static str, key: &[u8]) -> Result<Option<Version>, Error> {
+    let Some(value) = rows.row(bucket, key)? else {
+        return Ok(None);
+    };
+    let text = std::str::from_utf8(&value).unwrap_or_default();
+    text.parse()
+        .map(Some)
+        .map_err(|_| Error::corrupt(bucket, key, "not a version"))
 }

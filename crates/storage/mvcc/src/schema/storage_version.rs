@@ -36,14 +36,7 @@ pub fn storage_version(rows: &impl Rows) -> Result<Option<Version>, Error> {
 
 /// The row with the storage version, which 3.6 and later releases write.
 pub fn stored_version(rows: &impl Rows) -> Result<Option<Version>, Error> {
-    let Some(value) = rows.row(META, STORAGE_VERSION)? else {
-        return Ok(None);
-    };
-    let text = std::str::from_utf8(&value).unwrap_or_default();
-    let version = text.parse();
-    version
-        .map(Some)
-        .map_err(|_| Error::corrupt(META, STORAGE_VERSION, "not a version"))
+    super::version_row(rows, META, STORAGE_VERSION)
 }
 
 /// Stores the storage version.

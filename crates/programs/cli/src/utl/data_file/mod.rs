@@ -5,6 +5,7 @@ mod pages;
 mod rows;
 mod surgery;
 
+use gocompat::hex;
 use sha2::{Digest, Sha256};
 
 use super::{exactly, failed, open_for_reading};
@@ -174,13 +175,9 @@ fn formatted(bytes: &[u8], format: &str) -> Result<Vec<u8>, Failure> {
         "auto" if std::str::from_utf8(bytes).is_ok_and(is_printable) => bytes.to_vec(),
         "auto" => hex(bytes).into(),
         "redacted" => {
-            let sum = hex(&Sha256::digest(bytes));
+            let sum = hex(Sha256::digest(bytes));
             format!("<redacted len:{} sha256:{sum}>", bytes.len()).into()
         }
         _ => return Err(failed(format!("formatBytes: unsupported format: {format}"))),
     })
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -253,15 +253,7 @@ pub(super) fn under(prefix: &Bytes, order: SortOrder) -> RangeRequest {
 
 /// The end of the range of all keys that begin with `prefix`: clientv3/op.go getPrefix.
 pub(super) fn end_of(prefix: &Bytes) -> Bytes {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.last_mut() {
-        if *last < 0xff {
-            *last += 1;
-            return end.into();
-        }
-        end.pop();
-    }
-    Bytes::from_static(&[0])
+    api::keys::prefix_end(prefix).into()
 }
 
 /// The queue key of a lease: the prefix and the lease ID in hexadecimal. Go formats it as a signed number.

@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use api::error::{Code, Status};
+use api::error::{Code, Status, undecodable};
 use bytes::Bytes;
 use listener::route::Recipe;
 use listener::status::DEADLINE_EXCEEDED;
@@ -19,7 +19,6 @@ use member::frontend::{self, StreamPoll};
 use prost::Message;
 
 use self::client::Client;
-use super::undecodable;
 use crate::front_thread::Front;
 use crate::front_thread::call::until;
 

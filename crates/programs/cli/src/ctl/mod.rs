@@ -332,7 +332,7 @@ pub(crate) struct Context {
     pub(crate) program: String,
     pub(crate) parsed: Parsed,
     pub(crate) printer: Printer,
-    security: Security,
+    pub(crate) security: Security,
     pub(crate) identity: Option<Identity>,
     pub(crate) endpoints: Vec<String>,
 }

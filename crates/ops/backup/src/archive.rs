@@ -98,7 +98,7 @@ impl Archive {
         let mut upload = || {
             let mut stream: Box<dyn Read> = Box::new(snapshot.reader()?);
             if !recipients.is_empty() {
-                identities.push(Identity::generate()?);
+                identities.push(Identity::generate());
                 stream = Box::new(age::encrypt(
                     stream,
                     &[recipients, &[identities[0].recipient()]].concat(),

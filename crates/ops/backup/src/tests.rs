@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 
 use mvcc::{CompactionNext, Store, Wait};
@@ -14,6 +15,7 @@ use crate::schedule::DAY;
 use crate::*;
 
 const QUIET: fn(&'static str, u64, u64) = |_, _, _| {};
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
 const ALL: KeyRange<'_> = (&[0], &[0]);
 
 /// The stores of the voters, and a target. The first store is the source.
@@ -261,7 +263,7 @@ const ENCRYPTED_DAMAGES: &[Damage] = &[
 
 #[test]
 fn each_damage_is_found_and_named() {
-    let key = [Identity::generate().unwrap()];
+    let key = [Identity::generate()];
     for (keys, more) in [(&key[..0], PLAIN_DAMAGES), (&key[..], ENCRYPTED_DAMAGES)] {
         for (number, (words, damage)) in DAMAGES.iter().chain(more).enumerate() {
             let fixture = Fixture::new(&["a=secret"]);
@@ -274,6 +276,60 @@ fn each_damage_is_found_and_named() {
             }
         }
     }
+}
+
+/// Mainstay 1.0.0 wrote this target with its own implementation of age. It took a backup of an empty store, and then
+/// archived two puts in the log.
+#[test]
+fn an_encrypted_backup_and_log_of_version_1_0_0_are_restored() {
+    let archive = Archive {
+        location: Location::open(&format!("{GOLDEN}/1.0.0")).unwrap(),
+        cluster_id: 0xcdf8_1819_4e3a_8c32,
+    };
+    let restorer = Restorer {
+        archive: &archive,
+        inventory: &archive.inventory().unwrap(),
+        identities: &Identity::read_file(&format!("{GOLDEN}/test-key.txt")).unwrap(),
+        work_dir: &std::env::temp_dir(),
+        progress: &QUIET,
+    };
+    let restored = restorer.restore(&Moment::Latest).unwrap();
+    assert_eq!(
+        (restored.base.revision, restored.snapshot.content.revision),
+        (1, 3)
+    );
+}
+
+#[test]
+#[ignore = "needs the age program"]
+fn real_age_reads_our_backups_and_we_read_its_files() {
+    let key_file = format!("{GOLDEN}/test-key.txt");
+    let keys = Identity::read_file(&key_file).unwrap();
+    let run_age = |arguments: [&str; 3], file: &Path| {
+        let output = Command::new("age").args(arguments).arg(file).output();
+        let output = output.expect("the age program is on PATH");
+        assert!(output.status.success(), "{output:?}");
+        output.stdout
+    };
+    // The value makes the snapshot longer than one chunk.
+    let fixture = Fixture::new(&[&format!("a={}", "x".repeat(100_000))]);
+    let (encrypted, plain) = (
+        fixture.back_up(0, &keys).snapshot,
+        fixture.back_up(1, &[]).snapshot,
+    );
+    let expected = fs::read(&plain).unwrap();
+    assert!(run_age(["--decrypt", "--identity", &key_file], &encrypted) == expected);
+
+    let theirs = run_age(
+        ["--encrypt", "--recipient", &keys[0].recipient().to_string()],
+        &plain,
+    );
+    let (mut reader, mut ours) = (
+        crate::age::decrypt(&theirs[..], &keys).unwrap().unwrap(),
+        Vec::new(),
+    );
+    io::copy(&mut reader, &mut ours).unwrap();
+    assert!(ours == expected);
 }
 
 #[test]

@@ -1,26 +1,29 @@
-//! The X25519 keys of age and their text form. Errors never repeat a key, because it may be a private one.
+//! Key files and the `--backup-encrypt-to` setting. Errors never repeat a key, because it may be a private one.
+
+#![expect(
+    deprecated,
+    reason = "`age` prefers post-quantum keys, but existing key files have X25519 keys"
+)]
 
 use std::fmt;
-use std::io::{self, Read};
+use std::io::Read;
 
+use age::secrecy::ExposeSecret;
+use age::x25519;
 use aws_lc_rs::agreement::{self, PrivateKey, UnparsedPublicKey, X25519};
-use bech32::primitives::decode::CheckedHrpstring;
-use bech32::{Bech32, Hrp};
 use zeroize::Zeroizing;
 
 use crate::error::Error;
 
-const PUBLIC: Hrp = Hrp::parse_unchecked("age");
-const PRIVATE: Hrp = Hrp::parse_unchecked("age-secret-key-");
 const KEYS_MAX: usize = 100;
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// A public key: `age1…`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Recipient(pub(super) [u8; 32]);
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recipient(pub(super) x25519::Recipient);
 
-/// A private key: `AGE-SECRET-KEY-1…`.
-pub struct Identity(Zeroizing<[u8; 32]>);
+/// A private key: `AGE-SECRET-KEY-1…`. It implements neither `Debug` nor `Display`, so it cannot end up in a log.
+pub struct Identity(pub(super) x25519::Identity);
 
 impl Recipient {
     /// Parses `--backup-encrypt-to`: public keys with commas between them, or the path of a file with one on each line.
@@ -34,28 +37,43 @@ impl Recipient {
             _ if setting.starts_with("age1") => Ok(Zeroizing::new(setting.replace(',', "\n"))),
             _ => read(setting),
         };
-        let keys = text.and_then(|text| parse_lines(&text, PUBLIC, Recipient));
+        let keys = text.and_then(|text| parse_lines(&text, Recipient::parse));
         keys.map_err(|reason| Error::Settings(format!(
             "invalid --backup-encrypt-to: {reason}; give public keys (age1...) from 'mainstay backup keygen', or a file of them"
         )))
+    }
+
+    /// Refuses points of low order, such as the all-zero key. They have no private key, and `age` panics if it is asked
+    /// to encrypt to one. AWS-LC reports an error for exactly these points, whichever private key we combine them with.
+    fn parse(text: &str) -> Option<Recipient> {
+        let point = UnparsedPublicKey::new(&X25519, bech32::decode(text).ok()?.1);
+        let any_key = PrivateKey::from_private_key(&X25519, &[1; 32]).ok()?;
+        agreement::agree(&any_key, point, (), |_| Ok(())).ok()?;
+        text.to_ascii_lowercase().parse().ok().map(Recipient)
     }
 }
 
 impl fmt::Display for Recipient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        bech32::encode_lower_to_fmt::<Bech32, _>(f, PUBLIC, &self.0).map_err(|_| fmt::Error)
+        self.0.fmt(f)
     }
 }
 
 impl Identity {
     /// A new key from the random numbers of the system.
-    pub fn generate() -> io::Result<Identity> {
-        random().map(Identity)
+    pub fn generate() -> Identity {
+        Identity(x25519::Identity::generate())
     }
 
     /// Reads a file of `backup keygen` or `age-keygen`.
     pub fn read_file(path: &str) -> Result<Vec<Identity>, Error> {
-        let keys = read(path).and_then(|text| parse_lines(&text, PRIVATE, |key| Identity(key.into())));
+        let parse = |line: &str| {
+            Zeroizing::new(line.to_ascii_uppercase())
+                .parse()
+                .ok()
+                .map(Identity)
+        };
+        let keys = read(path).and_then(|text| parse_lines(&text, parse));
         keys.map_err(|reason| {
             Error::Settings(format!(
                 "invalid --identity: {reason}; give the file that 'mainstay backup keygen' has written"
@@ -65,38 +83,18 @@ impl Identity {
 
     /// The content of a file with this key.
     pub fn to_file(&self) -> Zeroizing<String> {
-        let key =
-            Zeroizing::new(bech32::encode_upper::<Bech32>(PRIVATE, &*self.0).expect("a key is short enough"));
-        Zeroizing::new(format!("# public key: {}\n{}\n", self.recipient(), *key))
+        let key = self.0.to_string();
+        Zeroizing::new(format!(
+            "# public key: {}\n{}\n",
+            self.recipient(),
+            key.expose_secret()
+        ))
     }
 
     /// The public key.
     pub fn recipient(&self) -> Recipient {
-        let public = self
-            .key()
-            .compute_public_key()
-            .expect("each X25519 key has a public key");
-        Recipient(public.as_ref().try_into().expect("an X25519 key has 32 bytes"))
+        Recipient(self.0.to_public())
     }
-
-    /// The shared secret. `None` for a point of low order, whose secret would be zero.
-    pub(super) fn agree(&self, other: &Recipient) -> Option<Zeroizing<Vec<u8>>> {
-        let other = UnparsedPublicKey::new(&X25519, other.0);
-        agreement::agree(&self.key(), other, (), |secret| {
-            Ok(Zeroizing::new(secret.to_vec()))
-        })
-        .ok()
-    }
-
-    fn key(&self) -> PrivateKey {
-        PrivateKey::from_private_key(&X25519, &*self.0).expect("any 32 bytes are an X25519 key")
-    }
-}
-
-pub(super) fn random<const N: usize>() -> io::Result<Zeroizing<[u8; N]>> {
-    let mut bytes = Zeroizing::new([0; N]);
-    aws_lc_rs::rand::fill(&mut *bytes).map_err(|_| io::Error::other("the system has no random numbers"))?;
-    Ok(bytes)
 }
 
 fn read(path: &str) -> Result<Zeroizing<String>, String> {
@@ -108,21 +106,15 @@ fn read(path: &str) -> Result<Zeroizing<String>, String> {
     }
 }
 
-fn parse_lines<K>(text: &str, prefix: Hrp, make: fn([u8; 32]) -> K) -> Result<Vec<K>, String> {
+fn parse_lines<K>(text: &str, parse: fn(&str) -> Option<K>) -> Result<Vec<K>, String> {
     let mut keys = Vec::new();
     for line in text
         .lines()
         .map(str::trim)
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
     {
-        let checked = CheckedHrpstring::new::<Bech32>(line)
-            .ok()
-            .filter(|key| key.hrp() == prefix);
-        let bytes = checked.map(|key| Zeroizing::new(key.byte_iter().collect::<Vec<u8>>()));
-        let key = bytes.and_then(|bytes| bytes.as_slice().try_into().ok());
-        keys.push(make(key.ok_or_else(|| {
-            format!("key {} is mistyped or of another kind", keys.len() + 1)
-        })?));
+        let number = keys.len() + 1;
+        keys.push(parse(line).ok_or_else(|| format!("key {number} is mistyped or of another kind"))?);
     }
     match keys.len() {
         1..=KEYS_MAX => Ok(keys),

@@ -170,7 +170,7 @@ impl Run {
             step_seconds: 2,
             time: 0,
             folder: Folder::parse("0001.00000000.000000").unwrap(),
-            keys: (0..seed % 2).map(|_| Identity::generate().unwrap()).collect(),
+            keys: (0..seed % 2).map(|_| Identity::generate()).collect(),
             archive: Archive {
                 location: Location::open(dir.path().to_str().unwrap()).unwrap(),
                 cluster_id: 7,

@@ -174,7 +174,8 @@ pub fn log_file(data: &[u8]) {
     }
 }
 
-/// The input is an encrypted file. Its MAC is not computed: no parser comes after it.
+/// The input is an encrypted file. It tests our limits on the header, and that `age` never panics, which would stop a
+/// member. The MAC is not computed, because no parser comes after it.
 pub fn age(data: &[u8]) {
     static IDENTITIES: LazyLock<Vec<Identity>> = LazyLock::new(|| {
         Identity::read_file(concat!(

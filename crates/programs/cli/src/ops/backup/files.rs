@@ -337,7 +337,7 @@ pub(super) fn export(backups: &Backups<'_>, path: &str) -> Result<(), Failure> {
 
 pub(super) fn keygen(context: &Context, path: &str) -> Result<(), Failure> {
     refuse_existing(path)?;
-    let identity = Identity::generate()?;
+    let identity = Identity::generate();
     create(path, &mut identity.to_file().as_bytes())?;
     let public = identity.recipient().to_string();
     note!(

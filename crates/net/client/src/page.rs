@@ -1,14 +1,18 @@
-//! Reads a page from a member over HTTP/1. Does not follow redirects, and opens a connection for each page.
+//! Reads a page from a member over HTTP/1.1. Each page gets a new connection, and redirects are not followed. Only the
+//! connection attempt has a timeout here, so callers must set their own for the response.
 
-use std::io;
 use std::time::SystemTime;
 
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use bytes::Bytes;
+use http::header::{CONNECTION, HOST};
+use http::{Request, StatusCode, Version};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper_util::rt::TokioIo;
 
-use crate::{Config, Error, open};
+use crate::{BoxFuture, Config, Error, Io, open};
 
-/// The longest page that is read.
-const PAGE_BYTES_MAX: u64 = 16 << 20;
+/// A longer body is an error.
+const PAGE_BYTES_MAX: usize = 16 << 20;
 
 /// The body of a page from the first endpoint.
 ///
@@ -18,14 +22,15 @@ pub async fn get(config: &Config, path: &str) -> Result<String, Error> {
     let page = fetch(config, path).await?;
     match page.is_ok() {
         true => Ok(page.body),
-        false => Err(Error::Failed(page.status_line)),
+        false => Err(Error::Failed(format!("{:?} {}", page.version, page.status))),
     }
 }
 
 /// A response with any status.
 #[derive(Debug)]
 pub struct Page {
-    status_line: String,
+    version: Version,
+    status: StatusCode,
     /// The `Date` header: the time of the server, rounded down to a second.
     pub date: Option<SystemTime>,
     /// The cluster ID, which some pages of a peer URL have in a header.
@@ -39,7 +44,7 @@ pub struct Page {
 impl Page {
     /// Whether the status is 200.
     pub fn is_ok(&self) -> bool {
-        self.status_line.split(' ').nth(1) == Some("200")
+        self.status == StatusCode::OK
     }
 }
 
@@ -48,7 +53,7 @@ impl Page {
 /// # Errors
 /// The reason why there is no connection or no response.
 pub async fn fetch(config: &Config, path: &str) -> Result<Page, Error> {
-    send(config, &format!("GET {path}"), "\r\n").await
+    send(config, Request::get(path), Bytes::new()).await
 }
 
 /// Sends a body to the first endpoint.
@@ -56,48 +61,42 @@ pub async fn fetch(config: &Config, path: &str) -> Result<Page, Error> {
 /// # Errors
 /// The reason why there is no connection or no response.
 pub async fn post(config: &Config, path: &str, headers: &[(&str, &str)], body: &str) -> Result<Page, Error> {
-    let headers: String = headers
-        .iter()
-        .flat_map(|(name, value)| [*name, ": ", value, "\r\n"])
-        .collect();
-    let rest = format!("{headers}Content-Length: {}\r\n\r\n{body}", body.len());
-    send(config, &format!("POST {path}"), &rest).await
+    let request = (headers.iter()).fold(Request::post(path), |request, (name, value)| {
+        request.header(*name, *value)
+    });
+    send(config, request, body.to_owned().into()).await
 }
 
-/// `rest` is the request after its `Host` header.
-async fn send(config: &Config, target: &str, rest: &str) -> Result<Page, Error> {
-    let mut stream = open(config).await?;
-    // HTTP/1.0 has no chunked encoding.
-    let text = format!("{target} HTTP/1.0\r\nHost: {}\r\n{rest}", stream.authority);
-    let page = request(&mut stream.io, &text).await;
-    page.map_err(|error| Error::Failed(error.to_string()))
+fn send(config: &Config, request: http::request::Builder, body: Bytes) -> BoxFuture<'_, Result<Page, Error>> {
+    Box::pin(async move {
+        let opened = open(config).await?;
+        let request = request.header(HOST, opened.authority).header(CONNECTION, "close");
+        exchange(opened.io, request, body).await.map_err(|error| {
+            // The innermost error is the useful one, for example the TLS alert behind hyper's "connection error".
+            let mut cause: &dyn std::error::Error = &*error;
+            while let Some(source) = cause.source() {
+                cause = source;
+            }
+            Error::Failed(cause.to_string())
+        })
+    })
 }
 
-async fn request<S>(stream: &mut S, request: &str) -> io::Result<Page>
-where
-    S: AsyncRead + AsyncWrite + Unpin + ?Sized,
-{
-    stream.write_all(request.as_bytes()).await?;
-    let mut response = BufReader::new(stream.take(PAGE_BYTES_MAX));
-    let (mut head, mut body) = (Vec::new(), Vec::new());
-    while !head.ends_with(b"\r\n\r\n") {
-        if response.read_until(b'\n', &mut head).await? == 0 {
-            return Err(io::Error::other("no response in HTTP"));
-        }
-    }
-    let head = String::from_utf8_lossy(&head);
-    let header = |wanted: &str| {
-        let mut headers = head.lines().filter_map(|line| line.split_once(':'));
-        headers.find_map(|(name, value)| name.eq_ignore_ascii_case(wanted).then(|| value.trim()))
-    };
-    // The peer port of etcd may keep the connection open for seconds after the response.
-    let length = header("content-length").and_then(|length| length.parse().ok());
-    response
-        .take(length.unwrap_or(PAGE_BYTES_MAX))
-        .read_to_end(&mut body)
-        .await?;
+async fn exchange(
+    io: Box<dyn Io>,
+    request: http::request::Builder,
+    body: Bytes,
+) -> Result<Page, Box<dyn std::error::Error + Send + Sync>> {
+    let request = request.body(Full::new(body))?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(io)).await?;
+    // This task ends when the response is complete, or when the caller drops it.
+    tokio::spawn(connection);
+    let (head, body) = sender.send_request(request).await?.into_parts();
+    let body = Limited::new(body, PAGE_BYTES_MAX).collect().await?.to_bytes();
+    let header = |name: &str| head.headers.get(name)?.to_str().ok();
     Ok(Page {
-        status_line: head.lines().next().unwrap_or_default().to_owned(),
+        version: head.version,
+        status: head.status,
         date: header("date").and_then(|date| httpdate::parse_http_date(date).ok()),
         cookie: header("set-cookie")
             .and_then(|cookie| cookie.split(';').next())
@@ -105,4 +104,35 @@ where
         cluster_id: header("x-etcd-cluster-id").and_then(|id| u64::from_str_radix(id, 16).ok()),
         body: String::from_utf8_lossy(&body).into_owned(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    /// Reads a page from a server that announces `length` bytes, sends `body`, and closes the connection.
+    async fn read(length: usize, body: &str) -> Result<String, String> {
+        let (client, mut server) = tokio::io::duplex(64 << 10);
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}");
+        tokio::spawn(async move {
+            server.read_u8().await?;
+            server.write_all(response.as_bytes()).await
+        });
+        let page = exchange(Box::new(client), Request::get("/"), Bytes::new()).await;
+        page.map(|page| page.body).map_err(|error| error.to_string())
+    }
+
+    #[tokio::test]
+    async fn a_body_shorter_than_its_content_length_is_an_error() {
+        assert_eq!(read(4, "true").await.unwrap(), "true");
+        assert!(read(5, "true").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_body_above_the_limit_is_an_error() {
+        let body = "a".repeat(PAGE_BYTES_MAX + 1);
+        assert!(read(body.len(), &body).await.is_err());
+    }
 }

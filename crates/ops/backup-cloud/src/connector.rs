@@ -1,27 +1,24 @@
-//! HTTP/1.1 for `object_store`, on the hyper and the TLS of this workspace. Opens a connection for each request, because
-//! backups need few. Never follows a redirect, and uses no proxy.
+//! Connects `object_store` to `reqwest`, and protects the member from a hostile endpoint.
+//!
+//! The connector that comes with `object_store` follows redirects, reads responses of any size into memory, and panics on
+//! some URLs. Ours turns redirects off and checks each response before `object_store` parses it.
 
-use std::io;
+use std::error::Error;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use http::header::{CONTENT_LENGTH, HOST};
-use http::{HeaderValue, Method, Uri};
+use http::header::CONTENT_LENGTH;
+use http::{Method, Uri};
 use http_body_util::{BodyExt, Limited};
-use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
     HttpService,
 };
 use object_store::{ClientConfigKey, ClientOptions};
 use quick_xml::events::Event;
-use tls::rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio_io_timeout::TimeoutStream;
+use reqwest::redirect::Policy;
 
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 /// A request fails if no byte moves for this time. Its total time has no limit.
@@ -33,6 +30,8 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// `object_store` puts upload IDs and continuation tokens into URLs, where a byte may become three, and panics if a URL
 /// exceeds 64 KiB. Without this limit, a server could stop all members.
 const VALUE_BYTES_MAX: u64 = 16 << 10;
+
+type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Marks a request whose response is read as a stream, and may have any size.
 #[derive(Clone)]
@@ -58,16 +57,15 @@ impl Connector {
         })
     }
 
-    async fn send(&self, mut request: HttpRequest) -> io::Result<http::Response<Incoming>> {
-        let uri = request.uri().clone();
-        let has_tls = uri.scheme_str() != Some("http");
-        if !has_tls && !self.allows_http && !is_loopback(&uri) {
-            return Err(io::Error::other("the URL has no TLS"));
+    async fn send(&self, mut request: HttpRequest) -> Result<reqwest::Response, BoxError> {
+        let (has_tls, is_local) = (
+            request.uri().scheme_str() != Some("http"),
+            is_loopback(request.uri()),
+        );
+        if !has_tls && !self.allows_http && !is_local {
+            return Err("the URL has no TLS".into());
         }
         let bytes = request.body().content_length() as u64;
-        let authority = uri.authority().map_or("", |authority| authority.as_str());
-        let authority = HeaderValue::from_str(authority).map_err(io::Error::other)?;
-        request.headers_mut().entry(HOST).or_insert(authority);
         if [Method::PUT, Method::POST].contains(request.method()) {
             // hyper leaves out a length of zero, and some services demand it.
             request
@@ -75,39 +73,26 @@ impl Connector {
                 .entry(CONTENT_LENGTH)
                 .or_insert(bytes.into());
         }
-        let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-        *request.uri_mut() = format!("{}{query}", uri.path())
-            .parse()
-            .map_err(io::Error::other)?;
-
-        let port = uri.port_u16().unwrap_or(if has_tls { 443 } else { 80 });
-        let socket = tokio::time::timeout(CONNECT_MAX, TcpStream::connect((host(&uri), port))).await??;
-        socket.set_nodelay(true)?;
-        let mut socket = TimeoutStream::new(socket);
-        socket.set_write_timeout(Some(SILENCE_MAX));
-        socket.set_read_timeout(Some(
-            SILENCE_MAX + Duration::from_secs(bytes / UPLOAD_BYTES_PER_SECOND_MIN),
-        ));
-        let mut socket: Box<dyn Socket> = Box::new(Box::pin(socket));
-        if has_tls {
-            let name = ServerName::try_from(host(&uri).to_owned()).map_err(io::Error::other)?;
-            socket = Box::new(
-                tokio_rustls::TlsConnector::from(self.tls.config())
-                    .connect(name, socket)
-                    .await?,
-            );
+        // Each request gets a new client, so that a replaced CA file takes effect and the timeout fits the upload. Backups
+        // make too few requests to need a connection pool.
+        let mut client = reqwest::Client::builder()
+            .tls_backend_preconfigured((*self.tls.config()).clone())
+            .redirect(Policy::none())
+            .connect_timeout(CONNECT_MAX)
+            .tcp_user_timeout(SILENCE_MAX)
+            .read_timeout(SILENCE_MAX + Duration::from_secs(bytes / UPLOAD_BYTES_PER_SECOND_MIN));
+        // A proxy must not see unencrypted credentials, such as those from a metadata service.
+        if !has_tls || is_local {
+            client = client.no_proxy();
         }
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket))
+        let request = request.map(reqwest::Body::wrap).try_into()?;
+        Ok(client
+            .build()?
+            .execute(request)
             .await
-            .map_err(with_cause)?;
-        tokio::spawn(connection);
-        sender.send_request(request).await.map_err(with_cause)
+            .map_err(reqwest::Error::without_url)?)
     }
 }
-
-trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
@@ -140,11 +125,11 @@ impl HttpService for Connector {
             let response = self
                 .send(request)
                 .await
-                .map_err(|error| HttpError::new(HttpErrorKind::Request, error))?;
-            let interrupted = |error| HttpError::new_boxed(HttpErrorKind::Interrupted, error);
-            let (head, body) = response.into_parts();
+                .map_err(|error| with_cause(HttpErrorKind::Request, &error))?;
+            let interrupted = |error: BoxError| with_cause(HttpErrorKind::Interrupted, &error);
+            let (head, body) = http::Response::from(response).into_parts();
             let body = if is_streamed && head.status.is_success() {
-                HttpResponseBody::new(body.map_err(move |error| interrupted(with_cause(error).into())))
+                HttpResponseBody::new(body.map_err(move |error| interrupted(error.into())))
             } else {
                 let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
                 let body = body.map_err(interrupted)?.to_bytes();
@@ -187,31 +172,42 @@ fn has_unknown_part(body: &[u8]) -> bool {
         .any(|rest| rest.split_whitespace().next() != Some("0"))
 }
 
-fn with_cause(error: hyper::Error) -> io::Error {
-    match std::error::Error::source(&error) {
-        Some(cause) => io::Error::other(format!("{error}: {cause}")),
-        None => io::Error::other(error),
-    }
-}
-
-fn host(uri: &Uri) -> &str {
-    uri.host().unwrap_or_default().trim_matches(['[', ']'])
+/// Puts the causes into the message, because `reqwest` itself only says "error sending request".
+fn with_cause(kind: HttpErrorKind, error: &BoxError) -> HttpError {
+    let causes = std::iter::successors(Some(&**error as &dyn Error), |&error| error.source());
+    let texts: Vec<String> = causes.map(ToString::to_string).collect();
+    HttpError::new_boxed(kind, texts.join(": ").into())
 }
 
 pub(crate) fn is_loopback(uri: &Uri) -> bool {
-    host(uri) == "localhost"
-        || host(uri)
-            .parse()
-            .is_ok_and(|address: IpAddr| address.is_loopback())
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::{Read, Write};
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_redirect_is_not_followed() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let request = http::Request::get(format!("http://{}/", listener.local_addr().unwrap()));
+        std::thread::spawn(move || {
+            let mut socket = listener.accept()?.0;
+            let _ = socket.read(&mut [0; 4096])?;
+            socket.write_all(b"HTTP/1.1 307 \r\nlocation: http://127.0.0.1:1/\r\ncontent-length: 0\r\n\r\n")
+        });
+        let connector = Connector::new("", false).unwrap();
+        let response = connector.call(request.body(Vec::new().into()).unwrap()).await;
+        assert_eq!(response.unwrap().status(), 307);
+    }
+
     #[test]
     fn a_batch_has_only_part_zero() {
-        assert!(!super::has_unknown_part(b"Content-ID: 0\r\n\r\nHTTP/1.1 202"));
-        assert!(super::has_unknown_part(
-            b"Content-ID: 0\r\n--b\r\ncontent-id:01\r\n"
-        ));
+        assert!(!has_unknown_part(b"Content-ID: 0\r\n\r\nHTTP/1.1 202"));
+        assert!(has_unknown_part(b"Content-ID: 0\r\n--b\r\ncontent-id:01\r\n"));
     }
 }

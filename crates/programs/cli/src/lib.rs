@@ -70,6 +70,7 @@ fn say_line(line: std::fmt::Arguments<'_>) {
 }
 
 fn note_line(line: std::fmt::Arguments<'_>) {
+    progress::clear();
     let _ = writeln!(io::stderr(), "{line}");
 }
 

@@ -1,7 +1,17 @@
 //! The format `-w table`: borders, upper-case headers, and cells aligned to the right. On a terminal that is too narrow
 //! for the table, its rows become columns, or if that is still too wide, lists.
 
+use comfy_table::presets::NOTHING;
+use comfy_table::{Cell, CellAlignment, ContentLineStyle, LineStyle, Table, TableStyle};
 use terminal_size::{Width, terminal_size_of};
+
+/// The borders that etcdctl draws.
+const BORDERS: TableStyle = TableStyle::new()
+    .top_border(LineStyle::new('┌', '─', '┬', '┐'))
+    .header_lines(ContentLineStyle::new('│', '│', '│'))
+    .header_separator(LineStyle::new('├', '─', '┼', '┤'))
+    .content_lines(ContentLineStyle::new('│', '│', '│'))
+    .bottom_border(LineStyle::new('└', '─', '┴', '┘'));
 
 /// The table, or the lists, without a newline at the end.
 pub(crate) fn render(head: &[&str], rows: &[Vec<String>]) -> String {
@@ -16,16 +26,16 @@ pub(crate) fn render(head: &[&str], rows: &[Vec<String>]) -> String {
 /// Columns without borders.
 pub(crate) fn aligned(head: &[&str], mut rows: Vec<Vec<String>>) -> String {
     rows.insert(0, head.iter().map(|title| title.to_uppercase()).collect());
-    let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..head.len()).map(width).collect();
-    let line = |row: &Vec<String>| {
-        let cells = row
-            .iter()
-            .zip(&widths)
-            .map(|(cell, width)| cell.clone() + &" ".repeat(width + 2 - cell.chars().count()));
-        cells.collect::<String>().trim_end().to_owned()
-    };
-    rows.iter().map(line).collect::<Vec<_>>().join("\n")
+    without_borders(rows)
+}
+
+fn without_borders(rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    let mut table = Table::new();
+    table.load_style(NOTHING).add_rows(rows);
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+    table.trim_fmt()
 }
 
 /// The rows as columns if `width` is enough for them. Otherwise each row is a list, with an empty line in between.
@@ -43,22 +53,10 @@ fn narrow(head: &[&str], rows: &[Vec<String>], width: usize) -> String {
 
 /// A line for each title, with the cells of all rows.
 fn columns(head: &[&str], rows: &[Vec<String>]) -> String {
-    let longest =
-        |cells: &mut dyn Iterator<Item = &str>| cells.map(|cell| cell.chars().count()).max().unwrap_or(0);
-    let title_width = longest(&mut head.iter().copied());
-    let widths: Vec<usize> = rows
-        .iter()
-        .map(|row| longest(&mut row.iter().map(String::as_str)))
-        .collect();
-    let line = |(at, name): (usize, &&str)| {
-        let mut line = format!("{:<title_width$}", title(name));
-        for (row, width) in rows.iter().zip(&widths) {
-            line += &format!("  {:<width$}", row[at]);
-        }
-        line.trim_end().to_owned()
-    };
-    let lines: Vec<String> = head.iter().enumerate().map(line).collect();
-    lines.join("\n")
+    without_borders(head.iter().enumerate().map(|(at, name)| {
+        let cells = rows.iter().map(|row| row[at].clone());
+        std::iter::once(title(name)).chain(cells).collect()
+    }))
 }
 
 fn title(name: &str) -> String {
@@ -66,36 +64,20 @@ fn title(name: &str) -> String {
 }
 
 fn draw(head: &[&str], rows: &[Vec<String>]) -> String {
-    let width = |column: usize| {
-        let cells = rows
-            .iter()
-            .filter_map(|row| row.get(column))
-            .map(|cell| cell.chars().count());
-        cells.max().unwrap_or(0).max(head[column].chars().count())
-    };
-    let widths: Vec<usize> = (0..head.len()).map(width).collect();
-    let line = |left: &str, middle: &str, right: &str| {
-        let bars: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
-        format!("{left}{}{right}\n", bars.join(middle))
-    };
-    let mut out = line("┌", "┬", "┐");
-    let heads: Vec<String> = head
-        .iter()
-        .zip(&widths)
-        .map(|(cell, width)| format!(" {:^width$} ", title(cell)))
-        .collect();
-    out.push_str(&format!("│{}│\n", heads.join("│")));
-    out.push_str(&line("├", "┼", "┤"));
-    for row in rows {
-        let cells: Vec<String> = row
-            .iter()
-            .zip(&widths)
-            .map(|(cell, width)| format!(" {cell:>width$} "))
-            .collect();
-        out.push_str(&format!("│{}│\n", cells.join("│")));
+    let mut table = Table::new();
+    table.load_style(BORDERS).add_rows(rows);
+    let widths = table.column_max_content_widths();
+    table.set_header(head.iter().enumerate().map(|(at, name)| {
+        // If a title cannot be centred exactly, etcdctl puts the spare space on the right and comfy-table on the left.
+        let has_room = widths
+            .get(at)
+            .is_some_and(|&width| usize::from(width) > name.len());
+        Cell::new(title(name) + if has_room { " " } else { "" }).set_alignment(CellAlignment::Center)
+    }));
+    for column in table.column_iter_mut() {
+        column.set_cell_alignment(CellAlignment::Right);
     }
-    out.push_str(line("└", "┴", "┘").trim_end());
-    out
+    table.to_string()
 }
 
 #[cfg(test)]
@@ -114,6 +96,7 @@ mod tests {
 │ 127.0.0.1:23791 │   true │       │
 └─────────────────┴────────┴───────┘";
         assert_eq!(super::draw(&["endpoint", "health", "error"], &rows), expected);
+        assert_eq!(super::draw(&["id"], &[]), "┌────┐\n│ ID │\n├────┤\n└────┘");
     }
 
     #[test]

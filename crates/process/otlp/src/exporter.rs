@@ -1,25 +1,24 @@
-//! Sends finished spans to a collector in batches, on a thread of its own. The limits are those of the Go SDK:
-//! sdk/trace/batch_span_processor.go.
+//! Sends finished spans to a collector in batches. The limits are those of the Go SDK: sdk/trace/batch_span_processor.go.
 
-use std::io;
-use std::mem;
-use std::sync::{Arc, mpsc as std_mpsc};
-use std::thread;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{fmt, io, thread};
 
-use api::error::{Code, Status};
-use client::{Client, Keepalive, Security};
 use config::Tracing;
 use logging::Log;
-use prost::Message;
-use tokio::sync::Notify;
-use tokio::sync::mpsc::{Receiver, channel};
-use tokio::time::{Instant, timeout, timeout_at};
-
-use crate::messages::{
-    Attribute, ExportRequest, ExportResponse, Resource, ResourceSpans, Scope, ScopeSpans, Span,
+use opentelemetry::KeyValue;
+use opentelemetry_otlp::{RetryPolicy, WithExportConfig, WithTonicConfig};
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::trace::{
+    BatchConfigBuilder, BatchSpanProcessor, SdkTracerProvider, SpanData, SpanExporter,
 };
-use crate::tracer::Tracer;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::tracer::{Tracer, sampler};
 
 /// The number of finished spans that may wait.
 const QUEUE_MAX: usize = 2048;
@@ -29,187 +28,126 @@ const BATCH_MAX: usize = 512;
 const BATCH_DELAY: Duration = Duration::from_secs(5);
 /// How long the collector may take for a request: exporters/otlp/otlptrace/otlptracegrpc, DefaultTimeout.
 const EXPORT_MAX: Duration = Duration::from_secs(10);
-/// The largest response of a collector.
-const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-const METHOD: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
+/// The background threads that send spans.
+pub struct Exporter(SdkTracerProvider);
 
-/// The thread that sends spans.
-pub struct Exporter {
-    stop: Arc<Notify>,
-    /// Disconnected when the thread has ended.
-    ended: std_mpsc::Receiver<()>,
-}
-
-/// Starts the thread that sends spans.
+/// Starts the threads that send spans.
 ///
 /// # Errors
 /// If the system refuses a thread.
 pub fn start(settings: &Tracing, log: &Log) -> io::Result<(Arc<Tracer>, Exporter)> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_io()
-        .enable_time()
-        .max_blocking_threads(1)
-        .build()?;
-    let (finished, queue) = channel(QUEUE_MAX);
-    let tracer = Arc::new(Tracer::new(settings.sampled_per_million, finished));
-    let stop = Arc::new(Notify::new());
-    let (running, ended) = std_mpsc::channel();
-    let collector = Collector {
-        settings: settings.clone(),
-        connection: None,
-        log: log.clone(),
-        is_failing: false,
-    };
-    let (lost, stopped) = (tracer.clone(), stop.clone());
-    thread::Builder::new().name("traces".into()).spawn(move || {
-        runtime.block_on(run(queue, &lost, &stopped, collector));
-        drop(running);
-    })?;
-    Ok((tracer, Exporter { stop, ended }))
+    let limits = BatchConfigBuilder::default()
+        .with_max_queue_size(QUEUE_MAX)
+        .with_max_export_batch_size(BATCH_MAX)
+        .with_scheduled_delay(BATCH_DELAY);
+    let collector = Collector::start(&settings.address, log)?;
+    let mut resource = Resource::builder_empty().with_service_name(settings.service_name.clone());
+    if !settings.instance_id.is_empty() {
+        resource =
+            resource.with_attribute(KeyValue::new("service.instance.id", settings.instance_id.clone()));
+    }
+    let provider = SdkTracerProvider::builder()
+        .with_span_processor(BatchSpanProcessor::new(collector, limits.build()))
+        .with_sampler(sampler(settings.sampled_per_million))
+        .with_resource(resource.build())
+        .build();
+    Ok((Arc::new(Tracer::new(&provider)), Exporter(provider)))
 }
 
 impl Exporter {
     /// Sends the spans that are left. Later ones are lost. Gives up after `limit`.
     pub fn stop(&self, limit: Duration) {
-        self.stop.notify_one();
-        // Returns an error when the thread has ended, and when the time is over.
-        let _ = self.ended.recv_timeout(limit);
+        let _ = self.0.shutdown_with_timeout(limit);
     }
 }
 
 impl Drop for Exporter {
+    /// Without this, the SDK would wait for the collector on whichever thread drops the last span.
     fn drop(&mut self) {
-        self.stop.notify_one();
+        self.stop(Duration::ZERO);
     }
 }
 
-async fn run(mut queue: Receiver<Span>, tracer: &Tracer, stop: &Notify, mut collector: Collector) {
-    let (mut batch, mut is_open) = (Vec::new(), true);
-    while is_open {
-        tokio::select! {
-            more = fill(&mut queue, &mut batch) => is_open = more,
-            () = stop.notified() => queue.close(),
-        }
-        if !batch.is_empty() {
-            collector.send(mem::take(&mut batch), tracer.take_lost()).await;
-        }
-    }
-}
-
-/// Waits until the batch is full, or its first span has waited long enough. Returns false if there will be no more spans.
-async fn fill(queue: &mut Receiver<Span>, batch: &mut Vec<Span>) -> bool {
-    if queue.recv_many(batch, BATCH_MAX).await == 0 {
-        return false;
-    }
-    let end = Instant::now() + BATCH_DELAY;
-    while batch.len() < BATCH_MAX {
-        match timeout_at(end, queue.recv_many(batch, BATCH_MAX - batch.len())).await {
-            Ok(0) => return false,
-            Ok(_) => {}
-            Err(_) => break,
-        }
-    }
-    true
-}
-
-/// The connection to the collector.
+/// Gives the OTLP exporter the tokio runtime that it needs, and reports its failures in the server log.
 struct Collector {
-    settings: Tracing,
-    connection: Option<Client>,
+    address: String,
+    /// An invalid address or `OTEL_` variable makes each export fail, but does not keep the member from starting.
+    exporter: Result<opentelemetry_otlp::SpanExporter, String>,
+    runtime: Handle,
+    /// The runtime's thread ends when this is dropped.
+    _running: oneshot::Sender<()>,
     log: Log,
     /// Whether the last batch was lost. Only the first of several failures is logged.
-    is_failing: bool,
+    is_failing: AtomicBool,
 }
 
 impl Collector {
-    /// Sends a batch once. `lost` spans did not fit into the queue before it.
-    async fn send(&mut self, spans: Vec<Span>, lost: u64) {
-        let request = self.request(spans);
-        let sent = timeout(EXPORT_MAX, self.export(&request)).await;
-        let sent = sent.unwrap_or_else(|_| Err(format!("no response within {EXPORT_MAX:?}")));
-        let sent = sent.and_then(|()| match lost {
-            0 => Ok(()),
-            _ => Err("there are more spans than the collector accepts".to_owned()),
-        });
-        let was_failing = mem::replace(&mut self.is_failing, sent.is_err());
+    fn start(address: &str, log: &Log) -> io::Result<Collector> {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .max_blocking_threads(1)
+            .build()?;
+        let (handle, (running, ended)) = (runtime.handle().clone(), oneshot::channel());
+        // The runtime also runs between batches, so that it notices when the collector closes the connection.
+        thread::Builder::new()
+            .name("traces".into())
+            .spawn(move || runtime.block_on(ended))?;
+        let has_scheme = address.contains("://") || address.starts_with("unix:");
+        let _context = handle.enter();
+        let exporter = opentelemetry_otlp::SpanExporter::builder()
+            .with_tonic()
+            .with_endpoint(format!("{}{address}", if has_scheme { "" } else { "http://" }))
+            .with_timeout(EXPORT_MAX)
+            .with_retry_policy(RetryPolicy::disabled())
+            .build();
+        Ok(Collector {
+            address: address.to_owned(),
+            exporter: exporter.map_err(|error| error.to_string()),
+            runtime: handle.clone(),
+            _running: running,
+            log: log.clone(),
+            is_failing: AtomicBool::new(false),
+        })
+    }
+
+    async fn send(&self, batch: Vec<SpanData>) -> Result<(), String> {
+        // The exporter's own timeout covers neither the connection attempt nor the body of the response.
+        match timeout(EXPORT_MAX, self.exporter.as_ref()?.export(batch)).await {
+            Ok(sent) => sent.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("no response within {EXPORT_MAX:?}")),
+        }
+    }
+}
+
+impl SpanExporter for Collector {
+    /// The SDK calls this on a thread of its own, which may block.
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        let sent = self.runtime.block_on(self.send(batch));
+        let was_failing = self.is_failing.swap(sent.is_err(), Ordering::Relaxed);
         match sent {
             Err(error) if !was_failing => self
                 .log
                 .warn("spans of traces are lost")
-                .text("address", &self.settings.address)
+                .text("address", &self.address)
                 .error(error)
                 .emit(),
             Ok(()) if was_failing => self.log.info("the collector accepts traces again").emit(),
             _ => {}
         }
+        Ok(())
     }
 
-    async fn export(&mut self, request: &ExportRequest) -> Result<(), String> {
-        let text = |status: Status| status.message.into_owned();
-        if let Some(client) = self.connection.take() {
-            match client.unary(METHOD, request).await {
-                // The collector may have restarted since the last batch.
-                Err(status) if status.code == Code::Unavailable => {}
-                response => {
-                    self.connection = Some(client);
-                    return check(&response.map_err(text)?);
-                }
-            }
-        }
-        let config = client::Config {
-            endpoints: vec![self.settings.address.clone()],
-            dial_timeout: EXPORT_MAX,
-            keepalive: Keepalive {
-                time: Duration::ZERO,
-                timeout: Duration::ZERO,
-                without_calls: false,
-            },
-            security: Security {
-                insecure_transport: true,
-                ..Security::default()
-            },
-            identity: None,
-            receive_bytes_max: RESPONSE_BYTES_MAX,
-        };
-        let client = Client::connect(&config, None).await;
-        let client = client.map_err(|error| match error {
-            client::Error::TimedOut { last } => last,
-            other => other.to_string(),
-        })?;
-        let response = client.unary(METHOD, request).await.map_err(text)?;
-        self.connection = Some(client);
-        check(&response)
-    }
-
-    fn request(&self, spans: Vec<Span>) -> ExportRequest {
-        let settings = &self.settings;
-        let mut attributes = vec![Attribute::new("service.name", &settings.service_name[..])];
-        if !settings.instance_id.is_empty() {
-            attributes.push(Attribute::new("service.instance.id", &settings.instance_id[..]));
-        }
-        let scope = Scope {
-            name: "mainstay".to_owned(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-        };
-        ExportRequest {
-            resource_spans: vec![ResourceSpans {
-                resource: Some(Resource { attributes }),
-                scope_spans: vec![ScopeSpans {
-                    scope: Some(scope),
-                    spans,
-                }],
-            }],
+    fn set_resource(&mut self, resource: &Resource) {
+        if let Ok(exporter) = &mut self.exporter {
+            exporter.set_resource(resource);
         }
     }
 }
 
-/// Reads the response of a collector, which can reject single spans.
-fn check(response: &[u8]) -> Result<(), String> {
-    let response = ExportResponse::decode(response).map_err(|error| error.to_string())?;
-    match response.partial_success {
-        Some(partial) if partial.rejected_spans > 0 => Err(partial.error_message),
-        _ => Ok(()),
+impl fmt::Debug for Collector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.address)
     }
 }
 
@@ -219,55 +157,33 @@ mod tests {
 
     use super::*;
 
-    fn block_on<T>(future: impl Future<Output = T>) -> T {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.unwrap().block_on(future)
-    }
-
-    #[test]
-    fn remaining_spans_are_sent_in_batches() {
-        let (finished, mut queue) = channel(QUEUE_MAX);
-        for _ in 0..BATCH_MAX + 1 {
-            finished.try_send(Span::default()).unwrap();
-        }
-        queue.close();
-        let mut fill = || {
-            let mut batch = Vec::new();
-            (block_on(fill(&mut queue, &mut batch)), batch.len())
-        };
-        assert_eq!((fill(), fill()), ((true, BATCH_MAX), (false, 1)));
-    }
-
     #[test]
     fn only_the_first_of_several_failures_is_logged() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("log");
-        let log = LogConfig {
-            level: Level::Info,
-            style: Style::Json,
-            outputs: vec![file.display().to_string()],
-            rotation: None,
-        };
-        let log = Log::start(&log).unwrap();
-        let mut collector = Collector {
-            settings: Tracing {
-                address: "127.0.0.1:1".to_owned(),
+        for (address, reason) in [("127.0.0.1:1", "refused"), ("no address", "invalid endpoint")] {
+            let dir = tempfile::tempdir().unwrap();
+            let file = dir.path().join("log");
+            let log = LogConfig {
+                level: Level::Info,
+                style: Style::Json,
+                outputs: vec![file.display().to_string()],
+                rotation: None,
+            };
+            let log = Log::start(&log).unwrap();
+            let settings = Tracing {
+                address: address.to_owned(),
                 service_name: String::new(),
                 instance_id: String::new(),
-                sampled_per_million: 0,
-            },
-            connection: None,
-            log: log.clone(),
-            is_failing: false,
-        };
-        block_on(async {
+                sampled_per_million: 1_000_000,
+            };
+            let (tracer, exporter) = start(&settings, &log).unwrap();
             for _ in 0..3 {
-                collector.send(vec![Span::default()], 0).await;
+                tracer.begin(|_| None, "call").unwrap().end();
+                exporter.0.force_flush().unwrap();
             }
-        });
-        log.flush();
-        let text = std::fs::read_to_string(&file).unwrap();
-        assert_eq!(text.matches("spans of traces are lost").count(), 1, "{text}");
-        assert!(text.contains("refused"), "{text}");
+            log.flush();
+            let text = std::fs::read_to_string(&file).unwrap();
+            assert_eq!(text.matches("spans of traces are lost").count(), 1, "{text}");
+            assert!(text.contains(reason), "{text}");
+        }
     }
 }

@@ -1,12 +1,12 @@
-//! Traces of requests, as etcd makes them with OpenTelemetry. A [`Tracer`] decides which requests are sampled and puts
-//! their finished spans into a bounded queue. An [`Exporter`] sends them to a collector on its own thread. A request never
-//! waits for either.
+//! Traces of requests, as etcd makes them with OpenTelemetry. This crate configures the OpenTelemetry SDK to behave like
+//! etcd's, and bounds what a client can put into a span.
+//!
+//! A [`Tracer`] decides which requests are sampled and puts their finished spans into a bounded queue. An [`Exporter`]
+//! sends them to a collector in the background, so a request never waits for the collector.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod exporter;
-pub mod messages;
-mod parent;
 mod tracer;
 
 pub use exporter::{Exporter, start};
-pub use tracer::{Span, Tracer};
+pub use tracer::{Span, Tracer, Value};

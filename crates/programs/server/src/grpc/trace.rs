@@ -11,8 +11,7 @@ use bytes::Bytes;
 use http2::Head;
 use listener::route::Route;
 use member::frontend::is_read_only;
-use otlp::messages::Value;
-use otlp::{Span, Tracer};
+use otlp::{Span, Tracer, Value};
 use pb::request_op::Request;
 use pb::watch_request::RequestUnion;
 use prost::Message;
@@ -32,7 +31,7 @@ impl CallTrace {
         local: Option<SocketAddr>,
     ) -> Option<Box<CallTrace>> {
         let name = &route.path()[1..];
-        let mut call = tracer.begin(|name| head.get(name).map(str::as_bytes), name)?;
+        let mut call = tracer.begin(|name| head.get(name), name)?;
         call.set("rpc.method", name);
         call.set("rpc.system.name", "grpc");
         if let Some(local) = local {
@@ -217,7 +216,7 @@ fn txn(request: &pb::TxnRequest) -> Attributes {
         Request::RequestPut(put) => Some(put.lease),
         _ => None,
     });
-    let length = |length: usize| Value::Number(i64::try_from(length).unwrap_or(i64::MAX));
+    let length = |length: usize| Value::from(i64::try_from(length).unwrap_or(i64::MAX));
     vec![
         ("compare_first_key", first(compared)),
         ("success_first_key", first(written)),

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-use otlp::messages::{ExportRequest, Span, Value};
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest as ExportRequest;
+use opentelemetry_proto::tonic::common::v1::any_value::Value;
+use opentelemetry_proto::tonic::trace::v1::Span;
 
 use super::*;
 
@@ -91,16 +93,23 @@ fn calls_of_a_sampled_trace_reach_the_collector() {
         let request = requests.recv_timeout(TIMEOUT).unwrap();
         for mut group in request.resource_spans {
             let resource = group.resource.unwrap().attributes;
-            let names: Vec<&str> = resource.iter().map(|attribute| &attribute.key[..]).collect();
-            assert_eq!(names, ["service.name", "service.instance.id"]);
+            let mut names: Vec<&str> = resource.iter().map(|attribute| &attribute.key[..]).collect();
+            names.sort_unstable();
+            assert_eq!(names, ["service.instance.id", "service.name"]);
             for span in group.scope_spans.remove(0).spans {
                 spans.insert(span.name.clone(), span);
             }
         }
     }
+    let text = |text: &str| Value::StringValue(text.to_owned());
     for (name, operation, key, value) in [
-        ("etcdserverpb.KV/Range", "range", "range_begin", "key".into()),
-        ("etcdserverpb.Lease/LeaseKeepAlive", "lease_renew", "id", 7.into()),
+        ("etcdserverpb.KV/Range", "range", "range_begin", text("key")),
+        (
+            "etcdserverpb.Lease/LeaseKeepAlive",
+            "lease_renew",
+            "id",
+            Value::IntValue(7),
+        ),
     ] {
         let (call, operation) = (&spans[name], &spans[operation]);
         for span in [call, operation] {
@@ -109,7 +118,9 @@ fn calls_of_a_sampled_trace_reach_the_collector() {
         }
         assert_eq!(call.parent_span_id, 0x00f0_67aa_0ba9_02b7_u64.to_be_bytes());
         assert_eq!(operation.parent_span_id, call.span_id);
-        assert_eq!(attribute(call, "rpc.response.status_code"), Some(&"OK".into()));
+        // The flags of etcd 3.7.
+        assert_eq!((call.flags, operation.flags), (769, 257));
+        assert_eq!(attribute(call, "rpc.response.status_code"), Some(&text("OK")));
         assert_eq!(attribute(operation, key), Some(&value));
     }
     assert_eq!(spans.len(), 4, "{spans:?}");

@@ -548,7 +548,8 @@ impl Wal {
         }
         self.sync_file(&file, &path)?;
         self.tail_has_garbage = false;
-        self.dirty = false;
+        // That sync has covered the appended records too, unless the records before them still have to be rewritten.
+        self.dirty &= !self.to_rewrite.is_empty();
         Ok(())
     }
 

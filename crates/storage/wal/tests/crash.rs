@@ -510,13 +510,16 @@ fn records_that_an_earlier_process_failed_to_sync_are_durable_after_the_next_ope
         wal.kill();
         let (mut wal, _) = open(&memory.shared()).unwrap();
         memory.fail_sync(memory.syncs() + 1, 5);
-        assert!(wal.save(None, &[entry(1, 3, "lost")]).is_err());
+        assert!(wal.save(None, &[entry(1, 3, "lost".repeat(4096))]).is_err());
         drop(wal);
+        // If the disk is full at the start, the records are only written again by the next sync.
+        memory.set_copy_on_write(true);
+        memory.set_space((failed_appends > 0).then_some(0));
         let (mut wal, read) = open(&memory.shared()).unwrap();
+        memory.set_space(None);
         wal.append(None, &[entry(1, 4, "kept")]).unwrap();
         // The second failure makes the WAL erase the remains of the first, which includes a sync.
         for _ in 0..failed_appends {
-            memory.set_copy_on_write(true);
             memory.set_space(Some(0));
             assert!(
                 wal.append(None, &[entry(1, 5, "refused")])

@@ -85,7 +85,7 @@ fn formats(peers: &Path) -> Result<(), String> {
             .env("MAINSTAY_GO_WALTOOL", tools.join(":")),
     )?;
     run(&mut cargo_test(&[
-        "--lib",
+        "--tests",
         "--quiet",
         "--",
         "--ignored",
@@ -95,17 +95,13 @@ fn formats(peers: &Path) -> Result<(), String> {
 
 /// Runs the long tests of the log archive. They run at the same time, so the whole takes little more than `minutes`.
 pub fn archive(minutes: u32) -> Result<(), String> {
-    run(cargo_test(&[
-        "--lib",
-        "--test=conformance",
-        "--",
-        "--include-ignored",
-        "--test-threads=8",
-    ])
-    .args(["random_moments", "log_archive::"])
-    .env("MAINSTAY_ARCHIVE_MINUTES", minutes.to_string())
-    .env("MAINSTAY_BIN", release_binary()?)
-    .env("MAINSTAY_PEERS", peers::build(&LINES)?))
+    run(
+        cargo_test(&["--tests", "--", "--include-ignored", "--test-threads=8"])
+            .args(["random_moments", "log_archive::"])
+            .env("MAINSTAY_ARCHIVE_MINUTES", minutes.to_string())
+            .env("MAINSTAY_BIN", release_binary()?)
+            .env("MAINSTAY_PEERS", peers::build(&LINES)?),
+    )
 }
 
 /// Runs the long form of the comparison of our Raft core with etcd's, with both versions of the Go module.

@@ -297,7 +297,7 @@ fn an_encrypted_backup_and_log_of_version_1_0_0_are_restored() {
     let restored = restorer.restore(&Moment::Latest).unwrap();
     assert_eq!(
         (restored.base.revision, restored.snapshot.content.revision),
-        (1, 3)
+        (Revision(1), Revision(3))
     );
 }
 

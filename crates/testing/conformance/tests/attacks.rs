@@ -137,10 +137,9 @@ fn large_and_unread_responses_need_bounded_memory() {
 
 /// With failpoints, any local process could end the server.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_normal_build_has_no_failpoints() {
-    let program = std::fs::read(Harness::find().mainstay).expect("the built program");
-    let has = |text: &str| program.windows(text.len()).any(|part| part == text.as_bytes());
+    let program = Harness::find().mainstay.display().to_string();
+    let has = |text: &str| conformance::run("grep".as_ref(), &["-qF", text, &program]).0;
     assert!(has("listen-client-urls"), "the search does not work");
     assert!(!has("raftBeforeSave"), "the program was built with failpoints");
 }

@@ -151,7 +151,6 @@ fn backups_continue_without_the_member_that_made_them() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn no_fault_of_the_target_passes_for_a_success() {
     let faults = [
         (("GET", "bucket", Fault::Status(403)), "denied", "cannot list"),
@@ -232,7 +231,6 @@ fn a_stalled_upload_holds_no_pages_and_does_not_delay_the_stop() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn deleted_keys_come_back_from_encrypted_backups() {
     let member = Member::new("backup-keys");
     let target = member.dir.join("target").display().to_string();
@@ -305,7 +303,6 @@ fn deleted_keys_come_back_from_encrypted_backups() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn wrong_settings_stop_the_start_and_are_not_logged() {
     let member = Member::new("backup-settings");
     for (target, flag) in [
@@ -343,7 +340,6 @@ fn a_malformed_credential_url_fails_the_backup_and_not_the_member() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn the_preflight_tries_the_settings_and_the_target() {
     let (bucket, member) = (Bucket::start(), Member::new("backup-preflight"));
     let harness = with_target(&bucket.url());

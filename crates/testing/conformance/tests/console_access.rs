@@ -48,7 +48,6 @@ fn with(console: &Console, name: &'static str, value: &str) -> Console {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn other_websites_and_hosts_are_refused() {
     let harness = Harness::find();
     let cluster = Cluster::start(
@@ -107,7 +106,6 @@ fn other_websites_and_hosts_are_refused() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn only_listeners_that_serve_keys_serve_the_console() {
     let (harness, port) = (Harness::find(), free_port());
     let mut cluster = Cluster::new(&harness, "console-listeners", &[OURS], &[]);
@@ -137,7 +135,7 @@ fn only_listeners_that_serve_keys_serve_the_console() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_session_follows_the_changes_of_its_user() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "console-session", &[OURS], &["--bcrypt-cost=4"]);
@@ -195,7 +193,7 @@ fn a_session_follows_the_changes_of_its_user() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_change_needs_the_flag_the_switch_and_the_permission() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "console-editing", &[OURS], &["--bcrypt-cost=4"]);
@@ -282,7 +280,7 @@ fn open_proxy(cluster: &Cluster<'_>, flags: &[String]) -> (Proxy, Console) {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_certificate_signs_in_and_the_proxy_lends_it_to_one_browser() {
     let harness = Harness::find();
     let mut cluster = Cluster::new(&harness, "console-proxy", &[OURS], &["--bcrypt-cost=4"]);
@@ -327,7 +325,7 @@ fn a_certificate_signs_in_and_the_proxy_lends_it_to_one_browser() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn an_open_peer_url_has_no_names_while_clients_need_a_login() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "console-peer", &[OURS], &["--bcrypt-cost=4"]);

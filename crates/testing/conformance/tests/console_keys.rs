@@ -152,7 +152,6 @@ fn all_about(tab: &Console, key: &str, revision: i64) -> Vec<(u16, Value)> {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn secrets_appear_in_no_response() {
     let setup = Setup::new(
         "mask",
@@ -192,7 +191,6 @@ fn secrets_appear_in_no_response() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn objects_look_as_in_kubectl_and_a_reveal_is_logged() {
     let setup = Setup::new("objects", &["--console-reveal"]);
     let tab = &setup.tab;
@@ -235,7 +233,6 @@ fn objects_look_as_in_kubectl_and_a_reveal_is_logged() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn save_never_overwrites_another_change() {
     let setup = Setup::new("conflict", &[]);
     let tab = &setup.tab;
@@ -271,7 +268,6 @@ fn save_never_overwrites_another_change() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn history_has_each_revision_and_puts_a_deleted_key_back() {
     let mut setup = Setup::new("history", &[]);
     setup.become_alice();
@@ -325,7 +321,6 @@ fn history_has_each_revision_and_puts_a_deleted_key_back() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn user_sees_only_readable_keys() {
     let mut setup = Setup::new("rights", &["--console-reveal"]);
     (1..=3).for_each(|id| grant(&setup.tab, id));
@@ -378,7 +373,6 @@ fn user_sees_only_readable_keys() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn tree_reaches_each_binary_key_of_an_old_revision() {
     fn walk(tab: &Console, prefix: &Value, separator: &str, found: &mut Vec<Vec<u8>>) {
         let request = json!({"prefix": prefix, "separator": separator, "limit": 2, "revision": 2});
@@ -413,7 +407,6 @@ fn tree_reaches_each_binary_key_of_an_old_revision() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn large_store_opens_in_one_call_and_is_searched_in_slices() {
     let setup = Setup::new("large", &["--max-txn-ops=1000"]);
     let (tab, folders) = (&setup.tab, if Harness::find().is_long { 1000 } else { 20 });
@@ -452,7 +445,6 @@ fn large_store_opens_in_one_call_and_is_searched_in_slices() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn watch_misses_nothing_across_a_restart_and_reports_a_compaction() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "console-keys-watch", &[Program::Mainstay(""); 3], &[]);
@@ -499,7 +491,6 @@ fn watch_misses_nothing_across_a_restart_and_reports_a_compaction() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn locks_show_their_queues_and_changes_keep_the_lease() {
     let setup = Setup::new("locks", &[]);
     let tab = &setup.tab;
@@ -556,7 +547,6 @@ fn locks_show_their_queues_and_changes_keep_the_lease() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn long_keys_do_not_break_paging_and_long_texts_are_cut() {
     let setup = Setup::new("long", &[]);
     let (tab, long) = (&setup.tab, "x".repeat(50_000));
@@ -574,7 +564,6 @@ fn long_keys_do_not_break_paging_and_long_texts_are_cut() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn traffic_names_the_main_writer_of_kubernetes_objects() {
     let setup = Setup::new("writers", &[]);
     for manager in ["kyverno", "kyverno", "kyverno", "kubectl"] {

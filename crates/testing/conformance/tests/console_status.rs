@@ -38,7 +38,7 @@ fn finding<'a>(page: &'a Value, check: &str, member: &str) -> Option<&'a Value> 
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_last_member_accepts_a_password_and_names_the_missing_ones() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(
@@ -132,7 +132,7 @@ fn events_and_figures_of_a_mixed_cluster() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_steps_for_a_full_store_make_it_writable() {
     let harness = Harness::find();
     let flags = [
@@ -180,7 +180,6 @@ const SLOW_DISK: &str = "#include <sys/syscall.h>\n#include <unistd.h>\n\
                          int fdatasync(int fd) { usleep(140000); return syscall(SYS_fdatasync, fd); }\n";
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn the_slow_disk_of_another_member_is_blamed() {
     let (harness, scratch) = (Harness::find(), Member::new("console-library"));
     let [source, library] = ["slow.c", "slow.so"].map(|name| scratch.dir.join(name).display().to_string());

@@ -68,7 +68,6 @@ fn read_response(stream: &mut TcpStream) -> String {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn idle_clients_leave_descriptors_for_the_files_of_the_member() {
     let harness = Harness::find();
     let member = Member::new("descriptors");
@@ -113,7 +112,6 @@ fn idle_clients_leave_descriptors_for_the_files_of_the_member() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_failed_handshake_lets_another_client_connect() {
     let harness = Harness::find();
     let member = Member::new("descriptors-tls");
@@ -141,7 +139,6 @@ fn a_failed_handshake_lets_another_client_connect() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_descriptor_limit_without_room_for_clients_is_refused() {
     let harness = Harness::find();
     let member = Member::new("descriptors-few");

@@ -287,7 +287,7 @@ fn read(path: &Path) -> String {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
+#[ignore = "needs a network namespace and the tools of the docs: run `cargo xtask interop`"]
 fn commands_in_the_documents_succeed() {
     let harness = Harness::find();
     for document in documents() {
@@ -308,7 +308,6 @@ fn alert_metrics(rules: &str) -> BTreeSet<&str> {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn alerts_use_metrics_that_a_member_has() {
     let harness = Harness::find();
     let rules = read(&root().join("docs/alerts.yaml"));
@@ -400,7 +399,7 @@ fn log_messages_in_the_documents_exist() {
         .collect();
     assert!(messages.len() > 5, "{messages:?}");
     let mut sources = String::new();
-    for folder in ["logging", "member", "server", "transport"] {
+    for folder in ["base/logging", "core/member", "programs/server", "net/rafthttp"] {
         read_sources(&root().join("crates").join(folder).join("src"), &mut sources);
     }
     for message in messages {

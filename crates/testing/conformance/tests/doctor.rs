@@ -84,7 +84,6 @@ fn peer_with_wrong_clock() -> String {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn a_member_reports_its_problems_until_they_are_repaired() {
     let (harness, member) = (Harness::find(), Member::new("doctor-page"));
     let keys = Keys::new(&member.dir);
@@ -150,7 +149,6 @@ fn a_member_reports_its_problems_until_they_are_repaired() {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn a_member_without_a_quorum_reports_its_peers_and_their_clocks() {
     let (harness, member, port) = (Harness::find(), Member::new("doctor-clock"), free_port());
     let cluster = format!(
@@ -295,7 +293,6 @@ pub(crate) fn listeners(member: &Member) -> [String; 5] {
 }
 
 #[test]
-#[ignore = "needs the binary: run `cargo xtask interop`"]
 fn a_machine_is_examined_before_the_start_and_after_the_stop() {
     let (harness, member) = (Harness::find(), Member::new("doctor-stopped"));
     let own = listeners(&member);
@@ -334,7 +331,6 @@ fn a_machine_is_examined_before_the_start_and_after_the_stop() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn endpoints_of_two_clusters_are_an_error() {
     let harness = Harness::find();
     let members = ["doctor-split-1", "doctor-split-2"].map(Member::new);

@@ -162,7 +162,6 @@ fn restore_and_serve(harness: &Harness, utl: &Client, backup: &str, line: &str) 
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn version_and_health_are_served_over_http() {
     let harness = Harness::find();
     let member = Member::new("http");

@@ -204,7 +204,6 @@ fn proxies_with_a_leasing_prefix_never_show_an_old_value() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn doctor_refuses_to_examine_a_proxy() {
     let harness = Harness::find();
     let member = Member::new("grpc-proxy-doctor");
@@ -218,7 +217,6 @@ fn doctor_refuses_to_examine_a_proxy() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn etcdctl_skips_a_proxy_without_members() {
     let harness = Harness::find();
     let members = ["grpc-proxy-stopped", "grpc-proxy-running"].map(Member::new);

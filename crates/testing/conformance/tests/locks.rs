@@ -191,7 +191,6 @@ fn elections_behave_as_in_etcd() {
 
 /// The deletion for a cancelled call can arrive after the client has repeated that call through another member.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_cancelled_call_does_not_delete_the_key_of_a_repeated_one() {
     let harness = Harness::find();
     let member = Member::new("repeated-locks");
@@ -261,7 +260,6 @@ fn a_call_fails_if_its_key_is_deleted_while_it_waits() {
 
 /// The commands of etcdctl and the services of the server use the same keys, so they wait for each other.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn etcdctl_and_the_lock_service_share_one_queue() {
     let harness = Harness::find();
     let member = Member::new("tool-locks");
@@ -299,7 +297,6 @@ fn etcdctl_and_the_lock_service_share_one_queue() {
 
 /// A signed token is invalid after any change of users, so the tool has to log in again before it releases the lock.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_lock_is_released_after_a_change_of_users() {
     let harness = Harness::find();
     let member = Member::new("signed-locks");

@@ -261,7 +261,6 @@ fn a_wait_for_a_lock_survives_a_compaction_and_a_restart() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_lock_waits_for_its_member_and_keeps_the_exit_code_after_an_outage() {
     let harness = Harness::find();
     let member = Member::new("resume-outage");
@@ -337,7 +336,6 @@ fn renewals_continue_although_standard_error_cannot_be_written() {
 
 /// As in etcd, so that scheduled jobs do not accumulate during an outage.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_lock_with_a_password_does_not_wait_for_a_member() {
     let args = [
         "ctl",

@@ -44,16 +44,18 @@ fn is_inside(name: &str) -> bool {
             .arg(&settings)
             .args(args)
             .env(INSIDE, "1")
-            .status()
+            .output()
     };
     assert!(
-        run(&["true"]).is_ok_and(|status| status.success()),
+        run(&["true"]).is_ok_and(|output| output.status.success()),
         "this test needs a network namespace: install iproute2, and permit `unshare --map-root-user --net`"
     );
     let own = std::env::current_exe().expect("the test's own file");
     let own = own.to_str().expect("its name is text");
-    let status = run(&[own, "--exact", name, "--ignored", "--nocapture"]).expect("it was run before");
-    assert!(status.success(), "inside: {status}");
+    let output = run(&[own, "--exact", name, "--ignored", "--nocapture"]).expect("it was run before");
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    // A name that matches no test would succeed as well.
+    assert!(said.contains("test result: ok. 1 passed"), "inside: {said}");
     std::fs::remove_file(settings).expect("the settings are removed");
     false
 }
@@ -167,10 +169,10 @@ fn members_meet(harness: &Harness, members: &[Member], programs: [Program; 3], d
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
+#[ignore = "needs a network namespace: run `cargo xtask interop`"]
 fn members_find_each_other_by_srv_records() {
     let harness = Harness::find();
-    if !is_inside("members_find_each_other_by_srv_records") {
+    if !is_inside("srv::members_find_each_other_by_srv_records") {
         return;
     }
     let members: Vec<Member> = (0..3).map(|at| Member::new(&format!("srv-{at}"))).collect();

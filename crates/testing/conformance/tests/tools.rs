@@ -568,7 +568,6 @@ fn etcdutl_bbolt_prints_the_same_as_bbolt() {
 
 /// etcdutl waits as long as `--timeout` permits.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn etcdutl_waits_for_a_locked_data_file() {
     let harness = Harness::find();
     let member = Member::new("etcdutl-waits");

@@ -1,18 +1,18 @@
 //! Sends finished spans to a collector in batches. The limits are those of the Go SDK: sdk/trace/batch_span_processor.go.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use std::{fmt, io, thread};
 
 use config::Tracing;
 use logging::Log;
-use opentelemetry::KeyValue;
+use opentelemetry::{Context, KeyValue};
 use opentelemetry_otlp::{RetryPolicy, WithExportConfig, WithTonicConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{
-    BatchConfigBuilder, BatchSpanProcessor, SdkTracerProvider, SpanData, SpanExporter,
+    BatchConfigBuilder, BatchSpanProcessor, SdkTracerProvider, Span, SpanData, SpanExporter, SpanProcessor,
 };
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -48,7 +48,10 @@ pub fn start(settings: &Tracing, log: &Log) -> io::Result<(Arc<Tracer>, Exporter
             resource.with_attribute(KeyValue::new("service.instance.id", settings.instance_id.clone()));
     }
     let provider = SdkTracerProvider::builder()
-        .with_span_processor(BatchSpanProcessor::new(collector, limits.build()))
+        .with_span_processor(Queue {
+            backlog: collector.backlog.clone(),
+            batches: BatchSpanProcessor::new(collector, limits.build()),
+        })
         .with_sampler(sampler(settings.sampled_per_million))
         .with_resource(resource.build())
         .build();
@@ -69,6 +72,48 @@ impl Drop for Exporter {
     }
 }
 
+/// The SDK's queue, with our own count of its spans, because the SDK would drop them without telling us.
+#[derive(Debug)]
+struct Queue {
+    batches: BatchSpanProcessor,
+    backlog: Arc<Backlog>,
+}
+
+#[derive(Debug, Default)]
+struct Backlog {
+    spans: AtomicUsize,
+    /// Whether a span was dropped since the last export.
+    overflowed: AtomicBool,
+}
+
+impl SpanProcessor for Queue {
+    fn on_start(&self, _: &mut Span, _: &Context) {}
+
+    fn on_end(&self, span: SpanData) {
+        let add = |spans| (spans < QUEUE_MAX).then_some(spans + 1);
+        match self
+            .backlog
+            .spans
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+        {
+            Ok(_) => self.batches.on_end(span),
+            Err(_) => self.backlog.overflowed.store(true, Ordering::Relaxed),
+        }
+    }
+
+    fn force_flush(&self) -> OTelSdkResult {
+        self.batches.force_flush()
+    }
+
+    fn shutdown_with_timeout(&self, timeout: Duration) -> OTelSdkResult {
+        self.batches.shutdown_with_timeout(timeout)
+    }
+
+    fn set_resource(&mut self, resource: &Resource) {
+        self.batches.set_resource(resource);
+    }
+}
+
 /// Gives the OTLP exporter the tokio runtime that it needs, and reports its failures in the server log.
 struct Collector {
     address: String,
@@ -78,6 +123,7 @@ struct Collector {
     /// The runtime's thread ends when this is dropped.
     _running: oneshot::Sender<()>,
     log: Log,
+    backlog: Arc<Backlog>,
     /// Whether the last batch was lost. Only the first of several failures is logged.
     is_failing: AtomicBool,
 }
@@ -107,6 +153,7 @@ impl Collector {
             runtime: handle.clone(),
             _running: running,
             log: log.clone(),
+            backlog: Arc::default(),
             is_failing: AtomicBool::new(false),
         })
     }
@@ -123,7 +170,11 @@ impl Collector {
 impl SpanExporter for Collector {
     /// The SDK calls this on a thread of its own, which may block.
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let sent = self.runtime.block_on(self.send(batch));
+        self.backlog.spans.fetch_sub(batch.len(), Ordering::Relaxed);
+        let mut sent = self.runtime.block_on(self.send(batch));
+        if self.backlog.overflowed.swap(false, Ordering::Relaxed) {
+            sent = sent.and(Err("the queue is full".to_owned()));
+        }
         let was_failing = self.is_failing.swap(sent.is_err(), Ordering::Relaxed);
         match sent {
             Err(error) if !was_failing => self

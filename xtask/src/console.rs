@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use crate::{cargo_test, run, target};
+use crate::{cargo_test, run, run_selected, target};
 
 /// The filter that selects these tests in the crate `conformance`.
 pub const TESTS: &str = "browser::";
@@ -26,10 +26,10 @@ pub fn run_all(prefix: &str) -> Result<(), String> {
     let browser = find_browser().ok_or(
         "The console tests need a browser: install Chromium or Chrome, or set MAINSTAY_BROWSER to its path.",
     )?;
-    run(cargo_test(&["--test=conformance", "--", "--ignored"])
-        .arg(format!("{TESTS}{prefix}"))
-        .env("MAINSTAY_BROWSER", browser)
-        .env("MAINSTAY_AXE", fetch_axe(&target().join("axe"))?))
+    let mut tests = cargo_test(&["--test=conformance", "--", "--ignored"]);
+    tests.env("MAINSTAY_BROWSER", browser);
+    tests.env("MAINSTAY_AXE", fetch_axe(&target().join("axe"))?);
+    run_selected(&mut tests, &[format!("{TESTS}{prefix}")])
 }
 
 fn find_browser() -> Option<PathBuf> {

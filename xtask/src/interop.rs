@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::peers::{self, CURRENT_LINE, LINES, NEXT_LINE};
-use crate::{cargo_test, clients, console, release_binary, root, run};
+use crate::{cargo_test, clients, console, release_binary, root, run, run_selected};
 
 /// The black-box tests of the quick form: swapping binaries and mixed clusters, with etcd 3.7.
 const QUICK: &[&str] = &[
@@ -40,10 +40,9 @@ pub fn run_all(options: &Options) -> Result<(), String> {
         "--skip",
         console::TESTS,
     ]);
-    tests.args(&options.tests);
     if options.quick {
         let peers = peers::build(&[CURRENT_LINE])?;
-        return run(tests.arg("--ignored").args(QUICK).env("MAINSTAY_PEERS", peers));
+        return run_selected(tests.arg("--ignored").env("MAINSTAY_PEERS", peers), QUICK);
     }
     let peers = peers::build(&LINES)?;
     tests.arg("--include-ignored").env("MAINSTAY_PEERS", &peers);
@@ -54,7 +53,7 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     } else {
         tests.args(["--skip", NEXT_RELEASE]);
     }
-    run(&mut tests)?;
+    run_selected(&mut tests, &options.tests)?;
     if !options.tests.is_empty() {
         return Ok(());
     }
@@ -84,34 +83,27 @@ fn formats(peers: &Path) -> Result<(), String> {
             .env("MAINSTAY_BBOLT", peers.join("bbolt"))
             .env("MAINSTAY_GO_WALTOOL", tools.join(":")),
     )?;
-    run(&mut cargo_test(&[
-        "--tests",
-        "--quiet",
-        "--",
-        "--ignored",
-        "real_age",
-    ]))
+    run_selected(&mut cargo_test(&["--tests", "--", "--ignored"]), &["real_age"])
 }
 
 /// Runs the long tests of the log archive. They run at the same time, so the whole takes little more than `minutes`.
 pub fn archive(minutes: u32) -> Result<(), String> {
-    run(
-        cargo_test(&["--tests", "--", "--include-ignored", "--test-threads=8"])
-            .args(["random_moments", "log_archive::"])
-            .env("MAINSTAY_ARCHIVE_MINUTES", minutes.to_string())
-            .env("MAINSTAY_BIN", release_binary()?)
-            .env("MAINSTAY_PEERS", peers::build(&LINES)?),
-    )
+    let mut tests = cargo_test(&["--tests", "--", "--include-ignored", "--test-threads=8"]);
+    tests
+        .env("MAINSTAY_ARCHIVE_MINUTES", minutes.to_string())
+        .env("MAINSTAY_BIN", release_binary()?)
+        .env("MAINSTAY_PEERS", peers::build(&LINES)?);
+    run_selected(&mut tests, &["random_moments", "log_archive::"])
 }
 
 /// Runs the long form of the comparison of our Raft core with etcd's, with both versions of the Go module.
 pub fn oracle(steps: u64, first_seed: u64) -> Result<(), String> {
     /// Each seed is one cluster with its own settings.
     const STEPS_PER_SEED: u64 = 10_000;
-    run(
-        cargo_test(&["--test=raft", "--", "--ignored", "--nocapture", "oracle::"])
-            .env("ORACLE_FIRST", first_seed.to_string())
-            .env("ORACLE_SEEDS", steps.div_ceil(STEPS_PER_SEED).to_string())
-            .env("ORACLE_STEPS", STEPS_PER_SEED.to_string()),
-    )
+    let mut tests = cargo_test(&["--test=raft", "--", "--ignored", "--nocapture"]);
+    tests
+        .env("ORACLE_FIRST", first_seed.to_string())
+        .env("ORACLE_SEEDS", steps.div_ceil(STEPS_PER_SEED).to_string())
+        .env("ORACLE_STEPS", STEPS_PER_SEED.to_string());
+    run_selected(&mut tests, &["oracle::"])
 }

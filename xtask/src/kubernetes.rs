@@ -26,7 +26,7 @@ TestGuaranteedUpdateWithTTL|TestCreateWithTTL)$";
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// Use the debug build, and skip the tests that mostly wait and the long tests of the console's decoder
+    /// Use the debug build, and skip the tests that mostly wait
     #[arg(long)]
     quick: bool,
     /// Test this server instead of ours
@@ -44,26 +44,27 @@ pub fn run_all(options: &Options) -> Result<(), String> {
         None if options.quick => debug_binary()?,
         None => release_binary()?,
     };
-    run_tests(&etcd, options.quick, &options.go_test_args)?;
-    if options.quick { Ok(()) } else { test_decoder() }
+    run_tests(&etcd, options)?;
+    test_decoder(options.quick)
 }
 
-/// The long tests of the console's decoder: all kinds of the module k8s.io/api, and more random input.
-fn test_decoder() -> Result<(), String> {
+/// Tests the console's decoder on all kinds of the module k8s.io/api. The long form also uses more random input.
+fn test_decoder(quick: bool) -> Result<(), String> {
     let module = module_folder(&root().join("interop/kubernetes"), "k8s.io/api")?;
     run(Command::new("cargo")
         .args(["test", "--package", "console-values", "--", "--include-ignored"])
         .env("KUBERNETES_API", module)
-        .env("VALUES_SEEDS", "50000")
+        .env("VALUES_SEEDS", if quick { "100" } else { "50000" })
         .current_dir(root()))
 }
 
 /// Runs the tests against one program.
-fn run_tests(etcd: &Path, quick: bool, arguments: &[String]) -> Result<(), String> {
+fn run_tests(etcd: &Path, options: &Options) -> Result<(), String> {
+    let arguments = &options.go_test_args;
     let copy = copy_module()?;
     let mut command = Command::new("go");
     command.args(["test", "-count=1", "-timeout=20m"]);
-    if quick {
+    if options.quick {
         command.arg(format!("-skip={WAITING}"));
     }
     if arguments.iter().all(|argument| argument.starts_with('-')) {
@@ -72,6 +73,7 @@ fn run_tests(etcd: &Path, quick: bool, arguments: &[String]) -> Result<(), Strin
     run(command
         .args(arguments)
         .env("ETCD_PROGRAM", etcd)
+        .env("ETCD_PROGRAM_IS_OURS", options.etcd.is_none().to_string())
         // Only the module's own go.mod selects the versions.
         .env("GOWORK", "off")
         .current_dir(copy))

@@ -19,7 +19,7 @@ mod suites;
 mod tidy;
 
 use std::path::PathBuf;
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 
 use clap::Parser;
 
@@ -199,6 +199,26 @@ fn cargo_test(args: &[&str]) -> Command {
         .args(args)
         .current_dir(root());
     command
+}
+
+/// Runs the tests whose names contain one of the filters, or all tests if there is none. `tests` must already have its
+/// `--`. Unlike cargo, this fails if a filter matches no test.
+fn run_selected(tests: &mut Command, filters: &[impl AsRef<str>]) -> Result<(), String> {
+    let mut list = Command::new(tests.get_program());
+    list.args(tests.get_args()).arg("--list").current_dir(root());
+    let list = list
+        .stderr(Stdio::inherit())
+        .output()
+        .map_err(|error| format!("cargo: {error}"))?;
+    let names = String::from_utf8_lossy(&list.stdout);
+    match filters
+        .iter()
+        .map(AsRef::as_ref)
+        .find(|filter| !names.contains(filter))
+    {
+        Some(filter) => Err(format!("no test matches {filter:?}")),
+        None => run(tests.args(filters.iter().map(AsRef::as_ref))),
+    }
 }
 
 /// Runs a command. The error contains the command.

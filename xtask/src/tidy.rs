@@ -243,7 +243,15 @@ fn code<'a>(name: &str, text: &'a str) -> &'a str {
     if name.contains("/tests/") || name.ends_with("/tests.rs") {
         return "";
     }
-    text.find("#[cfg(test)]\nmod ").map_or(text, |end| &text[..end])
+    // A declaration such as `mod tests;` can be at the top of a file, so only a module with a body counts.
+    let mut modules = text.match_indices("#[cfg(test)]\n").map(|(at, _)| at);
+    let is_inline = |at: &usize| {
+        text[*at..]
+            .lines()
+            .nth(1)
+            .is_some_and(|line| line.contains("mod ") && line.ends_with('{'))
+    };
+    modules.find(is_inline).map_or(text, |end| &text[..end])
 }
 
 #[cfg(test)]
@@ -282,7 +290,7 @@ mod tests {
         assert_eq!(
             check(
                 "crates/core/raft/src/a.rs",
-                "//! A.\n#[cfg(test)]\nmod tests { use std::thread; }"
+                "//! A.\n#[cfg(test)]\nmod tests {\nuse std::thread; }"
             ),
             0
         );
@@ -298,6 +306,8 @@ mod tests {
             0
         );
         assert_eq!(check("crates/storage/wal/src/a.rs", "fn a() {}"), 1);
+        let declared = "//! A.\n#[cfg(test)]\nmod tests;\nuse std::thread;";
+        assert_eq!(check("crates/storage/wal/src/a.rs", declared), 1);
         assert_eq!(check("crates/storage/wal/src/a.rs", "//! A.\n// TODO later"), 1);
         assert_eq!(check("crates/storage/wal/src/a.rs", "//! A.\nunsafe { x() }"), 1);
         assert_eq!(check("crates/base/disk/src/a.rs", "//! A.\nunsafe { x() }"), 0);

@@ -8,7 +8,7 @@ pub const MUTANTS: &[Mutant] = &[
         "crates/core/member/src/apply/snapshot_install.rs",
         "|| self.defrag.is_stepping()",
         "",
-        "member/tests defrag, member/tests defrag",
+        "member/tests defrag",
     ),
     mutant(
         "move all pages in one step, which blocks commits (9222, 22425)",
@@ -43,13 +43,13 @@ pub const MUTANTS: &[Mutant] = &[
         "crates/core/member/src/apply/defrag.rs",
         "self.replica.machine.store().renew_snapshot();",
         "",
-        "member/tests defrag, member/tests defrag",
+        "member/tests defrag",
     ),
     mutant(
         "a full disk during a step stops the member",
         "crates/core/member/src/apply/defrag.rs",
         "Err(error) if error.is_out_of_space() => {\n                let reason",
         "Err(error) if false => {\n                let reason",
-        "member/tests defrag, member/tests defrag",
+        "member/tests defrag",
     ),
 ];

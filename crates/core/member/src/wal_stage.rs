@@ -778,6 +778,7 @@ mod tests {
                 router.to_peers.borrow().len() <= entries_left(&disk),
                 "room for {room} writes"
             );
+            assert_eq!(router.stops.get() + router.errors.borrow().len(), 1);
         }
     }
 

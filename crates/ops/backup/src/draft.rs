@@ -121,8 +121,7 @@ impl Draft {
                 time: copied_at,
                 fingerprint,
             });
-            let comparison = compare(cluster, &snapshot.content);
-            let is_outdated = comparison.unknown.iter().any(|reason| reason.contains(COMPACTED));
+            let (comparison, is_outdated) = compare(cluster, &snapshot.content);
             if comparison.verified || !is_outdated || copies == COPIES_MAX {
                 return Ok(Draft {
                     time,
@@ -147,27 +146,39 @@ fn copy(cluster: &dyn Cluster, work_dir: &Path, progress: OnProgress<'_>) -> io:
     Ok((Snapshot::open(file).map_err(io::Error::other)?, copied_at))
 }
 
-fn compare(cluster: &dyn Cluster, content: &Content) -> Comparison {
+/// Also returns whether a voter has compacted the snapshot's revision, in which case a new copy may do better.
+fn compare(cluster: &dyn Cluster, content: &Content) -> (Comparison, bool) {
+    let mut is_outdated = false;
     let voters = cluster.voters();
     let mut comparison = Comparison::default();
     for voter in &voters {
         match comparable_hash(cluster, voter, content) {
             Ok(hash) if hash == content.hash => comparison.same.push(voter.name.clone()),
             Ok(_) => comparison.different.push(voter.name.clone()),
-            Err(reason) => comparison
-                .unknown
-                .push(format!("{}: {reason:.REASON_CHARS_MAX$}", voter.name)),
+            Err(NoHash { reason, is_compacted }) => {
+                is_outdated |= is_compacted;
+                comparison
+                    .unknown
+                    .push(format!("{}: {reason:.REASON_CHARS_MAX$}", voter.name));
+            }
         }
         if comparison.same.len() > voters.len() / 2 {
             comparison.verified = true;
             break;
         }
     }
-    comparison
+    (comparison, is_outdated)
+}
+
+/// Why a voter has no hash to compare.
+struct NoHash {
+    reason: String,
+    is_compacted: bool,
 }
 
 /// The hash of a voter over the same revisions as that of the snapshot.
-fn comparable_hash(cluster: &dyn Cluster, voter: &Voter, content: &Content) -> Result<u32, String> {
+fn comparable_hash(cluster: &dyn Cluster, voter: &Voter, content: &Content) -> Result<u32, NoHash> {
+    let no_hash = |reason, is_compacted| Err(NoHash { reason, is_compacted });
     // For the revision of a compaction, a member returns the hash from before that compaction. An idle cluster stays
     // at this revision, and only a request for the newest revision makes it compute the hash again.
     let is_at_compaction = content.revision == content.compact_revision;
@@ -182,12 +193,13 @@ fn comparable_hash(cluster: &dyn Cluster, voter: &Voter, content: &Content) -> R
                 if found.compact_revision > content.compact_revision
                     || is_at_compaction && found.current_revision > content.revision =>
             {
-                return Err(format!("the revision of the snapshot {COMPACTED}"));
+                return no_hash(format!("the revision of the snapshot {COMPACTED}"), true);
             }
             Ok(found) if found.compact_revision == content.compact_revision => return Ok(found.hash),
-            Err(reason) if !reason.contains(FUTURE) => return Err(reason),
+            Err(reason) if reason.contains(COMPACTED) => return no_hash(reason, true),
+            Err(reason) if !reason.contains(FUTURE) => return no_hash(reason, false),
             _ => std::thread::sleep(REQUEST_PAUSE),
         }
     }
-    Err("it is behind the snapshot".to_owned())
+    no_hash("it is behind the snapshot".to_owned(), false)
 }

@@ -7,6 +7,7 @@ use clap::builder::Styles;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, value_parser};
+use types::MemberId;
 
 /// The kind of value that a flag takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -440,8 +441,8 @@ pub(crate) fn parse_radix(value: &str, radix: u32) -> Result<i64, String> {
 }
 
 /// Parses a member ID in hexadecimal. The errors are those of Go.
-pub(crate) fn parse_id(value: &str) -> Result<u64, String> {
-    parse_unsigned(value, 16)
+pub(crate) fn parse_id(value: &str) -> Result<MemberId, String> {
+    parse_unsigned(value, 16).map(MemberId)
 }
 
 /// Parses a number without a sign. The errors are those of Go.

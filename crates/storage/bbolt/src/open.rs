@@ -160,38 +160,36 @@ fn initialise_if_new(disk: &dyn Disk, file: &dyn File, path: &Path, page_size: u
 /// size. If it is invalid, the second one is searched at the offset of each possible page size, as in
 /// getPageSize of bbolt's db.go.
 fn choose_meta(file: &dyn File, path: &Path, file_bytes: u64) -> Result<(u64, Meta), Error> {
-    let read = |offset: u64| -> Result<Result<Meta, &'static str>, Error> {
+    let read = |offset: u64| -> Result<Vec<u8>, Error> {
         let mut bytes = [0; META_BYTES];
         let n = file.read_at(&mut bytes, offset).map_err(|source| Error::Io {
             file: path.to_path_buf(),
             action: "read it",
             source,
         })?;
-        Ok(Meta::decode(&bytes[..n]).and_then(|meta| {
-            if page_size_is_valid(meta.page_size) {
-                Ok(meta)
-            } else {
-                Err("a page size that is not supported")
-            }
-        }))
+        Ok(bytes[..n].to_vec())
     };
-    let first = read(0)?;
+    let decode = |bytes: &[u8]| match Meta::decode(bytes)? {
+        meta if page_size_is_valid(meta.page_size) => Ok(meta),
+        _ => Err("a page size that is not supported"),
+    };
+    let first = decode(&read(0)?);
     let mut second = Err("not found at any page size");
     match &first {
-        Ok(meta) => second = read(u64::from(meta.page_size))?,
+        Ok(meta) => second = decode(&read(u64::from(meta.page_size))?),
         Err(_) => {
             for page_size in (10..=16).map(|shift| 1u32 << shift) {
                 if u64::from(page_size) + META_BYTES as u64 > file_bytes {
                     break;
                 }
-                match read(u64::from(page_size))? {
+                let bytes = read(u64::from(page_size))?;
+                match decode(&bytes) {
                     Ok(meta) if meta.page_size == page_size => {
                         second = Ok(meta);
                         break;
                     }
-                    Ok(_) => {}
-                    Err("not a bbolt meta page") => {}
-                    Err(what) => second = Err(what),
+                    Err(what) if crate::meta::is_meta_page(&bytes) => second = Err(what),
+                    _ => {}
                 }
             }
         }

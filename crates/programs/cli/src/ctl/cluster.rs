@@ -496,7 +496,7 @@ pub(super) async fn move_leader(context: &Context) -> Result<(), Failure> {
         if status.header.is_none_or(|header| header.member_id != leader) {
             continue;
         }
-        let request = pb::MoveLeaderRequest { target_id: target };
+        let request = pb::MoveLeaderRequest { target_id: target.0 };
         let answer = context.call(&client, "Maintenance/MoveLeader", &request).await?;
         if context.printer.format == Format::Fields {
             return Err(context.printer.unsupported());

@@ -180,9 +180,7 @@ fn only_id(context: &Context) -> Result<MemberId, Failure> {
     let [id] = context.args() else {
         return Err(Failure::bad_args("member ID is not provided"));
     };
-    parse_id(id)
-        .map(MemberId)
-        .map_err(|why| Failure::bad_args(format!("bad member ID arg ({why}), expecting ID in Hex")))
+    parse_id(id).map_err(|why| Failure::bad_args(format!("bad member ID arg ({why}), expecting ID in Hex")))
 }
 
 fn peer_urls(context: &Context) -> Result<Vec<String>, Failure> {

@@ -488,18 +488,14 @@ impl Calls {
         let took = self.front.now() - call.started;
         let level = stats::level(&common.log, took > common.config.warning_unary_request_duration);
         if let (Some(level), Route::Member(method), Some(message)) = (level, call.route, &call.message) {
-            let (message, remote) = (message.clone(), self.policy.remote);
+            let request = stats::Request {
+                method,
+                message: message.clone(),
+                remote: self.policy.remote,
+                took,
+            };
             self.front.inspect_response(result, move |common, result| {
-                stats::log_call(
-                    &common.log,
-                    level,
-                    method,
-                    &message,
-                    result,
-                    omitted_bytes,
-                    took,
-                    remote,
-                );
+                stats::log_call(&common.log, level, &request, result, omitted_bytes);
             });
         }
     }

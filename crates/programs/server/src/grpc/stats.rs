@@ -30,20 +30,28 @@ pub(super) fn level(log: &Log, is_slow: bool) -> Option<Level> {
     }
 }
 
-/// Logs a call that took `took`. Its response has `omitted_bytes` more than `result`.
+/// The request of a finished call.
+pub(super) struct Request {
+    pub method: Method,
+    pub message: Bytes,
+    pub remote: Option<SocketAddr>,
+    pub took: Duration,
+}
+
+/// Logs a finished call. Its response has `omitted_bytes` more than `result`.
 pub(super) fn log_call(
     log: &Log,
     level: Level,
-    method: Method,
-    message: &Bytes,
+    request: &Request,
     result: &Result<Bytes, Status>,
     omitted_bytes: usize,
-    took: Duration,
-    remote: Option<SocketAddr>,
 ) {
+    let Request { method, took, .. } = *request;
     // Go prints "@" for the client of a unix socket.
-    let remote = remote.map_or("@".to_string(), |remote| remote.to_string());
-    let stats = stats(method, message, result.as_ref().ok());
+    let remote = request
+        .remote
+        .map_or("@".to_string(), |remote| remote.to_string());
+    let stats = stats(method, &request.message, result.as_ref().ok());
     log.line(level, "request stats")
         .text("start time", timestamp(SystemTime::now() - took))
         .span("time spent", took)

@@ -186,7 +186,8 @@ fn debug_binary() -> Result<PathBuf, String> {
 
 /// Builds the binary that users run, for benchmarks and the long forms of black-box tests.
 fn release_binary() -> Result<PathBuf, String> {
-    cargo(&["build", "--release", "--package", "mainstay"])?;
+    // Without `--package`, the features are those of `cargo run --release`, so that nothing is built twice.
+    cargo(&["build", "--release", "--bin=mainstay"])?;
     Ok(target().join("release/mainstay"))
 }
 

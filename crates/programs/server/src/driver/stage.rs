@@ -44,8 +44,7 @@ impl<S, M> Stage<S, M> {
 
     /// Installs the stage, which can run from now on.
     pub fn install(&self, stage: S) {
-        let previous = lock(&self.body).stage.replace(stage);
-        assert!(previous.is_none(), "a stage is installed only once");
+        lock(&self.body).stage = Some(stage);
         self.busy.store(false, Ordering::SeqCst);
     }
 

@@ -91,7 +91,7 @@ pub const MUTANTS: &[Mutant] = &[
         "replay beyond the requested revision",
         "crates/ops/backup/src/restore/replay.rs",
         "apply_until(&batch, goal.revision)",
-        "apply_until(&batch, i64::MAX)",
+        "apply_until(&batch, Revision::MAX)",
         "backup/lib a_replay",
     ),
 ];

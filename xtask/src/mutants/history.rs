@@ -84,7 +84,7 @@ pub const MUTANTS: &[Mutant] = &[
         "lose leases with negative IDs at a restart (14239)",
         "crates/core/state-machine/src/storage.rs",
         "in schema::leases(backend)? {",
-        "in schema::leases(backend)?.into_iter().filter(|lease| lease.id > 0) {",
+        "in schema::leases(backend)?.into_iter().filter(|lease| lease.id.0 > 0) {",
         "state-machine/tests stories::, state-machine/tests replay::",
     ),
     mutant(

@@ -126,7 +126,7 @@ pub const MUTANTS: &[Mutant] = &[
         "send a progress response from before the start of a watcher",
         "crates/programs/proxy/src/grpc/watch/watcher.rs",
         "watcher.start - 1..",
-        "0..",
+        "Revision::ZERO..",
         "proxy/lib a_progress_response",
     ),
     mutant(

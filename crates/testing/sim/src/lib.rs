@@ -44,6 +44,8 @@ mod simulation;
 mod slow_member;
 mod state_checker;
 mod stream_client;
+#[cfg(test)]
+mod tests;
 mod trace;
 mod transport;
 mod value_bitflip;

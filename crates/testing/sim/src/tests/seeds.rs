@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use sim::{Counter, Report};
+use crate::{Counter, Report};
 
 const SPAN: Duration = Duration::from_secs(30);
 
@@ -22,7 +22,7 @@ fn run_seeds(seeds: Vec<u64>) -> impl Iterator<Item = Report> {
     let spawn = |first| {
         let (sender, receiver) = mpsc::sync_channel(2);
         let mut share = seeds.clone().into_iter().skip(first).step_by(threads);
-        thread::spawn(move || share.all(|seed| sender.send(sim::run(seed, SPAN)).is_ok()));
+        thread::spawn(move || share.all(|seed| sender.send(crate::run(seed, SPAN)).is_ok()));
         receiver
     };
     let receivers: Vec<_> = (0..threads).map(spawn).collect();
@@ -46,11 +46,11 @@ fn no_seed_violates_a_rule_and_all_coverage_goals_are_reached() {
         for (counter, count) in report.counts {
             *totals.entry(counter).or_default() += count;
         }
-        if seed >= SEEDS && sim::missing(&totals).is_empty() {
+        if seed >= SEEDS && crate::missing(&totals).is_empty() {
             break;
         }
     }
-    let missing = sim::missing(&totals);
+    let missing = crate::missing(&totals);
     assert!(missing.is_empty(), "never reached: {missing:?}");
 }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use sim::Counter;
+use crate::Counter;
 
 /// The number of seeds after which a test gives up. Each failure occurs in one of ten to twenty seeds.
 const SEEDS_MAX: u64 = 150;
@@ -13,7 +13,7 @@ const SEEDS_MAX: u64 = 150;
 fn check(failure: Counter, wanted: u64) {
     let mut found = 0;
     for seed in 5001..5001 + SEEDS_MAX {
-        let report = sim::run(seed, Duration::from_secs(20));
+        let report = crate::run(seed, Duration::from_secs(20));
         let timeline = report.timeline.join("\n");
         assert_eq!(report.violation, None, "seed {seed}\n{timeline}");
         found += u64::from(report.counts.get(&failure).is_some_and(|count| *count > 0));

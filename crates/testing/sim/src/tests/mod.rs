@@ -1,0 +1,4 @@
+//! Tests that run whole simulations. They are unit tests so that `cargo test` compiles this large crate only once.
+
+mod history;
+mod seeds;

@@ -44,6 +44,15 @@ pub fn utl(program: &str, args: &[String]) -> ExitCode {
 
 /// The commands take text. With replaced bytes, they would write or delete another key.
 fn check_arguments() -> Result<(), Failure> {
+    // Such a variable would count as unset, and a command would run without the password or key in it.
+    let mut variables =
+        std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCDCTL_"));
+    if let Some((name, _)) = variables.find(|(_, value)| value.to_str().is_none()) {
+        return Err(Failure::bad_args(format!(
+            "the value of {} is not UTF-8",
+            name.display()
+        )));
+    }
     match std::env::args_os().skip(1).all(|arg| arg.to_str().is_some()) {
         true => Ok(()),
         false => Err(Failure::bad_args("an argument is not UTF-8")

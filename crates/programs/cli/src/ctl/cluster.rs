@@ -161,7 +161,7 @@ async fn endpoints(context: &Context) -> Result<Vec<String>, Failure> {
 }
 
 pub(super) async fn defrag(context: &Context) -> Result<(), Failure> {
-    let mut failures = false;
+    let mut failed = None;
     for endpoint in endpoints(context).await? {
         let start = Instant::now();
         let request = pb::DefragmentRequest {};
@@ -176,15 +176,16 @@ pub(super) async fn defrag(context: &Context) -> Result<(), Failure> {
                     "Failed to defragment etcd member[{endpoint}]. took {took}. ({})",
                     failure.text
                 );
-                failures = true;
+                failed = Some(failure);
             }
         }
     }
-    if failures {
-        Err(Failure::new(EXIT_ERROR, ""))
-    } else {
-        Ok(())
-    }
+    failed.map_or(Ok(()), |failure| Err(already_reported(failure)))
+}
+
+/// Ends a command that has printed its errors, with only the tip left to show.
+fn already_reported(failure: Failure) -> Failure {
+    Failure::new(EXIT_ERROR, "").with_tip(failure.tip)
 }
 
 struct Health {
@@ -382,11 +383,7 @@ pub(super) async fn status(context: &Context) -> Result<(), Failure> {
         }
         Format::Simple | Format::Table => context.printer.rows(&STATUS_HEAD, &rows),
     }
-    if failed.is_some() {
-        Err(Failure::new(EXIT_ERROR, ""))
-    } else {
-        Ok(())
-    }
+    failed.map_or(Ok(()), |failure| Err(already_reported(failure)))
 }
 
 fn status_row(endpoint: &str, status: &pb::StatusResponse) -> Vec<String> {

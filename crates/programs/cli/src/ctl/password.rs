@@ -1,6 +1,6 @@
 //! Reads passwords from a flag, from a pipe, or from the terminal without echo. Never prints them.
 
-use std::io::{BufRead, IsTerminal, Read, Write};
+use std::io::{BufRead, IsTerminal, Write};
 
 use crate::Failure;
 use client::Identity;
@@ -35,15 +35,13 @@ pub(super) fn ask_twice(name: &str) -> Result<String, Failure> {
     Ok(first)
 }
 
-/// The first word of standard input.
+/// The first line of standard input. etcdctl takes only its first word, which silently weakens a passphrase.
 pub(super) fn from_input() -> Result<String, Failure> {
-    let line = match read_line() {
-        Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-            return Err(Failure::bad_args("the password is not UTF-8"));
-        }
-        line => line.unwrap_or_default(),
-    };
-    Ok(line.split_whitespace().next().unwrap_or_default().to_string())
+    match read_line(std::io::stdin().lock()) {
+        Ok(line) if line.is_empty() => Err(Failure::bad_args("empty password")
+            .with_tip("write the password to standard input, as its first line")),
+        line => line.map_err(|error| Failure::bad_args(error.to_string())),
+    }
 }
 
 /// Asks on the terminal. Without a terminal, reads a line, as etcd does.
@@ -53,15 +51,21 @@ fn ask(prompt: &str) -> std::io::Result<String> {
     }
     let mut stdout = std::io::stdout();
     stdout.write_all(prompt.as_bytes())?;
-    let line = read_line();
+    let line = read_line(std::io::stdin().lock());
     stdout.write_all(b"\n")?;
     line
 }
 
-fn read_line() -> std::io::Result<String> {
-    let mut line = String::new();
-    std::io::stdin().lock().take(BYTES_MAX).read_line(&mut line)?;
-    Ok(line.trim_end_matches(['\n', '\r']).to_string())
+/// Reads a line without its LF or CRLF, and changes nothing else.
+fn read_line(input: impl BufRead) -> std::io::Result<String> {
+    let mut line = Vec::new();
+    input.take(BYTES_MAX).read_until(b'\n', &mut line)?;
+    if line.len() as u64 == BYTES_MAX {
+        return Err(std::io::Error::other("the password is too long"));
+    }
+    line.pop_if(|last| *last == b'\n');
+    line.pop_if(|last| *last == b'\r');
+    String::from_utf8(line).map_err(|_| std::io::Error::other("the password is not UTF-8"))
 }
 
 #[cfg(test)]
@@ -82,6 +86,18 @@ mod tests {
                 }
                 other => panic!("{user}: {other:?}"),
             }
+        }
+    }
+
+    #[test]
+    fn a_line_is_read_whole_or_refused() {
+        for (input, expected) in [
+            (&b" two\twords \r\nnext"[..], Some(" two\twords ")),
+            (b"no end", Some("no end")),
+            (b"\xff\n", None),
+            (&[b'x'; 5000], None),
+        ] {
+            assert_eq!(read_line(input).ok().as_deref(), expected);
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use api::etcdserverpb as pb;
 use serde_json::json;
+use sha2::{Digest, Sha256};
 
 use super::{Context, decode};
 use crate::flags::{Command, command};
@@ -21,6 +22,9 @@ pub(super) const SAVE: Command = command(
     "<filename>",
     "Stores an etcd node backend snapshot to a given file",
 );
+
+/// How many symbolic links Linux follows.
+const LINKS_MAX: usize = 40;
 
 pub(super) async fn save(context: &Context) -> Result<(), Failure> {
     let [path] = context.args() else {
@@ -42,28 +46,118 @@ pub(super) async fn save(context: &Context) -> Result<(), Failure> {
         )));
     }
     let client = context.connect().await?;
-    let part = PathBuf::from(format!("{path}.part"));
-    let saved = fetch(&client, &part, &endpoints[0]);
+    let mut output = Output::open(Path::new(path)).map_err(|failure| failure.with_code(EXIT_INTERRUPTED))?;
+    let saved = fetch(&client, &mut output, &endpoints[0]);
     // The transfer may take any time, so it has a timeout only if the user has set one.
     let saved = if context.parsed.given("command-timeout") {
         super::within(context.timeout(), saved).await
     } else {
         saved.await
     };
-    let version = saved.and_then(|version| {
-        std::fs::rename(&part, path).map_err(|error| Failure::of_file(Path::new(path), &error))?;
-        Ok(version)
-    });
-    let version = version.map_err(|failure| {
-        let _ = std::fs::remove_file(&part);
-        failure.with_code(EXIT_INTERRUPTED)
-    })?;
+    let is_stream = output.destination.is_none();
+    let version = saved.and_then(|version| output.finish().map(|()| version));
+    let version = version.map_err(|failure| failure.with_code(EXIT_INTERRUPTED))?;
     log::json_info("saved", &[("path", json!(path))]);
+    if is_stream {
+        // The stream may be standard output, where any further text would become part of the snapshot.
+        note!("Snapshot saved at {path}");
+        return Ok(());
+    }
     say!("Snapshot saved at {path}");
     if !version.is_empty() {
         say!("Server version {version}");
     }
     Ok(())
+}
+
+/// Where the snapshot is written: to a temporary file that replaces the destination when it is complete, or straight
+/// into a pipe or device, which a rename would destroy.
+struct Output {
+    file: File,
+    path: PathBuf,
+    /// The final name, as long as `path` is a temporary file.
+    destination: Option<PathBuf>,
+}
+
+impl Output {
+    fn open(given: &Path) -> Result<Output, Failure> {
+        let is_stream = given.metadata().is_ok_and(|found| !found.is_file());
+        // Replace the file that a symbolic link points to, and keep the link.
+        let mut resolved = given.to_owned();
+        for _ in 0..LINKS_MAX {
+            let Ok(target) = resolved.read_link() else { break };
+            resolved.set_file_name("");
+            resolved.push(target);
+        }
+        let path = match is_stream {
+            true => given.to_owned(),
+            false => PathBuf::from(format!("{}.part", resolved.display())),
+        };
+        let name = path.display();
+        let failed = |why: String| {
+            Failure::new(
+                EXIT_INTERRUPTED,
+                format!("could not open {name} (open {name}: {why})"),
+            )
+        };
+        let file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(&path);
+        let file = file.map_err(|error| failed(of_system(&error)))?;
+        if !is_stream {
+            if matches!(file.try_lock(), Err(std::fs::TryLockError::WouldBlock)) {
+                return Err(failed("another 'snapshot save' is writing to it".to_owned()));
+            }
+            file.set_len(0).map_err(|error| failed(of_system(&error)))?;
+            log::json_info("created temporary db file", &[("path", json!(name.to_string()))]);
+        }
+        Ok(Output {
+            file,
+            path,
+            destination: (!is_stream).then_some(resolved),
+        })
+    }
+
+    /// Makes the snapshot durable under its final name.
+    fn finish(mut self) -> Result<(), Failure> {
+        match self.file.sync_all() {
+            // Pipes and character devices have nothing to sync.
+            Err(error) if self.destination.is_none() && error.kind() == std::io::ErrorKind::InvalidInput => {}
+            synced => synced.map_err(|error| Failure::of_file(&self.path, &error))?,
+        }
+        let Some(destination) = self.destination.clone() else {
+            return Ok(());
+        };
+        let failed = |error| Failure::of_file(&destination, &error);
+        std::fs::rename(&self.path, &destination).map_err(failed)?;
+        self.destination = None;
+        match disk::sync_parent(
+            &disk::RealDisk,
+            &std::path::absolute(&destination).map_err(failed)?,
+        ) {
+            // A drop box for backups may be writable but not readable, and some file systems can't sync a directory.
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    std::io::ErrorKind::PermissionDenied | std::io::ErrorKind::InvalidInput
+                ) =>
+            {
+                Ok(())
+            }
+            synced => synced.map_err(failed),
+        }
+    }
+}
+
+impl Drop for Output {
+    fn drop(&mut self) {
+        if self.destination.is_some() {
+            let _ = std::fs::remove_file(&self.path);
+        }
+    }
 }
 
 /// Asks a member for its snapshot.
@@ -74,35 +168,23 @@ pub(crate) async fn request(client: &Client) -> Result<client::Stream, Failure> 
     Ok(stream)
 }
 
-/// Writes the stream to `part` and syncs the file. Returns the storage version in the response.
-async fn fetch(client: &Client, part: &Path, endpoint: &str) -> Result<String, Failure> {
+/// Writes the snapshot to `output`, and checks its hash. Returns the storage version in the response.
+async fn fetch(client: &Client, output: &mut Output, endpoint: &str) -> Result<String, Failure> {
     let start = Instant::now();
-    let open = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(part);
-    let mut file: File = open.map_err(|error| {
-        Failure::new(
-            EXIT_INTERRUPTED,
-            format!(
-                "could not open {0} (open {0}: {1})",
-                part.display(),
-                of_system(&error)
-            ),
-        )
-    })?;
-    let shown = json!(part.display().to_string());
-    log::json_info("created temporary db file", &[("path", shown)]);
+    // The last 32 bytes so far may be the hash, so they are held back from the digest.
+    let (mut digest, mut tail) = (Sha256::new(), Vec::new());
     log::json_info("fetching snapshot", &[("endpoint", json!(endpoint))]);
     let mut stream = request(client).await?;
     let (mut size, mut version) = (0u64, String::new());
     let mut progress = Progress::of_bytes("saving", 0);
     while let Some(answer) = stream.next().await? {
         let chunk: pb::SnapshotResponse = decode(&answer)?;
-        file.write_all(&chunk.blob)
-            .map_err(|error| Failure::of_file(part, &error))?;
+        output
+            .file
+            .write_all(&chunk.blob)
+            .map_err(|error| Failure::of_file(&output.path, &error))?;
+        tail.extend_from_slice(&chunk.blob);
+        digest.update(tail.drain(..tail.len().saturating_sub(32)).as_slice());
         if size == 0 {
             version = chunk.version;
         }
@@ -118,7 +200,13 @@ async fn fetch(client: &Client, part: &Path, endpoint: &str) -> Result<String, F
             format!("sha256 checksum not found [bytes: {size}]"),
         ));
     }
-    file.sync_all().map_err(|error| Failure::of_file(part, &error))?;
+    if digest.finalize()[..] != tail[..] {
+        return Err(Failure::new(
+            EXIT_INTERRUPTED,
+            "the snapshot does not match its sha256 checksum",
+        )
+        .with_tip("it was damaged on its way, so try again or ask another member"));
+    }
     log::json_info(
         "fetched snapshot",
         &[

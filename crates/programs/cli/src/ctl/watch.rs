@@ -125,7 +125,11 @@ async fn follow(
         let message: pb::WatchResponse = decode(&answer)?;
         print(context, &answer, exec)?;
         match message.compact_revision {
-            0 if message.canceled => return Err(WatchError::Canceled(None)),
+            0 if message.canceled => {
+                // The reason has the form `rpc error: code = ... desc = ...`.
+                let reason = message.cancel_reason.rsplit(" = ").next().unwrap_or_default();
+                return Err(WatchError::Final(canceled().with_tip(crate::tip(reason))));
+            }
             0 => {}
             oldest => {
                 let tip = format!("revision {oldest} is the oldest one: --rev {oldest}");

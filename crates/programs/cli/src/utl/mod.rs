@@ -4,6 +4,7 @@ pub(crate) mod check;
 mod data_file;
 mod migrate;
 pub(crate) mod restore;
+pub(crate) mod snapshot_file;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -167,6 +168,22 @@ fn open_for_reading(parsed: &Parsed, path: &str) -> Result<Db, Failure> {
     open_waiting(parsed, Path::new(path), options)
 }
 
+/// Opens a snapshot, or a data file, and makes sure that `snapshot restore` wouldn't reject its hash. Scripts take our
+/// success as proof that a backup is good.
+fn open_snapshot(parsed: &Parsed, path: &str) -> Result<Db, Failure> {
+    let source = Path::new(path);
+    if !source.exists() {
+        return Err(failed(format!("stat {path}: no such file or directory")));
+    }
+    let file = snapshot_file::SnapshotFile::open(source, &std::env::temp_dir())?;
+    let db = open_for_reading(parsed, &file.path.to_string_lossy()).map_err(|failure| Failure {
+        text: failure.text.replace(bbolt::REPAIR, restore::NOT_A_SNAPSHOT),
+        ..failure
+    })?;
+    restore::verify(source, &file)?;
+    Ok(db)
+}
+
 /// The pause between two attempts to lock a file (bbolt: flockRetryTimeout).
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
@@ -238,12 +255,7 @@ fn require(parsed: &Parsed, names: &[&str]) -> Result<(), Failure> {
 }
 
 fn status(parsed: &Parsed) -> Result<(), Failure> {
-    let db = open_for_reading(parsed, one_file(parsed, "snapshot status")?).map_err(|failure| Failure {
-        text: failure
-            .text
-            .replace(bbolt::REPAIR, "it cannot be restored, use another backup"),
-        ..failure
-    })?;
+    let db = open_snapshot(parsed, one_file(parsed, "snapshot status")?)?;
     let violations = db.check();
     if !violations.is_empty() {
         let lines: Vec<String> = violations.iter().map(ToString::to_string).collect();
@@ -288,7 +300,7 @@ fn status(parsed: &Parsed) -> Result<(), Failure> {
 
 fn hashkv(parsed: &Parsed) -> Result<(), Failure> {
     let [path] = exactly(parsed)?;
-    let db = open_for_reading(parsed, path)?;
+    let db = open_snapshot(parsed, path)?;
     let hash = mvcc::hash_kv_of_file(&db.snapshot(), Revision(parsed.int("rev")));
     // etcd adds this prefix to the errors of its store.
     let hash = hash.map_err(|error| failed(format!("mvcc: {error}")))?;

@@ -19,6 +19,7 @@ use state_machine::{Member, Membership};
 use types::MemberId;
 
 use super::failed;
+use super::snapshot_file::SnapshotFile;
 use crate::flags::{Command, Kind, Parsed, command, flag, switch, text_flag};
 use crate::progress::Progress;
 use crate::text::of_system;
@@ -85,6 +86,8 @@ pub(crate) const RESTORE: Command = command(
 const DIGEST_BYTES: u64 = 32;
 const SECTOR_BYTES: u64 = 512;
 const COPY_BYTES: usize = 1 << 20;
+pub(super) const NOT_A_SNAPSHOT: &str =
+    "if a backup tool has packed or encrypted the file, undo that first; otherwise use another backup";
 const USE_ANOTHER: &str = "the file is damaged or incomplete; use another backup";
 
 pub(super) fn restore(parsed: &Parsed) -> Result<(), Failure> {
@@ -313,9 +316,9 @@ pub(crate) fn has_digest(bytes: u64) -> bool {
 
 /// Copies the file and checks the digest at its end. The copy does not have the digest.
 pub(crate) fn copy_verified(source: &Path, target: &Path, skip_check: bool) -> Result<(), Failure> {
-    let mut from = File::open(source)
-        .map_err(|error| failed(format!("open {}: {}", source.display(), of_system(&error))))?;
+    let file = SnapshotFile::open(source, target.parent().unwrap_or(target))?;
     let of_source = |error| Failure::of_file(source, &error);
+    let mut from = File::open(&file.path).map_err(of_source)?;
     let of_target = |error| Failure::of_file(target, &error);
     let size = from.metadata().map_err(of_source)?.len();
     if size == 0 {
@@ -330,29 +333,58 @@ pub(crate) fn copy_verified(source: &Path, target: &Path, skip_check: bool) -> R
             // The size of a data file is a multiple of a sector.
             true if size % SECTOR_BYTES == 0 => failed(format!(
                 "snapshot missing hash but --skip-hash-check=false: {source} is a copy of a data file, which has none"
-            )),
+            ))
+            .with_tip("add --skip-hash-check to restore it"),
             true => failed(format!(
                 "snapshot missing hash but --skip-hash-check=false: {source} is incomplete"
             ))
             .with_tip(USE_ANOTHER),
-            false => failed(format!("{source} is not a snapshot")),
+            false => failed(format!("{source} is not a snapshot")).with_tip(NOT_A_SNAPSHOT),
         });
     }
-    let content = if has_digest { size - DIGEST_BYTES } else { size };
     let mut to = OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(target)
         .map_err(of_target)?;
+    copy_content(source, &mut from, skip_check, |bytes| {
+        to.write_all(bytes).map_err(of_target)
+    })?;
+    to.sync_all().map_err(of_target)
+}
+
+/// Checks that a snapshot is complete and matches its digest. A data file has no digest, and passes.
+pub(super) fn verify(source: &Path, file: &SnapshotFile) -> Result<(), Failure> {
+    let of_source = |error| Failure::of_file(source, &error);
+    let mut from = File::open(&file.path).map_err(of_source)?;
+    match from.metadata().map_err(of_source)?.len() % SECTOR_BYTES {
+        0 => Ok(()),
+        DIGEST_BYTES => copy_content(source, &mut from, false, |_| Ok(())),
+        _ => Err(failed(format!("{} is incomplete: it does not end with its hash", source.display()))
+            .with_tip("copy the file again, or use another backup. If neither is possible, 'snapshot restore --skip-hash-check' accepts it")),
+    }
+}
+
+/// Passes the content of a file to `write`, and compares it with the digest at its end, if there is one.
+fn copy_content(
+    source: &Path,
+    from: &mut File,
+    skip_check: bool,
+    mut write: impl FnMut(&[u8]) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let of_source = |error| Failure::of_file(source, &error);
+    let size = from.metadata().map_err(of_source)?.len();
+    let has_digest = has_digest(size);
+    let content = if has_digest { size - DIGEST_BYTES } else { size };
     let mut digest = Sha256::new();
     let mut buffer = vec![0; COPY_BYTES];
     let mut left = content;
-    let mut progress = Progress::of_bytes("copying", content);
+    let mut progress = Progress::of_bytes("reading", content);
     while left > 0 {
         let want = usize::try_from(left).unwrap_or(COPY_BYTES).min(COPY_BYTES);
         from.read_exact(&mut buffer[..want]).map_err(of_source)?;
-        to.write_all(&buffer[..want]).map_err(of_target)?;
+        write(&buffer[..want])?;
         if !skip_check {
             digest.update(&buffer[..want]);
         }
@@ -369,7 +401,6 @@ pub(crate) fn copy_verified(source: &Path, target: &Path, skip_check: bool) -> R
             return Err(failed(format!("expected sha256 {expected}, got {found}")).with_tip(USE_ANOTHER));
         }
     }
-    to.sync_all().map_err(of_target)?;
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! The settings of backups, as text. The crate `backup` checks them when the server starts.
 
 /// Each field is the flag of the same name after `--backup-`.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[allow(missing_docs)]
 pub struct Backup {
     pub target: String,
@@ -13,4 +13,11 @@ pub struct Backup {
     pub prune: bool,
     pub encrypt_to: String,
     pub work_dir: String,
+}
+
+/// Leaves out the fields, because some of them may hold a secret.
+impl std::fmt::Debug for Backup {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Backup").finish_non_exhaustive()
+    }
 }

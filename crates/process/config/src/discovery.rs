@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{Config, ConfigError};
 
 /// How to reach a discovery service.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 #[allow(missing_docs)] // Each field is the flag with the prefix `discovery-`: see `table`.
 pub struct Discovery {
     pub endpoints: Vec<String>,
@@ -21,6 +21,13 @@ pub struct Discovery {
     pub cacert: String,
     pub user: String,
     pub password: String,
+}
+
+/// Leaves out the fields, because some of them may hold a secret.
+impl std::fmt::Debug for Discovery {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Discovery").finish_non_exhaustive()
+    }
 }
 
 impl Discovery {

@@ -3,8 +3,9 @@
 use gocompat::quote;
 
 use super::flags::Target;
+use super::secrets::{HIDDEN, shown_value};
 use super::value;
-use super::{ConfigError, Given, HIDDEN, Notice};
+use super::{ConfigError, Given, Notice};
 
 /// The variable of a flag, such as `ETCD_DATA_DIR` for `data-dir`.
 pub fn variable(flag: &str) -> String {
@@ -41,13 +42,11 @@ pub fn apply(
                 notices.push(
                     Notice::info("recognized and used environment variable")
                         .with("variable-name", &name)
-                        .with(
-                            "variable-value",
-                            if super::is_hidden(flag) { HIDDEN } else { text },
-                        ),
+                        .with("variable-value", &shown_value(flag, text)),
                 );
                 target.give(value, given, notices);
             }
+            Err(_) if target.is_retired() => notices.push(super::flags::ignored_invalid(&name)),
             Err(_) if flag == "join" && text.contains('@') => {
                 failure = Some(format!(
                     "a URL in {name} cannot have a password; set ETCD_JOIN_USER and ETCD_JOIN_PASSWORD_FILE"
@@ -61,11 +60,8 @@ pub fn apply(
     for (name, value) in env {
         let known = used.contains(name) || KNOWN.contains(&name.as_str());
         if name.starts_with("ETCD_") && !known {
-            // Images have variables such as ETCD_ROOT_PASSWORD, and an operator may guess a name.
-            let may_be_secret = ["_JOIN", "_BACKUP", "PASS", "SECRET", "TOKEN"]
-                .iter()
-                .any(|part| name.contains(part));
-            let variable = format!("{name}={}", if may_be_secret { HIDDEN } else { value });
+            // Images keep settings for their scripts in such variables, and no name tells us which hold a password.
+            let variable = format!("{name}={}", if value.is_empty() { "" } else { HIDDEN });
             notices.push(
                 Notice::warn("unrecognized environment variable").with("environment-variable", &variable),
             );
@@ -107,7 +103,10 @@ mod tests {
         let warned = notices.iter().filter(|notice| notice.text == unknown);
         let warned: Vec<&str> = warned.map(|notice| notice.fields[0].1.as_str()).collect();
         // As in etcd, an empty variable counts as unknown. ETCD_VERIFY is known.
-        assert_eq!(warned, ["ETCD_FOO=3", "ETCD_MAX_WALS=", "ETCD_VERSION=v3.5.21"]);
+        assert_eq!(
+            warned,
+            ["ETCD_FOO=********", "ETCD_MAX_WALS=", "ETCD_VERSION=********"]
+        );
 
         let mut given = Given::default();
         given.set("name", Value::Text("y".into()));

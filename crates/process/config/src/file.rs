@@ -66,7 +66,12 @@ pub fn apply(text: &str, given: &mut Given, notices: &mut Vec<Notice>) -> Result
                     .with("key", key)
                     .with("belongs-in", map),
                 ),
-                None => apply_one(key, flag_of(key), value, given, notices)?,
+                None => match apply_one(key, flag_of(key), value, given, notices) {
+                    Err(_) if Target::find(flag_of(key)).is_some_and(Target::is_retired) => {
+                        notices.push(super::flags::ignored_invalid(key));
+                    }
+                    applied => applied?,
+                },
             },
         }
     }
@@ -304,10 +309,11 @@ mod tests {
             "\u{feff}Data-Dir: /d\nx: &tls\n  client-cert-auth: yes\n  cert-file: /merged\n\
              client-transport-security:\n  <<: *tls\n  cert-file: /own\npeer-transport-security:\n  \
              client-cert-auth: no\n  <<: [*tls]\nname: lower\nName: upper\n\
-             quota-backend-bytes: 8.589934592e+09\nhost-whitelist: ''\ninitial-cluster-state: ''\nenable-pprof: Off\n",
+             quota-backend-bytes: 8.589934592e+09\nhost-whitelist: ''\ninitial-cluster-state: ''\nenable-pprof: Off\nexperimental-max-learners: x\n",
         )
         .unwrap();
         for (flag, value) in [
+            ("max-learners", None),
             ("data-dir", Some(Value::Text("/d".into()))),
             ("client-cert-auth", Some(Value::Bool(true))),
             ("cert-file", Some(Value::Text("/own".into()))),

@@ -5,7 +5,7 @@ use gocompat::quote;
 
 use super::table::{self, FLAGS, FlagSupport, RETIRED, Replacement};
 use super::value::{self, Kind, Value};
-use super::{Given, Notice, usage};
+use super::{Given, Leftover, Notice, usage};
 
 /// Why the command line was not parsed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,6 +49,11 @@ impl Target {
         FLAGS.iter().map(|flag| flag.name).chain(retired)
     }
 
+    /// Whether etcd 3.7 no longer has this flag, and therefore ignores its variable and its key in the file.
+    pub fn is_retired(self) -> bool {
+        self.replacement.is_some()
+    }
+
     /// Stores a value. The replacement of a removed flag gets it from [`set_replacements`].
     pub fn give(self, value: Value, given: &mut Given, notices: &mut Vec<Notice>) {
         match self.replacement {
@@ -60,7 +65,16 @@ impl Target {
                     );
                     return;
                 }
-                given.set(self.name, value);
+                // A repeated flag replaces its earlier value, with two exceptions (etcd: pkg/featuregate, and
+                // pkg/flags/unique_urls.go).
+                match (given.values.get_mut(self.name), value) {
+                    (Some(Value::Gates(gates)), Value::Gates(more)) => {
+                        gates.retain(|(gate, _)| more.iter().all(|(other, _)| other != gate));
+                        gates.extend(more);
+                    }
+                    (Some(_), Value::Urls(urls)) if urls.is_empty() => {}
+                    (_, value) => given.set(self.name, value),
+                }
             }
             Some(replacement) => drop(given.retired.insert(self.name, (replacement, value))),
         }
@@ -104,17 +118,39 @@ fn set_replacement(
             }
             given.set("feature-gates", Value::Gates(gates));
         }
-        (Replacement::Removed { harmless, advice }, value) => match value {
-            Value::Bool(on) if on.to_string() != harmless => {
-                given.refuse(format!("--{name}={on} is not supported: {advice}"));
-            }
-            Value::Text(text) if text != harmless => {
-                given.refuse(format!("--{name}={text} is not supported: {advice}"));
-            }
-            _ => notices.push(notice.with("instead", "nothing")),
-        },
+        (Replacement::Removed { .. }, value) => {
+            given.leftovers.extend(leftover(name, replacement, &value));
+            notices.push(notice.with("instead", "nothing"));
+        }
         (Replacement::Gate(_) | Replacement::None, _) => notices.push(notice.with("instead", "nothing")),
     }
+}
+
+/// Returns `None` unless the value of a removed flag asks for a feature that Mainstay lacks.
+pub fn leftover(name: &str, replacement: Replacement, value: &Value) -> Option<Leftover> {
+    let Replacement::Removed {
+        harmless,
+        advice,
+        effect,
+    } = replacement
+    else {
+        return None;
+    };
+    let text = match value {
+        Value::Bool(on) => on.to_string(),
+        Value::Text(text) => text.clone(),
+        _ => return None,
+    };
+    let refusal = format!(
+        "--{name}={} is not supported: {advice}",
+        super::shown_value(name, &text)
+    );
+    (text != harmless).then_some(Leftover { effect, refusal })
+}
+
+/// The warning about a setting of an older release whose value even that release would refuse.
+pub fn ignored_invalid(setting: &str) -> Notice {
+    Notice::warn("ignored an invalid value of a setting that etcd 3.7 no longer has").with("setting", setting)
 }
 
 /// Parses the arguments after the program's name, and returns those that are not flags.

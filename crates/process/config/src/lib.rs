@@ -14,10 +14,12 @@ mod env;
 mod file;
 mod flags;
 mod join;
+mod leftovers;
 #[cfg(test)]
 mod page;
 mod resolve;
 mod rotation;
+mod secrets;
 mod table;
 mod tracing;
 mod usage;
@@ -35,23 +37,14 @@ pub use console::{ConsoleMode, ConsoleSettings};
 pub use discovery::Discovery;
 use gocompat::{of_system, quote};
 pub use join::Join;
+pub use leftovers::Leftover;
 use logging::{Level, LogConfig};
 pub use resolve::AutoCompaction;
+pub use secrets::{shown_arguments, shown_value, without_credentials};
 pub use tracing::Tracing;
 pub use usage::{USAGE, arch, command};
 pub use value::ALL_GATES;
 use value::Value;
-
-/// Replaces a password in the server log.
-pub const HIDDEN: &str = "********";
-
-/// Whether the server log hides the value of a flag. Some of these flags take no secret, but an operator may add a
-/// password or a private key by mistake.
-pub fn is_hidden(flag: &str) -> bool {
-    ["password", "join-user", "backup-target", "backup-encrypt-to"]
-        .iter()
-        .any(|name| flag.ends_with(name))
-}
 
 /// The checked settings of a server. Values that select a default are replaced by it.
 #[derive(Clone, Debug)]
@@ -126,6 +119,9 @@ pub struct Config {
     pub bootstrap_defrag_threshold_megabytes: u64,
     pub unsafe_no_fsync: bool,
     pub force_new_cluster: bool,
+    pub force_new_cluster_bump_amount: u64,
+    /// See [`Config::check_leftovers`].
+    pub leftovers: Vec<Leftover>,
     pub gates: Gates,
     /// `--cert-file`, `--key-file` and the other flags of the client side.
     pub client_tls: tls::Info,
@@ -257,17 +253,12 @@ pub struct Given {
     values: BTreeMap<&'static str, Value>,
     /// The flags that only older releases have.
     retired: BTreeMap<&'static str, (table::Replacement, Value)>,
-    refused: Option<String>,
+    leftovers: Vec<Leftover>,
 }
 
 impl Given {
     fn set(&mut self, flag: &'static str, value: Value) {
         self.values.insert(flag, value);
-    }
-
-    /// Makes `resolve` fail with this reason. Only the first reason is kept.
-    fn refuse(&mut self, reason: String) {
-        self.refused.get_or_insert(reason);
     }
 
     fn get(&self, flag: &str) -> Option<&Value> {
@@ -293,6 +284,15 @@ pub struct Sources<'a> {
 
 /// Loads the settings. Warnings are added to `notices`, even if this fails.
 pub fn load(sources: &Sources<'_>, notices: &mut Vec<Notice>) -> Result<Loaded, ConfigError> {
+    // Errors quote the value at fault, which may be a URL with a password.
+    read_sources(sources, notices).map_err(|error| match error {
+        ConfigError::Usage(text) => ConfigError::Usage(without_credentials(&text)),
+        ConfigError::Invalid(text) => ConfigError::Invalid(without_credentials(&text)),
+        ConfigError::Shadowed(_) => error,
+    })
+}
+
+fn read_sources(sources: &Sources<'_>, notices: &mut Vec<Notice>) -> Result<Loaded, ConfigError> {
     let mut given = Given::default();
     let rest = match flags::parse(sources.args, &mut given, notices) {
         Ok(rest) => rest,
@@ -331,6 +331,16 @@ pub fn load(sources: &Sources<'_>, notices: &mut Vec<Notice>) -> Result<Loaded, 
         _ => variable("config-file"),
     };
     let from_file = path.is_some();
+    // Only etcd 3.5 starts with these flags, so on a command line they can't be leftovers.
+    for (name, (replacement, value)) in given
+        .retired
+        .iter()
+        .filter(|(name, _)| !name.starts_with("discovery"))
+    {
+        if let Some(leftover) = flags::leftover(name, *replacement, value).filter(|_| !from_file) {
+            return Err(ConfigError::Invalid(leftover.refusal));
+        }
+    }
     match path {
         None => {
             env::apply(sources.env, &mut given, notices)?;
@@ -644,11 +654,74 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_flags_are_refused_or_cause_a_warning() {
-        let error = run("--discovery=x --emulated-version=3.5", &[]).unwrap_err();
-        assert!(error.to_string().starts_with("--discovery=x is not"), "{error}");
-        let error = run("--force-new-cluster-bump-amount 5", &[]).unwrap_err();
-        assert!(error.to_string().contains("not supported yet"), "{error}");
+    fn leftovers_are_refused_only_where_etcd_would_act_on_them() {
+        use ReleaseLine::{V3_5, V3_6, V3_7};
+        for (flags, variable, line, has_data, starts) in [
+            ("", ("ETCD_ENABLE_V2", "true"), V3_6, true, true),
+            ("", ("ETCD_ENABLE_V2", "true"), V3_7, false, true),
+            ("", ("ETCD_ENABLE_V2", "true"), V3_5, true, false),
+            ("", ("ETCD_PROXY", "on"), V3_7, true, true),
+            ("", ("ETCD_PROXY", "on"), V3_7, false, false),
+            ("", ("ETCD_PROXY", "http://squid:3128"), V3_7, false, true),
+            ("", ("ETCD_DISCOVERY", "https://d/1"), V3_5, true, true),
+            ("", ("ETCD_DISCOVERY", "https://d/1"), V3_7, false, false),
+            (
+                "--emulated-version=3.7",
+                ("ETCD_DISCOVERY", "https://d/1"),
+                V3_7,
+                false,
+                true,
+            ),
+            (
+                "--discovery=https://d/1",
+                ("ETCD_PORT", "tcp://10.0.0.1:2379"),
+                V3_6,
+                true,
+                true,
+            ),
+            ("", ("ETCD_EXPERIMENTAL_MAX_LEARNERS", "many"), V3_7, true, true),
+        ] {
+            let checked = run(flags, &[variable]).unwrap().check_leftovers(line, has_data);
+            assert_eq!(checked.is_ok(), starts, "{variable:?} {line:?} {has_data}");
+        }
+    }
+
+    #[test]
+    fn repeated_flags_combine_as_in_etcd() {
+        let config = run(
+            "--feature-gates=InitialCorruptCheck=true,LeaseCheckpoint=true --feature-gates=LeaseCheckpoint=false \
+             --feature-gates= --listen-metrics-urls=http://127.0.0.1:1 --listen-metrics-urls=",
+            &[],
+        )
+        .unwrap();
+        assert_eq!(
+            config.gates.given,
+            "InitialCorruptCheck=true,LeaseCheckpoint=false"
+        );
+        assert_eq!(config.listen_metrics_urls.len(), 1);
+    }
+
+    #[test]
+    fn notices_errors_and_debug_output_have_no_secrets() {
+        for variable in [
+            ("ETCD_OPTIONS", "--user=root:hunter2"),
+            ("ETCD_DISCOVERY_USER", "root:hunter2"),
+            ("ETCD_DISCOVERY_PASSWORD", "hunter2"),
+            ("ETCD_DISCOVERY_PROXY", "http://u:hunter2@proxy:1"),
+            ("ETCD_ADVERTISE_CLIENT_URLS", "http://u:hunter2@host:1"),
+            ("ETCD_BACKUP_TARGET", "s3://bucket?key=hunter2"),
+        ] {
+            let mut notices = Vec::new();
+            let loaded = sources_load("", &[variable], &mut notices);
+            assert!(
+                !format!("{loaded:?}{notices:?}").contains("hunter2"),
+                "{variable:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn flags_without_effect_cause_a_warning() {
         let mut notices = Vec::new();
         sources_load("--auto-tls=false --metrics basic", &[], &mut notices).unwrap();
         let idle = |notices: &[Notice]| notices.iter().filter(|n| n.text.contains("no effect")).count();

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use super::env::variable;
-use super::table::{self, FLAGS, FlagSupport, RETIRED, Replacement};
+use super::table::{FLAGS, FlagSupport, RETIRED, Replacement};
 use super::value::{self, ALL_GATES};
 
 const HEAD: &str = "\
@@ -14,11 +14,10 @@ Every flag of etcd 3.7 is accepted, with etcd's precedence and errors (see [runn
 
 - **works**: it has the same effect as in etcd, or the behaviour that it selects is always active.
 - **no effect**: it is accepted. If its value differs from the default, the server logs a warning.
-- **refused**: its feature does not exist yet, and ignoring it would be unsafe. Giving it is an error.
 - **ignored**: etcd itself ignores it with a warning.
 
 The environment variable of a flag is `ETCD_` and its name in capitals, with `_` for `-`: `ETCD_SNAPSHOT_COUNT` for
-`--snapshot-count`. If a flag is given several times, the last value is used. This page is generated from the table of flags in the
+`--snapshot-count`. If a flag is given several times, the last value is used, except that `--feature-gates` add up. This page is generated from the table of flags in the
 program, and a test checks that it is up to date.
 ";
 
@@ -26,7 +25,6 @@ fn class(support: FlagSupport) -> &'static str {
     match support {
         FlagSupport::Used => "works",
         FlagSupport::NoEffect => "no effect",
-        FlagSupport::Refused => "refused",
         FlagSupport::Ignored => "ignored",
     }
 }
@@ -55,11 +53,7 @@ fn page() -> String {
             "" => String::new(),
             default => format!("`{default}`"),
         };
-        let instead = match flag.support {
-            FlagSupport::Refused => format!(" Not supported: {}.", table::alternative(flag.name)),
-            _ => String::new(),
-        };
-        let (class, help) = (class(flag.support), cell(&format!("{}{instead}", flag.help)));
+        let (class, help) = (class(flag.support), cell(flag.help));
         let _ = writeln!(out, "| `--{}` | {default} | {class} | {help} |", flag.name);
     }
     out.push_str(
@@ -71,9 +65,13 @@ fn page() -> String {
             Replacement::Flag(flag) => format!("`--{flag}`"),
             Replacement::Gate(gate) => format!("`--feature-gates={gate}=…`"),
             Replacement::None => "none".to_string(),
-            Replacement::Removed { harmless: "", advice } => format!("none. It is refused: {advice}"),
-            Replacement::Removed { harmless, advice } => {
-                format!("none. `{harmless}` has no effect, other values are refused: {advice}")
+            Replacement::Removed {
+                harmless: "", advice, ..
+            } => format!("none. A member without data refuses it: {advice}"),
+            Replacement::Removed { harmless, advice, .. } => {
+                format!(
+                    "none. `{harmless}` has no effect, other values are refused unless etcd would ignore them: {advice}"
+                )
             }
         };
         let _ = writeln!(out, "| `--{name}` | {now} |");

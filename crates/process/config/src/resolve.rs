@@ -12,7 +12,7 @@ use super::backup::Backup;
 use super::console::{ConsoleMode, ConsoleSettings};
 use super::discovery;
 use super::rotation;
-use super::table::{self, FLAGS, FlagSupport, RETIRED, Replacement};
+use super::table::{self, FLAGS, FlagSupport};
 use super::tracing::{Tracing, sampling_rate};
 use super::value::{self, Value};
 use super::{Config, ConfigError, Discovery, Gates, Given, Join, Notice};
@@ -177,7 +177,7 @@ pub fn resolve(
             "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"",
         ));
     }
-    refuse(given, notices)?;
+    warn_of_idle_flags(given, notices);
     replace_default_urls(&mut config, default_host, notices);
     if settings.text("data-dir").is_empty() {
         let dir = config.data_dir.display().to_string();
@@ -263,6 +263,8 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         bootstrap_defrag_threshold_megabytes: s.uint("bootstrap-defrag-threshold-megabytes"),
         unsafe_no_fsync: s.flag("unsafe-no-fsync"),
         force_new_cluster: s.flag("force-new-cluster"),
+        force_new_cluster_bump_amount: s.uint("force-new-cluster-bump-amount"),
+        leftovers: s.0.leftovers.clone(),
         gates: gates(s),
         client_tls: tls_info(s, "")?,
         client_auto_tls: s.flag("auto-tls"),
@@ -612,31 +614,17 @@ fn check_tls(config: &Config) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Refuses flags that would be unsafe to ignore, and warns of flags without effect.
-fn refuse(given: &Given, notices: &mut Vec<Notice>) -> Result<(), ConfigError> {
-    if let Some(reason) = &given.refused {
-        return Err(invalid(reason));
-    }
+/// Warns of flags that are deprecated or have no effect.
+fn warn_of_idle_flags(given: &Given, notices: &mut Vec<Notice>) {
     for flag in &FLAGS {
         let Some(value) = given.get(flag.name) else {
             continue;
         };
         let default = value::parse(flag.kind, flag.default);
         let is_default = default.as_ref() == Ok(value) || *value == Value::List(vec![String::new()]);
-        match flag.support {
-            FlagSupport::Refused if !is_default => {
-                return Err(invalid(format!(
-                    "--{} is not supported yet: {}",
-                    spelling(given, flag.name),
-                    table::alternative(flag.name)
-                )));
-            }
-            FlagSupport::NoEffect if !is_default => {
-                notices.push(
-                    Notice::warn("flag is accepted but has no effect here").with("flag-name", flag.name),
-                );
-            }
-            _ => {}
+        if flag.support == FlagSupport::NoEffect && !is_default {
+            notices
+                .push(Notice::warn("flag is accepted but has no effect here").with("flag-name", flag.name));
         }
         if flag.name == "max-snapshots" {
             notices.push(Notice::deprecation(MAX_SNAPSHOTS));
@@ -645,15 +633,6 @@ fn refuse(given: &Given, notices: &mut Vec<Notice>) -> Result<(), ConfigError> {
             notices.push(Notice::deprecation(V2_DEPRECATION));
         }
     }
-    Ok(())
-}
-
-/// The name under which a flag was given: its own, or that of an older release.
-fn spelling(given: &Given, name: &'static str) -> &'static str {
-    let old = RETIRED.iter().find(|(old, _, replacement)| {
-        *replacement == Replacement::Flag(name) && given.names().any(|given| given == *old)
-    });
-    old.map_or(name, |(old, _, _)| old)
 }
 
 /// Replaces default URLs: if a listener accepts on all addresses, the member advertises this machine's address. The

@@ -1,6 +1,9 @@
 //! All flags of etcd 3.7 with their defaults (server/embed/config.go, etcdmain/config.go), and how far this server
 //! supports them.
 
+use api::version::ReleaseLine;
+
+use super::leftovers::Effect;
 use super::value::Kind;
 
 /// How far a flag is supported.
@@ -10,9 +13,6 @@ pub enum FlagSupport {
     Used,
     /// It is accepted but has no effect. If its value differs from the default, a warning is logged.
     NoEffect,
-    /// Its feature does not exist, and ignoring it would be unsafe. A value that differs from the default is an
-    /// error.
-    Refused,
     /// etcd itself ignores it with a warning.
     Ignored,
 }
@@ -39,17 +39,6 @@ pub fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == name)
 }
 
-/// The reason for refusing a flag, and an alternative.
-pub fn alternative(name: &str) -> &'static str {
-    match name {
-        "force-new-cluster-bump-amount" => {
-            "the revision is not raised. Take a snapshot and restore it with `etcdutl snapshot restore \
-             --bump-revision=N --mark-compacted`"
-        }
-        _ => "remove the flag, or run etcd itself",
-    }
-}
-
 /// The replacement for a flag of 3.5 or 3.6 that 3.7 does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replacement {
@@ -65,6 +54,8 @@ pub enum Replacement {
         harmless: &'static str,
         /// Why other values are refused, and what to do instead.
         advice: &'static str,
+        /// When they are refused.
+        effect: Effect,
     },
 }
 
@@ -202,6 +193,7 @@ pub const RETIRED: &[(&str, Kind, Replacement)] = &[
         Kind::Bool,
         Replacement::Removed {
             harmless: "false",
+            effect: Effect::In3_5,
             advice: "the v2 API is not served. Remove the flag and use the v3 API, or run etcd 3.5, the last release with the v2 API",
         },
     ),
@@ -210,6 +202,7 @@ pub const RETIRED: &[(&str, Kind, Replacement)] = &[
         Kind::OneOf(&["off", "readonly", "on"]),
         Replacement::Removed {
             harmless: "off",
+            effect: Effect::AtFirstStart(ReleaseLine::V3_5),
             advice: "there is no v2 proxy. Remove the flag to run a member, or forward TCP connections to the members with `etcd gateway start --endpoints=HOST:PORT`",
         },
     ),
@@ -223,18 +216,12 @@ pub const RETIRED: &[(&str, Kind, Replacement)] = &[
         Kind::Text,
         Replacement::Removed {
             harmless: "",
+            effect: Effect::AtFirstStart(ReleaseLine::V3_6),
             advice: "the service would need the v2 API. Use another etcd cluster as the discovery service, with \
                      --discovery-endpoints and --discovery-token",
         },
     ),
-    (
-        "discovery-proxy",
-        Kind::Text,
-        Replacement::Removed {
-            harmless: "",
-            advice: "it connects to a service with the v2 API. Use --discovery-endpoints and --discovery-token",
-        },
-    ),
+    ("discovery-proxy", Kind::Text, Replacement::None),
 ];
 
 const BOOL: Kind = Kind::Bool;
@@ -247,7 +234,6 @@ const LIST: Kind = Kind::List;
 const SET: Kind = Kind::Set;
 const USED: FlagSupport = FlagSupport::Used;
 const NO_EFFECT: FlagSupport = FlagSupport::NoEffect;
-const REFUSED: FlagSupport = FlagSupport::Refused;
 
 type Row = (&'static str, Kind, &'static str, FlagSupport, &'static str);
 
@@ -379,7 +365,7 @@ const SECURITY: [Flag; 31] = section("Security", [
     ("auth-token", TEXT, "simple", USED, "Type of user tokens: simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m for signed ones."),
     ("bcrypt-cost", UINT, "10", USED, "Cost of a password hash, from 4 to 31."),
     ("auth-token-ttl", UINT, "300", USED, "Lifetime of a simple token in seconds after its last use."),
-    ("force-new-cluster-bump-amount", UINT, "0", REFUSED, "Number that --force-new-cluster adds to the revision."),
+    ("force-new-cluster-bump-amount", UINT, "0", USED, "With --force-new-cluster: raise the revision by this number, and mark all older revisions as compacted."),
 ]);
 
 #[rustfmt::skip]
@@ -516,14 +502,6 @@ mod tests {
             );
             let parsed = value::parse(flag.kind, flag.default);
             assert!(parsed.is_ok(), "{}: {parsed:?}", flag.name);
-        }
-    }
-
-    #[test]
-    fn refused_flags_name_an_alternative() {
-        let refused = FLAGS.iter().filter(|flag| flag.support == FlagSupport::Refused);
-        for flag in refused {
-            assert_ne!(alternative(flag.name), alternative("name"), "{}", flag.name);
         }
     }
 

@@ -179,22 +179,7 @@ fn refuse(error: &ConfigError, program: &str, args: &[String], notices: &[Notice
 
 /// The command line with all passwords hidden.
 fn without_passwords(program: &str, args: &[String]) -> Vec<String> {
-    let mut words = vec![program.to_owned()];
-    let mut hides_next = false;
-    for word in args {
-        let (flag, value) = match word.split_once('=') {
-            Some((flag, value)) => (flag, Some(value)),
-            None => (word.as_str(), None),
-        };
-        let is_secret = flag.starts_with('-') && config::is_hidden(flag);
-        words.push(match value {
-            Some(_) if is_secret => format!("{flag}={}", config::HIDDEN),
-            None if hides_next => config::HIDDEN.to_owned(),
-            _ => word.clone(),
-        });
-        hides_next = is_secret && value.is_none();
-    }
-    words
+    config::shown_arguments(std::iter::once(program.to_owned()).chain(args.iter().cloned()))
 }
 
 fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
@@ -226,7 +211,14 @@ fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
         Err(error @ StartError::Discovery(_)) => {
             log.warn("failed to bootstrap; discovery token was already used")
                 .text("discovery-token", &discovery.token)
-                .list("discovery-endpoints", &discovery.endpoints)
+                .list(
+                    "discovery-endpoints",
+                    discovery
+                        .endpoints
+                        .iter()
+                        .map(|url| config::without_credentials(url))
+                        .collect::<Vec<_>>(),
+                )
                 .error(&error)
                 .emit();
             log.warn("do not reuse discovery token; generate a new one to bootstrap a cluster")

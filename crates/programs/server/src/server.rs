@@ -99,6 +99,10 @@ impl Server {
             let line = line.or_else(in_wal);
             (config.emulated, lacks_line) = (line.unwrap_or_default(), line.is_none());
         }
+        let has_data = has_log(&config, &*disk);
+        config
+            .check_leftovers(config.emulated, has_data)
+            .map_err(StartError::Settings)?;
         #[cfg(test)]
         let addresses = listeners
             .iter()
@@ -140,7 +144,16 @@ impl Server {
                 bootstrap::resume_join(&mut member_config, &config, &dialer);
             }
         }
+        // A new member has only now learnt the release of its cluster.
+        config
+            .check_leftovers(member_config.line, has_data)
+            .map_err(StartError::Settings)?;
         let mut opened = open_member(&disk, &mut member_config, &config, clock, &log)?;
+        if config.force_new_cluster && config.force_new_cluster_bump_amount > 0 {
+            drop(opened);
+            bootstrap::bump_revision(&disk, &member_config, config.force_new_cluster_bump_amount, &log)?;
+            opened = open_member(&disk, &mut member_config, &config, clock, &log)?;
+        }
         config.emulated = member_config.line;
         if is_initialized && config.gates.is_on("InitialCorruptCheck") {
             bootstrap::before_serving(&opened, &member_config, &dialer, &log)
@@ -555,6 +568,14 @@ pub fn texts(urls: &[Url]) -> Vec<String> {
 fn check_directory(config: &Config, disk: &dyn Disk) -> Result<(), StartError> {
     let dir = &config.data_dir;
     let has = |name: &str| matches!(disk.metadata(&dir.join(name)), Ok(Some(_)));
+    let data_file = dir.join("member/snap/db");
+    if matches!(disk.metadata(&data_file), Ok(Some(found)) if found.is_dir) {
+        return Err(StartError::Settings(format!(
+            "{} is a directory, but it must be the data file; a container runtime creates a directory when it \
+             mounts a file that doesn't exist, so mount the whole data directory instead",
+            data_file.display()
+        )));
+    }
     match has("snap/db") && has("wal") && !has("member") {
         true => Err(StartError::Settings(format!(
             "{} is a part of a data directory; give the folder that contains it as --data-dir",
@@ -637,7 +658,10 @@ fn announce_start(config: &Config, log: &Log, cores: usize, is_initialized: bool
         .span("auto-compaction-retention", retention)
         .span("auto-compaction-interval", retention)
         .text("discovery-token", &config.discovery.token)
-        .text("discovery-endpoints", config.discovery.endpoints.join(","))
+        .text(
+            "discovery-endpoints",
+            config::without_credentials(&config.discovery.endpoints.join(",")),
+        )
         .span("discovery-dial-timeout", config.discovery.dial_timeout)
         .span("discovery-request-timeout", config.discovery.request_timeout)
         .span("discovery-keepalive-time", config.discovery.keepalive_time)
@@ -653,7 +677,10 @@ fn announce_start(config: &Config, log: &Log, cores: usize, is_initialized: bool
         .text("discovery-cert", &config.discovery.cert)
         .text("discovery-key", &config.discovery.key)
         .text("discovery-cacert", &config.discovery.cacert)
-        .text("discovery-user", &config.discovery.user)
+        .text(
+            "discovery-user",
+            config::shown_value("discovery-user", &config.discovery.user),
+        )
         .span("downgrade-check-interval", config.downgrade_check_time)
         .num("max-learners", config.max_learners)
         .text("v2-deprecation", "write-only")

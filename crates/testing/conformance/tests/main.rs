@@ -32,6 +32,7 @@ mod replacement;
 mod resume;
 mod rolling;
 mod service;
+mod settings;
 mod side_by_side;
 mod space;
 mod srv;

@@ -325,10 +325,10 @@ fn alarm_text(alarm: &AlarmMember, line: ReleaseLine) -> String {
     if alarm.member_id != 0 {
         text.push_str(&format!("memberID:{} ", alarm.member_id));
     }
-    if let Ok(kind) = AlarmType::try_from(alarm.alarm)
-        && kind != AlarmType::None
-    {
-        text.push_str(&format!("alarm:{} ", kind.as_str_name()));
+    match AlarmType::try_from(alarm.alarm) {
+        Ok(AlarmType::None) => {}
+        Ok(kind) => text.push_str(&format!("alarm:{} ", kind.as_str_name())),
+        Err(_) => text.push_str(&format!("alarm:{} ", alarm.alarm)),
     }
     match line {
         ReleaseLine::V3_7 => text.trim_end().to_owned(),

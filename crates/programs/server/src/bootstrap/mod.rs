@@ -2,6 +2,7 @@
 //!
 //! etcd: server/etcdserver/bootstrap.go, bootstrapCluster; embed/etcd.go, StartEtcd.
 
+mod bump;
 pub mod discovery;
 mod initial_check;
 mod join;
@@ -21,6 +22,7 @@ use rafthttp::{Call, Dialer, HttpResponse, call_and_wait};
 use types::Revision;
 
 use crate::accept::listen::ListenError;
+pub use bump::bump_revision;
 use initial_check::InitialCheck;
 use join::Bootstrap;
 pub use once::Once;

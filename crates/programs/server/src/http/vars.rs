@@ -31,17 +31,7 @@ pub fn vars(front: &Front) -> Response<Body> {
 
 /// The page needs no login.
 fn without_password(args: impl Iterator<Item = OsString>) -> Vec<String> {
-    let is_secret = |flag: &str| flag.trim_start_matches('-') == "discovery-password";
-    let mut shown: Vec<String> = Vec::new();
-    for arg in args {
-        let arg = arg.to_string_lossy();
-        shown.push(match arg.split_once('=') {
-            _ if shown.last().is_some_and(|flag| is_secret(flag)) => "***".to_owned(),
-            Some((flag, _)) if is_secret(flag) => format!("{flag}=***"),
-            _ => arg.into_owned(),
-        });
-    }
-    shown
+    config::shown_arguments(args.map(|arg| arg.to_string_lossy().into_owned()))
 }
 
 /// The fields of Go's `runtime.MemStats` that have a meaning in this server.
@@ -98,7 +88,7 @@ mod tests {
         let shown = without_password(args.map(|arg| OsString::from_vec(arg.to_vec())));
         assert_eq!(
             shown.join(" "),
-            "--discovery-password=*** -discovery-password *** --name=\u{fffd}"
+            "--discovery-password=******** -discovery-password ******** --name=\u{fffd}"
         );
     }
 }

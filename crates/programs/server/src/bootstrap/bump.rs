@@ -1,0 +1,119 @@
+//! `--force-new-cluster-bump-amount`: raises the revision of a member that has just become a cluster of its own, so
+//! that clients never see a revision of the lost majority again.
+
+use std::error::Error;
+use std::path::Path;
+use std::sync::Arc;
+
+use backup::{Replayer, Rules};
+use bbolt::{Batch, Db};
+use disk::Disk;
+use logging::Log;
+use member::Config;
+use mvcc::schema;
+use recovery::new_cluster;
+use state_machine::{Member, Membership};
+use types::Revision;
+use wal::{SnapshotRecord, Wal, snapfile};
+
+use super::StartError;
+
+/// Raises the revision by `amount`, and marks all older revisions as compacted. The member must be closed, and
+/// `--force-new-cluster` must have committed its whole WAL. The work is done on a copy of the data file, so after a
+/// crash the member has either its old revision or the new one.
+pub fn bump_revision(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+    amount: u64,
+    log: &Log,
+) -> Result<(), StartError> {
+    // The next start removes a leftover file with this name.
+    let copy = config.snap_dir().join("db.tmp.bump");
+    let revision = bump_with(disk, config, amount, &copy).map_err(|error| {
+        let _ = disk.remove_file(&copy);
+        StartError::Settings(format!(
+            "cannot raise the revision: {error}; correct this, or start without --force-new-cluster-bump-amount"
+        ))
+    })?;
+    log.info("bumping latest revision")
+        .num("bump-amount", amount)
+        .num("new-latest-revision", revision.0)
+        .emit();
+    Ok(())
+}
+
+fn bump_with(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+    amount: u64,
+    copy: &Path,
+) -> Result<Revision, Box<dyn Error>> {
+    let path = config.db_path();
+    let locked = Db::open(disk, &path, bbolt::Options::default())?;
+    let (applied, _) = schema::consistent_index(&locked.snapshot())?;
+    let start = wal::snapshot_record_before(&**disk, &config.wal_dir(), applied)?;
+    let start = start.ok_or("the WAL does not reach back to the data file")?;
+    let (mut wal, recovered) = Wal::open(disk, &config.wal_dir(), &start)?;
+    std::fs::copy(&path, copy)?;
+
+    // Transactions compare revisions, so the entries that the data file lacks must be applied before the bump.
+    let rules = Rules {
+        min_ttl: 0,
+        checkpoint_persist: config.lease_checkpoint_persist,
+        learners_max: config.learners_max,
+    };
+    let mut replayer = Replayer::open(copy, rules)?;
+    for entries in recovered.entries.chunks(1000) {
+        replayer.apply(entries)?;
+    }
+    replayer.finish()?;
+
+    let db = Db::open(disk, copy, bbolt::Options::default())?;
+    let latest = new_cluster::revision_of(&db.snapshot())?.max(Revision(1));
+    let revision = latest.saturating_add(i64::try_from(amount).unwrap_or(i64::MAX));
+    if revision > mvcc::REVISION_MAX {
+        return Err(format!("{amount} is too large, and 1000000000 is usually enough").into());
+    }
+    let mut batch = Batch::new();
+    new_cluster::raise_revision(&mut batch, revision);
+    db.commit(&batch)?;
+
+    // No entry records the bump, so a member that joins and replays the raft log would end up with other revisions.
+    // A snapshot at the last entry makes the leader send its data file instead.
+    if let Some(last) = recovered.entries.last() {
+        let membership = membership_of(&db)?;
+        let snapshot = snapfile::Snapshot {
+            index: last.index,
+            term: last.term,
+            conf_state: membership.conf_state(),
+            data: state_machine::v2store::document(&membership).into(),
+        };
+        snapfile::write(&**disk, &config.snap_dir(), &snapshot)?;
+        wal.save_snapshot_record(&SnapshotRecord {
+            index: last.index,
+            term: last.term,
+            conf_state: Some(snapshot.conf_state),
+        })?;
+    }
+    wal.close()?;
+    disk.rename(copy, &path)?;
+    disk::sync_parent(&**disk, &path)?;
+    Ok(revision)
+}
+
+fn membership_of(db: &Db) -> Result<Membership, Box<dyn Error>> {
+    let rows = db.snapshot();
+    let members = schema::members(&rows)?.into_iter().map(|row| Member {
+        id: row.id,
+        name: row.name,
+        peer_urls: row.peer_urls.unwrap_or_default(),
+        client_urls: row.client_urls,
+        is_learner: row.is_learner,
+    });
+    Ok(Membership {
+        members: members.map(|member| (member.id, member)).collect(),
+        removed: schema::removed_members(&rows)?.into_iter().collect(),
+        version: new_cluster::version_for_snapshot_file(db)?,
+        ..Membership::default()
+    })
+}

@@ -1,0 +1,96 @@
+//! Settings and commands that other people's scripts rely on.
+
+use std::fs;
+use std::process::{Command, Output};
+
+use conformance::{Harness, Member, Program, Stop, eventually};
+
+const MAINSTAY: Program = Program::Mainstay("");
+
+fn ctl(member: &Member, line: &str) -> Output {
+    let mut command = Command::new(Harness::find().mainstay);
+    command.args(["ctl", "--command-timeout=60s", "--endpoints", &member.endpoint()]);
+    command.args(line.split(' ')).current_dir(&member.dir);
+    command.output().expect("etcdctl runs")
+}
+
+#[track_caller]
+fn output_of(member: &Member, line: &str) -> Vec<u8> {
+    let output = ctl(member, line);
+    assert!(output.status.success(), "{line}: {output:?}");
+    output.stdout
+}
+
+#[test]
+fn a_bumped_revision_covers_the_whole_wal_and_reaches_new_members() {
+    let (harness, member, joiner) = (Harness::find(), Member::new("bump"), Member::new("bump-joiner"));
+    // The put stays out of the data file, so that the next start finds it only in the WAL.
+    let server = member.start(&harness, MAINSTAY, &["--backend-batch-interval=1h"]);
+    output_of(&member, "put k v");
+    server.stop(Stop::Kill);
+    let flags = ["--force-new-cluster", "--force-new-cluster-bump-amount=700"];
+    let _server = member.start(&harness, MAINSTAY, &flags);
+    assert!(!ctl(&member, "get k --rev=2").status.success());
+    output_of(&member, "put later v");
+    let join = format!("--join={}", member.endpoint());
+    let _joined = joiner.start(&harness, MAINSTAY, &["--name=joiner", &join]);
+    for member in [&member, &joiner] {
+        let found = eventually("the member serves reads", || {
+            serde_json::from_slice::<serde_json::Value>(&ctl(member, "get k -w json").stdout).ok()
+        });
+        assert_eq!(found["header"]["revision"], 703);
+        assert_eq!(found["kvs"][0]["mod_revision"], 2);
+    }
+}
+
+#[test]
+fn snapshots_reach_pipes_and_links_and_status_checks_their_hash() {
+    let member = Member::new("save");
+    let _server = member.start(&Harness::find(), MAINSTAY, &[]);
+    output_of(&member, "put k needle");
+    let link = member.dir.join("link");
+    std::os::unix::fs::symlink("linked", &link).expect("a link");
+    output_of(&member, "snapshot save link");
+    assert!(link.is_symlink());
+    output_of(&member, "snapshot status linked");
+
+    std::os::unix::fs::symlink("/proc/self/fd/1", member.dir.join("stdout")).expect("a link");
+    let piped = output_of(&member, "snapshot save stdout");
+    let mut changed = piped.clone();
+    for at in (0..piped.len()).filter(|at| piped[*at..].starts_with(b"needle")) {
+        changed[at] ^= 1;
+    }
+    for (content, is_good) in [
+        (&piped[..], true),
+        (&changed, false),
+        (&piped[..piped.len() - 1], false),
+    ] {
+        fs::write(member.dir.join("copy"), content).expect("a copy");
+        assert_eq!(ctl(&member, "snapshot status copy").status.success(), is_good);
+    }
+}
+
+#[test]
+fn commands_that_need_a_login_say_so() {
+    let member = Member::new("login-tip");
+    let _server = member.start(&Harness::find(), MAINSTAY, &["--bcrypt-cost=4"]);
+    output_of(&member, "user add root:secret");
+    output_of(&member, "auth enable");
+    for line in ["endpoint status", "defrag", "watch k"] {
+        let errors = String::from_utf8_lossy(&ctl(&member, line).stderr).into_owned();
+        assert!(errors.contains("tip: log in with --user"), "{line}: {errors}");
+    }
+}
+
+#[test]
+fn a_data_file_that_is_a_directory_is_explained() {
+    let member = Member::new("db-directory");
+    fs::create_dir_all(member.db()).expect("a directory");
+    let mut server = member.spawn(&Harness::find(), MAINSTAY, &[]);
+    assert!(!server.wait().success());
+    assert!(
+        server.log().contains("mount the whole data directory"),
+        "{}",
+        server.log()
+    );
+}

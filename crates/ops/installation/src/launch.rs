@@ -1,0 +1,382 @@
+//! Turns the command line and the environment of a member into its settings, with paths that work for this process.
+
+use std::cell::RefCell;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use config::{Config, ConfigError, Loaded, Sources};
+
+use crate::error::Error;
+use crate::kind::{self, Kind, Step, variable};
+use crate::machine::{Machine, is_same};
+use crate::words::{self, Env, quote};
+
+/// The member on this machine.
+#[derive(Clone, Debug)]
+pub struct Installation {
+    /// Its settings. Paths are translated out of the member's container and working directory.
+    pub config: Config,
+    /// What starts and stops it.
+    pub kind: Kind,
+    /// Where the settings were found, to complete the sentence "The settings come from ...".
+    pub origin: String,
+    /// The ID of its process, if one was seen.
+    pub pid: Option<u32>,
+    /// The user that it runs as, if the installation names one.
+    pub owner: Option<Owner>,
+    pub(crate) launch: Launch,
+    pub(crate) config_file: Option<PathBuf>,
+    /// The flags after `--` that make another command find the same settings.
+    pub(crate) selector: Vec<String>,
+}
+
+/// A user and a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub struct Owner {
+    pub uid: u32,
+    pub gid: u32,
+}
+
+/// How a member is started.
+#[derive(Clone, Debug)]
+pub(crate) struct Launch {
+    pub origin: String,
+    pub kind: Kind,
+    pub args: Vec<String>,
+    pub env: Env,
+    /// The working directory, as the member sees it.
+    pub dir: PathBuf,
+    pub view: View,
+    pub place: Place,
+    pub owner: Option<Owner>,
+    pub pid: Option<u32>,
+}
+
+/// How the member's paths relate to ours.
+#[derive(Clone, Debug)]
+pub(crate) enum View {
+    /// The operator has typed the paths, so they are ours already.
+    Given,
+    Host,
+    /// The member sees only these mounts.
+    Pod(Vec<Mount>),
+    /// A running process, which may have a root directory and mounts of its own.
+    Process {
+        root: PathBuf,
+        mounts: Vec<Mount>,
+    },
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Mount {
+    pub inside: PathBuf,
+    /// `None` if the files have no path on the host.
+    pub outside: Option<PathBuf>,
+}
+
+/// Where the operator changes a setting, unless the member has a configuration file of its own.
+#[derive(Clone, Debug)]
+pub(crate) enum Place {
+    Unknown,
+    EnvFile(PathBuf),
+    /// A manifest that has one flag on each line.
+    Manifest(PathBuf),
+    /// The file of k3s or RKE2, from which they generate the member's configuration file.
+    Rancher(PathBuf),
+}
+
+impl Launch {
+    pub fn new(origin: String, kind: Kind, view: View) -> Launch {
+        Launch {
+            origin,
+            kind,
+            args: Vec::new(),
+            env: Env::new(),
+            dir: "/".into(),
+            view,
+            place: Place::Unknown,
+            owner: None,
+            pid: None,
+        }
+    }
+
+    pub fn has_flag(&self, flag: &str) -> bool {
+        self.args.iter().any(|arg| flag_name(arg) == Some(flag))
+    }
+
+    pub fn sets(&self, flag: &str) -> bool {
+        self.has_flag(flag) || words::get(&self.env, &variable(flag)).is_some_and(|value| !value.is_empty())
+    }
+
+    pub fn unsupported(&self, reason: impl Into<String>) -> Error {
+        Error::Unsupported {
+            origin: self.origin.clone(),
+            reason: reason.into(),
+        }
+    }
+
+    /// Our path for one of the member's paths, or `None` if we cannot reach that file.
+    fn locate(&self, machine: Machine<'_>, path: &Path) -> Option<PathBuf> {
+        let absolute = self.dir.join(path);
+        let mounted = |mounts: &[Mount]| {
+            let covering = mounts.iter().filter(|mount| absolute.starts_with(&mount.inside));
+            let mount = covering.max_by_key(|mount| mount.inside.components().count())?;
+            let rest = absolute.strip_prefix(&mount.inside).ok()?;
+            Some(
+                mount
+                    .outside
+                    .as_ref()?
+                    .components()
+                    .chain(rest.components())
+                    .collect::<PathBuf>(),
+            )
+        };
+        match &self.view {
+            View::Given => Some(path.to_owned()),
+            View::Host => Some(machine.path(&absolute)),
+            View::Pod(mounts) => mounted(mounts).map(|path| machine.path(path)),
+            View::Process { root, mounts } => {
+                // The path through /proc always works, but only until the process ends.
+                let through_proc = root.join(absolute.strip_prefix("/").ok()?);
+                let lasting = [Some(absolute.clone()), mounted(mounts)].into_iter().flatten();
+                let mut lasting =
+                    lasting.filter(|path| is_same(path, &through_proc) || !through_proc.exists());
+                Some(lasting.next().unwrap_or_else(|| through_proc.clone()))
+            }
+        }
+    }
+
+    /// Parses the settings as the server does.
+    pub fn load(self, machine: Machine<'_>) -> Result<Installation, Error> {
+        let (config_file, unreadable) = (RefCell::new(None), RefCell::new(None));
+        let read_file = |path: &str| {
+            let path = self.locate(machine, Path::new(path)).ok_or(ErrorKind::NotFound)?;
+            config_file.replace(Some(path.clone()));
+            fs::read_to_string(&path).inspect_err(|error| {
+                if error.kind() == ErrorKind::PermissionDenied {
+                    unreadable.replace(Some(Error::Unreadable(path, error.kind().into())));
+                }
+            })
+        };
+        let sources = Sources {
+            args: &self.args,
+            env: &self.env,
+            read_file: &read_file,
+            default_host: machine.default_host,
+        };
+        let loaded = match config::load(&sources, &mut Vec::new()) {
+            Ok(Loaded::Run(config)) => Ok(*config),
+            Ok(Loaded::Print(_)) => Err("these flags do not start a member".to_owned()),
+            Err(ConfigError::Shadowed(variable)) => Err(format!("both {variable} and its flag are set")),
+            Err(error) => Err(error.to_string()),
+        };
+        let mut config = loaded.map_err(|reason| {
+            unreadable.take().unwrap_or(Error::Refused {
+                origin: self.origin.clone(),
+                reason,
+            })
+        })?;
+        self.translate_paths(machine, &mut config)?;
+        let config_file = config_file.into_inner();
+        let origin = match config_file.as_ref().map(|path| path.display().to_string()) {
+            Some(path) if !self.origin.contains(&path) => format!("{}, with {path}", self.origin),
+            _ => self.origin.clone(),
+        };
+        Ok(Installation {
+            config,
+            kind: self.kind.clone(),
+            origin,
+            pid: self.pid,
+            owner: self.owner,
+            launch: self,
+            config_file,
+            selector: Vec::new(),
+        })
+    }
+
+    fn translate_paths(&self, machine: Machine<'_>, config: &mut Config) -> Result<(), Error> {
+        let is_from_files = matches!(self.view, View::Host | View::Pod(_));
+        let check = |text: &str| match is_from_files && text.contains('$') {
+            true => Err(self.unsupported(format!(
+                "the value of {text} is only known when the member starts"
+            ))),
+            false => Ok(()),
+        };
+        check(&config.name)?;
+        for url in &config.initial_advertise_peer_urls {
+            check(&url.to_string())?;
+        }
+        for dir in std::iter::once(&mut config.data_dir).chain(&mut config.wal_dir) {
+            check(&dir.to_string_lossy())?;
+            let hidden = || self.unsupported(format!("{} is not on a hostPath volume", dir.display()));
+            *dir = self.locate(machine, dir).ok_or_else(hidden)?;
+        }
+        let (join, discovery) = (&mut config.join, &mut config.discovery);
+        let mut files = vec![
+            &mut join.cacert,
+            &mut join.cert,
+            &mut join.key,
+            &mut join.password_file,
+        ];
+        files.extend([&mut discovery.cacert, &mut discovery.cert, &mut discovery.key]);
+        for tls in [&mut config.client_tls, &mut config.peer_tls] {
+            files.extend([&mut tls.cert_file, &mut tls.key_file, &mut tls.trusted_ca_file]);
+            files.extend([
+                &mut tls.client_cert_file,
+                &mut tls.client_key_file,
+                &mut tls.crl_file,
+            ]);
+        }
+        let translate = |path: &str| {
+            Some(
+                self.locate(machine, Path::new(path))?
+                    .to_string_lossy()
+                    .into_owned(),
+            )
+        };
+        if let Some(backup) = &mut config.backup {
+            if let Some(path) = backup.target.strip_prefix("file://").and_then(translate) {
+                backup.target = format!("file://{path}");
+            }
+            files.push(&mut backup.work_dir);
+            // Both settings can also hold something other than a path.
+            let others = [&mut backup.target, &mut backup.encrypt_to];
+            files.extend(others.into_iter().filter(|text| text.starts_with('/')));
+        }
+        for file in files.into_iter().filter(|file| !file.is_empty()) {
+            if let Some(path) = translate(file) {
+                *file = path;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Installation {
+    /// A `mainstay` command such as `recover --plan`, with whatever it needs to find this member again, even after the
+    /// member has been stopped.
+    pub fn command(&self, words: &str) -> String {
+        match (&self.kind, &self.launch.view) {
+            (Kind::Process { .. }, View::Process { .. }) => self.relaunch(&format!("{words} --")),
+            (Kind::Process { .. }, _) | (_, View::Given | View::Host | View::Pod(_)) => {
+                match self.selector.is_empty() {
+                    true => format!("mainstay {words}"),
+                    false => format!("mainstay {words} -- {}", printable(&self.selector)),
+                }
+            }
+            // Nothing on the host describes a stopped container, so the command has to carry the translated settings.
+            _ => format!("mainstay {words} -- {}", printable(&self.essential_flags())),
+        }
+    }
+
+    /// Starts the member. Unlike [`Kind::start`], it has a command for a plain process too.
+    pub fn start(&self) -> Step {
+        match (&self.kind, &self.launch.place) {
+            (Kind::Process { .. }, Place::Unknown) => Step::Run(self.relaunch("server")),
+            _ => self.kind.start(),
+        }
+    }
+
+    /// Changes a setting, given as a flag without dashes, for the member's next start.
+    pub fn set(&self, flag: &str, value: &str) -> Step {
+        let append =
+            |line: String, file: &Path| format!("printf '\\n%s\\n' {} >> {}", quote(&line), kind::path(file));
+        let is_plain = quote(value) == value;
+        match (&self.launch.place, &self.config_file) {
+            (Place::Rancher(file), _) => {
+                Step::Do(format!("add {flag}={value} to etcd-arg in {}", file.display()))
+            }
+            // The server refuses a key that appears twice.
+            (_, Some(file)) if is_plain => Step::Run(format!(
+                "sed -i '/^{flag}:/d' {} && {}",
+                kind::path(file),
+                append(format!("{flag}: {value}"), file)
+            )),
+            (_, Some(file)) => Step::Do(format!("set {flag} to {value} in {}", file.display())),
+            (Place::EnvFile(file), _) if !self.launch.has_flag(flag) => {
+                Step::Run(append(format!("{}={}", variable(flag), quote(value)), file))
+            }
+            (Place::Manifest(file), _)
+                if is_plain && words::get(&self.launch.env, &variable(flag)).is_none() =>
+            {
+                Step::Run(format!(
+                    r"sed -i -e '/- --{flag}=/d' -e 's|^\( *- \)--data-dir=.*|&\n\1--{flag}={value}|' {}",
+                    kind::path(file)
+                ))
+            }
+            _ if self.launch.has_flag(flag) => {
+                Step::Do(format!("change --{flag} to {value} in {}", self.origin))
+            }
+            _ => self.kind.set(flag, value),
+        }
+    }
+
+    /// Our program with the member's own flags. A running process also passes on its variables and working directory.
+    fn relaunch(&self, words: &str) -> String {
+        let mut parts = Vec::new();
+        if let View::Process { .. } = self.launch.view {
+            parts.push(format!("cd {} &&", kind::path(&self.launch.dir)));
+            let is_setting = |name: &str| {
+                name.starts_with("ETCD_")
+                    && words::is_name(name)
+                    && !name.ends_with("PASSWORD")
+                    && !name.contains("SECRET")
+            };
+            let settings = self.launch.env.iter().filter(|(name, _)| is_setting(name));
+            parts.extend(settings.map(|(name, value)| format!("{name}={}", quote(value))));
+        }
+        parts.push(format!("mainstay {words} {}", printable(&self.launch.args)));
+        parts.join(" ").trim_end().to_owned()
+    }
+
+    fn essential_flags(&self) -> Vec<String> {
+        let (config, tls) = (&self.config, &self.config.peer_tls);
+        let urls = |urls: &[config::Url]| Vec::from_iter(urls.iter().map(ToString::to_string)).join(",");
+        let flags = [
+            ("name", config.name.clone()),
+            ("data-dir", config.data_dir.display().to_string()),
+            (
+                "wal-dir",
+                config.wal_dir.clone().unwrap_or_default().display().to_string(),
+            ),
+            (
+                "initial-advertise-peer-urls",
+                urls(&config.initial_advertise_peer_urls),
+            ),
+            ("advertise-client-urls", urls(&config.advertise_client_urls)),
+            ("peer-cert-file", tls.cert_file.clone()),
+            ("peer-key-file", tls.key_file.clone()),
+            ("peer-trusted-ca-file", tls.trusted_ca_file.clone()),
+            (
+                "backup-target",
+                config
+                    .backup
+                    .as_ref()
+                    .map(|backup| backup.target.clone())
+                    .unwrap_or_default(),
+            ),
+        ];
+        let given = flags.into_iter().filter(|(_, value)| !value.is_empty());
+        given.map(|(flag, value)| format!("--{flag}={value}")).collect()
+    }
+}
+
+/// The name in `--name`, `-name` or `--name=value`.
+pub(crate) fn flag_name(arg: &str) -> Option<&str> {
+    arg.strip_prefix('-')?.trim_start_matches('-').split('=').next()
+}
+
+/// Quotes flags for a shell, and leaves out passwords.
+fn printable(args: &[String]) -> String {
+    let (mut kept, mut args) = (Vec::new(), args.iter());
+    while let Some(arg) = args.next() {
+        if !flag_name(arg).is_some_and(|name| name.ends_with("password")) {
+            kept.push(quote(arg));
+        } else if !arg.contains('=') {
+            args.next();
+        }
+    }
+    kept.join(" ")
+}

@@ -1,0 +1,155 @@
+//! Splits, expands and quotes command lines, as far as the syntax of systemd and that of a shell have in common.
+
+/// Environment variables, in the order in which they were set.
+pub(crate) type Env = Vec<(String, String)>;
+
+pub(crate) fn get<'a>(env: &'a [(String, String)], name: &str) -> Option<&'a str> {
+    let found = env.iter().find(|(key, _)| key == name);
+    found.map(|(_, value)| value.as_str())
+}
+
+pub(crate) fn set(env: &mut Env, name: &str, value: &str) {
+    env.retain(|(key, _)| key != name);
+    env.push((name.to_owned(), value.to_owned()));
+}
+
+/// Quotes a word for a shell, unless it is safe as it is.
+pub fn quote(word: &str) -> String {
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || "_-+=/.,:@%".contains(c);
+    match !word.is_empty() && word.chars().all(is_safe) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}
+
+/// Splits at white space outside of quotes, and removes the quotes.
+pub(crate) fn split(line: &str) -> Vec<String> {
+    let (mut words, mut word, mut open) = (Vec::new(), None::<String>, None);
+    let mut chars = line.chars();
+    while let Some(c) = chars.next() {
+        match (c, open) {
+            ('\\', None | Some('"')) => word.get_or_insert_default().extend(chars.next()),
+            ('"' | '\'', None) => {
+                open = Some(c);
+                word.get_or_insert_default();
+            }
+            _ if open == Some(c) => open = None,
+            (_, None) if c.is_whitespace() => words.extend(word.take()),
+            _ => word.get_or_insert_default().push(c),
+        }
+    }
+    words.extend(word);
+    words
+}
+
+/// The lines that are not comments, with those that end in a backslash joined to the next.
+pub(crate) fn lines(text: &str) -> Vec<String> {
+    let (mut all, mut current) = (Vec::new(), String::new());
+    for line in text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with(['#', ';']))
+    {
+        match line.trim_end().strip_suffix('\\') {
+            Some(start) => current.push_str(start),
+            None => all.push((std::mem::take(&mut current) + line).trim().to_owned()),
+        }
+    }
+    all.push(current.trim().to_owned());
+    all
+}
+
+pub(crate) fn is_name(text: &str) -> bool {
+    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+}
+
+/// Replaces each variable between `open` and `close`, such as `${NAME}`. An unknown variable stays as it is if `value`
+/// returns `None`. `$$` stands for one dollar sign.
+pub(crate) fn expand(text: &str, [open, close]: [char; 2], value: &dyn Fn(&str) -> Option<String>) -> String {
+    let (mut done, mut rest) = (String::new(), text);
+    while let Some((before, after)) = rest.split_once('$') {
+        done.push_str(before);
+        let variable = after.strip_prefix(open).and_then(|inner| inner.split_once(close));
+        let known = variable.and_then(|(name, tail)| Some((value(name)?, tail)));
+        let (replacement, tail) =
+            known.unwrap_or_else(|| ("$".to_owned(), after.strip_prefix('$').unwrap_or(after)));
+        done.push_str(&replacement);
+        rest = tail;
+    }
+    done + rest
+}
+
+/// The server's flags, if these words run a server and not one of our other programs.
+pub(crate) fn server_args(words: &[String]) -> Option<&[String]> {
+    let (program, args) = words.split_first()?;
+    let name = program.rsplit('/').next()?;
+    let args = match args.first() {
+        Some(word) if word == "server" && name.starts_with("mainstay") => &args[1..],
+        _ if name == "etcd" || name.starts_with("mainstay") => args,
+        _ => return None,
+    };
+    let is_flag = |word: &String| word.starts_with('-');
+    args.first().is_none_or(is_flag).then_some(args)
+}
+
+/// The server's flags in a command that runs it directly, through a program such as `nice`, or in a short `sh -c`
+/// script. The variables that the command sets are added to `env`.
+pub(crate) fn unwrap_server(words: &[String], env: &mut Env) -> Result<Vec<String>, String> {
+    let program = words.first().and_then(|word| word.rsplit('/').next());
+    if let (Some("sh" | "bash" | "dash"), [_, option, script, ..]) = (program, words)
+        && option.starts_with('-')
+        && option.ends_with('c')
+    {
+        return run_script(script, env);
+    }
+    let is_wrapper = program.is_some_and(|name| {
+        name.contains('=') || ["exec", "env", "nice", "ionice", "taskset", "chrt", "numactl"].contains(&name)
+    });
+    let starts = if is_wrapper { words.len() } else { 1 };
+    for start in 0..starts.min(words.len()) {
+        if let Some(args) = server_args(&words[start..]) {
+            let assignments = words[..start].iter().filter_map(|word| word.split_once('='));
+            assignments.for_each(|(name, value)| set(env, name, value));
+            return Ok(args.to_vec());
+        }
+    }
+    Err(format!("it runs {}", program.unwrap_or("nothing")))
+}
+
+/// Follows a script's assignments up to the line that starts the server. What only a shell could compute keeps its
+/// dollar sign, and `launch` refuses such a value in the settings that matter.
+fn run_script(script: &str, env: &mut Env) -> Result<Vec<String>, String> {
+    for line in lines(script) {
+        let value = |name: &str| get(env, name).map(str::to_owned);
+        let expanded = |word: &String| {
+            let (start, name) = word.split_once('$').unwrap_or((word, ""));
+            value(name).map_or_else(
+                || expand(word, ['{', '}'], &value),
+                |value| start.to_owned() + &value,
+            )
+        };
+        let words: Vec<String> = split(&line).iter().map(expanded).collect();
+        match words.as_slice() {
+            [word, ..] if word == "." || word == "source" => {
+                return Err("its script reads another file".into());
+            }
+            [word, assignment, ..] if word == "export" => {
+                if let Some((name, value)) = assignment.split_once('=') {
+                    set(env, name, value);
+                }
+            }
+            [assignment] if assignment.contains('=') => {
+                if let Some((name, value)) = assignment.split_once('=') {
+                    set(env, name, value);
+                }
+            }
+            // The recursion ends, because a nested script is not followed.
+            [word, ..] if word.ends_with("sh") => {}
+            _ => {
+                if let Ok(args) = unwrap_server(&words, env) {
+                    return Ok(args);
+                }
+            }
+        }
+    }
+    Err("its script does not start the server directly".into())
+}

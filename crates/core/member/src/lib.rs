@@ -62,6 +62,7 @@ mod router;
 mod shared;
 mod tokens;
 mod version_monitor;
+mod void_entries;
 mod wal_stage;
 
 pub use apply::ApplyStage;

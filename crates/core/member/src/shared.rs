@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::auth::Secrets;
@@ -13,6 +13,7 @@ use api::clock::Instant;
 use api::etcdserverpb::{AlarmMember, AlarmType};
 use api::version::{ReleaseLine, Version};
 use arc_swap::ArcSwap;
+use mutex::lock;
 use state_machine::Machine;
 pub use state_machine::Member as MemberInfo;
 use types::{LogIndex, MemberId};
@@ -24,6 +25,7 @@ use crate::password_sources::PasswordSources;
 use crate::raft_status::RaftStatus;
 use crate::tokens::Tokens;
 use crate::version_monitor;
+use crate::void_entries::VoidEntries;
 
 /// The leader keeps this much WAL for a follower, or twice its data file.
 const FOLLOWER_HOLD_BYTES_MIN: u64 = 1 << 30;
@@ -96,6 +98,8 @@ pub struct Shared {
     durable_wanted: AtomicU64,
     held_index: AtomicU64,
     held_bytes_max: AtomicU64,
+    /// `None` without a log archive.
+    void_entries: Mutex<Option<VoidEntries>>,
     /// The oldest entry that a follower needs from the WAL, or 0.
     follower_index: AtomicU64,
     ready: AtomicBool,
@@ -151,6 +155,7 @@ impl Shared {
             durable_wanted: AtomicU64::new(0),
             held_index: AtomicU64::new(0),
             held_bytes_max: AtomicU64::new(0),
+            void_entries: Mutex::default(),
             follower_index: AtomicU64::new(0),
             ready: AtomicBool::new(false),
             readable: AtomicBool::new(false),
@@ -225,16 +230,29 @@ impl Shared {
     pub fn hold_wal(&self, index: LogIndex, bytes_max: u64) {
         self.held_index.store(index.0, Ordering::SeqCst);
         self.held_bytes_max.store(bytes_max, Ordering::SeqCst);
+        lock(&self.void_entries)
+            .get_or_insert_default()
+            .forget_before(index);
     }
 
-    /// The number of WAL segments that [`Shared::hold_wal`] asks for. Lists the directory.
-    pub fn held_segments(&self, disk: &dyn disk::Disk, wal_dir: &Path) -> usize {
-        let max = (self.held_bytes_max.load(Ordering::SeqCst) / wal::SEGMENT_BYTES) as usize;
-        if max == 0 {
-            return 0;
+    /// The held entries that have changed nothing, such as refused writes, in ascending order. Entries that were applied
+    /// before the first call of [`Shared::hold_wal`] in this process are never among them.
+    pub fn void_entries(&self) -> Vec<Range<LogIndex>> {
+        lock(&self.void_entries)
+            .as_ref()
+            .map_or_else(Vec::new, VoidEntries::runs)
+    }
+
+    pub(crate) fn note_void_entry(&self, index: LogIndex) {
+        if let Some(entries) = &mut *lock(&self.void_entries) {
+            entries.push(index);
         }
-        wal::segments_since(disk, wal_dir, LogIndex(self.held_index.load(Ordering::SeqCst)))
-            .map_or(max, |count| count.min(max))
+    }
+
+    /// The number of WAL segments that [`Shared::hold_wal`] asks for.
+    pub fn held_segments(&self, segments: &wal::Segments) -> usize {
+        let max = (self.held_bytes_max.load(Ordering::SeqCst) / wal::SEGMENT_BYTES) as usize;
+        max.min(segments.since(LogIndex(self.held_index.load(Ordering::SeqCst))))
     }
 
     /// Keeps the WAL segments from this index on, for a follower that receives a snapshot.
@@ -243,24 +261,19 @@ impl Shared {
             .store(index.unwrap_or_default().0, Ordering::SeqCst);
     }
 
-    /// The number of WAL segments that the log archive and the followers need. Lists the directory. A full disk keeps none,
-    /// because a gap in the log archive or another snapshot is better than refused writes.
-    pub(crate) fn needed_segments(
-        &self,
-        disk: &dyn disk::Disk,
-        wal_dir: &Path,
-        data_file_bytes: u64,
-    ) -> usize {
+    /// The number of WAL segments that the log archive and the followers need. A full disk keeps none, because a gap in
+    /// the log archive or another snapshot is better than refused writes.
+    pub(crate) fn needed_segments(&self, segments: &wal::Segments, data_file_bytes: u64) -> usize {
         if self.raft_status.a_disk_is_full() {
             return 0;
         }
         let max = FOLLOWER_HOLD_BYTES_MIN.max(2 * data_file_bytes) / wal::SEGMENT_BYTES;
         let for_follower = match self.follower_index.load(Ordering::SeqCst) {
             0 => None,
-            index => wal::segments_since(disk, wal_dir, LogIndex(index)).ok(),
+            index => Some(segments.since(LogIndex(index))),
         };
         let for_follower = for_follower.filter(|count| *count as u64 <= max);
-        self.held_segments(disk, wal_dir).max(for_follower.unwrap_or(0))
+        self.held_segments(segments).max(for_follower.unwrap_or(0))
     }
 
     /// The highest applied index, 0 before the first entry.
@@ -329,6 +342,7 @@ mod tests {
             let name = format!("{number:016x}-{:016x}.wal", number * 100);
             disk.open(&dir.join(name), disk::Open::CreateNew).unwrap();
         }
+        let segments = wal::Segments::list(&*disk, dir).unwrap();
         shared.hold_wal(LogIndex::ZERO, 3 * wal::SEGMENT_BYTES);
         for (follower, data_file_bytes, (is_wal_full, is_file_full), expected) in [
             (None, 0, (false, false), 3),
@@ -340,7 +354,7 @@ mod tests {
         ] {
             shared.hold_wal_for_follower(follower.map(LogIndex));
             shared.raft_status.set_full_disks(is_wal_full, is_file_full);
-            assert_eq!(shared.needed_segments(&*disk, dir, data_file_bytes), expected);
+            assert_eq!(shared.needed_segments(&segments, data_file_bytes), expected);
         }
     }
 }

@@ -1012,3 +1012,22 @@ fn a_commit_of_the_data_file_waits_for_replaced_entries() {
     driver.wal_is_frozen = false;
     assert!(driver.advance_until(|driver| driver.is_committing()));
 }
+
+#[test]
+fn a_failed_sync_in_the_purge_ends_the_member() {
+    let disk = MemDisk::new();
+    let purges = Config {
+        segment_bytes: 4_000,
+        wals_max: 1,
+        ..always_snapshots()
+    };
+    let mut driver = ready(&disk, &purges);
+    for n in 0..10 {
+        driver.call(put_sized(&format!("key{n}"), 1000)).unwrap().unwrap();
+    }
+    driver.advance(Duration::from_secs(20));
+    disk.fail_sync(disk.syncs() + 1, EIO);
+    driver.advance(Duration::from_secs(11));
+    let fatal = driver.queues.fatal.borrow().clone().expect("it ends");
+    assert_eq!(fatal.what, "purge");
+}

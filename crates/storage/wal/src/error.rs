@@ -24,7 +24,8 @@ pub enum Error {
     },
     /// A sync failed, or the rename of a new segment did. Unsynced data may be lost, and no later sync can tell. A
     /// [`crate::Wal`] that has returned this error refuses further writes: the process has to end, and its next start
-    /// reads what is on the disk. A failed sync in [`crate::purge`] or [`crate::snapfile`] does not stop the `Wal`.
+    /// reads what is on the disk. A failed sync in [`crate::purge`] or [`crate::snapfile`] does not stop the `Wal`, so
+    /// the caller has to.
     #[error("{}: a sync failed ({reason}); nothing more is accepted, restart the member", path.display())]
     Poisoned {
         /// The file or directory whose sync failed.

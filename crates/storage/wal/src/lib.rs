@@ -65,7 +65,7 @@ pub use committed::CommittedReader;
 pub use error::Error;
 pub use inspect::{Summary, check, has_other_members, read, snapshot_record_before, valid_snapshot_records};
 pub use open::Recovered;
-pub use purge::{purge, segments_since};
+pub use purge::{Segments, purge};
 pub use record::{ConfState, Entry, EntryKind, HardState, Record, SnapshotRecord};
 pub use scan::{Located, Records, Tail};
 pub use segment_name::{EXCHANGE_MARKER, JOIN_MARKER, awaits_join, exists};

@@ -116,10 +116,15 @@ fn an_index_needs_its_segment_and_the_later_ones() {
             b"",
         );
     }
+    let segments = wal::Segments::list(&memory, dir()).unwrap();
     assert_eq!(
-        [9, 10, 25].map(|index| wal::segments_since(&memory, dir(), LogIndex(index)).unwrap()),
+        [9, 10, 25].map(|index| segments.since(LogIndex(index))),
         [3, 2, 1]
     );
+    // A segment that begins between the count and the purge must not push out one that is needed.
+    put(&memory, &segment(&format!("{:016x}-{:016x}.wal", 3, 30)), b"");
+    let removed = segments.purge(&memory, segments.since(LogIndex(10)));
+    assert_eq!(removed.unwrap().len(), 1);
 }
 
 #[test]

@@ -40,12 +40,13 @@ use types::{LogIndex, MemberId, Term};
 use crate::compactor::Compactor;
 use crate::config::{AutoCompaction, Config};
 use crate::convert::committed;
-use crate::error::{ApplyError, invariant};
+use crate::error::{ApplyError, Fatal, invariant};
 use crate::measure::{AppliedEntry, Author, Measure, Work};
 use crate::message::{ApplyRequest, FrontendEvent, JobDone, JobResult, Leadership, ToApply, ToFront, ToRaft};
 use crate::router::{Job, JobKind, Router, fail};
 use crate::shared::{ClusterInfo, Shared};
 use crate::version_monitor::VersionMonitor;
+use crate::void_entries::VoidEntries;
 
 use commit_schedule::{CommitSchedule, Waiting};
 use corruption_check::CorruptionCheck;
@@ -328,6 +329,8 @@ impl ApplyStage {
         if revision > before {
             let (id, user) = applied.author;
             self.note_author(revision, applied.op, id, user);
+        } else if VoidEntries::is_void(&applied) {
+            self.shared.note_void_entry(committed.index);
         }
         for effect in applied.effects {
             self.take_effect(committed.index, effect, router);
@@ -573,15 +576,22 @@ impl ApplyStage {
                         router.log(LogLine::info("purged").with("path", path.display().to_string()));
                     }
                 }
+                // A failed sync is final, even here: it may have dropped the name of a new segment or snapshot file.
+                Err(error @ wal::Error::Poisoned { .. }) => {
+                    fail(&shared, router, Fatal::new("purge", &error))
+                }
                 Err(error) => {
                     router.log(LogLine::warn("failed to purge files").with("error", error.to_string()));
                 }
             };
-            let wals_max = match config.wals_max {
-                0 => 0,
-                max => max.max(shared.needed_segments(&*disk, &config.wal_dir(), data_file_bytes)),
-            };
-            log(wal::purge(&*disk, &config.wal_dir(), wals_max));
+            if config.wals_max > 0 {
+                log(
+                    wal::Segments::list(&*disk, &config.wal_dir()).and_then(|segments| {
+                        let needed = shared.needed_segments(&segments, data_file_bytes);
+                        segments.purge(&*disk, config.wals_max.max(needed))
+                    }),
+                );
+            }
             log(wal::snapfile::purge(
                 &*disk,
                 &config.snap_dir(),

@@ -56,10 +56,9 @@ impl Source {
 
     /// The size of the full WAL segments that wait for the log archive.
     pub(super) fn held_bytes(&self) -> u64 {
-        self.shared
-            .held_segments(&*self.disk, &self.wal_dir)
-            .saturating_sub(1) as u64
-            * wal::SEGMENT_BYTES
+        let segments = wal::Segments::list(&*self.disk, &self.wal_dir);
+        let held = segments.map_or(0, |segments| self.shared.held_segments(&segments));
+        held.saturating_sub(1) as u64 * wal::SEGMENT_BYTES
     }
 
     pub(super) fn has_peers(&self) -> bool {

@@ -14,6 +14,7 @@ use crate::location::Location;
 use crate::manifest::{FORMAT, MANIFEST_BYTES_MAX, Manifest};
 use crate::name::{BackupId, MANIFEST};
 use crate::paced_file::PacedFile;
+use crate::receipt::Receipts;
 use crate::retention::Policy;
 use crate::snapshot::Snapshot;
 
@@ -82,7 +83,16 @@ impl Archive {
         if stored.is_err() {
             let _ = self.delete(&entry);
         }
-        stored.map(|()| entry)
+        stored?;
+        self.receipts().write(&id.to_string())?;
+        Ok(entry)
+    }
+
+    pub(crate) fn receipts(&self) -> Receipts<'_> {
+        Receipts {
+            location: &self.location,
+            cluster_id: self.cluster_id,
+        }
     }
 
     fn store_snapshot(
@@ -130,8 +140,10 @@ impl Archive {
 
     /// Lists the backups and reads their manifests. Does not read snapshots.
     pub fn catalog(&self) -> Result<Catalog, Error> {
+        let saved = self.receipts().backups()?;
         let listing = self.location.list(&self.path(""))?;
-        let mut groups: BTreeMap<BackupId, BTreeMap<String, u64>> = BTreeMap::new();
+        let mut groups: BTreeMap<BackupId, BTreeMap<String, u64>> =
+            saved.iter().map(|id| (*id, BTreeMap::new())).collect();
         for (name, bytes) in listing.files {
             if let Some(id) = BackupId::of_file(&name) {
                 groups.entry(id).or_default().insert(name, bytes);
@@ -141,7 +153,13 @@ impl Archive {
         for (id, sizes) in groups {
             let file = format!("{id}{MANIFEST}");
             let state = match sizes.contains_key(&file).then(|| self.read_manifest(&file)) {
-                None => State::Unfinished,
+                None if !saved.contains(&id) => State::Unfinished,
+                // Another process is deleting it.
+                None if !self.receipts().backups()?.contains(&id) => continue,
+                None if sizes.is_empty() => {
+                    State::Damaged("the snapshot and the manifest are missing".to_owned())
+                }
+                None => State::Damaged("the manifest is missing".to_owned()),
                 Some(Ok(bytes)) => self
                     .check(id, &bytes, &sizes)
                     .map_or_else(State::Damaged, State::Complete),
@@ -270,8 +288,10 @@ impl Archive {
         }
     }
 
-    /// Deletes a backup. The manifest is first, so an interruption leaves an unfinished backup and not a damaged one.
+    /// Deletes a backup. The receipt and the manifest go first, so an interruption leaves an unfinished backup and not a
+    /// damaged one.
     pub fn delete(&self, entry: &Entry) -> Result<(), Error> {
+        self.receipts().delete(&entry.id.to_string())?;
         let mut files: Vec<&String> = entry.files.iter().collect();
         files.sort_by_key(|file| !file.ends_with(MANIFEST));
         files

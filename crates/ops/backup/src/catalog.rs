@@ -100,7 +100,7 @@ impl Catalog {
 
     /// The backups after which the revision went back. A cluster that loses all its data and starts again keeps its ID,
     /// so its empty backups follow the good ones.
-    fn before_resets(&self) -> impl Iterator<Item = BackupId> {
+    pub(crate) fn before_resets(&self) -> impl Iterator<Item = BackupId> {
         let ids = || self.complete().map(|(entry, _)| entry.id);
         ids().zip(ids().skip(1)).filter_map(|(before, after)| {
             let may_overlap =

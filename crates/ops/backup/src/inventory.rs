@@ -8,8 +8,9 @@ use crate::archive::Archive;
 use crate::catalog::{Catalog, Entry, OVERLAP_SECONDS_MAX};
 use crate::error::Error;
 use crate::log::name::{Chain, LogFile};
+use crate::name::BackupId;
 use crate::point::Point;
-use crate::retention::Policy;
+use crate::retention::{Policy, Reason};
 
 /// The backups and the log files of one cluster.
 #[derive(Debug, Default)]
@@ -48,10 +49,19 @@ pub struct Gap {
 impl Archive {
     /// Lists the backups and the log files.
     pub fn inventory(&self) -> Result<Inventory, Error> {
+        let mut missing = self.receipts().list(LogFile::of_receipt)?;
         let mut files = Vec::new();
         for folder in self.log_folders()? {
             files.extend(self.log_files_in(folder)?);
         }
+        for file in &files {
+            missing.remove(&LogFile {
+                listed_bytes: 0,
+                ..file.clone()
+            });
+        }
+        // A missing file is treated like one that was cut to nothing.
+        files.extend(missing);
         files.sort_by_key(|file| (file.folder.chain, file.from.index, file.to.index));
         // A chain is younger than its first backup, so this order lists no chain without it.
         Ok(Inventory {
@@ -170,7 +180,7 @@ impl Inventory {
         gaps
     }
 
-    /// The end of the newest log files, if they are cut or no backup leads to them. The cluster then needs a new backup.
+    /// The end of the newest log files, if they are cut or missing, or if no backup leads to them. The cluster then needs a new backup.
     pub fn stranded(&self) -> Option<Point> {
         let last = self.runs().pop();
         // A failed upload does not count once another file has its entries.
@@ -219,6 +229,46 @@ impl Inventory {
             .any(|gap| gap.cause == "fork" && entry.id.time < gap.to.time)
     }
 
+    /// The first backup of the present history, if the target also has backups of an earlier one. That happens when a
+    /// cluster starts again without its data, or with old data, because it keeps its ID.
+    fn first_after_reset(&self) -> Option<BackupId> {
+        let ids = || self.catalog.complete().map(|(entry, _)| entry.id);
+        let last_before = self.catalog.before_resets().last();
+        let is_root_of_fork = |id: BackupId| {
+            let mut chains = self.files.iter().map(|file| file.folder.chain);
+            chains.any(|chain| chain.is_fork && chain.root == id.nonce)
+        };
+        // The lost changes may be in log files only, and the new chain may not exist yet.
+        let falls_behind_log = |before: BackupId, id: BackupId| {
+            let mut ends = self.files.iter().map(|file| file.to);
+            ends.any(|end| {
+                let may_overlap =
+                    id.time - end.time <= OVERLAP_SECONDS_MAX && id.revision.0 > end.revision.0 / 2;
+                (before.time..id.time).contains(&end.time) && end.revision > id.revision && !may_overlap
+            })
+        };
+        let pairs = ids().zip(ids().skip(1));
+        let resets = pairs.filter(|&(before, id)| {
+            Some(before) == last_before || is_root_of_fork(id) || falls_behind_log(before, id)
+        });
+        resets.last().map(|(_, id)| id)
+    }
+
+    /// Each backup with the reasons to keep it. One without a reason can be deleted. Backups of an earlier history may
+    /// be the only copy of lost data, so they stay until an operator deletes them.
+    pub fn plan(&self, policy: &Policy, now: i64) -> Vec<(&Entry, Vec<Reason>)> {
+        let (mut plan, first) = (self.catalog.plan(policy, now), self.first_after_reset());
+        for (entry, reasons) in plan.iter_mut().filter(|(_, reasons)| reasons.is_empty()) {
+            match first {
+                Some(first) if entry.id < first && entry.manifest().is_some() => reasons.push("before-reset"),
+                // Without it, nothing would show the reset once the new history has passed the old revision.
+                Some(first) if entry.id == first => reasons.push("after-reset"),
+                _ => {}
+            }
+        }
+        plan
+    }
+
     /// The log files that no second of the retention needs, oldest first.
     pub fn expired_log(&self, policy: &Policy, now: i64) -> Vec<&LogFile> {
         let Some(start) = self.catalog.retention_start(policy, now) else {
@@ -238,10 +288,33 @@ impl Inventory {
                 .iter()
                 .any(|(chain, index)| file.folder.chain == *chain && file.to.index >= *index)
         };
-        self.files
+        let first = self.first_after_reset();
+        let fork = self
+            .files
             .iter()
-            .filter(|file| file.to.time < start && !is_needed(file))
-            .collect()
+            .map(|file| file.folder.chain)
+            .rfind(|chain| chain.is_fork && first.is_some_and(|first| first.nonce == chain.root));
+        let mut expired = Vec::new();
+        for mut files in self.files.chunk_by(|a, b| a.folder.chain == b.folder.chain) {
+            let chain = files[0].folder.chain;
+            let is_old_history = fork.is_some_and(|fork| chain < fork)
+                || first.is_some_and(|first| {
+                    chain.root != first.nonce && files.iter().all(|file| file.from.time <= first.time)
+                });
+            if is_old_history {
+                continue;
+            }
+            if Some(chain) == fork {
+                // The name of its folder is the record of the fork.
+                files = &files[..files.len() - 1];
+            }
+            expired.extend(
+                files
+                    .iter()
+                    .filter(|file| file.to.time < start && !is_needed(file)),
+            );
+        }
+        expired
     }
 }
 

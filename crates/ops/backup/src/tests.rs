@@ -236,6 +236,7 @@ const DAMAGES: &[Damage] = &[
     ("SHA-256", |f| edit(&f.snapshot, |b| b.fill(0))),
     ("SHA-256", |f| edit(&f.snapshot, |b| b[4096..12288].rotate_left(4096))),
     ("manifest is missing", |f| fs::remove_file(&f.manifest).unwrap()),
+    ("the manifest are missing", |f| fs::remove_file(&f.manifest).and_then(|()| fs::remove_file(&f.snapshot)).unwrap()),
     ("manifest is invalid", |f| edit(&f.manifest, Vec::clear)),
     ("manifest is invalid", |f| edit(&f.manifest, |b| b.truncate(200))),
     ("manifest is invalid", |f| edit(&f.manifest, |b| *b = vec![b'['; 1 << 20])),
@@ -356,6 +357,7 @@ fn pruning_keeps_foreign_damaged_and_new_unfinished_files() {
         expired.snapshot.with_file_name("mine.db"),
     ];
     foreign.iter().for_each(|path| fs::write(path, "").unwrap());
+    fs::remove_dir_all(fixture.dir.path().join("0000000000000007/ends")).unwrap();
     for path in [&abandoned.manifest, &running.manifest, &damaged.snapshot] {
         fs::remove_file(path).unwrap();
     }
@@ -413,7 +415,9 @@ impl Target for Faulty {
     fn write(&self, path: &str, content: &mut dyn io::Read) -> io::Result<()> {
         let mut bytes = Vec::new();
         content.read_to_end(&mut bytes)?;
-        bytes[40] ^= u8::from(path.ends_with(self.1));
+        if path.ends_with(self.1) {
+            bytes[40] ^= 1;
+        }
         self.0.write(path, &mut &bytes[..])
     }
     fn read(&self, path: &str) -> io::Result<Box<dyn io::Read + '_>> {

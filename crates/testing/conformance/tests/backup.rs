@@ -359,3 +359,25 @@ fn the_preflight_tries_the_settings_and_the_target() {
         "{report}"
     );
 }
+
+#[test]
+fn refused_requests_leave_no_content_in_the_log_archive() {
+    let (bucket, member) = (Bucket::start(), Member::new("backup-refused"));
+    let harness = with_target(&bucket.url());
+    let _server = member.start(&harness, OURS, &[ONCE, "--backup-log-interval=1s"]);
+    let check = |line: &str, code| tool(&harness, &member, line, code);
+    let archived = || member.metric("mainstay_backup_log_revision");
+    eventually("the log archive runs", || (archived() > 0).then_some(()));
+    check("ctl user add root:pw", 0);
+    check("ctl auth enable", 0);
+    // Digits without a pattern, which gzip cannot shrink to less than a third.
+    let noise: String = (1..6000u64).map(|n| n.wrapping_pow(23).to_string()).collect();
+    let noise = &noise[..60_000];
+    for request in ["put a", "del", "user get", "role delete"] {
+        check(&format!("ctl {request} {noise}"), 1);
+    }
+    check("ctl put a b --user=root:pw", 0);
+    eventually("the put is archived", || (archived() == 2).then_some(()));
+    assert!(bucket.objects(".log").concat().len() < 10_000);
+    assert_eq!(check("backup get a", 0), "a\nb\n");
+}

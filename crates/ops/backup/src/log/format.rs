@@ -8,8 +8,10 @@
 
 use std::io::{self, BufReader, ErrorKind, Read, Write};
 
+use api::etcdserverpb as pb;
 use aws_lc_rs::digest::{Context, SHA256};
 use flate2::read::GzDecoder;
+use prost::Message;
 use serde::{Deserialize, Serialize};
 use types::{LogIndex, Revision, Term};
 use wal::{Entry, EntryKind};
@@ -82,6 +84,26 @@ pub fn fingerprint(entry: &Entry) -> u64 {
     context.finish().as_ref()[..6]
         .iter()
         .fold(0, |number, byte| number << 8 | u64::from(*byte))
+}
+
+/// A stand-in for an entry that has changed nothing, such as a refused write. It keeps the [`fingerprint`], and is a login
+/// without a user, which changes nothing in a replay either.
+pub fn without_content(entry: Entry) -> Entry {
+    let Some(id) = state_machine::request_id(&entry.data).filter(|_| entry.kind == EntryKind::Normal) else {
+        return entry;
+    };
+    let request = pb::InternalRaftRequest {
+        header: Some(pb::RequestHeader {
+            id,
+            ..Default::default()
+        }),
+        authenticate: Some(Default::default()),
+        ..Default::default()
+    };
+    Entry {
+        data: request.encode_to_vec().into(),
+        ..entry
+    }
 }
 
 pub(crate) fn write_entry(entry: &Entry, to: &mut impl Write) -> io::Result<()> {

@@ -65,6 +65,16 @@ impl LogFile {
         (is_valid && file.to_string() == format!("{folder}/{name}")).then_some(file)
     }
 
+    pub(crate) fn receipt(&self) -> String {
+        self.to_string().replace('/', "_")
+    }
+
+    /// The file that a receipt names. It has a listed size of 0, so it does not count as complete.
+    pub(crate) fn of_receipt(name: &str) -> Option<LogFile> {
+        let (folder, name) = name.split_once('_')?;
+        LogFile::parse(Folder::parse(folder)?, name, 0)
+    }
+
     pub(crate) fn is_complete(&self) -> bool {
         !self.is_unfinished && self.listed_bytes == self.bytes
     }

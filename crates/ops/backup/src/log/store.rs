@@ -83,7 +83,24 @@ impl Archive {
         if matches!(checked, Err(Error::Damaged { .. })) && self.check_log(&file).is_err() {
             let _ = self.location.target.delete(&path);
         }
-        checked.map(|()| file)
+        checked?;
+        self.receipts().write(&file.receipt())?;
+        Ok(file)
+    }
+
+    /// Deletes the receipts that the receipt of `file`, which was just stored, has made unnecessary. The receipt of a
+    /// later file stays, because it may be the only sign that the target has lost that file.
+    pub fn delete_receipts_before(&self, file: &LogFile) -> Result<(), Error> {
+        let place = |file: &LogFile| (file.folder.chain, file.to.index);
+        let begins_chain = file.from == file.to;
+        for other in self.receipts().list(LogFile::of_receipt)? {
+            if place(&other) < place(file)
+                || begins_chain && other.folder.chain.number > file.folder.chain.number
+            {
+                self.receipts().delete(&other.receipt())?;
+            }
+        }
+        Ok(())
     }
 
     /// The last intact file of the newest chain, and the folder for the next file. The file is downloaded and checked,
@@ -180,6 +197,17 @@ impl Archive {
 
     /// Deletes log files in the given order, and the folders that become empty.
     pub fn delete_log(&self, files: &[&LogFile]) -> Result<(), Error> {
+        if files.is_empty() {
+            return Ok(());
+        }
+        let receipts = self.receipts().list(|name| Some(name.to_owned()))?;
+        for name in files
+            .iter()
+            .map(|file| file.receipt())
+            .filter(|name| receipts.contains(name))
+        {
+            self.receipts().delete(&name)?;
+        }
         for group in files.chunk_by(|a, b| a.folder == b.folder) {
             for file in group {
                 self.delete_file(&self.log_path(file))?;

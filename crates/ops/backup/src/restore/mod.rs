@@ -174,10 +174,19 @@ impl Restorer<'_> {
         };
         if closest.time < time {
             let gaps = self.inventory.gaps();
-            let gap = gaps
-                .iter()
-                .find(|gap| (gap.from.time..gap.to.time).contains(&time));
+            // Changes that the target has lost at its end are missing from all later moments, too.
+            let lost_end = self.inventory.stranded().filter(|end| end.index > closest.index);
+            let gap = gaps.iter().find(|gap| {
+                (gap.from.time..gap.to.time).contains(&time)
+                    || Some(gap.to) == lost_end && gap.from.time <= time
+            });
+            let has_lost_backup = self.inventory.catalog.entries.iter().any(|entry| {
+                matches!(entry.state, State::Damaged(_))
+                    && entry.id.index > closest.index
+                    && (closest.time..=time).contains(&entry.id.time)
+            });
             if gap.is_some()
+                || has_lost_backup
                 || self
                     .inventory
                     .newest()

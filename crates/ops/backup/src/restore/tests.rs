@@ -600,6 +600,8 @@ fn a_cut_last_file_is_damage_until_it_is_uploaded_again() {
     assert!(run.expect(&Moment::Latest, 20).0);
     run.upload(20, 30);
     let unfinished = run.upload(30, 35);
+    let last = run.archive.log_end(None).unwrap().unwrap().0;
+    run.archive.receipts().delete(&last.receipt()).unwrap();
     fs::rename(&unfinished, unfinished.with_extension("log.part")).unwrap();
     assert!(run.gaps().is_empty() && !run.expect(&Moment::Latest, 30).0);
 }
@@ -616,5 +618,63 @@ fn the_state_before_a_revision_has_all_earlier_entries() {
     for (revision, index) in last_indexes.range(run.steps[0].0.revision..) {
         let restored = run.read(|restorer| restorer.restore(&Moment::Before(*revision + 1)));
         assert_eq!(restored.unwrap().point().index, *index);
+    }
+}
+
+#[test]
+fn missing_last_log_files_are_damage() {
+    for (kept, step) in [(2, 20), (0, 15)] {
+        let (run, _, files) = Run::standard(0);
+        let last = run.archive.log_end(None).unwrap().unwrap().0;
+        run.archive.delete_receipts_before(&last).unwrap();
+        files[kept..]
+            .iter()
+            .for_each(|file| fs::remove_file(file).unwrap());
+        assert_eq!(run.gaps(), ["lost-file"]);
+        assert!(run.expect(&Moment::Latest, step).0);
+        run.refuses(&Moment::Time(run.time + 100), "has a gap");
+    }
+}
+
+#[test]
+fn retention_keeps_the_whole_history_from_before_a_start_without_data() {
+    // With one backup, only the log files show that the revision went back.
+    for (old_backups, has_new_chain) in [(&[0, 15][..], false), (&[0], false), (&[0], true)] {
+        let mut old = Run::new(0);
+        for step in old_backups {
+            old.back_up(*step, true);
+        }
+        old.upload(0, 30);
+        let mut new = Run::new(2);
+        (new.archive.location, new.time, new.step_seconds) = (old.archive.location.clone(), 100, 10 * DAY);
+        let first = if has_new_chain { 35 } else { 3 };
+        new.back_up(first, true);
+        if has_new_chain {
+            new.folder = Folder::parse("0002.00000000.000000.fork").unwrap();
+            new.folder.chain.root = new.archive.catalog().unwrap().entries[1].id.nonce;
+            new.upload(first, first);
+        }
+        for step in [40, 50, 60] {
+            new.back_up(step, true);
+            let (inventory, policy) = (
+                new.archive.inventory().unwrap(),
+                Policy::parse("0", "none").unwrap(),
+            );
+            for (entry, reasons) in inventory.plan(&policy, new.time) {
+                if reasons.is_empty() {
+                    new.archive.delete(entry).unwrap();
+                }
+            }
+            new.archive
+                .delete_log(&inventory.expired_log(&policy, new.time))
+                .unwrap();
+        }
+        assert_eq!(
+            new.archive.catalog().unwrap().entries.len(),
+            old_backups.len() + 2
+        );
+        for step in [0, 30] {
+            old.expect(&old.at(step), step);
+        }
     }
 }

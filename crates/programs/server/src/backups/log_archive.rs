@@ -223,6 +223,12 @@ impl Uploader<'_> {
         let Some(mark) = mark.filter(|mark| mark.index <= self.common.source.shared.durable()) else {
             return Ok(Relation::Ahead);
         };
+        // An entry creates at most one revision. This reveals a start without the data even if the WAL no longer has
+        // the entry, or if the entry has no request ID to make its fingerprint unique.
+        let revisions = mark.revision.0.saturating_sub(point.revision.0);
+        if !u64::try_from(revisions).is_ok_and(|revisions| revisions <= mark.index.since(point.index)) {
+            return Ok(Relation::Forked);
+        }
         let entries = self
             .wal
             .read(point.index, (mark.index, mark.term))
@@ -371,6 +377,16 @@ impl Uploader<'_> {
             marks,
             rules: source.rules,
         };
+        let void = source.shared.void_entries();
+        let entries = &mut entries.map(|entry| {
+            entry.map(|entry| {
+                let run = void.get(void.partition_point(|run| run.end <= entry.index));
+                match run.is_some_and(|run| run.contains(&entry.index)) {
+                    true => backup::without_content(entry),
+                    false => entry,
+                }
+            })
+        });
         let file = self.archive.store_log(
             folder,
             &header,
@@ -378,6 +394,10 @@ impl Uploader<'_> {
             &settings.options.recipients,
             &settings.work_dir,
         )?;
+        if settings.prunes {
+            // A leftover receipt does no harm, and expires with its file.
+            let _ = self.archive.delete_receipts_before(&file);
+        }
         lock(status).log.uploaded_bytes += file.bytes;
         self.set_end(file);
         Ok(())

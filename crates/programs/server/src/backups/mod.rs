@@ -212,7 +212,7 @@ impl Common {
                 .map(|(entry, _)| entry.id.time)
                 .collect();
             let time = self.settings.schedule.prune_time(&times, backup::now());
-            let plan = inventory.catalog.plan(policy, time);
+            let plan = inventory.plan(policy, time);
             for (entry, _) in plan.iter().filter(|(_, reasons)| reasons.is_empty()) {
                 archive.delete(entry)?;
                 self.log

@@ -157,7 +157,7 @@ fn print_plan(backups: &Backups<'_>, plan: &[(&Entry, Vec<Reason>)], expired: &s
 pub(super) fn list(backups: &Backups<'_>) -> Result<(), Failure> {
     let catalog = &backups.inventory.catalog;
     let plan = match catalog.policy() {
-        Some(policy) => catalog.plan(policy, backup::now()),
+        Some(policy) => backups.inventory.plan(policy, backup::now()),
         None => catalog
             .entries
             .iter()
@@ -257,7 +257,7 @@ pub(super) fn prune(backups: &Backups<'_>) -> Result<(), Failure> {
         }
         (retention, keep, _) => Policy::parse(retention, keep)?,
     };
-    let plan = backups.inventory.catalog.plan(&policy, backup::now());
+    let plan = backups.inventory.plan(&policy, backup::now());
     let files = backups.inventory.expired_log(&policy, backup::now());
     let outcome = if parsed.is("dry-run") {
         "would be deleted"

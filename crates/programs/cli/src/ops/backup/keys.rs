@@ -78,7 +78,7 @@ pub(super) fn find(backups: &Backups<'_>, key: &str) -> Result<(), Failure> {
     let since = backup::parse_time(parsed.text("since"), backup::now())
         .map_err(|error| Failure::bad_args(error.to_string()))?;
     let (only_deleted, mut rows) = (parsed.is("deleted"), Vec::new());
-    let damage = backups.with_restorer(|restorer| {
+    let mut damage = backups.with_restorer(|restorer| {
         restorer.find((&start, &end), since, &mut |time, change| {
             if rows.len() <= CHANGES_MAX && (change.kind == ChangeKind::Delete || !only_deleted) {
                 rows.push(change_row(time, &change));
@@ -90,7 +90,10 @@ pub(super) fn find(backups: &Backups<'_>, key: &str) -> Result<(), Failure> {
             .with_tip("use a longer prefix, --deleted, or a shorter --since"));
     }
     for gap in backups.inventory.gaps().iter().filter(|gap| gap.to.time >= since) {
-        note!("Changes may be missing {gap}.");
+        match gap.cause {
+            "lost-file" => damage.push(format!("There is a gap {gap}.")),
+            _ => note!("Changes may be missing {gap}."),
+        }
     }
     if let Some(newest) = backups
         .inventory

@@ -135,11 +135,21 @@ pub(super) fn verify(backups: &Backups<'_>, is_whole: bool) -> Result<Vec<(Value
             },
         );
     }
+    // Without `--all`, the check covers the time since the scheduled backup before the last one.
+    let scheduled = inventory
+        .catalog
+        .complete()
+        .filter(|(_, manifest)| manifest.policy.is_some());
+    let since = scheduled
+        .rev()
+        .nth(1)
+        .map_or(i64::MIN, |(entry, _)| entry.id.time);
+    let is_recent_loss = |gap: &Gap| gap.cause == "lost-file" && gap.from.time >= since;
     for gap in inventory
         .gaps()
         .iter()
         .rev()
-        .filter(|gap| is_whole || Some(gap.to) == inventory.stranded())
+        .filter(|gap| is_whole || is_recent_loss(gap) || Some(gap.to) == inventory.stranded())
     {
         let state = if gap.cause == "lost-file" {
             "damaged"

@@ -1,0 +1,53 @@
+//! Receipts: empty files in `<cluster ID>/ends/` that name each backup and the last log file. A listing alone cannot
+//! tell a target that has lost its newest files from one that never had them, but a receipt without its file can.
+//!
+//! A receipt is written after its file and deleted before it. The folder sorts before `full` and `log`, so a tool that
+//! copies the target in alphabetical order takes the receipts first, and an interrupted copy is noticed.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use crate::error::Error;
+use crate::location::Location;
+use crate::name::{BackupId, MANIFEST};
+
+const ENDING: &str = ".saved";
+
+/// The receipts of one cluster. Version 1.0.0 wrote none, so a file without a receipt is normal.
+pub(crate) struct Receipts<'a> {
+    pub(crate) location: &'a Location,
+    pub(crate) cluster_id: u64,
+}
+
+impl Receipts<'_> {
+    pub(crate) fn write(&self, name: &str) -> Result<(), Error> {
+        let path = self.path(name);
+        let written = self.location.target.write(&path, &mut io::empty());
+        written.map_err(self.location.failed("write", &path))
+    }
+
+    pub(crate) fn delete(&self, name: &str) -> Result<(), Error> {
+        let path = self.path(name);
+        match self.location.target.delete(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            deleted => deleted.map_err(self.location.failed("delete", &path)),
+        }
+    }
+
+    pub(crate) fn backups(&self) -> Result<BTreeSet<BackupId>, Error> {
+        self.list(|name| BackupId::of_file(&format!("{name}{MANIFEST}")))
+    }
+
+    pub(crate) fn list<T: Ord>(&self, parse: impl Fn(&str) -> Option<T>) -> Result<BTreeSet<T>, Error> {
+        let listing = self.location.list(&format!("{:016x}/ends/", self.cluster_id))?;
+        let names = listing
+            .files
+            .iter()
+            .filter_map(|(name, _)| name.strip_suffix(ENDING));
+        Ok(names.filter_map(parse).collect())
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!("{:016x}/ends/{name}{ENDING}", self.cluster_id)
+    }
+}

@@ -31,6 +31,8 @@ const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// google.golang.org/grpc/internal/internal.go, KeepaliveMinPingTime.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
+const PEER_PORT: &str = "if this is the port for members (2380), use that for clients (2379)";
+
 /// Why a connection attempt failed.
 pub enum DialError {
     /// Another attempt would fail, too.
@@ -219,13 +221,14 @@ fn tls_failure(authority: &str, error: &io::Error, tls: &ClientSide) -> DialErro
             handshake_failed(&go_error_text(error))
         }
         Some(error) => return DialError::Temporary(handshake_failed(&go_error_text(error))),
-        // The server has closed the connection, and its alert may be lost.
+        // The server has closed the connection, and its alert may be lost. A peer URL does so too, since it has no HTTP/2.
         None if !tls.config().client_auth_cert_resolver.has_certs() => {
-            let text =
-                format!("{error}; if the server requires a client certificate, give it by --cert and --key");
+            let text = format!(
+                "{error}; if the server requires a client certificate, give it by --cert and --key; {PEER_PORT}"
+            );
             return DialError::Temporary(handshake_failed(&text));
         }
-        None => return DialError::Temporary(handshake_failed(error)),
+        None => return DialError::Temporary(handshake_failed(&format!("{error}; {PEER_PORT}"))),
     };
     DialError::Permanent(format!("{authority}: {text}"))
 }

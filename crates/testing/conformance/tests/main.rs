@@ -12,6 +12,7 @@ mod crowd;
 mod descriptors;
 mod differential;
 mod discovery;
+mod distributions;
 mod docs;
 mod doctor;
 mod emulation;

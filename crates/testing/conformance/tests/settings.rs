@@ -71,6 +71,60 @@ fn snapshots_reach_pipes_and_links_and_status_checks_their_hash() {
 }
 
 #[test]
+fn recover_reads_a_compressed_snapshot() {
+    let member = Member::new("recover-gzip");
+    let server = member.start(&Harness::find(), MAINSTAY, &[]);
+    output_of(&member, "snapshot save saved");
+    server.stop(Stop::Kill);
+    assert!(conformance::run("gzip".as_ref(), &[&member.dir.join("saved").to_string_lossy()]).0);
+    let peer = format!("--initial-advertise-peer-urls={}", member.peer());
+    let recover = |flags: &str| {
+        output_of(
+            &member,
+            &format!("recover --snapshot=saved.gz {flags} -- --data-dir=new {peer}"),
+        )
+    };
+    let plan = String::from_utf8_lossy(&recover("--plan")).into_owned();
+    let confirmation = plan
+        .split_whitespace()
+        .filter(|word| word.starts_with("--confirm=") || word.starts_with("--gone="));
+    recover(&confirmation.collect::<Vec<_>>().join(" "));
+    output_of(&member, "snapshot status new/member/snap/db");
+}
+
+#[test]
+fn a_peer_url_with_tls_as_the_endpoint_gets_a_tip() {
+    let (harness, member) = (Harness::find(), Member::new("peer-tip"));
+    let peer = member.peer().replace("http:", "https:");
+    let flags = [
+        "listen-peer-urls",
+        "initial-advertise-peer-urls",
+        "initial-cluster=default",
+    ]
+    .map(|flag| format!("--{flag}={peer}"));
+    let _server = member.start(
+        &harness,
+        MAINSTAY,
+        &[&flags[0], &flags[1], &flags[2], "--peer-auto-tls"],
+    );
+    eventually("etcdctl names the client port", || {
+        let args = [
+            "ctl",
+            "get",
+            "k",
+            "--insecure-skip-tls-verify",
+            "--command-timeout=1s",
+            "--endpoints",
+            &peer,
+        ];
+        conformance::run(&harness.mainstay, &args)
+            .1
+            .contains("(2379)")
+            .then_some(())
+    });
+}
+
+#[test]
 fn commands_that_need_a_login_say_so() {
     let member = Member::new("login-tip");
     let _server = member.start(&Harness::find(), MAINSTAY, &["--bcrypt-cost=4"]);

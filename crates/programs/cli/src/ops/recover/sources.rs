@@ -12,6 +12,7 @@ use recovery::{Files, new_cluster};
 use super::Recovery;
 use crate::flags::Parsed;
 use crate::ops::backup::{CLUSTER_ID, IDENTITY, TARGET, choose_cluster, failed, progress, setting};
+use crate::utl::snapshot_file::SnapshotFile;
 use crate::{Failure, moment};
 
 const OTHER_CLUSTER: &str =
@@ -69,7 +70,8 @@ impl Recovery<'_> {
                 read_only: true,
                 ..bbolt::Options::default()
             };
-            let db = Db::open(&self.dirs.disk, Path::new(path), options).map_err(failed)?;
+            let file = SnapshotFile::open(Path::new(path), &std::env::temp_dir())?;
+            let db = Db::open(&self.dirs.disk, &file.path, options).map_err(failed)?;
             self.note_backup(&db.snapshot(), path)?;
         }
         if self.seen.backup_is_selected && self.seen.backup.is_none() {

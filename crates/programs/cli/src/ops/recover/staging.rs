@@ -14,6 +14,7 @@ use types::{MemberId, Revision};
 use super::{Recovery, dialog};
 use crate::ops::backup::failed;
 use crate::utl::restore::{copy_verified, has_digest};
+use crate::utl::snapshot_file::SnapshotFile;
 use crate::{Failure, text};
 
 const BATCH_ENTRIES: usize = 1000;
@@ -113,9 +114,10 @@ impl Recovery<'_> {
     }
 
     fn copy(&self, from: &Path, to: &Path) -> Result<(), Failure> {
-        let bytes = from.metadata().map_err(Error::at(from))?.len();
+        let file = SnapshotFile::open(from, &std::env::temp_dir())?;
+        let bytes = file.path.metadata().map_err(Error::at(from))?.len();
         self.check_room(bytes)?;
-        copy_verified(from, to, !has_digest(bytes))
+        copy_verified(&file.path, to, !has_digest(bytes))
     }
 
     fn check_room(&self, data_bytes: u64) -> Result<(), Failure> {

@@ -231,6 +231,41 @@ fn a_cancelled_call_does_not_delete_the_key_of_a_repeated_one() {
     server.stop(Stop::Term);
 }
 
+/// The call that has written the key last may be cancelled at any time. Its deletion depends on the revision of its own
+/// write, so the winner must not leave the key at that revision.
+#[test]
+fn a_winner_disarms_the_deletion_of_a_later_call_with_its_lease() {
+    let harness = Harness::find();
+    let member = Member::new("claimed-locks");
+    let server = member.start(&harness, Program::Mainstay("3.7"), &[]);
+    let port = member.client_port();
+    for (path, name) in [("lock/lock", "l"), ("election/campaign", "e")] {
+        (1..=2).for_each(|lease| grant(port, lease, 100));
+        let body = |lease: i64| json!({ "name": bytes(name), "lease": lease });
+        let key = bytes(&format!("{name}/2"));
+        post(port, path, &body(1));
+        let winner = wait_for(port, path, body(2));
+        wait_for_queue(port, name, 2);
+        // These two requests are those of the late call.
+        post(port, "kv/put", &json!({ "key": key, "lease": 2 }));
+        let written = post(port, "kv/range", &json!({ "key": key }))[2]["kvs"][0]["mod_revision"].clone();
+        post(port, "lease/revoke", &json!({ "ID": 1 }));
+        assert_eq!(winner.join().expect("it has a response")[1], "200");
+        let deletion = json!({
+            "compare": [{ "key": key, "target": "MOD", "mod_revision": written }],
+            "success": [{ "request_delete_range": { "key": key } }],
+        });
+        assert_eq!(post(port, "kv/txn", &deletion)[1], "200");
+        assert_eq!(
+            post(port, "kv/range", &json!({ "key": key }))[2]["count"],
+            "1",
+            "{path}"
+        );
+        post(port, "lease/revoke", &json!({ "ID": 2 }));
+    }
+    server.stop(Stop::Term);
+}
+
 /// etcd lets both calls succeed, although the clients have lost their place in the queue.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use api::error::{self, Code, Status};
 use api::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
-    compare,
+    RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
+    WatchResponse, compare,
     range_request::{SortOrder, SortTarget},
     request_op::Request,
     response_op::Response,
@@ -81,6 +81,34 @@ impl Client {
         self.call(Method::Txn, &request).await
     }
 
+    /// Confirms that a call has won, once no older key is left. `write` is what the call stores in its key, which was
+    /// created at `created` and last written by this call at `written`. Returns `None` if the key is gone.
+    ///
+    /// If another call with the same lease has written the key since, that call deletes the key when it is cancelled,
+    /// which may already be under way. Writing the key once more makes the condition of that deletion fail. Calls that
+    /// come later find the key at the head of the queue, and never delete it.
+    pub(super) async fn claim(
+        &self,
+        key: &Bytes,
+        created: Revision,
+        written: Revision,
+        write: Request,
+    ) -> Result<Option<ResponseHeader>, Status> {
+        let own = self.range(&get(key)).await?;
+        let Some(kv) = own
+            .kvs
+            .first()
+            .filter(|kv| Revision(kv.create_revision) == created)
+        else {
+            return Ok(None);
+        };
+        if Revision(kv.mod_revision) == written {
+            return Ok(Some(own.header.unwrap_or_default()));
+        }
+        let claimed = self.if_created_at(key, created, vec![write], Vec::new()).await?;
+        Ok(claimed.succeeded.then(|| claimed.header.unwrap_or_default()))
+    }
+
     /// Watches `key`, or all keys from `key` to `range_end`.
     pub(super) fn watch(
         &self,
@@ -131,10 +159,14 @@ impl Client {
 }
 
 /// Changes the code of the member's error to `Unknown`, as etcd does: its recipes call through etcd's client
-/// library, whose errors have no gRPC code. Two errors come from checks before the recipe starts, and keep their
-/// codes.
+/// library, whose errors have no gRPC code. The errors of a member that serves no such calls at
+/// present keep their codes, so that clients try another member.
 fn passed_on(status: Status) -> Status {
-    match status == error::NO_LEADER || status.message == error::NOT_SUPPORTED_FOR_LEARNER.message {
+    let withholds_data = status.code == Code::Unavailable && status.message.starts_with("mainstay:");
+    match withholds_data
+        || status == error::NO_LEADER
+        || status.message == error::NOT_SUPPORTED_FOR_LEARNER.message
+    {
         true => status,
         false => Status {
             code: Code::Unknown,
@@ -269,6 +301,16 @@ pub(super) fn put(key: &Bytes, value: Bytes, lease: LeaseId) -> Request {
         key: key.clone(),
         value,
         lease: lease.0,
+        ..Default::default()
+    })
+}
+
+/// A put that changes only the revision of an existing key.
+pub(super) fn touch(key: &Bytes, lease: LeaseId) -> Request {
+    Request::RequestPut(PutRequest {
+        key: key.clone(),
+        lease: lease.0,
+        ignore_value: true,
         ..Default::default()
     })
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use prost::Message;
 use types::{LeaseId, Revision};
 
-use super::client::{Client, QueueKey, delete, end_of, found, get, is_delete, key_of, put, under};
+use super::client::{Client, QueueKey, delete, end_of, found, get, is_delete, key_of, put, touch, under};
 use super::{Outbox, unknown};
 
 const MISSING_LEADER_KEY: Status = unknown("\"leader\" field must be provided");
@@ -29,8 +29,10 @@ pub(super) async fn campaign(client: &Client, request: CampaignRequest) -> Resul
     let prefix = prefix_of(&request.name);
     let key = key_of(&prefix, lease);
     let success = vec![put(&key, request.value.clone(), lease)];
-    // The same lease may campaign again, perhaps with another value.
-    let failure = vec![Request::RequestRange(get(&key)), put(&key, request.value, lease)];
+    // The same lease may campaign again. This transaction leaves the value alone, because it may be applied long after
+    // its call was cancelled.
+    let oldest = Request::RequestRange(under(&prefix, SortOrder::Ascend));
+    let failure = vec![Request::RequestRange(get(&key)), oldest, touch(&key, lease)];
     // The key exists even if the caller disconnects before the response arrives.
     let new_key = QueueKey::for_new_lease(client, LeaseId(request.lease), &key);
     let entered = client
@@ -39,23 +41,19 @@ pub(super) async fn campaign(client: &Client, request: CampaignRequest) -> Resul
     new_key.into_iter().for_each(QueueKey::keep);
     let now = Revision(entered.header.unwrap_or_default().revision);
     let revision = found(&entered, 0).map_or(now, |kv| Revision(kv.create_revision));
-    let queue_key = QueueKey::written_at(client, &key, now);
-    // Dropping the future (disconnect or deadline) deletes the key. After an error, the key stays until its lease
-    // expires.
-    let own = async {
-        client.wait_for_end(&prefix, revision - 1).await?;
-        client.range(&get(&key)).await
-    };
-    let own = own.await;
-    queue_key.keep();
+    // An earlier call may have won with a key that already leads, so only other keys are deleted if this call fails.
+    let was_leader = found(&entered, 1).is_some_and(|kv| kv.key == key);
+    let queue_key = (!was_leader).then(|| QueueKey::written_at(client, &key, now));
+    client.wait_for_end(&prefix, revision - 1).await?;
+    // A new value has to be written, even if no other call has touched the key.
+    let has_value = found(&entered, 0).is_none_or(|kv| kv.value == request.value);
+    let written = if has_value { now } else { Revision::ZERO };
+    let won = client
+        .claim(&key, revision, written, put(&key, request.value, lease))
+        .await?;
+    queue_key.into_iter().for_each(QueueKey::keep);
     // The lease may have expired during the wait.
-    if own?
-        .kvs
-        .first()
-        .is_none_or(|kv| Revision(kv.create_revision) != revision)
-    {
-        return Err(NOT_LEADER);
-    }
+    won.ok_or(NOT_LEADER)?;
     Ok(CampaignResponse {
         header: entered.header,
         leader: Some(LeaderKey {

@@ -3,14 +3,14 @@
 
 use api::error::Status;
 use api::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, PutRequest, range_request::SortOrder, request_op::Request,
+    DeleteRangeRequest, DeleteRangeResponse, range_request::SortOrder, request_op::Request,
 };
 use api::method::Method;
 use api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use bytes::Bytes;
 use types::{LeaseId, Revision};
 
-use super::client::{Client, QueueKey, found, get, key_of, put, under};
+use super::client::{Client, QueueKey, found, get, key_of, put, touch, under};
 use super::unknown;
 
 const SESSION_EXPIRED: Status = unknown("mutex: session is expired");
@@ -23,13 +23,7 @@ pub(super) async fn lock(client: &Client, request: LockRequest) -> Result<LockRe
     let owner = || Request::RequestRange(under(&prefix, SortOrder::Ascend));
     let success = vec![put(&key, Bytes::new(), lease), owner()];
     // The lease may already have a key, if the same caller asks again.
-    let write_again = Request::RequestPut(PutRequest {
-        key: key.clone(),
-        lease: lease.0,
-        ignore_value: true,
-        ..Default::default()
-    });
-    let failure = vec![Request::RequestRange(get(&key)), owner(), write_again];
+    let failure = vec![Request::RequestRange(get(&key)), owner(), touch(&key, lease)];
     // The key exists even if the caller disconnects before the response arrives.
     let new_key = QueueKey::for_new_lease(client, LeaseId(request.lease), &key);
     let entered = client
@@ -51,19 +45,12 @@ pub(super) async fn lock(client: &Client, request: LockRequest) -> Result<LockRe
     let queue_key = QueueKey::written_at(client, &key, now);
     client.wait_for_end(&prefix, own_revision - 1).await?;
     // The lease may have expired during the wait, which deletes the key. Another call may have created it again.
-    let own = client.range(&get(&key)).await?;
+    let header = client.claim(&key, own_revision, now, touch(&key, lease)).await?;
     queue_key.keep();
-    match own
-        .kvs
-        .first()
-        .is_none_or(|kv| Revision(kv.create_revision) != own_revision)
-    {
-        true => Err(SESSION_EXPIRED),
-        false => Ok(LockResponse {
-            header: own.header,
-            key,
-        }),
-    }
+    Ok(LockResponse {
+        header: Some(header.ok_or(SESSION_EXPIRED)?),
+        key,
+    })
 }
 
 /// Releases a lock, given the key that `lock` returned.

@@ -74,11 +74,13 @@ impl Console {
             let body = (route.run)(&context, body)?;
             // Overview has to work under any load, and a change that was made must not look refused.
             let mut response = match route.lane == Lane::Data && route.right != Right::Editing {
-                true => guard::json(
-                    self.state
-                        .unsent
-                        .admit((connection.address, context.user()), body)?,
-                ),
+                true => guard::json(self.state.unsent.admit(
+                    (
+                        connection.address.map(crate::sessions::network_of),
+                        context.user(),
+                    ),
+                    body,
+                )?),
                 false => guard::json(body),
             };
             if let Some(Ok(cookie)) = context.new_cookie.get().map(HeaderValue::try_from) {

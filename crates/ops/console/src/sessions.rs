@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -108,6 +108,7 @@ pub(crate) struct Attempts {
 impl Attempts {
     /// Counts an attempt. Returns false if it exceeds a limit.
     pub fn admit(&mut self, address: Option<IpAddr>, user: &str, now: Instant) -> bool {
+        let address = address.map(network_of);
         self.recent.retain(|(at, ..)| now - *at < ATTEMPT_WINDOW);
         let user = self.hasher.hash_one(user);
         let of_address = self.recent.iter().filter(|(_, from, _)| *from == address);
@@ -123,9 +124,18 @@ impl Attempts {
     }
 
     pub fn succeeded(&mut self, address: Option<IpAddr>, user: &str) {
+        let address = address.map(network_of);
         let user = self.hasher.hash_one(user);
         self.recent
             .retain(|(_, from, name)| (*from, *name) != (address, user));
+    }
+}
+
+/// The address under which a client is counted. An IPv6 host can usually choose the last 64 bits of its address.
+pub(crate) fn network_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address => address,
     }
 }
 
@@ -173,6 +183,15 @@ mod tests {
         }
         assert!(tokens.find(&token, false, start).is_some());
         assert_eq!(tokens.0.len(), TOKENS_PER_USER_MAX + 1);
+    }
+
+    #[test]
+    fn the_addresses_of_an_ipv6_network_share_their_attempts() {
+        let (mut attempts, now) = (Attempts::default(), Instant::now());
+        let mut admit = |address: String| attempts.admit(address.parse().ok(), "root", now);
+        assert_eq!((0..99).filter(|n| admit(format!("2001:db8::{n}"))).count(), 5);
+        assert!(admit("2001:db8:0:1::1".to_owned()));
+        assert!((0..99).all(|n| admit(format!("::ffff:10.0.0.{n}"))));
     }
 
     #[test]

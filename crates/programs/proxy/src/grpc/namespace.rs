@@ -19,6 +19,11 @@ const UNDECODABLE: Status = Status::new(
     "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data",
 );
 
+const NO_SNAPSHOT: Status = Status::new(
+    Code::PermissionDenied,
+    "mainstay: a snapshot would contain keys outside the --namespace of this proxy. Save it from a member instead",
+);
+
 /// The prefix of all keys.
 #[derive(Clone, Debug, Default)]
 pub struct Namespace {
@@ -72,6 +77,7 @@ impl Namespace {
                 self.add_to_existing(&mut request.key, &mut request.range_end)
             }),
             Method::Txn => self.change(message, |request| self.add_to_txn(request)),
+            Method::Snapshot => Err(NO_SNAPSHOT),
             _ => Ok(message),
         }
     }
@@ -235,6 +241,12 @@ mod tests {
     fn a_request_that_cannot_be_decoded_is_not_forwarded() {
         let range = Bytes::from_static(b"\x0a\x03q/a\x1a\x01x");
         assert_eq!(Namespace::new("p/").add(Method::Range, range), Err(UNDECODABLE));
+    }
+
+    #[test]
+    fn a_namespace_gives_no_snapshot() {
+        let ask = |prefix| Namespace::new(prefix).add(Method::Snapshot, Bytes::new());
+        assert_eq!([ask("p/"), ask("")], [Err(NO_SNAPSHOT), Ok(Bytes::new())]);
     }
 
     #[test]

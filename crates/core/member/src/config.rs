@@ -124,6 +124,8 @@ pub struct Config {
     pub auto_compaction_guard: bool,
     /// `--bootstrap-defrag-threshold-megabytes`; 0 means that the member never defragments at the start.
     pub bootstrap_defrag_threshold_megabytes: u64,
+    /// `--serve-before-ready`: whether a member that cannot catch up after its start serves the data that it has.
+    pub serves_before_ready: bool,
     /// `--unsafe-no-fsync`.
     pub unsafe_no_fsync: bool,
     /// The bytes of data file pages that are kept in memory.
@@ -227,6 +229,7 @@ impl Default for Config {
             auto_disarm: true,
             auto_compaction_guard: true,
             bootstrap_defrag_threshold_megabytes: 0,
+            serves_before_ready: false,
             unsafe_no_fsync: false,
             page_cache_bytes_max: 16 << 20,
             segment_bytes: wal::SEGMENT_BYTES,

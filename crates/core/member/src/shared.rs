@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use api::auth::Secrets;
 use api::clock::Instant;
+use api::error::{Code, Status};
 use api::etcdserverpb::{AlarmMember, AlarmType};
 use api::version::{ReleaseLine, Version};
 use arc_swap::ArcSwap;
@@ -104,6 +105,7 @@ pub struct Shared {
     follower_index: AtomicU64,
     ready: AtomicBool,
     readable: AtomicBool,
+    serves_before_ready: AtomicBool,
     wants_views: Vec<AtomicBool>,
     active: ArcSwap<BTreeMap<MemberId, Instant>>,
 }
@@ -159,6 +161,7 @@ impl Shared {
             follower_index: AtomicU64::new(0),
             ready: AtomicBool::new(false),
             readable: AtomicBool::new(false),
+            serves_before_ready: AtomicBool::new(false),
             active: ArcSwap::default(),
             wants_views: (0..fronts).map(|_| AtomicBool::new(false)).collect(),
         }
@@ -286,10 +289,30 @@ impl Shared {
         self.ready.load(Ordering::SeqCst)
     }
 
-    /// Whether clients may read although the member is not ready. It has data of an earlier process, and has been
+    /// Whether clients may connect although the member is not ready. It has data of an earlier process, and has been
     /// without a leader or without disk space for a while.
     pub fn is_readable(&self) -> bool {
         self.readable.load(Ordering::SeqCst)
+    }
+
+    /// Why clients get nothing but the status of this member, if that is so. A member that has not caught up since its
+    /// start may have missed `auth enable` or a revoked role, so it cannot tell who may see its data. The code
+    /// `Unavailable` makes client libraries try another endpoint.
+    pub fn withholds_data(&self) -> Option<Status> {
+        if self.is_ready() || !self.is_readable() || self.serves_before_ready.load(Ordering::SeqCst) {
+            return None;
+        }
+        let text = match self.raft_status.a_disk_is_full() {
+            true => {
+                "mainstay: this member cannot catch up because its disk is full, so its users and roles may be \
+                 outdated. Free some space, or restart it with --serve-before-ready to read its data anyway"
+            }
+            false => {
+                "mainstay: no leader has brought this member up to date since it started, so its users and roles may \
+                 be outdated. Use another member, or restart it with --serve-before-ready to read its data anyway"
+            }
+        };
+        Some(Status::new(Code::Unavailable, text))
     }
 
     /// A front thread wants [`crate::ToFront::Published`] while it has watchers, or reads that wait for an index.
@@ -318,7 +341,8 @@ impl Shared {
         self.applied.store(index.0, Ordering::SeqCst);
     }
 
-    pub(crate) fn set_readable(&self) {
+    pub(crate) fn set_readable(&self, serves_data: bool) {
+        self.serves_before_ready.store(serves_data, Ordering::SeqCst);
         self.readable.store(true, Ordering::SeqCst);
     }
 

@@ -106,6 +106,12 @@ impl<'a> Context<'a> {
     }
 
     fn check_right(&self) -> Result<(), Error> {
+        if let Some(refusal) = self.member.shared().withholds_data()
+            && self.right != Right::Nothing
+        {
+            let text = "This member has not caught up since its start, so it cannot check permissions. Use another member, or run 'mainstay doctor'.";
+            return Err(Error::new(Kind::Unavailable, text).with_detail(refusal.message));
+        }
         match self.right {
             Right::Nothing => Ok(()),
             _ if self.auth.check_user(&self.caller).is_err() => {

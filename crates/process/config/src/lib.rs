@@ -112,6 +112,7 @@ pub struct Config {
     pub host_whitelist: Vec<String>,
     pub auto_shrink: bool,
     pub auto_disarm: bool,
+    pub serve_before_ready: bool,
     /// False if `--auto-compaction-retention` was given, even as 0.
     pub auto_compaction_guard: bool,
     pub console: ConsoleSettings,

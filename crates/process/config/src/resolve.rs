@@ -256,6 +256,7 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         host_whitelist: s.list("host-whitelist"),
         auto_shrink: s.flag("auto-shrink"),
         auto_disarm: s.flag("auto-disarm"),
+        serve_before_ready: s.flag("serve-before-ready"),
         auto_compaction_guard: s.flag("auto-compaction-guard")
             && s.0.get("auto-compaction-retention").is_none(),
         console: console_of(s),

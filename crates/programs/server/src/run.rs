@@ -272,7 +272,7 @@ fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
                 logging::notify_systemd(log);
             }
             Event::Readable => {
-                log.warn("not ready yet, but serving clients: reads of this member's own state, snapshots and health checks work")
+                log.warn("not ready yet, but serving status requests and health checks; serializable reads and snapshots need --serve-before-ready")
                     .text("reason", server.why_not_ready())
                     .emit();
                 // systemd is not notified, so that a rolling restart does not go on to the next member.

@@ -533,6 +533,7 @@ fn member_config(config: &Config, fronts: usize, log: &Log) -> Result<member::Co
         watch_progress_interval: config.watch_progress_notify_interval,
         auto_shrink: config.auto_shrink,
         auto_disarm: config.auto_disarm,
+        serves_before_ready: config.serve_before_ready,
         auto_compaction_guard: config.auto_compaction_guard,
         bootstrap_defrag_threshold_megabytes: config.bootstrap_defrag_threshold_megabytes,
         unsafe_no_fsync: config.unsafe_no_fsync,

@@ -106,7 +106,11 @@ impl Simulation {
     /// request then waits for that entry.
     fn waits_for_token(&self, origin: &RequestOrigin) -> bool {
         let then = self.state_checker.model.cluster_state_at(origin.applied);
-        then.is_some_and(|then| then.users.enabled) && origin.identity.granted_at() > origin.applied
+        let claims = origin.identity.token.as_deref().and_then(crate::secrets::claims);
+        then.is_some_and(|then| {
+            let is_ahead = claims.is_some_and(|claims| claims.revision > then.users.revision());
+            then.users.enabled && (is_ahead || origin.identity.granted_at() > origin.applied)
+        })
     }
 
     /// Each caller that the member may have resolved from the identity, with the state that resolves it so.

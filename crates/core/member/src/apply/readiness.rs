@@ -23,7 +23,7 @@ const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 /// How long the first leader of a cluster waits for the versions before it serves without them.
 const VERSIONS_PATIENCE: Duration = Duration::from_secs(1);
 
-/// If a member has no leader or no disk space after this time, clients may read the data of an earlier process.
+/// If a member has no leader or no disk space after this time, it accepts clients, so that they can ask for its status.
 const READABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// A member that has a leader and applies no entry for this long does not catch up. The leader may have a full disk.
@@ -123,7 +123,7 @@ impl ApplyStage {
             }
             let is_stuck = self.now >= progress.1 + STUCK_AFTER;
             match status.leader() == MemberId::NONE || status.a_disk_is_full() || is_stuck {
-                true => self.shared.set_readable(),
+                true => self.shared.set_readable(self.config.serves_before_ready),
                 false => self.readiness.readable_at = Some(self.now + READABLE_AFTER),
             }
         }

@@ -136,7 +136,11 @@ impl Frontend {
         {
             return Err(self.unmet_precondition(error::NOT_SUPPORTED_FOR_LEARNER));
         }
-        self.check_leader_required(context)
+        self.check_leader_required(context)?;
+        match self.shared.withholds_data() {
+            Some(refusal) if method != Method::Status && !context.is_health_check => Err(refusal),
+            _ => Ok(()),
+        }
     }
 
     /// An error whose code was `Unavailable` until 3.5. Clients of that release try another endpoint only with this code.

@@ -90,7 +90,14 @@ impl Frontend {
             return Ok(Identity::Known(Caller { user, revision }));
         };
         if self.shared.signs_tokens {
-            return self.verify(token).map(Identity::Known);
+            let caller = self.verify(token)?;
+            // A revision that this member has not reached comes from a member that is ahead, or from a history that a
+            // restore has discarded. No later check would refuse it, because entries must be applied as in etcd.
+            return match (caller.revision > revision, waited) {
+                (false, _) => Ok(Identity::Known(caller)),
+                (true, false) => Ok(Identity::GrantedAt(view.applied_index.saturating_add(1))),
+                (true, true) => Err(error::AUTH_OLD_REVISION),
+            };
         }
         if let Some(user) = self.shared.tokens.use_token(token, self.now) {
             // Members of 3.7 cannot decode an entry with such a name, and exit.
@@ -162,9 +169,31 @@ impl Frontend {
         self.last_user.clear();
     }
 
+    /// The next entry that a postponed request has to wait for, while it has time left. A signed token does not name the
+    /// entry that it depends on, so it is checked again whenever a view is published.
+    fn still_waits_for(&mut self, id: u64) -> Option<LogIndex> {
+        let waiting = self.waiting.get(&id).filter(|_| self.shared.signs_tokens)?;
+        waiting.deadline.as_ref().filter(|(at, _)| *at > self.now)?;
+        let WaitFor::Grant(postponed) = &waiting.what else {
+            return None;
+        };
+        let context = match &postponed.call {
+            Some((_, context)) => context.clone(),
+            None => self.streams.get(&waiting.caller)?.context.clone(),
+        };
+        match self.identify(&context, false) {
+            Ok(Identity::GrantedAt(index)) => Some(index),
+            _ => None,
+        }
+    }
+
     /// Continues the requests whose entry is applied, or whose time is over.
     pub(super) fn resume(&mut self) {
         while let Some(id) = self.granted.pop() {
+            if let Some(index) = self.still_waits_for(id) {
+                self.wait_for_grant(id, index);
+                continue;
+            }
             let Some(waiting) = self.forget(id) else { continue };
             let (WaitFor::Grant(postponed), token) = (waiting.what, waiting.caller) else {
                 continue;

@@ -37,7 +37,7 @@ const RENEWALS_MAX: usize = 256;
 /// An open stream.
 #[derive(Debug)]
 pub(super) struct Stream {
-    context: Context,
+    pub(super) context: Context,
     /// The final status, once it is known. The queued messages are sent first.
     end: Option<Result<(), Status>>,
     /// Distinguishes this stream from earlier ones with the same token, because a job may end late.
@@ -169,6 +169,9 @@ impl Frontend {
             return Err(self.unmet_precondition(error::NOT_SUPPORTED_FOR_LEARNER));
         }
         self.check_leader_required(&context)?;
+        if let Some(refusal) = self.shared.withholds_data() {
+            return Err(refusal);
+        }
         let kind = match method {
             Method::Watch => {
                 self.hub.open(token, context.connection, now);

@@ -19,7 +19,11 @@ fn a_member_on_a_full_disk_serves_reads_health_checks_and_snapshots() {
 
     disk.set_copy_on_write(true);
     disk.set_space(Some(0));
-    let running = start_on(disk.shared(), dir, &["--listen-metrics-urls=http://127.0.0.1:0"]);
+    let running = start_on(
+        disk.shared(),
+        dir,
+        &["--listen-metrics-urls=http://127.0.0.1:0", "--serve-before-ready"],
+    );
     let metrics = running
         .server
         .addresses

@@ -978,7 +978,7 @@ fn other_members_need_no_user() {
 #[test]
 fn a_member_that_is_not_ready_forwards_no_request_that_only_it_would_check() {
     let mut rig = rig(false);
-    rig.shared.set_readable();
+    rig.shared.set_readable(true);
     let alarm = pb::AlarmRequest {
         action: pb::alarm_request::AlarmAction::Activate.into(),
         ..Default::default()
@@ -1022,11 +1022,88 @@ fn only_a_user_can_raise_the_alarm_nospace() {
         rig.call_with(2, Method::Put, &put, with_certificate("a")),
         Outcome::Pending
     );
-    rig.shared.set_readable();
+    rig.shared.set_readable(true);
     let refused = rig.call_with(3, Method::Put, &put, with_certificate("a"));
     assert_eq!(
         refused,
         Outcome::Done(Err(error::NO_SPACE)),
         "the user may be deleted"
     );
+}
+
+/// The member may have been down during `auth enable`.
+#[test]
+fn a_member_that_has_not_caught_up_reveals_only_its_status() {
+    let mut rig = rig(false);
+    rig.put("a", "secret");
+    rig.shared.set_readable(false);
+    let refusal = rig.shared.withholds_data().unwrap();
+    assert_eq!(read(&mut rig, Context::default(), "a", ""), Err(refusal.clone()));
+    for method in [
+        Method::Txn,
+        Method::MemberList,
+        Method::HashKv,
+        Method::Hash,
+        Method::LeaseLeases,
+        Method::Defragment,
+    ] {
+        assert_eq!(
+            rig.call(1, method, &()),
+            Outcome::Done(Err(refusal.clone())),
+            "{method:?}"
+        );
+    }
+    for method in [
+        Method::Watch,
+        Method::Snapshot,
+        Method::RangeStream,
+        Method::LeaseKeepAlive,
+    ] {
+        let opened = rig
+            .front
+            .stream_open(Token(2), method, Context::default(), rig.now);
+        assert_eq!(opened, Err(refusal.clone()), "{method:?}");
+    }
+    assert!(matches!(rig.call(1, Method::Status, &()), Outcome::Done(Ok(_))));
+    let health_check = Context {
+        is_health_check: true,
+        ..Context::default()
+    };
+    assert_eq!(read(&mut rig, health_check, "a", ""), Ok(()));
+    rig.shared.set_ready();
+    assert_eq!(read(&mut rig, Context::default(), "a", ""), Ok(()));
+}
+
+/// The token comes from a member that is ahead of this one, or from the history that a restore has discarded.
+#[test]
+fn a_signed_token_with_a_future_revision_counts_only_if_the_member_reaches_it() {
+    let (mut rig, mut users) = (rig(true), Users::new());
+    users.enable();
+    rig.set_auth(&users);
+    let next = users.auth().revision() + 1;
+    let token = |revision| with_token(&format!("signed root {revision}"));
+    for (call, method) in [(1, Method::Range), (2, Method::Put), (3, Method::Status)] {
+        let key = pb::PutRequest {
+            key: "a".into(),
+            ..Default::default()
+        };
+        assert_eq!(
+            rig.call_with(call, method, &key, token(next + 1)),
+            Outcome::Pending
+        );
+    }
+    assert_eq!(
+        rig.call_with(4, Method::Range, &range("a", ""), token(next)),
+        Outcome::Pending
+    );
+    rig.put("unrelated", "write");
+    assert_eq!(rig.reply(4), None);
+    users.permit("d", "");
+    rig.set_auth(&users);
+    assert!(rig.reply(4).unwrap().is_ok());
+    rig.pass(Duration::from_secs(1));
+    for call in 1..=3 {
+        assert_eq!(rig.reply(call), Some(Err(error::AUTH_OLD_REVISION)), "{call}");
+    }
+    assert!(rig.decided().is_empty());
 }

@@ -211,9 +211,7 @@ impl<'a> QueueKey<'a> {
     /// Deletes `key` on drop, unless it was written after `revision`. A repeated call writes the key, because this deletion can
     /// arrive later.
     pub(super) fn written_at(client: &'a Client, key: &Bytes, revision: Revision) -> QueueKey<'a> {
-        let mut request = if_created_at(key, revision, vec![delete(key)], Vec::new());
-        request.compare[0].target = compare::CompareTarget::Mod.into();
-        request.compare[0].target_union = Some(compare::TargetUnion::ModRevision(revision.0));
+        let request = if_written_at(key, revision, vec![delete(key)], Vec::new());
         QueueKey {
             client,
             method: Method::Txn,
@@ -352,6 +350,19 @@ fn if_created_at(
         success: ops(success),
         failure: ops(failure),
     }
+}
+
+/// A transaction that executes `success` if `key` was last written at `revision` (0: does not exist), else `failure`.
+pub(super) fn if_written_at(
+    key: &Bytes,
+    revision: Revision,
+    success: Vec<Request>,
+    failure: Vec<Request>,
+) -> TxnRequest {
+    let mut request = if_created_at(key, revision, success, failure);
+    request.compare[0].target = compare::CompareTarget::Mod.into();
+    request.compare[0].target_union = Some(compare::TargetUnion::ModRevision(revision.0));
+    request
 }
 
 /// The first key in the response to operation `index` of a transaction.

@@ -2,7 +2,8 @@
 //! value is its proclamation (client/v3/concurrency/election.go).
 
 use api::error::{Code, Status};
-use api::etcdserverpb::{ResponseHeader, range_request::SortOrder, request_op::Request};
+use api::etcdserverpb::{ResponseHeader, TxnResponse, range_request::SortOrder, request_op::Request};
+use api::method::Method;
 use api::mvccpb::KeyValue;
 use api::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
@@ -12,7 +13,9 @@ use bytes::Bytes;
 use prost::Message;
 use types::{LeaseId, Revision};
 
-use super::client::{Client, QueueKey, delete, end_of, found, get, is_delete, key_of, put, touch, under};
+use super::client::{
+    Client, QueueKey, delete, end_of, found, get, if_written_at, is_delete, key_of, put, under,
+};
 use super::{Outbox, unknown};
 
 const MISSING_LEADER_KEY: Status = unknown("\"leader\" field must be provided");
@@ -28,16 +31,22 @@ pub(super) async fn campaign(client: &Client, request: CampaignRequest) -> Resul
     let lease = client.session(LeaseId(request.lease)).await?;
     let prefix = prefix_of(&request.name);
     let key = key_of(&prefix, lease);
-    let success = vec![put(&key, request.value.clone(), lease)];
-    // The same lease may campaign again. This transaction leaves the value alone, because it may be applied long after
-    // its call was cancelled.
+    let own = || Request::RequestRange(get(&key));
     let oldest = Request::RequestRange(under(&prefix, SortOrder::Ascend));
-    let failure = vec![Request::RequestRange(get(&key)), oldest, touch(&key, lease)];
+    let success = vec![own(), oldest, put(&key, request.value.clone(), lease)];
     // The key exists even if the caller disconnects before the response arrives.
     let new_key = QueueKey::for_new_lease(client, LeaseId(request.lease), &key);
-    let entered = client
-        .if_created_at(&key, Revision::ZERO, success, failure)
-        .await?;
+    // The same lease may campaign again with another value. A transaction can be applied long after its call was
+    // cancelled, so it writes only if the key is as this call has last seen it.
+    let mut seen = Revision::ZERO;
+    let entered = loop {
+        let attempt = if_written_at(&key, seen, success.clone(), vec![own()]);
+        let response: TxnResponse = client.call(Method::Txn, &attempt).await?;
+        if response.succeeded {
+            break response;
+        }
+        seen = found(&response, 0).map_or(Revision::ZERO, |kv| Revision(kv.mod_revision));
+    };
     new_key.into_iter().for_each(QueueKey::keep);
     let now = Revision(entered.header.unwrap_or_default().revision);
     let revision = found(&entered, 0).map_or(now, |kv| Revision(kv.create_revision));
@@ -45,11 +54,8 @@ pub(super) async fn campaign(client: &Client, request: CampaignRequest) -> Resul
     let was_leader = found(&entered, 1).is_some_and(|kv| kv.key == key);
     let queue_key = (!was_leader).then(|| QueueKey::written_at(client, &key, now));
     client.wait_for_end(&prefix, revision - 1).await?;
-    // A new value has to be written, even if no other call has touched the key.
-    let has_value = found(&entered, 0).is_none_or(|kv| kv.value == request.value);
-    let written = if has_value { now } else { Revision::ZERO };
     let won = client
-        .claim(&key, revision, written, put(&key, request.value, lease))
+        .claim(&key, revision, now, put(&key, request.value, lease))
         .await?;
     queue_key.into_iter().for_each(QueueKey::keep);
     // The lease may have expired during the wait.

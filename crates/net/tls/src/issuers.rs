@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustls::CertificateError;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
-use webpki::{EndEntityCert, Error, KeyUsage, VerifiedPath};
+use webpki::{EndEntityCert, Error, ExtendedKeyUsageValidator, KeyPurposeIdIter, VerifiedPath};
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate, X509Version};
 
 use crate::certificate::{Use, is_good_for};
@@ -36,10 +36,9 @@ pub(crate) fn check_chain(
             .reduce(Result::or)
             .unwrap_or(Err(Error::UnknownIssuer))
     };
-    let usage = match wanted {
-        Use::Client => KeyUsage::client_auth(),
-        Use::Server => KeyUsage::server_auth(),
-    };
+    if !is_good_for(leaf, wanted, now) {
+        return Err(CertificateError::InvalidPurpose);
+    }
     let algorithms = provider::algorithms().all;
     let verified = EndEntityCert::try_from(leaf).and_then(|leaf| {
         leaf.verify_for_usage(
@@ -47,7 +46,7 @@ pub(crate) fn check_chain(
             anchors,
             intermediates,
             now,
-            usage,
+            UsageCheckedElsewhere,
             None,
             Some(&check_path),
         )
@@ -60,6 +59,16 @@ pub(crate) fn check_chain(
         }
         _ => CertificateError::UnknownIssuer,
     })
+}
+
+/// Turns off webpki's check of the extended key usage, which refuses `anyExtendedKeyUsage`. [`is_good_for`] checks each
+/// certificate of the chain by Go's rule instead.
+struct UsageCheckedElsewhere;
+
+impl ExtendedKeyUsageValidator for UsageCheckedElsewhere {
+    fn validate(&self, _purposes: KeyPurposeIdIter<'_, '_>) -> Result<(), Error> {
+        Ok(())
+    }
 }
 
 /// Checks an issuer with `below` other issuers between it and the leaf.
@@ -90,4 +99,41 @@ pub(crate) fn may_sign(cert: &X509Certificate<'_>) -> bool {
         .key_usage()
         .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.flags == 0 || usage.value.key_cert_sign()));
     signs && (cert.version() == X509Version::V1 || cert.is_ca())
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+
+    use super::*;
+
+    #[test]
+    fn each_certificate_of_a_chain_must_allow_the_usage_or_any_usage() {
+        for (of_issuer, of_leaf, expected) in [
+            (Any, ClientAuth, true),
+            (ClientAuth, Any, true),
+            (ServerAuth, Any, false),
+            (Any, ServerAuth, false),
+        ] {
+            let params = |name: &str, usages| {
+                let mut params = CertificateParams::default();
+                params.distinguished_name.push(DnType::CommonName, name);
+                params.extended_key_usages = usages;
+                if name != "leaf" {
+                    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+                }
+                params
+            };
+            let key = || KeyPair::generate().unwrap();
+            let root = CertifiedIssuer::self_signed(params("root", vec![]), key()).unwrap();
+            let issuer = CertifiedIssuer::signed_by(params("issuer", vec![of_issuer]), key(), &root).unwrap();
+            let leaf = params("leaf", vec![of_leaf]).signed_by(&key(), &issuer).unwrap();
+            let anchors = [webpki::anchor_from_trusted_cert(root.der()).unwrap()];
+            let (shown, trusted) = ([issuer.der().clone()], [root.der().clone()]);
+            let now = UnixTime::since_unix_epoch(Duration::from_secs(1 << 31));
+            let checked = check_chain(leaf.der(), &shown, &anchors, &trusted, Use::Client, now);
+            assert_eq!(checked.is_ok(), expected, "{checked:?}");
+        }
+    }
 }

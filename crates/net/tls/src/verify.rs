@@ -57,7 +57,7 @@ impl Authorities {
         })
     }
 
-    /// Checks the issuers of a certificate that rustls has accepted.
+    /// Searches a chain of issuers that is valid by Go's rules.
     fn check_issuers(
         &self,
         cert: &CertificateDer<'_>,
@@ -77,10 +77,17 @@ impl Authorities {
     }
 
     /// Whether Go would accept a certificate that rustls has refused.
-    fn accepts(&self, cert: &CertificateDer<'_>, wanted: Use, now: UnixTime) -> bool {
+    fn accepts(
+        &self,
+        cert: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        wanted: Use,
+        now: UnixTime,
+    ) -> bool {
         let known = self.all.iter().any(|known| known == cert);
         known && is_good_for(cert, wanted, now)
             || webpki_gaps::is_signed_by_authority(cert, &self.all, wanted, now)
+            || self.check_issuers(cert, intermediates, wanted, now).is_ok()
     }
 }
 
@@ -218,7 +225,7 @@ impl ClientCertVerifier for ClientVerifier {
         };
         let authorities = &self.authorities;
         match verified.and_then(|_| authorities.check_issuers(end_entity, intermediates, Use::Client, now)) {
-            Err(_) if authorities.accepts(end_entity, Use::Client, now) => {}
+            Err(_) if authorities.accepts(end_entity, intermediates, Use::Client, now) => {}
             other => other.map_err(with_go_reason)?,
         }
         self.rules.check(end_entity, intermediates)?;
@@ -310,7 +317,7 @@ impl ServerCertVerifier for ServerVerifier {
             None => Err(unknown_issuer()),
         };
         match verified.and_then(|()| authorities.check_issuers(end_entity, intermediates, Use::Server, now)) {
-            Err(_) if authorities.accepts(end_entity, Use::Server, now) => {
+            Err(_) if authorities.accepts(end_entity, intermediates, Use::Server, now) => {
                 check_name(end_entity, name)?;
             }
             other => other.map_err(with_go_reason)?,

@@ -178,7 +178,13 @@ async fn guarded(front: Rc<Front>, request: Request<Inbound>, tls: bool) -> Resp
     };
     // HTTP/2 requests have the host in `:authority`.
     let host = request.uri().authority().map(|authority| authority.as_str());
-    let host = host.or_else(|| header(HOST)).map(host_name).unwrap_or_default();
+    let authority = host.or_else(|| header(HOST)).unwrap_or_default();
+    // A browser presents its certificate whichever website makes the request, so `--cors=*` must not apply.
+    let has_certificate = tls && config.client_tls.demands_certificates();
+    if has_certificate && is_from_other_website(request.headers(), authority, &config.cors) {
+        return text_response(StatusCode::FORBIDDEN, OTHER_WEBSITE);
+    }
+    let host = host_name(authority);
     let any = |list: &[String]| list.iter().any(|item| item == "*");
     let known = |list: &[String], text: &str| list.iter().any(|item| item == text);
     if !tls && !any(&config.host_whitelist) && !known(&config.host_whitelist, host) {
@@ -225,6 +231,25 @@ async fn guarded(front: Rc<Front>, request: Request<Inbound>, tls: bool) -> Resp
         );
     }
     response
+}
+
+const OTHER_WEBSITE: &str = "Other websites may not use the client certificate of a browser. To allow one, list its origin in --cors.";
+
+/// Whether a browser sent the request on behalf of a website that is neither this server nor listed by name in `cors`.
+/// Other clients send neither of the two headers, apart from WebSocket libraries, which name the server as the origin.
+fn is_from_other_website(headers: &HeaderMap, authority: &str, cors: &[String]) -> bool {
+    let site = headers.get("sec-fetch-site").map(HeaderValue::as_bytes);
+    let origin = headers
+        .get(ORIGIN)
+        .map(|origin| origin.to_str().unwrap_or("null"));
+    match (origin, site) {
+        (Some(origin), _) if cors.iter().any(|listed| listed != "*" && listed == origin) => false,
+        (_, Some(site)) => !matches!(site, b"same-origin" | b"none"),
+        (Some(origin), None) => origin
+            .split_once("://")
+            .is_none_or(|(_, rest)| !rest.eq_ignore_ascii_case(authority)),
+        (None, None) => false,
+    }
 }
 
 /// The host of a `Host` header without its port and brackets.
@@ -360,6 +385,35 @@ fn query<'a>(request: &'a Request<Inbound>, name: &'a str) -> impl Iterator<Item
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn requests_of_other_websites_are_recognised() {
+        let cors = ["*", "https://listed"].map(String::from);
+        for (origin, site, expected) in [
+            ("", "", false),
+            ("", "none", false),
+            ("https://etcd:2379", "", false),
+            ("https://etcd:2379", "same-origin", false),
+            ("https://listed", "cross-site", false),
+            ("https://other", "", true),
+            ("https://etcd:8443", "", true),
+            ("https://etcd:8443", "same-site", true),
+            ("null", "", true),
+            ("", "cross-site", true),
+        ] {
+            let mut headers = HeaderMap::new();
+            for (name, value) in [("origin", origin), ("sec-fetch-site", site)] {
+                if !value.is_empty() {
+                    headers.insert(name, HeaderValue::from_static(value));
+                }
+            }
+            assert_eq!(
+                is_from_other_website(&headers, "etcd:2379", &cors),
+                expected,
+                "{headers:?}"
+            );
+        }
+    }
 
     #[test]
     fn host_names_have_no_port_and_no_brackets() {

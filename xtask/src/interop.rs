@@ -45,6 +45,7 @@ pub fn run_all(options: &Options) -> Result<(), String> {
         return run_selected(tests.arg("--ignored").env("MAINSTAY_PEERS", peers), QUICK);
     }
     let peers = peers::build(&LINES)?;
+    peers::build_h2spec(&peers)?;
     tests.arg("--include-ignored").env("MAINSTAY_PEERS", &peers);
     if options.all {
         peers::build(&[NEXT_LINE])?;

@@ -31,6 +31,12 @@ pub fn build(lines: &[&str]) -> Result<PathBuf, String> {
     Ok(peers)
 }
 
+/// Builds h2spec, the conformance suite for HTTP/2 servers, into the directory that [`build`] returns.
+pub fn build_h2spec(peers: &Path) -> Result<(), String> {
+    let package = "github.com/summerwind/h2spec/cmd/h2spec";
+    go(&root().join("interop/h2spec"), &peers.join("h2spec"), &[package])
+}
+
 fn build_line(line: &str, peers: &Path) -> Result<(), String> {
     let module = module(line);
     let wanted = go_mod(line)?;

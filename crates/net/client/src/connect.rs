@@ -76,7 +76,12 @@ impl Client {
             let tls = tls.as_deref();
             let mut attempts = Vec::new();
             for endpoint in &config.endpoints {
-                attempts.push(async move { (endpoint, Client::dial(config, endpoint, tls).await) });
+                attempts.push(async move {
+                    (
+                        endpoint,
+                        Client::dial(config, endpoint, tls, dial::WINDOW_BYTES).await,
+                    )
+                });
             }
             let mut attempts = Attempts::new(attempts, HEAD_START);
             let (mut unavailable, mut refusal) = (None, None);
@@ -132,10 +137,11 @@ impl Client {
         config: &Config,
         endpoint: &str,
         tls: Option<&ClientSide>,
+        window_bytes: u32,
     ) -> Result<Client, DialError> {
         let owner = Arc::new(());
         let calls = Arc::downgrade(&owner);
-        let attempt = dial::connect(endpoint, tls, config.keepalive, owner);
+        let attempt = dial::connect(endpoint, tls, config.keepalive, window_bytes, owner);
         // As in etcd, 0 means no limit.
         let limit = match config.dial_timeout.is_zero() {
             true => Duration::MAX,
@@ -291,9 +297,9 @@ impl Client {
         Box::pin(self.open(method, metadata))
     }
 
-    /// Whether the connection has as many open calls as the server allows.
-    pub(crate) fn is_full(&self) -> bool {
-        self.calls.strong_count() > self.sender.current_max_send_streams()
+    /// Whether the connection has as many open calls as the server allows, or as the client's own `calls_max`.
+    pub(crate) fn is_full(&self, calls_max: usize) -> bool {
+        self.calls.strong_count() > self.sender.current_max_send_streams().min(calls_max)
     }
 
     async fn open(&self, method: &str, metadata: &[(&str, &str)]) -> Result<Stream, Status> {

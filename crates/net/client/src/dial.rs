@@ -24,10 +24,13 @@ use crate::config::{Config, Keepalive};
 use crate::error::Error;
 use crate::security::{is_socket, scheme};
 
-/// How many bytes of a response the server may send before they are read.
-const WINDOW_BYTES: u32 = 1 << 20;
-/// The same for all responses together. A slow reader of one response must not stop the others.
-const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
+/// How many bytes of a response the server may send before they are read. This limits the speed of a download, to 160 MB/s
+/// at a round trip of 100 ms. It is the largest window that grpc-go chooses.
+pub const WINDOW_BYTES: u32 = 16 << 20;
+/// The window for connections with thousands of calls, each of which may have a slow reader.
+pub const SMALL_WINDOW_BYTES: u32 = 1 << 20;
+/// The window for all responses together. A slow reader of one response must not stop the others.
+pub const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// google.golang.org/grpc/internal/internal.go, KeepaliveMinPingTime.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
@@ -79,6 +82,7 @@ pub async fn connect(
     endpoint: &str,
     tls: Option<&ClientSide>,
     keepalive: Keepalive,
+    window_bytes: u32,
     calls: Arc<()>,
 ) -> Result<(SendRequest<Bytes>, String), DialError> {
     let opened = open_one(endpoint, tls).await?;
@@ -93,7 +97,7 @@ pub async fn connect(
         None => DialError::Temporary(error.to_string()),
     };
     let (sender, connection) = h2::client::Builder::new()
-        .initial_window_size(WINDOW_BYTES)
+        .initial_window_size(window_bytes)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         // A response that arrives after its call was canceled counts as such an error. Many would end all other calls.
         .max_local_error_reset_streams(None)

@@ -13,12 +13,15 @@ use tokio::time::Instant;
 use crate::BoxFuture;
 use crate::config::Config;
 use crate::connect::Client;
-use crate::dial::DialError;
+use crate::dial::{CONNECTION_WINDOW_BYTES, DialError, SMALL_WINDOW_BYTES, WINDOW_BYTES};
 use crate::error::Error;
 use crate::stream::Stream;
 
 /// How long a failed endpoint is left alone.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The most calls on a connection with [`WhenFull::Connect`]. Even if nobody reads their responses, they leave so much of
+/// the connection's window that the last one can go on.
+const LASTING_CALLS_MAX: usize = (CONNECTION_WINDOW_BYTES / SMALL_WINDOW_BYTES / 2) as usize;
 
 /// The behaviour of a call whose connection has as many open calls as the server allows.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -155,7 +158,7 @@ impl Endpoint {
     fn client(&self) -> Option<Arc<Client>> {
         // A connection that is replaced stays open until its last call ends.
         let client = lock(&self.connected).clone();
-        client.filter(|client| self.when_full == WhenFull::Wait || !client.is_full())
+        client.filter(|client| self.when_full == WhenFull::Wait || !client.is_full(LASTING_CALLS_MAX))
     }
 
     /// Connects, or waits for the attempt of another call.
@@ -169,7 +172,11 @@ impl Endpoint {
         {
             return Err(error.clone());
         }
-        match Client::dial(config, &self.url, tls).await {
+        let window_bytes = match self.when_full {
+            WhenFull::Wait => WINDOW_BYTES,
+            WhenFull::Connect => SMALL_WINDOW_BYTES,
+        };
+        match Client::dial(config, &self.url, tls, window_bytes).await {
             Ok(client) => {
                 let client = Arc::new(client);
                 *lock(&self.connected) = Some(client.clone());

@@ -30,6 +30,8 @@ const RESET_COST: usize = 32;
 /// The payload of the ping between the two GOAWAY frames of an orderly end.
 const SHUTDOWN_PING: [u8; 8] = *b"shutdown";
 
+const DEPENDS_ON_ITSELF: Error = Error::protocol("a stream depends on itself");
+
 /// The limits that the server announces to its client.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
@@ -43,13 +45,8 @@ pub struct Limits {
 pub enum Event {
     /// A new request.
     Request(Head, Stream),
-    /// A ping, which needs a [`Connection::pong`].
-    Ping {
-        /// The bytes to send back.
-        payload: [u8; 8],
-        /// No stream is open.
-        is_idle: bool,
-    },
+    /// A ping, whose payload must be returned with [`Connection::pong`].
+    Ping([u8; 8]),
 }
 
 /// The server side of one connection. Dropping it resets all its streams.
@@ -89,10 +86,17 @@ enum Shutdown {
     After(u32),
 }
 
-/// A header block that waits for CONTINUATION frames.
-struct ContinuedBlock {
+/// What the HEADERS frame at the start of a header block says besides the fields.
+#[derive(Clone, Copy)]
+struct BlockStart {
     stream: u32,
     ends_stream: bool,
+    depends_on_itself: bool,
+}
+
+/// A header block that waits for CONTINUATION frames.
+struct ContinuedBlock {
+    start: BlockStart,
     block: Vec<u8>,
     frames: usize,
 }
@@ -173,6 +177,15 @@ impl Connection {
             Err(error) => self.fail(error),
         }
         self.streams.borrow_mut().fill_output();
+    }
+
+    /// Keeps stalled streams from closing the connection's window. Call this when the server has read all that it is
+    /// going to read for now, because whatever is still unread then belongs to streams that make no progress.
+    ///
+    /// Those bytes stop counting against the window, so that other streams can go on. If stalled streams hold too many
+    /// bytes, the streams that have been stalled the longest are reset.
+    pub fn set_stalled_streams_aside(&mut self) {
+        self.streams.borrow_mut().set_unread_aside();
     }
 
     /// Whether [`Connection::next_event`] may return an event.
@@ -314,7 +327,12 @@ impl Connection {
                 Ok(())
             }
             (kind::PING, 0) => self.handle_ping(frame),
-            (kind::PRIORITY, 1..) => frame.exactly::<5>().map(drop),
+            (kind::PRIORITY, id @ 1..) => match frame.exactly::<5>() {
+                Ok(priority) if depends_on_itself(id, &priority) => self.fail_stream(id, DEPENDS_ON_ITSELF),
+                Ok(_) => Ok(()),
+                Err(error) => self.fail_stream(id, error),
+            },
+            (kind::GOAWAY, 0) if frame.payload.len() < 8 => Err(WRONG_LENGTH),
             // This frame concerns only streams that the server opens. The client closes the socket itself.
             (kind::GOAWAY, 0) => Ok(()),
             (kind::PUSH_PROMISE, _) => Err(Error::protocol("a client cannot push")),
@@ -324,6 +342,16 @@ impl Connection {
         }
     }
 
+    /// Handles an error that concerns a single stream. Behind a proxy the other streams belong to other clients, so the
+    /// connection only fails if the stream was never opened, and therefore must not be reset (RFC 9113, 6.4).
+    fn fail_stream(&mut self, id: u32, error: Error) -> Result<(), Error> {
+        if id.is_multiple_of(2) || id > self.last_stream {
+            return Err(error);
+        }
+        self.streams.borrow_mut().reset_id(id, error.reason);
+        Ok(())
+    }
+
     fn receive_data(&mut self, id: u32, data: &[u8], padding: usize, is_last: bool) -> Result<(), Error> {
         let received = self.streams.borrow_mut().receive(id, data, padding, is_last);
         received.map_err(|reason| Error::new(reason, "the data exceeds the window of the connection"))
@@ -331,16 +359,17 @@ impl Connection {
 
     fn handle_headers(&mut self, frame: Frame<'_>) -> Result<(), Error> {
         let mut block = frame.unpadded()?;
-        if frame.has(flag::PRIORITY) {
-            block.split_off(..5).ok_or(WRONG_LENGTH)?;
-        }
-        let ends_stream = frame.has(flag::END_STREAM);
+        let start = BlockStart {
+            stream: frame.stream,
+            ends_stream: frame.has(flag::END_STREAM),
+            depends_on_itself: frame.has(flag::PRIORITY)
+                && depends_on_itself(frame.stream, block.split_off(..5).ok_or(WRONG_LENGTH)?),
+        };
         if frame.has(flag::END_HEADERS) {
-            return self.handle_block(frame.stream, block, ends_stream);
+            return self.handle_block(start, block);
         }
         self.continued = Some(ContinuedBlock {
-            stream: frame.stream,
-            ends_stream,
+            start,
             block: block.to_vec(),
             frames: 1,
         });
@@ -348,7 +377,7 @@ impl Connection {
     }
 
     fn handle_continuation(&mut self, mut continued: ContinuedBlock, frame: Frame<'_>) -> Result<(), Error> {
-        if (frame.kind, frame.stream) != (kind::CONTINUATION, continued.stream) {
+        if (frame.kind, frame.stream) != (kind::CONTINUATION, continued.start.stream) {
             return Err(Error::protocol("another frame interrupts a header block"));
         }
         // Empty frames count too (CVE-2023-45288). A block somewhat above the limit fails only its own request.
@@ -359,49 +388,61 @@ impl Connection {
         }
         continued.block.extend_from_slice(frame.payload);
         if frame.has(flag::END_HEADERS) {
-            return self.handle_block(continued.stream, &continued.block, continued.ends_stream);
+            return self.handle_block(continued.start, &continued.block);
         }
         self.continued = Some(continued);
         Ok(())
     }
 
     /// Handles the headers of a new request, or the trailers of an earlier one. The server has no use for trailers.
-    fn handle_block(&mut self, id: u32, block: &[u8], ends_stream: bool) -> Result<(), Error> {
+    fn handle_block(&mut self, start: BlockStart, block: &[u8]) -> Result<(), Error> {
+        let id = start.stream;
         let fields = self
             .decoder
             .decode(block, self.limits.header_bytes_max as usize)?;
         if id > self.last_stream {
             self.last_stream = id;
-            self.open(id, fields, ends_stream);
-        } else if fields.iter().flatten().any(|field| field.name.starts_with(b":")) {
-            return Err(Error::protocol("a request reuses a stream ID"));
-        } else if !ends_stream {
-            return Err(Error::protocol("trailers must end their stream"));
+            self.open(start, fields);
+        } else {
+            let mut streams = self.streams.borrow_mut();
+            let is_request = fields.iter().flatten().any(|field| field.name.starts_with(b":"));
+            let is_valid = fields.iter().flatten().all(Field::is_valid);
+            match streams.key_of(id) {
+                None if is_request => return Err(Error::protocol("a request reuses a stream ID")),
+                Some(key) if !streams.states[key].has_request_ended => {
+                    if is_request || !is_valid || !start.ends_stream || start.depends_on_itself {
+                        streams.reset(key, Reason::Protocol);
+                    }
+                }
+                _ => streams.reset_id(id, Reason::StreamClosed),
+            }
         }
-        match ends_stream {
+        let ends_open_stream = start.ends_stream && self.streams.borrow().key_of(id).is_some();
+        match ends_open_stream {
             true => self.receive_data(id, &[], 0, true),
             false => Ok(()),
         }
     }
 
     /// Accepts or refuses a request. `fields` is `None` if they were too large.
-    fn open(&mut self, id: u32, fields: Option<Vec<Field>>, ends_stream: bool) {
+    fn open(&mut self, start: BlockStart, fields: Option<Vec<Field>>) {
+        let id = start.stream;
         let mut streams = self.streams.borrow_mut();
         let is_full = streams.open_count() >= self.limits.streams_max as usize;
         if is_full || matches!(self.shutdown, Shutdown::After(_)) {
-            return streams.output.reset(id, Reason::RefusedStream);
+            return streams.reset_id(id, Reason::RefusedStream);
         }
         let Some(fields) = fields else {
             streams
                 .output
                 .headers(id, &HeaderBlock::response(431), flag::END_STREAM);
-            if !ends_stream {
-                streams.output.reset(id, Reason::NoError);
+            if !start.ends_stream {
+                streams.reset_id(id, Reason::NoError);
             }
             return;
         };
-        let Some(head) = Head::new(fields) else {
-            return streams.output.reset(id, Reason::Protocol);
+        let Some(head) = Head::new(fields).filter(|_| !start.depends_on_itself) else {
+            return streams.reset_id(id, Reason::Protocol);
         };
         let stream = Stream {
             key: streams.open(id, head.content_length),
@@ -413,7 +454,7 @@ impl Connection {
     fn handle_window_update(&mut self, frame: Frame<'_>) -> Result<(), Error> {
         let increment = u32::from_be_bytes(frame.exactly()?) & U31_MAX;
         if increment == 0 {
-            return Err(Error::protocol("a window update is empty"));
+            return self.fail_stream(frame.stream, Error::protocol("a window update is empty"));
         }
         let mut streams = self.streams.borrow_mut();
         if frame.stream == 0 {
@@ -462,10 +503,7 @@ impl Connection {
         let payload = frame.exactly::<8>()?;
         let mut streams = self.streams.borrow_mut();
         if !frame.has(flag::ACK) {
-            self.events.push_back(Event::Ping {
-                payload,
-                is_idle: streams.open_count() == 0,
-            });
+            self.events.push_back(Event::Ping(payload));
         } else if payload == SHUTDOWN_PING && self.shutdown == Shutdown::Announced {
             self.shutdown = Shutdown::After(self.last_stream);
             streams.output.goaway(self.last_stream, Reason::NoError, "");
@@ -478,6 +516,12 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.close();
     }
+}
+
+/// Reads the priority fields of a HEADERS or PRIORITY frame, which have no other effect here (RFC 7540, 5.3.1).
+fn depends_on_itself(id: u32, priority: &[u8]) -> bool {
+    let parent = priority.first_chunk().copied().map(u32::from_be_bytes);
+    parent.is_some_and(|parent| parent & U31_MAX == id)
 }
 
 fn window_too_large(reason: Reason) -> Error {

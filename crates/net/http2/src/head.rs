@@ -1,6 +1,6 @@
 //! The header fields of a request, and the rules for them (RFC 9113, 8.2 and 8.3).
 
-use crate::hpack::{Field, Text};
+use crate::hpack::Field;
 
 const PSEUDO_HEADERS: [&[u8]; 4] = [b":method", b":scheme", b":path", b":authority"];
 
@@ -14,8 +14,8 @@ impl Head {
     /// Returns `None` if the request is malformed.
     pub(crate) fn new(fields: Vec<Field>) -> Option<Head> {
         let (mut seen, mut has_regular, mut content_length) = ([false; 4], false, None);
-        for Field { name, value } in &fields {
-            if matches!(name, Text::Invalid(_)) || matches!(value, Text::Invalid(_)) {
+        for field @ Field { name, value } in &fields {
+            if !field.is_valid() {
                 return None;
             }
             match &name[..] {

@@ -73,6 +73,10 @@ pub(crate) struct Field {
 }
 
 impl Field {
+    pub(crate) fn is_valid(&self) -> bool {
+        !matches!(self.name, Text::Invalid(_)) && !matches!(self.value, Text::Invalid(_))
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         self.name.len() + self.value.len() + FIELD_OVERHEAD_BYTES
     }

@@ -17,8 +17,12 @@ use crate::window::{DEFAULT_WINDOW_BYTES, ReceiveWindow, SendWindow};
 
 /// The window of a stream for its request. A request of the largest size needs few updates.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-/// The window of a connection: the unread request bytes that the server holds for one client.
+/// The window of a connection. It provides backpressure when requests arrive faster than the server reads them.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+/// The unread request bytes that stalled streams may hold in addition to the window.
+pub(crate) const STALLED_BYTES_MAX: usize = 24 << 20;
+/// How many of its own resets the server remembers. A late frame for an older stream causes a second, harmless reset.
+const RECENT_RESETS_MAX: usize = 128;
 /// No DATA frame is added to a longer output. This limits how long a short response waits behind a long one.
 pub(crate) const OUTPUT_DATA_BYTES_MAX: usize = 256 << 10;
 
@@ -31,7 +35,15 @@ pub(crate) struct Streams {
     sendable: BTreeSet<usize>,
     /// The key of the stream that sent the last queued frame.
     last_sender: usize,
+    /// The IDs of the streams that the server has reset last. The client may still have frames in flight for them.
+    recent_resets: VecDeque<u32>,
     receive_window: ReceiveWindow,
+    /// All request bytes so far. This serves as a clock for [`State::unread_since`].
+    received_bytes: u64,
+    /// The request bytes that the streams hold.
+    unread_bytes: usize,
+    /// The part of `unread_bytes` that has already been returned to the connection's window.
+    set_aside_bytes: usize,
     pub send_window: SendWindow,
     /// The client's setting for the window of a new stream.
     initial_window_bytes: u32,
@@ -46,6 +58,8 @@ pub(crate) struct State {
     pub waker: Option<Waker>,
 
     pub received: Vec<u8>,
+    /// When the first byte of `received` arrived.
+    unread_since: u64,
     pub has_request_ended: bool,
     /// The rest of the request's `content-length`.
     expected_bytes: Option<u64>,
@@ -102,7 +116,11 @@ impl Streams {
             keys: BTreeMap::new(),
             sendable: BTreeSet::new(),
             last_sender: 0,
+            recent_resets: VecDeque::new(),
             receive_window: ReceiveWindow::new(CONNECTION_WINDOW_BYTES),
+            received_bytes: 0,
+            unread_bytes: 0,
+            set_aside_bytes: 0,
             send_window: SendWindow::new(DEFAULT_WINDOW_BYTES),
             initial_window_bytes: DEFAULT_WINDOW_BYTES,
         }
@@ -124,6 +142,7 @@ impl Streams {
             is_dropped: false,
             waker: None,
             received: Vec::new(),
+            unread_since: 0,
             has_request_ended: false,
             expected_bytes: content_length,
             receive_window: ReceiveWindow::new(STREAM_WINDOW_BYTES),
@@ -146,14 +165,21 @@ impl Streams {
     ) -> Result<(), Reason> {
         let bytes = data.len() + padding;
         self.receive_window.consume(bytes)?;
-        // The client may not know yet that the stream is closed.
         let Some(key) = self.key_of(id) else {
             self.release_connection(bytes);
+            self.reset_id(id, Reason::StreamClosed);
             return Ok(());
         };
-        match self.states[key].receive(data, padding, is_last) {
+        let state = &mut self.states[key];
+        if state.received.is_empty() {
+            state.unread_since = self.received_bytes;
+        }
+        match state.receive(data, padding, is_last) {
             Ok(()) => {
-                self.release(key, padding);
+                self.received_bytes += data.len() as u64;
+                self.unread_bytes += data.len();
+                self.release_stream(key, padding);
+                self.release_connection(padding);
                 self.close_if_done(key);
             }
             Err(reason) => {
@@ -167,18 +193,40 @@ impl Streams {
     /// Takes the unread bytes of a request, and lets the client send as many more.
     pub(crate) fn take_received(&mut self, key: usize) -> Vec<u8> {
         let received = std::mem::take(&mut self.states[key].received);
-        self.release(key, received.len());
+        self.release_stream(key, received.len());
+        let in_window = received.len().min(self.unread_bytes - self.set_aside_bytes);
+        self.unread_bytes -= received.len();
+        self.set_aside_bytes -= received.len() - in_window;
+        self.release_connection(in_window);
         received
     }
 
-    fn release(&mut self, key: usize, bytes: usize) {
+    /// See [`crate::Connection::set_stalled_streams_aside`].
+    pub(crate) fn set_unread_aside(&mut self) {
+        // While half of the window is usable, nobody is blocked and the search below is not worth its time.
+        if self.unread_bytes - self.set_aside_bytes <= CONNECTION_WINDOW_BYTES as usize / 2 {
+            return;
+        }
+        let holders = self.states.iter().filter(|(_, state)| !state.received.is_empty());
+        let mut holders: Vec<_> = holders.map(|(key, state)| (state.unread_since, key)).collect();
+        holders.sort_unstable();
+        for (_, key) in holders {
+            if self.unread_bytes <= STALLED_BYTES_MAX {
+                break;
+            }
+            self.reset(key, Reason::EnhanceYourCalm);
+        }
+        self.release_connection(self.unread_bytes - self.set_aside_bytes);
+        self.set_aside_bytes = self.unread_bytes;
+    }
+
+    fn release_stream(&mut self, key: usize, bytes: usize) {
         let state = &mut self.states[key];
         if !state.has_request_ended
             && let Some(increment) = state.receive_window.release(bytes)
         {
             self.output.window_update(state.id, increment);
         }
-        self.release_connection(bytes);
     }
 
     fn release_connection(&mut self, bytes: usize) {
@@ -298,8 +346,26 @@ impl Streams {
 
     /// Closes an open stream at once, and sends the reason to the client.
     pub(crate) fn reset(&mut self, key: usize, reason: Reason) {
-        self.output.reset(self.states[key].id, reason);
+        self.send_reset(self.states[key].id, reason);
         self.abort(key);
+    }
+
+    /// Resets a stream that may be closed already. If the server has reset it before, the client has probably not
+    /// learned of that yet, and gets no further frame (RFC 9113, 5.1).
+    pub(crate) fn reset_id(&mut self, id: u32, reason: Reason) {
+        match self.key_of(id) {
+            Some(key) => self.reset(key, reason),
+            None if self.recent_resets.contains(&id) => {}
+            None => self.send_reset(id, reason),
+        }
+    }
+
+    fn send_reset(&mut self, id: u32, reason: Reason) {
+        if self.recent_resets.len() == RECENT_RESETS_MAX {
+            self.recent_resets.pop_front();
+        }
+        self.recent_resets.push_back(id);
+        self.output.reset(id, reason);
     }
 
     /// Closes a stream at once, without a frame.

@@ -9,7 +9,7 @@ use crate::frame::flag::{ACK, END_HEADERS, END_STREAM, PADDED};
 use crate::frame::kind::*;
 use crate::frame::{self, Frame, PREFACE, U31_MAX, flag, setting};
 use crate::hpack::Decoder;
-use crate::streams::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
+use crate::streams::{CONNECTION_WINDOW_BYTES, STALLED_BYTES_MAX, STREAM_WINDOW_BYTES};
 use crate::{Connection, Event, HeaderBlock, Limits, Reason, Reset, Stream, huffman};
 
 /// The header block of `POST /` with the scheme `http`.
@@ -70,8 +70,12 @@ struct Server {
 impl Server {
     /// A server after the handshake. The seed decides how reads and writes are divided.
     fn new(seed: u64) -> Server {
+        Server::with(LIMITS, seed)
+    }
+
+    fn with(limits: Limits, seed: u64) -> Server {
         let mut server = Server {
-            connection: Connection::new(LIMITS),
+            connection: Connection::new(limits),
             streams: Vec::new(),
             random: fastrand::Rng::with_seed(seed),
         };
@@ -91,7 +95,7 @@ impl Server {
             while let Some(event) = self.connection.next_event() {
                 match event {
                     Event::Request(_, stream) => self.streams.push(stream),
-                    Event::Ping { payload, .. } => self.connection.pong(payload),
+                    Event::Ping(payload) => self.connection.pong(payload),
                 }
             }
             let written = self.connection.poll_write(|slices| {
@@ -117,6 +121,9 @@ fn each_violation_ends_its_stream_or_its_connection() {
     let full = |id| [open(id), frame(DATA, 0, id, &[0; 1 << 14]).repeat(64)].concat();
     let block = |block: &[u8]| frame(HEADERS, END_HEADERS, 1, block);
     let unfinished = frame(HEADERS, 0, 1, POST);
+    let trailers = |flags, block: &[u8]| frame(HEADERS, END_HEADERS | flags, 1, block);
+    let cancel = frame(RST_STREAM, 0, 1, &[0, 0, 0, 8]);
+    let after_itself = [0x80, 0, 0, 1, 16];
     #[rustfmt::skip]
     let cases = [
         (GOAWAY, FrameSize, vec![frame::header(DATA, 0, 1, 16_385).to_vec()]),
@@ -139,6 +146,21 @@ fn each_violation_ends_its_stream_or_its_connection() {
         (GOAWAY, Compression, vec![block(&[0x3f, 0xe2, 0x1f])]),
         (GOAWAY, Compression, vec![block(&[0xff; 20])]),
         (GOAWAY, EnhanceYourCalm, vec![unfinished, frame(CONTINUATION, 0, 1, &[]).repeat(300)]),
+        (GOAWAY, FrameSize, vec![frame(GOAWAY, 0, 0, &[0; 7])]),
+        (GOAWAY, FrameSize, vec![frame(PRIORITY, 0, 1, &[0; 4])]),
+        (GOAWAY, Protocol, vec![frame(PRIORITY, 0, 1, &after_itself)]),
+        (RST_STREAM, FrameSize, vec![open(1), frame(PRIORITY, 0, 1, &[0; 4])]),
+        (RST_STREAM, Protocol, vec![open(1), frame(PRIORITY, 0, 1, &after_itself)]),
+        (RST_STREAM, Protocol, vec![trailers(flag::PRIORITY, &[&after_itself, POST].concat())]),
+        (RST_STREAM, Protocol, vec![open(1), widen(1, 0)]),
+        (RST_STREAM, Protocol, vec![open(1), trailers(0, b"\0\x01a\x01b")]),
+        (RST_STREAM, Protocol, vec![open(1), trailers(END_STREAM, b"\0\x01A\x01b")]),
+        (RST_STREAM, Protocol, vec![open(1), trailers(END_STREAM, POST)]),
+        (RST_STREAM, StreamClosed, vec![open(1), end.clone(), trailers(END_STREAM, POST)]),
+        (RST_STREAM, StreamClosed, vec![open(1), cancel.clone(), end.clone(), end.clone()]),
+        (RST_STREAM, StreamClosed, vec![open(1), cancel, trailers(END_STREAM, &[])]),
+        // Frames that were in flight when the server reset their stream are ignored.
+        (RST_STREAM, Protocol, vec![block(&POST[1..]), end.clone(), trailers(END_STREAM, &[])]),
         (RST_STREAM, Protocol, vec![block(&POST[1..])]),
         (RST_STREAM, Protocol, vec![open_with(":path", "/again")]),
         (RST_STREAM, Protocol, vec![open_with("Token", "a")]),
@@ -254,6 +276,45 @@ fn read_dropped_and_padding_bytes_return_to_the_windows() {
             assert!((size / 2..=size).contains(window), "stream {id}");
         }
     }
+}
+
+#[test]
+fn stalled_streams_leave_the_window_open_and_hold_limited_memory() {
+    let mut server = Server::with(
+        Limits {
+            streams_max: 100,
+            ..LIMITS
+        },
+        0,
+    );
+    let (mut window, mut reset) = (CONNECTION_WINDOW_BYTES, Vec::new());
+    for id in (1..100).step_by(2) {
+        assert!(window >= STREAM_WINDOW_BYTES, "stream {id} cannot send");
+        window -= STREAM_WINDOW_BYTES;
+        let mut output = server.exchange(&[open(id), frame(DATA, 0, id, &[0; 1 << 14]).repeat(64)].concat());
+        server.connection.set_stalled_streams_aside();
+        output.extend(server.exchange(&[]));
+        for frame in frames(&output) {
+            match (frame.kind, frame.stream) {
+                (WINDOW_UPDATE, 0) => window += number(frame.payload),
+                (RST_STREAM, id) => reset.push(id),
+                other => panic!("{other:?}"),
+            }
+        }
+        let held = (server.streams.len() - reset.len()) * STREAM_WINDOW_BYTES as usize;
+        assert!(held <= STALLED_BYTES_MAX + CONNECTION_WINDOW_BYTES as usize);
+    }
+    assert!(
+        reset.iter().copied().eq((1..).step_by(2).take(reset.len())),
+        "{reset:?}"
+    );
+    // The other streams have lost nothing, and reading them does not return their bytes to the window a second time.
+    for stream in &server.streams[reset.len()..] {
+        assert!(matches!(read(stream), Poll::Ready(Ok(Some(bytes))) if bytes.len() == 1 << 20));
+    }
+    let output = server.exchange(&[]);
+    let updates = frames(&output).filter(|frame| frame.stream == 0);
+    assert!(window + updates.map(|frame| number(frame.payload)).sum::<u32>() <= CONNECTION_WINDOW_BYTES);
 }
 
 #[test]

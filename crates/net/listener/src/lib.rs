@@ -1,21 +1,21 @@
 //! The client-facing code that the server and the proxies share.
 //!
 //! A connection is accepted in `listen`, within the limits that `descriptors` derives from the file descriptor limit.
-//! `socket` then detects its protocol, `handshake` performs the TLS handshake, and `pings` disconnects a client that
-//! pings too often. For gRPC, `route` finds the method, `framing` splits the stream into messages, and `status` handles
+//! `socket` then detects its protocol, `handshake` performs the TLS handshake, and `connection` runs HTTP/2 with its
+//! keepalive rules. For gRPC, `route` finds the method, `framing` splits the stream into messages, and `status` handles
 //! statuses and timeouts. `metrics` writes the Prometheus text format.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod connection;
 pub mod descriptors;
-mod frames;
 pub mod framing;
 pub mod handshake;
-pub mod limits;
 mod listen;
 mod listener_tls;
 pub mod metrics;
-pub mod pings;
+mod pings;
+mod pongs;
 pub mod route;
 mod socket;
 pub mod status;

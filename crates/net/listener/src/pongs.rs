@@ -9,8 +9,9 @@ use std::task::Context;
 use std::time::{Duration, Instant};
 
 use http2::{Connection, Reason};
-use listener::pings::Strikes;
 use tokio::time::Sleep;
+
+use crate::pings::Strikes;
 
 /// The payload of such a ping (grpc-go: internal/transport/bdp_estimator.go, bdpPing).
 const MEASURING_PING: [u8; 8] = [2, 4, 16, 16, 9, 14, 7, 7];
@@ -44,13 +45,7 @@ impl Pongs {
     }
 
     /// Responds to a ping now or later. Ends the connection of a client that pings too often.
-    pub(super) fn handle_ping(
-        &mut self,
-        connection: &mut Connection,
-        payload: [u8; 8],
-        is_idle: bool,
-        now: Instant,
-    ) {
+    pub(super) fn handle_ping(&mut self, connection: &mut Connection, payload: [u8; 8], now: Instant) {
         // Pongs keep the order of their pings.
         self.end_delay(connection);
         match payload {
@@ -60,7 +55,7 @@ impl Pongs {
         let bytes = connection.response_bytes();
         let has_sent = std::mem::replace(&mut self.bytes_at_ping, bytes) < bytes;
         if let Some(strikes) = &mut self.strikes
-            && strikes.ping(now, has_sent, is_idle)
+            && strikes.ping(now, has_sent)
         {
             connection.fail(TOO_MANY_PINGS);
         }

@@ -13,7 +13,7 @@ use tokio_rustls::server::TlsStream;
 use crate::descriptors::Permit;
 
 /// The first bytes of each HTTP/2 connection (RFC 9113, 3.4).
-pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// How much to read at once while the protocol is unknown.
 const FIRST_BYTES: usize = 4 << 10;
 
@@ -51,7 +51,7 @@ pub struct Tls {
 pub enum Protocol {
     /// HTTP/2, which includes gRPC.
     Http2,
-    /// HTTP/1.1, or anything else; it gets an HTTP/1.1 response.
+    /// HTTP/1.1, or something unknown that gets an HTTP/1.1 error.
     Http1,
 }
 
@@ -136,7 +136,7 @@ impl Socket {
         match self {
             Socket::Plain(plain) => loop {
                 if let Some(protocol) = protocol_of(&plain.first) {
-                    return Ok(protocol);
+                    return protocol;
                 }
                 let more = plain.first.len() + 1;
                 if plain.peek(more).await?.len() < more {
@@ -145,7 +145,7 @@ impl Socket {
             },
             Socket::Tls(tls) => loop {
                 if let Some(protocol) = protocol_of(&tls.first) {
-                    return Ok(protocol);
+                    return protocol;
                 }
                 tls.first.reserve(FIRST_BYTES);
                 if tls.stream.read_buf(&mut tls.first).await? == 0 {
@@ -157,12 +157,20 @@ impl Socket {
 }
 
 /// The protocol of a client that sends `first`; `None` if more bytes are needed.
-fn protocol_of(first: &[u8]) -> Option<Protocol> {
+fn protocol_of(first: &[u8]) -> Option<io::Result<Protocol>> {
     let length = first.len().min(PREFACE.len());
-    if first[..length] != PREFACE[..length] {
-        return Some(Protocol::Http1);
+    if first[..length] == PREFACE[..length] {
+        return (length == PREFACE.len()).then_some(Ok(Protocol::Http2));
     }
-    (length == PREFACE.len()).then_some(Protocol::Http2)
+    // A line of text that is no HTTP/1 request may be a broken HTTP/2 preface, whose client could not read an HTTP/1
+    // error. Such a connection has to be closed (RFC 9113, 3.4).
+    let line = first.iter().position(|byte| *byte == b'\n');
+    let line = line.and_then(|end| str::from_utf8(&first[..end]).ok());
+    match line.filter(|line| line.starts_with(|c: char| c.is_ascii_alphabetic()) && !line.contains("HTTP/1"))
+    {
+        Some(_) => Some(Err(io::ErrorKind::InvalidData.into())),
+        None => Some(Ok(Protocol::Http1)),
+    }
 }
 
 /// Copies peeked bytes into `buf`. Returns false if there are none.
@@ -285,6 +293,31 @@ impl AsyncWrite for Socket {
         match &mut *self {
             Socket::Plain(plain) => Pin::new(plain).poll_shutdown(cx),
             Socket::Tls(tls) => Pin::new(&mut tls.stream).poll_shutdown(cx),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_bytes_show_the_protocol() {
+        for (first, protocol) in [
+            (PREFACE, Some(Some(Protocol::Http2))),
+            (&PREFACE[..20], None),
+            (b"GET /health HTTP/1.0\r\n", Some(Some(Protocol::Http1))),
+            (b"GET /hea", Some(Some(Protocol::Http1))),
+            (b"\x16\x03\x01\n", Some(Some(Protocol::Http1))),
+            (b"PRI * HTTP/2.0\r\n\r\nXX", Some(None)),
+            (b"NOT A PREFACE\r\n", Some(None)),
+        ] {
+            assert_eq!(
+                protocol_of(first).map(Result::ok),
+                protocol,
+                "{}",
+                first.escape_ascii()
+            );
         }
     }
 }

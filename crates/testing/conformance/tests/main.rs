@@ -18,6 +18,7 @@ mod doctor;
 mod emulation;
 mod first_minutes;
 mod grpc_proxy;
+mod h2spec;
 mod joining;
 mod kill;
 mod locks;

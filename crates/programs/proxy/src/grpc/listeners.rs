@@ -1,50 +1,36 @@
 //! The listeners of the proxy. gRPC and HTTP pages share a port, and HTTP/1 and HTTP/2 as well.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::Method;
 use http::header::CONTENT_TYPE;
-use http::{Request, Response, Version};
-use hyper::body::Incoming;
+use http2::{Head, Reason, Stream};
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
+use listener::connection::{self, Handler, Task, Turn, http_request};
 use listener::handshake::{DETECT_PROTOCOL_MAX, admit};
-use listener::limits::{HEADERS_MAX, RESETS_MAX, STREAMS_MAX};
-use listener::pings::{PingLimit, Strikes};
 use listener::{ConnectionLimit, Listener, ListenerKind, ListenerSocket, ListenerTls, Protocol, accept_all};
 use logging::Log;
 use tokio::task::spawn_local;
 
 use crate::grpc::flags::Settings;
 use crate::grpc::pages::Pages;
-use crate::grpc::reply::Reply;
+use crate::grpc::reply::{self, Reply};
 use crate::grpc::services::Services;
 
-/// How long a client may take to send the head of an HTTP/1 request.
-const HEAD_MAX: Duration = Duration::from_secs(60);
-/// How many bytes a client may send before the proxy reads them: for one call, and for one connection.
-const CALL_WINDOW_BYTES: u32 = 1 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
-
-/// Runs the tasks of a connection on the thread of the proxy.
-#[derive(Clone, Copy)]
-struct LocalExecutor;
-
-impl<F: Future + 'static> hyper::rt::Executor<F> for LocalExecutor {
-    fn execute(&self, future: F) {
-        spawn_local(async { drop(future.await) });
-    }
-}
+/// How long a client may take to send the head of an HTTP/1 request. This also limits how long a connection may be idle,
+/// so it has to be longer than the usual scrape intervals.
+const HEAD_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Serves the connections of all listeners.
 pub struct Server {
-    http: Builder<LocalExecutor>,
-    /// `--grpc-keepalive-min-time`
-    ping_interval_min: Duration,
+    http2: connection::Settings,
     services: Rc<Services>,
     pages: Pages,
     log: Log,
@@ -52,32 +38,17 @@ pub struct Server {
 
 impl Server {
     pub fn new(settings: &Settings, services: Rc<Services>, pages: Pages, log: Log) -> Rc<Server> {
-        let mut http = Builder::new(LocalExecutor);
-        http.http1()
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEAD_MAX);
-        let interval = settings.grpc_keepalive_interval;
-        let timeout = match settings.grpc_keepalive_timeout {
-            // As in grpc-go, 0 stands for the default.
-            Duration::ZERO => Duration::from_secs(20),
-            timeout => timeout,
-        };
-        http.http2()
-            .timer(TokioTimer::new())
-            .keep_alive_interval((!interval.is_zero()).then_some(interval))
-            .keep_alive_timeout(timeout)
-            .max_concurrent_streams(match settings.max_concurrent_streams {
-                0 => STREAMS_MAX,
-                given => given.min(STREAMS_MAX),
-            })
-            .max_header_list_size(HEADERS_MAX)
-            .max_pending_accept_reset_streams(RESETS_MAX)
-            .max_local_error_reset_streams(RESETS_MAX)
-            .initial_stream_window_size(CALL_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         Rc::new(Server {
-            http,
-            ping_interval_min: settings.grpc_keepalive_min_time,
+            http2: connection::Settings {
+                streams_max: settings.max_concurrent_streams,
+                ping_interval_min: Some(settings.grpc_keepalive_min_time),
+                keepalive_interval: settings.grpc_keepalive_interval,
+                keepalive_timeout: match settings.grpc_keepalive_timeout {
+                    // As in grpc-go, 0 stands for the default.
+                    Duration::ZERO => Duration::from_secs(20),
+                    timeout => timeout,
+                },
+            },
             services,
             pages,
             log,
@@ -109,34 +80,77 @@ impl Server {
         else {
             return;
         };
-        let server = self.clone();
-        let service = service_fn(move |request| {
-            let server = server.clone();
-            async move { Ok::<_, Infallible>(server.respond(request, kind, peer).await) }
-        });
-        // An error concerns only this client, which has gone or does not speak HTTP.
-        let _ = match protocol {
-            Protocol::Http1 => self.http.serve_connection(TokioIo::new(socket), service).await,
-            Protocol::Http2 => {
-                let socket = PingLimit::new(socket, Strikes::new(self.ping_interval_min));
-                self.http.serve_connection(TokioIo::new(socket), service).await
-            }
-        };
-    }
-
-    async fn respond(
-        &self,
-        request: Request<Incoming>,
-        kind: ListenerKind,
-        peer: Option<SocketAddr>,
-    ) -> Response<Reply> {
-        let content = request.headers().get(CONTENT_TYPE);
-        let is_grpc = request.version() == Version::HTTP_2
-            && content.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        match kind {
-            ListenerKind::Client { .. } if is_grpc => self.services.clone().call(request, peer).await,
-            _ => self.pages.respond(request).await,
+        if protocol == Protocol::Http1 {
+            let pages = &self.pages;
+            let service =
+                service_fn(|request| async move { Ok::<_, Infallible>(pages.respond(request).await) });
+            let connection = http1::Builder::new()
+                .timer(TokioTimer::new())
+                .header_read_timeout(HEAD_MAX)
+                .serve_connection(TokioIo::new(socket), service);
+            // An error concerns only this client, which has gone or does not speak HTTP.
+            let _ = connection.await;
+            return;
         }
+        let settings = self.http2;
+        let mut task = Task::new(
+            socket,
+            Client {
+                server: self,
+                kind,
+                peer,
+            },
+            settings,
+        );
+        while let Ok(Turn::CutShort) = poll_fn(|cx| task.poll_turn(cx)).await {
+            tokio::task::yield_now().await;
+        }
+        task.close().await;
+    }
+}
+
+/// The client of an HTTP/2 connection. Each of its requests runs in a task of its own.
+#[derive(Clone)]
+struct Client {
+    server: Rc<Server>,
+    kind: ListenerKind,
+    peer: Option<SocketAddr>,
+}
+
+impl Handler for Client {
+    fn open(&mut self, head: Head, stream: Stream) {
+        let (client, stream) = (self.clone(), Rc::new(stream));
+        spawn_local(async move {
+            tokio::select! {
+                biased;
+                () = poll_fn(|cx| stream.poll_reset(cx)) => {}
+                () = client.respond(head, &stream) => {}
+            }
+        });
+    }
+}
+
+impl Client {
+    async fn respond(&self, head: Head, stream: &Rc<Stream>) {
+        let Some(request) = http_request(head, ()) else {
+            return stream.reset(Reason::Protocol);
+        };
+        let content = request.headers().get(CONTENT_TYPE);
+        let is_grpc = content.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+        if is_grpc && matches!(self.kind, ListenerKind::Client { .. }) {
+            return self
+                .server
+                .services
+                .clone()
+                .call(request, stream, self.peer)
+                .await;
+        }
+        let is_bodyless = request.method() == Method::HEAD;
+        let mut response = self.server.pages.respond(request).await;
+        if is_bodyless {
+            *response.body_mut() = Reply::Page(None);
+        }
+        reply::send(response, stream).await;
     }
 }
 

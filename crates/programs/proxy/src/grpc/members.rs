@@ -2,9 +2,11 @@
 //! once; clients know better than the proxy which requests may be repeated.
 
 use api::error::{Code, Status};
-use api::method::Method;
+use api::method::{Method, Shape};
+use api::version::ReleaseLine;
 use bytes::Bytes;
 use client::{Config, Pool, Stream, WhenFull};
+use listener::route::{Recipe, Route};
 use prost::Message;
 
 use crate::grpc::caller::Caller;
@@ -12,9 +14,9 @@ use crate::grpc::caller::Caller;
 /// The connections to the members.
 pub struct Members {
     calls: Pool,
-    /// Watches and renewals of leases have connections of their own. Otherwise a member that limits the calls of a
-    /// connection could not be reached while many watches are open.
-    watches: Pool,
+    /// Calls that can last forever, such as watches and locks, have connections of their own, and so have lease renewals.
+    /// Otherwise they could use up the streams or the flow-control window that short calls need.
+    lasting: Pool,
     renewals: Pool,
     /// The longest request.
     request_bytes_max: usize,
@@ -24,7 +26,7 @@ impl Members {
     pub fn new(config: Config, request_bytes_max: usize) -> Result<Members, client::Error> {
         Ok(Members {
             calls: Pool::new(config.clone(), WhenFull::Wait)?,
-            watches: Pool::new(config.clone(), WhenFull::Connect)?,
+            lasting: Pool::new(config.clone(), WhenFull::Connect)?,
             renewals: Pool::new(config, WhenFull::Connect)?,
             request_bytes_max,
         })
@@ -36,7 +38,7 @@ impl Members {
 
     pub fn set_endpoints(&self, endpoints: &[String]) {
         self.calls.set_endpoints(endpoints);
-        self.watches.set_endpoints(endpoints);
+        self.lasting.set_endpoints(endpoints);
         self.renewals.set_endpoints(endpoints);
     }
 
@@ -73,7 +75,7 @@ impl Members {
                 format!("trying to send message larger than max ({length} vs. {max})"),
             ));
         }
-        let mut stream = start(&self.calls, path, caller).await?;
+        let mut stream = start(self.pool(path), path, caller).await?;
         stream.send_encoded(message)?;
         stream.finish()?;
         Ok(stream)
@@ -81,11 +83,16 @@ impl Members {
 
     /// Opens a call with messages in both directions.
     pub async fn duplex(&self, path: &str, caller: &Caller) -> Result<Stream, Status> {
-        let pool = match path == Method::LeaseKeepAlive.path() {
-            true => &self.renewals,
-            false => &self.watches,
-        };
-        start(pool, path, caller).await
+        start(self.pool(path), path, caller).await
+    }
+
+    fn pool(&self, path: &str) -> &Pool {
+        match Route::find(path, ReleaseLine::V3_7) {
+            Ok(Route::Member(Method::LeaseKeepAlive)) => &self.renewals,
+            Ok(Route::Recipe(Recipe::Lock | Recipe::Campaign)) => &self.lasting,
+            Ok(route) if route.shape() != Shape::Unary => &self.lasting,
+            _ => &self.calls,
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -12,7 +13,9 @@ use api::error::{Code, Status};
 use bytes::{Buf, Bytes};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Response};
+use http2::{HeaderBlock, Stream};
 use hyper::body::{Body, Frame, SizeHint};
+use listener::connection::with_headers;
 use listener::framing::Piece;
 use listener::status;
 use tokio::sync::Notify;
@@ -55,6 +58,27 @@ impl Reply {
     pub fn to_stream(outbox: Rc<Outbox>) -> Response<Reply> {
         grpc(Reply::Stream(outbox))
     }
+}
+
+/// Sends a response over HTTP/2, as fast as the client accepts it.
+pub async fn send(response: Response<Reply>, stream: &Stream) {
+    let (head, mut body) = response.into_parts();
+    let headers = with_headers(HeaderBlock::response(head.status.as_u16()), &head.headers);
+    if body.is_end_stream() {
+        return stream.end(Some(&headers));
+    }
+    stream.send_headers(&headers);
+    let mut trailers = None;
+    while let Some(Ok(frame)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+        trailers = frame
+            .trailers_ref()
+            .map(|fields| with_headers(HeaderBlock::default(), fields));
+        if let Ok(piece) = frame.into_data() {
+            stream.send_data(piece);
+            poll_fn(|cx| stream.poll_capacity(cx)).await;
+        }
+    }
+    stream.end(trailers.as_ref());
 }
 
 fn grpc(body: Reply) -> Response<Reply> {

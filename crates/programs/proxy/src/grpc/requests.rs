@@ -1,12 +1,12 @@
 //! The messages that a client sends in one call. Their length is limited before memory is allocated.
 
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::rc::Rc;
 
 use api::error::{Code, Status};
 use bytes::Bytes;
 use http::HeaderMap;
-use hyper::body::{Body as _, Incoming};
+use http2::Stream;
 use listener::framing::{Joiner, check_encoding};
 use prost::Message;
 
@@ -17,18 +17,18 @@ const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// The messages of a client.
 pub struct Requests {
-    body: Incoming,
+    stream: Rc<Stream>,
     joiner: Joiner,
     encoding: Option<String>,
     has_ended: bool,
 }
 
 impl Requests {
-    pub fn new(headers: &HeaderMap, body: Incoming) -> Result<Requests, Status> {
+    pub fn new(headers: &HeaderMap, stream: Rc<Stream>) -> Result<Requests, Status> {
         let encoding = headers.get("grpc-encoding").and_then(|value| value.to_str().ok());
         check_encoding(encoding)?;
         Ok(Requests {
-            body,
+            stream,
             joiner: Joiner::default(),
             encoding: encoding.map(str::to_owned),
             has_ended: false,
@@ -60,14 +60,10 @@ impl Requests {
                     _ => Err(Status::new(Code::Internal, "unexpected EOF")),
                 };
             }
-            match poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await {
-                None => self.has_ended = true,
-                Some(Ok(frame)) => {
-                    if let Ok(data) = frame.into_data() {
-                        self.joiner.push(data);
-                    }
-                }
-                Some(Err(_)) => return Err(Status::new(Code::Canceled, "context canceled")),
+            match poll_fn(|cx| self.stream.poll_data(cx)).await {
+                Ok(None) => self.has_ended = true,
+                Ok(Some(data)) => self.joiner.push(data),
+                Err(_) => return Err(Status::new(Code::Canceled, "context canceled")),
             }
         }
     }

@@ -8,20 +8,19 @@ use api::etcdserverpb as pb;
 use api::method::{Method, Shape};
 use api::version::ReleaseLine;
 use bytes::Bytes;
-use http::{Request, Response};
-use hyper::body::Incoming;
+use http::Request;
+use http2::Stream;
 use listener::framing::Piece;
 use listener::route::{Recipe, Route};
 use logging::{Log, request};
 use prost::Message;
-use tokio::task::spawn_local;
 
 use crate::grpc::caller::Caller;
 use crate::grpc::cluster::Cluster;
 use crate::grpc::kv::Kv;
 use crate::grpc::lease::Renewals;
 use crate::grpc::metrics::{CallRecord, Metrics};
-use crate::grpc::reply::{Outbox, Reply};
+use crate::grpc::reply::{Outbox, Reply, send};
 use crate::grpc::requests::Requests;
 use crate::grpc::store::Store;
 use crate::grpc::watch::Watches;
@@ -50,22 +49,23 @@ impl Services {
     /// Serves a gRPC call.
     pub async fn call(
         self: Rc<Self>,
-        http_request: Request<Incoming>,
+        http_request: Request<()>,
+        stream: &Rc<Stream>,
         peer: Option<SocketAddr>,
-    ) -> Response<Reply> {
-        let (head, body) = http_request.into_parts();
+    ) {
+        let (head, ()) = http_request.into_parts();
         let route = match Route::find(head.uri.path(), ReleaseLine::V3_7) {
             Ok(route) => route,
-            Err(status) => return Reply::to_call(Err(status)),
+            Err(status) => return send(Reply::to_call(Err(status)), stream).await,
         };
         let record = CallRecord::new(&self.metrics, Some(route));
-        let opened =
-            Caller::of(&head.headers).and_then(|caller| Ok((caller, Requests::new(&head.headers, body)?)));
+        let opened = Caller::of(&head.headers)
+            .and_then(|caller| Ok((caller, Requests::new(&head.headers, stream.clone())?)));
         let (caller, mut requests) = match opened {
             Ok(opened) => opened,
             Err(status) => {
                 record.end(status.code);
-                return Reply::to_call(Err(status));
+                return send(Reply::to_call(Err(status)), stream).await;
             }
         };
         let log = CallLog {
@@ -86,11 +86,12 @@ impl Services {
             if result.is_ok() {
                 record.sent();
             }
-            return Reply::to_call(result);
+            return send(Reply::to_call(result), stream).await;
         }
         let outbox = self.watches.outbox(record);
-        spawn_local(self.stream(log, requests, outbox.clone(), caller));
-        Reply::to_stream(outbox)
+        // Only one task may wait for a stream, so both directions run in this one.
+        let sending = send(Reply::to_stream(outbox.clone()), stream);
+        tokio::join!(self.stream(log, requests, outbox, caller), sending);
     }
 
     async fn unary(&self, route: Route, message: Bytes, caller: &Caller) -> Result<Bytes, Status> {

@@ -9,12 +9,12 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http::header::CONTENT_LENGTH;
-use http::{HeaderValue, Method, Request, Response, Uri, Version};
+use http::{HeaderValue, Method, Response};
 use http2::{Head, HeaderBlock, Reason, Stream};
 use hyper::body::Body as _;
+use listener::connection::{http_request, with_headers};
 use member::frontend::Unsent;
 
-use super::sender::with_headers;
 use crate::front_thread::Front;
 use crate::http::{Body, HttpRoutes, Inbound, SharedConnection, respond};
 
@@ -27,7 +27,7 @@ pub async fn exchange(
     connection: SharedConnection,
 ) {
     let stream = Rc::new(stream);
-    let Some(mut request) = request(head, Inbound::Http2(stream.clone())) else {
+    let Some(mut request) = http_request(head, Inbound::Http2(stream.clone())) else {
         return stream.reset(Reason::Protocol);
     };
     let (method, unsent) = (request.method().clone(), connection.unsent.clone());
@@ -47,22 +47,6 @@ pub async fn exchange(
         () = drain(Inbound::Http2(stream)) => {}
         () = front.stopped() => {}
     }
-}
-
-/// Returns `None` if the method or the URI is malformed.
-fn request(head: Head, body: Inbound) -> Option<Request<Inbound>> {
-    let mut uri = Uri::builder().path_and_query(head.get(":path")?);
-    if let Some((_, authority)) = head.fields().find(|(name, _)| name == b":authority") {
-        uri = uri.scheme(head.get(":scheme")?).authority(authority);
-    }
-    let mut request = Request::builder()
-        .version(Version::HTTP_2)
-        .method(head.get(":method")?)
-        .uri(uri.build().ok()?);
-    for (name, value) in head.fields().filter(|(name, _)| !name.starts_with(b":")) {
-        request = request.header(name, value);
-    }
-    request.body(body).ok()
 }
 
 /// Reads the rest of the request body: a client that is still sending would take the end of its stream for an

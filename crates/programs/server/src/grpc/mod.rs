@@ -8,7 +8,6 @@ mod debug;
 mod health_watch;
 mod http_calls;
 mod pieces;
-mod pongs;
 mod ready_calls;
 mod sender;
 mod stats;

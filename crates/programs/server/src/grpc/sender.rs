@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use api::error::Status;
 use http::StatusCode;
 use http2::{HeaderBlock, Stream};
+use listener::connection::with_headers;
 use listener::framing::Piece;
 use listener::status;
 
@@ -85,11 +86,4 @@ impl Sender {
 
 fn with_status(block: HeaderBlock, result: &Result<(), Status>) -> HeaderBlock {
     with_headers(block, &status::trailers(result))
-}
-
-/// Adds all fields of `headers`.
-pub(super) fn with_headers(block: HeaderBlock, headers: &http::HeaderMap) -> HeaderBlock {
-    headers
-        .iter()
-        .fold(block, |block, (name, value)| block.with(name.as_str(), value))
 }

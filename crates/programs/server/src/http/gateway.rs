@@ -127,7 +127,7 @@ fn context(headers: &HeaderMap, now: api::clock::Instant) -> Result<frontend::Co
     let (token, authorization) = (header("grpc-metadata-token"), header("authorization"));
     if token
         .or(authorization)
-        .is_some_and(|token| token.len() > listener::limits::HEADERS_MAX as usize)
+        .is_some_and(|token| token.len() > listener::connection::HEADERS_MAX as usize)
     {
         return Err(error::INVALID_AUTH_TOKEN);
     }

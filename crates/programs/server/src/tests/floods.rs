@@ -345,3 +345,48 @@ fn lists_that_a_client_does_not_read_do_not_block_its_later_ones() {
     drop((socket, client));
     running.server.stop(TIMEOUT).unwrap();
 }
+
+#[test]
+fn stalled_streams_do_not_block_other_calls_of_their_connection() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &[]);
+    let mut client = Client::connect(&running.client);
+    let mut requests = client.requests.clone();
+    // Each call observes the election `a`, and has no use for the bytes after its request.
+    let body = Bytes::from([&framed(b"\x0a\x01a")[..], &[0; 1_000_000]].concat());
+    let flood = async {
+        let mut open = Vec::new();
+        for _ in 0..20 {
+            requests = requests.ready().await.unwrap();
+            let request =
+                Client::request("/v3electionpb.Election/Observe").header("content-type", "application/grpc");
+            let (response, mut send) = requests.send_request(request.body(()).unwrap(), false).unwrap();
+            send.send_data(body.clone(), false).unwrap();
+            // The stream has capacity again when its body has been sent.
+            send.reserve_capacity(1);
+            std::future::poll_fn(|cx| send.poll_capacity(cx)).await;
+            open.push((response, send));
+        }
+        open
+    };
+    let timed = async { tokio::time::timeout(TIMEOUT, flood).await };
+    let open = client.runtime.block_on(timed).unwrap();
+    client.put("a", &"b".repeat(1 << 20));
+    drop((open, client));
+    running.server.stop(TIMEOUT).unwrap();
+}
+
+#[test]
+fn an_idle_client_may_ping_at_the_allowed_rate() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &["--grpc-keepalive-min-time=1ns"]);
+    let mut socket = TcpStream::connect(&running.client).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    socket.write_all(HELLO).unwrap();
+    for number in 0..10 {
+        socket.write_all(&frame(6, 0, 0, &[number; 8])).unwrap();
+        read_until(&mut socket, &frame(6, 1, 0, &[number; 8]));
+    }
+    drop(socket);
+    running.server.stop(TIMEOUT).unwrap();
+}

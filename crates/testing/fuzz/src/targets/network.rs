@@ -97,7 +97,7 @@ pub fn http2(data: &[u8]) {
         while let Some(event) = connection.next_event() {
             match event {
                 Event::Request(_, stream) => streams.push(stream),
-                Event::Ping { payload, .. } => connection.pong(payload),
+                Event::Ping(payload) => connection.pong(payload),
             }
         }
         let _ = connection.poll_write(|parts| Poll::Ready(Ok(parts.iter().map(|part| part.len()).sum())));

@@ -47,6 +47,46 @@ fn a_response_that_is_not_read_stalls_no_other_call() {
 }
 
 #[test]
+fn stalled_streams_do_not_block_other_calls_of_their_connection() {
+    run(async {
+        let mut member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let mut stalled = Vec::new();
+        for _ in 0..20 {
+            // The proxy reads only the first request of a snapshot call.
+            let mut stream = proxy.open(Method::Snapshot, &[]).await;
+            stream.send_encoded(Bytes::new()).unwrap();
+            let call = member.call(Method::Snapshot).await;
+            stream.send_encoded(vec![0; 1 << 20].into()).unwrap();
+            stalled.push((stream, call));
+        }
+        let read = RangeRequest {
+            key: vec![1; 1 << 20].into(),
+            ..RangeRequest::default()
+        };
+        let response = RangeResponse::default();
+        let (found, _): (_, RangeRequest) = tokio::join!(
+            proxy.call(Method::Range, &read),
+            member.answer(Method::Range, &response)
+        );
+        assert_eq!(found, Ok(response));
+    });
+}
+
+#[test]
+fn waiting_locks_leave_room_for_other_calls() {
+    run(async {
+        let mut member = FakeMember::start(1).await;
+        let members = Members::new(member.config(), 2 << 20).unwrap();
+        let _lock = members
+            .open("/v3lockpb.Lock/Lock", Bytes::new(), &Caller::default())
+            .await;
+        let _call = member.calls.recv().await;
+        check_read(&members, &mut member).await;
+    });
+}
+
+#[test]
 fn watches_and_renewals_leave_room_for_other_calls() {
     run(async {
         let mut member = FakeMember::start(1).await;

@@ -16,11 +16,11 @@ mod glibc {
     use std::time::{Duration, Instant};
 
     /// The least time between two releases.
-    const RELEASE_INTERVAL_MIN: Duration = Duration::from_secs(2);
+    const TICK: Duration = Duration::from_secs(2);
     /// A release locks one arena after the other. The pause after it is at least this many times as long.
     const PAUSE_PER_RELEASE: u32 = 500;
     /// The most time between two releases.
-    const RELEASE_INTERVAL_MAX: Duration = Duration::from_secs(60);
+    const PAUSE_MAX: Duration = Duration::from_secs(60);
 
     /// Lets threads share arenas. By default, almost each thread has its own, and free memory in one is of no use to
     /// the others.
@@ -37,13 +37,57 @@ mod glibc {
     pub fn release_free_pages_periodically() {
         // Without the thread, the server only needs more memory.
         let _ = thread::Builder::new().name("allocator".into()).spawn(|| {
+            let mut schedule = Schedule::default();
             loop {
-                let started = Instant::now();
-                // SAFETY: the function takes an integer, and locks each arena while it works on it.
-                unsafe { libc::malloc_trim(0) };
-                let pause = started.elapsed() * PAUSE_PER_RELEASE;
-                thread::sleep(pause.clamp(RELEASE_INTERVAL_MIN, RELEASE_INTERVAL_MAX));
+                let before = cpu_time();
+                thread::sleep(TICK);
+                let load = cpu_time().saturating_sub(before);
+                if schedule.tick(load) {
+                    let started = Instant::now();
+                    // SAFETY: the function takes an integer, and locks each arena while it works on it.
+                    unsafe { libc::malloc_trim(0) };
+                    schedule.released(started.elapsed(), load);
+                }
             }
         });
+    }
+
+    /// The CPU time that all threads of this process have used.
+    fn cpu_time() -> Duration {
+        let mut time = libc::timespec::default();
+        // SAFETY: the pointer is to a live value of the right type. If the call fails, the value stays zero.
+        unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
+        Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+    }
+
+    /// Decides when to release memory. A *load* is the CPU time that the process has used during one [`TICK`].
+    #[derive(Default)]
+    struct Schedule {
+        pause: Duration,
+        load_at_release: Duration,
+    }
+
+    impl Schedule {
+        /// Whether a release is due. Releases are slowest during an overload, and their long pause must not outlast it,
+        /// because the end of an overload is when there is most to give back.
+        fn tick(&mut self, load: Duration) -> bool {
+            self.pause = self.pause.saturating_sub(TICK);
+            self.pause.is_zero() || load < self.load_at_release / 4
+        }
+
+        fn released(&mut self, took: Duration, load: Duration) {
+            self.pause = (took * PAUSE_PER_RELEASE).min(PAUSE_MAX);
+            self.load_at_release = load;
+        }
+    }
+
+    #[test]
+    fn a_long_pause_ends_with_the_load_that_caused_it() {
+        let ms = Duration::from_millis;
+        for (load, ticks) in [(ms(1900), 10), (ms(100), 1)] {
+            let mut schedule = Schedule::default();
+            schedule.released(ms(40), ms(2000));
+            assert_eq!((1..100).find(|_| schedule.tick(load)), Some(ticks), "{load:?}");
+        }
     }
 }

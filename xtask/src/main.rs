@@ -211,11 +211,12 @@ fn run_selected(tests: &mut Command, filters: &[impl AsRef<str>]) -> Result<(), 
         .stderr(Stdio::inherit())
         .output()
         .map_err(|error| format!("cargo: {error}"))?;
-    let names = String::from_utf8_lossy(&list.stdout);
+    let list = String::from_utf8_lossy(&list.stdout);
+    let names = || list.lines().filter_map(|line| line.strip_suffix(": test"));
     match filters
         .iter()
         .map(AsRef::as_ref)
-        .find(|filter| !names.contains(filter))
+        .find(|filter| !names().any(|name| name.contains(filter)))
     {
         Some(filter) => Err(format!("no test matches {filter:?}")),
         None => run(tests.args(filters.iter().map(AsRef::as_ref))),

@@ -1,11 +1,13 @@
 //! The commands `lock` and `elect`. Both run until a signal stops them.
 
 use std::os::unix::process::ExitStatusExt;
-use std::pin::pin;
 use std::process::{Command as Process, ExitStatus, Stdio};
+use std::time::Duration;
 
 use api::etcdserverpb as pb;
 use prost::Message;
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use tokio::sync::oneshot;
 use types::Revision;
@@ -32,6 +34,9 @@ pub(super) const ELECT: Command = command(
 /// The TTL of a candidate's lease, and of a lock with `--ttl=0` (etcd: concurrency/session.go).
 const SESSION_SECONDS: i64 = 60;
 
+/// How long a command that has lost its lock may take to exit before it is killed.
+const STOP_MAX: Duration = Duration::from_secs(5);
+
 pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
     let Some((name, command)) = context.args().split_first() else {
         return Err(Failure::bad_args(
@@ -53,18 +58,12 @@ pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
         return Err(Failure::new(EXIT_ERROR, "mutex: session is expired"));
     }
     if let Some((program, args)) = command.split_first() {
-        let mut ran = pin!(run(program, args, &entry, revision));
-        // The command under the lock also runs to its end if the lease is gone. It would otherwise be left without a
-        // parent that waits for it.
-        let status = tokio::select! {
-            status = &mut ran => status,
-            () = &mut kept => {
-                note!("Warning: the lease of the lock has ended. The command continues, and another client may get the lock.");
-                ran.await
-            }
-        };
+        let status = run(program, args, &entry, revision, &mut kept).await;
         // A renewal that is not polled any more may hold the mutex of the connection.
         drop(kept);
+        let Some(status) = status.transpose() else {
+            return Err(expired());
+        };
         // The deletion is repeated for one TTL. A failure does not change the exit code.
         let left = tokio::select! {
             left = super::within(session.ttl, entry.leave(&connection)) => left,
@@ -119,28 +118,49 @@ async fn leave(context: &Context, connection: &Connection<'_>, entry: &QueueEntr
     super::within(context.timeout(), entry.leave(connection)).await
 }
 
+/// Runs the command under the lock. If the lease is `lost` first, another client may get the lock, so this stops the
+/// command and returns `None`.
 async fn run(
     program: &str,
     args: &[String],
     entry: &QueueEntry,
     revision: Revision,
-) -> Result<ExitStatus, Failure> {
-    let mut process = Process::new(program);
-    process
+    lost: impl Future<Output = ()>,
+) -> Result<Option<ExitStatus>, Failure> {
+    let failure = |error: std::io::Error| match error.kind() {
+        std::io::ErrorKind::NotFound => Failure::new(
+            EXIT_ERROR,
+            format!("exec: {program:?}: executable file not found in $PATH"),
+        ),
+        _ => Failure::new(EXIT_ERROR, format!("exec: {program:?}: {error}")),
+    };
+    let mut child = Process::new(program)
         .args(args)
         .stdin(Stdio::null())
         .env("ETCD_LOCK_KEY", String::from_utf8_lossy(&entry.key).into_owned())
-        .env("ETCD_LOCK_REV", revision.to_string());
-    let ran = tokio::task::spawn_blocking(move || process.status()).await;
-    match ran {
-        Ok(Ok(status)) => Ok(status),
-        Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => Err(Failure::new(
-            EXIT_ERROR,
-            format!("exec: {program:?}: executable file not found in $PATH"),
-        )),
-        Ok(Err(error)) => Err(Failure::new(EXIT_ERROR, format!("exec: {program:?}: {error}"))),
-        Err(error) => Err(Failure::new(EXIT_ERROR, error.to_string())),
+        .env("ETCD_LOCK_REV", revision.to_string())
+        .spawn()
+        .map_err(failure)?;
+    // This does not reap the child, so its process ID cannot pass to another process before we have sent our signals.
+    let (pid, options) = (
+        Pid::from_child(&child),
+        WaitIdOptions::EXITED | WaitIdOptions::NOWAIT,
+    );
+    let mut exited =
+        tokio::task::spawn_blocking(move || retry_on_intr(|| waitid(WaitId::Pid(pid), options)).map(drop));
+    tokio::select! {
+        biased;
+        _ = &mut exited => return child.wait().map(Some).map_err(failure),
+        () = lost => {}
     }
+    note!(
+        "The lease of the lock has ended or cannot be renewed, so the command is stopped. A longer --ttl outlasts longer outages."
+    );
+    let _ = kill_process(pid, Signal::TERM);
+    if tokio::time::timeout(STOP_MAX, exited).await.is_err() {
+        child.kill().map_err(failure)?;
+    }
+    child.wait().map(|_| None).map_err(failure)
 }
 
 /// Exits with the exit code of the command (etcd: lock_command.go getExitCodeFromError).

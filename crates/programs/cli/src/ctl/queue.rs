@@ -113,13 +113,17 @@ impl QueueEntry {
         }
     }
 
-    /// Reads the key.
+    /// Reads the key. A key that was deleted and created again has lost its place, and counts as missing.
     pub(super) async fn read(&self, connection: &Connection<'_>) -> Result<pb::RangeResponse, Failure> {
         let request = pb::RangeRequest {
             key: self.key.clone(),
             ..Default::default()
         };
-        range(connection, &request).await
+        let mut found = range(connection, &request).await?;
+        found
+            .kvs
+            .retain(|kv| Revision(kv.create_revision) == self.revision);
+        Ok(found)
     }
 
     /// Deletes the key.

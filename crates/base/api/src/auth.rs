@@ -11,6 +11,8 @@ pub struct Claims {
     pub user: String,
     /// The auth revision when the token was made. A later change of users or roles invalidates the token.
     pub revision: u64,
+    /// A fingerprint of the cluster ID and the user's password hash. etcd ignores this claim, and its tokens lack it.
+    pub binding: Option<String>,
 }
 
 /// Makes and checks passwords and tokens.

@@ -550,3 +550,65 @@ fn a_restarted_member_accepts_no_clients_while_it_may_catch_up() {
         "it has no leader"
     );
 }
+
+/// The member cannot know how old the login is, so the token may have expired on all other members.
+#[test]
+fn simple_tokens_from_before_a_restart_are_not_granted() {
+    use api::etcdserverpb as pb;
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    let restarted = others(leader)[0];
+    let call = |trio: &mut Trio, fill: &dyn Fn(&mut pb::InternalRaftRequest)| {
+        let mut request = pb::InternalRaftRequest::default();
+        fill(&mut request);
+        trio.call(leader, request);
+    };
+    let root = || "root".to_owned();
+    call(&mut trio, &|request| {
+        request.auth_user_add = Some(pb::AuthUserAddRequest {
+            name: root(),
+            hashed_password: "I3B3".to_owned(),
+            ..Default::default()
+        })
+    });
+    call(&mut trio, &|request| {
+        request.auth_user_grant_role = Some(pb::AuthUserGrantRoleRequest {
+            user: root(),
+            role: root(),
+        })
+    });
+    call(&mut trio, &|request| {
+        request.auth_enable = Some(Default::default())
+    });
+    let log_in = |trio: &mut Trio| {
+        let token = format!("x.{}", trio.members[leader].member.shared.applied());
+        call(trio, &|request| {
+            request.authenticate = Some(pb::InternalAuthenticateRequest {
+                name: root(),
+                simple_token: "x".to_owned(),
+                ..Default::default()
+            })
+        });
+        token
+    };
+    let knows = |trio: &Trio, at: usize, token: &str| {
+        trio.members[at]
+            .member
+            .shared
+            .tokens
+            .use_token(token, trio.now)
+            .is_some()
+    };
+    trio.paused.insert(restarted);
+    let missed = log_in(&mut trio);
+    trio.paused.remove(&restarted);
+    trio.restart(restarted);
+    trio.until("the member is ready", |trio| {
+        trio.members[restarted].member.shared.is_ready()
+    });
+    let fresh = log_in(&mut trio);
+    trio.until("the member knows the new token", |trio| {
+        knows(trio, restarted, &fresh)
+    });
+    assert!(knows(&trio, leader, &missed) && !knows(&trio, restarted, &missed));
+}

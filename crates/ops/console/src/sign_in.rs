@@ -100,6 +100,7 @@ fn verify(context: &Context<'_>, request: &SignIn) -> Option<Bytes> {
     let claims = Claims {
         user: request.user.clone(),
         revision: context.auth.revision(),
+        binding: None,
     };
     let makes_tokens = || secrets.token_prefix().is_some() || secrets.sign(&claims).is_ok();
     (secrets.is_password(&request.password, &hash) && makes_tokens()).then_some(hash)

@@ -9,6 +9,9 @@ use serde_json::{Map, Value, json};
 
 use crate::key::{Key, Method, SignError};
 
+/// The name of the claim for [`Claims::binding`].
+const BINDING: &str = "x-mainstay";
+
 /// Signs and verifies tokens with one key.
 pub struct Jwt {
     pub method: &'static Method,
@@ -47,7 +50,10 @@ impl Jwt {
         let expires = now.saturating_add(self.ttl_nanos).div_euclid(1_000_000_000);
         let header = json!({"alg": self.method.name, "typ": "JWT"});
         // In the order of Go, whichever order `serde_json` keeps in this build.
-        let payload = json!({"exp": expires, "revision": claims.revision, "username": claims.user});
+        let mut payload = json!({"exp": expires, "revision": claims.revision, "username": claims.user});
+        if let Some(binding) = &claims.binding {
+            payload[BINDING] = binding.as_str().into();
+        }
         let encode = |value: Value| URL_SAFE_NO_PAD.encode(value.to_string());
         let signed = format!("{}.{}", encode(header), encode(payload));
         let signature = self.key.sign(signed.as_bytes())?;
@@ -76,6 +82,7 @@ impl Jwt {
         Ok(Claims {
             user: user.ok_or(Refusal::Claim("username"))?.to_owned(),
             revision: revision.ok_or(Refusal::Claim("revision"))?,
+            binding: payload.get(BINDING).and_then(Value::as_str).map(str::to_owned),
         })
     }
 }
@@ -156,6 +163,7 @@ mod tests {
         let claims = Claims {
             user: "alice".to_owned(),
             revision: u64::MAX,
+            binding: Some("abc".to_owned()),
         };
         let token = jwt.sign(&claims, NOW).unwrap();
         assert_eq!(jwt.verify(&token, NOW), Ok(claims.clone()));
@@ -172,6 +180,7 @@ mod tests {
             Ok(Claims {
                 user: "alice".to_owned(),
                 revision,
+                binding: None,
             })
         };
         for (payload, expected) in [

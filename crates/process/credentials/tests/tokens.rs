@@ -70,6 +70,7 @@ fn alice() -> Claims {
     Claims {
         user: "alice".to_owned(),
         revision: 7,
+        binding: None,
     }
 }
 

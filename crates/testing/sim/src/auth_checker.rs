@@ -114,8 +114,17 @@ impl Simulation {
     }
 
     /// Each caller that the member may have resolved from the identity, with the state that resolves it so.
-    fn callers<'a>(&'a self, origin: &'a RequestOrigin) -> impl Iterator<Item = (&'a ClusterState, Caller)> {
-        let last = match self.waits_for_token(origin) {
+    fn callers<'a>(
+        &'a self,
+        pending: &'a PendingRequest,
+    ) -> impl Iterator<Item = (&'a ClusterState, Caller)> {
+        let origin = &pending.origin;
+        // The user of these requests is resolved again after a read index.
+        let is_confirmed = matches!(
+            pending.op,
+            Op::Compact(_) | Op::Members(..) | Op::Alarm(_) | Op::Users(..)
+        );
+        let last = match is_confirmed || self.waits_for_token(origin) {
             true => self.applied(origin.node_index),
             false => origin.applied,
         };
@@ -142,7 +151,7 @@ impl Simulation {
     fn may_answer(&self, pending: &PendingRequest, answer: &Bytes) -> bool {
         let (origin, op, model) = (&pending.origin, &pending.op, &self.state_checker.model);
         let applied = self.applied(origin.node_index);
-        let mut callers = self.callers(origin);
+        let mut callers = self.callers(pending);
         let checked = match op {
             // The permission is checked before the read. Afterwards the auth revision must be unchanged, or that of a
             // signed token.
@@ -200,7 +209,7 @@ impl Simulation {
         if *status == error::INVALID_AUTH_TOKEN {
             return self.may_refuse_token(origin);
         }
-        self.callers(origin).any(|(_, caller)| {
+        self.callers(pending).any(|(_, caller)| {
             let mut cluster_states = model.cluster_states(origin.applied..=self.state_checker.committed());
             cluster_states.any(|cluster| {
                 // A slow read is rejected after any change of users and roles, even if authentication was disabled in
@@ -212,12 +221,14 @@ impl Simulation {
         })
     }
 
-    /// A process knows the simple tokens of the entries that it applied itself, after its last snapshot.
+    /// A process knows the simple tokens of the entries that it applied itself, after it had caught up and after its last
+    /// snapshot.
     fn may_refuse_token(&self, origin: &RequestOrigin) -> bool {
         let (granted, applied) = (origin.identity.granted_at(), self.applied(origin.node_index));
         let running = self.nodes[origin.node_index].running.as_ref();
-        let knows =
-            running.is_some_and(|running| granted == LogIndex::ZERO || running.tokens_since < granted);
+        let knows = running.is_some_and(|running| {
+            granted == LogIndex::ZERO || running.member.shared.is_ready() && running.tokens_since < granted
+        });
         let mut cluster_states = self
             .state_checker
             .model

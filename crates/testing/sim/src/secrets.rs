@@ -35,7 +35,8 @@ impl Secrets for PlainSecrets {
     }
 
     fn sign(&self, claims: &Claims) -> Result<String, Status> {
-        Ok(format!("{} {}", claims.user, claims.revision))
+        let binding = claims.binding.as_deref().unwrap_or_default();
+        Ok(format!("{} {} {binding}", claims.user, claims.revision))
     }
 
     fn verify(&self, token: &str) -> Option<Claims> {
@@ -45,10 +46,12 @@ impl Secrets for PlainSecrets {
 
 /// The claims of a signed token, or `None` for a simple token.
 pub fn claims(token: &str) -> Option<Claims> {
-    let (user, revision) = token.split_once(' ')?;
+    let (user, rest) = token.split_once(' ')?;
+    let (revision, binding) = rest.split_once(' ')?;
     Some(Claims {
         user: user.to_owned(),
         revision: revision.parse().ok()?,
+        binding: Some(binding.to_owned()),
     })
 }
 

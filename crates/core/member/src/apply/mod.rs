@@ -405,6 +405,8 @@ impl ApplyStage {
                 let was_enabled = std::mem::replace(&mut self.replica.auth_enabled, is_enabled);
                 self.log_auth_change(was_enabled, router);
             }
+            // A login from before the start of this process may be of any age, and its token may have expired long ago.
+            Effect::TokenGranted { .. } if !self.readiness.has_caught_up => {}
             Effect::TokenGranted { user, token } => self.shared.tokens.grant(user, token, self.now),
             Effect::TokensRevoked { user } => self.shared.tokens.revoke(user.as_ref()),
             Effect::LeaseGranted { id, ttl } => {

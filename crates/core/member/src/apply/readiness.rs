@@ -30,6 +30,8 @@ const READABLE_AFTER: Duration = Duration::from_secs(5);
 const STUCK_AFTER: Duration = Duration::from_secs(20);
 
 pub(super) struct Readiness {
+    /// Whether an entry that this process has proposed is applied, so that all further entries are newer than its start.
+    pub(super) has_caught_up: bool,
     /// The next attempt to publish the attributes.
     publish_at: Option<Instant>,
     /// Set once the attributes are published: the member is ready when the versions are set, or at this moment.
@@ -43,6 +45,7 @@ impl Readiness {
     /// A new member (`has_served` is false) has no data that clients could read.
     pub(super) fn new(has_served: bool, now: Instant) -> Readiness {
         Readiness {
+            has_caught_up: false,
             publish_at: None,
             ready_by: None,
             readable_at: has_served.then(|| now + READABLE_AFTER),
@@ -79,6 +82,7 @@ impl ApplyStage {
         let member_id = format!("{:x}", self.shared.member_id);
         match result {
             Ok(_) => {
+                self.readiness.has_caught_up = true;
                 self.readiness.ready_by = Some(self.now + VERSIONS_PATIENCE);
                 let attributes = format!(
                     "{{Name:{} ClientURLs:[{}]}}",

@@ -18,7 +18,7 @@ use prost::Message;
 use state_machine::Caller;
 
 use super::calls::{Answer, decode};
-use super::identity::auth_of;
+use super::identity::{auth_of, binding};
 use super::linearizable::Read;
 use super::{Context, Frontend, Outcome, Token, WaitFor};
 use crate::password_sources::Source;
@@ -314,6 +314,7 @@ impl Frontend {
         let claims = Claims {
             user: attempt.name.clone(),
             revision,
+            binding: Some(binding(self.config.cluster_id, &attempt.hash)),
         };
         if let Some(waiting) = self.waiting.get_mut(&id) {
             waiting.what = WaitFor::PasswordRequest(Box::new(PasswordRequest::Sign(answer)));

@@ -97,6 +97,35 @@ impl Frontend {
         self.shared.is_readable() && !self.shared.is_ready()
     }
 
+    /// Whether a request has to wait for [`Frontend::confirm_users`]. When these entries are applied, nobody checks their
+    /// user, or only its name and role. A member that is cut off would accept them from a revoked user, and hand them
+    /// to the leader as soon as it is back.
+    pub(super) fn needs_current_users(&self, method: Method, message: &Bytes) -> bool {
+        let is_privileged = match method {
+            Method::Alarm => Rule::of(method, message) == Rule::Root,
+            Method::Compact
+            | Method::Downgrade
+            | Method::MemberAdd
+            | Method::MemberRemove
+            | Method::MemberUpdate
+            | Method::MemberPromote
+            | Method::AuthEnable
+            | Method::AuthDisable
+            | Method::UserAdd
+            | Method::UserDelete
+            | Method::UserChangePassword
+            | Method::UserGrantRole
+            | Method::UserRevokeRole
+            | Method::RoleAdd
+            | Method::RoleDelete
+            | Method::RoleGrantPermission
+            | Method::RoleRevokePermission => true,
+            _ => false,
+        };
+        let is_current = |index| self.views.peek().applied_index >= index;
+        is_privileged && !self.stopped && !self.shared.raft_status.read_index().is_some_and(is_current)
+    }
+
     /// Whether the caller may use this method.
     pub(super) fn authorize(&self, method: Method, message: &Bytes, caller: &Caller) -> Result<(), Status> {
         let view = self.views.peek();

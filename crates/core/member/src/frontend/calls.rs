@@ -17,7 +17,7 @@ use prost::Message;
 use state_machine::Caller;
 use types::{LeaseId, MemberId, Revision};
 
-use super::identity::{Identity, auth_of};
+use super::identity::{Identity, Waited, auth_of};
 use super::linearizable::Read;
 use super::write_queue::{Write, operations_of};
 use super::{
@@ -72,17 +72,16 @@ impl Frontend {
         now: Instant,
     ) -> Outcome {
         self.begin(now);
-        self.take_call(token, method, message, context, false)
+        self.take_call(token, method, message, context, Waited::No)
     }
 
-    /// `waited` is true if the call has already waited for the entry that grants its token.
     pub(super) fn take_call(
         &mut self,
         token: Token,
         method: Method,
         message: Bytes,
         mut context: Context,
-        waited: bool,
+        waited: Waited,
     ) -> Outcome {
         if method == Method::Authenticate {
             // A client asks for a new token on a connection that still sends the old one.
@@ -90,13 +89,17 @@ impl Frontend {
         }
         self.last_user.clear();
         let checked = self.check_context(method, &message, &context);
-        let answer = match checked.and_then(|()| self.identify(&context, waited)) {
+        let answer = match checked.and_then(|()| self.identify(&context, waited != Waited::No)) {
             Ok(Identity::GrantedAt(index)) => {
                 return self.postpone_call(token, method, message, context, index);
             }
             Ok(Identity::Known(caller)) => {
                 context.caller = caller;
                 let answer = match self.authorize(method, &message, &context.caller) {
+                    Ok(()) if waited != Waited::ForUsers && self.needs_current_users(method, &message) => {
+                        self.check_member_change(method, &message)
+                            .map(|()| self.confirm_users(token, method, message, context.clone()))
+                    }
                     Ok(()) => self.dispatch(token, method, message, &context),
                     Err(status) => Err(self.first_error(method, &message).unwrap_or(status)),
                 };

@@ -2,6 +2,7 @@
 //!
 //! A token may have been granted by an entry that this member has not applied yet. The request waits for that entry.
 
+use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -9,6 +10,7 @@ use api::error::{self, Code, Status};
 use api::method::Method;
 use bytes::Bytes;
 use mvcc::View;
+use sha2::{Digest, Sha256};
 use state_machine::{Auth, Caller};
 use types::LogIndex;
 
@@ -30,7 +32,25 @@ const SIGNED_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub(super) struct VerifiedTokens {
     second: u64,
-    callers: HashMap<String, Caller>,
+    /// The auth revision at which they were verified.
+    revision: u64,
+    callers: HashMap<String, Verified>,
+}
+
+#[derive(Clone, Debug)]
+struct Verified {
+    caller: Caller,
+    /// Whether the token was issued by another cluster, or for another password.
+    is_foreign: bool,
+}
+
+/// What ties a signed token to its cluster and to the password that was given for it. The hash contains a random salt,
+/// so the result does not help to guess the password.
+pub(super) fn binding(cluster_id: u64, password_hash: &[u8]) -> String {
+    let digest = Sha256::new()
+        .chain_update(cluster_id.to_be_bytes())
+        .chain_update(password_hash);
+    gocompat::hex(&digest.finalize()[..16])
 }
 
 /// The user of a request.
@@ -40,7 +60,15 @@ pub(super) enum Identity {
     GrantedAt(LogIndex),
 }
 
-/// A request that waits for the entry that grants its token.
+/// What a call has waited for so far.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Waited {
+    No,
+    ForToken,
+    ForUsers,
+}
+
+/// A request that waits for the entry that grants its token, or for current users.
 #[derive(Debug)]
 pub(super) struct Postponed {
     /// `None` for a message of a stream.
@@ -90,14 +118,7 @@ impl Frontend {
             return Ok(Identity::Known(Caller { user, revision }));
         };
         if self.shared.signs_tokens {
-            let caller = self.verify(token)?;
-            // A revision that this member has not reached comes from a member that is ahead, or from a history that a
-            // restore has discarded. No later check would refuse it, because entries must be applied as in etcd.
-            return match (caller.revision > revision, waited) {
-                (false, _) => Ok(Identity::Known(caller)),
-                (true, false) => Ok(Identity::GrantedAt(view.applied_index.saturating_add(1))),
-                (true, true) => Err(error::AUTH_OLD_REVISION),
-            };
+            return self.identify_signed(token, view, waited);
         }
         if let Some(user) = self.shared.tokens.use_token(token, self.now) {
             // Members of 3.7 cannot decode an entry with such a name, and exit.
@@ -120,23 +141,76 @@ impl Frontend {
         error::INVALID_AUTH_TOKEN
     }
 
-    fn verify(&mut self, token: &str) -> Result<Caller, Status> {
+    /// Entries must be applied as in etcd, which accepts any token that is not too old. So a token from a discarded
+    /// history or from another cluster has to be refused here, before anything is proposed.
+    fn identify_signed(&mut self, token: &str, view: &View, waited: bool) -> Result<Identity, Status> {
+        let auth = auth_of(view)?;
+        let Verified { caller, is_foreign } = self.verify(token, auth)?;
+        match (caller.revision.cmp(&auth.revision()), is_foreign) {
+            // The token may also come from a member that is ahead of this one.
+            (Ordering::Greater, _) if !waited => {
+                Ok(Identity::GrantedAt(view.applied_index.saturating_add(1)))
+            }
+            (Ordering::Greater, _) | (Ordering::Less, true) => Err(error::AUTH_OLD_REVISION),
+            (Ordering::Equal, true) => Err(self.refuse_token(token)),
+            (_, false) => Ok(Identity::Known(caller)),
+        }
+    }
+
+    fn verify(&mut self, token: &str, auth: &Auth) -> Result<Verified, Status> {
         let second = self.now.since_start().as_secs();
-        if self.verified.second != second || self.verified.callers.len() >= SIGNED_MAX {
-            self.verified.second = second;
+        let is_outdated = self.verified.second != second || self.verified.revision != auth.revision();
+        if is_outdated || self.verified.callers.len() >= SIGNED_MAX {
+            (self.verified.second, self.verified.revision) = (second, auth.revision());
             self.verified.callers.clear();
         }
-        if let Some(caller) = self.verified.callers.get(token) {
-            return Ok(caller.clone());
+        if let Some(verified) = self.verified.callers.get(token) {
+            return Ok(verified.clone());
         }
         let claims = self.shared.secrets.verify(token);
         let claims = claims.ok_or_else(|| self.refuse_token(token))?;
+        let is_foreign = claims.binding.is_some_and(|claimed| {
+            let hash = auth.password_hash(claims.user.as_bytes());
+            !hash.is_ok_and(|hash| binding(self.config.cluster_id, &hash) == claimed)
+        });
         let caller = Caller {
             user: claims.user.into(),
             revision: claims.revision,
         };
-        self.verified.callers.insert(token.to_owned(), caller.clone());
-        Ok(caller)
+        let verified = Verified { caller, is_foreign };
+        self.verified.callers.insert(token.to_owned(), verified.clone());
+        Ok(verified)
+    }
+
+    /// The name of the user whose valid token a request carries, if authentication is on.
+    pub fn user_of(&mut self, context: &Context) -> Option<Arc<str>> {
+        match self.identify(context, true) {
+            Ok(Identity::Known(caller)) if !caller.user.is_empty() => {
+                str::from_utf8(&caller.user).ok().map(Arc::from)
+            }
+            _ => None,
+        }
+    }
+
+    /// Lets a call wait until this member has applied all that was committed when the call arrived. The call is then
+    /// checked again, by users and roles that are known to be current.
+    pub(super) fn confirm_users(
+        &mut self,
+        token: Token,
+        method: Method,
+        message: Bytes,
+        context: Context,
+    ) -> Outcome {
+        let deadline = self.consensus_deadline(&context);
+        let call = Some((method, context));
+        let id = self.wait(
+            token,
+            WaitFor::CurrentUsers(Box::new(Postponed { call, message })),
+            deadline,
+        );
+        self.wait_for_commits(id);
+        self.resume();
+        Outcome::Pending
     }
 
     /// Lets a call wait for the entry at `index`, which may grant its token.
@@ -195,8 +269,11 @@ impl Frontend {
                 continue;
             }
             let Some(waiting) = self.forget(id) else { continue };
-            let (WaitFor::Grant(postponed), token) = (waiting.what, waiting.caller) else {
-                continue;
+            let token = waiting.caller;
+            let (postponed, waited) = match waiting.what {
+                WaitFor::Grant(postponed) => (postponed, Waited::ForToken),
+                WaitFor::CurrentUsers(postponed) => (postponed, Waited::ForUsers),
+                _ => continue,
             };
             let Postponed { call, message } = *postponed;
             let Some((method, context)) = call else {
@@ -204,7 +281,7 @@ impl Frontend {
                 self.outputs.push_back(Output::Wake(token));
                 continue;
             };
-            if let Outcome::Done(result) = self.take_call(token, method, message, context, true) {
+            if let Outcome::Done(result) = self.take_call(token, method, message, context, waited) {
                 self.outputs.push_back(Output::Reply {
                     token,
                     result,

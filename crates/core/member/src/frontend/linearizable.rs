@@ -196,14 +196,19 @@ impl Frontend {
             context.deadline,
         );
         let id = self.wait(token, what, deadline);
-        match index {
+        self.wait_for_commits(id);
+        Outcome::Pending
+    }
+
+    /// Lets a request wait until everything that is committed by now has been applied.
+    pub(super) fn wait_for_commits(&mut self, id: u64) {
+        match self.shared.raft_status.read_index() {
             Some(index) => self.wait_for_index(BTreeSet::from([id]), index),
             None => {
                 self.reads.gathering.insert(id);
                 self.request_read_index();
             }
         }
-        Outcome::Pending
     }
 
     /// Whether the caller may still receive the result of a long read: no user or role has changed since it was checked
@@ -283,7 +288,7 @@ impl Frontend {
             if self
                 .waiting
                 .get(&id)
-                .is_some_and(|waiting| matches!(waiting.what, WaitFor::Grant(_)))
+                .is_some_and(|waiting| matches!(waiting.what, WaitFor::Grant(_) | WaitFor::CurrentUsers(_)))
             {
                 self.granted.push(id);
                 continue;

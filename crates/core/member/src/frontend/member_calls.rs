@@ -8,6 +8,7 @@ use api::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListResponse, MemberPromoteRequest,
     MemberPromoteResponse, MemberRemoveRequest, MemberUpdateRequest,
 };
+use api::method::Method;
 use api::raftpb::{ConfChange, ConfChangeType};
 use bytes::Bytes;
 use prost::Message;
@@ -57,12 +58,7 @@ impl Frontend {
         let request: MemberAddRequest = decode(raw)?;
         let peer_urls = peer_urls(&request)?;
         let is_learner = request.is_learner;
-        if self.config.strict_reconfig_check && !is_learner && !may_add_voter(&self.shared.cluster_info()) {
-            return Err(error::MEMBER_NOT_ENOUGH_STARTED);
-        }
-        if self.config.strict_reconfig_check && !self.may_add() {
-            return Err(error::UNHEALTHY);
-        }
+        self.check_addition(is_learner)?;
         let member = state_machine::Member {
             id: new_member_id(
                 &peer_urls,
@@ -91,6 +87,41 @@ impl Frontend {
 
     pub(super) fn member_remove(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
         let id = MemberId(decode::<MemberRemoveRequest>(raw)?.id);
+        self.check_removal(id)?;
+        let change = ConfChange {
+            r#type: Some(ConfChangeType::ConfChangeRemoveNode as i32),
+            node_id: Some(id.0),
+            ..ConfChange::default()
+        };
+        Ok(self.propose_change(token, change, WaitFor::Done, context))
+    }
+
+    /// Refuses a change that could cost the quorum. Clients get this answer at once, even if there is no leader.
+    pub(super) fn check_member_change(&self, method: Method, raw: &Bytes) -> Result<(), Status> {
+        match method {
+            Method::MemberAdd => {
+                let request: MemberAddRequest = decode(raw.clone())?;
+                peer_urls(&request)?;
+                self.check_addition(request.is_learner)
+            }
+            Method::MemberRemove => {
+                self.check_removal(MemberId(decode::<MemberRemoveRequest>(raw.clone())?.id))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_addition(&self, is_learner: bool) -> Result<(), Status> {
+        if self.config.strict_reconfig_check && !is_learner && !may_add_voter(&self.shared.cluster_info()) {
+            return Err(error::MEMBER_NOT_ENOUGH_STARTED);
+        }
+        if self.config.strict_reconfig_check && !self.may_add() {
+            return Err(error::UNHEALTHY);
+        }
+        Ok(())
+    }
+
+    fn check_removal(&self, id: MemberId) -> Result<(), Status> {
         let info = self.shared.cluster_info();
         if self.config.strict_reconfig_check && !may_remove(&info, id) {
             return Err(error::MEMBER_NOT_ENOUGH_STARTED);
@@ -104,12 +135,7 @@ impl Frontend {
         if voters.next().is_some_and(|member| member.id == id) && voters.next().is_none() {
             return Err(error::MEMBER_NOT_ENOUGH_STARTED);
         }
-        let change = ConfChange {
-            r#type: Some(ConfChangeType::ConfChangeRemoveNode as i32),
-            node_id: Some(id.0),
-            ..ConfChange::default()
-        };
-        Ok(self.propose_change(token, change, WaitFor::Done, context))
+        Ok(())
     }
 
     /// The number of healthy voters. This member always counts as healthy.

@@ -299,6 +299,8 @@ enum WaitFor {
     Leader { to: MemberId },
     /// The entry that grants its token.
     Grant(Box<identity::Postponed>),
+    /// The entries that were committed when the call arrived, which may have changed its user.
+    CurrentUsers(Box<identity::Postponed>),
     /// A job that works on a password or a token.
     PasswordRequest(Box<auth_calls::PasswordRequest>),
     /// The entry that grants a token to a user.
@@ -509,6 +511,7 @@ impl Frontend {
             FrontendEvent::FirstCommitInTerm => self.repeat_read_index(),
             FrontendEvent::Stopped => self.stop(),
         }
+        self.resume();
     }
 
     /// A new view is published. Call this in the order of publication, and before the replies to the same batch.
@@ -584,8 +587,8 @@ impl Frontend {
                 _ => self.timed_out(id),
             }
         }
-        self.resume();
         self.retry_read_index();
+        self.resume();
         self.hub.tick(now);
         self.check_leader();
     }

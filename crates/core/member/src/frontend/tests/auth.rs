@@ -31,6 +31,7 @@ impl Secrets for Readable {
         (!self.signs).then(|| "abcd".to_owned())
     }
     fn sign(&self, claims: &Claims) -> Result<String, Status> {
+        assert_eq!(claims.binding, Some(identity::binding(0, b"#pw")));
         Ok(format!("signed {} {}", claims.user, claims.revision))
     }
     fn verify(&self, token: &str) -> Option<Claims> {
@@ -38,7 +39,13 @@ impl Secrets for Readable {
             return None;
         }
         let (user, revision) = token.strip_prefix("signed ")?.split_once(' ')?;
+        let (revision, binding) = revision
+            .split_once(' ')
+            .map_or((revision, None), |(revision, binding)| {
+                (revision, Some(binding.to_owned()))
+            });
         Some(Claims {
+            binding,
             user: user.to_owned(),
             revision: revision.parse().ok()?,
         })
@@ -1106,4 +1113,67 @@ fn a_signed_token_with_a_future_revision_counts_only_if_the_member_reaches_it() 
         assert_eq!(rig.reply(call), Some(Err(error::AUTH_OLD_REVISION)), "{call}");
     }
     assert!(rig.decided().is_empty());
+}
+
+#[test]
+fn a_signed_token_is_bound_to_its_cluster_and_its_password() {
+    let (mut rig, mut users) = (rig(true), Users::new());
+    users.enable();
+    rig.set_auth(&users);
+    let revision = users.auth().revision();
+    let status = |rig: &mut Rig, cluster_id, hash: &[u8]| {
+        let token = format!("signed a {revision} {}", identity::binding(cluster_id, hash));
+        match rig.call_with(1, Method::Status, &(), with_token(&token)) {
+            Outcome::Done(result) => result.map(drop),
+            Outcome::Pending => panic!("the status is known"),
+        }
+    };
+    assert_eq!(status(&mut rig, 1, b"#pw"), Err(error::INVALID_AUTH_TOKEN));
+    assert_eq!(status(&mut rig, 0, b"#other"), Err(error::INVALID_AUTH_TOKEN));
+    // As in etcd, a change of others leaves the token valid for requests without keys.
+    users.permit("d", "");
+    rig.set_auth(&users);
+    assert_eq!(status(&mut rig, 0, b"#pw"), Ok(()));
+    let changed = pb::AuthUserChangePasswordRequest {
+        name: "a".to_owned(),
+        hashed_password: "I25ldw==".to_owned(),
+        ..Default::default()
+    };
+    users.change(|request| request.auth_user_change_password = Some(changed));
+    rig.set_auth(&users);
+    assert_eq!(status(&mut rig, 0, b"#pw"), Err(error::AUTH_OLD_REVISION));
+}
+
+#[test]
+fn a_member_that_is_cut_off_proposes_privileged_requests_only_by_current_users() {
+    for method in [Method::Compact, Method::MemberUpdate, Method::UserDelete] {
+        for is_revoked in [false, true] {
+            let (mut rig, _) = locked();
+            rig.shared.raft_status.set_read_gate(false);
+            let update = pb::MemberUpdateRequest {
+                id: 1,
+                peer_ur_ls: vec!["http://a:1".to_owned()],
+            };
+            let message = if method == Method::MemberUpdate {
+                update.encode_to_vec()
+            } else {
+                Vec::new()
+            };
+            assert_eq!(
+                rig.call_raw(1, method, message.into(), with_token("y.0")),
+                Outcome::Pending
+            );
+            let [RaftRequest::ReadIndex { id }] = rig.decided()[..] else {
+                panic!("{method:?} was proposed without a read index");
+            };
+            let index = rig.index + 1;
+            rig.front.handle(FrontendEvent::ReadIndex { id, index }, rig.now);
+            if is_revoked {
+                rig.shared.tokens.revoke(None);
+            }
+            rig.put("missed", "entry");
+            assert_eq!(rig.reply(1), is_revoked.then_some(Err(error::INVALID_AUTH_TOKEN)));
+            assert_eq!(rig.decided().len(), usize::from(!is_revoked), "{method:?}");
+        }
+    }
 }

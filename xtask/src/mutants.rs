@@ -6,6 +6,7 @@ mod backup;
 mod defrag;
 mod history;
 mod judge;
+mod locks;
 mod overload;
 mod raft;
 mod recovery;
@@ -58,6 +59,7 @@ const GROUPS: &[(&str, &[Mutant])] = &[
     ("defrag", defrag::MUTANTS),
     ("backup", backup::MUTANTS),
     ("recovery", recovery::MUTANTS),
+    ("locks", locks::MUTANTS),
     ("overload", overload::MUTANTS),
     ("review", review::MUTANTS),
     ("raft", raft::MUTANTS),

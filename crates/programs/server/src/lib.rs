@@ -42,6 +42,7 @@ mod grpc;
 mod http;
 mod metrics;
 mod peer_codec;
+mod peer_kinds;
 mod peers;
 mod process_lookup;
 mod run;

@@ -370,3 +370,21 @@ fn a_lock_is_released_after_a_change_of_users() {
     assert!(holder.wait().expect("the tool ends").success());
     server.stop(Stop::Term);
 }
+
+#[test]
+fn the_command_under_a_lock_is_stopped_when_the_lease_ends() {
+    let harness = Harness::find();
+    let member = Member::new("lost-locks");
+    let server = member.start(&harness, Program::Mainstay("3.7"), &[]);
+    let endpoints = format!("--endpoints={}", member.endpoint());
+    let program = harness.mainstay.to_string_lossy();
+    let script = format!("{program} ctl {endpoints} lease revoke ${{ETCD_LOCK_KEY#t/}} && exec sleep 60");
+    let (done, text) = run(
+        &harness.mainstay,
+        &[
+            "ctl", &endpoints, "lock", "--ttl=3", "t", "--", "sh", "-c", &script,
+        ],
+    );
+    assert!(!done && text.contains("session expired"), "{text}");
+    server.stop(Stop::Term);
+}

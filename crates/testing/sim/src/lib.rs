@@ -28,6 +28,8 @@ mod job_pool;
 mod leader_requests;
 mod lease_client;
 mod linearizability;
+mod lock_store;
+mod locks;
 mod membership_model;
 mod model;
 mod network;

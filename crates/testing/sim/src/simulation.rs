@@ -189,6 +189,9 @@ pub fn run_plan(plan: &Plan) -> Report {
     if sim.violation.is_none() {
         sim.settle_and_check();
     }
+    if let Err(violation) = crate::locks::run(plan, &mut sim.trace) {
+        sim.violation.get_or_insert(violation);
+    }
     let mut counts = std::mem::take(&mut sim.trace.counts);
     counts.insert(Counter::TermsWithLeader, sim.state_checker.elections() as u64);
     counts.insert(Counter::Entries, sim.state_checker.entries() as u64);
@@ -862,6 +865,11 @@ impl Simulation {
         let (term, leads) = (raft_status.term(), raft_status.leader() == id);
         let view = running.member.views.load();
         for line in lines {
+            if line.msg == "published local member to cluster through raft"
+                && let Some(running) = &mut self.nodes[node_index].running
+            {
+                running.tokens_since = view.applied_index;
+            }
             if line.msg == "applied snapshot" {
                 for watcher in &mut self.watchers {
                     watcher.has_new_snapshot |= watcher.stream.is_some_and(|at| at.node_index == node_index);

@@ -72,6 +72,7 @@ pub enum Event {
 
 /// A running member.
 pub struct Driver {
+    pub peer_kinds: crate::peer_kinds::PeerKinds,
     raft: Stage<RaftStage, ToRaft>,
     wal: Stage<WalStage, ToWal>,
     apply: Stage<ApplyStage, ToApply>,
@@ -151,6 +152,7 @@ impl Driver {
             timer: OnceLock::new(),
             announced: AtomicBool::new(false),
             announced_readable: AtomicBool::new(false),
+            peer_kinds: Default::default(),
             closed: AtomicBool::new(false),
             shared: opened.shared.clone(),
             peer_queue_budget: PeerQueueBudget::default(),

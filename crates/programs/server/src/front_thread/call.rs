@@ -114,19 +114,6 @@ async fn wait_for_response(
     result
 }
 
-/// Makes a unary call as the user of an `ended` one, and ignores its response.
-pub fn detached(front: &Front, method: Method, message: Bytes, ended: &Context) {
-    let owner: Rc<dyn Owner> = Rc::new(Waiter::default());
-    // A cancelled lock deletes its key by this call. A retry that overtook the deletion would hold a lock without a key.
-    let context = Context {
-        skips_queue: true,
-        credentials: ended.credentials.clone(),
-        ..Context::default()
-    };
-    // `Waiter` drops the response. The front frees the token in either case.
-    let _ = front.call(&owner, 0, method, message, context);
-}
-
 /// Waits until `at`.
 pub fn until(front: &Front, at: api::clock::Instant) -> impl Future<Output = ()> + use<> {
     tokio::time::sleep_until(front.common.clock.to_std(at).into())

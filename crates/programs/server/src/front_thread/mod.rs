@@ -263,6 +263,11 @@ impl Front {
         self.frontend.borrow().is_auth_enabled()
     }
 
+    /// See [`Frontend::user_of`].
+    pub fn user_of(&self, context: &Context) -> Option<Arc<str>> {
+        self.frontend.borrow_mut().user_of(context)
+    }
+
     /// The counters of this front thread.
     pub fn metrics(&self) -> &FrontMetrics {
         &self.common.metrics.fronts[self.number]

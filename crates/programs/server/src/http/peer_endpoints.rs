@@ -38,7 +38,7 @@ pub async fn respond(front: Rc<Front>, request: HttpRequest, responder: Responde
     let path = request.path.as_str();
     let response = match path {
         "/version" => only("GET", &request, || {
-            typed(JSON, version_text(&front.common.shared))
+            typed(JSON, version_text(&front.common.shared)).with(crate::peer_kinds::LOCK_RULES_HEADER, "1")
         }),
         "/members" => only("GET", &request, || {
             typed(

@@ -39,6 +39,9 @@ pub fn task(peers: Arc<Peers>) -> TransportTask {
                     return;
                 };
                 let shared = &peers.options.shared;
+                if let Some(transport) = driver.transport() {
+                    driver.peer_kinds.refresh(shared, transport);
+                }
                 let (term, leader) = (shared.raft_status.term(), shared.raft_status.leader());
                 let cluster_info = shared.cluster_info();
                 let members: Vec<MemberId> = cluster_info.members.iter().map(|member| member.id).collect();

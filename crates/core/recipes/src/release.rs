@@ -1,0 +1,96 @@
+//! `Unlock` and `Resign`.
+//!
+//! A client whose release has timed out may acquire the same key again while the deletion is still on its way. So we
+//! read the key first, and delete it only if it has not been written since. Every winner writes its key.
+
+use api::error;
+use api::etcdserverpb::request_op::Request as Op;
+use api::etcdserverpb::{ResponseHeader, TxnResponse};
+use api::method::Method;
+use api::v3electionpb::{LeaderKey, ResignResponse};
+use api::v3lockpb::UnlockResponse;
+use bytes::Bytes;
+use types::{LeaseId, Revision};
+
+use crate::requests::{delete, found, get, txn, written_at};
+use crate::step::{Cluster, Input, Next, Recipe, Step, decode};
+
+pub(crate) struct Release {
+    key: Bytes,
+    is_lock: bool,
+    /// The creation of the key that is to be deleted. `Unlock` does not name it, and takes the one that it finds.
+    created: Option<Revision>,
+    is_deleting: bool,
+}
+
+impl Release {
+    pub(crate) fn unlock(key: Bytes) -> Release {
+        Release {
+            key,
+            is_lock: true,
+            created: None,
+            is_deleting: false,
+        }
+    }
+
+    pub(crate) fn resign(leader: LeaderKey) -> Release {
+        Release {
+            key: leader.key,
+            is_lock: false,
+            created: Some(Revision(leader.rev)),
+            is_deleting: false,
+        }
+    }
+
+    fn read(&self) -> Vec<Op> {
+        vec![Op::RequestRange(get(&self.key))]
+    }
+
+    fn delete(&mut self, written: Option<Revision>) -> Step {
+        self.is_deleting = true;
+        let request = match written {
+            Some(written) => txn(
+                Some(written_at(&self.key, written)),
+                vec![delete(&self.key)],
+                self.read(),
+            ),
+            None => txn(None, vec![delete(&self.key)], Vec::new()),
+        };
+        Step::request(Method::Txn, &request)
+    }
+
+    fn released(&self, header: Option<ResponseHeader>) -> Step {
+        match self.is_lock {
+            true => Step::success(&UnlockResponse { header }),
+            false => Step::success(&ResignResponse { header }),
+        }
+    }
+}
+
+impl Recipe for Release {
+    fn start(&mut self, _: Option<LeaseId>) -> Step {
+        Step::request(Method::Txn, &txn(None, self.read(), Vec::new()))
+    }
+
+    fn step(&mut self, input: Input, _: Cluster) -> Step {
+        let Input::Response(response) = input else {
+            return Next::Done.into();
+        };
+        let response: TxnResponse = match decode(response) {
+            Ok(response) => response,
+            // In etcd, the permission to write is enough for `Unlock`.
+            Err(status) if status == error::PERMISSION_DENIED && self.is_lock && !self.is_deleting => {
+                return self.delete(None);
+            }
+            Err(status) => return Step::failure(status),
+        };
+        let Some(kv) = found(&response).next().flatten() else {
+            return self.released(response.header);
+        };
+        let created = Revision(kv.create_revision);
+        match *self.created.get_or_insert(created) == created {
+            true => self.delete(Some(Revision(kv.mod_revision))),
+            false => self.released(response.header),
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! What a call and its driver say to each other.
+
+use std::time::Duration;
+
+use api::error::{self, Code, Status};
+use api::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use api::method::Method;
+use bytes::Bytes;
+use prost::Message;
+use types::LeaseId;
+
+/// Something that has happened to a call.
+#[derive(Clone, Debug)]
+pub enum Input {
+    /// The call begins.
+    Start,
+    /// The outcome of [`Next::Request`]. After a timeout, the request may have been applied, or may still be.
+    Response(Result<Bytes, Status>),
+    /// A message of the stream of [`Next::Watch`], or the error that has ended it.
+    Watched(Result<WatchResponse, Status>),
+    /// A [`Next::Pause`] is over.
+    Resumed,
+    /// The caller has left, or its deadline has passed. This comes at most once, and never after [`Step::end`].
+    Cancelled,
+}
+
+/// Whether all members are known to follow the rules of this crate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cluster {
+    /// Every member writes a caller's key before it reports that the caller has won.
+    Uniform,
+    /// Some member may be etcd, which lets a repeated call win without a write.
+    Mixed,
+}
+
+/// The reaction of a call to an [`Input`].
+#[derive(Debug)]
+pub struct Step {
+    /// Encoded responses for the caller.
+    pub messages: Vec<Bytes>,
+    /// The status that the caller gets after the messages, if its call ends here.
+    pub end: Option<Result<(), Status>>,
+    /// What the driver has to do.
+    pub next: Next,
+}
+
+/// What a call waits for. Except for `KeepWaiting`, it replaces the previous request, watch or pause.
+#[derive(Debug)]
+pub enum Next {
+    /// Send a request to the member.
+    Request(Request),
+    /// Open one stream with these watchers.
+    Watch(Vec<WatchCreateRequest>),
+    /// Go on with the request or stream that is in progress.
+    KeepWaiting,
+    /// Wait for this long.
+    Pause(Duration),
+    /// Drop the call.
+    Done,
+}
+
+/// A unary request to the member, on behalf of the caller.
+#[derive(Clone, Debug)]
+pub struct Request {
+    /// The method.
+    pub method: Method,
+    /// The encoded request.
+    pub message: Bytes,
+}
+
+impl From<Next> for Step {
+    fn from(next: Next) -> Step {
+        Step {
+            messages: Vec::new(),
+            end: None,
+            next,
+        }
+    }
+}
+
+impl Step {
+    pub(crate) fn request(method: Method, message: &impl Message) -> Step {
+        let message = message.encode_to_vec().into();
+        Next::Request(Request { method, message }).into()
+    }
+
+    pub(crate) fn success(response: &impl Message) -> Step {
+        Step {
+            messages: vec![response.encode_to_vec().into()],
+            end: Some(Ok(())),
+            next: Next::Done,
+        }
+    }
+
+    /// The code becomes `Unknown`, as in etcd, whose services call through a client library that drops the codes. A
+    /// member that turns the call away keeps its code, so that the client tries another member.
+    pub(crate) fn failure(status: Status) -> Step {
+        let code = if is_turned_away(&status) {
+            status.code
+        } else {
+            Code::Unknown
+        };
+        Step {
+            end: Some(Err(Status { code, ..status })),
+            ..Next::Done.into()
+        }
+    }
+}
+
+/// The logic of one method.
+pub(crate) trait Recipe {
+    /// `granted` is the new lease of a caller that has brought none.
+    fn start(&mut self, granted: Option<LeaseId>) -> Step;
+
+    fn step(&mut self, input: Input, cluster: Cluster) -> Step;
+}
+
+/// Whether the member serves no such requests at present: it has no leader, is a learner, or has not caught up since
+/// its start. A request with such an error was not proposed.
+pub(crate) fn is_turned_away(status: &Status) -> bool {
+    *status == error::NO_LEADER
+        || status.message == error::NOT_SUPPORTED_FOR_LEARNER.message
+        || status.code == Code::Unavailable && status.message.starts_with("mainstay:")
+}
+
+pub(crate) fn decode<M: Message + Default>(response: Result<Bytes, Status>) -> Result<M, Status> {
+    M::decode(response?).map_err(|error| Status::with(Code::Internal, error.to_string()))
+}
+
+/// An error of the recipe itself. Go's gRPC gives such errors the code `Unknown`.
+pub(crate) const fn unknown(text: &'static str) -> Status {
+    Status::new(Code::Unknown, text)
+}

@@ -1,0 +1,277 @@
+//! Runs the calls of the lock and election services on a front thread. The crate `recipes` makes all decisions.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+
+use api::error::{self, Code, Status, undecodable};
+use api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion};
+use api::method::Method;
+use bytes::Bytes;
+use listener::route::Recipe;
+use listener::status::DEADLINE_EXCEEDED;
+use member::frontend::{self, Credentials, Frame, StreamPoll};
+use prost::Message;
+use recipes::{Call, Input, Next};
+
+use crate::front_thread::{Front, call};
+
+/// The memory, in bytes, that a front thread spends on calls that still delete their keys after their clients have
+/// left. No stream limit covers them. Beyond it, a key stays until its lease ends.
+const DETACHED_BYTES_MAX: usize = 32 << 20;
+/// The approximate size of such a call, apart from the copies of its request.
+const CALL_BYTES: usize = 2 << 10;
+
+thread_local! {
+    static DETACHED_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
+
+/// The responses of a running call. Dropping this cancels the call, which then deletes its key in the background.
+pub struct RunningRecipe {
+    /// `None` once the client has its result.
+    runner: Option<Box<Runner>>,
+    /// The error of a request that cannot be started.
+    refusal: Option<Status>,
+    deadline: Option<Boxed<()>>,
+}
+
+impl RunningRecipe {
+    /// Starts a call with its request.
+    pub fn start(
+        front: &Rc<Front>,
+        recipe: Recipe,
+        message: Bytes,
+        context: frontend::Context,
+    ) -> RunningRecipe {
+        let deadline = context
+            .deadline
+            .map(|at| -> Boxed<()> { Box::pin(call::until(front, at)) });
+        let bytes = CALL_BYTES + 8 * message.len();
+        let runner = call_of(recipe, message).map(|call| Runner {
+            front: front.clone(),
+            // The outcome of a write is needed even after the client's deadline.
+            context: frontend::Context {
+                deadline: None,
+                ..context
+            },
+            user: None,
+            call,
+            wait: Wait::Start,
+            bytes,
+        });
+        RunningRecipe {
+            refusal: runner.as_ref().err().cloned(),
+            runner: runner.ok().map(Box::new),
+            deadline,
+        }
+    }
+
+    /// The next responses, or `None` after the end.
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<StreamPoll>> {
+        let failure = |status| StreamPoll {
+            end: Some(Err(status)),
+            ..StreamPoll::default()
+        };
+        let Some(runner) = &mut self.runner else {
+            return Poll::Ready(self.refusal.take().map(failure));
+        };
+        if self
+            .deadline
+            .as_mut()
+            .is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready())
+        {
+            self.cancel();
+            return Poll::Ready(Some(failure(DEADLINE_EXCEEDED)));
+        }
+        let polled = ready!(runner.poll(cx));
+        if let Some(runner) = self.runner.take_if(|_| polled.end.is_some()) {
+            runner.detach();
+        }
+        Poll::Ready(Some(polled))
+    }
+
+    fn cancel(&mut self) {
+        if let Some(mut runner) = self.runner.take().filter(|runner| runner.has_started()) {
+            runner.step(Input::Cancelled);
+            runner.detach();
+        }
+    }
+}
+
+impl Drop for RunningRecipe {
+    fn drop(&mut self) {
+        self.cancel();
+    }
+}
+
+fn call_of(recipe: Recipe, message: Bytes) -> Result<Call, Status> {
+    fn decode<M: Message + Default>(recipe: Recipe, message: Bytes) -> Result<M, Status> {
+        M::decode(message).map_err(|error| undecodable(recipe.shape(), &error.to_string()))
+    }
+    Ok(match recipe {
+        Recipe::Lock => Call::lock(decode(recipe, message)?),
+        Recipe::Unlock => Call::unlock(decode(recipe, message)?),
+        Recipe::Campaign => Call::campaign(decode(recipe, message)?),
+        Recipe::Proclaim => Call::proclaim(decode(recipe, message)?)?,
+        Recipe::Leader => Call::leader(&decode(recipe, message)?),
+        Recipe::Observe => Call::observe(&decode(recipe, message)?),
+        Recipe::Resign => Call::resign(decode(recipe, message)?)?,
+    })
+}
+
+/// Carries out what a call asks for.
+struct Runner {
+    front: Rc<Front>,
+    context: frontend::Context,
+    /// The user to whom the caller's token belonged while it was valid.
+    user: Option<Arc<str>>,
+    call: Call,
+    wait: Wait,
+    /// The share of [`DETACHED_BYTES_MAX`].
+    bytes: usize,
+}
+
+enum Wait {
+    Start,
+    Input(Boxed<Input>),
+    Watch(call::Stream, VecDeque<Frame>),
+    Nothing,
+}
+
+impl Runner {
+    fn has_started(&self) -> bool {
+        !matches!(self.wait, Wait::Start)
+    }
+
+    /// Runs the call until it has something for its client, or is done.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<StreamPoll> {
+        loop {
+            let input = match &mut self.wait {
+                Wait::Start => Input::Start,
+                Wait::Input(input) => ready!(input.as_mut().poll(cx)),
+                Wait::Watch(stream, frames) => Input::Watched(ready!(poll_watch(stream, frames, cx))),
+                Wait::Nothing => {
+                    return Poll::Ready(StreamPoll {
+                        end: Some(Ok(())),
+                        ..StreamPoll::default()
+                    });
+                }
+            };
+            let polled = self.step(input);
+            if polled.end.is_some() || !polled.frames.is_empty() {
+                return Poll::Ready(polled);
+            }
+        }
+    }
+
+    fn step(&mut self, input: Input) -> StreamPoll {
+        if self.user.is_none() && matches!(input, Input::Response(Ok(_))) {
+            self.user = self.front.user_of(&self.context);
+        }
+        let is_cancelled = matches!(input, Input::Cancelled);
+        let step = self.call.step(
+            input,
+            self.front
+                .common
+                .driver
+                .peer_kinds
+                .cluster(&self.front.common.shared),
+        );
+        if is_cancelled || step.end.is_some() {
+            self.context = self.cleanup_context();
+        }
+        let (front, context) = (self.front.clone(), self.context.clone());
+        match step.next {
+            Next::Request(request) => {
+                let response = async move {
+                    Input::Response(call::unary(&front, request.method, request.message, context).await)
+                };
+                self.wait = Wait::Input(Box::pin(response));
+            }
+            Next::Watch(watchers) => self.wait = watch(&front, watchers, context),
+            Next::KeepWaiting => {}
+            Next::Pause(pause) => {
+                self.wait = Wait::Input(Box::pin(async move {
+                    tokio::time::sleep(pause).await;
+                    Input::Resumed
+                }));
+            }
+            Next::Done => self.wait = Wait::Nothing,
+        }
+        StreamPoll {
+            more: step.end.is_none(),
+            frames: step.messages.into_iter().map(Frame::from).collect(),
+            end: step.end,
+            ..StreamPoll::default()
+        }
+    }
+
+    /// The token of a client that has waited for long may have expired, so the key is deleted in the name of its user.
+    /// The user's present permissions still apply. Other clients wait for the deletion, so it skips the write queue.
+    fn cleanup_context(&self) -> frontend::Context {
+        let by_name = |name| {
+            Arc::new(Credentials {
+                token: None,
+                common_name: Some(name),
+            })
+        };
+        frontend::Context {
+            skips_queue: true,
+            credentials: self
+                .user
+                .clone()
+                .map(by_name)
+                .or_else(|| self.context.credentials.clone()),
+            ..frontend::Context::default()
+        }
+    }
+
+    /// Lets the call finish without its client. The first request goes out at once, in case the server is stopping.
+    fn detach(mut self) {
+        let is_done = self.poll(&mut Context::from_waker(Waker::noop())).is_ready();
+        if is_done || DETACHED_BYTES.get() + self.bytes > DETACHED_BYTES_MAX {
+            return;
+        }
+        DETACHED_BYTES.set(DETACHED_BYTES.get() + self.bytes);
+        tokio::task::spawn_local(async move {
+            poll_fn(|cx| self.poll(cx)).await;
+            DETACHED_BYTES.set(DETACHED_BYTES.get() - self.bytes);
+        });
+    }
+}
+
+fn watch(front: &Rc<Front>, watchers: Vec<WatchCreateRequest>, context: frontend::Context) -> Wait {
+    let stream = match call::Stream::open(front, Method::Watch, context) {
+        Ok(stream) => stream,
+        Err(status) => return Wait::Input(Box::pin(async { Input::Watched(Err(status)) })),
+    };
+    for create in watchers {
+        let request = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
+        stream.message(request.encode_to_vec().into());
+    }
+    Wait::Watch(stream, VecDeque::new())
+}
+
+fn poll_watch(
+    stream: &mut call::Stream,
+    frames: &mut VecDeque<Frame>,
+    cx: &mut Context<'_>,
+) -> Poll<Result<WatchResponse, Status>> {
+    loop {
+        if let Some(frame) = frames.pop_front() {
+            let response = WatchResponse::decode(Bytes::from(frame.parts.concat()));
+            return Poll::Ready(response.map_err(|error| Status::with(Code::Internal, error.to_string())));
+        }
+        let polled = ready!(stream.poll_next(cx)).ok_or(error::STOPPED)?;
+        polled.end.transpose()?;
+        frames.extend(polled.frames);
+    }
+}

@@ -1,0 +1,498 @@
+//! Simulates the lock and election services: the state machines of `recipes` on top of the real store.
+//!
+//! The rest of the simulator checks that a cluster behaves like one store, so this scenario uses a single store and
+//! spends its time on the order of requests. Clients give up and repeat their calls with the same lease, cancellations
+//! arrive late, requests are delayed, lost, or applied after their timeout, leases expire, and members crash.
+//!
+//! A client that holds the lock with a live lease must always have the oldest key, so there are never two holders. Once
+//! the faults have ended, every call must finish and every key must go, unless a client might hold that key.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::error::{self, Status};
+use api::etcdserverpb::{self as pb, WatchCreateRequest, WatchResponse};
+use api::method::Method;
+use api::v3electionpb::{CampaignRequest, CampaignResponse, LeaderKey, ResignRequest};
+use api::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
+use bytes::Bytes;
+use prost::Message;
+use recipes::{Call, Cluster, Input, Next, Request};
+
+use crate::coverage::Counter;
+use crate::lock_store::{NAME, Store, key_of, lease_of};
+use crate::plan::Plan;
+use crate::trace::Trace;
+
+const CLIENTS: usize = 3;
+const MEMBERS: u8 = 3;
+/// Time is counted in ticks, of which a request normally takes a few.
+const FAULTY_TICKS: u64 = 4_000;
+const CALM_TICKS: u64 = 2_000;
+
+/// Runs the scenario for a seed, and returns the first violation.
+pub(crate) fn run(plan: &Plan, trace: &mut Trace) -> Result<(), String> {
+    let mut rng = plan.rng("locks");
+    let mut world = World {
+        is_election: rng.bool(),
+        cluster: if rng.u8(0..5) == 0 {
+            Cluster::Mixed
+        } else {
+            Cluster::Uniform
+        },
+        rng,
+        trace,
+        now: 0,
+        sequence: 0,
+        events: BTreeMap::new(),
+        store: Store::new(),
+        clients: Default::default(),
+        calls: BTreeMap::new(),
+        excused: BTreeSet::new(),
+        oldest_since: 0,
+    };
+    let result = world.run();
+    result.map_err(|violation| format!("locks, tick {}: {violation}", world.now))
+}
+
+struct World<'a> {
+    rng: fastrand::Rng,
+    trace: &'a mut Trace,
+    is_election: bool,
+    cluster: Cluster,
+    now: u64,
+    /// Numbers calls, requests and events in the order of their creation.
+    sequence: u64,
+    events: BTreeMap<(u64, u64), Event>,
+    store: Store,
+    clients: [Client; CLIENTS],
+    calls: BTreeMap<u64, Running>,
+    /// The keys that may stay until their lease ends, because no member can know that nobody holds them.
+    excused: BTreeSet<Bytes>,
+    /// The sequence number at which the oldest key became the oldest.
+    oldest_since: u64,
+}
+
+#[derive(Default)]
+struct Client {
+    lease: i64,
+    state: State,
+    /// Whether a deletion of its key may still be on its way. etcd does not protect a later call from that.
+    has_failed_release: bool,
+}
+
+#[derive(Clone, Default)]
+enum State {
+    #[default]
+    Idle,
+    Acquiring(u64),
+    Holding(LeaderKey),
+    Releasing(u64, Bytes),
+}
+
+/// A call at a member.
+struct Running {
+    call: Call,
+    member: u8,
+    key: Bytes,
+    /// The request, watch or pause in progress. Results of earlier ones are dropped.
+    wait: u64,
+    has_started: bool,
+    has_ended: bool,
+    has_unknown_write: bool,
+}
+
+enum Event {
+    Act(usize),
+    Input {
+        call: u64,
+        wait: Option<u64>,
+        input: Input,
+    },
+    Apply {
+        call: u64,
+        wait: u64,
+        request: Request,
+        is_answered: bool,
+    },
+    Watch {
+        call: u64,
+        wait: u64,
+        watchers: Vec<WatchCreateRequest>,
+    },
+}
+
+impl World<'_> {
+    fn run(&mut self) -> Result<(), String> {
+        (0..CLIENTS).for_each(|client| self.after(0, Event::Act(client)));
+        while let Some(((at, _), event)) = self.events.pop_first() {
+            if at > FAULTY_TICKS + CALM_TICKS {
+                break;
+            }
+            self.now = at;
+            match event {
+                Event::Act(client) => self.act(client),
+                Event::Input { call, wait, input } => self.deliver(call, wait, input),
+                Event::Apply {
+                    call,
+                    wait,
+                    request,
+                    is_answered,
+                } => self.apply(call, wait, &request, is_answered)?,
+                Event::Watch { call, wait, watchers } => self.watch(call, wait, watchers),
+            }
+            self.check_holders()?;
+        }
+        match (self.store.oldest(), self.calls.len()) {
+            (Some(kv), _) => Err(format!("the key {:?} is stuck", kv.key)),
+            (None, 0) => Ok(()),
+            (None, calls) => Err(format!("{calls} calls never end")),
+        }
+    }
+
+    fn check_holders(&self) -> Result<(), String> {
+        let oldest = self.store.oldest().map(|kv| &kv.key);
+        match self.holders().find(|held| Some(&held.key) != oldest) {
+            Some(held) => Err(format!(
+                "{:?} is held with a live lease, but the oldest key is {oldest:?}",
+                held.key
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn holders(&self) -> impl Iterator<Item = &LeaderKey> {
+        self.clients.iter().filter_map(|client| match &client.state {
+            State::Holding(held) if self.store.has_lease(lease_of(&held.key)) => Some(held),
+            _ => None,
+        })
+    }
+
+    fn number(&mut self) -> u64 {
+        self.sequence += 1;
+        self.sequence
+    }
+
+    fn after(&mut self, ticks: u64, event: Event) {
+        let order = (self.now + ticks, self.number());
+        self.events.insert(order, event);
+    }
+
+    /// True once in so many times, until the faults end.
+    fn fault(&mut self, one_in: u16) -> bool {
+        self.now < FAULTY_TICKS && self.rng.u16(0..one_in) == 0
+    }
+
+    fn delay(&mut self) -> u64 {
+        let max = if self.fault(6) { 80 } else { 3 };
+        self.rng.u64(1..=max)
+    }
+
+    fn send(&mut self, call: u64, wait: Option<u64>, input: Input) {
+        let delay = self.delay();
+        self.after(delay, Event::Input { call, wait, input });
+    }
+
+    fn act(&mut self, client: usize) {
+        let pause = self.rng.u64(1..20);
+        self.after(pause, Event::Act(client));
+        self.disturb(client);
+        match self.clients[client].state.clone() {
+            State::Idle if self.now < FAULTY_TICKS => self.acquire(client),
+            State::Acquiring(call) if self.fault(3) => {
+                self.trace.count(Counter::LockCallsCancelled);
+                self.clients[client].state = State::Idle;
+                self.send(call, None, Input::Cancelled);
+            }
+            State::Holding(held) if !self.fault(2) => self.release(client, held),
+            // If the member learned of this later, it could not tell the call from a release of the next turn.
+            State::Releasing(call, _) if self.fault(3) => {
+                self.deliver(call, None, Input::Cancelled);
+                self.finish(call, Err(error::CANCELED));
+            }
+            _ => {}
+        }
+    }
+
+    fn disturb(&mut self, client: usize) {
+        if self.fault(150) {
+            self.revoke(self.clients[client].lease);
+        }
+        if self.fault(200) {
+            let member = self.rng.u8(0..MEMBERS);
+            let lost = self.calls.iter().filter(|(_, running)| running.member == member);
+            for (call, key) in lost
+                .map(|(call, running)| (*call, running.key.clone()))
+                .collect::<Vec<_>>()
+            {
+                self.calls.remove(&call);
+                self.excused.insert(key);
+                self.finish(call, Err(error::STOPPED));
+            }
+        }
+        // The lease of an excused key ends at last. Other leases live on, so a key that is stuck for no reason shows.
+        let is_excused = |key| self.cluster == Cluster::Mixed || self.excused.contains(key);
+        let stuck = self
+            .store
+            .oldest()
+            .filter(|kv| is_excused(&kv.key))
+            .map(|kv| kv.lease);
+        if let Some(lease) = stuck.filter(|_| self.rng.u8(0..30) == 0) {
+            self.revoke(lease);
+        }
+    }
+
+    fn revoke(&mut self, lease: i64) {
+        let before = self.store.oldest().cloned();
+        self.store.revoke(lease);
+        self.note_oldest(before.map(|kv| kv.create_revision));
+    }
+
+    fn note_oldest(&mut self, created_before: Option<i64>) {
+        if self.store.oldest().map(|kv| kv.create_revision) != created_before {
+            self.oldest_since = self.number();
+        }
+    }
+
+    fn acquire(&mut self, client: usize) {
+        if !self.store.has_lease(self.clients[client].lease) {
+            self.clients[client] = Client {
+                lease: self.store.grant(),
+                ..Client::default()
+            };
+        }
+        let key = key_of(self.clients[client].lease);
+        let is_at_etcd =
+            self.cluster == Cluster::Mixed && !self.clients[client].has_failed_release && self.rng.bool();
+        if let Some(kv) = self.store.oldest().filter(|kv| is_at_etcd && kv.key == key) {
+            // etcd grants a repeated call without a write.
+            self.clients[client].state = State::Holding(LeaderKey {
+                key,
+                rev: kv.create_revision,
+                ..Default::default()
+            });
+            return;
+        }
+        let (name, lease) = (
+            Bytes::from(NAME),
+            if self.fault(12) {
+                0
+            } else {
+                self.clients[client].lease
+            },
+        );
+        let call = match self.is_election {
+            true => Call::campaign(CampaignRequest {
+                name,
+                lease,
+                value: self.number().to_string().into(),
+            }),
+            false => Call::lock(LockRequest { name, lease }),
+        };
+        let call = self.add_call(call, key_of(lease));
+        self.clients[client].state = State::Acquiring(call);
+        self.send(call, None, Input::Start);
+    }
+
+    fn release(&mut self, client: usize, held: LeaderKey) {
+        let key = held.key.clone();
+        let call = match self.is_election {
+            true => Call::resign(ResignRequest { leader: Some(held) }).expect("the request names a leader"),
+            false => Call::unlock(UnlockRequest { key: key.clone() }),
+        };
+        let call = self.add_call(call, key.clone());
+        self.clients[client].state = State::Releasing(call, key);
+        self.deliver(call, None, Input::Start);
+    }
+
+    fn add_call(&mut self, call: Call, key: Bytes) -> u64 {
+        let (id, member) = (self.number(), self.rng.u8(0..MEMBERS));
+        let running = Running {
+            call,
+            member,
+            key,
+            wait: 0,
+            has_started: false,
+            has_ended: false,
+            has_unknown_write: false,
+        };
+        self.calls.insert(id, running);
+        id
+    }
+
+    fn deliver(&mut self, call: u64, wait: Option<u64>, input: Input) {
+        let Some(running) = self.calls.get_mut(&call) else {
+            return;
+        };
+        if wait.is_some_and(|wait| wait != running.wait) {
+            return;
+        }
+        match input {
+            Input::Cancelled if running.has_ended => return,
+            // The cancellation follows the request on its connection.
+            Input::Cancelled if !running.has_started => return self.send(call, None, input),
+            Input::Cancelled => running.has_ended = true,
+            _ => running.has_started = true,
+        }
+        let step = running.call.step(input, self.cluster);
+        running.has_ended |= step.end.is_some();
+        let (key, has_unknown_write) = (running.key.clone(), running.has_unknown_write);
+        if !matches!(step.next, Next::KeepWaiting) {
+            self.sequence += 1;
+            running.wait = self.sequence;
+        }
+        let wait = running.wait;
+        match step.next {
+            Next::Request(request) => self.request(call, wait, request),
+            Next::Watch(watchers) => self.after(1, Event::Watch { call, wait, watchers }),
+            Next::Pause(_) => self.send(call, Some(wait), Input::Resumed),
+            Next::KeepWaiting => {}
+            Next::Done => {
+                self.calls.remove(&call);
+                if has_unknown_write && self.store.oldest().is_some_and(|kv| kv.key == key) {
+                    self.excused.insert(key.clone());
+                }
+            }
+        }
+        if let Some(end) = step.end {
+            let result = end.map(|()| step.messages.concat().into());
+            let is_success = result.is_ok();
+            if !self.finish(call, result) && is_success {
+                // The member cannot know that its response reaches nobody.
+                self.excused.insert(key);
+            }
+        }
+    }
+
+    /// Gives a result to the client that waits for it. Returns whether there is one.
+    fn finish(&mut self, call: u64, result: Result<Bytes, Status>) -> bool {
+        let waits = |client: &&mut Client| matches!(client.state, State::Acquiring(id) | State::Releasing(id, _) if id == call);
+        let Some(client) = self.clients.iter_mut().find(waits) else {
+            return false;
+        };
+        match (std::mem::take(&mut client.state), result) {
+            (State::Acquiring(_), Ok(response)) => {
+                self.trace.count(Counter::LocksAcquired);
+                let held = match self.is_election {
+                    true => CampaignResponse::decode(response).ok().and_then(|won| won.leader),
+                    false => LockResponse::decode(response).ok().map(|won| LeaderKey {
+                        key: won.key,
+                        ..Default::default()
+                    }),
+                };
+                client.state = State::Holding(held.expect("a winner is told its key"));
+            }
+            (State::Releasing(_, key), Err(_)) => {
+                client.has_failed_release = true;
+                self.excused.insert(key);
+            }
+            _ => {}
+        }
+        true
+    }
+
+    fn request(&mut self, call: u64, wait: u64, request: Request) {
+        if self.fault(25) {
+            return self.send(
+                call,
+                Some(wait),
+                Input::Response(Err(error::REQUEST_TOO_MANY_REQUESTS)),
+            );
+        }
+        let is_answered = !self.fault(15);
+        if !is_answered {
+            self.send(call, Some(wait), Input::Response(Err(error::TIMEOUT)));
+        }
+        if is_answered || self.rng.bool() {
+            let delay = self.delay();
+            self.after(
+                delay,
+                Event::Apply {
+                    call,
+                    wait,
+                    request,
+                    is_answered,
+                },
+            );
+        }
+    }
+
+    fn apply(&mut self, call: u64, wait: u64, request: &Request, is_answered: bool) -> Result<(), String> {
+        let before = self.store.oldest().cloned();
+        let (response, change) = self.store.apply(request);
+        self.note_oldest(before.as_ref().map(|kv| kv.create_revision));
+        if request.method == Method::LeaseGrant
+            && let (Some(running), Ok(granted)) = (self.calls.get_mut(&call), &response)
+        {
+            running.key = key_of(
+                pb::LeaseGrantResponse::decode(granted.clone())
+                    .unwrap_or_default()
+                    .id,
+            );
+        }
+        if is_answered {
+            self.send(call, Some(wait), Input::Response(response));
+        }
+        let Some(kv) = change else { return Ok(()) };
+        if kv.version == 0 {
+            self.excused.remove(&kv.key);
+            return Ok(());
+        }
+        self.trace
+            .count_many(Counter::LockKeysShared, (kv.version > 1).into());
+        let running = self.calls.get_mut(&call).filter(|running| running.wait == wait);
+        let is_late = running.is_none();
+        if let Some(running) = running {
+            running.has_unknown_write |= !is_answered;
+        }
+        let before = before.filter(|before| before.key == kv.key);
+        // A call cannot undo a write that comes after it has given up, or one to a key that may be held.
+        if is_late || before.is_some() {
+            self.excused.insert(kv.key.clone());
+        }
+        let is_held = self.cluster == Cluster::Uniform && self.holders().any(|held| held.key == kv.key);
+        match is_held && wait < self.oldest_since && before.is_some_and(|before| before.value != kv.value) {
+            true => Err(format!(
+                "a request from before the election replaces the value of the leader {:?}",
+                kv.key
+            )),
+            false => Ok(()),
+        }
+    }
+
+    fn watch(&mut self, call: u64, wait: u64, watchers: Vec<WatchCreateRequest>) {
+        if self.calls.get(&call).is_none_or(|running| running.wait != wait) {
+            return;
+        }
+        let events = watchers
+            .iter()
+            .map(|watcher| self.store.events(watcher))
+            .find(|events| !events.is_empty());
+        let response = match events {
+            _ if self.fault(300) => Err(error::NO_LEADER),
+            _ if self.fault(100) => Ok(WatchResponse {
+                compact_revision: 1,
+                canceled: true,
+                ..Default::default()
+            }),
+            Some(events) => Ok(WatchResponse {
+                events,
+                ..Default::default()
+            }),
+            None => return self.after(3, Event::Watch { call, wait, watchers }),
+        };
+        self.send(call, Some(wait), Input::Watched(response));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn locks_are_exclusive_and_cancelled_calls_leave_the_queue() {
+        for seed in 1..=100 {
+            let plan = Plan::new(seed, std::time::Duration::ZERO);
+            assert_eq!(run(&plan, &mut Trace::default()), Ok(()), "seed {seed}");
+        }
+    }
+}

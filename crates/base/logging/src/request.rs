@@ -12,15 +12,49 @@ use prost::Message;
 /// The longest text. Longer ones are cut.
 const TEXT_BYTES_MAX: usize = 8 << 10;
 
+/// The parts of an `InternalRaftRequest` that we print. The API's own type would fail to decode a user name that isn't
+/// UTF-8, which etcd 3.5 and 3.6 accept.
+#[derive(Message)]
+struct Entry {
+    #[prost(message, optional, tag = "100")]
+    header: Option<Header>,
+    #[prost(message, optional, tag = "3")]
+    range: Option<pb::RangeRequest>,
+    #[prost(message, optional, tag = "4")]
+    put: Option<pb::PutRequest>,
+    #[prost(message, optional, tag = "5")]
+    delete_range: Option<pb::DeleteRangeRequest>,
+    #[prost(message, optional, tag = "6")]
+    txn: Option<pb::TxnRequest>,
+    #[prost(message, optional, tag = "7")]
+    compaction: Option<pb::CompactionRequest>,
+    #[prost(message, optional, tag = "8")]
+    lease_grant: Option<pb::LeaseGrantRequest>,
+    #[prost(message, optional, tag = "9")]
+    lease_revoke: Option<pb::LeaseRevokeRequest>,
+    #[prost(message, optional, tag = "10")]
+    alarm: Option<pb::AlarmRequest>,
+}
+
+#[derive(Message)]
+struct Header {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(bytes = "vec", tag = "2")]
+    username: Vec<u8>,
+    #[prost(uint64, tag = "3")]
+    auth_revision: u64,
+}
+
 /// Prints an entry of the raft log.
 pub fn entry(data: &[u8]) -> String {
-    let Ok(request) = pb::InternalRaftRequest::decode(data) else {
+    let Ok(request) = Entry::decode(data) else {
         return String::new();
     };
     let header = request.header.unwrap_or_default();
     let mut out = String::from("header:<");
     number(&mut out, "ID", header.id);
-    text(&mut out, "username", &header.username);
+    bytes(&mut out, "username", &header.username);
     number(&mut out, "auth_revision", header.auth_revision);
     trim(&mut out);
     out.push_str("> ");
@@ -177,10 +211,6 @@ fn flag(out: &mut String, name: &str, value: bool) {
     }
 }
 
-fn text(out: &mut String, name: &str, value: &str) {
-    bytes(out, name, value.as_bytes());
-}
-
 /// Prints bytes in protobuf's text format.
 fn bytes(out: &mut String, name: &str, value: &[u8]) {
     if value.is_empty() {
@@ -302,6 +332,7 @@ mod tests {
              failure:<request_range:{key:\"a\" sort_order:ASCEND}>>"
         );
         assert_eq!(entry(b"\xff"), "");
+        assert_eq!(entry(b"\xa2\x06\x03\x12\x01\xff"), "header:<username:\"\\377\"> ");
     }
 
     #[test]

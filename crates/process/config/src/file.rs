@@ -1,8 +1,8 @@
 //! The YAML file of `--config-file`, whose keys are the names of flags (server/embed/config.go, `Config` and
 //! `configYAML`). The text of the file is an argument.
 
+use yaml_rust2::Yaml;
 use yaml_rust2::yaml::Hash;
-use yaml_rust2::{Yaml, YamlLoader};
 
 use super::flags::Target;
 use super::value::{self, Kind, Value};
@@ -44,10 +44,10 @@ const DISCOVERY: &str = "discovery-config";
 
 /// Reads all settings from the text of a configuration file.
 pub fn apply(text: &str, given: &mut Given, notices: &mut Vec<Notice>) -> Result<(), ConfigError> {
-    let documents = YamlLoader::load_from_str(text.trim_start_matches('\u{feff}'))
+    let document = super::yaml::first_document(text.trim_start_matches('\u{feff}'))
         .map_err(|error| ConfigError::Invalid(format!("the configuration file is not YAML: {error}")))?;
-    let Some(Yaml::Hash(settings)) = documents.first() else {
-        return match documents.first() {
+    let Some(Yaml::Hash(settings)) = &document else {
+        return match document {
             None | Some(Yaml::Null) => Ok(()),
             Some(_) => Err(ConfigError::Invalid(
                 "the configuration file is not a map of settings".into(),
@@ -326,6 +326,13 @@ mod tests {
         ] {
             assert_eq!(given.get(flag), value.as_ref(), "{flag}");
         }
+    }
+
+    #[test]
+    fn the_last_of_two_equal_keys_counts() {
+        let (given, _) = read("name: a\nwal-dir: NULL\nname: b\n---\nname: c").unwrap();
+        assert_eq!(given.get("name"), Some(&Value::Text("b".into())));
+        assert_eq!(given.names().count(), 1);
     }
 
     #[test]

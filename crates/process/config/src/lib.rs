@@ -24,6 +24,7 @@ mod table;
 mod tracing;
 mod usage;
 mod value;
+mod yaml;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -322,8 +323,9 @@ fn read_sources(sources: &Sources<'_>, notices: &mut Vec<Notice>) -> Result<Load
         let line = resolve::line(emulated.as_deref().unwrap_or_default());
         return Ok(Loaded::Print(usage::version(line)));
     }
-    let emulates_3_5 = emulated.as_deref() == Some("3.5");
-    if let (Some(error), false) = (not_yet(&given), emulates_3_5) {
+    // Without `--emulated-version`, the data directory may turn out to be one of 3.5.
+    let may_be_3_5 = matches!(emulated.as_deref(), None | Some("" | "3.5"));
+    if let (Some(error), false) = (not_yet(&given), may_be_3_5) {
         let error = format!("invalid value \"not-yet\" for flag -v2-deprecation: {error}");
         return Err(ConfigError::Usage(error));
     }
@@ -345,7 +347,7 @@ fn read_sources(sources: &Sources<'_>, notices: &mut Vec<Notice>) -> Result<Load
     match path {
         None => {
             env::apply(sources.env, &mut given, notices)?;
-            if let (Some(error), false) = (not_yet(&given), emulates_3_5) {
+            if let (Some(error), false) = (not_yet(&given), may_be_3_5) {
                 let error = format!("invalid value \"not-yet\" for ETCD_V2_DEPRECATION: {error}");
                 return Err(ConfigError::Invalid(error));
             }
@@ -575,7 +577,7 @@ mod tests {
             "{notices:?}"
         );
         for line in [
-            "--v2-deprecation=not-yet",
+            "--v2-deprecation=not-yet --emulated-version=3.7",
             "--v2-deprecation=not-yet --emulated-version=3.6",
         ] {
             let Err(ConfigError::Usage(text)) = run(line, &[]) else {
@@ -589,12 +591,12 @@ mod tests {
             );
         }
         let not_yet = [("ETCD_V2_DEPRECATION", "not-yet")];
-        let error = run("", &not_yet).unwrap_err().to_string();
+        let error = run("--emulated-version=3.7", &not_yet).unwrap_err().to_string();
         assert_eq!(
             error,
             "invalid value \"not-yet\" for ETCD_V2_DEPRECATION: invalid value \"not-yet\""
         );
-        assert!(run("--emulated-version=3.5", &not_yet).is_ok());
+        assert!(run("--discovery-fallback=proxy", &not_yet).is_ok());
     }
 
     /// The error says what to do instead.

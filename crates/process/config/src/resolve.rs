@@ -171,7 +171,7 @@ pub fn resolve(
     check_tls(&config)?;
     // etcd checks this only on the command line, because its sample configuration file has the value `proxy`. In
     // 3.5 `proxy` is the default.
-    let proxies = config.emulated == ReleaseLine::V3_5;
+    let proxies = config.emulated == ReleaseLine::V3_5 || !config.emulated_is_given;
     if !from_file && !proxies && settings.text("discovery-fallback") == "proxy" {
         return Err(invalid(
             "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"",

@@ -125,6 +125,30 @@ fn a_peer_url_with_tls_as_the_endpoint_gets_a_tip() {
 }
 
 #[test]
+fn the_v2_api_is_refused_in_a_cluster_of_3_5_and_preflight_says_so() {
+    let (mut harness, member) = (Harness::find(), Member::new("leftover"));
+    let server = member.start(&harness, Program::Mainstay("3.5"), &[]);
+    eventually("the cluster has a version", || {
+        conformance::page(member.client_port(), "/version")
+            .contains("\"etcdcluster\":\"3.5")
+            .then_some(())
+    });
+    server.stop(Stop::Term);
+    harness.env.push(("ETCD_ENABLE_V2", "true".to_owned()));
+    let mut preflight = Command::new(&harness.mainstay);
+    preflight
+        .args(["doctor", "--preflight", "--", "--data-dir"])
+        .arg(member.data());
+    let output = preflight.envs(harness.env.clone()).output().expect("doctor runs");
+    assert!(
+        !output.status.success() && format!("{output:?}").contains("v2 API"),
+        "{output:?}"
+    );
+    let mut server = member.spawn(&harness, MAINSTAY, &[]);
+    assert!(!server.wait().success() && server.log().contains("v2 API"));
+}
+
+#[test]
 fn commands_that_need_a_login_say_so() {
     let member = Member::new("login-tip");
     let _server = member.start(&Harness::find(), MAINSTAY, &["--bcrypt-cost=4"]);

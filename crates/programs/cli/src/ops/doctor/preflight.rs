@@ -36,6 +36,9 @@ pub(super) async fn collect(context: &Context) -> Result<Cluster, Failure> {
         .unwrap_or_else(|| config.data_dir.join("member/wal"));
     // A member with a WAL or with `--join` ignores `--initial-cluster`.
     let is_new = !wal::exists(&*disk::RealDisk::shared(), &wal_dir).unwrap_or(false);
+    config
+        .check_leftovers(release_line(&config), !is_new)
+        .map_err(refused)?;
     let is_listed = is_new && !config.join.is_asked_for();
     let listed = initial_cluster(if is_listed { &config.initial_cluster } else { "" })?;
     let mut found = Preflight {
@@ -102,6 +105,28 @@ pub(crate) fn load(args: &[String]) -> Result<Config, Failure> {
             Err(refused(format!("both {variable} and its flag are set")))
         }
         Err(error) => Err(refused(error.to_string())),
+    }
+}
+
+/// The release line that the member would serve as, as far as its settings and its data file tell.
+fn release_line(config: &Config) -> api::version::ReleaseLine {
+    let options = bbolt::Options {
+        read_only: true,
+        ..bbolt::Options::default()
+    };
+    let db = bbolt::Db::open(
+        &disk::RealDisk::shared(),
+        &config.data_dir.join("member/snap/db"),
+        options,
+    );
+    match db
+        .ok()
+        .and_then(|db| mvcc::schema::cluster_version(&db.snapshot()).ok()?)
+    {
+        Some(version) if !config.emulated_is_given && version > api::version::MIN_CLUSTER_VERSION => {
+            api::version::ReleaseLine::of(version)
+        }
+        _ => config.emulated,
     }
 }
 

@@ -242,6 +242,16 @@ fn kubeadm() {
 }
 
 #[test]
+fn talos() {
+    check(TALOS);
+}
+
+#[test]
+fn k3s() {
+    check(K3S);
+}
+
+#[test]
 fn openshift() {
     check(OPENSHIFT);
 }

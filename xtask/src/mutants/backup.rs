@@ -1,5 +1,6 @@
 //! Defects of backups.
 
+use super::judge::SIMULATION;
 use super::{Mutant, mutant};
 
 pub const MUTANTS: &[Mutant] = &[
@@ -93,5 +94,33 @@ pub const MUTANTS: &[Mutant] = &[
         "apply_until(&batch, goal.revision)",
         "apply_until(&batch, Revision::MAX)",
         "backup/lib a_replay",
+    ),
+    mutant(
+        "date changes before they happened",
+        "crates/ops/backup/src/archiver/marks.rs",
+        "now.unix_seconds + 1",
+        "now.unix_seconds",
+        SIMULATION,
+    ),
+    mutant(
+        "release WAL entries that are not archived",
+        "crates/ops/backup/src/archiver/uploader.rs",
+        "Output::HoldWal(file.to.index)",
+        "Output::HoldWal(cx.seen.applied)",
+        SIMULATION,
+    ),
+    mutant(
+        "never ask for a backup after a gap",
+        "crates/ops/backup/src/archiver/uploader.rs",
+        "blocked.requested.is_none_or(is_worthwhile)",
+        "blocked.requested.is_some_and(is_worthwhile)",
+        SIMULATION,
+    ),
+    mutant(
+        "strip the entries before a refused one",
+        "crates/ops/backup/src/archiver/worker.rs",
+        "run.is_some_and(|run| run.contains(&entry.index))",
+        "run.is_some()",
+        SIMULATION,
     ),
 ];

@@ -45,6 +45,8 @@ pub struct StageCounters {
     pub txns: Counter,
     /// Bytes of the keys and values that were put.
     pub put_bytes: Counter,
+    /// The size of the data in all applied entries, in bytes.
+    pub applied_bytes: Counter,
     /// Granted leases.
     pub leases_granted: Counter,
     /// Leases revoked by clients or because they expired.

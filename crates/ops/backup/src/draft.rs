@@ -42,6 +42,11 @@ pub trait Cluster {
     fn fingerprint(&self, _index: LogIndex, _term: Term) -> Option<u64> {
         None
     }
+
+    /// The time in seconds since 1970.
+    fn now(&self) -> i64 {
+        crate::name::now()
+    }
 }
 
 /// A member whose hash counts.
@@ -103,7 +108,7 @@ impl Draft {
         let mut copies = 0;
         loop {
             copies += 1;
-            let time = crate::name::now();
+            let time = cluster.now();
             let (snapshot, copied_at) =
                 copy(cluster, work_dir, progress).map_err(|error| match error.kind() {
                     ErrorKind::Other | ErrorKind::InvalidData => Error::Source(error.to_string()),
@@ -138,7 +143,7 @@ impl Draft {
 fn copy(cluster: &dyn Cluster, work_dir: &Path, progress: OnProgress<'_>) -> io::Result<(Snapshot, i64)> {
     let mut file = tempfile::tempfile_in(work_dir)?;
     cluster.copy(&mut PacedFile::new(&file))?;
-    let copied_at = crate::name::now() + 1;
+    let copied_at = cluster.now() + 1;
     let total = file.stream_position()?;
     file.rewind()?;
     let on_bytes = |bytes| progress("checking", bytes, total);

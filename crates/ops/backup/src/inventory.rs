@@ -258,11 +258,14 @@ impl Inventory {
     /// be the only copy of lost data, so they stay until an operator deletes them.
     pub fn plan(&self, policy: &Policy, now: i64) -> Vec<(&Entry, Vec<Reason>)> {
         let (mut plan, first) = (self.catalog.plan(policy, now), self.first_after_reset());
+        // The times of backups may be wrong, so they do not prove that a later one leads to the end of the log archive.
+        let last_base = self.spans().last().and_then(|span| Some(span.bases.last()?.1.id));
         for (entry, reasons) in plan.iter_mut().filter(|(_, reasons)| reasons.is_empty()) {
             match first {
                 Some(first) if entry.id < first && entry.manifest().is_some() => reasons.push("before-reset"),
                 // Without it, nothing would show the reset once the new history has passed the old revision.
                 Some(first) if entry.id == first => reasons.push("after-reset"),
+                _ if Some(entry.id) == last_base => reasons.push("log-base"),
                 _ => {}
             }
         }
@@ -281,7 +284,12 @@ impl Inventory {
             let (point, _) = span.bases.iter().find(|(_, entry)| is_kept(entry))?;
             Some((span.chain, point.index))
         };
-        let needed: Vec<(Chain, LogIndex)> = spans.iter().filter_map(first_needed).collect();
+        let mut needed: Vec<(Chain, LogIndex)> = spans.iter().filter_map(first_needed).collect();
+        needed.extend(
+            spans
+                .last()
+                .and_then(|span| Some((span.chain, span.bases.last()?.0.index))),
+        );
         // The file that ends at a backup stays too, because the members of an idle cluster continue from it.
         let is_needed = |file: &LogFile| {
             needed

@@ -7,17 +7,20 @@
 //! [`Archive::store_log`] adds the committed entries between the backups. [`Archive::inventory`] lists both, and a
 //! [`Restorer`] replays the entries up to a [`Moment`].
 //!
+//! The [`Archiver`] is the state machine that decides when a member does each of these, and a [`Worker`] does them.
+//!
 //! The modules follow the same order: `draft`, `archive`, `catalog` and `retention` for full backups, then `log`,
 //! `inventory` and `restore` for point-in-time recovery. `schedule` decides when a backup is due, `age` encrypts the
 //! files, and `target` is the storage interface that `directory` and `bucket` implement.
 //!
-//! All calls block. The crate takes no lock in a target: each backup has a name of its own, so writers cannot disturb
+//! Calls that use a target block. The crate takes no lock in a target: each backup has a name of its own, so writers cannot disturb
 //! each other. Times are seconds since 1970 in UTC. docs/backup.md describes the files.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod age;
 mod archive;
+mod archiver;
 #[cfg(feature = "cloud")]
 mod bucket;
 mod catalog;
@@ -47,6 +50,9 @@ mod target;
 mod tests;
 
 pub use archive::{Archive, StoreOptions};
+pub use archiver::{
+    Action, Archiver, ArchiverOptions, Input, Lane, Observation, Outcome, Output, Time, Worker,
+};
 pub use catalog::{Catalog, Entry, State, check_encryption};
 pub use checksum::{OnProgress, write_snapshot};
 pub use draft::{Cluster, Draft, MemberHash, Voter};
@@ -54,7 +60,7 @@ pub use error::Error;
 pub use history::{Change, ChangeKind, History};
 pub use inventory::{Gap, Inventory, Span};
 pub use location::Location;
-pub use log::format::{Decoder, FILE_MARKS_MAX, Header, Mark, fingerprint, without_content};
+pub use log::format::{Decoder, FILE_MARKS_MAX, Header, Mark, fingerprint};
 pub use log::name::{Chain, Folder, LogFile};
 pub use manifest::{Comparison, Content, Manifest};
 pub use moment::{Moment, parse_time};

@@ -55,10 +55,15 @@ impl Schedule {
     /// How long the member `own` waits in each period. `running` are the other members that it is connected to. The
     /// followers are first, by ID, and the leader is last.
     pub fn delay(&self, own: MemberId, leader: MemberId, running: &[MemberId]) -> Duration {
-        let place = |id: MemberId| (id == leader, id);
-        let earlier = running.iter().filter(|id| place(**id) < place(own)).count();
+        let earlier = Schedule::place(own, leader, running);
         // The last turn begins in the first half of the period.
-        TURN_MAX.min(self.interval() / (2 * running.len().max(1)) as u32) * earlier as u32
+        TURN_MAX.min(self.interval() / (2 * running.len().max(1)) as u32) * earlier
+    }
+
+    /// The number of members whose turn comes before that of `own`.
+    pub(crate) fn place(own: MemberId, leader: MemberId, running: &[MemberId]) -> u32 {
+        let order = |id: MemberId| (id == leader, id);
+        running.iter().filter(|id| order(**id) < order(own)).count() as u32
     }
 }
 

@@ -18,7 +18,7 @@
 //! | `read`, four | reads of pages that are not in memory | `driver::pool` |
 //! | `long`, three | compaction, defragmentation and corruption checks | `driver::pool` |
 //! | `large-read`, `password` | large reads and password hashing, at low priority | `driver::pool` |
-//! | `backup`, `backup-log`, `time-marks` | scheduled backups and the log archive | `backups` |
+//! | `archiver`, `backup`, `backup-log` | scheduled backups and the log archive | `backups` |
 //! | `observer`, `usage`, and the console's pools | the web console and its statistics | `console`, `usage_host` |
 //!
 //! The raft stage has no thread of its own. It never blocks, so the thread that brings it a message runs it on the

@@ -58,6 +58,9 @@ impl Simulation {
         {
             self.fail(violation);
         }
+        if self.violation.is_none() {
+            crate::archive_checker::check(self);
+        }
         self.count_unknown_writes();
         for node_index in nodes {
             self.collect_counters(node_index);

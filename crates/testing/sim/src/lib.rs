@@ -1,13 +1,16 @@
 //! Simulates a whole cluster in one thread. The stages of [`member`] are connected as in the server, but time, network
 //! and disks are virtual. Clients send requests while faults occur, and checkers compare every result with a model. One
-//! seed decides everything, so a seed repeats a failure exactly. The simulator never opens a real file or socket and
-//! never reads a real clock.
+//! seed decides everything, so a seed repeats a failure exactly. The simulator opens no socket and reads no real clock.
+//! Its only real files are the temporary copies that backups and restores make.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod actor;
+mod archive_checker;
+mod archiving;
 mod auth_checker;
 mod auth_model;
+mod backup_target;
 mod bursts;
 mod campaign;
 mod client;

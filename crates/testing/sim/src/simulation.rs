@@ -89,6 +89,8 @@ pub(crate) enum Event {
     Repair(usize),
     /// The members learn each other's versions.
     ExchangeVersions,
+    /// The archivers take their samples.
+    ArchiveTick,
 }
 
 pub struct Simulation {
@@ -153,6 +155,8 @@ pub struct Simulation {
     pub(crate) violation: Option<String>,
     /// The node with a flipped bit in a stored value.
     pub(crate) flipped_node: Option<usize>,
+    /// `None` in a run without backups.
+    pub(crate) archiving: Option<crate::archiving::Archiving>,
 }
 
 /// The result of a run.
@@ -312,6 +316,7 @@ impl Simulation {
             faults_seen: Vec::new(),
             actors: Vec::new(),
             flipped_node: None,
+            archiving: None,
             event_queue: BTreeMap::new(),
             sequence: 0,
             nodes,
@@ -346,6 +351,7 @@ impl Simulation {
             violation: None,
         };
         crate::wall_clock::set_up(&mut sim);
+        crate::archiving::set_up(&mut sim);
         for node_index in 0..size {
             let delay = Duration::from_millis(sim.rng.u64(0..300));
             sim.after(delay, Event::Start(node_index));
@@ -476,6 +482,7 @@ impl Simulation {
             Event::EndFault(fault) => crate::faults::end(self, fault),
             Event::Repair(node_index) => crate::corruption_scenario::repair(self, node_index),
             Event::ExchangeVersions => crate::restart::exchange_versions(self),
+            Event::ArchiveTick => crate::archiving::tick(self),
         }
     }
 
@@ -550,6 +557,7 @@ impl Simulation {
                 self.node_of_member.insert(id, node_index);
                 self.nodes[node_index].running = Some(running);
                 self.nodes[node_index].config.force_new_cluster = false;
+                crate::archiving::on_start(self, node_index);
                 self.trace.count(Counter::Starts);
                 self.trace.log(
                     self.now,
@@ -928,6 +936,7 @@ impl Simulation {
             return self.member_failed(node_index, &format!("{}: {}", fatal.what, fatal.reason));
         }
         if stopped {
+            crate::archiving::on_stop(self, node_index);
             self.trace.count(Counter::Stops);
             self.trace.log(self.now, format!("m{node_index} has stopped"));
             let removed = self.state_checker.model.cluster.membership.removed.contains(&id);

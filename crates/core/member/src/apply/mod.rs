@@ -252,6 +252,8 @@ impl ApplyStage {
         match input {
             ToApply::Committed(batch) => {
                 router.measure(Measure::Begins(Work::Applying));
+                let bytes = batch.entries.iter().map(|entry| entry.data.len() as u64).sum();
+                self.shared.counters.applied_bytes.add(bytes);
                 for entry in batch.entries {
                     self.commits.entry_applied(entry.data.len());
                     self.apply_entry(entry, router)?;

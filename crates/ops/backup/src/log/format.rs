@@ -88,7 +88,7 @@ pub fn fingerprint(entry: &Entry) -> u64 {
 
 /// A stand-in for an entry that has changed nothing, such as a refused write. It keeps the [`fingerprint`], and is a login
 /// without a user, which changes nothing in a replay either.
-pub fn without_content(entry: Entry) -> Entry {
+pub(crate) fn without_content(entry: Entry) -> Entry {
     let Some(id) = state_machine::request_id(&entry.data).filter(|_| entry.kind == EntryKind::Normal) else {
         return entry;
     };

@@ -90,7 +90,7 @@ impl Archive {
 
     /// Deletes the receipts that the receipt of `file`, which was just stored, has made unnecessary. The receipt of a
     /// later file stays, because it may be the only sign that the target has lost that file.
-    pub fn delete_receipts_before(&self, file: &LogFile) -> Result<(), Error> {
+    pub(crate) fn delete_receipts_before(&self, file: &LogFile) -> Result<(), Error> {
         let place = |file: &LogFile| (file.folder.chain, file.to.index);
         let begins_chain = file.from == file.to;
         for other in self.receipts().list(LogFile::of_receipt)? {

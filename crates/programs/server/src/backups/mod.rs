@@ -1,57 +1,42 @@
-//! The thread that makes scheduled backups. It reads views and calls other members, and no other thread waits for it.
-//! The server does not wait for it when it stops either, because an interrupted backup is harmless.
+//! Drives the [`backup::Archiver`], which decides when to take backups and upload log files. One thread feeds it with the
+//! member's state and the time, and two workers carry out its actions. No other thread waits for them, except for the last
+//! upload when the server stops.
 
-mod log_archive;
-mod marks;
-mod request;
 mod source;
-mod target_thread;
+mod workers;
 
-use std::collections::BTreeSet;
-use std::ops::Range;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use backup::{Archive, Draft, Error, Inventory, Settings, State};
+use backup::{
+    Archiver, ArchiverOptions, Gap, Input, Inventory, Lane, Outcome, Output, Settings, State, Time,
+};
 use logging::Log;
 use mutex::lock;
+use types::LogIndex;
 
 use crate::metrics::backups::{LogStatus, Status};
-use marks::Marks;
-use request::BackupRequest;
 pub use source::Source;
+use workers::{Common, Message, Supervisor};
 
-/// How often the thread looks at the clock and at the cluster.
-const TICK: Duration = Duration::from_millis(250);
-/// How often it lists the target between backups, to find lost files.
-const LIST_INTERVAL: Duration = Duration::from_secs(3600);
-/// The pause after a failure doubles between these limits.
-const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(900);
-/// The thread gets a tenth of the processor time of another one. With less, it could hold a lock of the allocator or of
-/// the page cache for long.
-const NICENESS: i32 = 10;
+/// How often the applied index is sampled. A write in the last 100 ms of a second may be dated to the next one.
+const TICK: Duration = Duration::from_millis(100);
 /// Docker kills a container ten seconds after SIGTERM.
 const LAST_UPLOAD_MAX: Duration = Duration::from_secs(5);
 
-/// The running threads.
+/// The running threads. They end when this is dropped, or when their action returns.
 pub struct Backups {
     pub status: Arc<Mutex<Status>>,
-    /// `None` without a log archive.
-    stop: Option<Sender<StopRequest>>,
+    messages: Sender<Message>,
 }
-
-/// Asks for the last upload, and receives its result.
-type StopRequest = Sender<Result<(), String>>;
 
 impl Backups {
     /// Uploads the rest of the log archive after the member has stopped. Waits for at most [`LAST_UPLOAD_MAX`].
     pub fn stop(&self, log: &Log) {
-        let Some(stop) = &self.stop else { return };
-        let (request, result) = mpsc::channel();
-        let _ = stop.send(request);
+        let (reply, result) = mpsc::channel();
+        let _ = self.messages.send(Message::Stop(reply));
         let result = result.recv_timeout(LAST_UPLOAD_MAX);
         if let Err(reason) = result.unwrap_or_else(|_| Err("the upload took too long".to_owned())) {
             log.warn("the log archive may lack the last changes until a member runs")
@@ -61,7 +46,13 @@ impl Backups {
     }
 }
 
-/// Starts the threads, which end after the member.
+impl Drop for Backups {
+    fn drop(&mut self) {
+        let _ = self.messages.send(Message::Quit);
+    }
+}
+
+/// Holds the WAL for the log archive, and starts the threads.
 pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<Backups> {
     let is_encrypted = !settings.options.recipients.is_empty();
     log.info("scheduled backups are enabled")
@@ -80,159 +71,149 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
         },
         ..Status::default()
     }));
-    let (stop, stop_requests) = mpsc::channel();
-    let stop = settings.log_schedule.map(|_| stop);
+    if settings.log_schedule.is_some() {
+        source.shared.hold_wal(LogIndex::ZERO, settings.log_hold_bytes);
+    }
+    let (messages, inbox) = mpsc::channel();
     let common = Arc::new(Common {
         settings,
         source,
+        messages: messages.clone(),
+    });
+    let driver = Driver {
+        supervisors: [Lane::Log, Lane::Backup].map(|lane| Supervisor::new(lane, common.clone())),
+        common,
         log: log.clone(),
         status: status.clone(),
-        started_at: backup::now(),
-        request: BackupRequest::default(),
-        marks: Mutex::default(),
-        stop_requests: Mutex::new(stop_requests),
-    });
-    if let Some(schedule) = common.settings.log_schedule {
-        log_archive::start(&common, schedule)?;
-    }
-    target_thread::start(common, "backup", Common::run)?;
-    Ok(Backups { status, stop })
+        started_at: Instant::now(),
+        stop_reply: None,
+    };
+    let thread = thread::Builder::new().name("archiver".to_owned());
+    thread.spawn(move || driver.run(&inbox))?;
+    Ok(Backups { status, messages })
 }
 
-/// The data that the threads of backups share.
-struct Common {
-    settings: Settings,
-    source: Source,
+/// The thread that runs the archiver. It never touches a disk or the target, so nothing can make it hang.
+struct Driver {
+    common: Arc<Common>,
+    /// By lane.
+    supervisors: [Supervisor; 2],
     log: Log,
     status: Arc<Mutex<Status>>,
-    /// In seconds since 1970.
-    started_at: i64,
-    /// Open while a new chain waits for its backup.
-    request: BackupRequest,
-    marks: Mutex<Marks>,
-    stop_requests: Mutex<Receiver<StopRequest>>,
+    started_at: Instant,
+    stop_reply: Option<Sender<Result<(), String>>>,
 }
 
-impl Common {
-    fn run(&self, archive: &Archive) {
-        let _ = rustix::process::nice(NICENESS);
-        let (schedule, shared) = (self.settings.schedule, self.source.shared.clone());
-        // The turns count from `since`, so they also keep their order when all members start within a period.
-        let (mut period, mut since, mut is_due) = (0..0, Instant::now(), true);
-        let (mut list_at, mut pause) = (Instant::now(), RETRY_PAUSE_MIN);
-        let mut must_prune = false;
-        while !shared.raft_status.is_stopped() {
-            thread::sleep(TICK);
-            let current = schedule.period(shared.cluster_id, backup::now());
-            if self.request.take_new() || current != period || !shared.is_ready() {
-                (period, since, is_due) = (current, Instant::now(), true);
-            }
-            let has_turn = self
-                .source
-                .delay(&schedule)
-                .is_some_and(|delay| since.elapsed() >= delay);
-            if !(is_due && has_turn) && Instant::now() < list_at {
-                continue;
-            }
-            let start = Instant::now();
-            match self.attempt(archive, &period, has_turn, &mut must_prune) {
-                Ok(is_done) => {
-                    (is_due, list_at) = (!is_done, Instant::now() + LIST_INTERVAL);
-                    if is_done {
-                        (lock(&self.status).failing, pause) = (None, RETRY_PAUSE_MIN);
-                    }
+impl Driver {
+    fn run(mut self, inbox: &Receiver<Message>) {
+        let options = ArchiverOptions::of(&self.common.settings, self.common.source.shared.cluster_id);
+        let mut archiver = Archiver::new(options, self.now());
+        loop {
+            let input = match inbox.recv_timeout(TICK) {
+                Ok(Message::Quit) => return,
+                Ok(Message::Stop(reply)) => {
+                    self.stop_reply = Some(reply);
+                    Some(Input::Stop)
                 }
-                Err(error) => {
-                    // A large store must not be copied all the time while its upload fails.
-                    pause = start.elapsed().min(RETRY_PAUSE_MAX).max(pause);
-                    lock(&self.status).failed(&error);
-                    self.log
-                        .error("backup failed")
-                        .error(error)
-                        .span("retry-in", pause)
-                        .emit();
-                    let retry_at = Instant::now() + pause;
-                    while Instant::now() < retry_at && !shared.raft_status.is_stopped() {
-                        thread::sleep(TICK);
+                Ok(Message::Report(report)) => {
+                    if let Some(bytes) = report.held_bytes {
+                        lock(&self.status).log.held_bytes = bytes;
                     }
-                    pause = (pause * 2).min(RETRY_PAUSE_MAX).min(schedule.interval());
+                    self.supervisors[report.lane as usize].accept(report)
                 }
+                Err(_) => None,
+            };
+            let input = input.or_else(|| self.supervisors.iter_mut().find_map(Supervisor::time_out));
+            if let Some(Input::Done(lane, Ok(outcome))) = &input {
+                self.report(outcome, self.supervisors[*lane as usize].elapsed());
             }
+            let seen = self.common.source.observe();
+            for output in archiver.handle(input.unwrap_or(Input::Tick), &seen, self.now()) {
+                self.carry_out(output);
+            }
+            lock(&self.status).log.waiting_since = archiver.waiting_since();
         }
     }
 
-    /// Makes the backup of a period if it is missing and this member has its turn. Returns whether it exists now.
-    /// `must_prune` says whether this member has made a backup and has not pruned since.
-    fn attempt(
-        &self,
-        archive: &Archive,
-        period: &Range<i64>,
-        has_turn: bool,
-        must_prune: &mut bool,
-    ) -> Result<bool, Error> {
-        let mut inventory = self.list(archive)?;
-        let catalog = &inventory.catalog;
-        // After an unverified backup, each other member tries as well, because the first one may have corrupt data.
-        let exists = catalog.complete().any(|(entry, manifest)| {
-            let counts = manifest.comparison.verified || manifest.member == self.settings.options.member;
-            // The log archive needs a backup for the new key. Members with different keys make one for each start.
-            let has_old_key = entry.id.time <= self.started_at && !self.has_own_keys(&manifest.recipients);
-            counts && !has_old_key && manifest.policy.is_some() && period.contains(&entry.id.time)
-        });
-        let has_backup_from = |index| {
-            catalog
-                .complete()
-                .any(|(_, manifest)| manifest.point.is_some_and(|point| point.index >= index))
-        };
-        let is_stranded = self.settings.log_schedule.is_some()
-            && inventory
-                .stranded()
-                .is_some_and(|end| !has_backup_from(end.index));
-        if !exists || is_stranded || self.request.is_open() {
-            if !has_turn {
-                return Ok(false);
-            }
-            catalog.check_encryption(&self.settings.encrypt_to)?;
-            if self.request.is_open() {
-                // The next chain begins at this backup. Older WAL segments would only take the space for its copy.
-                let shared = &self.source.shared;
-                shared.hold_wal(shared.applied(), self.settings.log_hold_bytes);
-            }
-            // A thread that is given up keeps its copy of the data file, and more copies could fill the disk.
-            target_thread::without_restart(|| self.back_up(archive))?;
-            *must_prune = self.settings.prunes;
-            self.request.close();
-            lock(&self.status).saved += 1;
-            inventory = self.list(archive)?;
+    fn now(&self) -> Time {
+        Time {
+            monotonic: api::clock::Instant::from_start(self.started_at.elapsed()),
+            unix_seconds: backup::now(),
         }
-        if let Some(policy) = self.settings.options.policy.as_ref().filter(|_| *must_prune) {
-            let times: Vec<i64> = inventory
-                .catalog
-                .complete()
-                .map(|(entry, _)| entry.id.time)
-                .collect();
-            let time = self.settings.schedule.prune_time(&times, backup::now());
-            let plan = inventory.plan(policy, time);
-            for (entry, _) in plan.iter().filter(|(_, reasons)| reasons.is_empty()) {
-                archive.delete(entry)?;
-                self.log
-                    .info("deleted an expired backup")
-                    .show("backup", entry.id)
+    }
+
+    fn carry_out(&mut self, output: Output) {
+        let Common { source, settings, .. } = &*self.common;
+        match output {
+            Output::Run(lane, action) => self.supervisors[lane as usize].run(action),
+            Output::HoldWal(index) => source.shared.hold_wal(index, settings.log_hold_bytes),
+            Output::Archived(end) => {
+                let status = &mut lock(&self.status).log;
+                (status.index, status.revision) = (end.index, end.revision);
+                self.supervisors[Lane::Log as usize].measure_held_bytes();
+            }
+            Output::ChainStarted(from) => self.log.info("started the log archive").show("from", from).emit(),
+            Output::Gap(gap) => self.report_gap(gap),
+            Output::BackupNeeded => self.log.warn("the log archive needs a new backup").emit(),
+            Output::Failed(lane, error, pause) => {
+                let mut line = self.log.error("backup failed");
+                match lane {
+                    Lane::Backup => lock(&self.status).failed(&error),
+                    Lane::Log => {
+                        lock(&self.status).log_failed(&error);
+                        line = line.text("part", "log archive");
+                    }
+                }
+                line.error(error).span("retry-in", pause).emit();
+            }
+            Output::Succeeded(Lane::Backup) => lock(&self.status).failing = None,
+            Output::Succeeded(Lane::Log) => lock(&self.status).log.failing = None,
+            Output::Stopped(result) => drop(self.stop_reply.take().map(|reply| reply.send(result))),
+        }
+    }
+
+    /// Updates the metrics and the server log after an action.
+    fn report(&self, outcome: &Outcome, took: Duration) {
+        match outcome {
+            Outcome::Uploaded(file) => lock(&self.status).log.uploaded_bytes += file.bytes,
+            Outcome::Inventory(inventory) => self.report_listing(inventory),
+            Outcome::BackedUp {
+                id,
+                bytes,
+                comparison,
+            } => {
+                let line = match comparison.verified {
+                    true => self.log.info("saved a verified backup"),
+                    false => self
+                        .log
+                        .error("saved a backup that could not be verified")
+                        .error(comparison.problems()),
+                };
+                line.show("backup", id)
+                    .num("bytes", *bytes)
+                    .span("took", took)
                     .emit();
+                if !comparison.different.is_empty() {
+                    self.log
+                        .error("members have different data; run 'etcdctl doctor --compare-data'")
+                        .list("same-as-backup", &comparison.same)
+                        .list("different", &comparison.different)
+                        .emit();
+                }
             }
-            archive.delete_log(&inventory.expired_log(policy, time))?;
-            *must_prune = false;
+            Outcome::Pruned(ids) => {
+                for id in ids {
+                    self.log
+                        .info("deleted an expired backup")
+                        .show("backup", id)
+                        .emit();
+                }
+            }
+            Outcome::End(_) | Outcome::Entry(_) | Outcome::Catalog(_) | Outcome::EntriesMissing => {}
         }
-        Ok(true)
     }
 
-    fn has_own_keys(&self, recipients: &[String]) -> bool {
-        let own = self.settings.options.recipients.iter().map(ToString::to_string);
-        own.collect::<BTreeSet<_>>() == recipients.iter().cloned().collect()
-    }
-
-    fn list(&self, archive: &Archive) -> Result<Inventory, Error> {
-        let inventory = archive.inventory()?;
+    fn report_listing(&self, inventory: &Inventory) {
         if let Some(gap) = inventory.gaps().pop() {
             self.report_gap(gap);
         }
@@ -247,38 +228,11 @@ impl Common {
                 }
             }
         }
-        Ok(inventory)
     }
 
-    fn report_gap(&self, gap: backup::Gap) {
+    fn report_gap(&self, gap: Gap) {
         if std::mem::replace(&mut lock(&self.status).log.gap_at, gap.to.time) != gap.to.time {
             self.log.warn("the log archive has a gap").error(gap).emit();
         }
-    }
-
-    fn back_up(&self, archive: &Archive) -> Result<(), Error> {
-        let start = Instant::now();
-        let draft = Draft::take(&self.source, &self.settings.work_dir, &|_, _, _| {})?;
-        let entry = archive.store(&draft, &self.settings.options, &|_, _, _| {})?;
-        let comparison = &draft.comparison;
-        let line = match comparison.verified {
-            true => self.log.info("saved a verified backup"),
-            false => self
-                .log
-                .error("saved a backup that could not be verified")
-                .error(comparison.problems()),
-        };
-        line.show("backup", entry.id)
-            .num("bytes", draft.snapshot.content.bytes)
-            .span("took", start.elapsed())
-            .emit();
-        if !comparison.different.is_empty() {
-            self.log
-                .error("members have different data; run 'etcdctl doctor --compare-data'")
-                .list("same-as-backup", &comparison.same)
-                .list("different", &comparison.different)
-                .emit();
-        }
-        Ok(())
     }
 }

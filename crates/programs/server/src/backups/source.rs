@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use backup::{Cluster, MemberHash, Rules, Schedule, Voter};
+use backup::{Cluster, MemberHash, Observation, Rules, Voter};
 use disk::Disk;
 use member::Shared;
 use rafthttp::Dialer;
-use types::{LogIndex, MemberId, Revision, Term};
+use types::{LogIndex, Revision, Term};
 
 use crate::{bootstrap, peer_codec};
 
@@ -61,19 +61,29 @@ impl Source {
         held.saturating_sub(1) as u64 * wal::SEGMENT_BYTES
     }
 
-    pub(super) fn has_peers(&self) -> bool {
-        self.shared.cluster_info().members.len() > 1
-    }
-
-    /// How long this member waits for the others in each period. `None` without a leader, as its data may be old then.
-    pub(super) fn delay(&self, schedule: &Schedule) -> Option<Duration> {
-        let (own, leader) = (self.shared.member_id, self.shared.raft_status.leader());
-        let info = self.shared.cluster_info();
-        let ids = info.members.iter().map(|member| member.id);
-        let running: Vec<MemberId> = ids
-            .filter(|id| *id != own && self.shared.active_since(*id).is_some())
-            .collect();
-        (leader != MemberId::NONE && self.shared.is_ready()).then(|| schedule.delay(own, leader, &running))
+    pub(super) fn observe(&self) -> Observation {
+        let (shared, view, info) = (&self.shared, self.views.load(), self.shared.cluster_info());
+        let others = info
+            .members
+            .iter()
+            .map(|member| member.id)
+            .filter(|id| *id != shared.member_id);
+        Observation {
+            applied: view.applied_index,
+            applied_term: view.applied_term,
+            revision: view.revision,
+            applied_bytes: shared.counters.applied_bytes.get(),
+            committed: shared.raft_status.committed(),
+            durable: shared.durable(),
+            data_file_bytes: view.db.size(),
+            is_ready: shared.is_ready(),
+            is_readable: shared.is_readable(),
+            is_stopped: shared.raft_status.is_stopped(),
+            own: shared.member_id,
+            leader: shared.raft_status.leader(),
+            running: others.filter(|id| shared.active_since(*id).is_some()).collect(),
+            has_peers: info.members.len() > 1,
+        }
     }
 
     fn own_hash(&self, revision: Revision) -> Result<MemberHash, mvcc::Error> {

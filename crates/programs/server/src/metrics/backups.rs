@@ -19,8 +19,6 @@ pub struct Status {
     pub failures: u64,
     /// The cause of the last failure, until an attempt succeeds.
     pub failing: Option<&'static str>,
-    /// The number of backups that this process has saved.
-    pub saved: u64,
     pub log: LogStatus,
 }
 

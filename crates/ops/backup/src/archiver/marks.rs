@@ -1,0 +1,179 @@
+//! The time marks of the entries that are not in the log archive yet. They come from samples of the published view, so
+//! the write path does nothing for them.
+
+use std::collections::VecDeque;
+
+use api::clock::Instant;
+use types::LogIndex;
+
+use super::protocol::{Observation, Time};
+use crate::log::format::{FILE_MARKS_MAX, Mark};
+use crate::point::Point;
+
+/// Three days of seconds with changes, in 16 MB. Later changes share the last mark.
+const MARKS_MAX: usize = 1 << 18;
+/// A member that was paused or without a leader for longer may apply old entries, for about as long.
+const ABSENT_SECONDS_MAX: i64 = 3;
+
+#[derive(Default)]
+pub(super) struct Marks {
+    waiting: VecDeque<Waiting>,
+    /// The marks up to this index were dropped.
+    archived: LogIndex,
+    /// [`Observation::applied_bytes`] at the last mark that was dropped.
+    archived_bytes: u64,
+    /// The time of the last sample at which the member was ready and had a leader.
+    connected_at: Option<i64>,
+    late_until: i64,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Waiting {
+    pub(super) mark: Mark,
+    /// When the first change of the mark was seen.
+    pub(super) since: Instant,
+    applied_bytes: u64,
+}
+
+impl Marks {
+    /// Takes a sample. The last one of each second stays.
+    pub(super) fn observe(&mut self, seen: &Observation, now: Time) {
+        let time = now.unix_seconds + 1;
+        if self.connected_at.is_some_and(|at| time - at > ABSENT_SECONDS_MAX) {
+            self.late_until = time + ABSENT_SECONDS_MAX;
+        }
+        let is_full = self.waiting.len() == MARKS_MAX;
+        let is_late = is_full || self.connected_at.is_none() || time < self.late_until;
+        self.connected_at = seen.is_connected().then_some(time).or(self.connected_at);
+        if seen.applied <= self.waiting.back().map_or(self.archived, |last| last.mark.index) {
+            return;
+        }
+        let mut next = Waiting {
+            mark: Mark {
+                time,
+                index: seen.applied,
+                term: seen.applied_term,
+                revision: seen.revision,
+                is_late,
+            },
+            since: now.monotonic,
+            applied_bytes: seen.applied_bytes,
+        };
+        match self.waiting.back_mut() {
+            Some(last) if last.mark.time == time || is_full => {
+                next.mark.is_late |= last.mark.is_late;
+                next.since = last.since;
+                *last = next;
+            }
+            _ => self.waiting.push_back(next),
+        }
+    }
+
+    pub(super) fn oldest(&self) -> Option<Waiting> {
+        self.waiting.front().copied()
+    }
+
+    /// The size of the entries that are waiting.
+    pub(super) fn backlog_bytes(&self) -> u64 {
+        let newest = self.waiting.back().map_or(0, |last| last.applied_bytes);
+        newest.saturating_sub(self.archived_bytes)
+    }
+
+    /// The first mark at or after an index.
+    pub(super) fn first_from(&self, index: LogIndex) -> Option<Mark> {
+        let position = self.waiting.partition_point(|waiting| waiting.mark.index < index);
+        self.waiting.get(position).map(|waiting| waiting.mark)
+    }
+
+    /// Drops the marks up to the end of the log archive.
+    pub(super) fn set_archived(&mut self, index: LogIndex) {
+        let count = self
+            .waiting
+            .partition_point(|waiting| waiting.mark.index <= index);
+        if let Some(last) = self.waiting.drain(..count).next_back() {
+            self.archived_bytes = last.applied_bytes;
+        }
+        if let Some(first) = self.waiting.front_mut() {
+            // The target has lost a file whose marks were dropped.
+            first.mark.is_late |= index < self.archived;
+        }
+        self.archived = index;
+    }
+
+    /// The marks of the file that follows `from`. Their times never go back, whatever the clocks of the members do.
+    pub(super) fn of_next_file(&self, from: &Point, durable: LogIndex) -> Vec<Mark> {
+        let mut time = from.time;
+        let marks = self
+            .waiting
+            .iter()
+            .map(|waiting| waiting.mark)
+            .take(FILE_MARKS_MAX);
+        let raise = |mark: Mark| {
+            time = time.max(mark.time);
+            Mark {
+                time,
+                is_late: mark.is_late || time - mark.time > ABSENT_SECONDS_MAX,
+                ..mark
+            }
+        };
+        marks
+            .take_while(|mark| mark.index <= durable)
+            .map(raise)
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use types::{MemberId, Revision};
+
+    use super::*;
+
+    #[test]
+    fn marks_are_late_after_a_start_a_pause_and_a_step_of_the_clock() {
+        let mut marks = Marks::default();
+        for (time, index) in [
+            (10, 1),
+            (11, 2),
+            (11, 3),
+            (12, 3),
+            (30, 4),
+            (33, 5),
+            (20, 6),
+            (21, 7),
+        ] {
+            let seen = Observation {
+                applied: LogIndex(index),
+                is_ready: true,
+                leader: MemberId(1),
+                ..Observation::default()
+            };
+            let now = Time {
+                unix_seconds: time - 1,
+                ..Time::default()
+            };
+            marks.observe(&seen, now);
+        }
+        let from = Point {
+            index: LogIndex::ZERO,
+            revision: Revision(1),
+            time: 0,
+            fingerprint: 0,
+        };
+        let found: Vec<_> = marks
+            .of_next_file(&from, LogIndex(6))
+            .iter()
+            .map(|mark| (mark.time, mark.index.0, mark.is_late))
+            .collect();
+        assert_eq!(
+            found,
+            [
+                (10, 1, true),
+                (11, 3, false),
+                (30, 4, true),
+                (33, 5, false),
+                (33, 6, true)
+            ]
+        );
+    }
+}

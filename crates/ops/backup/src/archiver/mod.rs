@@ -1,0 +1,91 @@
+//! Decides when a member takes backups and uploads log files. It has no threads, no clock and no I/O, so the server and
+//! the simulator run the same code.
+//!
+//! The members exchange no messages for this: each one looks at the target when its turn comes, and does whatever is
+//! still missing. `uploader` extends the log archive, `scheduler` takes backups and prunes them, and `worker` carries out
+//! the actions of both. `protocol` has the types that pass between them.
+
+mod marks;
+mod protocol;
+mod scheduler;
+#[cfg(test)]
+mod tests;
+mod uploader;
+mod worker;
+
+use types::LogIndex;
+
+use marks::Marks;
+use protocol::Context;
+pub use protocol::{Action, ArchiverOptions, Input, Lane, Observation, Outcome, Output, Time};
+use scheduler::Scheduler;
+use uploader::Uploader;
+pub use worker::Worker;
+
+/// The backup protocol of one member process.
+///
+/// Call [`Archiver::handle`] with [`Input::Tick`] about ten times a second, and carry out the outputs. Pass each
+/// [`Output::Run`] to a [`Worker`], and its result back as [`Input::Done`]. Each [`Lane`] has at most one action at a
+/// time, and every action must get exactly one result. If the options have a log schedule, hold the whole WAL until the
+/// first [`Output::HoldWal`].
+pub struct Archiver {
+    options: ArchiverOptions,
+    marks: Marks,
+    /// `None` without a log archive.
+    uploader: Option<Uploader>,
+    scheduler: Scheduler,
+}
+
+impl Archiver {
+    /// An archiver that knows nothing about the target yet.
+    pub fn new(options: ArchiverOptions, now: Time) -> Archiver {
+        Archiver {
+            marks: Marks::default(),
+            uploader: options.log_schedule.map(|schedule| Uploader::new(schedule, now)),
+            scheduler: Scheduler::new(now),
+            options,
+        }
+    }
+
+    /// Takes one input. Read the clock *after* the observation, so that no time mark includes a later change.
+    pub fn handle(&mut self, input: Input, seen: &Observation, now: Time) -> Vec<Output> {
+        if self.uploader.is_some() {
+            self.marks.observe(seen, now);
+        }
+        let cx = &mut Context {
+            options: &self.options,
+            seen,
+            now,
+            outputs: Vec::new(),
+        };
+        let may_prune = self.uploader.as_ref().is_none_or(Uploader::is_following);
+        match (input, &mut self.uploader) {
+            (Input::Done(Lane::Backup, result), uploader) => {
+                if let (Ok(Outcome::Inventory(_)), Some(uploader)) = (&result, &mut *uploader) {
+                    uploader.wake();
+                }
+                let request = uploader.as_mut().map(|uploader| &mut uploader.request);
+                self.scheduler
+                    .done(result, request.unwrap_or(&mut None), may_prune, cx);
+            }
+            (Input::Done(Lane::Log, result), Some(uploader)) => uploader.done(result, &mut self.marks, cx),
+            (Input::Stop, Some(uploader)) => uploader.stop(),
+            (Input::Stop, None) => cx.outputs.push(Output::Stopped(Ok(()))),
+            (Input::Tick | Input::Done(Lane::Log, _), _) => {}
+        }
+        if let Some(uploader) = &mut self.uploader {
+            uploader.tick(&self.marks, cx);
+        }
+        let request = self
+            .uploader
+            .as_ref()
+            .and_then(|uploader| uploader.request.as_ref());
+        self.scheduler.tick(request, may_prune, cx);
+        std::mem::take(&mut cx.outputs)
+    }
+
+    /// The time of the oldest change that this member has not found in the log archive, in seconds since 1970.
+    pub fn waiting_since(&self) -> Option<i64> {
+        self.marks.first_from(LogIndex::ZERO).map(|oldest| oldest.time)
+    }
+}

@@ -1,0 +1,215 @@
+//! Takes the backup of each period if no other member has, and then deletes what has expired.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use api::clock::Instant;
+
+use super::protocol::{Action, Context, Lane, Outcome, Output, RETRY_PAUSE_MIN, Request, Time};
+use crate::error::Error;
+use crate::inventory::Inventory;
+
+/// How often the target is listed between backups, to find lost files.
+const LIST_INTERVAL: Duration = Duration::from_secs(3600);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(900);
+/// While changes are unprotected, a turn is only as long as a backup should take: this time, and a second for each
+/// [`URGENT_BYTES_PER_SECOND`] of data. Members without a target then cost little time, at the risk of a duplicate.
+const URGENT_TURN_MIN: Duration = Duration::from_secs(5);
+const URGENT_BYTES_PER_SECOND: u64 = 10 << 20;
+
+pub(super) struct Scheduler {
+    state: State,
+    /// In seconds since 1970.
+    started_at: i64,
+    period: Range<i64>,
+    /// The turns count from here, so they also keep their order when all members start within a period.
+    period_seen_at: Instant,
+    /// Whether the period may still lack its backup.
+    is_due: bool,
+    /// Since when the target is known to have no recent backup, or none that leads to the newest log files.
+    urgent_since: Option<Instant>,
+    list_at: Instant,
+    attempt_began_at: Instant,
+    retry_pause: Duration,
+    /// Whether this member has taken a backup and has not pruned since.
+    must_prune: bool,
+}
+
+#[derive(Clone, Copy)]
+enum State {
+    Idle {
+        not_before: Instant,
+    },
+    Listing,
+    BackingUp,
+    /// Brings the metrics up to date after a backup.
+    ListingAgain,
+    Pruning,
+}
+
+impl Scheduler {
+    pub(super) fn new(now: Time) -> Scheduler {
+        Scheduler {
+            state: State::Idle {
+                not_before: now.monotonic,
+            },
+            started_at: now.unix_seconds,
+            period: 0..0,
+            period_seen_at: now.monotonic,
+            is_due: true,
+            urgent_since: None,
+            list_at: now.monotonic,
+            attempt_began_at: now.monotonic,
+            retry_pause: RETRY_PAUSE_MIN,
+            must_prune: false,
+        }
+    }
+
+    pub(super) fn tick(&mut self, request: Option<&Request>, may_prune: bool, cx: &mut Context<'_>) {
+        let State::Idle { not_before } = self.state else {
+            return;
+        };
+        let now = cx.now.monotonic;
+        let period = cx
+            .options
+            .schedule
+            .period(cx.options.cluster_id, cx.now.unix_seconds);
+        if period != self.period || !cx.seen.is_ready {
+            (self.period, self.period_seen_at, self.is_due) = (period, now, true);
+        }
+        if !cx.seen.is_ready {
+            self.urgent_since = self.urgent_since.and(Some(now));
+        }
+        if now < not_before || cx.seen.is_stopped {
+            return;
+        }
+        self.attempt_began_at = now;
+        if self.has_turn(request, cx) || now >= self.list_at {
+            self.state = run(Action::ListAll, State::Listing, cx);
+        } else if self.must_prune && may_prune {
+            self.state = self.finish(may_prune, cx);
+        }
+    }
+
+    fn has_turn(&self, request: Option<&Request>, cx: &Context<'_>) -> bool {
+        let Some(delay) = cx.delay(&cx.options.schedule) else {
+            return false;
+        };
+        let turn = URGENT_TURN_MIN + Duration::from_secs(cx.seen.data_file_bytes / URGENT_BYTES_PER_SECOND);
+        let mut urgent = self
+            .urgent_since
+            .into_iter()
+            .chain(request.map(|request| request.since));
+        self.is_due && cx.has_waited(self.period_seen_at, delay)
+            || urgent.any(|since| cx.has_waited(since, delay.min(turn * cx.place())))
+    }
+
+    pub(super) fn done(
+        &mut self,
+        result: Result<Outcome, Error>,
+        request: &mut Option<Request>,
+        may_prune: bool,
+        cx: &mut Context<'_>,
+    ) {
+        let next = match (self.state, result) {
+            (State::Listing, Ok(Outcome::Inventory(inventory))) => {
+                self.listed(&inventory, request, may_prune, cx)
+            }
+            (State::BackingUp, Ok(Outcome::BackedUp { .. })) => {
+                (self.is_due, self.urgent_since, *request) = (false, None, None);
+                (self.must_prune, self.list_at) = (cx.options.prunes, cx.now.monotonic);
+                Ok(run(Action::ListAll, State::ListingAgain, cx))
+            }
+            (State::ListingAgain, Ok(Outcome::Inventory(_))) => {
+                self.list_at = cx.now.monotonic + LIST_INTERVAL;
+                Ok(self.finish(may_prune, cx))
+            }
+            (State::Pruning, Ok(Outcome::Pruned(_))) => {
+                self.must_prune = false;
+                Ok(self.finish(may_prune, cx))
+            }
+            (_, Err(error)) => Err(error),
+            (_, Ok(_)) => unreachable!("the outcome belongs to the action of the state"),
+        };
+        self.state = next.unwrap_or_else(|error| self.fail(error, cx));
+    }
+
+    fn listed(
+        &mut self,
+        inventory: &Inventory,
+        request: &mut Option<Request>,
+        may_prune: bool,
+        cx: &mut Context<'_>,
+    ) -> Result<State, Error> {
+        let (catalog, options, now) = (&inventory.catalog, cx.options, cx.now.monotonic);
+        self.list_at = now + LIST_INTERVAL;
+        let scheduled = || {
+            catalog
+                .complete()
+                .filter(|(_, manifest)| manifest.policy.is_some())
+        };
+        request.take_if(|request| scheduled().any(|(entry, _)| !request.known.contains(&entry.id)));
+        // The log archive needs a backup for a new key. Members with different keys take one for each start.
+        let started_at = self.started_at;
+        let usable = || {
+            scheduled().filter(|(entry, manifest)| {
+                entry.id.time > started_at
+                    || options.recipients == manifest.recipients.iter().cloned().collect()
+            })
+        };
+        // After an unverified backup, each other member tries as well, because the first one may have corrupt data.
+        self.is_due = !usable().any(|(entry, manifest)| {
+            self.period.contains(&entry.id.time)
+                && (manifest.comparison.verified || manifest.member == options.member)
+        });
+        let recent = 2 * self.period.start - self.period.end..self.period.end;
+        let is_stranded = options.log_schedule.is_some()
+            && inventory.stranded().is_some_and(|end| {
+                !scheduled().any(|(_, manifest)| manifest.point.is_some_and(|point| point.index >= end.index))
+            });
+        let is_urgent = is_stranded || !usable().any(|(entry, _)| recent.contains(&entry.id.time));
+        self.urgent_since = is_urgent.then(|| self.urgent_since.unwrap_or(now));
+
+        if !self.is_due && !is_urgent && request.is_none() {
+            return Ok(self.finish(may_prune, cx));
+        }
+        if !self.has_turn(request.as_ref(), cx) {
+            return Ok(State::Idle { not_before: now });
+        }
+        catalog.check_encryption(&options.encrypt_to)?;
+        if request.is_some() {
+            // The next chain begins at this backup. Older WAL segments would only take the space for its copy.
+            cx.outputs.push(Output::HoldWal(cx.seen.applied));
+        }
+        Ok(run(Action::BackUp, State::BackingUp, cx))
+    }
+
+    fn finish(&mut self, may_prune: bool, cx: &mut Context<'_>) -> State {
+        if self.must_prune && may_prune {
+            return run(Action::Prune(cx.now.unix_seconds), State::Pruning, cx);
+        }
+        self.retry_pause = RETRY_PAUSE_MIN;
+        cx.outputs.push(Output::Succeeded(Lane::Backup));
+        State::Idle {
+            not_before: cx.now.monotonic,
+        }
+    }
+
+    fn fail(&mut self, error: Error, cx: &mut Context<'_>) -> State {
+        // A large store must not be copied all the time while its upload fails.
+        let took = cx.now.monotonic.saturating_since(self.attempt_began_at);
+        let pause = took.min(RETRY_PAUSE_MAX).max(self.retry_pause);
+        self.retry_pause = (pause * 2)
+            .min(RETRY_PAUSE_MAX)
+            .min(cx.options.schedule.interval());
+        cx.outputs.push(Output::Failed(Lane::Backup, error, pause));
+        State::Idle {
+            not_before: cx.now.monotonic + pause,
+        }
+    }
+}
+
+fn run(action: Action, state: State, cx: &mut Context<'_>) -> State {
+    cx.outputs.push(Output::Run(Lane::Backup, action));
+    state
+}

@@ -1,0 +1,189 @@
+//! The decisions that the simulator does not measure or reach: when turns come, and what follows a start without the data.
+
+use std::time::Duration;
+
+use api::clock::Instant;
+use types::{MemberId, Revision, Term};
+
+use super::*;
+use crate::{Chain, Folder, Inventory, LogFile, Point, Schedule};
+
+const START: i64 = 1_000_000;
+
+/// The leader of three members, whose turn is last. The others have no target.
+struct Leader {
+    archiver: Archiver,
+    seen: Observation,
+    now: Time,
+}
+
+impl Leader {
+    fn new() -> Leader {
+        let options = ArchiverOptions {
+            cluster_id: 0,
+            schedule: Schedule::parse("6h").unwrap(),
+            log_schedule: Schedule::parse("1m"),
+            backlog_bytes: 1000,
+            member: String::new(),
+            recipients: Default::default(),
+            encrypt_to: String::new(),
+            prunes: true,
+        };
+        let now = Time {
+            monotonic: Instant::default(),
+            unix_seconds: START,
+        };
+        let seen = Observation {
+            is_ready: true,
+            own: MemberId(1),
+            leader: MemberId(1),
+            running: vec![MemberId(2), MemberId(3)],
+            has_peers: true,
+            ..Observation::default()
+        };
+        let mut leader = Leader {
+            archiver: Archiver::new(options, now),
+            seen,
+            now,
+        };
+        leader.apply(10, 5);
+        leader
+    }
+
+    fn apply(&mut self, index: u64, revision: i64) {
+        let seen = &mut self.seen;
+        (seen.applied, seen.committed, seen.durable) = (LogIndex(index), LogIndex(index), LogIndex(index));
+        (seen.applied_term, seen.revision) = (Term(2), Revision(revision));
+    }
+
+    /// Answers all actions at once, and returns the seconds until the first one that gets no answer, with that action.
+    fn until(
+        &mut self,
+        seconds_max: u64,
+        mut answer: impl FnMut(&Action) -> Option<Outcome>,
+    ) -> Option<(u64, Action)> {
+        for second in 0..seconds_max {
+            let mut inputs = vec![Input::Tick];
+            while let Some(input) = inputs.pop() {
+                for output in self.archiver.handle(input, &self.seen, self.now) {
+                    let Output::Run(lane, action) = output else {
+                        continue;
+                    };
+                    let Some(outcome) = answer(&action) else {
+                        return Some((second, action));
+                    };
+                    inputs.push(Input::Done(lane, Ok(outcome)));
+                }
+            }
+            self.now.monotonic = self.now.monotonic + Duration::from_secs(1);
+            self.now.unix_seconds += 1;
+        }
+        None
+    }
+}
+
+fn entry(index: LogIndex, data: &'static [u8]) -> wal::Entry {
+    wal::Entry {
+        kind: wal::EntryKind::Normal,
+        term: Term(2),
+        index,
+        data: data.into(),
+    }
+}
+
+/// A log file from entry 8 with this content to entry 10, which is the first of a term.
+fn file(data: &'static [u8], revision: i64) -> LogFile {
+    let point = |entry: wal::Entry| Point {
+        index: entry.index,
+        revision: Revision(revision),
+        time: START - 100,
+        fingerprint: crate::fingerprint(&entry),
+    };
+    LogFile {
+        folder: Folder {
+            chain: Chain {
+                number: 1,
+                root: 0,
+                is_fork: false,
+            },
+            part: 0,
+        },
+        from: point(entry(LogIndex(8), data)),
+        to: point(entry(LogIndex(10), b"")),
+        bytes: 1,
+        is_encrypted: false,
+        checksum: String::new(),
+        listed_bytes: 1,
+        is_unfinished: false,
+    }
+}
+
+/// An entry with the request ID 1, as the WAL of the leader has it at index 8.
+const OWN: &[u8] = &[8, 1];
+
+/// Answers everything except uploads and pruning. Backups succeed, but never show up in the target.
+fn target(end: &LogFile) -> impl Fn(&Action) -> Option<Outcome> {
+    move |action| match action {
+        Action::FindEnd(_) => Some(Outcome::End(Some((end.clone(), end.folder)))),
+        Action::ReadEntry(index, _) => Some(Outcome::Entry(Some(entry(
+            *index,
+            if index.0 == 8 { OWN } else { b"" },
+        )))),
+        Action::ListBackups => Some(Outcome::Catalog(Default::default())),
+        Action::ListAll => Some(Outcome::Inventory(Inventory::default())),
+        Action::BackUp => Some(Outcome::BackedUp {
+            id: crate::BackupId {
+                time: 0,
+                index: LogIndex(1),
+                revision: Revision(1),
+                nonce: 0,
+            },
+            bytes: 0,
+            comparison: Default::default(),
+        }),
+        Action::Upload { .. } | Action::Prune(_) => None,
+    }
+}
+
+#[test]
+fn the_first_backup_waits_only_seconds_for_members_without_a_target() {
+    let end = file(OWN, 5);
+    let found = Leader::new().until(1300, |action| {
+        target(&end)(action).filter(|_| !matches!(action, Action::BackUp))
+    });
+    assert!(matches!(found, Some((10, Action::BackUp))), "{found:?}");
+}
+
+#[test]
+fn a_large_backlog_is_uploaded_before_the_interval_ends() {
+    for (bytes, seconds) in [(1999, 55), (2000, 0)] {
+        let (mut leader, end) = (Leader::new(), file(OWN, 5));
+        let answer = |action: &Action| match action {
+            Action::Prune(_) => Some(Outcome::Pruned(Vec::new())),
+            _ => target(&end)(action),
+        };
+        assert!(leader.until(20, answer).is_none());
+        leader.apply(11, 6);
+        leader.seen.applied_bytes = bytes;
+        let found = leader.until(100, answer);
+        assert!(
+            matches!(found, Some((second, Action::Upload { .. })) if second == seconds),
+            "{found:?}"
+        );
+    }
+}
+
+#[test]
+fn a_member_with_another_history_neither_extends_the_chain_nor_prunes() {
+    // In all three, entry 10 has the fingerprint that the member's own entry has.
+    for (end, is_own) in [
+        (file(OWN, 5), true),
+        (file(&[8, 2], 5), false),
+        (file(OWN, 7), false),
+    ] {
+        let mut leader = Leader::new();
+        leader.apply(11, 6);
+        let found = leader.until(600, target(&end));
+        assert_eq!(found.is_some(), is_own, "{found:?}");
+    }
+}

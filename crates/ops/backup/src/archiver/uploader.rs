@@ -1,0 +1,608 @@
+//! Extends the log archive. An attempt finds the last log file, checks that it has this member's history, and uploads
+//! the entries after it. If the member cannot continue from that file, and nobody else does, it begins a new chain at
+//! a backup.
+//!
+//! ```text
+//! Idle ─▶ FindingEnd ─▶ CheckingEnd ─▶ Uploading
+//!              │             │             │ entries missing
+//!              └─────────────┴─────────────┴─▶ ListingBackups ─▶ CheckingRoot ─▶ StartingChain
+//! ```
+//!
+//! Every state can also end the attempt, which leads back to `Idle`.
+
+use std::time::Duration;
+
+use api::clock::Instant;
+use types::LogIndex;
+
+use super::marks::Marks;
+use super::protocol::{
+    Action, Context, FUTURE_SECONDS_MAX, Lane, Outcome, Output, RETRY_PAUSE_MIN, Request, Time,
+};
+use crate::catalog::{Catalog, check_encryption};
+use crate::error::Error;
+use crate::inventory::Gap;
+use crate::log::format::{Mark, fingerprint};
+use crate::log::name::{Chain, Folder, LogFile};
+use crate::name::BackupId;
+use crate::point::Point;
+use crate::schedule::Schedule;
+
+/// A member that has to wait looks again after half an interval, or after this time if that is shorter.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Other members get three intervals and this time to continue a chain that this member cannot continue.
+const PATIENCE_MIN: Duration = Duration::from_secs(10);
+/// If a requested backup does not lead to a new chain, the pause before the next request doubles between these limits.
+const REQUEST_PAUSE_MIN: Duration = Duration::from_secs(10);
+const REQUEST_PAUSE_MAX: Duration = Duration::from_secs(1800);
+/// How many backups are tried as the root of a chain. A wrong clock can make an unusable one look like the newest.
+const ROOTS_MAX: usize = 8;
+
+pub(super) struct Uploader {
+    schedule: Schedule,
+    state: State,
+    /// In seconds since 1970.
+    started_at: i64,
+    /// The last log file that is known to be intact, and to have the history of this member.
+    end: Option<LogFile>,
+    blocked: Option<Blocked>,
+    pub(super) request: Option<Request>,
+    failed_at: Option<Instant>,
+    retry_pause: Duration,
+    /// The marks of one file, while the work directory has no space for a longer one.
+    marks_max: Option<usize>,
+    stopping: Option<Stopping>,
+}
+
+enum State {
+    Idle {
+        not_before: Instant,
+    },
+    FindingEnd,
+    CheckingEnd {
+        end: LogFile,
+        folder: Folder,
+        point: Point,
+        mark: Mark,
+    },
+    Uploading {
+        end: LogFile,
+        folder: Folder,
+        marks: usize,
+    },
+    ListingBackups(Obstacle),
+    /// The last of the candidates is being compared with the WAL.
+    CheckingRoot {
+        search: RootSearch,
+        mark: Mark,
+    },
+    StartingChain(Obstacle),
+    Stopped,
+}
+
+/// Why this member cannot continue the log archive.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Obstacle {
+    NoLogFiles,
+    /// The WAL lacks the entries after this end.
+    EntriesMissing(Chain, Point),
+    /// This end belongs to another history.
+    Fork(Chain, Point),
+    /// A wrong clock has dated this end far ahead. Marks never go back, so only a new chain can have the right times.
+    InTheFuture(Chain, Point),
+}
+
+struct Blocked {
+    obstacle: Obstacle,
+    since: Time,
+    /// When this member last asked for a backup, and its applied index at that time.
+    requested: Option<(Instant, LogIndex)>,
+    request_pause: Duration,
+}
+
+struct RootSearch {
+    obstacle: Obstacle,
+    /// Oldest first.
+    candidates: Vec<(BackupId, Point)>,
+    catalog: Catalog,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stopping {
+    FirstTry,
+    LastTry,
+}
+
+/// How a state in the target relates to the raft log of this member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Relation {
+    Same,
+    /// This member has not applied and synced the index yet.
+    Ahead,
+    /// The WAL no longer has the entry.
+    Missing,
+    Forked,
+}
+
+impl Uploader {
+    pub(super) fn new(schedule: Schedule, now: Time) -> Uploader {
+        Uploader {
+            schedule,
+            state: State::Idle {
+                not_before: now.monotonic,
+            },
+            started_at: now.unix_seconds,
+            end: None,
+            blocked: None,
+            request: None,
+            failed_at: None,
+            retry_pause: RETRY_PAUSE_MIN,
+            marks_max: None,
+            stopping: None,
+        }
+    }
+
+    /// Whether the newest chain is known to have the history of this member. Until then, the target may show no sign
+    /// that the member has started without its data, so nothing may be pruned.
+    pub(super) fn is_following(&self) -> bool {
+        self.end.is_some() && self.blocked.is_none()
+    }
+
+    /// Ends a wait for a backup, because there may be a new one.
+    pub(super) fn wake(&mut self) {
+        if let State::Idle { not_before } = &mut self.state
+            && self.failed_at.is_none()
+        {
+            *not_before = Instant::default();
+        }
+    }
+
+    /// From now on, uploads wait for no turn, because the other members may be stopping as well.
+    pub(super) fn stop(&mut self) {
+        self.stopping = Some(Stopping::FirstTry);
+        if let State::Idle { not_before } = &mut self.state {
+            *not_before = Instant::default();
+        }
+    }
+
+    pub(super) fn tick(&mut self, marks: &Marks, cx: &mut Context<'_>) {
+        let State::Idle { not_before } = self.state else {
+            return;
+        };
+        if cx.now.monotonic < not_before {
+            return;
+        }
+        if self.is_due(marks, cx) {
+            self.state = run(Action::FindEnd(self.end.clone()), State::FindingEnd, cx);
+        } else if self.stopping.is_some() {
+            self.state = stopped(Ok(()), cx);
+        }
+    }
+
+    /// Whether it is the turn of this member. All turns are in the last quarter of the interval of the oldest change.
+    fn is_due(&self, marks: &Marks, cx: &Context<'_>) -> bool {
+        let (seen, interval) = (cx.seen, self.schedule.interval());
+        let Some(oldest) = marks.oldest() else {
+            return false;
+        };
+        if self.stopping.is_some() || seen.is_stopped {
+            return self.stopping.is_some();
+        }
+        let Some(end) = &self.end else {
+            return seen.is_ready || seen.is_readable;
+        };
+        let share = cx.options.backlog_bytes / seen.running.len().max(1) as u64;
+        if marks.backlog_bytes() >= cx.options.backlog_bytes + share * u64::from(cx.place()) {
+            return true;
+        }
+        match cx.delay(&self.schedule) {
+            // Another member may know the real times of these entries, so it gets an interval to upload them first.
+            _ if oldest.mark.is_late && seen.has_peers => {
+                let is_overdue = cx.now.unix_seconds - end.to.time >= interval.as_secs() as i64;
+                (is_overdue || cx.has_waited(oldest.since, interval))
+                    && self.failed_at.is_none_or(|at| cx.has_waited(at, interval))
+            }
+            Some(delay) if !oldest.mark.is_late => cx.has_waited(oldest.since, interval * 3 / 4 + delay / 3),
+            // Without a leader, the cluster may be lost soon.
+            _ => true,
+        }
+    }
+
+    pub(super) fn done(&mut self, result: Result<Outcome, Error>, marks: &mut Marks, cx: &mut Context<'_>) {
+        let state = std::mem::replace(&mut self.state, State::Stopped);
+        let next = match (state, result) {
+            (State::FindingEnd, Ok(Outcome::End(None))) => self.on_obstacle(Obstacle::NoLogFiles, cx),
+            (State::FindingEnd, Ok(Outcome::End(Some((end, folder))))) => {
+                self.check_end(end, folder, marks, cx)
+            }
+            (
+                State::CheckingEnd {
+                    end,
+                    folder,
+                    point,
+                    mark,
+                },
+                Ok(Outcome::Entry(entry)),
+            ) => {
+                match relation_by_entry(&point, &mark, entry.as_ref()) {
+                    // The first entry of a term has no request ID, so another history can have the same one.
+                    Relation::Same
+                        if point.index > end.from.index
+                            && entry.is_some_and(|entry| entry.data.is_empty()) =>
+                    {
+                        let point = end.from;
+                        let state = State::CheckingEnd {
+                            end,
+                            folder,
+                            point,
+                            mark,
+                        };
+                        Ok(run(Action::ReadEntry(point.index, mark), state, cx))
+                    }
+                    Relation::Missing if point != end.to => {
+                        self.on_end(end, folder, Relation::Same, marks, cx)
+                    }
+                    relation => self.on_end(end, folder, relation, marks, cx),
+                }
+            }
+            (State::Uploading { .. }, Ok(Outcome::Uploaded(file))) => {
+                // The space may be back, so the next file may be longer.
+                self.marks_max = self.marks_max.map(|max| 2 * max);
+                self.set_end(file, marks, cx);
+                Ok(self.rest(Duration::ZERO, cx))
+            }
+            (State::Uploading { end, .. }, Ok(Outcome::EntriesMissing)) => {
+                self.on_obstacle(Obstacle::EntriesMissing(end.folder.chain, end.to), cx)
+            }
+            // A shorter file may fit into memory, or into the free space.
+            (
+                State::Uploading {
+                    end,
+                    folder,
+                    marks: count @ 2..,
+                },
+                Err(Error::WorkDir { .. }),
+            ) => {
+                self.marks_max = Some(count.div_ceil(4));
+                self.continue_chain(end, folder, marks, cx)
+            }
+            (State::ListingBackups(obstacle), Ok(Outcome::Catalog(catalog))) => {
+                let search = self.root_search(obstacle, catalog, cx);
+                self.check_next_root(search, marks, cx)
+            }
+            (State::CheckingRoot { mut search, mark }, Ok(Outcome::Entry(entry))) => {
+                let (id, point) = search.candidates.pop().expect("the candidate that was checked");
+                match relation_by_entry(&point, &mark, entry.as_ref()) {
+                    Relation::Same => start_chain(&search, id, point, cx),
+                    _ => self.check_next_root(search, marks, cx),
+                }
+            }
+            (State::StartingChain(obstacle), Ok(Outcome::Uploaded(file))) => {
+                cx.outputs.push(Output::ChainStarted(file.to));
+                if let Some((_, from)) = obstacle.end() {
+                    let cause = if file.folder.chain.is_fork {
+                        "fork"
+                    } else {
+                        "not-archived"
+                    };
+                    cx.outputs.push(Output::Gap(Gap {
+                        from,
+                        to: file.to,
+                        cause,
+                    }));
+                }
+                self.set_end(file, marks, cx);
+                Ok(self.rest(Duration::ZERO, cx))
+            }
+            (_, Err(error)) => Err(error),
+            (_, Ok(_)) => unreachable!("the outcome belongs to the action of the state"),
+        };
+        self.state = next.unwrap_or_else(|error| self.fail(error, cx));
+    }
+
+    fn check_end(
+        &mut self,
+        end: LogFile,
+        folder: Folder,
+        marks: &mut Marks,
+        cx: &mut Context<'_>,
+    ) -> Result<State, Error> {
+        if self.end.as_ref() == Some(&end) {
+            return self.on_end(end, folder, Relation::Same, marks, cx);
+        }
+        let point = end.to;
+        match mark_for(&point, marks, cx) {
+            Ok(mark) => {
+                let state = State::CheckingEnd {
+                    end,
+                    folder,
+                    point,
+                    mark,
+                };
+                Ok(run(Action::ReadEntry(point.index, mark), state, cx))
+            }
+            Err(relation) => self.on_end(end, folder, relation, marks, cx),
+        }
+    }
+
+    fn on_end(
+        &mut self,
+        end: LogFile,
+        folder: Folder,
+        relation: Relation,
+        marks: &mut Marks,
+        cx: &mut Context<'_>,
+    ) -> Result<State, Error> {
+        let (seen, chain, point) = (cx.seen, end.folder.chain, end.to);
+        let leads = seen.leader == seen.own;
+        // A ready member has applied all entries from before its start, and a leader has all committed entries.
+        let must_have_it = seen.is_ready && (leads || point.time <= self.started_at);
+        let obstacle = match relation {
+            Relation::Same if leads && point.time > cx.now.unix_seconds + FUTURE_SECONDS_MAX => {
+                Obstacle::InTheFuture(chain, point)
+            }
+            Relation::Same => {
+                if self.end.as_ref() != Some(&end) {
+                    self.set_end(end.clone(), marks, cx);
+                }
+                return self.continue_chain(end, folder, marks, cx);
+            }
+            Relation::Missing => Obstacle::EntriesMissing(chain, point),
+            // The other members have continued without this one.
+            Relation::Ahead if self.stopping.is_some() && seen.has_peers && point.index > seen.applied => {
+                return Ok(stopped(Ok(()), cx));
+            }
+            Relation::Ahead if !must_have_it || point.index <= seen.committed => return Ok(self.wait(cx)),
+            Relation::Ahead | Relation::Forked => Obstacle::Fork(chain, point),
+        };
+        self.on_obstacle(obstacle, cx)
+    }
+
+    fn continue_chain(
+        &mut self,
+        end: LogFile,
+        folder: Folder,
+        marks: &Marks,
+        cx: &mut Context<'_>,
+    ) -> Result<State, Error> {
+        if !self.is_due(marks, cx) {
+            return Ok(self.rest(Duration::ZERO, cx));
+        }
+        check_encryption(end.is_encrypted, &cx.options.encrypt_to)?;
+        let mut marks = marks.of_next_file(&end.to, cx.seen.durable);
+        let Some(first) = marks.first() else {
+            // The WAL of this member is not synced that far yet.
+            return Ok(self.rest(RETRY_PAUSE_MIN, cx));
+        };
+        assert!(
+            first.index > end.to.index,
+            "all marks of a new log file come after the end of the archive"
+        );
+        // A file that has all waiting marks ends the backlog.
+        self.marks_max = self.marks_max.filter(|max| marks.len() > *max);
+        marks.truncate(self.marks_max.unwrap_or(usize::MAX));
+        let from = end.to;
+        let state = State::Uploading {
+            end,
+            folder,
+            marks: marks.len(),
+        };
+        Ok(run(Action::Upload { folder, from, marks }, state, cx))
+    }
+
+    /// Gives the other members time to continue the chain without a gap, and then looks for a backup to begin a new one.
+    fn on_obstacle(&mut self, obstacle: Obstacle, cx: &mut Context<'_>) -> Result<State, Error> {
+        self.blocked
+            .take_if(|blocked| blocked.obstacle != obstacle || !cx.seen.is_connected());
+        let blocked = self.blocked.get_or_insert(Blocked {
+            obstacle,
+            since: cx.now,
+            requested: None,
+            request_pause: REQUEST_PAUSE_MIN,
+        });
+        let patience = self.schedule.interval() * 3 + PATIENCE_MIN;
+        let is_patient = obstacle != Obstacle::NoLogFiles
+            && cx.seen.has_peers
+            && !cx.has_waited(blocked.since.monotonic, patience);
+        if self.stopping.is_some() || !cx.seen.is_connected() || is_patient {
+            return Ok(self.wait(cx));
+        }
+        // `--at` selects a history by the second, so the new one must not begin in the last second of the old one.
+        if matches!(obstacle, Obstacle::Fork(_, end) if (0..=1).contains(&(end.time - cx.now.unix_seconds))) {
+            return Ok(self.rest(RETRY_PAUSE_MIN, cx));
+        }
+        Ok(run(Action::ListBackups, State::ListingBackups(obstacle), cx))
+    }
+
+    fn root_search(&self, obstacle: Obstacle, catalog: Catalog, cx: &Context<'_>) -> RootSearch {
+        let blocked_at = self
+            .blocked
+            .as_ref()
+            .map_or(cx.now, |blocked| blocked.since)
+            .unix_seconds;
+        let is_after_end = |point: &Point| match obstacle {
+            Obstacle::NoLogFiles => true,
+            Obstacle::EntriesMissing(_, end) => point.index > end.index,
+            Obstacle::InTheFuture(_, end) => point.index >= end.index,
+            // The indexes of two histories cannot be compared.
+            Obstacle::Fork(_, end) => point.time > end.time.min(blocked_at),
+        };
+        let time_max = cx.now.unix_seconds + FUTURE_SECONDS_MAX;
+        let mut candidates: Vec<_> = catalog
+            .complete()
+            .filter(|(entry, manifest)| manifest.policy.is_some() && entry.id.time <= time_max)
+            .filter_map(|(entry, manifest)| Some((entry.id, manifest.point.filter(is_after_end)?)))
+            .collect();
+        candidates.drain(..candidates.len().saturating_sub(ROOTS_MAX));
+        RootSearch {
+            obstacle,
+            candidates,
+            catalog,
+        }
+    }
+
+    fn check_next_root(
+        &mut self,
+        mut search: RootSearch,
+        marks: &Marks,
+        cx: &mut Context<'_>,
+    ) -> Result<State, Error> {
+        while let Some(&(_, point)) = search.candidates.last() {
+            if let Ok(mark) = mark_for(&point, marks, cx) {
+                let state = State::CheckingRoot { search, mark };
+                return Ok(run(Action::ReadEntry(point.index, mark), state, cx));
+            }
+            search.candidates.pop();
+        }
+        let scheduled = search
+            .catalog
+            .complete()
+            .filter(|(_, manifest)| manifest.policy.is_some());
+        let known: Vec<BackupId> = scheduled.map(|(entry, _)| entry.id).collect();
+        // The scheduler takes the first backup of a target by itself.
+        let is_first = known.is_empty() && search.obstacle == Obstacle::NoLogFiles && self.end.is_none();
+        if let Some(blocked) = self
+            .blocked
+            .as_mut()
+            .filter(|_| !is_first && self.request.is_none())
+        {
+            // Without a new entry, another backup would be no better than the last one.
+            let is_worthwhile =
+                |(at, applied)| cx.has_waited(at, blocked.request_pause) && applied != cx.seen.applied;
+            if blocked.requested.is_none_or(is_worthwhile) {
+                if blocked
+                    .requested
+                    .replace((cx.now.monotonic, cx.seen.applied))
+                    .is_some()
+                {
+                    blocked.request_pause = REQUEST_PAUSE_MAX.min(blocked.request_pause * 2);
+                }
+                self.request = Some(Request {
+                    since: cx.now.monotonic,
+                    known,
+                });
+                cx.outputs.push(Output::BackupNeeded);
+            }
+        }
+        Ok(self.wait(cx))
+    }
+
+    fn set_end(&mut self, file: LogFile, marks: &mut Marks, cx: &mut Context<'_>) {
+        marks.set_archived(file.to.index);
+        cx.outputs.push(Output::HoldWal(file.to.index));
+        cx.outputs.push(Output::Archived(file.to));
+        (self.end, self.blocked, self.request) = (Some(file), None, None);
+    }
+
+    /// Ends an attempt that had no error.
+    fn rest(&mut self, pause: Duration, cx: &mut Context<'_>) -> State {
+        self.retry_pause = RETRY_PAUSE_MIN;
+        cx.outputs.push(Output::Succeeded(Lane::Log));
+        State::Idle {
+            not_before: cx.now.monotonic + pause,
+        }
+    }
+
+    /// Ends an attempt in which this member could do nothing.
+    fn wait(&mut self, cx: &mut Context<'_>) -> State {
+        if self.stopping.is_some() {
+            return stopped(Err("this member cannot continue the log archive".to_owned()), cx);
+        }
+        self.failed_at = None;
+        self.rest(self.pause_max(), cx)
+    }
+
+    fn fail(&mut self, error: Error, cx: &mut Context<'_>) -> State {
+        let pause = match self.stopping {
+            // An upload to a directory can fail while another member that is stopping writes to it.
+            Some(Stopping::FirstTry) if cx.seen.has_peers => {
+                self.stopping = Some(Stopping::LastTry);
+                RETRY_PAUSE_MIN
+            }
+            Some(_) => return stopped(Err(error.to_string()), cx),
+            None => self.retry_pause,
+        };
+        self.retry_pause = self.pause_max().min(pause * 2);
+        self.failed_at = Some(cx.now.monotonic);
+        // The target may have failed for the other members too, so their time begins again.
+        if let Some(blocked) = &mut self.blocked {
+            blocked.since.monotonic = cx.now.monotonic;
+        }
+        cx.outputs.push(Output::Failed(Lane::Log, error, pause));
+        State::Idle {
+            not_before: cx.now.monotonic + pause,
+        }
+    }
+
+    fn pause_max(&self) -> Duration {
+        PAUSE_MAX.min(self.schedule.interval() / 2)
+    }
+}
+
+impl Obstacle {
+    fn end(self) -> Option<(Chain, Point)> {
+        match self {
+            Obstacle::NoLogFiles => None,
+            Obstacle::EntriesMissing(chain, end)
+            | Obstacle::Fork(chain, end)
+            | Obstacle::InTheFuture(chain, end) => Some((chain, end)),
+        }
+    }
+}
+
+fn start_chain(
+    search: &RootSearch,
+    root: BackupId,
+    from: Point,
+    cx: &mut Context<'_>,
+) -> Result<State, Error> {
+    search.catalog.check_encryption(&cx.options.encrypt_to)?;
+    let chain = Chain {
+        number: search
+            .obstacle
+            .end()
+            .map_or(1, |(chain, _)| chain.number.saturating_add(1)),
+        root: root.nonce,
+        is_fork: matches!(search.obstacle, Obstacle::Fork(..)),
+    };
+    let action = Action::Upload {
+        folder: Folder { chain, part: 0 },
+        from,
+        marks: Vec::new(),
+    };
+    Ok(run(action, State::StartingChain(search.obstacle), cx))
+}
+
+/// The mark up to which the WAL has to be read to find the entry of a point, or the relation if that is clear already.
+fn mark_for(point: &Point, marks: &Marks, cx: &Context<'_>) -> Result<Mark, Relation> {
+    let mark = marks
+        .first_from(point.index)
+        .filter(|mark| mark.index <= cx.seen.durable);
+    let mark = mark.ok_or(Relation::Ahead)?;
+    // An entry creates at most one revision. This reveals a start without the data even if the WAL no longer has the entry.
+    let revisions = u64::try_from(mark.revision.0.saturating_sub(point.revision.0));
+    match revisions.is_ok_and(|revisions| revisions <= mark.index.since(point.index)) {
+        true => Ok(mark),
+        false => Err(Relation::Forked),
+    }
+}
+
+fn relation_by_entry(point: &Point, mark: &Mark, entry: Option<&wal::Entry>) -> Relation {
+    match entry {
+        Some(entry) if fingerprint(entry) == point.fingerprint => Relation::Same,
+        Some(_) => Relation::Forked,
+        // This member has received exactly that state as a snapshot.
+        None if (mark.index, mark.revision) == (point.index, point.revision) => Relation::Same,
+        None => Relation::Missing,
+    }
+}
+
+fn run(action: Action, state: State, cx: &mut Context<'_>) -> State {
+    cx.outputs.push(Output::Run(Lane::Log, action));
+    state
+}
+
+fn stopped(result: Result<(), String>, cx: &mut Context<'_>) -> State {
+    cx.outputs.push(Output::Stopped(result));
+    State::Stopped
+}

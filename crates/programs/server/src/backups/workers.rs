@@ -1,0 +1,333 @@
+//! The threads that carry out the archiver's actions, and their replacement when they hang or panic.
+//!
+//! A call to a network file system can block forever, and `object_store` panics on a malformed token or URL, even on one
+//! that a credential service has sent. A panic ends the process, and the same cause would end all members, so a hook parks
+//! the thread before the panic takes effect. In both cases the action counts as failed, and a new thread takes over. A
+//! worker holds no lock of the member while it uses the target, but it may hold locks of the library, so each one opens
+//! the target for itself.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io::{self, Read};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::{Arc, Mutex, Once};
+use std::time::{Duration, Instant};
+use std::{panic, thread};
+
+use backup::{Action, Archive, Error, Input, Lane, Listing, Location, Outcome, Settings, Target, Worker};
+use mutex::lock;
+
+use super::source::Source;
+
+/// An action that shows no progress for this long is given up. A slow bucket can take almost as long for one part.
+const STALL_MAX: Duration = Duration::from_secs(20 * 60);
+/// The pause before a lost worker is replaced, by the number of losses within the last day. A lost thread keeps its
+/// stack and a few descriptors, so the pauses limit how fast those add up.
+const PAUSES_SECONDS: [u64; 5] = [1, 60, 600, 3600, 6 * 3600];
+const DAY: Duration = Duration::from_secs(24 * 3600);
+/// A worker gets a tenth of the processor time of another thread. With less, it could hold a lock of the allocator or of
+/// the page cache for long.
+const NICENESS: i32 = 10;
+
+/// What all threads of backups share.
+pub(super) struct Common {
+    pub(super) settings: Settings,
+    pub(super) source: Source,
+    pub(super) messages: Sender<Message>,
+}
+
+/// A message to the driver.
+pub(super) enum Message {
+    Report(Report),
+    /// Asks for the last upload, and receives its result.
+    Stop(Sender<Result<(), String>>),
+    Quit,
+}
+
+/// News from a worker.
+pub(super) struct Report {
+    pub(super) lane: Lane,
+    /// The size of the full WAL segments that wait for the log archive, if the worker has measured it.
+    pub(super) held_bytes: Option<u64>,
+    worker: Arc<Vitals>,
+    event: Event,
+}
+
+enum Event {
+    Done(Box<Result<Outcome, Error>>),
+    Panicked,
+    Measured,
+}
+
+#[derive(Clone, Copy)]
+enum Loss {
+    Hung,
+    Panicked,
+}
+
+/// What a worker shares with its supervisor.
+#[derive(Default)]
+struct Vitals {
+    has_progressed: AtomicBool,
+    /// The local copy of the data, while the worker uploads it.
+    copy: Mutex<Option<File>>,
+}
+
+/// Runs the actions of one lane on a worker thread, and makes sure that each of them gets a result.
+pub(super) struct Supervisor {
+    lane: Lane,
+    common: Arc<Common>,
+    /// `None` as a job only measures the held WAL.
+    worker: Option<(Sender<Option<Action>>, Arc<Vitals>)>,
+    began_at: Instant,
+    /// `None` while no action is running.
+    progressed_at: Option<Instant>,
+    /// The result of an action that no worker could take.
+    refusal: Option<Error>,
+    /// The losses of the last day, oldest first.
+    losses: Vec<(Instant, Loss)>,
+}
+
+impl Supervisor {
+    pub(super) fn new(lane: Lane, common: Arc<Common>) -> Supervisor {
+        static HOOK: Once = Once::new();
+        if common.settings.location.is_bucket() {
+            HOOK.call_once(set_hook);
+        }
+        Supervisor {
+            lane,
+            common,
+            worker: None,
+            began_at: Instant::now(),
+            progressed_at: None,
+            refusal: None,
+            losses: Vec::new(),
+        }
+    }
+
+    /// Begins an action. Its result comes from [`Supervisor::accept`] or [`Supervisor::time_out`].
+    pub(super) fn run(&mut self, action: Action) {
+        self.began_at = Instant::now();
+        if self.worker.is_none() {
+            self.refusal = self.spawn().err();
+        }
+        if let Some((jobs, _)) = &self.worker {
+            self.progressed_at = Some(self.began_at);
+            let _ = jobs.send(Some(action));
+        }
+    }
+
+    /// Asks for a report with the held WAL, which the driver must not list itself.
+    pub(super) fn measure_held_bytes(&self) {
+        if let Some((jobs, _)) = &self.worker {
+            let _ = jobs.send(None);
+        }
+    }
+
+    /// The time since the last action began.
+    pub(super) fn elapsed(&self) -> Duration {
+        self.began_at.elapsed()
+    }
+
+    /// The result in a report, unless it comes from a worker that was given up.
+    pub(super) fn accept(&mut self, report: Report) -> Option<Input> {
+        self.worker
+            .as_ref()
+            .filter(|(_, vitals)| Arc::ptr_eq(vitals, &report.worker))?;
+        let result = match report.event {
+            Event::Done(result) => *result,
+            Event::Panicked => Err(self.lose(Loss::Panicked)),
+            Event::Measured => return None,
+        };
+        self.progressed_at = None;
+        Some(Input::Done(self.lane, result))
+    }
+
+    /// The failure of an action that will get no report.
+    pub(super) fn time_out(&mut self) -> Option<Input> {
+        if let Some(error) = self.refusal.take() {
+            return Some(Input::Done(self.lane, Err(error)));
+        }
+        let (progressed_at, (_, vitals)) = self.progressed_at.as_mut().zip(self.worker.as_ref())?;
+        if vitals.has_progressed.swap(false, Ordering::Relaxed) {
+            *progressed_at = Instant::now();
+        }
+        self.progressed_at.take_if(|at| at.elapsed() > STALL_MAX)?;
+        Some(Input::Done(self.lane, Err(self.lose(Loss::Hung))))
+    }
+
+    fn lose(&mut self, loss: Loss) -> Error {
+        if let Some(copy) = self
+            .worker
+            .take()
+            .and_then(|(_, vitals)| lock(&vitals.copy).take())
+        {
+            // The lost thread keeps the file open, and its copies could fill the disk. If it does wake up, its upload
+            // fails the read-back. The disk may be what hangs, so this gets a thread of its own.
+            let _ = thread::Builder::new().spawn(move || copy.set_len(0));
+        }
+        self.losses.retain(|(at, _)| at.elapsed() < DAY);
+        self.losses.push((Instant::now(), loss));
+        self.error_of(loss)
+    }
+
+    fn error_of(&self, loss: Loss) -> Error {
+        match loss {
+            Loss::Panicked => Error::Settings(
+                "a token or URL for the bucket is malformed; check the variables and token files of the cloud for line \
+                 breaks and missing schemes"
+                    .to_owned(),
+            ),
+            Loss::Hung => Error::Target {
+                action: "use",
+                path: self.common.settings.location.url.clone(),
+                source: io::Error::other("an attempt made no progress for 20 minutes; check the target and the local disk"),
+            },
+        }
+    }
+
+    fn spawn(&mut self) -> Result<(), Error> {
+        if let Some(&(at, loss)) = self.losses.last()
+            && at.elapsed().as_secs() < PAUSES_SECONDS[self.losses.len().min(PAUSES_SECONDS.len()) - 1]
+        {
+            return Err(self.error_of(loss));
+        }
+        let (jobs, inbox) = mpsc::channel();
+        let task = Task {
+            lane: self.lane,
+            common: self.common.clone(),
+            vitals: Arc::default(),
+        };
+        let vitals = task.vitals.clone();
+        let name = match self.lane {
+            Lane::Log => "backup-log",
+            Lane::Backup => "backup",
+        };
+        // A fingerprint may have to decode a nested txn.
+        let thread = thread::Builder::new().stack_size(state_machine::APPLY_STACK_BYTES);
+        let spawned = thread.name(name.to_owned()).spawn(move || task.run(inbox));
+        spawned.map_err(|error| Error::Source(format!("cannot start a thread: {error}")))?;
+        self.worker = Some((jobs, vitals));
+        Ok(())
+    }
+}
+
+#[derive(Clone)]
+struct Task {
+    lane: Lane,
+    common: Arc<Common>,
+    vitals: Arc<Vitals>,
+}
+
+thread_local! {
+    static TASK: Cell<Option<Task>> = const { Cell::new(None) };
+}
+
+impl Task {
+    fn run(self, jobs: Receiver<Option<Action>>) {
+        let _ = rustix::process::nice(NICENESS);
+        TASK.set(Some(self.clone()));
+        let Common { settings, source, .. } = &*self.common;
+        let (mut archive, mut wal) = (None, source.wal());
+        let mut carry_out = |action| {
+            let archive = match &mut archive {
+                Some(archive) => archive,
+                none => none.insert(self.open()?),
+            };
+            let mut worker = Worker {
+                archive,
+                settings,
+                cluster: source,
+                wal: &mut wal,
+                rules: source.rules,
+                void_entries: &|| source.shared.void_entries(),
+                progress: &|_, _, _| self.vitals.note_progress(),
+                on_draft: &|draft| {
+                    *lock(&self.vitals.copy) = draft.snapshot.reader().and_then(File::try_clone).ok()
+                },
+            };
+            worker.run(action)
+        };
+        for job in jobs {
+            let event = job.map_or(Event::Measured, |action| Event::Done(Box::new(carry_out(action))));
+            let copy = lock(&self.vitals.copy).take();
+            drop(copy);
+            self.report(event, (self.lane == Lane::Log).then(|| source.held_bytes()));
+        }
+    }
+
+    fn open(&self) -> Result<Archive, Error> {
+        let Location { url, target } = Location::open(&self.common.settings.target)?;
+        let target = Arc::new(Watched(target, self.vitals.clone()));
+        Ok(Archive {
+            location: Location { url, target },
+            cluster_id: self.common.source.shared.cluster_id,
+        })
+    }
+
+    fn report(&self, event: Event, held_bytes: Option<u64>) {
+        let _ = self.common.messages.send(Message::Report(Report {
+            lane: self.lane,
+            held_bytes,
+            worker: self.vitals.clone(),
+            event,
+        }));
+    }
+}
+
+fn set_hook() {
+    let previous = panic::take_hook();
+    panic::set_hook(Box::new(move |panic| {
+        let is_of_library = panic
+            .location()
+            .is_some_and(|at| at.file().contains("object_store"));
+        let Some(task) = is_of_library.then(|| TASK.take()).flatten() else {
+            return previous(panic);
+        };
+        task.report(Event::Panicked, None);
+        loop {
+            thread::park();
+        }
+    }));
+}
+
+impl Vitals {
+    fn note_progress(&self) {
+        self.has_progressed.store(true, Ordering::Relaxed);
+    }
+}
+
+/// A target or a stream that notes each call as progress.
+struct Watched<T>(T, Arc<Vitals>);
+
+impl Target for Watched<Arc<dyn Target>> {
+    fn write(&self, path: &str, content: &mut dyn Read) -> io::Result<()> {
+        self.0.write(path, &mut Watched(content, self.1.clone()))
+    }
+
+    fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>> {
+        Ok(Box::new(Watched(self.0.read(path)?, self.1.clone())))
+    }
+
+    fn list(&self, folder: &str) -> io::Result<Listing> {
+        self.1.note_progress();
+        self.0.list(folder)
+    }
+
+    fn delete(&self, path: &str) -> io::Result<()> {
+        self.1.note_progress();
+        self.0.delete(path)
+    }
+
+    fn delete_empty_folder(&self, folder: &str) {
+        self.0.delete_empty_folder(folder);
+    }
+}
+
+impl<R: Read> Read for Watched<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.1.note_progress();
+        self.0.read(buffer)
+    }
+}

@@ -1,0 +1,166 @@
+//! Checks the backups of a run once the faults have ended. The log archive must catch up with the cluster, and each of
+//! its seconds must restore to the state that the model had at about that time.
+
+use std::error::Error;
+use std::io::Read;
+use std::path::Path;
+use std::time::Duration;
+
+use api::etcdserverpb::AlarmType;
+use backup::{Archive, Moment, Restored, Restorer, Snapshot};
+use disk::Open;
+use disk::mem::MemDisk;
+use prost::Message;
+use state_machine::Machine;
+use types::{LogIndex, MemberId};
+
+use crate::archiving::{Archiving, EPOCH_SECONDS, Progress, TICK};
+use crate::coverage::Counter;
+use crate::simulation::Simulation;
+use crate::state_checker::StateChecker;
+
+/// Each round has a write and five seconds. That is enough for several rounds of patience, turns and retries.
+const CATCH_UP_ROUNDS_MAX: usize = 24;
+
+pub(crate) fn check(sim: &mut Simulation) {
+    let goal = sim.state_checker.committed();
+    for round in 0.. {
+        let Some((archiving, archive)) = sim
+            .archiving
+            .as_ref()
+            .and_then(|all| Some((all, all.archive.as_ref()?)))
+        else {
+            return;
+        };
+        let mut machines = archiving.machines.iter().zip(&sim.nodes);
+        let has_archiver = machines.any(|(machine, node)| machine.has_target && node.is_up());
+        let inventory = archive.inventory().expect("the target no longer fails");
+        let end = inventory.spans().last().map(|span| span.to.index);
+        if !has_archiver || end >= Some(goal) {
+            return match check_seconds(archiving, archive, &sim.state_checker) {
+                Ok(seconds) => sim.trace.count_many(Counter::SecondsRestored, seconds),
+                Err(violation) => sim.fail(format!("the log archive: {violation}")),
+            };
+        }
+        if round == CATCH_UP_ROUNDS_MAX {
+            return sim.fail(format!(
+                "the log archive does not resume: it ends at {end:?}, before entry {goal}"
+            ));
+        }
+        sim.check_liveness();
+        sim.run_until(sim.now + Duration::from_secs(5));
+        if sim.violation.is_some() {
+            return;
+        }
+    }
+}
+
+/// Returns the number of seconds that were restored.
+fn check_seconds(
+    archiving: &Archiving,
+    archive: &Archive,
+    model: &StateChecker,
+) -> Result<u64, Box<dyn Error>> {
+    let inventory = &archive.inventory()?;
+    // The run has one history, and its target loses no file. Retention goes by the clock, so it can leave a gap if a clock
+    // is wrong by more than the retention.
+    let is_wrong = |cause| cause == "fork" || cause == "lost-file" && archiving.skew_seconds_max < 10;
+    if let Some(gap) = inventory.gaps().iter().find(|gap| is_wrong(gap.cause)) {
+        return Err(format!("there is a gap {gap}").into());
+    }
+    let restorer = Restorer {
+        archive,
+        inventory,
+        identities: &[],
+        work_dir: &archiving.settings.work_dir,
+        progress: &|_, _, _| {},
+    };
+    let (spans, mut count) = (inventory.spans(), 0);
+    for &second in &archiving.seconds {
+        // If wrong clocks have made spans overlap, the later one counts.
+        let span = spans.iter().rfind(|span| span.from.time <= second);
+        if span.is_some_and(|span| second <= span.to.time) {
+            let checked = restorer
+                .restore(&Moment::Time(second))
+                .map_err(Box::from)
+                .and_then(|restored| {
+                    check_time(archiving, second, &restored)?;
+                    check_state(&restored.snapshot, model)
+                });
+            checked.map_err(|error| format!("at {}: {error}", backup::format_time(second)))?;
+            count += 1;
+        }
+    }
+    if let Some(last) = spans.last() {
+        let restored = restorer.restore(&Moment::Revision(last.to.revision))?;
+        check_state(&restored.snapshot, model).map_err(|error| format!("at its end: {error}"))?;
+    }
+    Ok(count)
+}
+
+/// A restored second has no later change, and lacks no earlier one without saying so, as far as the clocks allow.
+fn check_time(archiving: &Archiving, second: i64, restored: &Restored) -> Result<(), String> {
+    let progress_at = |second: i64| -> Option<&Progress> {
+        let tick = usize::try_from((second - EPOCH_SECONDS) * 1000 / TICK.as_millis() as i64).ok()?;
+        archiving.progress.get(tick)
+    };
+    let (index, skew) = (restored.snapshot.content.index, archiving.skew_seconds_max);
+    if let Some(later) = progress_at(second + skew).filter(|later| index > later.committed) {
+        return Err(format!(
+            "entry {index} is restored, but only {} was committed by then",
+            later.committed
+        ));
+    }
+    let required = progress_at(second - skew - 2).map_or(LogIndex::ZERO, |earlier| earlier.seen_by_all);
+    match index < required && restored.notes.is_empty() {
+        true => Err(format!(
+            "entry {index} is restored, but all members had applied {required} by then"
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Compares the keys, leases, alarms, members and users of a snapshot with the model at its index.
+fn check_state(snapshot: &Snapshot, model: &StateChecker) -> Result<(), Box<dyn Error>> {
+    let (index, revision) = (snapshot.content.index, snapshot.content.revision);
+    if model.model.revision_at.get(index.0 as usize) != Some(&revision) {
+        return Err(format!("entry {index} has the wrong revision {revision}").into());
+    }
+    let pairs = snapshot.range((&[0], &[0]), revision)?;
+    let kvs: Result<Vec<_>, _> = pairs.iter().map(|pair| Message::decode(&pair[..])).collect();
+    model.same_keys(&kvs?, &[0], &[0], revision)?;
+
+    let machine = open(snapshot)?;
+    let membership = machine.membership();
+    let info = member::ClusterInfo {
+        members: membership.members.values().cloned().collect(),
+        removed: membership.removed.iter().copied().collect(),
+        cluster_version: membership.version,
+        alarms: machine.alarms().list(AlarmType::None as i32).collect(),
+        ..Default::default()
+    };
+    Ok(model.check_cluster_state(MemberId::NONE, index, &info, machine.leases(), machine.auth())?)
+}
+
+fn open(snapshot: &Snapshot) -> Result<Machine, Box<dyn Error>> {
+    let (disk, path, mut bytes) = (MemDisk::new().shared(), Path::new("/db"), Vec::new());
+    snapshot.reader()?.read_to_end(&mut bytes)?;
+    // The checksum follows the last page.
+    bytes.truncate(bytes.len() / 512 * 512);
+    disk.open(path, Open::CreateNew)?.write_at(&bytes, 0)?;
+    let db = bbolt::Db::open(&disk, path, Default::default())?;
+    let options = state_machine::Options {
+        line: Default::default(),
+        cluster_id: 0,
+        member_id: MemberId::NONE,
+        quota: state_machine::Quota::from_config(-1),
+        min_ttl: 0,
+        checkpoint_persist: false,
+        learners_max: 1,
+        seed: None,
+    };
+    Ok(Machine::restore(
+        mvcc::Store::open(db, Default::default())?.0,
+        options,
+    )?)
+}

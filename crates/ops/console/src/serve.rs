@@ -91,6 +91,21 @@ impl Console {
         result.map_or_else(|error| guard::refusal(&error), guard::protect)
     }
 
+    /// What a client may learn from the call of `doctor`. It needs no quorum, and may take as long as a password hash.
+    ///
+    /// # Errors
+    /// If the password is wrong, or too many attempts have failed.
+    pub fn access(
+        &self,
+        member: &dyn Member,
+        connection: &Connection,
+        authorization: &str,
+    ) -> Result<doctor::Access, Error> {
+        let headers = http::HeaderMap::new();
+        let context = Context::authorize(&self.state, member, connection, &headers, Right::Nothing)?;
+        crate::sign_in::access(&context, authorization)
+    }
+
     /// Records events and time series. Call it after each [`Observer::PAUSE`].
     pub fn observe(&self, member: &dyn Member, observer: &mut Observer) {
         observer.observe(&self.state, member);
@@ -111,7 +126,14 @@ impl Console {
         if name != status::REPORT && !may_send_names(member) {
             return Err(PeerState::Refused);
         }
-        Ok(handler(&self.state, member).to_string().into())
+        let mut report = handler(&self.state, member);
+        if !may_send_names(member) && report["examined"].is_object() {
+            // Paths and settings are for root. The other member still learns of a stalled disk.
+            let host = report["examined"]["host"].as_object_mut();
+            host.into_iter()
+                .for_each(|host| host.retain(|field, _| field.ends_with("_is_stalled")));
+        }
+        Ok(report.to_string().into())
     }
 }
 

@@ -4,8 +4,11 @@
 use std::time::{Duration, Instant};
 
 use api::auth::Claims;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use config::ConsoleMode;
+use doctor::Access;
 use gocompat::log::LogLine;
 use mutex::lock;
 use serde::Deserialize;
@@ -46,6 +49,53 @@ pub(crate) fn sign_in(context: &Context<'_>, request: SignIn) -> Result<Value, E
             "This connection is not encrypted. Use HTTPS or an SSH tunnel, or start the member with --console-insecure-sign-in.",
         ));
     }
+    let (hash, sessions) = (check_password(context, &request)?, &context.state.sessions);
+    let name = request.user.as_str();
+    let (mut sessions, now) = (lock(sessions), Instant::now());
+    sessions.signed_in.revoke(context.session_token);
+    let token = sessions
+        .signed_in
+        .grant(Some(name.into()), hash, SESSION_MAX, now);
+    set_cookie(context, &token);
+    Ok(describe(
+        context,
+        sessions.signed_in.find(&token, false, now).as_ref(),
+        None,
+    ))
+}
+
+/// What the client may learn from the call of `doctor`. `authorization` has a password or a signed token, or is empty.
+pub(crate) fn access(context: &Context<'_>, authorization: &str) -> Result<Access, Error> {
+    let mut caller = context.caller.clone();
+    if context.auth.is_enabled() {
+        if let Some(encoded) = authorization.strip_prefix("Basic ") {
+            let pair = String::from_utf8(STANDARD.decode(encoded).unwrap_or_default()).unwrap_or_default();
+            let (user, password) = pair.split_once(':').unwrap_or_default();
+            check_password(
+                context,
+                &SignIn {
+                    user: user.to_owned(),
+                    password: password.to_owned(),
+                },
+            )?;
+            caller = context.caller_of(Some(user));
+        } else if let Some(token) = authorization.strip_prefix("Bearer ") {
+            let claims = context.member.shared().secrets().verify(token);
+            let current = claims.filter(|claims| claims.revision >= context.auth.revision());
+            caller = context.caller_of(current.as_ref().map(|claims| claims.user.as_str()));
+        }
+    }
+    Ok(
+        match (context.auth.check_root(&caller), context.auth.check_user(&caller)) {
+            (Ok(()), _) => Access::Root,
+            (_, Ok(())) => Access::User,
+            _ => Access::Anonymous,
+        },
+    )
+}
+
+/// Checks a password, with a limit on failed attempts, and returns its stored hash.
+fn check_password(context: &Context<'_>, request: &SignIn) -> Result<Bytes, Error> {
     let (sessions, address) = (&context.state.sessions, context.connection.address);
     if !lock(sessions)
         .attempts
@@ -66,7 +116,7 @@ pub(crate) fn sign_in(context: &Context<'_>, request: SignIn) -> Result<Value, E
             .member
             .log(line.with("user", name).with("remote-addr", context.address()))
     };
-    let Some(hash) = verify(context, &request) else {
+    let Some(hash) = verify(context, request) else {
         log(LogLine::warn("console sign-in failed"));
         return Err(Error::new(
             Kind::SignIn,
@@ -74,18 +124,8 @@ pub(crate) fn sign_in(context: &Context<'_>, request: SignIn) -> Result<Value, E
         ));
     };
     log(LogLine::info("console sign-in"));
-    let (mut sessions, now) = (lock(sessions), Instant::now());
-    sessions.attempts.succeeded(address, name);
-    sessions.signed_in.revoke(context.session_token);
-    let token = sessions
-        .signed_in
-        .grant(Some(name.into()), hash, SESSION_MAX, now);
-    set_cookie(context, &token);
-    Ok(describe(
-        context,
-        sessions.signed_in.find(&token, false, now).as_ref(),
-        None,
-    ))
+    lock(sessions).attempts.succeeded(address, name);
+    Ok(hash)
 }
 
 /// Returns the stored hash if the call `Authenticate` would accept the password.
@@ -154,8 +194,13 @@ fn describe(context: &Context<'_>, session: Option<&Grant>, editing: Option<&Gra
     let user = context.user_of(session);
     let caller = context.caller_of(user.as_deref());
     let end_ms = |grant: &Grant| after(context, grant.remaining(Instant::now()));
+    let signed_in = context.auth.check_user(&caller).is_ok();
+    let name = match signed_in {
+        true => context.member.config().name.clone(),
+        false => format!("{:x}", shared.member_id),
+    };
     json!({
-        "signed_in": context.auth.check_user(&caller).is_ok(),
+        "signed_in": signed_in,
         "auth_enabled": context.auth.is_enabled(),
         "user": user.as_ref().map(|user| escape(user.as_bytes())),
         "via": user.map(|_| if session.is_some() { "password" } else { "certificate" }),
@@ -168,7 +213,7 @@ fn describe(context: &Context<'_>, session: Option<&Grant>, editing: Option<&Gra
         "label": settings.label,
         "color": settings.color,
         "now_ms": context.now_ms,
-        "member": {"id": Id(shared.member_id.0), "name": context.member.config().name},
+        "member": {"id": Id(shared.member_id.0), "name": name},
         "cluster_id": Id(shared.cluster_id),
         "version": env!("CARGO_PKG_VERSION"),
     })

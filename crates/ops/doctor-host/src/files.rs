@@ -45,7 +45,7 @@ pub(crate) fn absolute(path: &Path) -> String {
         .to_string()
 }
 
-fn file_system(dir: &Path, data_file_bytes: u64) -> Option<FileSystem> {
+pub(crate) fn file_system(dir: &Path, data_file_bytes: u64) -> Option<FileSystem> {
     let dir = existing_ancestor(dir);
     let space = rustix::fs::statvfs(&dir).ok()?;
     Some(FileSystem {

@@ -1,4 +1,4 @@
-//! Collects the facts about this machine that the checks of `doctor` read. It judges nothing and writes nothing. Its functions may
+//! Collects the facts about this machine that the checks of `doctor` read. It judges nothing, and only [`note_backups`] writes. Its functions may
 //! wait for a disk, so a front thread never calls them.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -9,7 +9,7 @@ mod settings;
 
 use std::fs;
 use std::net::UdpSocket;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use config::Config;
 use doctor::Host;
@@ -43,6 +43,19 @@ pub fn of_settings(config: &Config) -> Host {
         ),
         settings: settings::published(config),
         ignored: config.doctor_ignore.clone(),
+        advertised_peer_urls: config
+            .initial_advertise_peer_urls
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
+        listen_peer_urls: config.listen_peer_urls.iter().map(ToString::to_string).collect(),
+        backup_file_system: config.backup.as_ref().and_then(|backup| {
+            let dir = Path::new(backup.target.strip_prefix("file://").unwrap_or(&backup.target));
+            files::file_system(dir.is_absolute().then_some(dir)?, 0)
+        }),
+        backup_marker: Some(backup_marker(config))
+            .filter(|marker| config.backup.is_none() && marker.exists())
+            .map(|marker| files::absolute(&marker)),
         ..of_directories(&config.data_dir, config.wal_dir.as_deref())
     };
     let keys = settings::private_keys(config).map(Path::new);
@@ -51,6 +64,21 @@ pub fn of_settings(config: &Config) -> Host {
     host.exposed_paths.sort();
     host.exposed_paths.dedup();
     host
+}
+
+/// Records that the member makes backups, so that `doctor` notices when a later start lacks the settings.
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn note_backups(config: &Config) -> std::io::Result<()> {
+    match config.backup {
+        Some(_) => fs::write(backup_marker(config), ""),
+        None => Ok(()),
+    }
+}
+
+fn backup_marker(config: &Config) -> PathBuf {
+    config.data_dir.join("member/makes-backups")
 }
 
 /// The local address of the default route, by which other machines can probably reach this one. Nothing is sent:

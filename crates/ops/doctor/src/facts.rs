@@ -7,6 +7,7 @@ use crate::clock::ClockOffset;
 use crate::finding::Finding;
 use crate::host::{Files, Host, Preflight};
 use crate::metrics::Window;
+use crate::page::Space;
 
 /// A cluster, as its members describe it.
 #[derive(Debug, Clone, Default)]
@@ -18,6 +19,12 @@ pub struct Cluster {
     /// The commit index of the leader after a linearizable read that began after all statuses were read. In Raft, no
     /// status can then have a higher index. `None` if it is not known.
     pub leader_commit: Option<LogIndex>,
+    /// Whether a majority of the voters is silent and a linearizable read fails. A survivor may still name a leader then.
+    pub has_lost_quorum: bool,
+    /// What kept the caller from checking the cluster as a whole, each as a sentence.
+    pub obstacles: Vec<String>,
+    /// What fills the store. `None` if it has not been counted, or the caller may not see key names.
+    pub space: Option<Space>,
     /// The alarms, with the IDs of the members that have raised them. `None` if they are not known.
     pub alarms: Option<Vec<(MemberId, AlarmType)>>,
     /// Whether clients must log in. `None` if this is not known.
@@ -49,6 +56,10 @@ pub struct Member {
     pub status: Option<StatusResponse>,
     /// Why it did not respond.
     pub error: String,
+    /// What kept the caller from checking a member that runs, as the end of a sentence.
+    pub obstacle: Option<String>,
+    /// Why its advertised client URLs are of no use from here, although it has responded elsewhere.
+    pub client_url_error: Option<String>,
     /// Its metrics. `None` if they could not be read.
     pub metrics: Option<Window>,
     /// The hash of its keys at a revision that all members have. `None` if it is not known.

@@ -74,6 +74,19 @@ pub struct Step {
 }
 
 impl Finding {
+    /// Keeps only what `mainstay_doctor_findings` publishes, for a client that may not see addresses, paths or settings.
+    pub fn withheld(&self) -> Finding {
+        let text = format!(
+            "The check {} has found a problem. Only the role root may see the details.",
+            self.check
+        );
+        Finding {
+            check: self.check,
+            ..Finding::new(self.severity, "", text)
+        }
+        .advise("Run 'mainstay doctor' on a client URL, as root if authentication is on.")
+    }
+
     pub(crate) fn new(severity: Severity, member: &str, text: impl Into<String>) -> Finding {
         Finding {
             check: "",

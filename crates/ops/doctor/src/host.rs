@@ -1,4 +1,4 @@
-//! The facts that only a process on the machine of a member can collect. `GET /doctor` publishes them, so they never contain
+//! The facts that only a process on the machine of a member can collect. They end up in support bundles, so they never contain
 //! keys, values or credentials. Missing fields have defaults, because the page may come from another version.
 
 use std::collections::BTreeMap;
@@ -35,6 +35,28 @@ pub struct Host {
     pub settings: BTreeMap<String, String>,
     /// `--doctor-ignore`.
     pub ignored: Vec<String>,
+    /// `--initial-advertise-peer-urls`.
+    pub advertised_peer_urls: Vec<String>,
+    /// `--listen-peer-urls`.
+    pub listen_peer_urls: Vec<String>,
+    /// The file system of a backup target that is a directory.
+    pub backup_file_system: Option<FileSystem>,
+    /// The file that records that the member used to make backups. It is only set while the member makes none.
+    pub backup_marker: Option<String>,
+    /// What the backup target held when the member started. `None` until the member has caught up and listed the target.
+    pub earlier_data: Option<EarlierData>,
+}
+
+/// The newest state of this cluster that the backup target held before the member started.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EarlierData {
+    /// Its revision.
+    pub revision: i64,
+    /// Whether the target also has a later backup of an empty store.
+    pub was_emptied: bool,
+    /// Whether this process has founded the cluster as its only member, so that none of that data can be in the store.
+    pub is_refounded: bool,
 }
 
 /// A part of an amount.

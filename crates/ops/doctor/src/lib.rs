@@ -14,13 +14,13 @@ mod host;
 mod metrics;
 mod page;
 
-pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope, seconds_until_full};
+pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope, UNCHECKED_NAME, seconds_until_full};
 pub use clock::ClockOffset;
 pub use facts::{Certificate, Cluster, Hash, Member};
 pub use finding::{Finding, Severity, Step};
-pub use host::{CertificateFile, FileSystem, Files, Host, Preflight, Share};
+pub use host::{CertificateFile, EarlierData, FileSystem, Files, Host, Preflight, Share};
 pub use metrics::{Buckets, Metrics, Window};
-pub use page::{Listed, PageFacts};
+pub use page::{Access, EXAMINE_METHOD, Listed, PageFacts, Space};
 
 /// The result of all checks.
 #[derive(Debug, Default, serde::Serialize)]
@@ -54,6 +54,43 @@ pub fn examine(cluster: &Cluster, scope: Scope) -> Report {
     (report.ignored, report.findings) = report
         .findings
         .drain(..)
-        .partition(|finding| cluster.ignores(finding));
+        .partition(|finding| finding.check != UNCHECKED_NAME && cluster.ignores(finding));
     report
+}
+
+impl Report {
+    /// Combines findings that differ only in the member that they name, so that one cause is reported once.
+    pub fn merged(mut self) -> Report {
+        let key = |finding: &Finding| {
+            let rest = finding
+                .text
+                .strip_prefix(&finding.member)
+                .filter(|_| !finding.member.is_empty())?;
+            Some((
+                finding.check,
+                finding.severity,
+                rest.to_owned(),
+                finding.steps.clone(),
+            ))
+        };
+        let mut groups: Vec<(Finding, Vec<String>)> = Vec::new();
+        for finding in self.findings {
+            let own = key(&finding);
+            match groups
+                .iter_mut()
+                .find(|(first, _)| own.is_some() && key(first) == own)
+            {
+                Some((_, others)) => others.push(finding.member),
+                None => groups.push((finding, Vec::new())),
+            }
+        }
+        let merge = |(mut finding, others): (Finding, Vec<String>)| {
+            if !others.is_empty() {
+                finding.text += &format!(" The same applies to {}.", others.join(" and "));
+            }
+            finding
+        };
+        self.findings = groups.into_iter().map(merge).collect();
+        self
+    }
 }

@@ -120,6 +120,21 @@ impl Metrics {
         self.ids("etcd_network_active_peers", "Remote")
     }
 
+    /// The bytes that the member has received from a peer.
+    pub fn received_from(&self, peer: MemberId) -> f64 {
+        let id = format!("{peer:x}");
+        let samples = self.samples("etcd_network_peer_received_bytes_total").iter();
+        samples
+            .filter(|(labels, _)| value_of(labels, "From") == Some(&id))
+            .map(|(_, bytes)| bytes)
+            .sum()
+    }
+
+    /// Whether these are the metrics of Mainstay rather than etcd.
+    pub fn is_mainstay(&self) -> bool {
+        self.sum("mainstay_build_info").is_some()
+    }
+
     fn ids(&self, name: &str, label: &str) -> impl Iterator<Item = MemberId> {
         self.labels(name, label)
             .filter_map(|id| u64::from_str_radix(id, 16).ok().map(MemberId))

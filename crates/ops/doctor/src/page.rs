@@ -1,4 +1,4 @@
-//! The format of `GET /doctor`.
+//! The format of `GET /doctor` and of [`EXAMINE_METHOD`].
 
 use api::etcdserverpb::AlarmType;
 use serde::{Deserialize, Serialize};
@@ -6,6 +6,33 @@ use types::MemberId;
 
 use crate::facts::{Cluster, Member};
 use crate::host::Host;
+
+/// The call by which the command asks a member for its page and metrics. It travels on a gRPC connection, so it works
+/// on client URLs that serve no HTTP, and stays with one member behind a load balancer. The only response message is the
+/// page as JSON. A password is sent as HTTP basic authentication, because a normal login needs a quorum.
+pub const EXAMINE_METHOD: &str = "/mainstay.Doctor/Examine";
+
+/// How much a client may learn about a member. Everybody is root while authentication is off.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Access {
+    /// Only the IDs that etcd's response headers reveal too.
+    Anonymous,
+    /// Also the member list, the alarms and the metrics.
+    User,
+    /// Also the machine, the settings and the largest prefixes.
+    Root,
+}
+
+/// What fills the store.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Space {
+    /// The largest prefixes with their bytes, including old revisions, the largest first.
+    pub prefixes: Vec<(String, u64)>,
+    /// The bytes that a compaction would free.
+    pub old_bytes: u64,
+}
 
 /// The field `facts` of the page: all that the command needs from a member in addition to its metrics.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -17,8 +44,10 @@ pub struct PageFacts {
     pub alarms: Vec<(MemberId, i32)>,
     /// Whether clients must log in.
     pub needs_login: bool,
-    /// The machine of the member that serves the page.
-    pub host: Host,
+    /// The machine of the member that serves the page. Only root gets it.
+    pub host: Option<Host>,
+    /// Only root gets it, and only from [`EXAMINE_METHOD`].
+    pub space: Option<Space>,
 }
 
 /// An element of the member list. The fields are those of [`Member`].

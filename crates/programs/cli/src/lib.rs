@@ -224,6 +224,14 @@ fn tip(message: &str) -> &'static str {
     let tips = [
         (USER_EMPTY, "log in with --user=NAME"),
         (
+            api::error::NO_LEADER,
+            "the command 'doctor' says which members are down, and what to do",
+        ),
+        (
+            api::error::TIMEOUT,
+            "the cluster may have no leader; the command 'doctor' says why",
+        ),
+        (
             NO_SPACE,
             "the quota or the disk of a member is full; the command 'doctor' says which, and how to continue",
         ),

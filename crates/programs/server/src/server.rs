@@ -159,6 +159,15 @@ impl Server {
             bootstrap::before_serving(&opened, &member_config, &dialer, &log)
                 .map_err(StartError::Settings)?;
         }
+        if let Err(error) = doctor_host::note_backups(&config) {
+            log.warn("cannot record that this member makes backups")
+                .error(error)
+                .emit();
+        }
+        let is_alone = member_config.initial_cluster.len() == 1 && config.initial_cluster_state == "new";
+        if !is_initialized && is_alone && !config.join.is_asked_for() {
+            let _ = metrics.findings.has_founded_cluster.set(());
+        }
         let front_parts = std::mem::take(&mut opened.fronts);
         let shared = opened.shared.clone();
         let views = front_parts.first().map(|parts| parts.views.clone());

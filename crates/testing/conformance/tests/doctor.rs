@@ -17,12 +17,13 @@ use serde_json::Value;
 const OURS: Program = Program::Mainstay("3.7");
 
 /// The checks whose result depends on the machine that runs the tests.
-pub const OF_TEST_MACHINE: &str = "disk-kind,disk-free,disk-sync,disk-commit,cpu-throttled,memory-limit";
+pub const OF_TEST_MACHINE: &str =
+    "disk-kind,disk-free,disk-sync,disk-commit,cpu-throttled,memory-limit,backup-volatile";
 
 /// Runs the command. Returns its exit code and its report.
 fn doctor(harness: &Harness, args: &[&str]) -> (i32, Value) {
     let output = Command::new(&harness.mainstay)
-        .args(["doctor", "-w=json", "--ignore", OF_TEST_MACHINE])
+        .args(["doctor", "-w=json", "--window=0s", "--ignore", OF_TEST_MACHINE])
         .args(args)
         .env("ETCD_DISCOVERY_PASSWORD", "SECRET-variable")
         .output()
@@ -179,8 +180,11 @@ fn a_cluster_without_a_leader_is_examined_without_a_login() {
         ];
         let (code, report) = doctor(&harness, &args);
         assert_eq!(
-            (code, &*checks(&report["findings"])),
-            (7, "member-down member-down no-leader"),
+            (
+                code,
+                checks(&report["findings"]).contains("member-down no-leader")
+            ),
+            (7, true),
             "{program:?}: {report}"
         );
     };
@@ -192,7 +196,7 @@ fn a_cluster_without_a_leader_is_examined_without_a_login() {
 
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
-fn bundles_and_the_page_have_no_secrets() {
+fn bundles_have_no_secrets() {
     let (harness, member) = (Harness::find(), Member::new("doctor-bundle"));
     let keys = Keys::new(&member.dir);
     keys.pair("peer", &keys.authority("ca"), "");
@@ -243,8 +247,7 @@ fn bundles_and_the_page_have_no_secrets() {
     let private_key = read(&keys.path("peer.key"));
     // The word as text, in base64, in hexadecimal and as a list of bytes. Then the start of a password hash.
     let secrets = ["SECRET", "U0VDUkVU", "534543524554", "83,69,67", "$2a$"];
-    let page = get(member.client_port(), "/doctor").expect("a page");
-    for text in [read(&online), read(&preflight), page] {
+    for text in [read(&online), read(&preflight)] {
         let text: String = text.split_whitespace().collect();
         assert!(
             text.contains("election-timeout") && text.contains("peer.crt"),
@@ -337,4 +340,69 @@ fn endpoints_of_two_clusters_are_an_error() {
     let _servers = members.each_ref().map(|member| member.start(&harness, OURS, &[]));
     let endpoints = members.each_ref().map(Member::endpoint).join(",");
     assert_eq!(doctor(&harness, &["--endpoints", &endpoints]), (1, Value::Null));
+}
+
+#[test]
+fn a_member_is_checked_wherever_it_responds_and_only_root_sees_its_details() {
+    let (harness, member, metrics) = (Harness::find(), Member::new("doctor-reach"), free_port());
+    let flags = [
+        format!("--listen-client-http-urls=http://127.0.0.1:{}", free_port()),
+        format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"),
+        format!("--advertise-client-urls=http://127.0.0.1:{}", free_port()),
+        "--unsafe-no-fsync".to_owned(),
+        "--bcrypt-cost=4".to_owned(),
+    ];
+    let _server = member.spawn(&harness, OURS, &flags.each_ref().map(String::as_str));
+    let endpoints = format!("--endpoints={}", member.endpoint());
+    for line in ["user add root:SECRET", "user add app:SECRET", "auth enable"] {
+        let args: Vec<&str> = ["ctl", &endpoints].into_iter().chain(line.split(' ')).collect();
+        eventually(line, || {
+            conformance::run(&harness.mainstay, &args).0.then_some(())
+        });
+    }
+    let found = |user: &str| {
+        let (code, report) = doctor(
+            &harness,
+            &[
+                &endpoints,
+                "--command-timeout=30s",
+                "--ignore=unchecked,member-single",
+                user,
+            ],
+        );
+        assert!(!report.to_string().contains("SECRET"), "{report}");
+        format!("{code}: {}", checks(&report["findings"]))
+    };
+    eventually("root sees everything", || {
+        (found("--user=root:SECRET") == "7: client-url unsafe-no-fsync").then_some(())
+    });
+    assert_eq!(found("--user=app:SECRET"), "1: client-url unchecked");
+    assert!(found("--user=").starts_with("1: unchecked"));
+    assert_eq!(found("--user=root:wrong"), "2: ");
+    let page = page_with(metrics, "member-single unsafe-no-fsync").to_string();
+    assert!(
+        !page.contains("127.0.0.1") && !page.contains("doctor-reach"),
+        "{page}"
+    );
+}
+
+#[test]
+fn the_printed_command_repairs_a_stale_peer_url() {
+    let (harness, member) = (Harness::find(), Member::new("doctor-paste"));
+    member.start(&harness, OURS, &[]).stop(Stop::Term);
+    let member = member.with_other_ports();
+    let _server = member.start(&harness, OURS, &[]);
+    let endpoints = format!("--endpoints={}", member.endpoint());
+    let line = || {
+        let (_, text) = conformance::run(
+            &harness.mainstay,
+            &["doctor", &endpoints, "--window=0s", "--command-timeout=30s"],
+        );
+        text.lines()
+            .find(|line| line.contains("member update"))
+            .map(|line| line.trim_start_matches([' ', '$']).to_owned())
+    };
+    let (is_done, text) = conformance::run(Path::new("sh"), &["-c", &eventually("a command", line)]);
+    assert!(is_done, "{text}");
+    assert_eq!(line(), None);
 }

@@ -98,6 +98,7 @@ fn respond(context: &Context<'_>, request: &SpaceRequest, open: Option<&[u8]>) -
         "counted_at": counted.map(|census| usage.unix_ms(census.at)),
         "revision": counted.map(|census| census.revision),
         "progress": space.progress,
+        "outdated": space.is_outdated,
         "restricted": !reads_all,
         "kubernetes": visible.iter().any(|(prefix, _)| prefix::kubernetes(prefix).is_some()),
         "file": file,

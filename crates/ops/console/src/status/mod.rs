@@ -1,5 +1,5 @@
-//! Overview, Cluster and the events. Any user may see them: apart from the names of keys and users, which need root, they show
-//! only facts that `/metrics` and `/doctor` publish without a login.
+//! Overview, Cluster and the events. Any user may see them, as any user may list the members. The names of keys and users,
+//! the settings, and the details of findings about machines need root.
 
 mod observer;
 mod survey;
@@ -49,7 +49,10 @@ fn surveyed(context: &Context<'_>, fields: &[&str]) -> Value {
     ["checked_ms", "verdict"]
         .iter()
         .chain(fields)
-        .map(|field| (*field, survey[field].clone()))
+        .map(|field| {
+            let restricted = survey["for_users"].get(field).filter(|_| !context.is_root());
+            (*field, restricted.unwrap_or(&survey[field]).clone())
+        })
         .collect()
 }
 

@@ -116,7 +116,25 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
         .iter()
         .filter_map(doctor::seconds_until_full)
         .reduce(f64::min);
+    // A user without the role root sees only the findings that come about without facts of the machines.
+    let mut hostless = cluster.clone();
+    hostless.members.iter_mut().for_each(|member| member.host = None);
+    let public = doctor::examine(&hostless, Scope::Cluster).findings;
+    let restricted: Vec<Finding> = checked
+        .findings
+        .iter()
+        .map(|finding| match public.contains(finding) {
+            true => finding.clone(),
+            false => finding.withheld(),
+        })
+        .collect();
+    let for_users = json!({
+        "finding": restricted.first().filter(|finding| finding.severity > Severity::Note).map(describe),
+        "findings": restricted.iter().map(describe).collect::<Value>(),
+        "settings": [],
+    });
     json!({
+        "for_users": for_users,
         "checked_ms": member.now_ms(),
         "verdict": verdict(&cluster, shared.member_id, leader, &checked.findings),
         "role": own.map(|own| own.role(leader)),

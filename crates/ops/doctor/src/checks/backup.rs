@@ -8,6 +8,79 @@ use crate::metrics::value_of;
 const INTERVAL: &str = "mainstay_backup_interval_seconds";
 const LAST: &str = "mainstay_backup_last_timestamp_seconds";
 
+pub(super) const STARTED_EMPTY: Check = Check {
+    name: "backup-ahead",
+    about: "Whether the backup target has newer data than the cluster. An error if the cluster has started empty, as it does when a volume \
+            isn't mounted. Otherwise a warning, because an older backup may have been restored on purpose.",
+    run: |cluster| {
+        cluster.hosts().next()?;
+        let finding = cluster.hosts().find_map(|(member, host)| {
+            let earlier = host.earlier_data.filter(|earlier| earlier.revision > 1)?;
+            let revision = member.status.as_ref()?.header.as_ref()?.revision;
+            if revision >= earlier.revision && !earlier.is_refounded {
+                return None;
+            }
+            let (severity, event) = match earlier.is_refounded || earlier.was_emptied || revision <= 1 {
+                true => (Severity::Error, "has started without its data"),
+                false => (Severity::Warning, "has gone back to older data"),
+            };
+            let text = format!(
+                "The cluster {event}. It is at revision {revision}, and its backup target had reached revision {} before {} started.",
+                earlier.revision,
+                member.label()
+            );
+            Some(Finding::new(severity, &member.name, text)
+                .advise("Stop the clients and the members, and check that the volume of the data directory is mounted.")
+                .advise("If the data is gone, restore the last backup from before the loss: see docs/backup.md.")
+                .run("etcdctl doctor --ignore=backup-ahead", "if you have discarded the data on purpose"))
+        });
+        Some(finding.into_iter().collect())
+    },
+};
+
+pub(super) const STOPPED: Check = Check {
+    name: "backup-stopped",
+    about: "Members that used to make backups and have lost --backup-target, as when kubeadm rewrites a manifest. An error if no member is left \
+            that makes backups, otherwise a warning.",
+    run: |cluster| {
+        let is_last = !is_scheduled(cluster) && cluster.measured().count() == cluster.members.len();
+        each(cluster.hosts(), |(member, host)| {
+            let marker = super::quoted(host.backup_marker.as_ref()?);
+            let text = format!(
+                "{} used to make backups, but was started without --backup-target.",
+                member.label()
+            );
+            Some(Finding::new(if is_last { Severity::Error } else { Severity::Warning }, &member.name, text)
+                .advise("Put the backup settings back. With kubeadm, keep them in a patch, because an upgrade rewrites the manifest.")
+                .run(format!("rm {marker}"), "on its machine, if you have turned its backups off on purpose"))
+        })
+    },
+};
+
+pub(super) const VOLATILE: Check = Check {
+    name: "backup-volatile",
+    about: "Backup directories in RAM or in a container's own layer. An error, or a warning if the data itself is on such a file system.",
+    run: |cluster| {
+        each(cluster.hosts(), |(member, host)| {
+            let target = host.backup_file_system.as_ref()?;
+            let place = super::machine::volatile(target.magic)?;
+            // Such a member is a trial, and `disk-kind` reports it.
+            let is_trial = host
+                .file_systems
+                .iter()
+                .any(|system| system.magic == target.magic);
+            let text = format!(
+                "{} keeps its backups in {}, which is {place}.",
+                member.label(),
+                target.path
+            );
+            Some(Finding::new(if is_trial { Severity::Warning } else { Severity::Error }, &member.name, text)
+                .advise("Mount a volume at that directory (a hostPath for a static pod), or set --backup-target to a bucket.")
+                .run(format!("findmnt -T {}", super::quoted(&target.path)), "where the member runs, shows the file system"))
+        })
+    },
+};
+
 pub(super) const FAILING: Check = Check {
     name: "backup-failing",
     about: "Whether the last attempt of a member to make or prune backups has failed.",
@@ -171,7 +244,7 @@ pub(super) const LOG_HELD: Check = Check {
                 .filter(|limit| held > 0.4 * limit)?;
             let text = format!(
                 "{} keeps {:.0} MB of its WAL for the log archive. Above {:.0} MB, the log archive gets a gap: repair the \
-                 target, or raise --backup-log-hold.",
+                 target. These segments take space on the WAL disk, so raise --backup-log-hold only if it has room.",
                 member.label(),
                 held / 1e6,
                 limit / 1e6

@@ -111,7 +111,13 @@ pub(super) const FULL: Check = Check {
             (metrics.now("mainstay_disk_full")? > 0.0).then(|| {
                 let text = format!("The disk of {} is full. It accepts no writes.", member.label());
                 Finding::new(Severity::Error, &member.name, text).run(
-                    "df -h /var/lib/etcd",
+                    member
+                        .host
+                        .iter()
+                        .flat_map(|host| &host.file_systems)
+                        .fold("df -h".to_owned(), |command, system| {
+                            format!("{command} {}", super::quoted(&system.path))
+                        }),
                     "on its machine. Free space there; writes continue by themselves",
                 )
             })

@@ -42,7 +42,16 @@ pub(super) const FREE: Check = Check {
                         megabytes(free as f64),
                         system.path
                     );
-                    Finding::new(severity, &member.name, text).run(
+                    let finding = Finding::new(severity, &member.name, text);
+                    let held = member.metrics.as_ref().and_then(|metrics| metrics.now("mainstay_backup_log_held_bytes"));
+                    let finding = match held.filter(|bytes| *bytes > 0.0) {
+                        Some(bytes) => finding.advise(format!(
+                            "{} of WAL segments wait for the log archive. Repair the backup target, or lower --backup-log-hold, to free them.",
+                            megabytes(bytes)
+                        )),
+                        None => finding,
+                    };
+                    finding.run(
                         format!("df -h {}", quoted(&system.path)),
                         format!(
                             "on its machine. Free {} outside the data directory",
@@ -63,11 +72,9 @@ pub(super) const KIND: Check = Check {
             host.file_systems.iter().filter_map(|system| {
                 // The numbers are in Linux's include/uapi/linux/magic.h.
                 let place = match system.magic {
-                    0x0102_1994 | 0x8584_58f6 => "in RAM. A reboot deletes it",
-                    0x794c_7630 => "on an overlay file system. It is deleted together with the container",
                     0x6969 | 0x517b | 0xff53_4d42 | 0xfe53_4d42 | 0x0102_1997 => "on a network file system, which may lose synced writes and locks",
                     0x6573_5546 => "on a FUSE file system, which may lose synced writes",
-                    _ => return None,
+                    magic => volatile(magic)?,
                 };
                 let text = format!("The directory {} of {} is {place}.", system.path, member.label());
                 Some(Finding::new(Severity::Warning, &member.name, text).run(
@@ -78,6 +85,15 @@ pub(super) const KIND: Check = Check {
         })
     },
 };
+
+/// Describes a file system that doesn't outlive its container or a reboot.
+pub(super) fn volatile(magic: u32) -> Option<&'static str> {
+    match magic {
+        0x0102_1994 | 0x8584_58f6 => Some("in RAM. A reboot deletes it"),
+        0x794c_7630 => Some("on an overlay file system. It is deleted together with the container"),
+        _ => None,
+    }
+}
 
 pub(super) const MEMORY: Check = Check {
     name: "memory-limit",

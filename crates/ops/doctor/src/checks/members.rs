@@ -24,16 +24,101 @@ pub(super) const NO_LEADER: Check = Check {
             .filter(|(member, _)| !member.is_learner)
             .peekable();
         running.peek()?;
-        if running.any(|(_, status)| status.leader != 0) {
+        if running.any(|(_, status)| status.leader != 0) && !cluster.has_lost_quorum {
             return Some(Vec::new());
         }
-        let text = "There is no leader. Writes and linearizable reads fail.";
-        Some(vec![Finding::new(Severity::Error, "", text)
-                .run("mainstay recover --plan", "on the machine of a member. It changes nothing, and says whether the cluster needs a recovery")
-                .advise(
-            "More than half of the voters must run and reach each other on their peer URLs. The server log of each member names those that it cannot \
-             reach.",
-        )])
+        let stopped: Vec<String> = cluster
+            .voters()
+            .filter(|member| !member.is_up())
+            .map(Member::label)
+            .collect();
+        let finding = Finding::new(
+            Severity::Error,
+            "",
+            "There is no leader. Writes and linearizable reads fail.",
+        );
+        let finding = match stopped.is_empty() {
+            true => finding,
+            false => finding.advise(format!(
+                "First start the stopped members: {}. The cluster continues by itself once a majority runs.",
+                stopped.join(", ")
+            )),
+        };
+        Some(vec![finding
+            .advise("More than half of the voters must run and reach each other on their peer URLs. Each member's server log names those that it cannot reach.")
+            .run("mainstay recover --plan", "only if a majority cannot be started again, on a surviving member's machine. It changes nothing")])
+    },
+};
+
+/// The name of the check that reports what could not be checked. Its findings can't be ignored.
+pub const UNCHECKED_NAME: &str = "unchecked";
+
+pub(super) const UNCHECKED: Check = Check {
+    name: UNCHECKED_NAME,
+    about: "What kept the command from making its checks, such as a missing login. The exit code is then never 0, even with --ignore.",
+    run: |cluster| {
+        let of_members = cluster.members.iter().filter_map(|member| {
+            let text = format!(
+                "{} was not fully checked, because {}.",
+                member.label(),
+                member.obstacle.as_ref()?
+            );
+            Some(Finding::new(Severity::Warning, &member.name, text))
+        });
+        let others = cluster
+            .obstacles
+            .iter()
+            .map(|text| Finding::new(Severity::Warning, "", text));
+        Some(of_members.chain(others).collect())
+    },
+};
+
+pub(super) const PEER_URL: Check = Check {
+    name: "peer-url",
+    about: "Members whose peer URLs in the member list differ from their settings, as after a change of address. A warning.",
+    run: |cluster| {
+        each(cluster.hosts(), |(member, host)| {
+            let (listed, advertised) = (&member.peer_urls, &host.advertised_peer_urls);
+            let is_in = |urls: &[String]| listed.iter().any(|url| urls.contains(url));
+            // The flag is ignored after the first start, so many installations leave it at its default.
+            let is_default = advertised == &["http://localhost:2380"];
+            if advertised.is_empty() || is_default || is_in(advertised) || is_in(&host.listen_peer_urls) {
+                return None;
+            }
+            let (listed, advertised) = (listed.join(","), advertised.join(","));
+            let text = format!(
+                "{} advertises the peer URL {advertised}, but the member list has {listed}. Other members, and members that join later, dial the listed URL.",
+                member.label()
+            );
+            let update = format!(
+                "etcdctl member update {:x} --peer-urls={}",
+                member.id,
+                super::quoted(&advertised)
+            );
+            Some(
+                Finding::new(Severity::Warning, &member.name, text)
+                    .run(update, "if the member's address has changed")
+                    .advise("If the member list is right, correct --initial-advertise-peer-urls instead."),
+            )
+        })
+    },
+};
+
+pub(super) const CLIENT_URL: Check = Check {
+    name: "client-url",
+    about: "Members that respond, but not at their advertised client URLs. A note, because this is normal from outside a container network.",
+    run: |cluster| {
+        let findings = cluster.members.iter().filter_map(|member| {
+            let text = format!(
+                "{} runs, but its advertised client URL doesn't lead to it from here: {}.",
+                member.label(),
+                member.client_url_error.as_ref()?
+            );
+            Some(Finding::new(Severity::Note, &member.name, text)
+                .run("etcdctl member list", "shows the advertised URLs")
+                .advise("If clients use --cluster or sync their endpoints from this network, correct --advertise-client-urls."))
+        });
+        Some(findings.collect())
     },
 };
 
@@ -47,9 +132,10 @@ pub(super) const DOWN: Check = Check {
         let voters = cluster.voters().count();
         let up = cluster.voters().filter(|member| member.is_up()).count();
         let quorum = voters / 2 + 1;
-        let has_leader = cluster
-            .running()
-            .any(|(member, status)| !member.is_learner && status.leader != 0);
+        let has_leader = !cluster.has_lost_quorum
+            && cluster
+                .running()
+                .any(|(member, status)| !member.is_learner && status.leader != 0);
         let cost = match up {
             0 => "No member can be reached from here.",
             _ if up < quorum && has_leader => {
@@ -88,7 +174,7 @@ pub(super) const DOWN: Check = Check {
                     format!(
                         "etcdctl member replace {:x} --peer-urls={}",
                         member.id,
-                        member.peer_urls.join(",")
+                        super::quoted(&member.peer_urls.join(","))
                     ),
                     "if its data is lost. If it has files, first run 'mainstay recover --plan' there. See docs/operations.md",
                 ),
@@ -217,7 +303,7 @@ pub(super) const DATA_DIFFERS: Check = Check {
             Finding::new(Severity::Error, "", text)
                 .run(
                     "etcdctl endpoint hashkv --cluster",
-                    "confirms it. Do not restart a member before",
+                    "confirms it. Don't restart any member before that",
                 )
                 .advise(CHOOSE_DATA)
         });

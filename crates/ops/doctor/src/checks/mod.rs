@@ -21,7 +21,7 @@ use crate::facts::{Cluster, Member};
 use crate::finding::Finding;
 use crate::host::Host;
 
-pub use members::DATA_DIFFERS_NAME;
+pub use members::{DATA_DIFFERS_NAME, UNCHECKED_NAME};
 pub use space::seconds_until_full;
 
 /// A question about the cluster.
@@ -45,7 +45,9 @@ pub const CHECKS: &[Check] = &[
     stopped::PEERS,
     members::NO_LEADER,
     members::DATA_LOST,
+    backup::STARTED_EMPTY,
     members::DOWN,
+    members::UNCHECKED,
     members::DATA_DIFFERS,
     space::ALARM,
     disk::FULL,
@@ -67,6 +69,8 @@ pub const CHECKS: &[Check] = &[
     members::BEHIND,
     members::ELECTIONS,
     members::UNSTARTED,
+    members::PEER_URL,
+    members::CLIENT_URL,
     members::LEARNER_READY,
     members::VERSIONS,
     settings::DIFFER,
@@ -78,6 +82,8 @@ pub const CHECKS: &[Check] = &[
     safety::CLIENT_ACCESS,
     safety::PEER_ACCESS,
     safety::BACKUP,
+    backup::STOPPED,
+    backup::VOLATILE,
     backup::OLD,
     backup::FAILING,
     backup::UNVERIFIED,
@@ -101,6 +107,8 @@ pub const CHECKS: &[Check] = &[
 
 /// The checks that compare members, or need requests to them.
 const ONLY_CLUSTER: &[Check] = &[
+    members::UNCHECKED,
+    members::CLIENT_URL,
     members::DATA_LOST,
     members::DATA_DIFFERS,
     members::BEHIND,
@@ -221,7 +229,7 @@ fn megabytes(bytes: f64) -> String {
 fn quoted(text: &str) -> String {
     match text
         .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c))
+        .all(|c| c.is_ascii_alphanumeric() || "/._-:,".contains(c))
     {
         true => text.to_owned(),
         false => format!("'{}'", text.replace('\'', r"'\''")),

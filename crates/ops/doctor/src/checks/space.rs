@@ -17,7 +17,24 @@ pub(super) const ALARM: Check = Check {
     name: "alarm",
     about: "The alarms, which stop all writes.",
     run: |cluster| {
-        let findings = cluster.alarms.as_ref()?.iter().map(|(id, alarm)| {
+        // Each member that refuses a write raises NOSPACE for the same full store, so the fullest one speaks for all.
+        let share_of = |id: MemberId| {
+            cluster
+                .members
+                .iter()
+                .find(|member| member.id == id)
+                .and_then(used_share)
+                .unwrap_or(0.0)
+        };
+        let (full, others): (Vec<&(MemberId, AlarmType)>, Vec<_>) = cluster
+            .alarms
+            .as_ref()?
+            .iter()
+            .partition(|(_, alarm)| *alarm == AlarmType::Nospace);
+        let fullest = full
+            .into_iter()
+            .max_by(|one, other| share_of(one.0).total_cmp(&share_of(other.0)));
+        let findings = others.into_iter().chain(fullest).map(|(id, alarm)| {
             let member = cluster.members.iter().find(|member| member.id == *id);
             let name = match member {
                 Some(member) => member.label(),
@@ -60,7 +77,7 @@ fn no_space(cluster: &Cluster, name: &str, used_share: Option<f64>) -> Finding {
     }
     let headers = cluster.running().filter_map(|(_, status)| status.header.as_ref());
     let revision = headers.map(|header| header.revision).max().unwrap_or_default();
-    let compacted = finding(": its quota is used up").run(
+    let compacted = with_contents(finding(": its quota is used up"), cluster).run(
         format!("etcdctl compaction --physical {revision}"),
         "deletes old revisions. If that frees too little, delete keys, and run 'doctor' again",
     );
@@ -72,7 +89,43 @@ fn no_space(cluster: &Cluster, name: &str, used_share: Option<f64>) -> Finding {
         true => compacted.run("etcdctl defrag --cluster", "gives the space back"),
         false => compacted,
     };
-    defragmented.run("etcdctl alarm disarm", "after that")
+    defragmented
+        .run("etcdctl alarm disarm", "after that")
+        .advise(PREVENT)
+}
+
+const PREVENT: &str = "To prevent a repeat, set --auto-compaction-retention=1h on all members so that old revisions are removed, or raise \
+    --quota-backend-bytes if the current keys need the space (at most 8 GiB are usual).";
+
+/// Adds what fills the store.
+fn with_contents(finding: Finding, cluster: &Cluster) -> Finding {
+    let size = |bytes: u64| match bytes {
+        ..0x10_0000 => format!("{} KiB", bytes.div_ceil(1024)),
+        _ => megabytes(bytes as f64),
+    };
+    let Some(space) = cluster.space.as_ref().filter(|space| !space.prefixes.is_empty()) else {
+        return match cluster
+            .members
+            .iter()
+            .any(|member| member.is_mainstay() == Some(true))
+        {
+            true => finding.run(
+                "etcdctl top space",
+                "shows the prefixes with the most bytes, and what a compaction frees",
+            ),
+            false => finding,
+        };
+    };
+    let largest: Vec<String> = space
+        .prefixes
+        .iter()
+        .map(|(prefix, bytes)| format!("{prefix} ({})", size(*bytes)))
+        .collect();
+    finding.advise(format!(
+        "The largest prefixes are {}. A compaction frees about {}.",
+        largest.join(", "),
+        size(space.old_bytes)
+    ))
 }
 
 /// The quota of a member in bytes. `None` if it has no limit.
@@ -107,8 +160,18 @@ pub(super) const QUOTA: Check = Check {
     name: "quota",
     about: "The share of --quota-backend-bytes that is used. A note from 65 % on, a warning from 75 %, an error from 85 %. Writes end at 100 %.",
     run: |cluster| {
-        each(cluster.running(), |(member, status)| {
-            let share = used_share(member)?;
+        // The fullest member stops the writes of all, and `alarm` already explains a store that is full.
+        let share_of = |member: &Member| used_share(member).unwrap_or(0.0);
+        let fullest = cluster
+            .running()
+            .max_by(|one, other| share_of(one.0).total_cmp(&share_of(other.0)));
+        let has_alarm = cluster
+            .alarms
+            .iter()
+            .flatten()
+            .any(|(_, alarm)| *alarm == AlarmType::Nospace);
+        each(fullest.into_iter(), |(member, status)| {
+            let share = used_share(member).filter(|_| !has_alarm)?;
             let severity = Severity::above(share, [0.65, 0.75, 0.85])?;
             let text = format!(
                 "{} uses {:.0} % of its quota of {}. At 100 %, the cluster accepts no more writes.",
@@ -125,9 +188,11 @@ pub(super) const QUOTA: Check = Check {
                     ),
                     false => finding,
                 };
-            Some(finding
-                .run("etcdctl get --prefix / --keys-only | cut -d/ -f2,3 | grep . | uniq -c | sort -rn | head", "counts the keys by prefix")
-                .advise("Delete keys that you do not need and compact, or raise --quota-backend-bytes (at most 8 GiB are usual)."))
+            Some(
+                with_contents(finding, cluster)
+                    .run("etcdctl endpoint status -w table", "shows the sizes")
+                    .advise(PREVENT),
+            )
         })
     },
 };
@@ -169,7 +234,7 @@ pub(super) const FORECAST: Check = Check {
 fn defragment(member: &Member) -> String {
     format!(
         "ETCDCTL_ENDPOINTS={} etcdctl defrag",
-        member.client_urls.join(",")
+        super::quoted(&member.client_urls.join(","))
     )
 }
 

@@ -90,6 +90,7 @@ fn healthy() -> Cluster {
             ..Preflight::default()
         }),
         files: Some(Files::default()),
+        ..Cluster::default()
     }
 }
 
@@ -185,10 +186,79 @@ fn scheduled_backups_replace_saved_snapshots() {
     assert_eq!(examine(&cluster).findings, []);
 }
 
+fn with_earlier_data(cluster: &mut Cluster, revision: i64, is_refounded: bool) {
+    status(cluster, 0).header.get_or_insert_default().revision = revision;
+    host(cluster).earlier_data = Some(crate::EarlierData {
+        revision: 6,
+        was_emptied: false,
+        is_refounded,
+    });
+}
+
+#[test]
+fn one_cause_is_one_finding() {
+    let mut cluster = healthy();
+    cluster.alarms = Some((1..=3).map(|id| (MemberId(id), AlarmType::Nospace)).collect());
+    cluster.space = Some(crate::Space {
+        prefixes: vec![("/big/".into(), 400 << 20)],
+        old_bytes: 300 << 20,
+    });
+    for at in 0..3 {
+        status(&mut cluster, at).db_size_quota = 500 << 20;
+        cluster.members[at]
+            .host
+            .as_mut()
+            .unwrap()
+            .settings
+            .insert("pre-vote".into(), "false".into());
+    }
+    let findings = examine(&cluster).merged().findings;
+    assert_eq!(findings.len(), 2, "{findings:#?}");
+    assert!(
+        findings[0].steps[0]
+            .text
+            .contains("/big/ (400 MiB). A compaction frees about 300 MiB")
+    );
+    assert!(findings[1].text.ends_with("The same applies to m2 and m3."));
+}
+
 type Change = fn(&mut Cluster);
 
 /// For each check a problem, the severity, and words of the text.
 const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
+    ("no-leader", Severity::Error, "There is no leader", |c| {
+        c.has_lost_quorum = true
+    }),
+    (
+        "unchecked",
+        Severity::Warning,
+        "m1 was not fully checked, because x",
+        |c| (c.members[0].obstacle, c.ignored) = (Some("x".into()), vec!["unchecked".into()]),
+    ),
+    ("client-url", Severity::Note, "from here: x", |c| {
+        c.members[0].client_url_error = Some("x".into())
+    }),
+    ("peer-url", Severity::Warning, "https://10.0.0.9:2380", |c| {
+        host(c).advertised_peer_urls = vec!["https://10.0.0.9:2380".into()]
+    }),
+    ("backup-stopped", Severity::Error, "used to make", |c| {
+        host(c).backup_marker = Some("/m".into())
+    }),
+    ("backup-volatile", Severity::Error, "overlay", |c| {
+        host(c).backup_file_system = Some(FileSystem {
+            magic: 0x794c_7630,
+            ..FileSystem::default()
+        })
+    }),
+    ("backup-ahead", Severity::Error, "without its data", |c| {
+        with_earlier_data(c, 1, false)
+    }),
+    ("backup-ahead", Severity::Error, "at revision 99", |c| {
+        with_earlier_data(c, 99, true)
+    }),
+    ("backup-ahead", Severity::Warning, "older data", |c| {
+        with_earlier_data(c, 5, false)
+    }),
     ("no-leader", Severity::Error, "no leader", |c| {
         (0..3).for_each(|at| status(c, at).leader = 0)
     }),
@@ -533,7 +603,7 @@ fn each_problem_is_found() {
             .unwrap_or_else(|| panic!("{name}: {found:#?}"));
         assert_eq!(finding.severity, *severity, "{name}");
         assert!(
-            finding.steps.iter().any(|step| !step.command.is_empty()),
+            *name == "unchecked" || finding.steps.iter().any(|step| !step.command.is_empty()),
             "{name} has no command"
         );
     }

@@ -30,12 +30,17 @@ const WANTED_PAUSE: Duration = Duration::from_secs(1);
 /// The shortest time between two counts without a reader, and before the first one.
 const IDLE_PAUSE: Duration = Duration::from_secs(60);
 
+/// A smaller change of the size in use never outdates a count.
+const OUTDATED_BYTES_MIN: u64 = 512 << 10;
+
 /// The space by prefix.
 pub struct Space {
     /// The last complete count.
     pub census: Option<Arc<Census>>,
     /// From 0 to 1, while a count runs.
     pub progress: Option<f64>,
+    /// Whether the store has grown or shrunk so much since that count that its figures would mislead.
+    pub is_outdated: bool,
 }
 
 /// Decides when to count.
@@ -45,6 +50,9 @@ pub(crate) struct Counter {
     /// Negative after a count that has cost more than was saved.
     units: i64,
     units_at: Instant,
+    /// The size in use when the last complete count began, and when the running one did.
+    counted_bytes: u64,
+    scan_bytes: u64,
 }
 
 impl Counter {
@@ -54,6 +62,8 @@ impl Counter {
             scan: None,
             units: UNITS_AT_START,
             units_at: now,
+            counted_bytes: 0,
+            scan_bytes: 0,
         }
     }
 
@@ -62,14 +72,15 @@ impl Counter {
         let earned = now.saturating_since(self.units_at).as_millis() as i64 * UNITS_PER_MS;
         (self.units, self.units_at) = ((self.units + earned).min(UNITS_MAX), now);
         let scan = match self.scan {
-            None => self
-                .is_due(view, now, is_wanted)
-                .then(|| Scan::new(&self.census, view, now)),
+            None => self.is_due(view, now, is_wanted).then(|| {
+                self.scan_bytes = view.db.size_in_use();
+                Scan::new(&self.census, view, now)
+            }),
             Some(_) => self.scan.take_if(|_| !is_wanted),
         };
         if let Some(mut scan) = scan {
             match scan.step(view, &mut self.units) {
-                Ok(true) => self.census = Arc::new(scan.finish()),
+                Ok(true) => (self.census, self.counted_bytes) = (Arc::new(scan.finish()), self.scan_bytes),
                 Ok(false) => self.scan = Some(scan),
                 // The next count starts again after a compaction. Requests report a file that cannot be read.
                 Err(_) => {}
@@ -78,7 +89,16 @@ impl Counter {
         Space {
             census: self.census.is_counted.then(|| self.census.clone()),
             progress: self.scan.as_ref().map(Scan::progress),
+            is_outdated: self.is_outdated(view),
         }
+    }
+
+    fn is_outdated(&self, view: &View) -> bool {
+        let census = &self.census;
+        census.is_counted
+            && (census.revision, census.compacted) != (view.revision, view.compact_revision)
+            && view.db.size_in_use().abs_diff(self.counted_bytes)
+                > (self.counted_bytes / 4).max(OUTDATED_BYTES_MIN)
     }
 
     fn is_due(&self, view: &View, now: Instant, is_wanted: bool) -> bool {
@@ -90,6 +110,8 @@ impl Counter {
             IDLE_PAUSE
         };
         match is_wanted {
+            // The budget doesn't apply, because the writes that cause such a change cost far more than the count.
+            true if self.is_outdated(view) => true,
             true => self.units > 0 && (!census.is_counted || now >= census.at + pause),
             // A reader must find some budget left.
             false => now >= census.at + pause && self.units >= (2 * scan::cost(census, view)).min(UNITS_MAX),

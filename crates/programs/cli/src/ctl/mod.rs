@@ -588,7 +588,7 @@ impl Context {
             Ok(answer) => Ok(answer?),
             Err(_) => {
                 let tip = format!(
-                    "{} did not respond within {}: it hangs, or its cluster has no leader",
+                    "{} did not respond within {}: it hangs, or its cluster has no leader. The command 'doctor' says which",
                     client.authority(),
                     duration(span)
                 );
@@ -615,7 +615,7 @@ fn timed_out() -> Failure {
 /// A member responded to the connection, and not to the login.
 fn login_timed_out() -> Failure {
     timed_out().with_cause(Cause::LoginTimedOut).with_tip(
-        "a login with a password needs a cluster with a leader. Without one, use a certificate whose common name is the user",
+        "a login with a password needs a cluster with a leader. Without one, use a certificate whose common name is the user. The command 'doctor' works without a leader",
     )
 }
 

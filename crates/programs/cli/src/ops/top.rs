@@ -107,9 +107,15 @@ async fn show(session: &mut Session<'_>, view: &str, columns: &[Column]) -> Resu
         ),
     };
     let (interval, mut has_waited) = (parsed.duration("interval"), false);
+    // A store that keeps growing outdates each count, so any count that began after the first response will do.
+    let mut first_ms = None;
+    let mut is_outdated = |response: &Value| {
+        let first_ms = *first_ms.get_or_insert(response["at"].as_u64());
+        response["outdated"] == true && response["counted_at"].as_u64() < first_ms
+    };
     loop {
         let response = session.call(name, &request).await?;
-        if view == "space" && response["counted_at"].is_null() {
+        if view == "space" && (response["counted_at"].is_null() || is_outdated(&response)) {
             if !std::mem::replace(&mut has_waited, true) {
                 note!("The member counts its keys ...");
             }

@@ -86,6 +86,7 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
         log: log.clone(),
         status: status.clone(),
         started_at: Instant::now(),
+        start_time: backup::now(),
         stop_reply: None,
     };
     let thread = thread::Builder::new().name("archiver".to_owned());
@@ -101,6 +102,8 @@ struct Driver {
     log: Log,
     status: Arc<Mutex<Status>>,
     started_at: Instant,
+    /// The same moment in seconds since 1970.
+    start_time: i64,
     stop_reply: Option<Sender<Result<(), String>>>,
 }
 
@@ -214,6 +217,7 @@ impl Driver {
     }
 
     fn report_listing(&self, inventory: &Inventory) {
+        lock(&self.status).note_earlier_data(inventory, self.start_time);
         if let Some(gap) = inventory.gaps().pop() {
             self.report_gap(gap);
         }

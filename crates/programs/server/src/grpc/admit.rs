@@ -35,6 +35,13 @@ impl ConnectionPolicy {
     /// everything to gRPC, which answers 415 to other requests; this server also serves the paths that it knows as
     /// HTTP endpoints.
     pub(super) fn http_routes(&self, target: &str, content_type: &str) -> Option<HttpRoutes> {
+        if self.grpc && target == doctor::EXAMINE_METHOD && is_grpc(content_type) {
+            let credentials = self.bearer.credentials(None, None);
+            return Some(HttpRoutes::Doctor {
+                common_name: credentials.and_then(|credentials| credentials.common_name.clone()),
+                client: self.remote.map(|remote| remote.ip()),
+            });
+        }
         let routes = self.http.as_ref()?;
         let path = target.split_once('?').map_or(target, |(path, _query)| path);
         let is_http = match (self.grpc, self.tls) {

@@ -3,16 +3,19 @@
 //! The checks run only after a request for `/doctor`, `/metrics` or the console, so they cost an idle member nothing. They run on a thread of
 //! their own, one at a time: a file system that hangs must block neither a front thread nor a pool.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use doctor::{ClockOffset, Listed, Metrics, PageFacts, Scope, Window};
+use doctor::{Access, ClockOffset, Finding, Listed, Metrics, PageFacts, Scope, Window};
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{HeaderMap, HeaderValue, Response};
 use serde_json::json;
 use types::MemberId;
 
-use super::metrics_page;
-use crate::front_thread::Common;
+use super::{Body, metrics_page};
+use crate::front_thread::{Common, Front};
 use crate::metrics::Examination;
 
 /// `/doctor` repeats a result for this long, which limits the work that clients can cause.
@@ -21,6 +24,8 @@ const PAGE_AGE_MAX: Duration = Duration::from_secs(1);
 const METRIC_AGE_MAX: Duration = Duration::from_secs(30);
 /// How long `/doctor` waits for the checks.
 const WAIT_MAX: Duration = Duration::from_secs(4);
+/// The command has to answer quickly, so its call goes without the facts of the machine after this time.
+const CALL_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The same two limits for the console. Another member waits only a second for its report.
 const CONSOLE_AGE_MAX: Duration = Duration::from_secs(4);
 const CONSOLE_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -30,12 +35,88 @@ const READING_EVERY: Duration = Duration::from_secs(60);
 const READING_AGE_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// The body of `/doctor`. `None` if the checks do not finish in time.
-pub async fn page(common: &Arc<Common>) -> Option<Bytes> {
+pub async fn page(common: &Arc<Common>, has_details: bool) -> Option<Bytes> {
     let mut last = common.metrics.findings.last.subscribe();
     if refresh(common, PAGE_AGE_MAX) {
         tokio::time::timeout(WAIT_MAX, last.changed()).await.ok()?.ok()?;
     }
-    last.borrow().as_ref().map(|last| last.page.clone())
+    last.borrow().as_ref().map(|last| match has_details {
+        true => last.page.clone(),
+        false => last.public_page.clone(),
+    })
+}
+
+/// Responds to [`doctor::EXAMINE_METHOD`]. It works without a quorum, since that is when an operator needs it most.
+pub async fn call(front: &Rc<Front>, headers: &HeaderMap, connection: console::Connection) -> Response<Body> {
+    let authorization = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let authorization = authorization.unwrap_or_default().to_owned();
+    let lane = match authorization.is_empty() {
+        true => console::Lane::Quick,
+        false => console::Lane::Password,
+    };
+    let checked = crate::console::run(front, lane, None, move |local| {
+        let access = local.common.console.access(local, &connection, &authorization);
+        let is_root = matches!(access, Ok(Access::Root));
+        (access, is_root.then(|| space(&local.common)).flatten())
+    });
+    let (common, mut page) = (&front.common, json!({}));
+    let (access, space) = match checked.await {
+        Some((Ok(access), space)) => (access, space),
+        Some((Err(error), _)) => {
+            page["is_wrong_password"] = json!(error.kind == console::Kind::SignIn);
+            page["refusal"] = json!(error)["message"].take();
+            (Access::Anonymous, None)
+        }
+        None => {
+            page["refusal"] = json!("The member has too many requests.");
+            (Access::Anonymous, None)
+        }
+    };
+    if access > Access::Anonymous {
+        let mut last = common.metrics.findings.last.subscribe();
+        let is_current = !refresh(common, PAGE_AGE_MAX)
+            || tokio::time::timeout(CALL_WAIT_MAX, last.changed()).await.is_ok();
+        let host = last.borrow().as_ref().map(|last| last.facts.host.clone());
+        let host = host.filter(|_| is_current && access == Access::Root);
+        page["facts"] = json!(PageFacts {
+            space,
+            ..facts(common, host)
+        });
+        let _turn = front.metrics_turn.lock().await;
+        tokio::task::yield_now().await;
+        page["metrics"] = json!(metrics_page::page(common));
+    }
+    page["access"] = json!(access);
+    page["member_id"] = json!(common.shared.member_id);
+    page["cluster_id"] = json!(common.shared.cluster_id);
+    page["now_ms"] = json!(crate::clock::unix_ms());
+    let page = page.to_string();
+    let length = u32::try_from(page.len()).unwrap_or(u32::MAX).to_be_bytes();
+    let mut response = Response::new(Body::full([&[0][..], &length, page.as_bytes()].concat()));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc+json"));
+    response
+}
+
+/// The largest prefixes. A member that has not caught up names no keys, because its users may be out of date.
+fn space(common: &Common) -> Option<doctor::Space> {
+    let space = common
+        .usage
+        .as_ref()
+        .filter(|_| common.shared.is_ready())?
+        .space();
+    let census = space.census.filter(|_| !space.is_outdated)?;
+    let groups = census.by_two_segments().into_iter();
+    let mut prefixes: Vec<_> = groups
+        .map(|(prefix, tally)| (format!("\"{}\"", prefix.escape_ascii()), tally.total()))
+        .collect();
+    prefixes.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+    prefixes.truncate(3);
+    Some(doctor::Space {
+        prefixes,
+        old_bytes: census.total().old_bytes,
+    })
 }
 
 /// Updates the facts that the console reads. It continues with the old ones if the checks hang.
@@ -70,7 +151,8 @@ fn refresh(common: &Arc<Common>, age_max: Duration) -> bool {
 }
 
 fn examine(common: &Common) -> Examination {
-    let (facts, shared) = (facts(common), &common.shared);
+    let (host, shared) = (host(common), &common.shared);
+    let facts = facts(common, Some(host.clone()));
     let readings = common
         .metrics
         .findings
@@ -99,30 +181,49 @@ fn examine(common: &Common) -> Examination {
         own.status = window.after.status();
         own.metrics = Some(window.clone());
         own.clock = Some(ClockOffset::default());
-        own.host = Some(facts.host.clone());
+        own.host = Some(host.clone());
     }
     let report = doctor::examine(&cluster, Scope::Member);
     let mut page = json!(report);
     page["facts"] = json!(facts);
+    let withheld = |findings: &[Finding]| findings.iter().map(Finding::withheld).collect::<Vec<_>>();
+    let mut public = json!(report);
+    (public["findings"], public["ignored"]) = (
+        json!(withheld(&report.findings)),
+        json!(withheld(&report.ignored)),
+    );
     Examination {
+        public_page: format!("{public}\n").into(),
         ended: Instant::now(),
         page: format!("{page}\n").into(),
         report,
         facts: console::Examined {
-            host: facts.host,
+            host,
             metrics: window,
         },
         readings,
     }
 }
 
-fn facts(common: &Common) -> PageFacts {
-    let host = doctor::Host {
+fn host(common: &Common) -> doctor::Host {
+    // A member that is still catching up is behind the backup target for a harmless reason.
+    let backups = common.backups.as_ref().filter(|_| common.shared.is_ready());
+    doctor::Host {
+        earlier_data: backups
+            .and_then(|status| mutex::lock(status).earlier)
+            .map(|earlier| doctor::EarlierData {
+                is_refounded: earlier.is_refounded
+                    && common.metrics.findings.has_founded_cluster.get().is_some(),
+                ..earlier
+            }),
         growth_bytes_per_second: common.console.growth_bytes_per_second(),
         wal_is_stalled: common.shared.raft_status.wal_is_stalled(),
         data_file_is_stalled: common.shared.raft_status.data_file_is_stalled(),
         ..doctor_host::of_this_process(&common.config)
-    };
+    }
+}
+
+fn facts(common: &Common, host: Option<doctor::Host>) -> PageFacts {
     let info = common.shared.cluster_info();
     let members = info.members.iter().map(|member| Listed {
         id: member.id,
@@ -141,6 +242,7 @@ fn facts(common: &Common) -> PageFacts {
         needs_login: state_machine::Shared::of(&common.views.load())
             .is_some_and(|shared| shared.auth.is_enabled()),
         host,
+        space: None,
     }
 }
 

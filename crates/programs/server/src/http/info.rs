@@ -37,8 +37,12 @@ pub fn version_text(shared: &Shared) -> String {
 }
 
 /// Responds to `/doctor`. Findings do not change the status, because the page is not a probe.
-pub async fn doctor(front: &Front) -> Response<Body> {
-    match doctor_page::page(&front.common).await {
+///
+/// The details are only for clients that could list the members anyway. A metrics URL is often open to more machines than
+/// the client URLs, and a member that has not caught up may have missed `auth enable`.
+pub async fn doctor(front: &Front, is_client_url: bool) -> Response<Body> {
+    let has_details = is_client_url && front.common.shared.is_ready() && !front.is_auth_enabled();
+    match doctor_page::page(&front.common, has_details).await {
         Some(page) => json_response(StatusCode::OK, page),
         None => text_response(
             StatusCode::SERVICE_UNAVAILABLE,

@@ -57,6 +57,11 @@ pub enum HttpRoutes {
     },
     /// Only metrics and health checks, for `--listen-metrics-urls`.
     Metrics,
+    /// Only [`doctor::EXAMINE_METHOD`], which every listener for gRPC serves.
+    Doctor {
+        common_name: Option<Arc<str>>,
+        client: Option<IpAddr>,
+    },
 }
 
 /// The client's address, as an extension of its requests.
@@ -154,6 +159,14 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
         HttpRoutes::Client { tls, client, .. } => {
             request.extensions_mut().insert(ClientAddress(client));
             guarded(front, request, tls).await
+        }
+        HttpRoutes::Doctor { common_name, client } => {
+            let connection = ::console::Connection {
+                tls: false,
+                address: client,
+                common_name,
+            };
+            doctor_page::call(&front, request.headers(), connection).await
         }
         HttpRoutes::Metrics => endpoint(&front, &request).await.unwrap_or_else(not_found),
     }
@@ -323,7 +336,11 @@ async fn endpoint(front: &Rc<Front>, request: &Request<Inbound>) -> Result<Respo
     match request.uri().path() {
         "/metrics" => Ok(info::metrics(front, request).await),
         "/doctor" if request.method() != Method::GET => Ok(method_not_allowed()),
-        "/doctor" => Ok(info::doctor(front).await),
+        "/doctor" => {
+            // Only requests on client URLs have this extension.
+            let is_client_url = request.extensions().get::<ClientAddress>().is_some();
+            Ok(info::doctor(front, is_client_url).await)
+        }
         "/health" => Ok(health::health(front, request).await),
         path if path.starts_with("/livez") || path.starts_with("/readyz") => {
             health::checks(front, request).await.ok_or(())

@@ -20,6 +20,8 @@ pub struct Status {
     /// The cause of the last failure, until an attempt succeeds.
     pub failing: Option<&'static str>,
     pub log: LogStatus,
+    /// What the target held before this process started.
+    pub earlier: Option<doctor::EarlierData>,
 }
 
 /// The log archive, as this member knows it.
@@ -63,6 +65,30 @@ impl Status {
     pub fn log_failed(&mut self, error: &Error) {
         self.failures += 1;
         self.log.failing = Some(error.cause());
+    }
+
+    /// Notes the newest state in the target from before `started_at`, in seconds since 1970.
+    pub fn note_earlier_data(&mut self, inventory: &backup::Inventory, started_at: i64) {
+        let backups = || {
+            inventory
+                .catalog
+                .complete()
+                .map(|(entry, manifest)| (manifest.content.revision, entry.id.time))
+        };
+        let ends = inventory
+            .spans()
+            .into_iter()
+            .map(|span| (span.to.revision, span.to.time));
+        let newest = backups()
+            .chain(ends)
+            .filter(|(_, time)| *time <= started_at)
+            .max();
+        self.earlier = newest.map(|(revision, time)| doctor::EarlierData {
+            revision: revision.0,
+            was_emptied: backups().any(|(later, at)| later.0 <= 1 && at > time),
+            // This process may have written what has the second of its start. The page adds whether it began the cluster.
+            is_refounded: time < started_at,
+        });
     }
 
     /// Takes the facts of a listing. Returns whether the number of damaged backups has changed.

@@ -16,6 +16,8 @@ pub struct Findings {
     pub last: watch::Sender<Option<Examination>>,
     /// The thread that runs the checks.
     pub checks: SingleRun,
+    /// Set if this process has begun a new cluster with itself as the only member.
+    pub has_founded_cluster: std::sync::OnceLock<()>,
 }
 
 /// One run of the checks.
@@ -26,6 +28,8 @@ pub struct Examination {
     pub facts: console::Examined,
     /// The body of `/doctor`.
     pub page: Bytes,
+    /// The same without details, for clients that may not list the members.
+    pub public_page: Bytes,
     /// Up to two earlier metrics pages without their zeros, the older one first.
     pub readings: Vec<(Instant, String)>,
 }

@@ -1,235 +1,542 @@
 //! Collects the facts about a running cluster. Changes nothing.
+//!
+//! The command first contacts the endpoints and every URL that their member lists reveal, all at the same time, so that
+//! members that hang cost one timeout in total. It then reads the metrics a second time to see what is happening now.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use api::error::{AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY};
 use api::etcdserverpb as pb;
-use doctor::{Cluster, Hash, Member};
+use doctor::{Cluster, Hash, Listed, Member, Metrics, PageFacts, Window};
+use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep_until, timeout};
 use types::{MemberId, Revision};
 
 use super::pages;
-use crate::ctl::{Context, decode, within};
+use super::reach::{self, Contact};
+use crate::ctl::print::Format;
+use crate::ctl::{Context, within};
 use crate::{Cause, EXIT_ERROR, Failure};
 
-/// Returns the facts. If they come from the HTTP pages alone, also returns why requests have failed.
-pub(super) async fn cluster(context: &Context) -> Result<(Cluster, Option<Failure>), Failure> {
-    refuse_several_clusters(context).await?;
-    let (mut cluster, failure) = by_requests_or_pages(context).await?;
-    // This index must be read after all statuses.
-    let leaders = cluster
+/// How long a member may take to respond, unless `--command-timeout` is given. An outage costs this time at most twice.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// The time between the two readings during an outage. It is long enough for a running member's heartbeats to show.
+const SHORT_WINDOW: Duration = Duration::from_secs(1);
+/// How often a URL is tried again while members are missing, in case it is a load balancer.
+const REPEATS: usize = 6;
+/// The same once the URL is known to be shared.
+const SHARED_REPEATS: usize = 40;
+/// A longer member list is cut, because each member causes connections.
+const MEMBERS_MAX: usize = 256;
+
+/// What the URLs have led to.
+#[derive(Default)]
+struct Sweep {
+    contacts: Vec<Contact>,
+    /// The members that have responded at each URL.
+    responders: BTreeMap<String, BTreeSet<MemberId>>,
+    failures: BTreeMap<String, Failure>,
+}
+
+pub(super) async fn cluster(context: &Context) -> Result<Cluster, Failure> {
+    let patience = match context.parsed.given("command-timeout") {
+        true => context.timeout(),
+        false => PATIENCE,
+    };
+    let start = Instant::now();
+    let mut sweep = Sweep::run(context, patience).await;
+    let cluster_id = sweep.cluster_id(context)?;
+    let (mut contacts, foreign): (Vec<_>, Vec<_>) = std::mem::take(&mut sweep.contacts)
+        .into_iter()
+        .partition(|contact| contact.cluster_id.is_none_or(|id| Some(id) == cluster_id));
+    let mut cluster = listed(&contacts);
+    for member in &mut cluster.members {
+        let own = contacts.iter().filter(|contact| contact.id == member.id);
+        member.status = own.clone().find_map(|contact| contact.status.clone());
+        member.is_learner |= member.status.as_ref().is_some_and(|status| status.is_learner);
+        member.error = sweep.error_of(member, &foreign);
+        let mut responders = member
+            .client_urls
+            .iter()
+            .filter_map(|url| sweep.responders.get(url));
+        if own.count() > 0
+            && !member.client_urls.is_empty()
+            && !responders.any(|ids| ids.contains(&member.id))
+        {
+            member.client_url_error = Some(member.error.clone());
+        }
+    }
+    for contact in contacts
+        .iter()
+        .chain(&foreign)
+        .filter(|contact| context.endpoints.contains(&contact.url))
+    {
+        let is_expected =
+            |member: &Member| member.id == contact.id || member.client_urls.contains(&contact.url);
+        if !cluster.members.iter().any(is_expected) {
+            cluster.obstacles.push(format!(
+                "{} leads to {:x}, which is not a member of this cluster and was not checked.",
+                contact.url, contact.id
+            ));
+        }
+    }
+
+    let has_leader = cluster
+        .voters()
+        .any(|member| member.status.as_ref().is_some_and(|status| status.leader != 0));
+    let has_alarm = cluster.alarms.as_ref().is_some_and(|alarms| !alarms.is_empty());
+    let is_whole = cluster
         .members
         .iter()
-        .filter(|member| {
-            member
-                .status
-                .as_ref()
-                .is_some_and(|status| MemberId(status.leader) == member.id)
-        })
-        .map(|member| context.config(member.client_urls.clone()))
-        .collect();
-    cluster.leader_commit = pages::leader_commit(context, leaders).await;
-    Ok((cluster, failure))
-}
-
-async fn by_requests_or_pages(context: &Context) -> Result<(Cluster, Option<Failure>), Failure> {
-    let failure = match examine(context).await {
-        Ok(cluster) => return Ok((cluster, None)),
-        Err(failure) if failure.text == AUTH_FAILED.message || failure.cause == Cause::Proxy => {
-            return Err(failure);
-        }
-        Err(failure) => failure,
+        .all(|member| member.status.is_some() || member.name.is_empty());
+    let window = match has_leader && is_whole && !has_alarm && !cluster.may_lack_members {
+        true => context.parsed.duration("window"),
+        false => SHORT_WINDOW,
     };
-    if failure.cause == Cause::LoginTimedOut {
-        note!(
-            "The login got no response, so the cluster may have no leader. Trying without the password ..."
-        );
-        let anonymous = Context {
-            identity: None,
-            ..context.clone()
-        };
-        // A certificate may identify the user, and older releases of etcd show the member list to every client.
-        if let Ok(cluster) = examine(&anonymous).await {
-            return Ok((cluster, Some(failure)));
+    if window > SHORT_WINDOW && context.printer.format == Format::Simple {
+        note!("Looking at the members for {} seconds ...", window.as_secs());
+    }
+    let observed = contacts
+        .iter_mut()
+        .map(|contact| observe(context, contact, start + window, patience));
+    let observations = join_all(observed).await;
+    let has_quorum = observations.iter().any(|seen| seen.has_quorum);
+    for (contact, seen) in contacts.iter().zip(&observations) {
+        // Raft guarantees that this index covers every status, because the linearizable read came after all of them.
+        let commit = seen
+            .after
+            .as_ref()
+            .ok()
+            .filter(|_| seen.has_quorum)
+            .and_then(Metrics::leader_commit);
+        cluster.leader_commit = cluster.leader_commit.max(commit);
+        if let Some(member) = cluster.members.iter_mut().find(|member| member.id == contact.id) {
+            add_facts(member, contact, seen);
         }
     }
-    match pages::cluster(context, &failure).await {
-        Some(cluster) => Ok((cluster, Some(failure))),
-        None => Err(failure),
-    }
-}
-
-/// A report about one of them would hide that a cluster has split, as it does after restores with different settings.
-async fn refuse_several_clusters(context: &Context) -> Result<(), Failure> {
-    if context.endpoints.len() < 2 {
-        return Ok(());
-    }
-    let cluster_of = async |endpoint: &String| {
-        let status = context.ask_at(endpoint, "Maintenance/Status", &pb::StatusRequest {});
-        let status: pb::StatusResponse = decode(&within(context.timeout(), status).await.ok()?).ok()?;
-        // A member without a leader accepts no writes. The report names it if it has the data of another cluster.
-        (status.leader != 0).then_some((status.header?.cluster_id, endpoint.clone()))
-    };
-    let found = join_all(context.endpoints.iter().map(cluster_of)).await;
-    let mut clusters: BTreeMap<u64, String> = found.into_iter().flatten().collect();
-    let (Some((_, one)), Some((_, other))) = (clusters.pop_first(), clusters.pop_first()) else {
-        return Ok(());
-    };
-    let text = format!("{one} and {other} belong to different clusters, and each has a leader");
-    let tip = "after a recovery, stop the old members, and run 'mainstay recover --join' on each. After a restore, stop the \
-               clients, and restore all members with the same --initial-cluster";
-    Err(Failure::new(EXIT_ERROR, text).with_tip(tip))
-}
-
-/// Collects the facts about all members.
-async fn examine(context: &Context) -> Result<Cluster, Failure> {
-    // Without a leader, only a serializable request succeeds.
-    let request = pb::MemberListRequest { linearizable: false };
-    let list: pb::MemberListResponse = decode(&context.ask("Cluster/MemberList", &request).await?)?;
-    if !list.members.is_empty() && list.members.iter().all(|member| member.id == 0) {
-        return Err(Failure::new(EXIT_ERROR, "this endpoint is a gRPC proxy")
-            .with_cause(Cause::Proxy)
-            .with_tip("give the client URL of a member in --endpoints"));
-    }
-    let cluster_id = list.header.as_ref().map_or(0, |header| header.cluster_id);
-    let mut members: Vec<Member> = list.members.into_iter().map(listed).collect();
-    pages::observe(context, &mut members).await;
-    // At the same time, so that the members can be compared.
-    join_all(
-        members
-            .iter_mut()
-            .map(|member| ask_for_status(context, cluster_id, member)),
-    )
-    .await;
-    if context.parsed.is("compare-data") {
-        compare_data(context, &mut members).await;
-    }
-    let endpoints: Vec<String> = members
+    cluster.space = contacts
         .iter()
-        .filter(|member| member.status.is_some())
-        .flat_map(|member| member.client_urls.clone())
-        .collect();
-    let mut cluster = Cluster {
-        members,
-        ..Cluster::default()
-    };
-    if endpoints.is_empty() {
-        return Ok(cluster);
+        .find_map(|contact| contact.facts.as_ref()?.space.clone());
+    let responding = cluster.voters().filter(|member| member.status.is_some()).count();
+    cluster.has_lost_quorum =
+        !has_quorum && !cluster.may_lack_members && responding <= cluster.voters().count() / 2;
+    judge_silent_members(&mut cluster, &sweep, &contacts, has_quorum);
+    let of_certificates = cluster
+        .members
+        .iter_mut()
+        .filter(|member| member.host.is_none() && !sweep.has_timed_out(member));
+    join_all(of_certificates.map(|member| async {
+        let config = context.config(member.client_urls.clone());
+        member.certificate = within(patience / 4, pages::certificate(context, &config))
+            .await
+            .ok()
+            .flatten();
+    }))
+    .await;
+
+    let usable = contacts
+        .iter_mut()
+        .zip(&observations)
+        .find(|(contact, seen)| seen.has_quorum && contact.client.is_some());
+    if let Some((contact, _)) = usable {
+        let asked = within(patience, ask_cluster(context, contact, &mut cluster)).await;
+        // A member's own obstacle already explains a missing login.
+        if let Some(failure) = asked.err().filter(|_| contact.obstacle.is_none()) {
+            cluster.obstacles.push(format!(
+                "The alarms or leases were not checked: {}.",
+                failure.text
+            ));
+        }
+    } else if has_leader && !has_quorum && !cluster.has_lost_quorum {
+        cluster.obstacles.push(
+            "No member has completed a linearizable read in time, so the quorum is not confirmed.".to_owned(),
+        );
     }
-    if let Ok(client) = within(context.timeout(), context.connect_to(endpoints)).await {
-        let alarms: Option<pb::AlarmResponse> = fact(
-            context,
-            &client,
-            "Maintenance/Alarm",
-            &pb::AlarmRequest::default(),
-        )
-        .await;
-        let raised = |alarm: &pb::AlarmMember| (MemberId(alarm.member_id), alarm.alarm());
-        cluster.alarms = alarms.map(|list| list.alarms.iter().map(raised).collect());
-        let auth: Option<pb::AuthStatusResponse> =
-            fact(context, &client, "Auth/AuthStatus", &pb::AuthStatusRequest {}).await;
-        cluster.needs_login = auth.map(|auth| auth.enabled);
-        let leases: Option<pb::LeaseLeasesResponse> =
-            fact(context, &client, "Lease/LeaseLeases", &pb::LeaseLeasesRequest {}).await;
-        cluster.leases = leases.map(|list| list.leases.len());
+    if let (None, Some(contact)) = (&cluster.alarms, contacts.first()) {
+        cluster.alarms = timeout(patience / 4, pages::alarms(context, &contact.url))
+            .await
+            .ok()
+            .flatten();
+    }
+    if context.parsed.is("compare-data") {
+        compare_data(context, &mut contacts, &mut cluster).await;
     }
     Ok(cluster)
 }
 
-/// The response to a request. `None` if it fails, as without a leader or without permission.
-async fn fact<M: prost::Message + Default>(
-    context: &Context,
-    client: &client::Client,
-    method: &str,
-    request: &impl prost::Message,
-) -> Option<M> {
-    decode(&context.call(client, method, request).await.ok()?).ok()
-}
+impl Sweep {
+    async fn run(context: &Context, patience: Duration) -> Sweep {
+        let (mut sweep, start) = (Sweep::default(), Instant::now());
+        // The members of which everything is known, so that further URLs only have to be identified.
+        let complete = &RefCell::new(BTreeSet::new());
+        let visit = |url: String, deadline: Instant| async move {
+            let result = reach::contact(context, &url, deadline, |id| complete.borrow().contains(&id)).await;
+            (url, result)
+        };
+        let mut tries: BTreeMap<String, usize> =
+            context.endpoints().into_iter().map(|url| (url, 0)).collect();
+        let mut visits: FuturesUnordered<_> = tries
+            .keys()
+            .map(|url| visit(url.clone(), start + patience))
+            .collect();
+        let mut members: BTreeMap<MemberId, Vec<String>> = BTreeMap::new();
+        while let Some((url, result)) = visits.next().await {
+            let mut may_repeat = result.is_ok() || sweep.responders.contains_key(&url);
+            match result {
+                Ok(contact) => {
+                    let is_first = sweep
+                        .responders
+                        .entry(url.clone())
+                        .or_default()
+                        .insert(contact.id);
+                    let is_ours = context.endpoints.contains(&url) || members.contains_key(&contact.id);
+                    for listed in members_of(&contact).iter().take(MEMBERS_MAX).filter(|_| is_ours) {
+                        members.insert(listed.id, listed.client_urls.clone());
+                        for url in &listed.client_urls {
+                            if !tries.contains_key(url) && tries.len() < 4 * MEMBERS_MAX {
+                                tries.insert(url.clone(), 0);
+                                visits.push(visit(url.clone(), Instant::now() + patience));
+                            }
+                        }
+                    }
+                    if contact.obstacle.is_none() && contact.metrics.is_some() {
+                        complete.borrow_mut().insert(contact.id);
+                    }
+                    if is_first && (contact.status.is_some() || contact.obstacle.is_some()) {
+                        sweep.contacts.push(contact);
+                    }
+                }
+                Err(failure) => {
+                    may_repeat &= !reach::is_fatal(&failure);
+                    sweep.failures.insert(url.clone(), failure);
+                }
+            }
+            let is_missing = |id: &MemberId| sweep.contacts.iter().all(|contact| contact.id != *id);
+            let mut advertisers = members.iter().filter(|(_, urls)| urls.contains(&url)).peekable();
+            let is_shared = sweep.responders.get(&url).is_some_and(|ids| ids.len() > 1);
+            let repeats = match advertisers.peek().is_some() {
+                _ if is_shared => SHARED_REPEATS,
+                true if advertisers.any(|(id, _)| is_missing(id)) => SHARED_REPEATS,
+                true => 0,
+                false => REPEATS,
+            };
+            let count = tries.entry(url.clone()).or_default();
+            if may_repeat
+                && *count < repeats
+                && members.keys().any(is_missing)
+                && start.elapsed() < patience / 2
+            {
+                *count += 1;
+                visits.push(visit(url, start + patience));
+            }
+        }
+        sweep
+    }
 
-fn listed(member: pb::Member) -> Member {
-    Member {
-        id: MemberId(member.id),
-        name: member.name,
-        peer_urls: member.peer_ur_ls,
-        client_urls: member.client_ur_ls,
-        is_learner: member.is_learner,
-        ..Member::default()
+    /// The cluster that the endpoints lead to. `None` if they serve only HTTP, which doesn't tell.
+    fn cluster_id(&mut self, context: &Context) -> Result<Option<u64>, Failure> {
+        let is_given = |contact: &&Contact| {
+            context.endpoints.iter().any(|url| {
+                self.responders
+                    .get(url)
+                    .is_some_and(|ids| ids.contains(&contact.id))
+            })
+        };
+        let given: Vec<&Contact> = self.contacts.iter().filter(is_given).collect();
+        if given.is_empty() {
+            let mut failures: Vec<Failure> = std::mem::take(&mut self.failures).into_values().collect();
+            if let Some(at) = failures
+                .iter()
+                .position(|failure| reach::is_fatal(failure) || !failure.tip.is_empty())
+            {
+                return Err(failures.swap_remove(at));
+            }
+            let texts: Vec<String> = failures.into_iter().map(|failure| failure.text).collect();
+            return Err(Failure::new(
+                EXIT_ERROR,
+                format!(
+                    "nothing was checked, because no member responds: {}",
+                    texts.join("; ")
+                ),
+            )
+            .with_tip(
+                "first start the stopped members, or give the client URLs of all members in --endpoints",
+            ));
+        }
+        // A report about one of them would hide that a cluster has split, as it does after restores with different settings.
+        let led = given
+            .iter()
+            .filter(|contact| contact.status.as_ref().is_some_and(|status| status.leader != 0));
+        let mut clusters: BTreeMap<u64, &str> = led
+            .filter_map(|contact| Some((contact.cluster_id?, contact.url.as_str())))
+            .collect();
+        match (clusters.pop_first(), clusters.pop_first()) {
+            (Some((_, one)), Some((_, other))) => {
+                let text = format!("{one} and {other} belong to different clusters, and each has a leader");
+                let tip = "after a recovery, stop the old members, and run 'mainstay recover --join' on each. After a restore, stop the \
+                           clients, and restore all members with the same --initial-cluster";
+                Err(Failure::new(EXIT_ERROR, text).with_tip(tip))
+            }
+            (Some((id, _)), None) => Ok(Some(id)),
+            _ => Ok(given
+                .into_iter()
+                .chain(&self.contacts)
+                .find_map(|contact| contact.cluster_id)),
+        }
+    }
+
+    /// Why the member's advertised URLs have not led to it.
+    fn error_of(&self, member: &Member, foreign: &[Contact]) -> String {
+        let error = member.client_urls.iter().find_map(|url| {
+            if let Some(id) = foreign.iter().find(|contact| contact.url == *url).and_then(|contact| contact.cluster_id) {
+                return Some(format!(
+                    "{url} responds with the data of another cluster, {id:x}. If this cluster was restored from a backup, restore it there, too"
+                ));
+            }
+            match self.responders.get(url).and_then(BTreeSet::first) {
+                Some(other) => Some(format!("{url} leads to the member {other:x}")),
+                None => Some(self.failures.get(url)?.text.clone()),
+            }
+        });
+        error.unwrap_or_else(|| "no endpoint leads to it".to_owned())
+    }
+
+    fn has_timed_out(&self, member: &Member) -> bool {
+        member
+            .client_urls
+            .iter()
+            .filter_map(|url| self.failures.get(url))
+            .any(|failure| failure.cause == Cause::TimedOut)
     }
 }
 
-async fn ask_for_status(context: &Context, cluster_id: u64, member: &mut Member) {
-    if member.client_urls.is_empty() {
-        member.error = "it has not started yet".to_owned();
+fn members_of(contact: &Contact) -> &[Listed] {
+    contact
+        .facts
+        .as_ref()
+        .map_or(&contact.members, |facts| &facts.members)
+}
+
+/// The member list of the most current member. If none shows its list, the IDs in the metrics take the place of names.
+fn listed(contacts: &[Contact]) -> Cluster {
+    let newest = contacts
+        .iter()
+        .filter(|contact| !members_of(contact).is_empty())
+        .max_by_key(|contact| {
+            let status = contact.status.as_ref();
+            (
+                status.map(|status| (status.leader != 0, status.raft_applied_index)),
+                contact.facts.is_some(),
+            )
+        });
+    let of_list = |members| Cluster {
+        alarms: None,
+        needs_login: None,
+        ..PageFacts {
+            members,
+            ..PageFacts::default()
+        }
+        .cluster()
+    };
+    let mut cluster = match newest {
+        Some(Contact {
+            facts: Some(facts), ..
+        }) => facts.cluster(),
+        Some(contact) => of_list(contact.members.clone()),
+        None => {
+            let metrics = || contacts.iter().filter_map(|contact| contact.metrics.as_ref());
+            let peers = metrics().flat_map(|metrics| metrics.known_peers().chain(metrics.active_peers()));
+            let ids: BTreeSet<MemberId> = peers.chain(contacts.iter().map(|contact| contact.id)).collect();
+            let members = ids.into_iter().map(|id| Listed {
+                id,
+                name: format!("{id:x}"),
+                ..Listed::default()
+            });
+            Cluster {
+                may_lack_members: metrics().all(|metrics| metrics.known_peers().next().is_none()),
+                obstacles: vec![
+                    "No endpoint shows the member list, so members are named by their IDs.".to_owned(),
+                ],
+                ..of_list(members.collect())
+            }
+        }
+    };
+    cluster.members.truncate(MEMBERS_MAX);
+    cluster
+}
+
+/// The second look at a member.
+struct Observation {
+    /// Whether a linearizable read has succeeded just before `after` was read.
+    has_quorum: bool,
+    after: Result<Metrics, Failure>,
+}
+
+async fn observe(context: &Context, contact: &mut Contact, end: Instant, patience: Duration) -> Observation {
+    let config = context.config(vec![contact.url.clone()]);
+    if contact.clock.is_none() && contact.metrics.is_some() && end > Instant::now() + SHORT_WINDOW {
+        contact.clock = within(patience, pages::clock(context, &config))
+            .await
+            .ok()
+            .flatten();
+    }
+    sleep_until(end).await;
+    let request = pb::RangeRequest {
+        key: vec![0].into(),
+        count_only: true,
+        ..pb::RangeRequest::default()
+    };
+    let read = async {
+        match contact.ask::<pb::RangeResponse>("KV/Range", &request, true).await {
+            Ok(_) => true,
+            // The URL may serve only HTTP, and the health page needs no login.
+            Err(_) if pages::has_quorum(context, &config).await => true,
+            // Permissions are checked after the read has been confirmed.
+            Err(failure) => reach::is_refusal(&failure),
+        }
+    };
+    let has_quorum = timeout(patience * 3 / 4, read).await.unwrap_or(false);
+    Observation {
+        has_quorum,
+        after: within(patience, contact.reread(context)).await,
+    }
+}
+
+/// A member may have several contacts, such as its gRPC port and its HTTP port. The one with the most facts counts.
+fn add_facts(member: &mut Member, contact: &Contact, seen: &Observation) {
+    let host = contact.facts.as_ref().and_then(|facts| facts.host.clone());
+    let metrics = contact.metrics.clone().zip(seen.after.as_ref().ok().cloned());
+    member.clock = member.clock.or(contact.clock);
+    if (host.is_some(), metrics.is_some()) < (member.host.is_some(), member.metrics.is_some()) {
         return;
     }
-    let config = context.config(member.client_urls.clone());
-    let status = within(context.timeout(), async {
-        let client = client::Client::connect(&config, None).await?;
-        context
-            .call(&client, "Maintenance/Status", &pb::StatusRequest {})
-            .await
-    });
-    let status = status
-        .await
-        .and_then(|answer| decode::<pb::StatusResponse>(&answer));
-    match status {
-        Ok(status) => {
-            let header = status.header.unwrap_or_default();
-            let urls = member.client_urls.join(",");
-            if header.cluster_id != cluster_id {
-                member.error = format!(
-                    "{urls} responds with the data of another cluster, {:x}. If this cluster was restored from a backup, restore it there, too",
-                    header.cluster_id
-                );
-            } else if MemberId(header.member_id) != member.id {
-                member.error = format!(
-                    "{urls} leads to the member {:x}; check --advertise-client-urls",
-                    header.member_id
-                );
-            } else {
-                member.status = Some(status);
-            }
-        }
-        // The member runs, but does not show its status to this user.
-        Err(failure)
-            if [USER_EMPTY, PERMISSION_DENIED]
-                .iter()
-                .any(|refusal| failure.text.ends_with(&*refusal.message)) =>
+    member.obstacle = match (&contact.obstacle, &seen.after) {
+        (None, Err(failure)) => Some(format!(
+            "it stopped responding during the checks: {}",
+            failure.text
+        )),
+        // The gRPC port of this member has responded elsewhere.
+        (Some(_), Ok(after))
+            if !after.is_mainstay()
+                && contact.cluster_id.is_none()
+                && member.status.as_ref().is_some_and(|status| status.raft_term > 0) =>
         {
-            member.status = member.metrics.as_ref().and_then(|metrics| metrics.after.status());
-            member.error = failure.text;
+            None
         }
-        Err(
-            Failure {
-                cause: Cause::NoConnection(text),
-                ..
-            }
-            | Failure { text, .. },
-        ) => member.error = text,
+        (obstacle, _) => obstacle.clone(),
+    };
+    (member.host, member.metrics) = (host, metrics.map(|(before, after)| Window { before, after }));
+}
+
+/// Tells the members that are down from those that only the operator can't reach.
+fn judge_silent_members(cluster: &mut Cluster, sweep: &Sweep, contacts: &[Contact], has_quorum: bool) {
+    let windows: Vec<Window> = cluster
+        .members
+        .iter()
+        .filter_map(|member| member.metrics.clone())
+        .collect();
+    let sees_leader = windows
+        .iter()
+        .any(|window| window.after.leader_commit().is_some());
+    for member in cluster
+        .members
+        .iter_mut()
+        .filter(|member| member.status.is_none())
+    {
+        let id = member.id;
+        if contacts.iter().any(|contact| contact.id == id) {
+            member.is_connected = true;
+            continue;
+        }
+        let is_active = windows
+            .iter()
+            .any(|window| window.after.active_peers().any(|peer| peer == id));
+        let is_heard = windows
+            .iter()
+            .any(|window| window.after.received_from(id) > window.before.received_from(id));
+        // The connections of a frozen process stay open for a while. Followers don't talk to each other, so only the
+        // leader's silence counts against it.
+        member.is_connected =
+            is_active && (is_heard || !sweep.has_timed_out(member) || (has_quorum && !sees_leader));
+        if member.is_connected && !member.name.is_empty() {
+            member.obstacle = Some(format!(
+                "only its peers reach it ({}). Add a URL that leads to it from here to --endpoints",
+                member.error
+            ));
+        }
     }
 }
 
-/// Asks each member for a hash at the newest revision that all of them have.
-async fn compare_data(context: &Context, members: &mut [Member]) {
-    let revisions = members
-        .iter()
+/// Asks for the facts that all members share.
+async fn ask_cluster(context: &Context, contact: &mut Contact, cluster: &mut Cluster) -> Result<(), Failure> {
+    contact.log_in(context).await;
+    let list: pb::AlarmResponse = contact
+        .ask("Maintenance/Alarm", &pb::AlarmRequest::default(), true)
+        .await?;
+    cluster.alarms = Some(
+        list.alarms
+            .iter()
+            .map(|alarm| (MemberId(alarm.member_id), alarm.alarm()))
+            .collect(),
+    );
+    let list: pb::LeaseLeasesResponse = contact
+        .ask("Lease/LeaseLeases", &pb::LeaseLeasesRequest {}, true)
+        .await?;
+    cluster.leases = Some(list.leases.len());
+    if cluster.needs_login.is_none() {
+        let auth: pb::AuthStatusResponse = contact
+            .ask("Auth/AuthStatus", &pb::AuthStatusRequest {}, true)
+            .await?;
+        cluster.needs_login = Some(auth.enabled);
+    }
+    Ok(())
+}
+
+/// Asks each voter for a hash at the newest revision that all of them have. Learners refuse the request.
+async fn compare_data(context: &Context, contacts: &mut [Contact], cluster: &mut Cluster) {
+    let revisions = cluster
+        .voters()
         .filter_map(|member| Some(member.status.as_ref()?.header.as_ref()?.revision));
     let Some(revision) = revisions.min() else { return };
-    let request = pb::HashKvRequest { revision };
     // One after the other, because etcd accepts no writes in the meantime.
-    for member in members.iter_mut().filter(|member| member.status.is_some()) {
-        let endpoint = member.client_urls.first().map_or("", String::as_str);
-        let answer = within(
-            context.timeout(),
-            context.ask_at(endpoint, "Maintenance/HashKV", &request),
-        );
-        let hash = answer
-            .await
-            .and_then(|answer| decode::<pb::HashKvResponse>(&answer));
-        member.hash = hash.ok().map(|hash| Hash {
-            revision: Revision(revision),
-            compact_revision: Revision(hash.compact_revision),
-            hash: hash.hash,
+    for member in cluster.members.iter_mut().filter(|member| !member.is_learner) {
+        let own = contacts.iter_mut().filter(|contact| contact.id == member.id);
+        let Some(contact) = own.max_by_key(|contact| contact.cluster_id) else {
+            continue;
+        };
+        let hash = within(context.timeout(), async {
+            contact.log_in(context).await;
+            contact
+                .ask::<pb::HashKvResponse>("Maintenance/HashKV", &pb::HashKvRequest { revision }, false)
+                .await
         });
+        match hash.await {
+            Ok(hash) => {
+                member.hash = Some(Hash {
+                    revision: Revision(revision),
+                    compact_revision: Revision(hash.compact_revision),
+                    hash: hash.hash,
+                })
+            }
+            Err(failure) => drop(
+                member
+                    .obstacle
+                    .get_or_insert(format!("its data could not be hashed: {}", failure.text)),
+            ),
+        }
+    }
+    let compacted: BTreeSet<Revision> = cluster
+        .members
+        .iter()
+        .filter_map(|member| Some(member.hash?.compact_revision))
+        .collect();
+    if compacted.len() > 1 {
+        cluster.obstacles.push(
+            "The members have compacted different revisions, so their data could not be compared. Try again."
+                .to_owned(),
+        );
     }
 }

@@ -2,8 +2,10 @@
 
 mod bundle;
 mod collect;
+mod commands;
 pub(crate) mod pages;
 pub(crate) mod preflight;
+mod reach;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,7 +16,7 @@ use serde_json::json;
 use crate::ctl::Context;
 use crate::ctl::print::Format;
 use crate::flags::{Command, Kind, Parsed, command, flag, switch, text_flag};
-use crate::{Failure, json, utl};
+use crate::{EXIT_ERROR, Failure, json, utl};
 
 pub(crate) const DOCTOR: Command = command(
     &["doctor"],
@@ -35,6 +37,12 @@ pub(crate) const DOCTOR: Command = command(
     text_flag(
         "explain",
         "explain a check instead, or all of them: --explain=all",
+    ),
+    flag(
+        "window",
+        Kind::Duration,
+        "10s",
+        "how long to watch the load of a healthy cluster",
     ),
     flag("ignore", Kind::List, "", "checks whose findings you accept"),
     text_flag(
@@ -75,27 +83,44 @@ pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
         find_check(name)?;
     }
     let scope = scope(parsed)?;
-    let (mut cluster, api_failure) = match scope {
-        Scope::Preflight => (preflight::collect(context).await?, None),
-        Scope::Offline => (offline(parsed.text("offline"), parsed.text("wal-dir"))?, None),
+    let mut cluster = match scope {
+        Scope::Preflight => preflight::collect(context).await?,
+        Scope::Offline => offline(parsed.text("offline"), parsed.text("wal-dir"))?,
         Scope::Cluster | Scope::Member => collect::cluster(context).await?,
     };
     cluster.ignored = ignored;
-    let mut report = doctor::examine(&cluster, scope);
+    let mut report = doctor::examine(&cluster, scope).merged();
+    for step in report.findings.iter_mut().flat_map(|finding| &mut finding.steps) {
+        step.command = commands::complete(context, &step.command);
+    }
     if !parsed.is("compare-data") {
         report.skipped.retain(|check| *check != doctor::DATA_DIFFERS_NAME);
     }
     match format {
         Format::Json => say!("{}", json::line(&json!(report))),
-        _ => print(&context.program, &cluster, &report, scope),
+        _ => print(&cluster, &report, scope),
     }
     if parsed.given("bundle") {
-        bundle::write(Path::new(parsed.text("bundle")), &cluster, &report)?;
+        // The printed report may name key prefixes and the user, which a bundle must not.
+        cluster.space = None;
+        bundle::write(
+            Path::new(parsed.text("bundle")),
+            &cluster,
+            &doctor::examine(&cluster, scope),
+        )?;
     }
+    let is_incomplete = report
+        .findings
+        .iter()
+        .any(|finding| [doctor::UNCHECKED_NAME, "member-down"].contains(&finding.check));
     match report.findings.iter().any(|finding| finding.severity >= fail_on) {
         true => Err(Failure::new(EXIT_FINDINGS, "")),
-        // A cluster that refuses requests must not pass for a healthy one.
-        false => api_failure.map_or(Ok(()), Err),
+        // A member that was not checked must not pass for a healthy one.
+        false if is_incomplete => Err(Failure::new(
+            EXIT_ERROR,
+            "not everything could be checked; the report says why",
+        )),
+        false => Ok(()),
     }
 }
 
@@ -176,7 +201,7 @@ fn explain(name: &str, format: Format) -> Result<(), Failure> {
     Ok(())
 }
 
-fn print(program: &str, cluster: &Cluster, report: &Report, scope: Scope) {
+fn print(cluster: &Cluster, report: &Report, scope: Scope) {
     if scope == Scope::Cluster {
         let names: Vec<String> = cluster.members.iter().map(Member::label).collect();
         say!("Members: {}\n", names.join(", "));
@@ -191,10 +216,8 @@ fn print(program: &str, cluster: &Cluster, report: &Report, scope: Scope) {
         for step in &finding.steps {
             match step.command.is_empty() {
                 true => say!("         {}", step.text),
-                false => {
-                    let command = step.command.replace("etcdctl ", &format!("{program} "));
-                    say!("         $ {command}    {}", step.text);
-                }
+                // The explanation is a shell comment, so the rest of the line can be pasted as a whole.
+                false => say!("         $ {}    # {}", step.command, step.text),
             }
         }
         say!("");
@@ -215,11 +238,11 @@ fn print(program: &str, cluster: &Cluster, report: &Report, scope: Scope) {
     let unknown = cluster
         .members
         .iter()
-        .filter(|member| member.status.is_some() && member.host.is_none());
+        .filter(|member| member.status.is_some() && member.host.is_none() && member.obstacle.is_none());
     let unknown: Vec<String> = unknown.map(Member::label).collect();
     if !unknown.is_empty() {
         say!(
-            "The machines and settings of {} were not checked: GET /doctor has failed, as it always does with etcd.",
+            "The machines and settings of {} were not checked, because etcd does not report them.",
             unknown.join(", ")
         );
     }

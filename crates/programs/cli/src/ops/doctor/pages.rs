@@ -1,72 +1,22 @@
 //! Collects facts from the HTTP pages of members. These need neither a leader nor a login.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use api::etcdserverpb::AlarmType;
 use client::Config;
 use client::page::{self, Page};
-use doctor::{Certificate, ClockOffset, Cluster, Member, Metrics, PageFacts, Window};
+use doctor::{Certificate, ClockOffset, Metrics, PageFacts};
 use futures_util::future::join_all;
 use types::{LogIndex, MemberId};
 
 use crate::Failure;
-use crate::ctl::print::Format;
 use crate::ctl::{Context, within};
-
-/// The metrics are read twice, so that the second reading shows what happens now.
-const WINDOW: Duration = Duration::from_secs(10);
 
 /// The `Date` header has whole seconds. This many readings within a second show when it changes.
 const CLOCK_READINGS: u32 = 10;
 
-/// A longer member list on a page is cut, because each member causes connections.
-const MEMBERS_MAX: usize = 256;
-
-/// Reads the certificate, the metrics, the machine and the clock of each member.
-pub(super) async fn observe(context: &Context, members: &mut [Member]) {
-    let reachable: Vec<_> = members
-        .iter_mut()
-        .filter(|member| !member.client_urls.is_empty())
-        .collect();
-    if context.printer.format == Format::Simple {
-        note!("Looking at the members for {} seconds ...", WINDOW.as_secs());
-    }
-    join_all(reachable.into_iter().map(|member| async {
-        if let Err(failure) = observe_one(context, member).await {
-            member.error = failure.text;
-        }
-    }))
-    .await;
-}
-
-async fn observe_one(context: &Context, member: &mut Member) -> Result<(), Failure> {
-    // The same moment for all members, so that their second readings can be compared.
-    let end = tokio::time::Instant::now() + WINDOW;
-    let config = context.config(member.client_urls.clone());
-    member.certificate = certificate(context, &config).await?;
-    let before = metrics(context, &config).await?;
-    if let Some(other) = before.member_id().filter(|id| *id != member.id) {
-        member.error = format!("its client URL leads to the member {other:x}");
-        return Ok(());
-    }
-    let second_reading = async {
-        tokio::time::sleep_until(end).await;
-        metrics(context, &config).await
-    };
-    let (facts, clock, after) =
-        tokio::join!(facts(context, &config), clock(context, &config), second_reading);
-    member.host = facts.map(|facts| facts.host);
-    member.clock = clock.ok().flatten();
-    member.metrics = Some(Window {
-        before,
-        after: after?,
-    });
-    Ok(())
-}
-
 /// `None` without TLS.
-async fn certificate(context: &Context, config: &Config) -> Result<Option<Certificate>, Failure> {
+pub(super) async fn certificate(context: &Context, config: &Config) -> Result<Option<Certificate>, Failure> {
     // For an endpoint without a scheme, the setting below would turn TLS on.
     if config
         .security
@@ -84,90 +34,8 @@ async fn certificate(context: &Context, config: &Config) -> Result<Option<Certif
     }))
 }
 
-/// The facts about a cluster that refuses requests with `failure`. `None` if no endpoint has the metrics of a member.
-pub(super) async fn cluster(context: &Context, failure: &Failure) -> Option<Cluster> {
-    let endpoints = join_all(context.endpoints().into_iter().map(|url| async move {
-        let config = context.config(vec![url.clone()]);
-        let metrics = metrics(context, &config).await.ok()?;
-        Some(Endpoint {
-            id: metrics.member_id()?,
-            facts: facts(context, &config).await,
-            url,
-            metrics,
-        })
-    }));
-    let endpoints: Vec<Endpoint> = endpoints.await.into_iter().flatten().collect();
-    let first = endpoints.first()?;
-    note!(
-        "Requests fail: {}. This report uses only metrics and health pages.",
-        failure.text
-    );
-    let mut cluster = match endpoints.iter().find_map(|endpoint| endpoint.facts.as_ref()) {
-        Some(facts) => facts.cluster(),
-        None => Cluster {
-            alarms: alarms(context, &first.url).await,
-            ..of_etcd(&endpoints)
-        },
-    };
-    cluster.members.truncate(MEMBERS_MAX);
-    // An endpoint may be a metrics URL, because a member that starts without a quorum may serve nothing else.
-    let advertised: Vec<_> = cluster
-        .members
-        .iter()
-        .map(|member| member.client_urls.clone())
-        .collect();
-    for member in &mut cluster.members {
-        member.error = "no endpoint leads to it, and no member is connected to it".to_owned();
-        if let Some(endpoint) = endpoints.iter().find(|endpoint| endpoint.id == member.id) {
-            member.client_urls = vec![endpoint.url.clone()];
-        }
-    }
-    observe(context, &mut cluster.members).await;
-    let windows = cluster
-        .members
-        .iter()
-        .filter_map(|member| member.metrics.as_ref());
-    let connected: BTreeSet<MemberId> = windows.flat_map(|window| window.after.active_peers()).collect();
-    for (member, urls) in cluster.members.iter_mut().zip(advertised) {
-        member.status = member.metrics.as_ref().and_then(|window| window.after.status());
-        member.is_learner |= member.status.as_ref().is_some_and(|status| status.is_learner);
-        member.is_connected = connected.contains(&member.id);
-        if !urls.is_empty() {
-            member.client_urls = urls;
-        }
-    }
-    Some(cluster)
-}
-
-/// An element of `--endpoints` that leads to a member.
-struct Endpoint {
-    url: String,
-    id: MemberId,
-    metrics: Metrics,
-    facts: Option<PageFacts>,
-}
-
-/// The members that the metrics mention. Their IDs take the place of their names.
-fn of_etcd(endpoints: &[Endpoint]) -> Cluster {
-    let ids = endpoints.iter().flat_map(|Endpoint { id, metrics, .. }| {
-        metrics.known_peers().chain(metrics.active_peers()).chain([*id])
-    });
-    let members = BTreeSet::from_iter(ids).into_iter().map(|id| Member {
-        id,
-        name: format!("{id:x}"),
-        ..Member::default()
-    });
-    Cluster {
-        members: members.collect(),
-        may_lack_members: endpoints
-            .iter()
-            .all(|endpoint| endpoint.metrics.known_peers().next().is_none()),
-        ..Cluster::default()
-    }
-}
-
 /// The alarm that `/health` names. The page does not say which member has raised it, so the member ID is 0.
-async fn alarms(context: &Context, url: &str) -> Option<Vec<(MemberId, AlarmType)>> {
+pub(super) async fn alarms(context: &Context, url: &str) -> Option<Vec<(MemberId, AlarmType)>> {
     let config = context.config(vec![url.to_owned()]);
     let page = fetch(context, &config, "/health?serializable=true").await.ok()?;
     let health: serde_json::Value = serde_json::from_str(&page.body).ok()?;
@@ -221,7 +89,7 @@ async fn metrics(context: &Context, config: &Config) -> Result<Metrics, Failure>
 }
 
 /// `None` for a member of etcd.
-async fn facts(context: &Context, config: &Config) -> Option<PageFacts> {
+pub(super) async fn facts(context: &Context, config: &Config) -> Option<PageFacts> {
     let page = fetch(context, config, "/doctor").await.ok()?;
     let mut page: serde_json::Value = serde_json::from_str(&page.body).ok()?;
     serde_json::from_value(page.get_mut("facts")?.take()).ok()

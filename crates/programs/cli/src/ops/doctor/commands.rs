@@ -1,0 +1,73 @@
+//! Turns the commands in findings into ones that work in the shell from which `doctor` was run.
+
+use client::Identity;
+
+use crate::ctl::Context;
+
+/// The global flags that say how to reach the cluster. Passwords and tokens are never repeated.
+const CONNECTION_FLAGS: [&str; 9] = [
+    "endpoints",
+    "cacert",
+    "cert",
+    "key",
+    "insecure-transport",
+    "insecure-skip-tls-verify",
+    "discovery-srv",
+    "discovery-srv-name",
+    "insecure-discovery",
+];
+
+/// Replaces `etcdctl` with the program that the operator has run, and adds the same connection settings.
+pub(super) fn complete(context: &Context, command: &str) -> String {
+    let Some((before, rest)) = command
+        .split_once("etcdctl ")
+        .filter(|(before, _)| before.is_empty() || before.starts_with("ETCDCTL_ENDPOINTS="))
+    else {
+        return command.to_owned();
+    };
+    let (parsed, mut variables, mut flags) = (&context.parsed, before.to_owned(), String::new());
+    for name in CONNECTION_FLAGS.into_iter().filter(|name| parsed.given(name)) {
+        let value = quote(&match name {
+            "endpoints" if !before.is_empty() => continue,
+            "endpoints" => parsed.list(name).join(","),
+            _ if name.starts_with("insecure-") => parsed.is(name).to_string(),
+            _ => parsed.text(name).to_owned(),
+        });
+        // A flag is refused while its variable is set, and a variable may have been set for this one command only.
+        let variable = format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"));
+        match is_set(&variable) {
+            true => variables += &format!("{variable}={value} "),
+            false => flags += &format!(" --{name}={value}"),
+        }
+    }
+    match &context.identity {
+        // The variable may hold the password too, so it is kept if it is still set.
+        Some(Identity::User(name, _)) if is_set("ETCDCTL_USER") => {
+            variables += &format!("ETCDCTL_USER=${{ETCDCTL_USER:-{}}} ", quote(name))
+        }
+        Some(Identity::User(name, _)) => flags += &format!(" --user={}", quote(name)),
+        _ => {}
+    }
+    let typed = std::env::args().next().unwrap_or_default();
+    let subcommand = if context.program.ends_with(" ctl") {
+        " ctl"
+    } else {
+        ""
+    };
+    format!("{variables}{}{subcommand} {rest}{flags}", quote(&typed))
+}
+
+fn is_set(variable: &str) -> bool {
+    std::env::var_os(variable).is_some_and(|value| !value.is_empty())
+}
+
+fn quote(text: &str) -> String {
+    match !text.is_empty()
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "/._-:,".contains(c))
+    {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}

@@ -1,0 +1,332 @@
+//! Finds out who responds at a URL. Published ports, load balancers and stale addresses all break the link between a
+//! member and the URL that it advertises, so every fact is filed under the member ID that came with it.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use api::error::{AUTH_FAILED, AUTH_NOT_ENABLED, PERMISSION_DENIED, USER_EMPTY};
+use api::etcdserverpb as pb;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use client::{Client, Identity, REQUIRE_LEADER};
+use doctor::{Access, ClockOffset, EXAMINE_METHOD, Listed, Metrics, PageFacts};
+use serde_json::Value;
+use tokio::time::{Instant, timeout_at};
+use types::MemberId;
+
+use super::pages;
+use crate::ctl::{Context, decode};
+use crate::{Cause, EXIT_BAD_CONNECTION, EXIT_ERROR, Failure};
+
+/// How often a page is requested from a URL that keeps leading to other members.
+const PAGE_TRIES: usize = 12;
+
+const LOGIN: &str =
+    "it needs a login. Give --user=root, or a client certificate of a user with the role root";
+
+/// A member that has responded.
+#[derive(Default)]
+pub(super) struct Contact {
+    pub url: String,
+    pub id: MemberId,
+    /// `None` at a URL that serves only HTTP.
+    pub cluster_id: Option<u64>,
+    pub status: Option<pb::StatusResponse>,
+    pub members: Vec<Listed>,
+    pub facts: Option<PageFacts>,
+    pub metrics: Option<Metrics>,
+    pub clock: Option<ClockOffset>,
+    /// Why some facts are missing, as the end of a sentence.
+    pub obstacle: Option<String>,
+    pub client: Option<Client>,
+    token: Option<String>,
+    /// Whether the member has [`EXAMINE_METHOD`].
+    has_call: bool,
+}
+
+/// Asks whoever responds at `url`. If `is_known` accepts the member's ID, the contact has nothing but its IDs.
+pub(super) async fn contact(
+    context: &Context,
+    url: &str,
+    deadline: Instant,
+    is_known: impl Fn(MemberId) -> bool,
+) -> Result<Contact, Failure> {
+    let mut contact = Contact {
+        url: url.to_owned(),
+        ..Contact::default()
+    };
+    let gathered = timeout_at(deadline, contact.gather(context, deadline, is_known)).await;
+    let timed_out =
+        || Failure::new(EXIT_ERROR, format!("{url}: no response in time")).with_cause(Cause::TimedOut);
+    match gathered.unwrap_or_else(|_| Err(timed_out())) {
+        Err(failure) if contact.id == MemberId::NONE || is_fatal(&failure) => return Err(failure),
+        Err(failure) => contact.obstacle = Some(format!("a request has failed: {}", failure.text)),
+        Ok(()) => {}
+    }
+    if contact.status.is_none() {
+        contact.status = contact.metrics.as_ref().and_then(Metrics::status);
+    }
+    Ok(contact)
+}
+
+/// Whether the operator has to correct the command before a report is of any use.
+pub(super) fn is_fatal(failure: &Failure) -> bool {
+    failure.text == AUTH_FAILED.message || failure.cause == Cause::Proxy
+}
+
+/// Whether the member has refused a request because of its user.
+pub(super) fn is_refusal(failure: &Failure) -> bool {
+    [USER_EMPTY, PERMISSION_DENIED]
+        .iter()
+        .any(|refusal| failure.text.ends_with(&*refusal.message))
+}
+
+impl Contact {
+    async fn gather(
+        &mut self,
+        context: &Context,
+        deadline: Instant,
+        is_known: impl Fn(MemberId) -> bool,
+    ) -> Result<(), Failure> {
+        let mut config = context.config(vec![self.url.clone()]);
+        // A login would hang without a quorum, and the deadline covers the connection attempt.
+        (config.identity, config.dial_timeout) = (None, Duration::ZERO);
+        let mut failure = None;
+        match Client::connect(&config, None).await.map_err(Failure::from) {
+            Ok(client) => self.client = Some(client),
+            Err(Failure {
+                cause: Cause::NoConnection(text),
+                ..
+            }) => failure = Some(Failure::new(EXIT_ERROR, text)),
+            Err(other) => failure = Some(other),
+        }
+        let sent = SystemTime::now();
+        if let Ok(mut page) = self.examine(None).await {
+            self.has_call = true;
+            self.id = MemberId(page["member_id"].as_u64().unwrap_or_default());
+            self.cluster_id = page["cluster_id"].as_u64();
+            let now =
+                UNIX_EPOCH.checked_add(Duration::from_millis(page["now_ms"].as_u64().unwrap_or_default()));
+            self.clock =
+                now.map(|now| ClockOffset::measured(sent, now, SystemTime::now(), Duration::from_millis(1)));
+            if is_known(self.id) {
+                return Ok(());
+            }
+            if page["access"] != "root" && context.identity.is_some() {
+                page = self.examine(context.identity.as_ref()).await?;
+            }
+            self.take_page(page)?;
+        } else if self.client.is_some() {
+            failure = self.ask_as_etcd(context, deadline).await.err();
+            if let Some(fatal) = failure.take_if(|failure| is_fatal(failure)) {
+                return Err(fatal);
+            }
+            if self.id != MemberId::NONE && is_known(self.id) {
+                return Ok(());
+            }
+        }
+        if self.metrics.is_some() {
+            return Ok(());
+        }
+        match self.read_metrics(context).await {
+            Ok(metrics) => {
+                self.id = metrics.member_id().unwrap_or_default();
+                if metrics.is_mainstay() && !self.has_call {
+                    self.facts = pages::facts(context, &config).await;
+                    if self.facts.is_none() {
+                        self.obstacle = Some(format!("{} serves only metrics. Add its client URL to --endpoints", self.url));
+                    }
+                }
+                self.metrics = Some(metrics);
+            }
+            Err(error) if self.id == MemberId::NONE => return Err(failure.unwrap_or(error)),
+            Err(error) => drop(self.obstacle.get_or_insert(format!(
+                "{} has no metrics ({}). If the member has --listen-client-http-urls, add that URL or a metrics URL to --endpoints",
+                self.url, error.text
+            ))),
+        }
+        if let Some(failure) = failure {
+            self.obstacle.get_or_insert(match is_refusal(&failure) {
+                true => LOGIN.to_owned(),
+                false => format!("its gRPC requests fail: {}", failure.text),
+            });
+        }
+        Ok(())
+    }
+
+    fn take_page(&mut self, mut page: Value) -> Result<(), Failure> {
+        self.facts = serde_json::from_value(page["facts"].take()).ok();
+        self.metrics = page["metrics"].as_str().map(Metrics::parse);
+        let has_host = self.facts.as_ref().is_some_and(|facts| facts.host.is_some());
+        self.obstacle = match (
+            page["refusal"].as_str(),
+            serde_json::from_value(page["access"].clone()),
+        ) {
+            (Some(text), _) if page["is_wrong_password"] == true => {
+                return Err(Failure::new(EXIT_BAD_CONNECTION, AUTH_FAILED.message).with_tip(text));
+            }
+            (Some(text), _) => Some(format!(
+                "it has refused the request: {}",
+                text.trim_end_matches('.')
+            )),
+            (_, Ok(Access::Root)) if has_host => None,
+            (_, Ok(Access::Root)) => Some(
+                "its own checks have not finished. The disk with its data or certificates may hang"
+                    .to_owned(),
+            ),
+            (_, Ok(Access::User)) => {
+                Some("only the role root may see its machine and settings. Give --user=root".to_owned())
+            }
+            _ => Some(LOGIN.to_owned()),
+        };
+        Ok(())
+    }
+
+    /// Uses the requests that etcd and Mainstay 1.0 have.
+    async fn ask_as_etcd(&mut self, context: &Context, deadline: Instant) -> Result<(), Failure> {
+        let mut login_failure = None;
+        match &context.identity {
+            Some(Identity::Token(token)) => self.token = Some(token.clone()),
+            Some(Identity::User(name, password)) => {
+                let request = pb::AuthenticateRequest {
+                    name: name.clone(),
+                    password: password.clone(),
+                };
+                // Half of the time is left for the requests that may work without a login.
+                let now = Instant::now();
+                let login = self.ask::<pb::AuthenticateResponse>("Auth/Authenticate", &request, true);
+                match timeout_at(now + (deadline - now) / 2, login).await {
+                    Ok(Ok(response)) => self.token = Some(response.token),
+                    Ok(Err(failure)) if failure.text == AUTH_NOT_ENABLED.message => {}
+                    Ok(Err(failure)) if is_fatal(&failure) => return Err(failure),
+                    Ok(Err(failure)) => login_failure = Some(failure),
+                    Err(_) => login_failure = Some(Failure::new(EXIT_ERROR, "the login has timed out")),
+                }
+            }
+            None => {}
+        }
+        let request = pb::MemberListRequest { linearizable: false };
+        if let Ok(list) = self
+            .ask::<pb::MemberListResponse>("Cluster/MemberList", &request, false)
+            .await
+        {
+            if !list.members.is_empty() && list.members.iter().all(|member| member.id == 0) {
+                return Err(Failure::new(EXIT_ERROR, "this endpoint is a gRPC proxy")
+                    .with_cause(Cause::Proxy)
+                    .with_tip("give the client URL of a member in --endpoints"));
+            }
+            let listed = |member: pb::Member| Listed {
+                id: MemberId(member.id),
+                name: member.name,
+                peer_urls: member.peer_ur_ls,
+                client_urls: member.client_ur_ls,
+                is_learner: member.is_learner,
+            };
+            self.members = list.members.into_iter().map(listed).collect();
+        }
+        let status = self
+            .ask::<pb::StatusResponse>("Maintenance/Status", &pb::StatusRequest {}, false)
+            .await;
+        let status = status.map_err(|failure| login_failure.unwrap_or(failure))?;
+        let header = status.header.unwrap_or_default();
+        (self.id, self.cluster_id, self.status) =
+            (MemberId(header.member_id), Some(header.cluster_id), Some(status));
+        Ok(())
+    }
+
+    /// Reads the metrics again, and updates the facts that come with them.
+    pub(super) async fn reread(&mut self, context: &Context) -> Result<Metrics, Failure> {
+        if !(self.has_call && self.facts.is_some()) {
+            return self.read_metrics(context).await;
+        }
+        let before = self.metrics.clone();
+        let page = self.examine(context.identity.as_ref()).await?;
+        self.take_page(page)?;
+        let after = std::mem::replace(&mut self.metrics, before);
+        after.ok_or_else(|| Failure::new(EXIT_ERROR, "it no longer shows its metrics"))
+    }
+
+    async fn read_metrics(&self, context: &Context) -> Result<Metrics, Failure> {
+        let config = context.config(vec![self.url.clone()]);
+        for _ in 0..PAGE_TRIES {
+            let metrics = Metrics::parse(&client::page::get(&config, "/metrics").await?);
+            match metrics.member_id() {
+                Some(id) if self.id == MemberId::NONE || id == self.id => return Ok(metrics),
+                Some(_) => {}
+                None => break,
+            }
+        }
+        Err(Failure::new(EXIT_ERROR, "/metrics is not that of the member"))
+    }
+
+    async fn examine(&self, identity: Option<&Identity>) -> Result<Value, Failure> {
+        let authorization = identity.map(|identity| match identity {
+            Identity::User(name, password) => {
+                format!("Basic {}", STANDARD.encode(format!("{name}:{password}")))
+            }
+            Identity::Token(token) => format!("Bearer {token}"),
+        });
+        let metadata = Vec::from_iter(authorization.as_deref().map(|value| ("authorization", value)));
+        let page = self.call(EXAMINE_METHOD, &(), &metadata).await?;
+        let page = serde_json::from_slice::<Value>(&page)
+            .ok()
+            .filter(|page| page["member_id"].is_u64());
+        page.ok_or_else(|| Failure::new(EXIT_ERROR, "the response is not that of a member"))
+    }
+
+    /// Sends a request of etcd's API. With `needs_leader`, it fails at once if the member knows no leader.
+    pub(super) async fn ask<M: prost::Message + Default>(
+        &self,
+        method: &str,
+        request: &impl prost::Message,
+        needs_leader: bool,
+    ) -> Result<M, Failure> {
+        let token = self.token.as_deref().map(|token| ("token", token));
+        let metadata: Vec<_> = token
+            .into_iter()
+            .chain(needs_leader.then_some(REQUIRE_LEADER))
+            .collect();
+        decode(
+            &self
+                .call(&format!("/etcdserverpb.{method}"), request, &metadata)
+                .await?,
+        )
+    }
+
+    /// Logs in for the requests that only etcd's API offers. The call of `doctor` needs no token, so there may be none yet.
+    pub(super) async fn log_in(&mut self, context: &Context) {
+        match &context.identity {
+            Some(Identity::User(name, password)) if self.token.is_none() => {
+                let request = pb::AuthenticateRequest {
+                    name: name.clone(),
+                    password: password.clone(),
+                };
+                let response = self
+                    .ask::<pb::AuthenticateResponse>("Auth/Authenticate", &request, true)
+                    .await;
+                self.token = response.ok().map(|response| response.token);
+            }
+            Some(Identity::Token(token)) => self.token = Some(token.clone()),
+            _ => {}
+        }
+    }
+
+    async fn call(
+        &self,
+        method: &str,
+        request: &impl prost::Message,
+        metadata: &[(&str, &str)],
+    ) -> Result<Bytes, Failure> {
+        let client = self
+            .client
+            .as_ref()
+            .ok_or_else(|| Failure::new(EXIT_ERROR, "its URL serves no gRPC"))?;
+        let mut stream = client.stream(method, metadata).await?;
+        // A server that refuses the call may already have closed the stream, and its response says why.
+        let _ = stream.send(request).and_then(|()| stream.finish());
+        stream
+            .next()
+            .await?
+            .ok_or_else(|| Failure::new(EXIT_ERROR, "the response has no message"))
+    }
+}

@@ -5,9 +5,8 @@ use types::{LogIndex, MemberId, Revision};
 
 use crate::clock::ClockOffset;
 use crate::finding::Finding;
-use crate::host::{Files, Host, Preflight};
+use crate::host::{Files, Host, Preflight, Space};
 use crate::metrics::Window;
-use crate::page::Space;
 
 /// A cluster, as its members describe it.
 #[derive(Debug, Clone, Default)]

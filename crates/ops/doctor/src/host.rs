@@ -132,3 +132,13 @@ pub struct Files {
     /// They need no repair.
     pub notes: Vec<String>,
 }
+
+/// What fills the store.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Space {
+    /// The largest prefixes with their bytes, including old revisions, the largest first.
+    pub prefixes: Vec<(String, u64)>,
+    /// The bytes that a compaction would free.
+    pub old_bytes: u64,
+}

@@ -18,9 +18,9 @@ pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope, UNCHECKED_NAME, second
 pub use clock::ClockOffset;
 pub use facts::{Certificate, Cluster, Hash, Member};
 pub use finding::{Finding, Severity, Step};
-pub use host::{CertificateFile, EarlierData, FileSystem, Files, Host, Preflight, Share};
+pub use host::{CertificateFile, EarlierData, FileSystem, Files, Host, Preflight, Share, Space};
 pub use metrics::{Buckets, Metrics, Window};
-pub use page::{Access, EXAMINE_METHOD, Listed, PageFacts, Space};
+pub use page::{Access, EXAMINE_METHOD, Listed, PageFacts};
 
 /// The result of all checks.
 #[derive(Debug, Default, serde::Serialize)]

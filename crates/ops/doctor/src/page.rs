@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use types::MemberId;
 
 use crate::facts::{Cluster, Member};
-use crate::host::Host;
+use crate::host::{Host, Space};
 
 /// The call by which the command asks a member for its page and metrics. It travels on a gRPC connection, so it works
 /// on client URLs that serve no HTTP, and stays with one member behind a load balancer. The only response message is the
@@ -22,16 +22,6 @@ pub enum Access {
     User,
     /// Also the machine, the settings and the largest prefixes.
     Root,
-}
-
-/// What fills the store.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Space {
-    /// The largest prefixes with their bytes, including old revisions, the largest first.
-    pub prefixes: Vec<(String, u64)>,
-    /// The bytes that a compaction would free.
-    pub old_bytes: u64,
 }
 
 /// The field `facts` of the page: all that the command needs from a member in addition to its metrics.

@@ -73,7 +73,9 @@ fn no_space(cluster: &Cluster, name: &str, used_share: Option<f64>) -> Finding {
     };
     if let Some(share) = used_share.filter(|share| *share < 0.9) {
         let why = format!(", and now uses only {:.0} % of its quota", share * 100.0);
-        return finding(&why).run("etcdctl alarm disarm", "writes continue");
+        return with_contents(finding(&why), cluster)
+            .run("etcdctl alarm disarm", "writes continue")
+            .advise(PREVENT);
     }
     let headers = cluster.running().filter_map(|(_, status)| status.header.as_ref());
     let revision = headers.map(|header| header.revision).max().unwrap_or_default();
@@ -110,7 +112,7 @@ fn with_contents(finding: Finding, cluster: &Cluster) -> Finding {
             .any(|member| member.is_mainstay() == Some(true))
         {
             true => finding.run(
-                "etcdctl top space",
+                "mainstay ctl top space",
                 "shows the prefixes with the most bytes, and what a compaction frees",
             ),
             false => finding,

@@ -19,6 +19,11 @@ const CONNECTION_FLAGS: [&str; 9] = [
 
 /// Replaces `etcdctl` with the program that the operator has run, and adds the same connection settings.
 pub(super) fn complete(context: &Context, command: &str) -> String {
+    // Commands that etcd's own etcdctl lacks are spelled with our name.
+    let own = command
+        .strip_prefix("mainstay ctl ")
+        .map(|rest| format!("etcdctl {rest}"));
+    let command = own.as_deref().unwrap_or(command);
     let Some((before, rest)) = command
         .split_once("etcdctl ")
         .filter(|(before, _)| before.is_empty() || before.starts_with("ETCDCTL_ENDPOINTS="))

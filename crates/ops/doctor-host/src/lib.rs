@@ -21,6 +21,7 @@ pub fn of_this_process(config: &Config) -> Host {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let (root, groups) = (Path::new("/sys/fs/cgroup"), read("/proc/self/cgroup"));
     Host {
+        kind: Some(installation::Kind::of_this_process()),
         boot_id: read("/proc/sys/kernel/random/boot_id").trim().to_owned(),
         memory_bytes: cgroup::memory_bytes(root, &groups),
         throttled_periods: cgroup::throttled_periods(root, &groups),

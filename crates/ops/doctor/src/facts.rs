@@ -1,6 +1,7 @@
 //! The facts about a cluster that the checks read.
 
 use api::etcdserverpb::{AlarmType, StatusResponse};
+use installation::Kind;
 use types::{LogIndex, MemberId, Revision};
 
 use crate::clock::ClockOffset;
@@ -138,6 +139,30 @@ impl Cluster {
                 Some((_, host)) => has(&host.ignored),
                 None => self.hosts().any(|(_, host)| has(&host.ignored)),
             }
+    }
+
+    /// How the named member is installed. If it can't tell, it is assumed to be installed like the others, and like our
+    /// packages if none of them can tell either.
+    pub(crate) fn kind_of(&self, name: &str) -> Kind {
+        let mut kinds = self
+            .hosts()
+            .filter_map(|(member, host)| Some((member, host.kind.as_ref()?)));
+        let any = kinds.next();
+        match any
+            .into_iter()
+            .chain(kinds)
+            .find(|(member, _)| member.name == name)
+            .ok_or(any)
+        {
+            Ok((_, kind)) | Err(Some((_, kind @ (Kind::Systemd { .. } | Kind::StaticPod { .. })))) => {
+                kind.clone()
+            }
+            // The name of a pod or the ID of a container or process would select the wrong member.
+            Err(Some(_)) => Kind::Process { pid: None },
+            Err(None) => Kind::Systemd {
+                unit: "etcd".to_owned(),
+            },
+        }
     }
 
     /// The members with a vote.

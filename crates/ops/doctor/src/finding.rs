@@ -1,6 +1,7 @@
 //! A problem, with what it costs and what to do.
 
 use api::etcdserverpb::AlarmType;
+use installation::Kind;
 use serde::Serialize;
 
 /// How much a finding matters. An error means that writes fail, or that one more failure is enough for that. A warning will become an error,
@@ -71,9 +72,63 @@ pub struct Step {
     pub command: String,
     /// When or where to run the command, or advice without a command.
     pub text: String,
+    /// What to do to a member, until [`Step::resolve`] has turned it into a command.
+    #[serde(skip)]
+    pub(crate) action: Option<Action>,
+}
+
+/// Something to do on a member's machine, for which the command depends on how the member is installed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Action {
+    Status,
+    Stop,
+    Settings,
+    /// Searches the server log for a regular expression.
+    Log(&'static str),
+    /// Changes a resource limit, given as a systemd property.
+    Limit(String),
+}
+
+impl Step {
+    /// Fills in the command for this kind of installation, or describes the action if it has no command.
+    pub(crate) fn resolve(&mut self, kind: &Kind) {
+        use installation::Step::{Do, Run};
+        let resolved = match (self.action.take(), kind) {
+            (None, _) => return,
+            (Some(Action::Status), _) => kind.status(),
+            (Some(Action::Stop), _) => kind.stop(),
+            (Some(Action::Settings), _) => kind.settings(),
+            (Some(Action::Log(pattern)), _) => kind.log(pattern),
+            (Some(Action::Limit(property)), Kind::Systemd { unit }) => Run(format!(
+                "systemctl set-property {} {property}",
+                installation::quote(unit)
+            )),
+            (Some(Action::Limit(_)), _) => Do("raise the member's limit".to_owned()),
+        };
+        match resolved {
+            Run(command) => self.command = command,
+            Do(words) => {
+                self.text = format!("{words} {}.", self.text);
+                self.text
+                    .get_mut(..1)
+                    .into_iter()
+                    .for_each(str::make_ascii_uppercase);
+            }
+        }
+    }
 }
 
 impl Finding {
+    /// Adds an action on a member's machine, and when or where to take it.
+    pub(crate) fn control(mut self, action: Action, text: impl Into<String>) -> Finding {
+        self.steps.push(Step {
+            command: String::new(),
+            text: text.into(),
+            action: Some(action),
+        });
+        self
+    }
+
     /// Keeps only what `mainstay_doctor_findings` publishes, for a client that may not see addresses, paths or settings.
     pub fn withheld(&self) -> Finding {
         let text = format!(
@@ -103,6 +158,7 @@ impl Finding {
         self.steps.push(Step {
             command: command.into(),
             text: text.into(),
+            action: None,
         });
         self
     }

@@ -35,6 +35,8 @@ pub struct Host {
     pub settings: BTreeMap<String, String>,
     /// `--doctor-ignore`.
     pub ignored: Vec<String>,
+    /// What starts and stops the member.
+    pub kind: Option<installation::Kind>,
     /// `--initial-advertise-peer-urls`.
     pub advertised_peer_urls: Vec<String>,
     /// `--listen-peer-urls`.

@@ -48,6 +48,10 @@ pub fn examine(cluster: &Cluster, scope: Scope) -> Report {
             })),
         }
     }
+    for finding in &mut report.findings {
+        let kind = cluster.kind_of(&finding.member);
+        finding.steps.iter_mut().for_each(|step| step.resolve(&kind));
+    }
     report
         .findings
         .sort_by_key(|finding| std::cmp::Reverse(finding.severity));

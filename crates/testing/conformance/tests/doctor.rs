@@ -406,3 +406,66 @@ fn the_printed_command_repairs_a_stale_peer_url() {
     assert!(is_done, "{text}");
     assert_eq!(line(), None);
 }
+
+#[test]
+fn the_installed_member_is_found_without_arguments() {
+    let (harness, member) = (Harness::find(), Member::new("doctor-installed"));
+    let _server = member.start(&harness, OURS, &[]);
+    let units = member.dir.join("root/etc/systemd/system");
+    fs::create_dir_all(&units).expect("created");
+    let unit = format!(
+        "[Service]\nExecStart=/usr/bin/etcd {}\n",
+        listeners(&member).join(" ")
+    );
+    fs::write(units.join("etcd.service"), unit).expect("written");
+    let output = Command::new(&harness.mainstay)
+        .args(["doctor", "--window=0s", "--command-timeout=30s"])
+        .env("MAINSTAY_ROOT", member.dir.join("root"))
+        .output()
+        .expect("it runs");
+    let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+    let flag = format!("--endpoints={}", member.endpoint());
+    assert!(
+        text.contains("The settings come from") && text.contains(&flag),
+        "{text}"
+    );
+}
+
+#[test]
+fn all_members_are_checked_through_one_load_balancer() {
+    let (harness, listener) = (Harness::find(), TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let url = format!("http://{}", listener.local_addr().expect("an address"));
+    let advertised = format!("--advertise-client-urls={url}");
+    let cluster = Cluster::start(
+        &harness,
+        "doctor-shared",
+        &[OURS; 3],
+        &[&advertised, "--pre-vote=false"],
+    );
+    let ports: Vec<u16> = cluster.members.iter().map(Member::client_port).collect();
+    thread::spawn(move || {
+        for (client, port) in listener.incoming().flatten().zip(ports.into_iter().cycle()) {
+            let Ok(server) = std::net::TcpStream::connect(("127.0.0.1", port)) else {
+                continue;
+            };
+            for (from, to) in [(&client, &server), (&server, &client)] {
+                let (mut from, mut to) = (
+                    from.try_clone().expect("a socket"),
+                    to.try_clone().expect("a socket"),
+                );
+                thread::spawn(move || {
+                    let _ = std::io::copy(&mut from, &mut to);
+                    let _ = to.shutdown(std::net::Shutdown::Write);
+                });
+            }
+        }
+    });
+    eventually("one finding names all three members", || {
+        let (code, report) = doctor(&harness, &["--endpoints", &url, "--command-timeout=30s"]);
+        eprintln!("{report}");
+        let names_all = ["m0", "m1", "m2"]
+            .iter()
+            .all(|name| report["findings"].to_string().contains(name));
+        (code == 0 && checks(&report["findings"]) == "checks-off" && names_all).then_some(())
+    });
+}

@@ -120,14 +120,13 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
     let mut hostless = cluster.clone();
     hostless.members.iter_mut().for_each(|member| member.host = None);
     let public = doctor::examine(&hostless, Scope::Cluster).findings;
-    let restricted: Vec<Finding> = checked
-        .findings
-        .iter()
-        .map(|finding| match public.contains(finding) {
-            true => finding.clone(),
-            false => finding.withheld(),
-        })
-        .collect();
+    let restrict = |finding: &Finding| {
+        let same = public
+            .iter()
+            .find(|other| (other.check, &other.text) == (finding.check, &finding.text));
+        same.cloned().unwrap_or_else(|| finding.withheld())
+    };
+    let restricted: Vec<Finding> = checked.findings.iter().map(restrict).collect();
     let for_users = json!({
         "finding": restricted.first().filter(|finding| finding.severity > Severity::Note).map(describe),
         "findings": restricted.iter().map(describe).collect::<Value>(),

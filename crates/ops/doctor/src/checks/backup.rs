@@ -2,7 +2,7 @@
 
 use super::{Check, each, now};
 use crate::facts::Cluster;
-use crate::finding::{Finding, Severity};
+use crate::finding::{Action, Finding, Severity};
 use crate::metrics::value_of;
 
 const INTERVAL: &str = "mainstay_backup_interval_seconds";
@@ -277,8 +277,8 @@ fn highest(cluster: &Cluster, metric: &str) -> Option<f64> {
 }
 
 fn with_log_search(finding: Finding) -> Finding {
-    finding.run(
-        "journalctl -u etcd --grep 'backup failed'",
+    finding.control(
+        Action::Log("backup failed"),
         "on the member's machine, shows the error",
     )
 }

@@ -2,7 +2,7 @@
 
 use super::{Check, on_hosts, quoted};
 use crate::facts::Member;
-use crate::finding::{Finding, Severity};
+use crate::finding::{Action, Finding, Severity};
 
 const DAY: f64 = 24.0 * 3600.0;
 
@@ -54,7 +54,7 @@ fn expiring(member: &Member) -> Vec<Finding> {
         let finding = Finding::new(severity, &member.name, text);
         Some(match flag.ends_with("ca-file") {
             true => finding
-                .run("systemctl cat etcd", format!("on its machine, to find the file of --{flag}"))
+                .control(Action::Settings, format!("on its machine, to find the file of --{flag}"))
                 .advise("Add a new authority to this file on all members and clients. Then replace the certificates that the old one has signed."),
             false => finding
                 .run(format!("kubeadm certs renew {kubeadm}"), "on its machine, if kubeadm made the certificate. Then restart the pod")

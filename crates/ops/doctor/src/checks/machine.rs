@@ -2,7 +2,7 @@
 
 use super::{Check, each, megabytes, on_hosts, quoted};
 use crate::facts::Member;
-use crate::finding::{Finding, Severity};
+use crate::finding::{Action, Finding, Severity};
 
 /// A member needs space for two WAL segments.
 const FREE_BYTES_MIN: u64 = 128 << 20;
@@ -109,11 +109,8 @@ pub(super) const MEMORY: Check = Check {
                 megabytes(used),
                 megabytes(limit)
             );
-            Some(Finding::new(severity, &member.name, text).run(
-                format!(
-                    "systemctl set-property etcd MemoryMax={}M",
-                    (memory.part >> 20) * 2
-                ),
+            Some(Finding::new(severity, &member.name, text).control(
+                Action::Limit(format!("MemoryMax={}M", (memory.part >> 20) * 2)),
                 "on its machine. In Kubernetes, raise resources.limits.memory",
             ))
         })
@@ -133,8 +130,8 @@ pub(super) const CPU: Check = Check {
                 "The CPU limit has paused {} in {percent:.0} % of the scheduling periods. Requests and heartbeats are late.",
                 member.label()
             );
-            Some(Finding::new(Severity::Warning, &member.name, text).run(
-                "systemctl set-property etcd CPUQuota=",
+            Some(Finding::new(Severity::Warning, &member.name, text).control(
+                Action::Limit("CPUQuota=".to_owned()),
                 "on its machine. In Kubernetes, remove resources.limits.cpu",
             ))
         })

@@ -6,7 +6,7 @@ use types::{LogIndex, Revision};
 
 use super::{Check, each};
 use crate::facts::{Cluster, Member};
-use crate::finding::{Finding, Severity};
+use crate::finding::{Action, Finding, Severity};
 
 /// A member that is further behind than this needs a while to catch up.
 const BEHIND_MAX: u64 = 5000;
@@ -160,8 +160,7 @@ pub(super) const DOWN: Check = Check {
                 false => (severity, cost),
             };
             let text = format!("{} does not respond: {}. {cost}", member.label(), member.error);
-            let finding = Finding::new(severity, &member.name, text).run(
-                "systemctl status etcd",
+            let finding = Finding::new(severity, &member.name, text).control(Action::Status,
                 "on its machine. The server log has the reason",
             );
             // Without a leader, the members cannot be changed.
@@ -259,7 +258,7 @@ pub(super) const DATA_LOST: Check = Check {
                     "The leader has lost data: it is at entry {commit}, and {name} has applied entry {applied}. {name} may have the only copy."
                 );
                 Finding::new(Severity::Error, &member.name, text)
-                    .run("systemctl stop etcd", "on all machines, and first on that of this member. Do not replace it")
+                    .control(Action::Stop, "on all machines, and first on that of this member. Do not replace it")
                     .run("mainstay recover", "on its machine. See \"Lose two members\" in docs/operations.md")
             })
         })
@@ -324,7 +323,7 @@ pub(super) const ELECTIONS: Check = Check {
             (changes >= 4.0 && changes / hours > 1.0).then(|| {
                 let text = format!("The leader has changed {changes:.0} times in {hours:.1} hours. Writes wait about a second each time.");
                 Finding::new(Severity::Warning, &member.name, text)
-                .run("journalctl -u etcd --grep 'leader|slow'", "on its machine, to see the times of the elections")
+                .control(Action::Log("leader|slow"), "on its machine, to see the times of the elections")
                 .advise(
                     "The usual reasons are slow disks, members without enough processor time, and a network that loses packets. If members are far \
                      apart, raise --heartbeat-interval and --election-timeout on all of them.",

@@ -1,7 +1,7 @@
 //! Access and backups.
 
 use super::{Check, each, is_remote};
-use crate::finding::{Finding, Severity};
+use crate::finding::{Action, Finding, Severity};
 
 const DAY: f64 = 24.0 * 3600.0;
 
@@ -19,7 +19,7 @@ pub(super) const CLIENT_ACCESS: Check = Check {
             );
             Some(
                 Finding::new(Severity::Warning, &member.name, text)
-                    .run("systemctl cat etcd", "on its machine, to find its settings")
+                    .control(Action::Settings, "on its machine, to find its settings")
                     .advise(
                         "Use TLS with --client-cert-auth, or turn on authentication: see docs/security.md.",
                     ),
@@ -45,7 +45,7 @@ pub(super) const PEER_ACCESS: Check = Check {
             );
             Some(
                 Finding::new(Severity::Warning, &member.name, text)
-                    .run("systemctl cat etcd", "on its machine, to find its settings")
+                    .control(Action::Settings, "on its machine, to find its settings")
                     .advise("Use TLS with --peer-client-cert-auth: see docs/tls.md."),
             )
         })

@@ -2,7 +2,7 @@
 
 use super::{Check, on_hosts};
 use crate::facts::{Cluster, Member};
-use crate::finding::{Finding, Severity};
+use crate::finding::{Action, Finding, Severity};
 
 const QUOTA: &str = "quota-backend-bytes";
 const TIMING: &str = "Members with different timeouts cause needless elections.";
@@ -49,7 +49,7 @@ pub(super) const DIFFER: Check = Check {
                     "",
                     format!("--{flag} differs: {}. {cost}", list.join(", ")),
                 )
-                .run("systemctl cat etcd", "on each machine, to find the setting")
+                .control(Action::Settings, "on each machine, to find the setting")
                 .advise("Set the same value on all members, and restart one after the other.")
             })
         });
@@ -118,8 +118,8 @@ fn harmful(cluster: &Cluster, severity: Severity, settings: &[(&str, &str, &str)
             .filter(|(flag, value, _)| member.setting(flag) == Some(value));
         set.map(|(flag, value, cost)| {
             let text = format!("{} has --{flag}={value}. {cost}", member.label());
-            Finding::new(severity, &member.name, text).run(
-                "systemctl cat etcd",
+            Finding::new(severity, &member.name, text).control(
+                Action::Settings,
                 "on its machine, to find the setting. Remove it, and then restart the member",
             )
         })

@@ -5,7 +5,7 @@ use types::MemberId;
 
 use super::{Check, each, megabytes};
 use crate::facts::{Cluster, Member};
-use crate::finding::{Finding, Severity};
+use crate::finding::{Action, Finding, Severity};
 
 /// etcd's quota if the member does not report it.
 const QUOTA_DEFAULT: f64 = 2.0 * 1024.0 * 1024.0 * 1024.0;
@@ -282,7 +282,7 @@ pub(super) const COMPACTION: Check = Check {
             (kept > 100_000.0 && kept > 2.0 * keys && age > 3600.0).then(|| {
                 let text = format!("There are {kept:.0} revisions of {keys:.0} keys, and no compaction for an hour. They fill the data file.");
                 Finding::new(Severity::Warning, &member.name, text)
-                .run("systemctl cat etcd", "on its machine, to find its settings")
+                .control(Action::Settings, "on its machine, to find its settings")
                 .advise(
                     "Set --auto-compaction-retention=1h on all members. In a Kubernetes cluster, the API server compacts every 5 minutes; check its \
                      --etcd-compaction-interval.",

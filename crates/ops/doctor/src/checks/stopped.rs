@@ -1,7 +1,7 @@
 //! A member that does not run: before its first start, or after it has stopped.
 
 use super::{Check, quoted};
-use crate::finding::{Finding, Severity};
+use crate::finding::{Action, Finding, Severity};
 
 pub(super) const SETTINGS: Check = Check {
     name: "start-settings",
@@ -100,7 +100,7 @@ pub(super) const PEERS: Check = Check {
         };
         let findings = preflight.unreachable_peers.iter().map(|(url, error)| {
             Finding::new(severity, "", format!("The peer {url} does not respond: {error}."))
-                .run("systemctl status etcd", "on the machine of that member")
+                .control(Action::Status, "on the machine of that member")
                 .advise("If that member runs, check the firewall and the peer certificates of both members.")
         });
         Some(findings.collect())

@@ -222,6 +222,31 @@ fn one_cause_is_one_finding() {
     assert!(findings[1].text.ends_with("The same applies to m2 and m3."));
 }
 
+#[test]
+fn commands_fit_the_installation_and_never_name_another_members_container() {
+    use installation::Kind;
+    let container = Kind::Container {
+        is_podman: false,
+        id: "abc".into(),
+    };
+    let unit = Kind::Systemd { unit: "store".into() };
+    for (kind, own, of_other) in [
+        (unit, "systemctl cat store", "systemctl status store"),
+        (container, "docker inspect abc", ""),
+    ] {
+        let mut cluster = healthy();
+        host(&mut cluster).kind = Some(kind);
+        set(&mut cluster, "pre-vote", "false");
+        cluster.members[2].status = None;
+        let findings = examine(&cluster).findings;
+        let commands: Vec<&str> = findings
+            .iter()
+            .map(|finding| finding.steps[0].command.as_str())
+            .collect();
+        assert_eq!(commands, [of_other, own]);
+    }
+}
+
 type Change = fn(&mut Cluster);
 
 /// For each check a problem, the severity, and words of the text.

@@ -1,7 +1,7 @@
 //! How clients use the cluster.
 
 use super::{Check, each, milliseconds};
-use crate::finding::{Finding, Severity};
+use crate::finding::{Action, Finding, Severity};
 use crate::metrics::{Metrics, Window, value_of};
 
 /// Fewer calls say nothing about a share.
@@ -46,10 +46,7 @@ pub(super) const FAILED_CALLS: Check = Check {
             );
             Some(
                 Finding::new(severity, &member.name, text)
-                    .run(
-                        "journalctl -u etcd --since=-1h --grep 'warn|error'",
-                        "on its machine",
-                    )
+                    .control(Action::Log("warn|error"), "on its machine")
                     .advise("The server log has the reasons. Another finding may explain them."),
             )
         })
@@ -75,8 +72,7 @@ pub(super) const SLOW_CALLS: Check = Check {
                 member.label(),
                 milliseconds(seconds)
             );
-            Some(Finding::new(Severity::Warning, &member.name, text).run(
-                "journalctl -u etcd --grep 'took too long'",
+            Some(Finding::new(Severity::Warning, &member.name, text).control(Action::Log("took too long"),
                 "on its machine, to see the slow requests. A finding about disks or the network may explain them",
             ))
         })

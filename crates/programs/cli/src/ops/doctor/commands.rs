@@ -1,6 +1,7 @@
 //! Turns the commands in findings into ones that work in the shell from which `doctor` was run.
 
 use client::Identity;
+use installation::quote;
 
 use crate::ctl::Context;
 
@@ -31,13 +32,24 @@ pub(super) fn complete(context: &Context, command: &str) -> String {
         return command.to_owned();
     };
     let (parsed, mut variables, mut flags) = (&context.parsed, before.to_owned(), String::new());
-    for name in CONNECTION_FLAGS.into_iter().filter(|name| parsed.given(name)) {
-        let value = quote(&match name {
-            "endpoints" if !before.is_empty() => continue,
-            "endpoints" => parsed.list(name).join(","),
+    let files = &context.security.info;
+    for name in CONNECTION_FLAGS {
+        // The endpoints and the files may come from the installed member rather than from a flag.
+        let value = match name {
+            "endpoints" if !before.is_empty() || parsed.given("discovery-srv") => continue,
+            "endpoints" if !parsed.given(name) && context.endpoints == parsed.list(name) => continue,
+            "endpoints" => context.endpoints.join(","),
+            "cacert" => files.trusted_ca_file.clone(),
+            "cert" => files.cert_file.clone(),
+            "key" => files.key_file.clone(),
+            _ if !parsed.given(name) => continue,
             _ if name.starts_with("insecure-") => parsed.is(name).to_string(),
             _ => parsed.text(name).to_owned(),
-        });
+        };
+        if value.is_empty() {
+            continue;
+        }
+        let value = quote(&value);
         // A flag is refused while its variable is set, and a variable may have been set for this one command only.
         let variable = format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"));
         match is_set(&variable) {
@@ -64,15 +76,4 @@ pub(super) fn complete(context: &Context, command: &str) -> String {
 
 fn is_set(variable: &str) -> bool {
     std::env::var_os(variable).is_some_and(|value| !value.is_empty())
-}
-
-fn quote(text: &str) -> String {
-    match !text.is_empty()
-        && text
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "/._-:,".contains(c))
-    {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
 }

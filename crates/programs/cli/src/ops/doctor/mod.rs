@@ -3,6 +3,7 @@
 mod bundle;
 mod collect;
 mod commands;
+mod installed;
 pub(crate) mod pages;
 pub(crate) mod preflight;
 mod reach;
@@ -83,6 +84,10 @@ pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
         find_check(name)?;
     }
     let scope = scope(parsed)?;
+    let context = &match scope {
+        Scope::Cluster => installed::connection(context),
+        _ => context.clone(),
+    };
     let mut cluster = match scope {
         Scope::Preflight => preflight::collect(context).await?,
         Scope::Offline => offline(parsed.text("offline"), parsed.text("wal-dir"))?,

@@ -29,7 +29,14 @@ const TEST_FILE: &str = ".mainstay-preflight";
 
 /// Collects the facts. The first member is the one on this machine. The others have only a name and a clock.
 pub(super) async fn collect(context: &Context) -> Result<Cluster, Failure> {
-    let config = load(context.args())?;
+    let installed = match context.args() {
+        [] => super::installed::find()?,
+        _ => None,
+    };
+    let (config, kind) = match installed {
+        Some(member) => (member.config, Some(member.kind)),
+        None => (load(context.args())?, None),
+    };
     let wal_dir = config
         .wal_dir
         .clone()
@@ -63,7 +70,10 @@ pub(super) async fn collect(context: &Context) -> Result<Cluster, Failure> {
     try_directories(&config, &mut found);
     let mut members = vec![Member {
         name: config.name.clone(),
-        host: Some(doctor_host::of_settings(&config)),
+        host: Some(doctor::Host {
+            kind,
+            ..doctor_host::of_settings(&config)
+        }),
         clock: Some(ClockOffset::default()),
         ..Member::default()
     }];

@@ -124,6 +124,9 @@ pub trait Dir: Send + Sync {
 pub trait File: Send + Sync {
     /// Length of the file in bytes.
     fn len(&self) -> io::Result<u64>;
+    /// Whether `path` still leads to this file. It doesn't once the file or a directory above it has been deleted,
+    /// renamed, replaced, unmounted or mounted over, although writes and syncs through the handle still succeed.
+    fn is_at(&self, path: &Path) -> io::Result<bool>;
     /// Reads until `buf` is full or the file ends. Returns the number of bytes read. May wait for the device.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Like `read_at`, but never waits for the device: returns `None` if a part is not in memory.

@@ -118,7 +118,7 @@ pub struct Config {
     pub watch_progress_interval: Duration,
     /// `--auto-shrink`: whether the data file shrinks in the background when more than half of it is free.
     pub auto_shrink: bool,
-    /// `--auto-disarm`: whether this member removes its NOSPACE alarm when there is space again.
+    /// `--auto-disarm`: whether this member removes alarms whose cause is gone.
     pub auto_disarm: bool,
     /// `--auto-compaction-guard`: whether the leader compacts a store that is almost full. Only without `auto_compaction`.
     pub auto_compaction_guard: bool,

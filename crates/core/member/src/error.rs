@@ -55,6 +55,10 @@ pub enum Error {
         /// The damage, and the next step.
         reason: String,
     },
+    /// A received snapshot comes from another history than this member's store. Report it as
+    /// [`crate::ToRaft::ForeignSnapshot`].
+    #[error("the snapshot has another history than the data of this member, and would overwrite that data")]
+    ForeignSnapshot,
     /// The WAL or a snapshot file cannot be read. Nothing was overwritten. The text names the file and says what to do.
     #[error("{0}")]
     Log(wal::Error),

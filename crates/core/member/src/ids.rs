@@ -101,6 +101,11 @@ impl IdSource {
         self
     }
 
+    /// The first number of this process.
+    pub(crate) fn first_number(&self) -> u64 {
+        self.first
+    }
+
     /// The first number of a process that started at this time.
     pub fn number_at(unix_ms: u64) -> u64 {
         unix_ms.wrapping_mul(BLOCK)

@@ -12,6 +12,7 @@
 //! - `frontend` is the client side of a front thread. Follow a request from `frontend::calls`, a linearizable read
 //!   through `frontend::linearizable`, and a watch through `frontend::watch`.
 //! - `raft_stage` drives the Raft core, batches proposals, and transfers leadership when the leader's disk stalls.
+//! - `history` keeps a member from following a leader that has the same cluster ID but other data.
 //! - `apply` runs committed entries through the state machine. It also schedules data file commits, compaction,
 //!   defragmentation and corruption checks, and installs snapshots from the leader.
 //! - `lessor` decides when leases expire, `compactor` and `compaction_guard` decide when to discard history, and
@@ -47,6 +48,7 @@ mod error;
 pub mod frontend;
 mod hash_comparison;
 mod heartbeats;
+mod history;
 mod ids;
 mod inflight_commit;
 mod inflight_writes;
@@ -78,7 +80,9 @@ pub use message::{
     LeaderResponse, Leadership, LeaseInfo, Origin, RaftRequest, SaveBatch, SnapshotFile, SnapshotTransfer,
     ToApply, ToBackend, ToFront, ToPeer, ToRaft, ToWal,
 };
-pub use open::{FrontendParts, Member, check_empty, open, release_line, release_line_in_wal};
+pub use open::{
+    FrontendParts, Member, check_empty, last_release_line, open, release_line, release_line_in_wal,
+};
 pub use raft_stage::RaftStage;
 pub use raft_status::RaftStatus;
 pub use router::{Job, JobKind, Router};

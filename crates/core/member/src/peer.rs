@@ -24,19 +24,21 @@ pub(crate) fn send(message: raft::Message, router: &dyn Router) {
 /// Checks and keeps the data file of a received snapshot. `received` is complete and synced. Afterwards, pass the
 /// message of the snapshot on as [`crate::ToRaft::Peer`].
 ///
-/// # Errors If the file does not match the message, or the snapshot has keys of the v2 API.
+/// # Errors If the file does not match the message, the snapshot has keys of the v2 API, or it has
+/// another history than the store `own`.
 /// The file is removed, and the sender has to start again.
 pub fn accept_snapshot(
     disk: &Arc<dyn Disk>,
     received: &std::path::Path,
     message: &raft::Message,
     config: &crate::Config,
+    own: &mvcc::ViewSource,
 ) -> Result<PathBuf, Error> {
     let index = message
         .snapshot
         .as_ref()
         .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
-    let checked = check_v2_store(received, message).and_then(|()| look_at(disk, received, index));
+    let checked = check_v2_store(received, message).and_then(|()| look_at(disk, received, index, own));
     let result = checked.and_then(|()| {
         let path = snapfile::db_path(&config.snap_dir(), index);
         let failed = |error| Error::io(&path, error);
@@ -76,7 +78,12 @@ fn check_v2_store(received: &std::path::Path, message: &raft::Message) -> Result
     }
 }
 
-fn look_at(disk: &Arc<dyn Disk>, received: &std::path::Path, index: LogIndex) -> Result<(), Error> {
+fn look_at(
+    disk: &Arc<dyn Disk>,
+    received: &std::path::Path,
+    index: LogIndex,
+    own: &mvcc::ViewSource,
+) -> Result<(), Error> {
     let options = bbolt::Options {
         read_only: true,
         ..bbolt::Options::default()
@@ -92,7 +99,11 @@ fn look_at(disk: &Arc<dyn Disk>, received: &std::path::Path, index: LogIndex) ->
     let (has, _) =
         schema::consistent_index(&db.snapshot()).map_err(|error| Error::damaged(received, error))?;
     match has == index && index > LogIndex::ZERO {
-        true => Ok(()),
+        true => match crate::history::contradicts(&db.snapshot(), index, &own.load()) {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(Error::ForeignSnapshot),
+            Err(error) => Err(Error::damaged(received, error)),
+        },
         false => Err(Error::Damaged {
             path: received.to_path_buf(),
             reason: format!(

@@ -26,6 +26,7 @@ use crate::config::Config;
 use crate::convert::{wal_entry, wal_hard_state};
 use crate::error::{Fatal, invariant};
 use crate::heartbeats::Heartbeats;
+use crate::history::{Guard, Verdict};
 use crate::inflight_writes::{self, InflightWrites};
 use crate::message::{
     CommittedBatch, FrontendEvent, FullDisk, Leadership, RaftRequest, SaveBatch, ToApply, ToFront, ToRaft,
@@ -72,6 +73,7 @@ const COMPACT_EVERY_BYTES: u64 = 4 << 20;
 /// The raft stage.
 pub struct RaftStage {
     raft: Raft,
+    history: Guard,
     catch_up_reader: CatchUpReader,
     shared: Arc<Shared>,
     wal_holds: WalHolds,
@@ -176,6 +178,7 @@ impl RaftStage {
     /// `committed_bytes` is the size of the applied entries that `raft` holds.
     pub(crate) fn new(
         mut raft: Raft,
+        history: Guard,
         catch_up_reader: CatchUpReader,
         shared: Arc<Shared>,
         config: &Config,
@@ -185,6 +188,7 @@ impl RaftStage {
         raft.enable_catch_up_reads();
         RaftStage {
             raft,
+            history,
             catch_up_reader,
             shared,
             wal_holds: WalHolds::default(),
@@ -241,6 +245,7 @@ impl RaftStage {
         self.campaign();
         self.transfer_before_stop(now, router);
         self.drain_outputs(now, router);
+        self.history.send_acknowledgements(router);
         self.compact();
         self.finish_stop(router);
         // Bytes that are never subtracted would add up until the member refuses every write.
@@ -295,7 +300,10 @@ impl RaftStage {
                 self.publish();
             }
             ToRaft::ClusterVersionLowered => self.was_downgraded = true,
-            ToRaft::Peer(message) => self.take_message(*message, router),
+            ToRaft::Peer(message) => self.take_message(*message, now, router),
+            ToRaft::ForeignSnapshot { from, term } => {
+                self.history.refuse_snapshot(from, term, &self.raft, now, router);
+            }
             ToRaft::Unreachable { id } => self.raft.report_unreachable(id),
             ToRaft::Unsent(message) if self.stop_state == StopState::Running => {
                 let (term, timeout) = (self.raft.term(), self.request_timeout);
@@ -338,7 +346,7 @@ impl RaftStage {
 
     /// Takes a message of another member. An invalid message is dropped, but one that shows that the cluster is broken
     /// ends this member.
-    fn take_message(&mut self, message: raft::Message, router: &dyn Router) {
+    fn take_message(&mut self, mut message: raft::Message, now: Instant, router: &dyn Router) {
         let from = message.from;
         // Drop a forwarded proposal without a reply. The client is connected to the member that forwarded it, and its
         // request times out there.
@@ -348,6 +356,11 @@ impl RaftStage {
         // Further entries would stay in memory. The leader sends them again, or a snapshot.
         if message.kind == raft::MessageKind::Append && self.overloaded {
             return;
+        }
+        match self.history.examine(&mut message, &self.raft, now, router) {
+            Verdict::Pass => {}
+            Verdict::Drop => return,
+            Verdict::Stop(reason) => return self.fail(&reason, router),
         }
         if let Some(term) = message.transfer_term() {
             self.shared.raft_status.set_transfer_term(term);
@@ -663,7 +676,9 @@ impl RaftStage {
         }
         failpoint!("raftBeforeLeaderSend" if self.leads());
         let mut waiting = Vec::new();
-        for raft::Outgoing { message, after } in output.messages {
+        self.history.observe(&output);
+        for raft::Outgoing { mut message, after } in output.messages {
+            crate::history::mark(&mut message, &self.raft);
             if message.kind == raft::MessageKind::Heartbeat
                 && let Some(late) = self.heartbeats.sent(message.to, now)
             {

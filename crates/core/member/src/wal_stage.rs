@@ -26,6 +26,9 @@ const FULL_RETRY: Duration = Duration::from_millis(500);
 /// How long the WAL does without a spare or new segment after one could not be created.
 const SPARE_RETRY: Duration = Duration::from_secs(1);
 
+/// How often an idle member checks that its files are still in place. A busy one checks with every write.
+pub(crate) const PLACE_CHECK_EVERY: Duration = Duration::from_secs(1);
+
 /// The WAL stage.
 pub struct WalStage {
     disk: Arc<dyn Disk>,
@@ -47,6 +50,8 @@ pub struct WalStage {
     spare_at: Instant,
     /// No new segment is begun before this moment.
     segment_at: Instant,
+    /// When to check that the segments are in place, unless a sync does so first.
+    check_at: Instant,
     failures: Failures,
     /// The number of the last write that was appended and is not synced yet.
     unsynced: Option<u64>,
@@ -86,6 +91,7 @@ impl WalStage {
             spare_in_progress: false,
             spare_at: Instant::default(),
             segment_at: Instant::default(),
+            check_at: Instant::default(),
             failures: Failures::default(),
             unsynced: None,
             messages: Vec::new(),
@@ -97,6 +103,9 @@ impl WalStage {
     /// Takes a batch of messages, writes it with one sync, and sends what follows from it. `inputs` is drained. Waits
     /// for the disk.
     pub fn handle(&mut self, inputs: &mut Vec<ToWal>, now: Instant, router: &dyn Router) {
+        if self.check_at <= now {
+            self.check_in_place(now, router);
+        }
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry(now, router);
         }
@@ -130,7 +139,18 @@ impl WalStage {
 
     /// When to call `handle` even if no message has come.
     pub fn next_wake(&self) -> Option<Instant> {
-        self.retry_at
+        let check_at = self.wal.as_ref().map(|_| self.check_at);
+        self.retry_at.into_iter().chain(check_at).min()
+    }
+
+    /// Ends the member if a restart would not find the segments that it writes to. Returns `false` in that case.
+    fn check_in_place(&mut self, now: Instant, router: &dyn Router) -> bool {
+        self.check_at = now + PLACE_CHECK_EVERY;
+        let Some(Err(error)) = self.wal.as_mut().map(Wal::check_in_place) else {
+            return true;
+        };
+        self.fail(&error, router);
+        false
     }
 
     /// Appends a batch. While the disk is full, the batch waits behind the others: the order must be kept.
@@ -241,6 +261,9 @@ impl WalStage {
                     self.fail(&error, router);
                     return false;
                 }
+            }
+            if !self.check_in_place(now, router) {
+                return false;
             }
             self.unsynced = None;
             failpoint!("raftAfterSave");
@@ -742,7 +765,7 @@ mod tests {
             }
             let until = Instant::default();
             persist.handle(&mut vec![ToWal::Stopping { until }], until, &router);
-            assert_eq!(persist.next_wake(), None);
+            assert_eq!(persist.retry_at, None);
             assert_eq!(
                 router.stops.get(),
                 usize::from(!room),

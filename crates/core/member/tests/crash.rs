@@ -445,12 +445,17 @@ fn each_sync_is_necessary() {
         .filter(|site| !site.1)
         .map(|site| site.0.as_str())
         .collect();
-    // If a crash removes an empty data file, the next start creates it again and fills it from the WAL.
-    assert_eq!(rest, ["sync all the data file's meta"], "left out without notice");
+    // The record of the last start only keeps request IDs apart, which this workload does not depend on.
+    assert_eq!(
+        rest,
+        ["sync data /data/member/last-start"],
+        "left out without notice"
+    );
     assert_eq!(
         needed,
         [
             "sync all a snapshot file",
+            "sync all the data file's meta",
             "sync data a log segment",
             "sync data the data file's meta",
             "sync data the data file's pages",

@@ -918,12 +918,14 @@ fn a_damaged_snapshot_of_another_member_is_refused() {
         ..raft::Snapshot::default()
     });
     let received = Path::new("/data/member/snap/tmp1");
+    let empty = Driver::open(&disk::mem::MemDisk::new().shared(), &config(), 1).unwrap();
+    let views = empty.member.views.clone();
     let accept = |flip: bool| {
         disk::copy_file(&disk, &config().db_path(), &disk, received).unwrap();
         if flip {
             disk.flip(received, page, 1).unwrap();
         }
-        member::peer::accept_snapshot(&disk.shared(), received, &message, &config())
+        member::peer::accept_snapshot(&disk.shared(), received, &message, &config(), &views)
     };
     let error = accept(true).unwrap_err().to_string();
     assert!(error.contains("the received snapshot is damaged"), "{error}");
@@ -947,7 +949,8 @@ fn a_damaged_snapshot_of_another_member_is_refused() {
     assert!(survives());
     let v2_store = r#"{"Root":{"Children":{"1":{"Children":{"key":{"Value":"x"}}}}}}"#;
     message.snapshot.as_mut().unwrap().data = v2_store.into();
-    let refusal = member::peer::accept_snapshot(&disk.shared(), received, &message, &config()).unwrap_err();
+    let refusal =
+        member::peer::accept_snapshot(&disk.shared(), received, &message, &config(), &views).unwrap_err();
     assert!(refusal.to_string().contains("disallowed v2 content"), "{refusal}");
 }
 

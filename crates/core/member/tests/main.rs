@@ -4,6 +4,7 @@
 mod crash;
 mod descriptors;
 mod disk_full_transfer;
+mod displaced_files;
 mod driver;
 mod faults;
 mod first_cluster_version;
@@ -11,7 +12,9 @@ mod go_dirs;
 mod history;
 mod learner_promotion;
 mod membership_repair;
+mod other_history;
 mod retention;
 mod single_member;
 mod snapshot_install;
+mod space;
 mod unsent_proposals;

@@ -88,7 +88,7 @@ fn a_member_removes_its_own_alarm_when_there_is_space() {
         let mut driver = Driver::open(&MemDisk::new().shared(), &config, 1).unwrap();
         assert!(driver.until_ready());
         let own = driver.member.fronts[0].config.member_id.0;
-        for member in [own, own + 1] {
+        for member in [own, 0] {
             driver
                 .call(no_space(member, AlarmAction::Activate))
                 .unwrap()
@@ -100,13 +100,9 @@ fn a_member_removes_its_own_alarm_when_there_is_space() {
             members.collect::<Vec<u64>>()
         };
         driver.advance(Duration::from_secs(9));
-        assert_eq!(raised(&driver), [own, own + 1], "not before 10 seconds");
+        assert_eq!(raised(&driver), [0, own], "not before 10 seconds");
         driver.advance(Duration::from_secs(11));
-        let expected = if is_removed {
-            vec![own + 1]
-        } else {
-            vec![own, own + 1]
-        };
+        let expected = if is_removed { vec![0] } else { vec![0, own] };
         assert_eq!(raised(&driver), expected, "{quota_backend_bytes} {auto_disarm}");
     }
 }

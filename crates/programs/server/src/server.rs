@@ -97,7 +97,11 @@ impl Server {
             let line = wait_for_directory(&log, || member::release_line(&disk, &config.data_dir))?;
             let in_wal = || member::release_line_in_wal(&*disk, &wal_dir(&config));
             let line = line.or_else(in_wal);
-            (config.emulated, lacks_line) = (line.unwrap_or_default(), line.is_none());
+            lacks_line = line.is_none();
+            // A member that has joined but not received the cluster version yet learned its line from its peers.
+            let learned =
+                || member::last_release_line(&*disk, &config.data_dir).filter(|_| has_log(&config, &*disk));
+            config.emulated = line.or_else(learned).unwrap_or_default();
         }
         let has_data = has_log(&config, &*disk);
         config
@@ -212,6 +216,7 @@ impl Server {
             log: log.clone(),
             metrics: metrics.clone(),
             shared: shared.clone(),
+            views: views.clone(),
             clock,
             calls_in_flight_max: limits.forwarded,
         };

@@ -13,7 +13,7 @@ use crate::batch::BucketBatch;
 use crate::check::Checker;
 use crate::error::is_out_of_space;
 use crate::free_pages;
-use crate::meta::Meta;
+use crate::meta::{META_BYTES, Meta};
 use crate::node::Op;
 use crate::open::{self, FoundMeta};
 use crate::page::{BUCKET, Page};
@@ -285,6 +285,61 @@ impl Db {
         self.inner.size_occupied(&lock(&self.inner.current).state)
     }
 
+    /// Updates [`Db::size_occupied`] after readers have ended, which otherwise only a commit does. Returns whether it
+    /// has changed. Does nothing while a commit is under way.
+    pub fn recount_held_pages(&self) -> bool {
+        let Ok(writer) = self.inner.writer.try_lock() else {
+            return false;
+        };
+        let mut current = lock(&self.inner.current);
+        let pins: Vec<u64> = current.pins.keys().copied().collect();
+        let held_pages = writer.space.held_by(&pins);
+        if held_pages >= current.state.held_pages {
+            return false;
+        }
+        current.state = Arc::new(State {
+            meta: current.state.meta,
+            free_pages: current.state.free_pages,
+            held_pages,
+            root: current.state.root.clone(),
+        });
+        true
+    }
+
+    /// Whether a snapshot of a state before commit `txid` still exists.
+    pub(crate) fn has_reader_before(&self, txid: u64) -> bool {
+        lock(&self.inner.current).pins.range(..txid).next().is_some()
+    }
+
+    /// Checks that opening `path` would find the newest state. No commit may be under way.
+    ///
+    /// # Errors
+    /// [`Error::Displaced`] if the file is gone or has other content. A check that cannot be carried out proves
+    /// nothing, and is not an error.
+    pub fn check_in_place(&self, path: &Path) -> Result<(), Error> {
+        let (file, own) = (&*self.inner.pager.file, lock(&self.inner.current).state.meta);
+        let page_bytes = self.inner.pager.page_size as u64;
+        let differs = |at: u64| {
+            let mut bytes = [0; META_BYTES];
+            let read = file.read_at(&mut bytes, at);
+            read.is_ok_and(|len| {
+                !Meta::decode(&bytes[..len])
+                    .is_ok_and(|found| (found.txid, found.root) == (own.txid, own.root))
+            })
+        };
+        let how = if matches!(file.is_at(path), Ok(false)) {
+            "deleted, moved or replaced"
+        } else if file.len().is_ok_and(|len| len < own.high_water * page_bytes) {
+            "cut short"
+        } else if differs(0) && differs(page_bytes) {
+            "overwritten"
+        } else {
+            return Ok(());
+        };
+        let file = path.to_path_buf();
+        Err(Error::Displaced { file, how })
+    }
+
     /// The page size in bytes.
     #[must_use]
     pub fn page_size(&self) -> u32 {
@@ -511,6 +566,11 @@ impl Inner {
             bytes_written,
             pages_freed,
         }
+    }
+
+    /// Makes writes outside a commit durable. A failure is final.
+    pub(crate) fn sync_or_poison(&self) -> Result<(), Error> {
+        self.sync().map_err(|source| self.poison(source))
     }
 
     fn sync(&self) -> std::io::Result<()> {

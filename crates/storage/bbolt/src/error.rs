@@ -21,6 +21,18 @@ pub enum Error {
         /// The error of the operating system.
         source: io::Error,
     },
+    /// Something else has changed the open file, so the next start would not find what was committed to it.
+    #[error(
+        "{}: the data file was {how} while it was in use; if it was only moved or unmounted, put it back and start \
+         the member again, otherwise {}",
+        file.display(), REPAIR
+    )]
+    Displaced {
+        /// The data file.
+        file: PathBuf,
+        /// What happened to it.
+        how: &'static str,
+    },
     /// The content of a page violates the format.
     #[error("{}: page {page} is damaged: {what}; {}", file.display(), REPAIR)]
     Corrupt {

@@ -3,7 +3,7 @@
 //!
 //! Each step that moves pages is an ordinary commit with the same keys and values before and after it. So a crash at any
 //! moment leaves a valid file, readers keep their snapshots, and other commits run between two steps. Erasing is not a
-//! commit and does not sync, so a crash before the next commit can bring old values back into free pages.
+//! commit, so its last step syncs the file.
 
 use std::collections::HashSet;
 
@@ -35,6 +35,9 @@ pub struct Shrink {
     has_begun: bool,
     /// The size of the file when the current pass began.
     size_before: u64,
+    /// The newest commit when the work began or the last pass ended. Readers of older states hold pages that the next
+    /// steps should free and erase.
+    barrier: u64,
 }
 
 enum Stage {
@@ -63,6 +66,7 @@ impl Shrink {
             stage: Stage::first(),
             has_begun: false,
             size_before: db.size(),
+            barrier: db.snapshot().txid(),
         }
     }
 
@@ -78,6 +82,13 @@ impl Shrink {
         matches!(self.stage, Stage::Done)
     }
 
+    /// Whether a reader still holds pages that the next step should free. Taking the step anyway is safe, but the file
+    /// may then keep its size and its deleted values.
+    #[must_use]
+    pub fn is_blocked(&self) -> bool {
+        self.db.has_reader_before(self.barrier)
+    }
+
     /// Takes a step that writes about `pages_max` pages. After an error because the disk is full
     /// ([`Error::is_out_of_space`]), the step can be repeated.
     pub fn step(&mut self, pages_max: u64) -> Result<(), Error> {
@@ -86,11 +97,7 @@ impl Shrink {
         }
         self.has_begun = true;
         if let Stage::Erase { page } = self.stage {
-            self.stage = match self.erase(page, pages_max) {
-                // A file system that copies on write needs space for this.
-                Err(error) if error.is_out_of_space() => Stage::Done,
-                next => next?,
-            };
+            self.stage = self.erase(page, pages_max)?;
             return Ok(());
         }
         self.db.find_free_pages()?;
@@ -114,6 +121,9 @@ impl Shrink {
         })?;
         inner.truncate(&mut writer, &snapshot.pin.state.meta);
         drop(writer);
+        if matches!((&self.stage, &next), (Stage::Pass { .. }, Stage::Cut { .. })) {
+            self.barrier = self.db.snapshot().txid();
+        }
         self.stage = match next {
             Stage::Cut { commits_left: 0 } => self.after_pass(),
             next => next,
@@ -144,7 +154,10 @@ impl Shrink {
                 written.map_err(|source| pager.io("erase a free page", source))?;
             }
         }
-        Ok(free.next().map_or(Stage::Done, |page| Stage::Erase { page }))
+        match free.next() {
+            Some(page) => Ok(Stage::Erase { page }),
+            None => self.db.inner.sync_or_poison().map(|()| Stage::Done),
+        }
     }
 }
 

@@ -170,10 +170,7 @@ impl Space {
     /// Starts the commit after state `current`. Pages that no reader needs any more become free. `pins` are
     /// the states that readers hold, in ascending order.
     pub(crate) fn begin(&mut self, current: u64, pins: &[u64]) {
-        let reaches = |freed: u64, born: u64| {
-            let at = pins.partition_point(|pin| *pin < born);
-            pins.get(at).is_some_and(|pin| *pin < freed)
-        };
+        let reaches = |freed: u64, born: u64| is_needed(pins, freed, born);
         if let Some((freed, _)) = self.pending.keys().next_back() {
             assert!(
                 *freed <= current,
@@ -311,10 +308,25 @@ impl Space {
         self.held
     }
 
+    /// The number of free pages that readers of these states need. `pins` are in ascending order.
+    pub(crate) fn held_by(&self, pins: &[u64]) -> u64 {
+        let held = self
+            .pending
+            .iter()
+            .filter(|((freed, born), _)| is_needed(pins, *freed, *born));
+        held.flat_map(|(_, runs)| runs).map(|run| run.1).sum()
+    }
+
     /// All pages that the newest state does not use.
     pub(crate) fn unused(&self) -> PageSet {
         self.unused.clone()
     }
+}
+
+/// Whether a reader of one of the states `pins` needs the pages that commit `born` wrote and commit `freed` freed.
+fn is_needed(pins: &[u64], freed: u64, born: u64) -> bool {
+    let at = pins.partition_point(|pin| *pin < born);
+    pins.get(at).is_some_and(|pin| *pin < freed)
 }
 
 #[cfg(test)]

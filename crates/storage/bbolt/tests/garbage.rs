@@ -49,6 +49,10 @@ impl Dir for OneFile {
 }
 
 impl File for OneFile {
+    fn is_at(&self, _: &Path) -> io::Result<bool> {
+        Ok(true)
+    }
+
     fn next_data(&self, offset: u64) -> std::io::Result<Option<u64>> {
         Ok((offset < self.len()?).then_some(offset))
     }

@@ -33,6 +33,18 @@ pub enum Error {
         /// The error of that sync.
         reason: String,
     },
+    /// Something else has changed a segment of an open WAL, so the next start would not find what was written to it.
+    #[error(
+        "{}: the segment was {how} while the member was running, so further writes would be lost; if it was only \
+         moved or unmounted, put it back and start the member again, otherwise {REPAIR}",
+        path.display()
+    )]
+    Displaced {
+        /// The segment.
+        path: PathBuf,
+        /// What happened to it.
+        how: &'static str,
+    },
     /// The directory has [`crate::EXCHANGE_MARKER`].
     #[error("{}: 'mainstay recover' has not finished; run it again", .0.display())]
     Exchanging(PathBuf),

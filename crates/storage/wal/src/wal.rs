@@ -18,6 +18,9 @@ use crate::{Entry, Error, HardState, SEGMENT_BYTES, SnapshotRecord};
 /// The buffer for encoded records is freed after a save if it is larger than this.
 const BUFFER_KEPT_BYTES: usize = 4 * 1024 * 1024;
 
+/// The number of bytes that [`Wal::check_in_place`] reads back from the end of a write.
+const MARK_BYTES: usize = 24;
+
 /// An open WAL, locked and ready to append.
 ///
 /// [`Wal::append`] writes, [`Wal::sync`] makes durable, and [`Wal::cut_if_full`] begins the next segment.
@@ -58,6 +61,19 @@ pub struct Wal {
     /// The number of jobs that `spare_job` has returned.
     pub(crate) spare_jobs: u64,
     pub(crate) buf: Vec<u8>,
+    /// The end of the last write to each locked segment, oldest first, for [`Wal::check_in_place`].
+    marks: Vec<Mark>,
+    /// The newest mark at the previous check. A segment that was truncated since then has a hole there, even if a later
+    /// write has extended it again.
+    checked_mark: Option<Mark>,
+}
+
+/// The last bytes of a write, which normally include the checksum of a hard state record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Mark {
+    segment: SegmentName,
+    offset: u64,
+    bytes: [u8; MARK_BYTES],
 }
 
 pub(crate) struct Segment {
@@ -218,6 +234,8 @@ impl Wal {
             spare_jobs: 0,
             to_rewrite: 0..0,
             buf: Vec::new(),
+            marks: Vec::new(),
+            checked_mark: None,
         }
     }
 
@@ -272,6 +290,36 @@ impl Wal {
         self.check_poison()?;
         self.write_deferred_state()?;
         self.sync_written()
+    }
+
+    /// Checks that a restart would find what was written. Writes and syncs still succeed after a segment has been
+    /// deleted or replaced, so call this between a sync and its acknowledgement. It takes a few system calls that the
+    /// kernel answers from memory.
+    ///
+    /// # Errors
+    /// [`Error::Displaced`] if a segment that is still needed is gone or has other content. A check that cannot be
+    /// carried out proves nothing, and is not an error.
+    pub fn check_in_place(&mut self) -> Result<(), Error> {
+        let earlier = self.checked_mark.filter(|mark| !self.marks.contains(mark));
+        for segment in &self.segments {
+            let is_lost = |mark: &Mark| {
+                let mut found = [0; MARK_BYTES];
+                let read = segment.file.read_at(&mut found, mark.offset);
+                read.is_ok_and(|len| found[..len] != mark.bytes)
+            };
+            let marks = self.marks.iter().chain(&earlier);
+            let how = if matches!(segment.file.is_at(&segment.path), Ok(false)) {
+                "deleted, moved or replaced"
+            } else if marks.filter(|mark| mark.segment == segment.name).any(is_lost) {
+                "truncated or overwritten"
+            } else {
+                continue;
+            };
+            let path = segment.path.clone();
+            return Err(Error::Displaced { path, how });
+        }
+        self.checked_mark = self.marks.last().copied();
+        Ok(())
     }
 
     /// Appends, syncs if necessary, and begins a new segment if the current one is full (etcd:
@@ -404,6 +452,8 @@ impl Wal {
             .position(|segment| segment.name.index >= index);
         let keep_from = first_after.unwrap_or(self.segments.len()).saturating_sub(1);
         self.segments.drain(..keep_from);
+        let oldest = self.segments[0].name;
+        self.marks.retain(|mark| mark.segment >= oldest);
     }
 
     /// Returns a job that creates the file of the next segment, unless there is a spare or an unfinished job. Run it
@@ -521,7 +571,17 @@ impl Wal {
             }
             return result;
         }
+        let segment = tail.name;
         self.offset += self.buf.len() as u64;
+        if let Some(&bytes) = self.buf.last_chunk() {
+            let offset = self.offset - MARK_BYTES as u64;
+            self.marks.retain(|mark| mark.segment != segment);
+            self.marks.push(Mark {
+                segment,
+                offset,
+                bytes,
+            });
+        }
         self.crc = crc;
         self.dirty = true;
         if self.buf.capacity() > BUFFER_KEPT_BYTES {

@@ -885,6 +885,10 @@ impl Simulation {
                 self.snapshot_installed(node_index, view.applied_index);
             }
             self.trace.log_member_line(self.now, node_index, &line);
+            // All members of a simulated cluster share one history, whatever the faults do to them.
+            if line.msg.contains("another history") {
+                self.fail(format!("m{node_index} raises a false alarm: {line:?}"));
+            }
         }
         self.count_writes_without_space(node_index);
         match self.state_checker.record_committed(id, term, &committed) {

@@ -266,8 +266,17 @@ impl Simulation {
             return false;
         }
         let accepted = written.map_err(|error| error.to_string()).and_then(|()| {
-            member::peer::accept_snapshot(&disk, &path, &arrival.message, &node.config)
-                .map_err(|error| error.to_string())
+            let running = node
+                .running
+                .as_ref()
+                .expect("only a running member receives snapshots");
+            let (message, views) = (&arrival.message, &running.member.views);
+            let accepted = member::peer::accept_snapshot(&disk, &path, message, &node.config, views);
+            if let Err(member::Error::ForeignSnapshot) = accepted {
+                let (from, term) = (message.from, message.term);
+                member::Router::to_raft(&running.queues, ToRaft::ForeignSnapshot { from, term });
+            }
+            accepted.map_err(|error| error.to_string())
         });
         let incarnation = node.incarnation;
         match accepted {

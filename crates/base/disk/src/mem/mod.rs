@@ -498,6 +498,12 @@ impl File for MemFile {
         Ok(state.file(self.id)?.live.len())
     }
 
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        let state = self.disk.state();
+        state.check_running()?;
+        Ok(state.lookup(path).is_ok_and(|found| found == Some(self.id)))
+    }
+
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         let state = self.disk.state();
         state.check_running()?;

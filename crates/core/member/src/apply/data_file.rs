@@ -8,15 +8,42 @@ use gocompat::log::LogLine;
 use state_machine::ReplyAfter;
 use types::{LogIndex, Term};
 
-use super::ApplyStage;
 use super::commit_schedule::{Ended, Waiting};
+use super::{ApplyStage, Installing};
 use crate::convert::raft_conf_state;
 use crate::error::{ApplyError, invariant};
 use crate::measure::{Measure, Work};
 use crate::message::{FrontendEvent, FullDisk, SnapshotFile, ToBackend, ToRaft, ToWal};
 use crate::router::Router;
+use crate::wal_stage::PLACE_CHECK_EVERY;
 
 impl ApplyStage {
+    /// Regularly notices what no commit would: that the file of an idle member is gone, or that a long reader has ended
+    /// and its pages no longer count against the quota.
+    pub(super) fn watch_data_file(&mut self) -> Result<(), ApplyError> {
+        if self.now < self.file_check_at {
+            return Ok(());
+        }
+        self.file_check_at = self.now + PLACE_CHECK_EVERY;
+        let store = self.replica.machine.store();
+        if store.db().recount_held_pages() {
+            store.renew_snapshot();
+            self.replica.unpublished += 1;
+        }
+        self.check_data_file()
+    }
+
+    /// Fails if a restart would not find the data file. Does nothing while another thread may be changing the file.
+    pub(super) fn check_data_file(&mut self) -> Result<(), ApplyError> {
+        let store = self.replica.machine.store();
+        if store.is_committing() || self.defrag.is_stepping() || !matches!(self.installing, Installing::Idle)
+        {
+            return Ok(());
+        }
+        let checked = store.db().check_in_place(&self.config.db_path());
+        checked.map_err(|error| mvcc::Error::Backend(error).into())
+    }
+
     /// Begins a commit if one is due.
     pub(super) fn step_commits(&mut self, router: &dyn Router) -> Result<(), ApplyError> {
         let store = self.replica.machine.store();
@@ -28,6 +55,8 @@ impl ApplyStage {
         let Some(due) = self.commits.poll(applied, pending, is_committing, self.now) else {
             return Ok(());
         };
+        // Check first, because the commit would damage a file that was copied over this one.
+        self.check_data_file()?;
         // The machine moves on while the commit is under way: take the snapshots of exactly this index now.
         if due.with_snapshot {
             let membership = self.replica.machine.membership();

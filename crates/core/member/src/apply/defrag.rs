@@ -13,6 +13,7 @@ use bytes::Bytes;
 use failpoint::failpoint;
 use gocompat::human_bytes;
 use gocompat::log::{Log, LogLine};
+use types::Revision;
 
 use super::commit_schedule::Waiting;
 use super::{ApplyStage, Installing};
@@ -31,6 +32,17 @@ const BACKGROUND_FREE_BYTES_MIN: u64 = 64 << 20;
 /// The least time between two beginnings in the background. A reader can keep a file from becoming smaller.
 const BACKGROUND_EVERY: Duration = Duration::from_secs(600);
 
+/// How long a step waits for readers of the data file before the defragmentation fails.
+const READER_PATIENCE: Duration = Duration::from_secs(60);
+/// The pause between two looks at those readers.
+const READER_PAUSE: Duration = Duration::from_millis(10);
+
+const READER_REMAINS: Status = Status::new(
+    Code::Unknown,
+    "cannot defragment while a snapshot, backup, hash or large read still uses the old pages of the data file; try \
+     again when it has ended",
+);
+
 /// The current defragmentation, and the requests that wait for it.
 #[derive(Default)]
 pub(super) struct Defrag {
@@ -39,8 +51,12 @@ pub(super) struct Defrag {
     stepping: bool,
     /// Whether the work began without a request.
     in_background: bool,
-    /// The work in the background, between two steps.
+    /// The work between two steps: in the background, or while it waits for readers.
     paused: Option<(Instant, Box<Shrink>)>,
+    /// Since when the next step has been waiting for readers.
+    blocked_since: Option<Instant>,
+    /// A request waits for the compactions up to this revision, since it should free their space as well.
+    after_compaction: Option<Revision>,
     /// The next time at which work in the background may begin.
     background_at: Instant,
     started: Instant,
@@ -54,9 +70,10 @@ impl Defrag {
     }
 
     /// Ends the work in the background. It must not be within a step.
-    pub(super) fn end_background(&mut self) {
+    fn end_background(&mut self) {
         self.in_background = false;
         self.paused = None;
+        self.blocked_since = None;
     }
 
     pub(super) fn next_wake(&self) -> Option<Instant> {
@@ -76,8 +93,22 @@ impl ApplyStage {
         }
         router.log(LogLine::info("starting defragment"));
         if !self.defrag.stepping {
-            self.defrag.end_background();
-            self.commits.wait(Waiting::Defragment);
+            self.restart_defragment();
+        }
+    }
+
+    /// Drops the work so far, and begins again if a client waits. No step may be under way.
+    fn restart_defragment(&mut self) {
+        self.defrag.end_background();
+        if !self.defrag.ids.is_empty() {
+            self.defrag.after_compaction = Some(self.replica.machine.store().compact_revision());
+        }
+    }
+
+    /// Lets go of the data file between two steps, because a snapshot is about to replace it.
+    pub(super) fn interrupt_defragment(&mut self) {
+        if self.defrag.paused.is_some() {
+            self.restart_defragment();
         }
     }
 
@@ -102,8 +133,16 @@ impl ApplyStage {
         self.begin_shrink(router);
     }
 
-    /// Continues in the background after a pause.
-    pub(super) fn step_background_shrink(&mut self, router: &dyn Router) {
+    /// Continues after a pause, or begins once the compactions have ended.
+    pub(super) fn step_defragment(&mut self, router: &dyn Router) {
+        if let Some(awaited) = self.defrag.after_compaction {
+            let unfinished = self.replica.machine.store().compactions();
+            // A compaction cannot end on a full disk. The commit reports that to the client.
+            if unfinished.front().is_none_or(|oldest| *oldest > awaited) || self.commits.is_full() {
+                self.defrag.after_compaction = None;
+                self.commits.wait(Waiting::Defragment);
+            }
+        }
         if let Some((_, shrink)) = self.defrag.paused.take_if(|(until, _)| *until <= self.now) {
             self.start_step(shrink, router);
         }
@@ -126,6 +165,22 @@ impl ApplyStage {
     }
 
     fn start_step(&mut self, mut shrink: Box<Shrink>, router: &dyn Router) {
+        // Without the pages of old readers, the work would end with the same file size and the same deleted values.
+        if shrink.is_blocked() {
+            self.release_old_pages(router);
+        }
+        if shrink.is_blocked() {
+            if self.now < *self.defrag.blocked_since.get_or_insert(self.now) + READER_PATIENCE {
+                self.defrag.paused = Some((self.now + READER_PAUSE, shrink));
+            } else {
+                router.log(
+                    LogLine::warn("failed to defragment").with("error", READER_REMAINS.message.to_string()),
+                );
+                self.finish_defragment(Err(READER_REMAINS), router);
+            }
+            return;
+        }
+        self.defrag.blocked_since = None;
         self.defrag.stepping = true;
         router.job(Job::new(JobKind::Defragment, move |router: &dyn Router| {
             let result = step(&mut shrink).map(|()| shrink);
@@ -140,6 +195,9 @@ impl ApplyStage {
         router: &dyn Router,
     ) -> Result<(), ApplyError> {
         self.defrag.stepping = false;
+        if result.is_ok() {
+            self.check_data_file()?;
+        }
         let result = match result {
             Ok(shrink) => self.after_step(shrink, router),
             Err(error) if error.is_out_of_space() => {
@@ -150,21 +208,29 @@ impl ApplyStage {
             Err(error) => return Err(mvcc::Error::Backend(error).into()),
         };
         if let Some(result) = result {
-            if !self.defrag.in_background {
-                router.measure(Measure::Ends(Work::Defragment));
-            }
-            self.defrag.end_background();
-            self.defragment_ended(result);
+            self.finish_defragment(result, router);
         }
         Ok(())
     }
 
-    /// Starts the next step, or returns the result of the defragmentation.
-    fn after_step(&mut self, shrink: Box<Shrink>, router: &dyn Router) -> Option<Result<Bytes, Status>> {
+    fn finish_defragment(&mut self, result: Result<Bytes, Status>, router: &dyn Router) {
+        if !self.defrag.in_background {
+            router.measure(Measure::Ends(Work::Defragment));
+        }
+        self.defrag.end_background();
+        self.defragment_ended(result);
+    }
+
+    fn release_old_pages(&mut self, router: &dyn Router) {
         // The old view of the file keeps the pages that the step has replaced.
         self.replica.machine.store().renew_snapshot();
         self.replica.unpublished += 1;
         self.publish(router);
+    }
+
+    /// Starts the next step, or returns the result of the defragmentation.
+    fn after_step(&mut self, shrink: Box<Shrink>, router: &dyn Router) -> Option<Result<Bytes, Status>> {
+        self.release_old_pages(router);
         if self.stopping {
             return Some(Err(error::STOPPED));
         }
@@ -172,10 +238,7 @@ impl ApplyStage {
         if !matches!(self.installing, Installing::Idle) || (self.defrag.in_background && is_asked) {
             // The data file of a snapshot is about to replace this one, or a client wants the work done now. Both need
             // a new beginning.
-            self.defrag.end_background();
-            if is_asked {
-                self.commits.wait(Waiting::Defragment);
-            }
+            self.restart_defragment();
             return None;
         }
         if !shrink.is_done() {

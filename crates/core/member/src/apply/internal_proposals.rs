@@ -27,8 +27,8 @@ pub(super) enum InternalProposal {
     CancelDowngrade,
     /// Raises the NOSPACE alarm of this member.
     NoSpaceAlarm,
-    /// Removes the NOSPACE alarm of this member.
-    DisarmNoSpace,
+    /// Removes an alarm whose cause is gone.
+    Disarm,
     /// Raises the CORRUPT alarm of a member.
     CorruptAlarm(MemberId),
     /// Revokes an expired lease.
@@ -49,9 +49,9 @@ impl InternalProposal {
             InternalProposal::Attributes => OpKind::ClusterMemberAttrSet,
             InternalProposal::ClusterVersion(_) => OpKind::ClusterVersionSet,
             InternalProposal::CancelDowngrade => OpKind::DowngradeInfoSet,
-            InternalProposal::NoSpaceAlarm
-            | InternalProposal::DisarmNoSpace
-            | InternalProposal::CorruptAlarm(_) => OpKind::Alarm,
+            InternalProposal::NoSpaceAlarm | InternalProposal::Disarm | InternalProposal::CorruptAlarm(_) => {
+                OpKind::Alarm
+            }
             InternalProposal::RevokeLease(_) => OpKind::LeaseRevoke,
             InternalProposal::Checkpoint | InternalProposal::ClearCheckpoint { .. } => {
                 OpKind::LeaseCheckpoint
@@ -73,7 +73,7 @@ impl InternalProposal {
             | InternalProposal::CorruptAlarm(_) => true,
             InternalProposal::Attributes
             | InternalProposal::NoSpaceAlarm
-            | InternalProposal::DisarmNoSpace
+            | InternalProposal::Disarm
             | InternalProposal::Compaction(_) => false,
         }
     }

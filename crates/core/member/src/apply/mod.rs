@@ -2,6 +2,7 @@
 //! clients. It also drives everything that depends on time: leases, automatic compaction, versions, snapshots and hash
 //! checks. It may wait for a page of the data file, but never for a sync.
 
+mod alarms;
 mod authors;
 mod commit_schedule;
 mod compaction;
@@ -18,7 +19,6 @@ mod replica;
 mod replies;
 mod retention;
 mod snapshot_install;
-mod space_alarm;
 mod storage_version;
 mod version_window;
 
@@ -48,6 +48,7 @@ use crate::shared::{ClusterInfo, Shared};
 use crate::version_monitor::VersionMonitor;
 use crate::void_entries::VoidEntries;
 
+use alarms::AlarmChecks;
 use commit_schedule::{CommitSchedule, Waiting};
 use corruption_check::CorruptionCheck;
 use defrag::Defrag;
@@ -58,7 +59,6 @@ use replica::Replica;
 use replies::{Held, Replies};
 use retention::Retention;
 use snapshot_install::Installing;
-use space_alarm::SpaceChecks;
 pub(crate) use version_window::VersionWindow;
 
 /// A large batch is published in parts of this many entries.
@@ -94,9 +94,11 @@ pub struct ApplyStage {
     retention: Retention,
     corruption: CorruptionCheck,
     defrag: Defrag,
-    space: SpaceChecks,
+    alarms: AlarmChecks,
     installing: Installing,
     purge_at: Instant,
+    /// When to look at the data file again, even if nothing is written to it.
+    file_check_at: Instant,
     stopping: bool,
     failed: bool,
 }
@@ -120,6 +122,7 @@ impl ApplyStage {
     pub(crate) fn new(mut parts: Parts, now: Instant) -> ApplyStage {
         let (shared, config) = (parts.shared, parts.config);
         let revision = parts.machine.store().revision();
+        let alarms = AlarmChecks::new(&mut parts.machine);
         let members = &parts.machine.membership().members;
         let has_served = members
             .get(&shared.member_id)
@@ -155,10 +158,11 @@ impl ApplyStage {
             retention: Retention::new(&config),
             corruption: CorruptionCheck::new(&config, now),
             defrag: Defrag::default(),
-            space: SpaceChecks::default(),
+            alarms,
             installing: Installing::Idle,
             // At once: a member that is restarted often would otherwise never purge.
             purge_at: now,
+            file_check_at: now,
             stopping: false,
             failed: false,
             disk: parts.disk,
@@ -193,6 +197,7 @@ impl ApplyStage {
             self.take(input, router)?;
         }
         self.publish(router);
+        self.watch_data_file()?;
         self.run_timers(router);
         // A member that becomes ready must already show the versions that a timer has set.
         self.publish(router);
@@ -226,6 +231,7 @@ impl ApplyStage {
         }
         let timers = [
             Some(self.purge_at),
+            Some(self.file_check_at),
             Some(self.versions.next_wake()),
             self.proposals.next_wake(),
             self.commits.next_wake(),
@@ -242,7 +248,7 @@ impl ApplyStage {
                 .then(|| self.now + LEASE_DELAY_MIN / 2),
             self.readiness.next_wake(),
             self.defrag.next_wake(),
-            self.space.next_wake(),
+            self.alarms.next_wake(),
             self.compactor.as_ref().and_then(Compactor::next_wake),
         ];
         timers.into_iter().flatten().min()
@@ -426,6 +432,7 @@ impl ApplyStage {
     /// Logs once that the quota of this member is used up. A front thread that refuses a request for it cannot log.
     fn alarms_changed(&mut self, router: &dyn Router) {
         self.replica.cluster_info_changed = true;
+        self.alarms.changed(&self.replica.machine);
         let is_raised = replica::has_no_space_alarm(&self.replica.machine, self.shared.member_id);
         let was_raised = std::mem::replace(&mut self.replica.out_of_space, is_raised);
         if is_raised && !was_raised {
@@ -551,8 +558,8 @@ impl ApplyStage {
         self.step_leader_requests(router);
         self.step_leases(router);
         self.step_compactor(router);
-        self.step_background_shrink(router);
-        self.check_space(router);
+        self.step_defragment(router);
+        self.check_alarms(router);
         if self.versions.is_due(self.now) {
             if self.is_leader() {
                 self.check_cluster_version(router);

@@ -154,7 +154,7 @@ impl ApplyStage {
                 InternalProposal::Checkpoint
                 | InternalProposal::CorruptAlarm(_)
                 | InternalProposal::GuardCompaction
-                | InternalProposal::DisarmNoSpace,
+                | InternalProposal::Disarm,
                 _,
             ) => {}
             (InternalProposal::ClearCheckpoint { pending, lease }, Ok(_)) => {

@@ -8,7 +8,7 @@ use failpoint::failpoint;
 use gocompat::human_bytes;
 use gocompat::log::LogLine;
 use mvcc::{Store, ViewSource};
-use state_machine::Machine;
+use state_machine::{Machine, ReplyAfter};
 use types::LogIndex;
 use wal::snapfile;
 
@@ -107,7 +107,7 @@ impl ApplyStage {
             return;
         }
         // It would keep the old file open.
-        self.defrag.end_background();
+        self.interrupt_defragment();
         if let Installing::Waiting(snapshot) = std::mem::replace(&mut self.installing, Installing::Idle) {
             self.open_received(snapshot, None, router);
         }
@@ -190,8 +190,12 @@ impl ApplyStage {
         if self.commits.replaced(snapshot.index) {
             log_space(router);
         }
-        // The new file contains what these replies wait for.
-        self.release_held(|_| true, router);
+        // The new file contains what these replies wait for, unless the leader had not finished the compaction either.
+        let is_compacting = self.replica.machine.store().is_compacting();
+        self.release_held(
+            |after| !(is_compacting && matches!(after, ReplyAfter::Compaction(_))),
+            router,
+        );
         self.log_auth_change(auth_was_enabled, router);
         // Their users may have been deleted, or may have other passwords.
         self.shared.tokens.revoke(None);

@@ -54,6 +54,9 @@ impl Frontend {
             errors.push(error::NO_LEADER.message.into_owned());
         }
         errors.extend(info.alarms.iter().map(|alarm| alarm_text(alarm, line)));
+        if raft_status.a_disk_is_full() {
+            errors.push("a disk of this member is full, so it refuses writes".to_owned());
+        }
         let mut response = StatusResponse {
             header: Some(self.header().with_revision(view.revision).to_message()),
             version: line.release().to_string(),

@@ -58,6 +58,13 @@ pub enum ToRaft {
     Overloaded(bool),
     /// A message of another member. The data file of a snapshot has been accepted before.
     Peer(Box<raft::Message>),
+    /// The data file of a snapshot cannot have grown out of this member's store, and was refused.
+    ForeignSnapshot {
+        /// The sender.
+        from: MemberId,
+        /// The term in which it leads.
+        term: Term,
+    },
     /// A message to a member was dropped, or the connection to it broke.
     Unreachable {
         /// The member.

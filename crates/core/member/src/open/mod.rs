@@ -6,6 +6,7 @@
 //! ```
 
 mod dirs;
+mod last_start;
 mod membership;
 mod snapshot_records;
 mod start_file;
@@ -28,13 +29,15 @@ use crate::config::Config;
 use crate::data_file_opening::{find_free_pages, repair_membership, storage_version, store_options};
 use crate::error::Error;
 use crate::frontend::FrontendConfig;
-use crate::ids::IdSource;
+use crate::history::{self, Guard};
+use crate::ids::{self, IdSource};
 use crate::message::ToRaft;
 use crate::raft_stage::RaftStage;
 use crate::router::Router;
 use crate::shared::{ClusterInfo, Shared};
 use crate::wal_stage::WalStage;
 
+pub use last_start::last_release_line;
 pub use start_file::release_line;
 use wal_dir::OpenedWal;
 pub use wal_dir::release_line_in_wal;
@@ -171,12 +174,19 @@ fn assemble(
     // Readers check permissions by the users in the view, even before an entry is applied.
     machine.publish();
     let leases = machine.leases().iter().map(|(id, _)| id);
+    let earlier = log
+        .newest_id
+        .into_iter()
+        .chain(last_start::first_id(&**disk, config));
+    let id_source =
+        IdSource::new(log.member_id, unix_ms, earlier.reduce(ids::later), seed).above_leases(leases);
+    last_start::record(&**disk, config, id_source.first_number())?;
     let shared = Shared::new(
         config.line,
         log.cluster_id,
         log.member_id,
         config.fronts,
-        IdSource::new(log.member_id, unix_ms, log.newest_id, seed).above_leases(leases),
+        id_source,
         config.secrets.clone(),
         config.auth_token_ttl(),
     );
@@ -189,6 +199,13 @@ fn assemble(
     shared.raft_status.set_committed(raft.commit_index());
     shared.set_durable(raft.durable_index());
     shared.raft_status.set_leader(raft.term(), MemberId::NONE);
+    let guard = Guard::new(
+        &raft,
+        log.witness,
+        history::is_freshly_restored(&views.peek()),
+        shared.ids(shared.fronts),
+        config,
+    );
     let config = Arc::new(config.clone());
     let apply = ApplyStage::new(
         Parts {
@@ -209,7 +226,14 @@ fn assemble(
     let fronts =
         (0..config.fronts).map(|front| frontend_parts(front, &config, &shared, &views, unix_ms, seed));
     Ok(Member {
-        raft: RaftStage::new(raft, catch_up_reader, shared.clone(), &config, log.applied_bytes),
+        raft: RaftStage::new(
+            raft,
+            guard,
+            catch_up_reader,
+            shared.clone(),
+            &config,
+            log.applied_bytes,
+        ),
         wal: WalStage::new(
             disk.clone(),
             config.wal_dir(),

@@ -44,6 +44,8 @@ pub(super) struct OpenedWal {
     pub(super) applied_bytes: u64,
     /// The newest request ID of this member in the WAL.
     pub(super) newest_id: Option<u64>,
+    /// The last entry with data up to the snapshot record, if the WAL still has it.
+    pub(super) witness: Option<raft::Entry>,
 }
 
 /// The identity of a member without a WAL.
@@ -233,6 +235,7 @@ pub(super) fn create(
         snapshot_index: LogIndex::ZERO,
         applied_bytes: 0,
         newest_id: None,
+        witness: None,
     })
 }
 
@@ -273,11 +276,17 @@ pub(super) fn open(
         entries: seen,
         committed,
         newest_id,
+        witness,
         end,
     } = read_wal(&**disk, config, &start)?;
     check_data_file(&end, &start, &seen, &known, config)?;
-    let is_foreign =
-        applied > LogIndex::ZERO && wal::has_other_members(&start, &seen, &known.conf_state.voters);
+    // The entries of term 1 only add members, so keys at that point come from a restore. A restore also writes a
+    // snapshot record, and a WAL without one is from before it.
+    let is_restored_alone = known.applied_term == Term(1)
+        && newest.index == LogIndex::ZERO
+        && crate::history::has_revisions(&rows).map_err(damaged)?;
+    let is_foreign = is_restored_alone
+        || applied > LogIndex::ZERO && wal::has_other_members(&start, &seen, &known.conf_state.voters);
     known.repair(&seen);
     // An older data file could be that of another cluster.
     if !config.force_new_cluster || start != *newest {
@@ -379,6 +388,7 @@ pub(super) fn open(
         snapshot_index: newest.index,
         applied_bytes,
         newest_id,
+        witness: witness.map(raft_entry),
     })
 }
 
@@ -408,6 +418,8 @@ pub(super) struct WalContent {
     committed: LogIndex,
     /// The newest request ID of this member in any entry.
     newest_id: Option<u64>,
+    /// The last entry with data up to the snapshot record, if it is known to be the committed one.
+    witness: Option<wal::Entry>,
     end: End,
 }
 
@@ -445,8 +457,10 @@ pub(super) fn read_wal(
     let mut entries: Vec<wal::Entry> = Vec::new();
     // The newest entry that sets the cluster version.
     let mut version_set = None;
+    let mut witness: Option<wal::Entry> = None;
     // The indexes and terms of writes through the v2 API.
     let mut v2_writes = Vec::new();
+    let mut previous = LogIndex::ZERO;
     let (mut snapshot_record_found, mut term_at_start, mut committed) = (false, None, start.index);
     while let Some(located) = records.next()? {
         let mut entry = match located.record()? {
@@ -476,6 +490,13 @@ pub(super) fn read_wal(
             entries.clear();
             version_set = None;
             term_at_start = (entry.index == start.index).then_some(entry.term);
+            // A gap means that a received snapshot has replaced the entries before it.
+            let follows = entry.index <= previous + 1;
+            previous = entry.index;
+            witness = match entry.data.is_empty() {
+                true => witness.filter(|older| follows && older.index < entry.index),
+                false => Some(entry),
+            };
             continue;
         }
         // A later record replaces the entry with its index and all entries after it.
@@ -518,6 +539,8 @@ pub(super) fn read_wal(
         entries,
         committed,
         newest_id,
+        // Only an entry of the snapshot's own term is certain to precede it in the committed log.
+        witness: witness.filter(|entry| term_at_start == Some(start.term) && entry.term == start.term),
         end: End::of(disk, &config.wal_dir(), records.tail())?,
     })
 }

@@ -27,6 +27,8 @@ pub struct Trio {
     pub cut: BTreeSet<(usize, usize)>,
     /// Messages of this kind are lost, and the sender does not notice it.
     pub lost: Option<raft::MessageKind>,
+    /// The member that is allowed to fail. It is paused when it does.
+    pub may_fail: Option<usize>,
     ticked: Instant,
 }
 
@@ -71,6 +73,7 @@ impl Trio {
             paused: BTreeSet::new(),
             cut: BTreeSet::new(),
             lost: None,
+            may_fail: None,
             ticked: Instant::default(),
         };
         trio.until("all are ready", |trio| {
@@ -121,6 +124,10 @@ impl Trio {
             let mut busy = false;
             for at in (0..3).filter(|at| !self.paused.contains(at)).collect::<Vec<_>>() {
                 self.members[at].now = self.now;
+                if self.may_fail == Some(at) && self.members[at].queues.fatal.borrow().is_some() {
+                    self.paused.insert(at);
+                    continue;
+                }
                 assert_eq!(*self.members[at].queues.fatal.borrow(), None);
                 while self.members[at].turn() {
                     busy = true;
@@ -190,7 +197,19 @@ impl Trio {
         let file = disk.open(&path, disk::Open::CreateNew).unwrap();
         file.write_at(&content, 0).unwrap();
         file.sync_all().unwrap();
-        let accepted = member::peer::accept_snapshot(&disk, &path, &transfer.message, config);
+        let accepted = member::peer::accept_snapshot(
+            &disk,
+            &path,
+            &transfer.message,
+            config,
+            &self.members[to].member.views,
+        );
+        if let Err(member::Error::ForeignSnapshot) = accepted {
+            let (from, term) = (transfer.message.from, transfer.message.term);
+            self.members[to]
+                .queues
+                .to_raft(ToRaft::ForeignSnapshot { from, term });
+        }
         if accepted.is_ok() {
             let message = Box::new(transfer.message);
             self.members[to].queues.to_raft(ToRaft::Peer(message));

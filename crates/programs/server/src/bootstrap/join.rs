@@ -86,10 +86,17 @@ impl Bootstrap<'_> {
     /// # Errors
     /// The first text begins as in etcd. There, a member whose ID was removed starts, and exits when it reaches the others.
     pub fn check_new(&self, send: SendRequest<'_>) -> Result<(), String> {
+        // Ask them all, because the first one may have lost its data too.
+        self.others()
+            .into_iter()
+            .try_for_each(|url| self.check_new_at(url, send))
+    }
+
+    fn check_new_at(&self, url: &str, send: SendRequest<'_>) -> Result<(), String> {
         let Some(own) = self.own() else { return Ok(()) };
         let id_of = |member: &InitialMember| state_machine::member_id(&member.peer_urls, self.token, None);
         let id = id_of(own);
-        let Ok((cluster_id, members)) = self.fetch(send, BOOTSTRAPPED_MAX, None) else {
+        let Ok((cluster_id, members)) = self.fetch(&[url], send, BOOTSTRAPPED_MAX, None) else {
             return Ok(());
         };
         let has_own_url =
@@ -126,7 +133,7 @@ impl Bootstrap<'_> {
         log: &dyn Log,
     ) -> Result<(Join, Version), String> {
         let (cluster_id, members) = self
-            .fetch(send, JOIN_MAX, Some(log))
+            .fetch(&self.others(), send, JOIN_MAX, Some(log))
             .map_err(|error| format!("cannot fetch cluster info from peer urls: {error}"))?;
         let own = self.check_members(&members, resolver, log).map_err(|error| {
             format!(
@@ -158,6 +165,7 @@ impl Bootstrap<'_> {
     /// Returns the cluster ID and the members from the first URL that responds with both.
     fn fetch(
         &self,
+        urls: &[&str],
         send: SendRequest<'_>,
         timeout: Duration,
         log: Option<&dyn Log>,
@@ -168,7 +176,7 @@ impl Bootstrap<'_> {
                 log.log(LogLine::warn(text).with("address", address).with("error", error));
             }
         };
-        for url in self.others() {
+        for &url in urls {
             let response = match send(url, Call::get("/members", timeout)) {
                 Ok(response) => response,
                 Err(error) => {

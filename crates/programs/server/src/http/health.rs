@@ -75,6 +75,10 @@ async fn failure(front: &Front, excluded: &[&str], serializable: bool) -> Option
     if !serializable && shared.raft_status.wal_is_stalled() {
         return Some(WAL_STALLED.to_string());
     }
+    // A full disk refuses writes just as the alarm does, but cannot raise it, because that takes a write.
+    if !serializable && shared.raft_status.a_disk_is_full() && !excluded.contains(&"NOSPACE") {
+        return Some("NOSPACE: a disk of this member is full".to_string());
+    }
     let status = read(front, serializable).await.err()?;
     let log = &front.common.log;
     log.warn("serving /health false; Range fails")

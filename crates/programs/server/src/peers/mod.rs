@@ -52,6 +52,8 @@ pub struct PeerOptions {
     pub log: Log,
     pub metrics: Arc<Metrics>,
     pub shared: Arc<Shared>,
+    /// The store, with which received snapshots are compared.
+    pub views: mvcc::ViewSource,
     /// The clock that was used to open the member.
     pub clock: Clock,
     pub calls_in_flight_max: usize,
@@ -165,8 +167,15 @@ impl RaftHandler for Peers {
     }
 
     fn accept_snapshot(&self, received: PathBuf, message: Message) -> Result<(), String> {
-        member::peer::accept_snapshot(&self.options.disk, &received, &message, &self.options.config)
-            .map_err(|error| error.to_string())?;
+        let PeerOptions {
+            disk, config, views, ..
+        } = &self.options;
+        let accepted = member::peer::accept_snapshot(disk, &received, &message, config, views);
+        if let Err(member::Error::ForeignSnapshot) = accepted {
+            let (from, term) = (message.from, message.term);
+            self.tell(ToRaft::ForeignSnapshot { from, term });
+        }
+        accepted.map_err(|error| error.to_string())?;
         if let Some(driver) = self.driver.upgrade() {
             driver.deliver_snapshot(message);
         }
@@ -197,6 +206,15 @@ impl RaftHandler for Peers {
             .warn("data-dir used by this member must be removed")
             .emit();
         self.tell(ToRaft::Stop);
+        // The orderly stop waits for the disks, which may be the very reason for the removal. Nobody needs this member's
+        // files any more, so give up on them after a while. Without the thread, only that time limit is lost.
+        let (driver, patience) = (self.driver.clone(), 2 * self.options.config.request_timeout());
+        let _ = std::thread::Builder::new().name("removed".into()).spawn(move || {
+            std::thread::sleep(patience);
+            if let Some(driver) = driver.upgrade() {
+                driver.stopped();
+            }
+        });
     }
 
     fn serve_http(&self, request: HttpRequest, responder: Responder) {

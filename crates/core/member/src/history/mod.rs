@@ -1,0 +1,500 @@
+//! Keeps a member from following a leader with another history: the same cluster ID and member IDs, but other data.
+//! Such a leader appears when most members lose their disks and start afresh, or are restored with the old token. Raft
+//! can't notice this, because it takes two entries with the same index and term for the same entry.
+//!
+//! So each new leader is on trial until it has shown that it has our *witness*, the last committed entry with data. We
+//! reject its first append in a way that makes it send that entry again, and compare the bytes. We also ask it for a
+//! read index, which must not be below our commit index. Both are ordinary Raft messages, so this works with etcd too.
+//!
+//! A leader that fails is shunned. We stop only if it then answers another read index request, since that proves that
+//! it has a quorum without us. A lone survivor that wins an election therefore cannot stop the majority.
+//! docs/decisions/other-histories.md has the reasons.
+
+mod store;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use api::clock::Instant;
+use bytes::Bytes;
+use gocompat::log::{Level, LogLine};
+use raft::{Entry, Message, MessageKind, Raft};
+use types::{LogIndex, MemberId, Term};
+
+use crate::config::Config;
+use crate::ids::RequestIds;
+use crate::message::{SaveBatch, ToPeer, ToWal};
+use crate::router::Router;
+
+pub(crate) use store::{contradicts, has_revisions, is_freshly_restored};
+
+/// The most leaders that are remembered. There is one for each member that has led.
+const TRIALS_MAX: usize = 64;
+
+/// A leader that has ignored this many answers for an election timeout is trusted. It does so only if this member has
+/// acknowledged the witness before, and it may need our acknowledgement to commit anything.
+const ANSWERS_MAX: u32 = 8;
+
+/// For this many election timeouts, a shunned leader gets no vote, so that the others can elect one of their own.
+const SHUNNED_TIMEOUTS: u32 = 10;
+
+/// Begins the context of our read index requests.
+const PROBE: &[u8] = b"history";
+
+/// In `reject_hint`, which heartbeats and vote requests do not use: the sender's log begins with the first entry, so its
+/// cluster was not restored. etcd ignores the field in these messages.
+const NEVER_RESTORED: LogIndex = LogIndex(1);
+
+/// What the raft stage has to do with a message.
+pub(crate) enum Verdict {
+    Pass,
+    Drop,
+    /// End the member with this explanation.
+    Stop(String),
+}
+
+/// Examines the messages of other members before raft sees them.
+pub(crate) struct Guard {
+    witness: Option<Entry>,
+    /// Whether the member started from a restore, before any leader had changed it.
+    started_restored: bool,
+    trials: BTreeMap<MemberId, Trial>,
+    /// Responses that may only leave once our term is durable.
+    acknowledgements: Vec<Message>,
+    ids: RequestIds,
+    tick: Duration,
+    election_timeout: Duration,
+}
+
+/// What we know about one leader in one term.
+struct Trial {
+    term: Term,
+    standing: Standing,
+    began: Instant,
+    heard: Instant,
+    /// Identifies the read index requests that were sent in the present standing.
+    probe_id: u64,
+    /// Our commit index and its term before the first of those requests.
+    committed: (LogIndex, Term),
+    probe_at: Instant,
+    /// Whether the leader has answered with an index that covers `committed`.
+    is_confirmed: bool,
+    /// The last append that we answered, and when.
+    answered: Option<(LogIndex, Instant)>,
+    answers: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    Open,
+    /// The leader knows that we have the entries up to `floor`. A message from before that point comes from another
+    /// process that happens to lead in the same term, or is merely late; either way, the trial begins again.
+    Trusted {
+        floor: LogIndex,
+    },
+    Shunned(Evidence),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Evidence {
+    OtherEntry(LogIndex),
+    LacksCommitted,
+    RemembersMore,
+    OtherSnapshot,
+    NotRestored,
+}
+
+impl Evidence {
+    fn describe(self) -> String {
+        match self {
+            Evidence::OtherEntry(index) => format!("its entry {index} contradicts the log of this member"),
+            Evidence::LacksCommitted => "it lacks entries that this member has committed".to_owned(),
+            Evidence::RemembersMore => {
+                "this member lacks entries that it has acknowledged, so its log was damaged, truncated or lost".to_owned()
+            }
+            Evidence::OtherSnapshot => "its snapshot contradicts the keys of this member".to_owned(),
+            Evidence::NotRestored => "this member was restored from a snapshot, and the leader was not".to_owned(),
+        }
+    }
+}
+
+/// Tells restored members that this one was not restored with them.
+pub(crate) fn mark(message: &mut Message, raft: &Raft) {
+    let is_claim = matches!(
+        message.kind,
+        MessageKind::Heartbeat | MessageKind::Vote | MessageKind::PreVote
+    );
+    if is_claim && raft.first_index() == LogIndex(1) {
+        message.reject_hint = NEVER_RESTORED;
+    }
+}
+
+/// Each member writes the entries of term 1 itself, so their bytes may differ within one history.
+fn can_witness(entry: &Entry) -> bool {
+    entry.term > Term(1) && !entry.data.is_empty()
+}
+
+fn entry_at(raft: &Raft, index: LogIndex) -> Option<Entry> {
+    let is_in_memory = (raft.first_index()..=raft.last_index()).contains(&index);
+    is_in_memory.then(|| raft.entries(index, 0).pop())?
+}
+
+fn committed(raft: &Raft) -> (LogIndex, Term) {
+    let index = raft.commit_index();
+    (index, raft.term_at(index).unwrap_or_default())
+}
+
+impl Guard {
+    /// `compacted` is the witness to use if raft has none in memory.
+    pub(crate) fn new(
+        raft: &Raft,
+        compacted: Option<Entry>,
+        started_restored: bool,
+        ids: RequestIds,
+        config: &Config,
+    ) -> Guard {
+        let indexes = (raft.first_index().0..=raft.commit_index().0).rev();
+        let in_memory = indexes.filter_map(|index| entry_at(raft, LogIndex(index)));
+        Guard {
+            witness: in_memory.chain(compacted).find(can_witness),
+            started_restored,
+            trials: BTreeMap::new(),
+            acknowledgements: Vec::new(),
+            ids,
+            tick: config.tick,
+            election_timeout: config.election_timeout(),
+        }
+    }
+
+    /// Keeps the witness up to date.
+    pub(crate) fn observe(&mut self, output: &raft::Output) {
+        if output.snapshot.is_some() {
+            self.witness = None;
+        }
+        if let Some(entry) = output.committed.iter().rfind(|entry| can_witness(entry))
+            && self.witness.as_ref().is_none_or(|old| old.index < entry.index)
+        {
+            self.witness = Some(entry.clone());
+        }
+    }
+
+    /// Sends the pending acknowledgements. Call it after raft's own output has gone to the WAL stage.
+    pub(crate) fn send_acknowledgements(&mut self, router: &dyn Router) {
+        if !self.acknowledgements.is_empty() {
+            router.to_wal(ToWal::Save(SaveBatch {
+                write: None,
+                hard_state: None,
+                entries: Vec::new(),
+                snapshot: None,
+                messages: std::mem::take(&mut self.acknowledgements),
+            }));
+        }
+    }
+
+    /// Shuns a leader whose snapshot has failed the comparison with our store.
+    pub(crate) fn refuse_snapshot(
+        &mut self,
+        from: MemberId,
+        term: Term,
+        raft: &Raft,
+        now: Instant,
+        router: &dyn Router,
+    ) {
+        let mut trial = self.open(term, raft, now);
+        shun(&mut trial, from, Evidence::OtherSnapshot, router);
+        self.keep(from, trial);
+    }
+
+    /// Decides about a message. A heartbeat of a leader on trial passes without its commit index and read context.
+    pub(crate) fn examine(
+        &mut self,
+        message: &mut Message,
+        raft: &Raft,
+        now: Instant,
+        router: &dyn Router,
+    ) -> Verdict {
+        let known = self.trials.get(&message.from);
+        let is_dropped = match message.kind {
+            MessageKind::Append | MessageKind::Heartbeat | MessageKind::Snapshot => {
+                return self.examine_leader(message, raft, now, router);
+            }
+            MessageKind::ReadIndexResponse
+                if message
+                    .entries
+                    .first()
+                    .is_some_and(|it| it.data.starts_with(PROBE)) =>
+            {
+                return self.probe_answered(message, raft, router);
+            }
+            MessageKind::ReadIndexResponse | MessageKind::TimeoutNow => !known
+                .is_some_and(|it| it.term == message.term && matches!(it.standing, Standing::Trusted { .. })),
+            MessageKind::Vote | MessageKind::PreVote => {
+                let is_shunned = known.is_some_and(|trial| {
+                    matches!(trial.standing, Standing::Shunned(_))
+                        && now < trial.heard + SHUNNED_TIMEOUTS * self.election_timeout
+                });
+                is_shunned || (self.is_restored(raft) && message.reject_hint == NEVER_RESTORED)
+            }
+            _ => false,
+        };
+        if is_dropped { Verdict::Drop } else { Verdict::Pass }
+    }
+
+    fn is_restored(&self, raft: &Raft) -> bool {
+        self.started_restored && raft.term_at(raft.last_index()) == Some(Term(1))
+    }
+
+    fn open(&mut self, term: Term, raft: &Raft, now: Instant) -> Trial {
+        Trial {
+            term,
+            standing: Standing::Open,
+            began: now,
+            heard: now,
+            probe_id: self.ids.next_id(),
+            committed: committed(raft),
+            probe_at: now,
+            // There is nothing to lack yet.
+            is_confirmed: committed(raft).1 <= Term(1),
+            answered: None,
+            answers: 0,
+        }
+    }
+
+    fn keep(&mut self, leader: MemberId, trial: Trial) {
+        if self.trials.len() >= TRIALS_MAX {
+            self.trials.pop_first();
+        }
+        self.trials.insert(leader, trial);
+    }
+
+    fn examine_leader(
+        &mut self,
+        message: &mut Message,
+        raft: &Raft,
+        now: Instant,
+        router: &dyn Router,
+    ) -> Verdict {
+        let leader = message.from;
+        let reach = match message.kind {
+            MessageKind::Append => message.index.saturating_add(message.entries.len() as u64),
+            MessageKind::Heartbeat => message.commit,
+            _ => LogIndex::MAX,
+        };
+        let mut trial = match self.trials.remove(&leader) {
+            // A late message must not end the trial of a later term.
+            Some(trial) if message.term < trial.term && now < trial.heard + self.election_timeout => {
+                self.keep(leader, trial);
+                return Verdict::Drop;
+            }
+            // After a silence, the sender may be another process with the same ID and term.
+            Some(trial)
+                if trial.term == message.term
+                    && now < trial.heard + self.election_timeout
+                    && !matches!(trial.standing, Standing::Trusted { floor } if reach < floor) =>
+            {
+                trial
+            }
+            _ => self.open(message.term, raft, now),
+        };
+        trial.heard = now;
+        if !matches!(trial.standing, Standing::Shunned(_))
+            && let Some(evidence) = self.evidence_in(message, raft)
+        {
+            trial.probe_id = self.ids.next_id();
+            shun(&mut trial, leader, evidence, router);
+        }
+        let is_shunned = matches!(trial.standing, Standing::Shunned(_));
+        if (is_shunned || !trial.is_confirmed) && now >= trial.probe_at {
+            let is_trusted = matches!(trial.standing, Standing::Trusted { .. });
+            trial.probe_at = now
+                + if is_trusted {
+                    self.election_timeout
+                } else {
+                    self.tick
+                };
+            // etcd drops a request whose context it already knows, so each one gets its own.
+            let context = [
+                PROBE,
+                &trial.probe_id.to_be_bytes(),
+                &self.ids.next_id().to_be_bytes(),
+            ]
+            .concat();
+            let mut request = Message::new(MessageKind::ReadIndex, leader, raft.id(), Term::ZERO);
+            request.entries.push(Entry {
+                data: context.into(),
+                ..Entry::default()
+            });
+            router.to_peer(ToPeer::Message(Box::new(request)));
+        }
+        let passes = match trial.standing {
+            Standing::Shunned(_) => false,
+            // Raft's answer deposes a leader of an older term. Give it the time to show that it has a quorum first.
+            _ if message.term < raft.term() => {
+                trial.is_confirmed || now >= trial.began + self.election_timeout / 2
+            }
+            Standing::Trusted { .. } => true,
+            Standing::Open => self.try_leader(&mut trial, message, reach, raft, router),
+        };
+        self.keep(leader, trial);
+        if passes { Verdict::Pass } else { Verdict::Drop }
+    }
+
+    /// What a message proves against its sender. No leader of our own history can send such a message, however late.
+    fn evidence_in(&self, message: &Message, raft: &Raft) -> Option<Evidence> {
+        if message.term < raft.term() {
+            return None;
+        }
+        if message.kind == MessageKind::Heartbeat {
+            if self.is_restored(raft) && message.reject_hint == NEVER_RESTORED {
+                return Some(Evidence::NotRestored);
+            }
+            // A heartbeat only commits what we have acknowledged to this leader, and we had its term by then.
+            let is_unknown = message.commit > LogIndex::ZERO && message.term > raft.term();
+            return (message.commit > raft.last_index() || is_unknown).then_some(Evidence::RemembersMore);
+        }
+        if message.kind != MessageKind::Append {
+            return None;
+        }
+        // A leader has all our committed entries, and terms never fall along a log.
+        let (commit, commit_term) = committed(raft);
+        let is_misplaced = |index: LogIndex, term: Term| match index <= commit {
+            true => raft.term_at(index).map_or(term > commit_term, |own| own != term),
+            false => term < commit_term,
+        };
+        if is_misplaced(message.index, message.log_term) {
+            return Some(Evidence::OtherEntry(message.index));
+        }
+        let has_other_data = |entry: &Entry| {
+            let compacted = || self.witness.clone().filter(|own| own.index == entry.index);
+            let own = entry_at(raft, entry.index).or_else(compacted);
+            own.is_some_and(|own| own.term == entry.term && own.term > Term(1) && own.data != entry.data)
+        };
+        let mut known = message
+            .entries
+            .iter()
+            .take_while(|entry| entry.index <= raft.last_index());
+        let other = known.find(|entry| is_misplaced(entry.index, entry.term) || has_other_data(entry));
+        other.map(|entry| Evidence::OtherEntry(entry.index))
+    }
+
+    /// Takes a message of a leader against which there is no evidence so far. Returns whether raft may see it.
+    fn try_leader(
+        &mut self,
+        trial: &mut Trial,
+        message: &mut Message,
+        reach: LogIndex,
+        raft: &Raft,
+        router: &dyn Router,
+    ) -> bool {
+        let (now, trusted) = (
+            trial.heard,
+            Standing::Trusted {
+                floor: LogIndex::ZERO,
+            },
+        );
+        let Some(witness) = self.witness.as_ref().map(|entry| entry.index) else {
+            // Only a heartbeat says whether the leader was restored as well. It sends the entries again after that.
+            if self.is_restored(raft) && message.kind == MessageKind::Append {
+                return false;
+            }
+            trial.standing = trusted;
+            return true;
+        };
+        match message.kind {
+            MessageKind::Heartbeat if message.commit >= witness => {
+                trial.standing = Standing::Trusted { floor: witness }
+            }
+            MessageKind::Heartbeat => (message.commit, message.context) = (LogIndex::ZERO, Bytes::new()),
+            // Its data file was compared with our store, unless it is older.
+            MessageKind::Snapshot if message.snapshot.as_ref().is_none_or(|it| it.index < witness) => {
+                return false;
+            }
+            MessageKind::Snapshot => trial.standing = trusted,
+            // The witness is among the entries, and is the same as ours.
+            _ if message.index < witness && witness <= reach => trial.standing = trusted,
+            _ if trial.answers >= ANSWERS_MAX && now >= trial.began + self.election_timeout => {
+                trial.standing = trusted
+            }
+            _ => {
+                // A leader that ignores our answer repeats its message at once.
+                if trial
+                    .answered
+                    .is_none_or(|(index, at)| index != message.index || now >= at + self.tick)
+                {
+                    trial.answered = Some((message.index, now));
+                    trial.answers += 1;
+                    self.ask_for(witness, trial, message, raft, router);
+                }
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Answers an append so that the leader continues with the entry at `witness`.
+    fn ask_for(
+        &mut self,
+        witness: LogIndex,
+        trial: &Trial,
+        append: &Message,
+        raft: &Raft,
+        router: &dyn Router,
+    ) {
+        let mut response = Message::new(MessageKind::AppendResponse, append.from, raft.id(), append.term);
+        if append.index >= witness {
+            (response.reject, response.index, response.reject_hint) = (true, append.index, witness - 1);
+            router.to_peer(ToPeer::Message(Box::new(response)));
+        } else if trial.is_confirmed && append.term == raft.term() {
+            // The read index has shown that the leader's log is long enough for this.
+            response.index = (witness - 1).min(raft.durable_index());
+            self.acknowledgements.push(response);
+        }
+    }
+
+    fn probe_answered(&mut self, response: &Message, raft: &Raft, router: &dyn Router) -> Verdict {
+        let (leader, context) = (response.from, &response.entries[0].data[PROBE.len()..]);
+        let is_awaited = |trial: &&mut Trial| {
+            trial.term == response.term && context.starts_with(&trial.probe_id.to_be_bytes())
+        };
+        let Some(trial) = self.trials.get_mut(&leader).filter(is_awaited) else {
+            return Verdict::Drop;
+        };
+        // A lone voter of etcd answers with an old commit index right after its start. For the same reason, one low
+        // answer is not enough to stop.
+        let lacks =
+            (response.index < trial.committed.0 || response.term < trial.committed.1) && !raft.is_learner();
+        match trial.standing {
+            Standing::Shunned(Evidence::LacksCommitted) if !lacks => {
+                (trial.standing, trial.is_confirmed) = (Standing::Open, true);
+            }
+            Standing::Shunned(evidence) => return Verdict::Stop(explain(leader, evidence)),
+            _ if lacks => {
+                trial.probe_id = self.ids.next_id();
+                shun(trial, leader, Evidence::LacksCommitted, router);
+            }
+            _ => trial.is_confirmed = true,
+        }
+        Verdict::Drop
+    }
+}
+
+fn shun(trial: &mut Trial, leader: MemberId, evidence: Evidence, router: &dyn Router) {
+    trial.standing = Standing::Shunned(evidence);
+    trial.probe_at = trial.probe_at.min(trial.heard);
+    router.log(
+        LogLine::new(Level::Error, "refusing to follow a leader with another history")
+            .with_id("remote-peer-id", leader)
+            .with("reason", evidence.describe()),
+    );
+}
+
+fn explain(leader: MemberId, evidence: Evidence) -> String {
+    format!(
+        "the leader {leader:x} and its quorum have another history than this member: {}. This happens when members lose \
+         their data and start afresh, or are restored with the old cluster token. This member has stopped with its data \
+         unchanged, and may hold the only good copy, so do not delete its directory. Run 'mainstay recover --plan' on \
+         this machine to see how to continue from this copy. If the other members have the right data, replace this \
+         member instead (mainstay recover --join)",
+        evidence.describe()
+    )
+}

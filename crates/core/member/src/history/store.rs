@@ -1,0 +1,82 @@
+//! Compares a received data file with this member's store.
+
+use std::collections::BTreeSet;
+
+use bbolt::{Snapshot, Wait};
+use mvcc::{Error, Record, Rev, RevKey, View, schema};
+use types::{LogIndex, Revision, Term};
+
+/// The number of rows that are compared on each side of this member's revision.
+const ROWS_MAX: usize = 64;
+
+/// Whether a store has come from a restore, and no leader has changed it since. Term 1 only adds the first members, so
+/// a store that grew from nothing is still empty then.
+pub(crate) fn is_freshly_restored(view: &View) -> bool {
+    view.applied_term == Term(1) && view.revision > Revision(1)
+}
+
+/// Whether a data file has any revision of a key.
+pub(crate) fn has_revisions(file: &Snapshot) -> Result<bool, Error> {
+    Ok(file
+        .cursor(schema::KEY.as_bytes(), Wait::Block)?
+        .first()?
+        .is_some())
+}
+
+/// Whether `file`, a data file at `index`, cannot be a later state of the store `own`.
+pub(crate) fn contradicts(file: &Snapshot, index: LogIndex, own: &View) -> Result<bool, Error> {
+    if index < own.applied_index || own.revision <= Revision(1) {
+        return Ok(false);
+    }
+    let reader = own.reader();
+    let current = |key: &[u8]| reader.get(key, own.revision, Wait::Block);
+    let mut cursor = file.cursor(schema::KEY.as_bytes(), Wait::Block)?;
+    let last = cursor.last()?.map(|(row, _)| RevKey::decode(&row)).transpose()?;
+    let compactions = schema::compactions(file)?;
+    let revision = last
+        .map(|row| row.rev.main)
+        .max(compactions.scheduled)
+        .max(compactions.finished);
+    if revision < Some(own.revision) {
+        return Ok(true);
+    }
+
+    // A key that was created by our revision and changed after it must exist here, with the same create revision.
+    let boundary = Rev::new(own.revision.saturating_add(1), 0).to_bytes();
+    let mut row = cursor.seek(&boundary)?;
+    for _ in 0..ROWS_MAX {
+        let Some((_, value)) = &row else { break };
+        let theirs = Record::decode(value);
+        if let Some(theirs) = theirs.filter(|it| it.create > Revision::ZERO && it.create <= own.revision) {
+            let ours = current(theirs.key)?;
+            if ours.as_deref().and_then(Record::decode).map(|ours| ours.create) != Some(theirs.create) {
+                return Ok(true);
+            }
+        }
+        row = cursor.next()?;
+    }
+
+    // A compaction deletes the rows of a key from the oldest on. So whatever the sender has compacted, the newest row
+    // of a key up to our revision is that key's current version here.
+    let mut row = match cursor.seek(&boundary)? {
+        Some(_) => cursor.prev()?,
+        None => cursor.last()?,
+    };
+    let mut seen = BTreeSet::new();
+    for _ in 0..ROWS_MAX {
+        let Some((at, value)) = &row else { break };
+        // A restore that raises the revision leaves a row without a key.
+        if let Some(theirs) = Record::decode(value).filter(|theirs| !theirs.key.is_empty())
+            && seen.insert(theirs.key.to_vec())
+            && !RevKey::decode(at)?.tombstone
+        {
+            let ours = current(theirs.key)?;
+            let ours = ours.as_deref().and_then(Record::decode);
+            if ours.is_none_or(|ours| (ours.modified, ours.value) != (theirs.modified, theirs.value)) {
+                return Ok(true);
+            }
+        }
+        row = cursor.prev()?;
+    }
+    Ok(false)
+}

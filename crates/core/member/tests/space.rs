@@ -1,0 +1,104 @@
+//! Alarms and defragmentation while a long reader holds old pages, and alarms of members that are gone.
+
+use std::time::Duration;
+
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::etcdserverpb::{AlarmRequest, AlarmType, InternalRaftRequest};
+use disk::mem::MemDisk;
+use disk::{Disk, Open};
+use member::Config;
+use member::frontend::ApplyRequest;
+
+use crate::driver::requests::{compaction, put, put_sized};
+use crate::driver::{Driver, config};
+
+fn start(disk: &MemDisk, quota_backend_bytes: i64) -> Driver {
+    let config = Config {
+        quota_backend_bytes,
+        ..config()
+    };
+    let mut driver = Driver::open(&disk.shared(), &config, 1).unwrap();
+    assert!(driver.until_ready());
+    driver
+}
+
+fn raise(driver: &mut Driver, member_id: u64, alarm: AlarmType) {
+    let alarm = Some(AlarmRequest {
+        action: AlarmAction::Activate as i32,
+        member_id,
+        alarm: alarm as i32,
+    });
+    driver
+        .call(InternalRaftRequest {
+            alarm,
+            ..Default::default()
+        })
+        .unwrap()
+        .unwrap();
+}
+
+fn alarms_after(driver: &mut Driver, seconds: u64) -> usize {
+    driver.advance(Duration::from_secs(seconds));
+    driver.member.shared.cluster_info().alarms.len()
+}
+
+/// Stores a value of 950 KB, starts a reader, and compacts the value away.
+fn hold_a_compacted_value(driver: &mut Driver, physical: bool) -> bbolt::Snapshot {
+    driver
+        .call(put("k", "secret....".repeat(95_000)))
+        .unwrap()
+        .unwrap();
+    driver.advance(Duration::from_secs(1));
+    let reader = driver.member.views.load().db.clone();
+    driver.call(put_sized("k", 1)).unwrap().unwrap();
+    driver.call(compaction(3, physical)).unwrap().unwrap();
+    reader
+}
+
+#[test]
+fn the_alarm_stays_exactly_as_long_as_a_reader_fills_the_quota() {
+    let mut driver = start(&MemDisk::new(), 1_050_000);
+    let reader = hold_a_compacted_value(&mut driver, true);
+    let own = driver.member.shared.member_id.0;
+    raise(&mut driver, own, AlarmType::Nospace);
+    assert_eq!(alarms_after(&mut driver, 30), 1);
+    drop(reader);
+    assert_eq!(alarms_after(&mut driver, 30), 0);
+    driver.call(put_sized("k", 500_000)).unwrap().unwrap();
+}
+
+#[test]
+fn alarms_of_former_members_go_and_others_stay() {
+    let mut driver = start(&MemDisk::new(), 0);
+    raise(&mut driver, 77, AlarmType::Nospace);
+    raise(&mut driver, 78, AlarmType::Corrupt);
+    assert_eq!(alarms_after(&mut driver, 15), 0);
+    let own = driver.member.shared.member_id.0;
+    raise(&mut driver, own, AlarmType::Corrupt);
+    raise(&mut driver, 0, AlarmType::Corrupt);
+    assert_eq!(alarms_after(&mut driver, 30), 2);
+}
+
+#[test]
+fn defragmentation_succeeds_only_once_the_compacted_value_is_gone() {
+    let disk = MemDisk::new();
+    let mut driver = start(&disk, 0);
+    let reader = hold_a_compacted_value(&mut driver, false);
+    let refused = driver.ask(|id| ApplyRequest::Defragment { id });
+    driver.advance(Duration::from_secs(65));
+    assert!(driver.answers[&refused].is_err());
+
+    let waiting = driver.ask(|id| ApplyRequest::Defragment { id });
+    driver.advance(Duration::from_secs(5));
+    drop(reader);
+    assert!(driver.advance_until(|driver| driver.answers.contains_key(&waiting)));
+    assert!(driver.answers[&waiting].is_ok());
+    let synced = disk.crash(0, disk::mem::CrashMode::LoseUnsynced);
+    let mut content = vec![0; 2 << 20];
+    synced
+        .open(&config().db_path(), Open::Read)
+        .unwrap()
+        .read_at(&mut content, 0)
+        .unwrap();
+    assert!(!content.windows(6).any(|bytes| bytes == b"secret"));
+}

@@ -33,7 +33,7 @@ use crate::message::{
     ToWal,
 };
 use crate::peer;
-use crate::router::{Router, fail};
+use crate::router::{Job, JobKind, Router, fail};
 use crate::shared::Shared;
 
 use gathering::{Gathering, LeaderLog};
@@ -360,7 +360,17 @@ impl RaftStage {
         match self.history.examine(&mut message, &self.raft, now, router) {
             Verdict::Pass => {}
             Verdict::Drop => return,
-            Verdict::Stop(reason) => return self.fail(&reason, router),
+            Verdict::Stop { reason, is_survivor } => {
+                let (shared, fatal) = (self.shared.clone(), Fatal::new(&self.fatal_source, &reason));
+                let write_marker = is_survivor.then(|| self.history.marker_writer());
+                // This stage must not wait for a disk. The leader stays shunned until the job has run.
+                return router.job(Job::new(JobKind::Read, move |router: &dyn Router| {
+                    if let Some(write) = write_marker {
+                        write();
+                    }
+                    fail(&shared, router, fatal);
+                }));
+            }
         }
         if let Some(term) = message.transfer_term() {
             self.shared.raft_status.set_transfer_term(term);

@@ -972,6 +972,31 @@ fn a_member_without_requests_in_its_wal_does_not_reuse_ids() {
     assert_ne!(first_id(1), first_id(2));
 }
 
+/// Here the clock is ahead of the WAL, and the first of two starts at the same time stores no request.
+#[test]
+fn the_next_start_knows_the_ids_and_the_release_line_of_the_last() {
+    let (disk, config) = (
+        MemDisk::new().shared(),
+        Config {
+            line: api::version::ReleaseLine::V3_6,
+            ..config()
+        },
+    );
+    let mut driver = Driver::open(&disk, &config, 1).unwrap();
+    assert!(driver.until_ready());
+    driver.stop();
+    let first_id = |seed| {
+        Driver::open_at(&disk, &config, seed, 1_700_000_900_000)
+            .unwrap()
+            .next_id()
+    };
+    assert_ne!(first_id(1), first_id(2));
+    assert_eq!(
+        member::last_release_line(&*disk, &config.data_dir),
+        Some(config.line)
+    );
+}
+
 /// Otherwise, a power failure could leave a data file with other entries than the WAL, and the member would not start
 /// again.
 #[test]

@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use disk::mem::MemDisk;
+use member::Config;
 use types::Revision;
 
-use crate::driver::hash;
 use crate::driver::requests::put;
 use crate::driver::trio::Trio;
+use crate::driver::{Driver, hash};
 
 const SURVIVOR: usize = 2;
 
@@ -101,4 +102,68 @@ fn a_survivor_stops_with_its_data_and_the_majority_continues() {
             }
         }
     }
+}
+
+/// Replaces the files of a member by those of a restore with the old token: keys at index 3 of term 1.
+fn restore(trio: &mut Trio, at: usize, with_its_wal: bool) {
+    let (disk, config) = (MemDisk::new(), trio.configs[at].clone());
+    let mut fresh = Driver::open(
+        &disk.shared(),
+        &Config {
+            snapshot_count: if with_its_wal { 1 } else { 100 },
+            ..config.clone()
+        },
+        1,
+    )
+    .unwrap();
+    fresh.advance(Duration::from_millis(300));
+    fresh.stop();
+    let db = bbolt::Db::open(&disk.shared(), &config.db_path(), bbolt::Options::default()).unwrap();
+    let record = mvcc::Record {
+        key: b"restored",
+        create: Revision(2),
+        modified: Revision(2),
+        version: 1,
+        value: b"x",
+        lease: types::LeaseId(0),
+    };
+    let mut batch = bbolt::Batch::new();
+    batch.put(
+        b"key",
+        mvcc::Rev::new(Revision(2), 0).to_bytes().to_vec().into(),
+        record.to_bytes(),
+    );
+    db.commit(&batch).unwrap();
+    trio.disks[at] = disk;
+}
+
+/// The running member has the longest log, and the restored ones have no entry that could contradict it.
+#[test]
+fn restored_members_do_not_elect_a_member_that_was_not_restored() {
+    let mut trio = Trio::start(|_| {});
+    write(&mut trio, "old", 5);
+    trio.may_fail = Some(SURVIVOR);
+    for at in [0, 1] {
+        restore(&mut trio, at, true);
+        trio.restart(at);
+    }
+    trio.cut.extend([(0, 1), (1, 0)]);
+    trio.pass(Duration::from_secs(10));
+    trio.cut.clear();
+    trio.until("the survivor stops", |trio| trio.paused.contains(&SURVIVOR));
+    write(&mut trio, "new", 1);
+    assert_eq!(trio.members[0].member.views.peek().revision, Revision(3));
+}
+
+#[test]
+fn a_restored_data_file_is_refused_next_to_an_older_wal() {
+    let mut trio = Trio::start(|_| {});
+    restore(&mut trio, 0, false);
+    let refusal = Driver::open(&trio.disks[0].shared(), &trio.configs[0], 1)
+        .err()
+        .unwrap();
+    assert!(
+        refusal.to_string().contains("belongs to another cluster"),
+        "{refusal}"
+    );
 }

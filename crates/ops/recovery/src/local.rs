@@ -56,6 +56,8 @@ pub struct Survivor {
     pub entries: Vec<Entry>,
     /// The ID of the last committed request in the WAL.
     pub last_request_id: Option<u64>,
+    /// Whether the member has stopped because the leader had another history. It leaves a marker file then.
+    pub met_other_history: bool,
 }
 
 impl Survivor {
@@ -223,6 +225,7 @@ impl Local {
             commit,
             entries: later,
             last_request_id,
+            met_other_history: dirs.exists(&dirs.data.join("member/other-history"))?,
         }))
     }
 }

@@ -889,3 +889,31 @@ fn the_last_copy_is_kept_after_a_quorum_has_started_without_data() {
     start(&mut cluster, 0);
     assert_eq!(all_keys(&cluster, 0)["kvs"][0]["value"], old["kvs"][0]["value"]);
 }
+
+#[test]
+fn a_survivor_behind_an_emptied_cluster_stops_and_can_be_recovered() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::start(&harness, "other-history", &[OURS; 3], &[]);
+    cluster.put(0, "old");
+    let old = all_keys(&cluster, 0);
+    cluster.stop(0, Stop::Term);
+    kill(&mut cluster, &[1, 2]);
+    for at in [1, 2] {
+        fs::remove_dir_all(cluster.members[at].data()).expect("removed");
+        cluster.spawn(at, &[]);
+    }
+    cluster.wait(1);
+    (0..20).for_each(|_| cluster.put(1, "new"));
+    cluster.spawn(0, &[]);
+    let marker = cluster.members[0].data().join("member/other-history");
+    eventually("the survivor stops", || marker.exists().then_some(()));
+    kill(&mut cluster, &[0]);
+    eventually("recover reports the loss", || {
+        let text = recover(&cluster, 0, "", "nothing was changed");
+        text.contains("have lost data").then_some(())
+    });
+    kill(&mut cluster, &[1, 2]);
+    recover(&cluster, 0, "", READY);
+    start(&mut cluster, 0);
+    assert_eq!(all_keys(&cluster, 0)["kvs"][0]["key"], old["kvs"][0]["key"]);
+}

@@ -137,13 +137,20 @@ pub(crate) fn corrupt_running_disk(sim: &mut Simulation, node_index: usize) {
     let node = &sim.nodes[node_index];
     let id = node.id().expect("`may_corrupt` requires a process");
     let rng = &mut sim.rng;
-    let corruption = match rng.u8(0..4) {
+    let mut before = None;
+    let corruption = match rng.u8(0..5) {
+        4 => {
+            // A member without its last segment must stop before it promises anything more.
+            before = Some(WalContent::read(&node.disk, &node.config.wal_dir()));
+            disk_corruption::lose_file(&node.disk, &node.config, rng)
+        }
         0 => disk_corruption::flip_snapshot_file(&node.disk, &node.config.snap_dir(), rng),
         1 => disk_corruption::flip_wal(&node.disk, &node.config.wal_dir(), Part::Sealed, rng),
         _ => disk_corruption::flip_structure(&node.disk, &node.config.db_path(), rng),
     };
     if let Some(corruption) = corruption {
-        record_damage(sim, node_index, id, None, &corruption);
+        let before = before.filter(|_| corruption.undetectable);
+        record_damage(sim, node_index, id, before, &corruption);
     }
 }
 

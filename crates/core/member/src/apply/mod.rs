@@ -595,6 +595,9 @@ impl ApplyStage {
                     router.log(LogLine::warn("failed to purge files").with("error", error.to_string()));
                 }
             };
+            if shared.is_ready() {
+                crate::history::remove_marker(&*disk, &config);
+            }
             if config.wals_max > 0 {
                 log(
                     wal::Segments::list(&*disk, &config.wal_dir()).and_then(|segments| {

@@ -13,10 +13,13 @@
 mod store;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::clock::Instant;
 use bytes::Bytes;
+use disk::{Disk, Open};
 use gocompat::log::{Level, LogLine};
 use raft::{Entry, Message, MessageKind, Raft};
 use types::{LogIndex, MemberId, Term};
@@ -50,7 +53,11 @@ pub(crate) enum Verdict {
     Pass,
     Drop,
     /// End the member with this explanation.
-    Stop(String),
+    Stop {
+        reason: String,
+        /// Whether this member has data that the leader's quorum lacks.
+        is_survivor: bool,
+    },
 }
 
 /// Examines the messages of other members before raft sees them.
@@ -62,6 +69,8 @@ pub(crate) struct Guard {
     /// Responses that may only leave once our term is durable.
     acknowledgements: Vec<Message>,
     ids: RequestIds,
+    disk: Arc<dyn Disk>,
+    marker: PathBuf,
     tick: Duration,
     election_timeout: Duration,
 }
@@ -151,6 +160,7 @@ impl Guard {
         compacted: Option<Entry>,
         started_restored: bool,
         ids: RequestIds,
+        disk: Arc<dyn Disk>,
         config: &Config,
     ) -> Guard {
         let indexes = (raft.first_index().0..=raft.commit_index().0).rev();
@@ -161,8 +171,21 @@ impl Guard {
             trials: BTreeMap::new(),
             acknowledgements: Vec::new(),
             ids,
+            disk,
+            marker: marker(config),
             tick: config.tick,
             election_timeout: config.election_timeout(),
+        }
+    }
+
+    /// Returns the work of leaving the marker for `mainstay recover`. The member stops whether or not it succeeds.
+    pub(crate) fn marker_writer(&self) -> impl FnOnce() + Send + 'static {
+        let (disk, path) = (self.disk.clone(), self.marker.clone());
+        move || {
+            drop(
+                disk.open(&path, Open::WriteOrCreate)
+                    .and_then(|_| disk::sync_parent(&*disk, &path)),
+            )
         }
     }
 
@@ -467,7 +490,7 @@ impl Guard {
             Standing::Shunned(Evidence::LacksCommitted) if !lacks => {
                 (trial.standing, trial.is_confirmed) = (Standing::Open, true);
             }
-            Standing::Shunned(evidence) => return Verdict::Stop(explain(leader, evidence)),
+            Standing::Shunned(evidence) => return stop(leader, evidence, self.witness.is_some()),
             _ if lacks => {
                 trial.probe_id = self.ids.next_id();
                 shun(trial, leader, Evidence::LacksCommitted, router);
@@ -488,13 +511,38 @@ fn shun(trial: &mut Trial, leader: MemberId, evidence: Evidence, router: &dyn Ro
     );
 }
 
-fn explain(leader: MemberId, evidence: Evidence) -> String {
-    format!(
-        "the leader {leader:x} and its quorum have another history than this member: {}. This happens when members lose \
-         their data and start afresh, or are restored with the old cluster token. This member has stopped with its data \
-         unchanged, and may hold the only good copy, so do not delete its directory. Run 'mainstay recover --plan' on \
-         this machine to see how to continue from this copy. If the other members have the right data, replace this \
-         member instead (mainstay recover --join)",
-        evidence.describe()
-    )
+fn stop(leader: MemberId, evidence: Evidence, has_witness: bool) -> Verdict {
+    let advice = match evidence {
+        Evidence::NotRestored => {
+            "To go back to the snapshot, stop all members and restore each one with a new cluster token. To keep the data \
+             of the running cluster, replace this member (mainstay recover --join)"
+        }
+        Evidence::RemembersMore if !has_witness => "Replace this member (mainstay recover --join)",
+        _ => {
+            "This happens when members lose their data and start afresh, or are restored with the old cluster token. This \
+             member has stopped with its data unchanged, and may hold the only good copy, so do not delete its directory. \
+             Run 'mainstay recover --plan' on this machine to see how to continue"
+        }
+    };
+    Verdict::Stop {
+        reason: format!(
+            "the leader {leader:x} and its quorum have another history than this member: {}. {advice}",
+            evidence.describe()
+        ),
+        is_survivor: !matches!(evidence, Evidence::NotRestored | Evidence::RemembersMore),
+    }
+}
+
+/// The file that tells `mainstay recover` that the running cluster lacks this member's data. `recover` can't always see
+/// that by itself, because the other history may have the longer log.
+fn marker(config: &Config) -> PathBuf {
+    config.member_dir().join("other-history")
+}
+
+/// Removes the marker of a member that has found a leader of its own history again.
+pub(crate) fn remove_marker(disk: &dyn Disk, config: &Config) {
+    if matches!(disk.metadata(&marker(config)), Ok(Some(_))) {
+        // The next purge tries again.
+        drop(disk.remove_file(&marker(config)));
+    }
 }

@@ -204,6 +204,7 @@ fn assemble(
         log.witness,
         history::is_freshly_restored(&views.peek()),
         shared.ids(shared.fronts),
+        disk.clone(),
         config,
     );
     let config = Arc::new(config.clone());

@@ -114,6 +114,8 @@ pub enum Refusal {
         "the running members have lost data: their leader is at entry {leader}, and this member has committed entry {local}"
     )]
     DataLost { local: LogIndex, leader: LogIndex },
+    #[error("the running members have lost data: this member has stopped because they have another history")]
+    OtherHistory,
     #[error("a quorum of the members runs, although it has no leader")]
     HasQuorum,
     #[error("these members still run: {0}")]
@@ -184,6 +186,11 @@ impl Situation {
                 local: survivor.commit,
                 leader,
             }),
+            (Files::Intact(survivor), _)
+                if survivor.met_other_history && self.urls_with_leader().next().is_some() =>
+            {
+                Err(Refusal::OtherHistory)
+            }
             _ => Ok(()),
         }
     }

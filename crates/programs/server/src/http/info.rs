@@ -41,7 +41,11 @@ pub fn version_text(shared: &Shared) -> String {
 /// The details are only for clients that could list the members anyway. A metrics URL is often open to more machines than
 /// the client URLs, and a member that has not caught up may have missed `auth enable`.
 pub async fn doctor(front: &Front, is_client_url: bool) -> Response<Body> {
-    let has_details = is_client_url && front.common.shared.is_ready() && !front.is_auth_enabled();
+    let config = &front.common.config;
+    // A separate HTTP URL can list the members only through the gateway.
+    let lists_members =
+        is_client_url && (config.listen_client_http_urls.is_empty() || config.enable_grpc_gateway);
+    let has_details = lists_members && front.common.shared.is_ready() && !front.is_auth_enabled();
     match doctor_page::page(&front.common, has_details).await {
         Some(page) => json_response(StatusCode::OK, page),
         None => text_response(

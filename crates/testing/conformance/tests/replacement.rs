@@ -221,9 +221,10 @@ fn a_lost_member_is_replaced_although_the_command_is_killed_at_each_step() {
 
         let mut command = replace(&cluster, 1, "m2", 2);
         kill_after(&mut command, "removed m2");
+        command.arg("--resume");
         kill_after(&mut command, "start the new member");
         expect_exit(
-            replace(&cluster, 1, "m2", 2).arg("--wait=1s"),
+            replace(&cluster, 1, "m2", 2).args(["--wait=1s", "--resume"]),
             1,
             "has not started",
         );

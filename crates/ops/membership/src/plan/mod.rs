@@ -175,8 +175,8 @@ impl Replacement {
     /// Finds the old member by its name or ID, in the first observation.
     ///
     /// Two states of an interrupted replacement look like typing errors. If both members vote, the next step removes a
-    /// voter, so the operator has to confirm by `resumes`. If neither is listed, the next step adds a member, which is also
-    /// accepted if the number of voters is even.
+    /// voter, so the operator has to confirm by `resumes`. The same holds if no member has the name and the next step
+    /// would add or promote a member, because a mistyped name must never change the membership.
     ///
     /// # Errors
     /// The reason for a refusal, with the operator's next step.
@@ -199,9 +199,9 @@ impl Replacement {
             old: found.map(|member| member.id),
             peer_urls,
         };
-        let may_add = resumes || cluster.voters().count().is_multiple_of(2);
+        let is_known = |new: &Member| !new.is_learner || new.is_called(old);
         match (found, replacement.successor(cluster)) {
-            (None, None) if !may_add => Err(format!(
+            (None, new) if !(resumes || new.is_some_and(is_known)) => Err(format!(
                 "no member has the name or ID {old:?}; see 'etcdctl member list', or add --resume if an earlier run has removed it"
             )),
             (Some(_), Some(new)) if !(new.is_learner || resumes) => Err(format!(

@@ -135,9 +135,6 @@ fn a_replacement_continues_from_each_state() {
         ("p q r:d?", "x", "Wait counts as lost"),
         ("p q r:d", "x", "Remove(3)"),
         ("p q:u r:d", "x", "Wait quorum"),
-        ("p q", "x", "Add"),
-        ("p q @x:ln", "x", "Wait has not started"),
-        ("p q x:l", "x", "Promote(3)"),
         ("p q x", "x", "Done(3)"),
         // The new member has its name and its URL.
         ("p q r:d", "r", "Remove(3)"),
@@ -170,8 +167,11 @@ fn a_replacement_continues_from_each_state() {
 }
 
 #[test]
-fn a_voter_is_the_successor_only_if_the_operator_confirms_it() {
+fn a_state_that_looks_like_a_typing_error_needs_confirmation() {
     for (members, expected) in [
+        ("p q", "Add"),
+        ("p q @x:ln", "Wait has not started"),
+        ("p q x:l", "Promote(3)"),
         ("p q r x:d", "Wait does not respond"),
         ("p q:b r x", "Wait that member first"),
         ("p q r x", "Remove(3)"),
@@ -214,12 +214,7 @@ fn replace_safely(members: &str, old: &str) -> bool {
     let mut now = cluster(members);
     let voters = now.voters().count();
     for _ in 0..5 {
-        match first_step(
-            &now,
-            old,
-            "x",
-            now.voters().count() > voters || voters.is_multiple_of(2),
-        ) {
+        match first_step(&now, old, "x", now.voters().count() != voters) {
             Step::Change(Change::Add(_)) => now.members.push(Member {
                 id: MemberId(9),
                 ..cluster("x:l").members.remove(0)

@@ -35,6 +35,8 @@ pub struct Situation {
     pub backup_is_selected: bool,
     /// The IDs of the clusters that earlier recoveries have made from the old one.
     pub successors: Vec<u64>,
+    /// Whether the plan is only shown, so that a minority without a leader may still be running.
+    pub is_preview: bool,
 }
 
 /// The result of a request to one URL.
@@ -167,6 +169,8 @@ impl Situation {
             Err(Refusal::HasQuorum)
         } else if let Some(url) = unclear {
             Err(Refusal::Unclear(url))
+        } else if self.is_preview {
+            Ok(())
         } else if !running.is_empty() {
             Err(Refusal::Running(Vec::from_iter(running).join(", ")))
         } else if self.local.files == Files::InUse {
@@ -235,6 +239,7 @@ impl Situation {
         self.check_stopped()?;
         let source = match (&self.local.files, self.backup) {
             (_, Some(_)) if self.backup_is_selected => Source::Backup,
+            (Files::InUse, _) => Source::Survivor,
             (Files::Damaged(_), _) => return Err(Refusal::Damaged),
             (Files::Intact(survivor), backup)
                 if backup.is_none_or(|(index, term)| survivor.has(index, term)) =>
@@ -255,6 +260,7 @@ impl Situation {
             .filter(|id| Some(**id) != self.local.cluster_id);
         let successors: BTreeSet<String> = successors.map(|id| format!("{id:x}")).collect();
         if source == Source::Survivor
+            && self.local.files != Files::InUse
             && successors.is_empty()
             && voters.map(|voter| voter.id).eq(self.local.member_id)
         {

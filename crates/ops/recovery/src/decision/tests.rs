@@ -411,3 +411,12 @@ fn the_leader_of_another_cluster_is_not_compared() {
         assert_eq!(String::from_iter(seen.urls_with_leader()), expected);
     }
 }
+
+#[test]
+fn a_running_survivor_allows_a_preview_and_nothing_else() {
+    let mut seen = Situation::default();
+    seen.local.files = Files::InUse;
+    assert_eq!(seen.plan(), Err(Refusal::InUse));
+    seen.is_preview = true;
+    assert_eq!(seen.plan().unwrap().source, Source::Survivor);
+}

@@ -210,21 +210,21 @@ impl Recovery<'_> {
     }
 
     pub(super) fn refuse(&self, refusal: Refusal) -> Failure {
-        const STOP: &str = "'systemctl stop etcd', or move the manifest of a static pod away";
+        let stop = self.installation.kind.stop();
         let tip = match &refusal {
             Refusal::HasLeader if self.context.parsed.given("join") => format!(
                 "this member's cluster runs, and --join names another one. To repair this member, give the client URLs of its own \
                  cluster. Only if you have recovered that other cluster from this one: both accept writes, so stop all old members \
-                 now ({STOP}), and run this command on each"
+                 now (here: {stop}), and run this command on each"
             ),
             Refusal::HasLeader | Refusal::HasQuorum if self.seen.backup_is_selected => {
-                format!("stop all members first: {STOP}. 'backup get --put' brings keys back without that")
+                format!("stop all members first: {stop}. 'backup get --put' brings keys back without that")
             }
             Refusal::HasLeader => {
                 "start stopped members again; 'mainstay member replace' replaces a lost one".to_owned()
             }
             Refusal::DataLost { .. } => format!(
-                "do not start or replace this member: it may have the only copy. Stop the others ({STOP}), and run 'mainstay recover' \
+                "do not start or replace this member: it may have the only copy. Stop the others, and run 'mainstay recover' \
                  here without --join. If you have given them older data on purpose, move this member's files away, and use --join"
             ),
             Refusal::HasQuorum => {
@@ -239,9 +239,9 @@ impl Recovery<'_> {
                 )
             }
             Refusal::Running(_) => {
-                format!("start the other members if you can. If they are lost, stop these: {STOP}")
+                format!("start the other members if you can. If they are lost, stop these, each on its own machine. Here: {stop}")
             }
-            Refusal::InUse => format!("stop it first: {STOP}"),
+            Refusal::InUse => format!("stop it first: {stop}"),
             Refusal::Unclear(url) => format!(
                 "check certificates and clocks, or stop that member. If it is another program, add --unrelated={url}"
             ),
@@ -250,7 +250,7 @@ impl Recovery<'_> {
                     "join it by 'mainstay recover --join CLIENT_URL'. If it serves other clients, add --unrelated={url}"
                 )
             }
-            Refusal::OnlyVoter => "start it: systemctl start etcd".to_owned(),
+            Refusal::OnlyVoter => format!("start it: {}", self.installation.start()),
             Refusal::Damaged => self.other_sources(),
             Refusal::Forked => "if the cluster was restored with its old token after that backup, add --no-backup to keep the data \
                  of this member. Otherwise a clock was wrong: --at=latest uses the backup"
@@ -283,10 +283,14 @@ impl Recovery<'_> {
             .map(ToString::to_string)
             .unwrap_or_default();
         self.show(format!("The new cluster {cluster_id:x} is ready."));
-        self.show("  1. Start this member with its usual settings:  systemctl start etcd");
+        self.show(format!(
+            "  1. Start this member with its usual settings:  {}",
+            self.installation.start()
+        ));
         self.show(format!(
             "  2. On each other machine, old or new:          mainstay recover --join {url}"
         ));
+        self.show("     Then run the commands that it prints, which set ETCD_JOIN and start that member.");
         self.show("  3. Check the result:                           mainstay doctor");
         self.show("Clients: watches end with \"compacted\", and must read again. Restart clients that hold a lock or a lease.");
         advice.iter().for_each(|text| self.show(text));
@@ -296,23 +300,23 @@ impl Recovery<'_> {
     }
 
     pub(super) fn show_join_steps(&self, url: &str) {
-        if self.config.join.endpoints.join(",") == url {
-            return self.show("Start this member: systemctl start etcd");
+        let start = self.installation.start();
+        if self.config.join.endpoints.join(",") != url {
+            self.show(format!(
+                "Tell this member where to join:  {}",
+                self.installation.set("join", url)
+            ));
         }
-        // A member with a configuration file ignores variables.
-        let has_file = std::env::var_os("ETCD_CONFIG_FILE").is_some_and(|path| !path.is_empty())
-            || self
-                .context
-                .args()
-                .iter()
-                .any(|arg| arg.starts_with("--config-file") || arg.starts_with("-config-file"));
-        let setting = match has_file {
-            true => format!("'join: {url}' to the configuration file"),
-            false => format!("ETCD_JOIN={url} to the settings"),
-        };
-        self.show(format!(
-            "Add {setting} of this member, and start it: systemctl start etcd"
-        ));
+        self.show(format!("Start this member:  {start}"));
+    }
+
+    /// Ends a preview with the commands that carry it out.
+    pub(super) fn show_how_to_proceed(&self) {
+        if self.seen.local.files == Files::InUse {
+            self.show("This member is running, so its files can only be checked, and compared with the backup, once it has stopped.");
+            self.show(format!("Stop this member:  {}", self.installation.kind.stop()));
+        }
+        self.show("To carry out the plan, stop all other members, and run the same command without --plan.");
     }
 }
 

@@ -15,13 +15,13 @@ use std::path::PathBuf;
 use backup::Successor;
 use config::Config;
 use futures_util::future::join_all;
+use installation::{Installation, Search};
 use recovery::{Directories, Files, Local, Plan, Refusal, Response, Situation};
 use serde_json::json;
 use tokio::runtime::Runtime;
 use types::MemberId;
 
 use super::backup::{CLUSTER_ID, IDENTITY, TARGET, failed};
-use super::doctor::preflight;
 use crate::ctl::Context;
 use crate::ctl::print::Format;
 use crate::flags::{Command, Kind, command, flag, switch, text_flag};
@@ -35,7 +35,7 @@ const NO_LEADER_TIP: &str = "give the client URL of a member that has a leader. 
 pub(crate) const RECOVER: Command = command(
     &["recover"],
     "[options] [-- server flags]",
-    "Makes a new cluster after the loss of the quorum, or repairs a member. Needs the ETCD_ variables or the flags of this machine's member",
+    "Makes a new cluster after the loss of the quorum, or repairs a member. Finds the settings of this machine's member by itself",
 )
 .flags(&[
     switch("plan", "only show what would be done"),
@@ -61,6 +61,8 @@ struct Recovery<'a> {
     runtime: &'a Runtime,
     /// The settings of the member.
     config: Config,
+    /// Where those settings come from, and how the member is stopped and started.
+    installation: Installation,
     dirs: Directories,
     /// The locked data directory, once it exists. The lock keeps out other runs of this command.
     lock: Option<File>,
@@ -74,7 +76,9 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     if ![Format::Simple, Format::Json].contains(&context.printer.format) {
         return Err(context.printer.unsupported());
     }
-    let config = preflight::load(context.args())?;
+    let installation = installation::find(&Search::new(context.args(), doctor_host::default_host))
+        .map_err(|error| failed(&error).with_tip(error.advice()))?;
+    let config = installation.config.clone();
     let mut recovery = Recovery {
         context,
         runtime,
@@ -93,11 +97,14 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
                 .collect(),
             unrelated_urls: context.parsed.list("unrelated"),
             backup_is_selected: sources::is_selected(&context.parsed)?,
+            is_preview: context.parsed.is("plan"),
             ..Situation::default()
         },
         sources: Sources::default(),
         config,
+        installation,
     };
+    recovery.show_row("Settings", format!("from {}", recovery.installation.origin));
     recovery.lock()?;
     if recovery.dirs.is_committed()? {
         return recovery.resume();
@@ -119,7 +126,9 @@ impl Recovery<'_> {
         let plan = planned?;
         self.check_settings()?;
         let mut report = self.show_plan(&plan);
-        if !self.context.parsed.is("plan") {
+        if self.context.parsed.is("plan") {
+            self.show_how_to_proceed();
+        } else {
             let answers = self.ask(&plan)?;
             plan.accept(&answers).map_err(|refusal| self.refuse(refusal))?;
             let (successor, advice) = self.with_staging(|this| {

@@ -67,6 +67,23 @@ impl Recovery<'_> {
                 self.seen.probes.push(probe);
             }
         }
+        // A URL that the operator has typed gets its member's name as soon as a member list reveals it.
+        for probe in self
+            .seen
+            .probes
+            .iter_mut()
+            .filter(|probe| probe.member == ENDPOINTS)
+        {
+            let is_its = |member: &&Member| match probe.response {
+                Response::Member {
+                    member_id: Some(id), ..
+                } => id == member.id,
+                _ => member.client_urls.contains(&probe.url),
+            };
+            if let Some(member) = self.seen.members.iter().find(is_its) {
+                probe.member = label(member);
+            }
+        }
         self.seen.probes.sort_by_key(|probe| probe.member.clone());
         if matches!(self.seen.local.files, Files::Intact(_)) {
             let members = self

@@ -32,8 +32,12 @@ impl Recovery<'_> {
         let (data, is_new) = (&self.dirs.data, !self.dirs.data.exists());
         let parent = doctor_host::existing_ancestor(data);
         disk::create_dir_synced(&*self.dirs.disk, data).map_err(Error::at(data))?;
-        if is_new {
-            copy_owner(&parent, data)?;
+        match self.installation.owner {
+            _ if !is_new => {}
+            Some(owner) if rustix::process::geteuid().is_root() => {
+                lchown(data, Some(owner.uid), Some(owner.gid)).map_err(Error::at(data))?;
+            }
+            _ => copy_owner(&parent, data)?,
         }
         self.lock()?;
         if let (Some(archive), Some(id)) = (&self.sources.archive, self.seen.local.abandoned_id) {

@@ -113,6 +113,9 @@ impl Error {
         if !reason.contains(bbolt::REPAIR) {
             reason = format!("{reason}; if the file is damaged, {}", bbolt::REPAIR);
         }
+        if path.ends_with("db") {
+            reason += ". But first run 'mainstay recover --plan': the WAL can often rebuild this file without any loss";
+        }
         Error::Damaged {
             path: path.to_path_buf(),
             reason,

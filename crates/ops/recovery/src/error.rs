@@ -27,6 +27,17 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether this user may not read a file, which says nothing about the file's content.
+    pub(crate) fn is_denied(&self) -> bool {
+        matches!(
+            self,
+            Error::Io(_, source)
+            | Error::Wal(wal::Error::Io { source, .. })
+            | Error::Pages(bbolt::Error::Io { source, .. })
+                if source.kind() == io::ErrorKind::PermissionDenied
+        )
+    }
+
     /// Adds a path to an error of the system.
     pub fn at(path: &Path) -> impl Fn(io::Error) -> Error {
         move |error| Error::Io(path.to_owned(), error)

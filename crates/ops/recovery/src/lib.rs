@@ -14,6 +14,7 @@ mod exchange;
 mod local;
 mod members;
 pub mod new_cluster;
+mod rebuild;
 
 pub use decision::{Answers, Plan, Probe, Refusal, Response, Situation, Source};
 pub use error::Error;

@@ -27,6 +27,8 @@ pub struct Local {
     pub abandoned_id: Option<u64>,
     /// The data file. No member can start while it is open.
     pub db: Option<Db>,
+    /// Whether the data file itself is missing or damaged, as opposed to the WAL or the way the two fit together.
+    pub has_damaged_data_file: bool,
 }
 
 /// The state of the files of a member.
@@ -113,6 +115,7 @@ impl Local {
         local.files = match local.examine(dirs, members, progress) {
             Ok(files) => files,
             Err(Error::Pages(bbolt::Error::Locked { .. })) => Files::InUse,
+            Err(error) if error.is_denied() => return Err(error),
             Err(error) => {
                 // The last part of such a text is advice for a cluster with a quorum.
                 let mut text = error.to_string();
@@ -152,9 +155,19 @@ impl Local {
         progress: &mut dyn FnMut(u64),
     ) -> Result<Files, Error> {
         let (disk, wal_dir, mut path) = (&*dirs.disk, dirs.wal_dir(), dirs.data_file());
-        self.db = open(dirs, &path)?;
-        let mut applied = read_rows(self.db.as_ref(), members)?;
-        if !wal::exists(disk, &wal_dir)? || dirs.exists(&wal_dir.join(wal::JOIN_MARKER))? {
+        // The marker in the default directory means that `--join` has moved the data file of this WAL away.
+        let has_wal = wal::exists(disk, &wal_dir)? && !dirs.exists(&wal_dir.join(wal::JOIN_MARKER))?;
+        let is_member = has_wal && !wal::awaits_join(disk, &dirs.data.join("member/wal"));
+        let mut applied = open(dirs, &path)
+            .and_then(|db| {
+                self.db = db;
+                read_rows(self.db.as_ref(), members)
+            })
+            .inspect_err(|error| {
+                let is_locked = matches!(error, Error::Pages(bbolt::Error::Locked { .. }));
+                self.has_damaged_data_file = is_member && !is_locked;
+            })?;
+        if !has_wal {
             return Ok(match applied.0 {
                 LogIndex::ZERO => Files::Empty,
                 _ => Files::Damaged(format!(
@@ -173,7 +186,10 @@ impl Local {
         }
         let damaged = |text: &str| Error::Damaged(format!("{} {text}", path.display()));
         let start = wal::snapshot_record_before(disk, &wal_dir, applied.0)?;
-        let db = db.ok_or_else(|| damaged("is missing"))?;
+        let Some(db) = db else {
+            self.has_damaged_data_file = is_member;
+            return Err(damaged("is missing"));
+        };
         let start =
             start.ok_or_else(|| damaged("ends before the WAL begins, or a restore lies between the two"))?;
         let wal::Recovered {
@@ -211,7 +227,15 @@ impl Local {
             return Err(damaged("has entries that the WAL lacks"));
         }
         if let Some(violation) = db.check_from(None, progress).first() {
+            self.has_damaged_data_file = is_member && path == dirs.data_file();
             return Err(damaged(&format!("is invalid at {violation}")));
+        }
+        // Damage within a large value leaves the page structure valid, but stops the member as it reads its keys.
+        if applied.0 > LogIndex::ZERO
+            && let Err(error) = mvcc::Store::open(db, mvcc::StoreOptions::default())
+        {
+            self.has_damaged_data_file = is_member && path == dirs.data_file();
+            return Err(error.into());
         }
         if applied.0 == LogIndex::ZERO && later.is_empty() {
             // A new member has not received anything yet.

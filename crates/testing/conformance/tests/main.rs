@@ -33,6 +33,7 @@ mod refusals;
 mod replacement;
 mod resume;
 mod rolling;
+mod runbook;
 mod service;
 mod settings;
 mod side_by_side;

@@ -151,7 +151,7 @@ impl Directories {
             .unwrap_or_else(|| self.data.join(STAGING))
     }
 
-    fn check_unused(&self, data_file: &Path) -> Result<(), Error> {
+    pub(crate) fn check_unused(&self, data_file: &Path) -> Result<(), Error> {
         let lock = || self.disk.open(data_file, Open::Write)?.try_lock(Lock::Exclusive);
         match !self.exists(data_file)? || lock().map_err(Error::at(data_file))? {
             true => Ok(()),
@@ -168,7 +168,7 @@ impl Directories {
         Ok(())
     }
 
-    fn unused_name(&self, dir: &Path, wanted: &str) -> Result<String, Error> {
+    pub(crate) fn unused_name(&self, dir: &Path, wanted: &str) -> Result<String, Error> {
         let used = self.names(dir)?;
         let numbered = (2..).map(|number| format!("{wanted}.{number}"));
         let free = [wanted.to_owned()]
@@ -178,7 +178,7 @@ impl Directories {
         Ok(free.expect("a directory has a finite number of entries"))
     }
 
-    fn names(&self, dir: &Path) -> Result<Vec<String>, Error> {
+    pub(crate) fn names(&self, dir: &Path) -> Result<Vec<String>, Error> {
         let entries = self.disk.list(dir).map_err(Error::at(dir))?;
         Ok(entries.into_iter().map(|entry| entry.name).collect())
     }
@@ -187,11 +187,11 @@ impl Directories {
         Ok(self.disk.metadata(path).map_err(Error::at(path))?.is_some())
     }
 
-    fn create(&self, dir: &Path) -> Result<(), Error> {
+    pub(crate) fn create(&self, dir: &Path) -> Result<(), Error> {
         disk::create_dir_synced(&*self.disk, dir).map_err(Error::at(dir))
     }
 
-    fn rename(&self, from: &Path, to: &Path) -> Result<(), Error> {
+    pub(crate) fn rename(&self, from: &Path, to: &Path) -> Result<(), Error> {
         self.disk
             .rename(from, to)
             .and_then(|()| disk::sync_parent(&*self.disk, to))

@@ -223,10 +223,8 @@ impl Recovery<'_> {
             Refusal::HasLeader => {
                 "start stopped members again; 'mainstay member replace' replaces a lost one".to_owned()
             }
-            Refusal::DataLost { .. } => format!(
-                "do not start or replace this member: it may have the only copy. Stop the others, and run 'mainstay recover' \
-                 here without --join. If you have given them older data on purpose, move this member's files away, and use --join"
-            ),
+            Refusal::DataLost { .. } => "do not start or replace this member: it may have the only copy. Stop the others, and run 'mainstay recover' \
+                 here without --join. If you have given them older data on purpose, move this member's files away, and use --join".to_owned(),
             Refusal::HasQuorum => {
                 let clients = self
                     .seen

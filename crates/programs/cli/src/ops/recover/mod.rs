@@ -5,6 +5,7 @@
 
 mod dialog;
 mod probe;
+mod rebuild;
 mod sources;
 mod staging;
 
@@ -121,6 +122,9 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
 
 impl Recovery<'_> {
     fn recover(&mut self) -> Result<(), Failure> {
+        if self.rebuild()? {
+            return Ok(());
+        }
         let planned = self.plan();
         self.show_observations();
         let plan = planned?;

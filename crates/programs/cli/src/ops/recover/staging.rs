@@ -117,14 +117,14 @@ impl Recovery<'_> {
         replay().map_err(|error| failed(error).with_tip(self.other_sources()))
     }
 
-    fn copy(&self, from: &Path, to: &Path) -> Result<(), Failure> {
+    pub(super) fn copy(&self, from: &Path, to: &Path) -> Result<(), Failure> {
         let file = SnapshotFile::open(from, &std::env::temp_dir())?;
         let bytes = file.path.metadata().map_err(Error::at(from))?.len();
         self.check_room(bytes)?;
         copy_verified(&file.path, to, !has_digest(bytes))
     }
 
-    fn check_room(&self, data_bytes: u64) -> Result<(), Failure> {
+    pub(super) fn check_room(&self, data_bytes: u64) -> Result<(), Failure> {
         let needed = data_bytes + wal::SEGMENT_BYTES;
         match doctor_host::of_directories(&self.dirs.data, None)
             .file_systems
@@ -184,10 +184,7 @@ impl Recovery<'_> {
             }
             self.set_owner(&dir)?;
         }
-        let time: String = backup::format_time(backup::now())
-            .matches(char::is_numeric)
-            .collect();
-        dirs.commit(&format!("before-{time}")).map_err(|error| {
+        dirs.commit(&name_for_old_files()).map_err(|error| {
             failed(error).with_tip("the WAL directory must be on the same disk as its parent; if it is a link, give its target as --wal-dir")
         })?;
         self.seen.local.db = None;
@@ -196,10 +193,17 @@ impl Recovery<'_> {
     }
 
     /// Gives a file to the owner of the old ones.
-    fn set_owner(&self, path: &Path) -> Result<(), Error> {
+    pub(super) fn set_owner(&self, path: &Path) -> Result<(), Error> {
         let old = self.dirs.data_file();
         copy_owner(if old.exists() { &old } else { &self.dirs.data }, path)
     }
+}
+
+pub(super) fn name_for_old_files() -> String {
+    let time: String = backup::format_time(backup::now())
+        .matches(char::is_numeric)
+        .collect();
+    format!("before-{time}")
 }
 
 /// The command usually runs as root, and the member does not.

@@ -1,0 +1,68 @@
+//! Replaces a damaged data file with an older state that the member's intact WAL continues.
+//!
+//! The member applies the missing entries itself when it starts, as it does after any crash. It keeps its identity, its
+//! vote and every entry that it has acknowledged, so this is safe whatever state the rest of the cluster is in.
+
+use std::path::{Path, PathBuf};
+
+use bbolt::Db;
+use mvcc::schema;
+use types::{LogIndex, Term};
+
+use crate::error::Error;
+use crate::exchange::Directories;
+
+impl Directories {
+    /// Whether the WAL has every entry after the one with this index and term, and has that history itself. Index zero
+    /// stands for the empty store.
+    pub fn wal_continues(&self, (index, term): (LogIndex, Term)) -> Result<bool, Error> {
+        let (disk, dir) = (&*self.disk, self.wal_dir());
+        let Some(start) = wal::snapshot_record_before(disk, &dir, index)? else {
+            return Ok(false);
+        };
+        let entries = wal::read(disk, &dir, &start)?.entries;
+        let mut known = entries.iter().map(|entry| (entry.index, entry.term));
+        Ok((start.index, start.term) == (index, term) || known.any(|found| found == (index, term)))
+    }
+
+    /// The newest intact data file that the member has received from a leader, if the WAL continues it.
+    pub fn received_base(&self) -> Result<Option<PathBuf>, Error> {
+        let dir = disk::parent(&self.data_file()).to_owned();
+        let mut names = self.names(&dir)?;
+        names.retain(|name| name.ends_with(".snap.db"));
+        names.sort_unstable();
+        for path in names.iter().rev().map(|name| dir.join(name)) {
+            if let Some(end) = self.end_if_intact(&path)
+                && self.wal_continues(end)?
+            {
+                return Ok(Some(path));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The last entry of a data file whose pages are all valid.
+    pub fn end_if_intact(&self, path: &Path) -> Option<(LogIndex, Term)> {
+        let options = bbolt::Options {
+            read_only: true,
+            ..bbolt::Options::default()
+        };
+        let db = Db::open(&self.disk, path, options).ok()?;
+        let end = schema::consistent_index(&db.snapshot()).ok()?;
+        db.check().is_empty().then_some(end)
+    }
+
+    /// Moves the data file into a new directory with the name `old`, and `base` into its place. Returns where the old
+    /// file is, unless it was missing. An interruption leaves the data file missing, and the rebuild can be repeated.
+    pub fn replace_data_file(&self, base: Option<&Path>, old: &str) -> Result<Option<PathBuf>, Error> {
+        let (file, mut kept) = (self.data_file(), None);
+        if self.exists(&file)? {
+            self.check_unused(&file)?;
+            let dir = self.data.join(self.unused_name(&self.data, old)?);
+            self.create(&dir)?;
+            self.rename(&file, kept.insert(dir.join("db")))?;
+        }
+        base.map_or(Ok(()), |base| self.rename(base, &file))?;
+        Ok(kept)
+    }
+}

@@ -1,0 +1,114 @@
+//! Repairs a member whose data file is damaged while its WAL is intact. Nothing is lost and no new cluster is made, so
+//! there is no question to answer.
+
+use std::path::PathBuf;
+
+use recovery::{Error, Refusal};
+use serde_json::json;
+use types::{LogIndex, Term};
+
+use super::{Recovery, staging};
+use crate::Failure;
+use crate::ops::backup::failed;
+
+/// The state to which the member applies its WAL.
+enum Base {
+    Empty,
+    Received(PathBuf),
+    Backup,
+}
+
+impl Recovery<'_> {
+    /// Returns false if the data file cannot be rebuilt, or if the operator has chosen other data.
+    pub(super) fn rebuild(&mut self) -> Result<bool, Failure> {
+        if !self.seen.local.has_damaged_data_file || self.seen.backup_is_selected {
+            return Ok(false);
+        }
+        // A member of a cluster that has been replaced must not be started again.
+        self.probe();
+        if matches!(self.seen.check_stopped(), Err(Refusal::OtherCluster(_))) {
+            return Ok(false);
+        }
+        let Some(base) = self.find_base()? else {
+            self.show_row(
+                "Here",
+                "The WAL does not reach back to any other copy of the data file.",
+            );
+            return Ok(false);
+        };
+        let source = match &base {
+            Base::Empty => "the WAL, which has every entry since the cluster began".to_owned(),
+            Base::Received(path) => format!("{} and the later entries in the WAL", path.display()),
+            Base::Backup => format!("{}, and the later entries in the WAL", self.sources.description),
+        };
+        self.show(format!("\nThe plan is to rebuild the data file from {source}."));
+        self.show("No write is lost, and the member stays in its cluster.");
+        let mut report = json!({"source": "rebuild"});
+        if self.context.parsed.is("plan") {
+            self.show("To carry out the plan, run the same command without --plan.");
+        } else {
+            let kept = self.with_staging(|this| this.install(&base))?;
+            if let Some(path) = &kept {
+                self.show(format!(
+                    "The damaged file is now {}. Delete it when the member is healthy.",
+                    path.display()
+                ));
+            }
+            report["damaged_file"] = json!(kept);
+            self.show(format!("Start this member:  {}", self.installation.start()));
+            self.show("It replays its WAL as it starts. If its cluster has lost the quorum for good, run this command again afterwards.");
+        }
+        self.report(&report);
+        Ok(true)
+    }
+
+    fn find_base(&mut self) -> Result<Option<Base>, Failure> {
+        match self.dirs.wal_continues((LogIndex::ZERO, Term::ZERO)) {
+            Ok(true) => return Ok(Some(Base::Empty)),
+            Ok(false) => {}
+            Err(error) => {
+                self.show_row("Here", format!("The WAL is damaged too: {error}"));
+                return Ok(None);
+            }
+        }
+        if let Some(path) = self.dirs.received_base()? {
+            return Ok(Some(Base::Received(path)));
+        }
+        self.read_sources()?;
+        // Reading the target selects its backup if it belongs to another cluster.
+        let own_backup = self.seen.backup.filter(|_| !self.seen.backup_is_selected);
+        Ok(match own_backup {
+            Some(end) if self.seen.successors.is_empty() && self.dirs.wal_continues(end)? => {
+                Some(Base::Backup)
+            }
+            _ => None,
+        })
+    }
+
+    fn install(&mut self, base: &Base) -> Result<Option<PathBuf>, Failure> {
+        let staged = self.dirs.staged_snap_dir().join("db");
+        match (base, self.sources.snapshot.take()) {
+            (Base::Received(path), _) => self.copy(path, &staged)?,
+            (Base::Backup, Some(snapshot)) => {
+                self.check_room(snapshot.content.bytes)?;
+                snapshot.save_data_file(&staged).map_err(failed)?;
+            }
+            _ => {}
+        }
+        let staged = (!matches!(base, Base::Empty)).then_some(staged.as_path());
+        if let Some(path) = staged {
+            if self.dirs.end_if_intact(path).is_none() {
+                return Err(failed("the copy of the data is invalid; nothing was changed")
+                    .with_tip(self.other_sources()));
+            }
+            self.set_owner(path)?;
+            std::fs::File::open(path)
+                .and_then(|file| file.sync_all())
+                .map_err(Error::at(path))?;
+        }
+        self.seen.local.db = None;
+        Ok(self
+            .dirs
+            .replace_data_file(staged, &staging::name_for_old_files())?)
+    }
+}

@@ -85,6 +85,13 @@ async fn respond(
             &format!("400 Bad Request{reason}"),
         )));
     }
+    // Browsers add this header to each request of another website that can change something, and members never send it.
+    if request.headers().contains_key(http::header::ORIGIN) {
+        return Some(response_from(HttpResponse::error(
+            403,
+            "peer URLs do not serve websites",
+        )));
+    }
     let path = request.uri().path();
     if path == pipeline::PATH {
         return Some(response_from(

@@ -102,8 +102,10 @@ fn ip(bytes: &[u8]) -> Option<IpAddr> {
 
 /// The use of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Use {
+pub enum Use {
+    /// It is presented by the side that connects.
     Client,
+    /// It is presented by the side that accepts.
     Server,
 }
 

@@ -1,8 +1,12 @@
 //! Reads certificate files as a member does, in order to describe them. It keeps no private key.
 
-use rustls::pki_types::CertificateDer;
+use std::time::Duration;
 
-use crate::certificate::expiry;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::public_key::PublicKey;
+
+use crate::certificate::{Use, expiry};
 use crate::error::Error;
 use crate::info::Info;
 use crate::{files, provider, verify};
@@ -12,7 +16,7 @@ use crate::{files, provider, verify};
 pub struct Inspected {
     /// When the file stops working, in seconds since 1970.
     pub expiry: Option<i64>,
-    leaf: Option<CertificateDer<'static>>,
+    certificates: Vec<CertificateDer<'static>>,
 }
 
 impl Inspected {
@@ -25,7 +29,7 @@ impl Inspected {
         let pair = files::certified_key(cert_file, key_file, &provider)?;
         Ok(Inspected {
             expiry: pair.cert.iter().filter_map(expiry).min(),
-            leaf: pair.cert.first().cloned(),
+            certificates: pair.cert.clone(),
         })
     }
 
@@ -34,16 +38,40 @@ impl Inspected {
     /// # Errors
     /// If the file cannot be read, or has no complete certificate.
     pub fn authorities(file: &str) -> Result<Inspected, Error> {
+        let certificates = files::authorities(file, true)?;
         Ok(Inspected {
-            expiry: files::authorities(file, true)?.iter().filter_map(expiry).max(),
-            leaf: None,
+            expiry: certificates.iter().filter_map(expiry).max(),
+            certificates,
+        })
+    }
+
+    /// Whether a member that trusts `ca_file` refuses this chain for a use. The chain is verified for the last second of
+    /// its own validity or for `now`, whichever is earlier, because expiry is reported separately. Likewise, a CA file
+    /// that cannot be read does not count as a refusal.
+    pub fn is_refused(&self, ca_file: &str, wanted: Use, now: Duration) -> bool {
+        let (Ok(authorities), [leaf, intermediates @ ..]) =
+            (verify::Authorities::load(ca_file, true), &self.certificates[..])
+        else {
+            return false;
+        };
+        let expiry = self.expiry.and_then(|seconds| u64::try_from(seconds).ok());
+        let time = expiry.map_or(now, |seconds| now.min(Duration::from_secs(seconds)));
+        !authorities.accepts(leaf, intermediates, wanted, UnixTime::since_unix_epoch(time))
+    }
+
+    /// Whether a certificate has an RSA key of less than 2,048 bits. Go accepts signatures of such keys, and we don't.
+    pub fn has_short_key(&self) -> bool {
+        self.certificates.iter().any(|der| {
+            X509Certificate::from_der(der).is_ok_and(|(_, cert)| {
+                matches!(cert.public_key().parsed(), Ok(PublicKey::RSA(key)) if key.modulus.len() < 2048 / 8)
+            })
         })
     }
 
     /// Whether the first certificate of a chain is valid for a host name or an IP address.
     pub fn is_valid_for(&self, host: &str) -> bool {
-        self.leaf
-            .as_ref()
+        self.certificates
+            .first()
             .is_some_and(|leaf| verify::is_valid_for(leaf, host))
     }
 }

@@ -52,13 +52,23 @@ pub(crate) fn check_chain(
         )
         .map(drop)
     });
-    verified.map_err(|error| match error {
+    verified.map_err(certificate_error)
+}
+
+/// The error for a certificate that has expired or is not valid yet.
+pub(crate) fn date_error(der: &CertificateDer<'_>, now: UnixTime) -> Option<CertificateError> {
+    let (_, cert) = X509Certificate::from_der(der).ok()?;
+    check_dates(&cert, now).err().map(certificate_error)
+}
+
+fn certificate_error(error: Error) -> CertificateError {
+    match error {
         Error::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
         Error::CertNotValidYet { time, not_before } => {
             CertificateError::NotValidYetContext { time, not_before }
         }
         _ => CertificateError::UnknownIssuer,
-    })
+    }
 }
 
 /// Turns off webpki's check of the extended key usage, which refuses `anyExtendedKeyUsage`. [`is_good_for`] checks each
@@ -79,6 +89,13 @@ fn check_issuer(der: &CertificateDer<'_>, below: usize, wanted: Use, time: UnixT
     if !may_sign(&cert) || below_max.is_some_and(|max| below > max as usize) {
         return Err(Error::UnknownIssuer);
     }
+    check_dates(&cert, time)?;
+    is_good_for(der, wanted, time)
+        .then_some(())
+        .ok_or(Error::UnknownIssuer)
+}
+
+fn check_dates(cert: &X509Certificate<'_>, time: UnixTime) -> Result<(), Error> {
     let unix =
         |time: ASN1Time| UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().max(0) as u64));
     let (not_before, not_after) = (unix(cert.validity().not_before), unix(cert.validity().not_after));
@@ -87,9 +104,7 @@ fn check_issuer(der: &CertificateDer<'_>, below: usize, wanted: Use, time: UnixT
     } else if time > not_after {
         Err(Error::CertExpired { time, not_after })
     } else {
-        is_good_for(der, wanted, time)
-            .then_some(())
-            .ok_or(Error::UnknownIssuer)
+        Ok(())
     }
 }
 

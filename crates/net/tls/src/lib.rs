@@ -26,7 +26,7 @@ mod suites;
 mod verify;
 mod webpki_gaps;
 
-pub use certificate::{Names, common_name, expiry};
+pub use certificate::{Names, Use, common_name, expiry};
 pub use client::ClientSide;
 pub use error::Error;
 pub use go_tls_errors::go_error_text;

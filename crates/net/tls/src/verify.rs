@@ -76,8 +76,8 @@ impl Authorities {
         )?)
     }
 
-    /// Whether Go would accept a certificate that rustls has refused.
-    fn accepts(
+    /// Whether a chain is trusted for this use, whatever its names. This includes the chains that only Go's rules allow.
+    pub(crate) fn accepts(
         &self,
         cert: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -91,12 +91,13 @@ impl Authorities {
     }
 }
 
-/// rustls has no error of its own for an untrusted certificate that is marked as an authority's. Go reports an unknown
-/// authority.
-fn with_go_reason(error: RustlsError) -> RustlsError {
-    match error {
-        RustlsError::InvalidCertificate(CertificateError::Other(_)) => unknown_issuer(),
-        other => other,
+/// The reason that Go gives for a refusal. Go checks the dates of a certificate first, whereas rustls does not get that far
+/// with one of version 1. And rustls has no error of its own for an untrusted certificate that is marked as a CA's.
+fn with_go_reason(error: RustlsError, cert: &CertificateDer<'_>, now: UnixTime) -> RustlsError {
+    match (issuers::date_error(cert, now), error) {
+        (Some(error), _) => error.into(),
+        (None, RustlsError::InvalidCertificate(CertificateError::Other(_))) => unknown_issuer(),
+        (None, other) => other,
     }
 }
 
@@ -226,7 +227,7 @@ impl ClientCertVerifier for ClientVerifier {
         let authorities = &self.authorities;
         match verified.and_then(|_| authorities.check_issuers(end_entity, intermediates, Use::Client, now)) {
             Err(_) if authorities.accepts(end_entity, intermediates, Use::Client, now) => {}
-            other => other.map_err(with_go_reason)?,
+            other => other.map_err(|error| with_go_reason(error, end_entity, now))?,
         }
         self.rules.check(end_entity, intermediates)?;
         Ok(ClientCertVerified::assertion())
@@ -320,7 +321,7 @@ impl ServerCertVerifier for ServerVerifier {
             Err(_) if authorities.accepts(end_entity, intermediates, Use::Server, now) => {
                 check_name(end_entity, name)?;
             }
-            other => other.map_err(with_go_reason)?,
+            other => other.map_err(|error| with_go_reason(error, end_entity, now))?,
         }
         rules.check(end_entity, intermediates)?;
         Ok(ServerCertVerified::assertion())
@@ -346,5 +347,20 @@ impl ServerCertVerifier for ServerVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         provider::algorithms().supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::pki_types::pem::PemObject;
+
+    use super::*;
+
+    #[test]
+    fn an_expired_certificate_of_version_1_is_reported_as_expired() {
+        let cert = CertificateDer::from_pem_slice(include_bytes!("../tests/golden/openssl-v1.crt")).unwrap();
+        let far_future = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1 << 33));
+        let text = crate::go_error_text(&with_go_reason(unknown_issuer(), &cert, far_future));
+        assert!(text.contains("has expired"), "{text}");
     }
 }

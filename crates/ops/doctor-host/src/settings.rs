@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::SystemTime;
 
 use config::{ALL_GATES, AutoCompaction, Config, Scheme, Url};
 use doctor::CertificateFile;
-use tls::Inspected;
+use tls::{Info, Inspected, Use};
 
 use crate::files::absolute;
 
@@ -60,6 +61,31 @@ pub(crate) fn private_keys(config: &Config) -> impl Iterator<Item = &str> {
         .chain([config.join.key.as_str(), &config.join.password_file])
 }
 
+/// Runs our verifier on the member's peer certificates, as the other members will if they have the same CA file. The
+/// certificate for clients is verified by the clients, whose CA file we don't know.
+fn refusal(file: &Inspected, flag: &str, info: &Info) -> Option<String> {
+    if file.has_short_key() {
+        return Some(
+            "it has an RSA key of less than 2,048 bits, whose signatures Mainstay refuses".to_owned(),
+        );
+    }
+    let (server, client) = ((Use::Server, "a server"), (Use::Client, "a client"));
+    let roles = match flag {
+        _ if info.trusted_ca_file.is_empty() => return None,
+        "peer-cert-file" if info.client_cert_file.is_empty() => vec![server, client],
+        "peer-cert-file" => vec![server],
+        "peer-client-cert-file" => vec![client],
+        _ => return None,
+    };
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let (_, role) = roles
+        .into_iter()
+        .find(|(wanted, _)| file.is_refused(&info.trusted_ca_file, *wanted, now))?;
+    Some(format!(
+        "members of Mainstay with the same --peer-trusted-ca-file refuse it as the certificate of {role}"
+    ))
+}
+
 /// Reads the certificate files for clients and for peers.
 pub(crate) fn certificates(config: &Config) -> Vec<CertificateFile> {
     // With SRV records, peers may check the domain instead of the host.
@@ -95,6 +121,10 @@ pub(crate) fn certificates(config: &Config) -> Vec<CertificateFile> {
                 flag: format!("{prefix}{flag}"),
                 path: absolute(Path::new(path)),
                 uncovered_urls: urls.iter().filter(lacks).map(Url::to_string).collect(),
+                refusal: read
+                    .as_ref()
+                    .ok()
+                    .and_then(|file| refusal(file, &format!("{prefix}{flag}"), info)),
                 expiry: read.as_ref().ok().and_then(|file| file.expiry),
                 error: read.err().map(|error| error.to_string()),
             });

@@ -79,6 +79,8 @@ pub struct CertificateFile {
     pub expiry: Option<i64>,
     /// Why the file or its private key cannot be used.
     pub error: Option<String>,
+    /// Why Mainstay refuses certificates of a file that it can read.
+    pub refusal: Option<String>,
     /// The advertised URLs whose host is not in the certificate.
     pub uncovered_urls: Vec<String>,
 }

@@ -99,6 +99,13 @@ pub(super) const FILE: Check = Check {
     run: |cluster| {
         on_hosts(cluster, |member, host| {
             host.certificates.iter().filter_map(|file| {
+                if let Some(refusal) = &file.refusal {
+                    let text = format!("{} has a problem with --{}={}: {refusal}.", member.label(), file.flag, file.path);
+                    return Some(Finding::new(Severity::Warning, &member.name, text).run(
+                        format!("openssl x509 -noout -text -in {}", quoted(&file.path)),
+                        "shows its issuer, key and key usage. Replace it before you replace etcd, which accepts a few more kinds of certificates",
+                    ));
+                }
                 let error = file.error.as_ref()?;
                 let text = format!("{} cannot use --{}={}: {error}. Its next start may fail.", member.label(), file.flag, file.path);
                 Some(Finding::new(Severity::Error, &member.name, text).run(

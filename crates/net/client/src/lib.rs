@@ -13,6 +13,7 @@ mod dns;
 mod error;
 pub mod page;
 mod pool;
+mod revocable;
 mod security;
 pub mod srv;
 mod stream;
@@ -25,6 +26,7 @@ pub use dial::{Io, RawConnection, open, set_socket_options};
 pub use dns::names_of;
 pub use error::Error;
 pub use pool::{Pool, WhenFull};
+pub use revocable::Revocable;
 pub use security::Security;
 pub use stream::Stream;
 

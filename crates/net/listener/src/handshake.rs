@@ -48,7 +48,7 @@ pub async fn admit(log: &Log, mut plain: Plain, listener_tls: Option<&ListenerTl
         other => other,
     };
     match checked {
-        Ok(stream) => Some(Socket::tls(stream)),
+        Ok(stream) => Some(Socket::tls(stream, &listener_tls.side)),
         Err(rejection) => {
             rejection.write(log, listener_tls.rejected, addresses);
             None

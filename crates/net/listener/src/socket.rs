@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Buf, BytesMut};
+use client::Revocable;
+use tls::ServerSide;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
@@ -42,7 +44,7 @@ pub enum Socket {
 
 /// A TLS connection after its handshake.
 pub struct Tls {
-    stream: TlsStream<Plain>,
+    stream: Revocable<TlsStream<Plain>>,
     first: BytesMut,
 }
 
@@ -107,9 +109,9 @@ impl Plain {
 
 impl Socket {
     /// A TLS connection after its handshake.
-    pub fn tls(stream: TlsStream<Plain>) -> Socket {
+    pub fn tls(stream: TlsStream<Plain>, side: &Arc<ServerSide>) -> Socket {
         Socket::Tls(Box::new(Tls {
-            stream,
+            stream: Revocable::new(stream, side, |stream| stream.get_ref().1.peer_certificates()),
             first: BytesMut::new(),
         }))
     }
@@ -125,7 +127,7 @@ impl Socket {
         match self {
             Socket::Plain(_) => None,
             Socket::Tls(tls) => {
-                let shown = tls.stream.get_ref().1.peer_certificates()?;
+                let shown = tls.stream.stream.get_ref().1.peer_certificates()?;
                 Some(tls::common_name(shown.first()?).into())
             }
         }

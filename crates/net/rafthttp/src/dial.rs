@@ -124,7 +124,9 @@ impl Dialer {
             .map_err(|_| format!("tls: {host:?} is not a valid server name"))?;
         let handshake = TlsConnector::from(side.config()).connect(name, stream);
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
-            Ok(Ok(stream)) => Ok(Box::new(stream)),
+            Ok(Ok(stream)) => Ok(Box::new(::client::Revocable::new(stream, &side, |stream| {
+                stream.get_ref().1.peer_certificates()
+            }))),
             Ok(Err(error)) => Err(io_error_text(&error)),
             Err(_) => Err("net/http: TLS handshake timeout".to_owned()),
         }

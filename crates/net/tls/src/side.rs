@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use rustls::crypto::CryptoProvider;
+use rustls::pki_types::CertificateDer;
 
 use crate::error::Error;
 use crate::info::Info;
@@ -53,6 +54,14 @@ impl<C> Side<C> {
     /// The settings.
     pub fn info(&self) -> &Info {
         &self.info
+    }
+
+    /// Whether the current revocation list names one of the certificates that the other side has presented.
+    pub fn is_revoked(&self, shown: &[CertificateDer<'_>]) -> bool {
+        self.config();
+        let list = mutex::lock(&self.current).0.revocations();
+        let shown: Vec<_> = shown.iter().collect();
+        matches!(list, Some(Ok(revoked)) if revoked.find(&shown).is_some())
     }
 
     /// The configuration with the current files. If these cannot be used, it is the last one that could.

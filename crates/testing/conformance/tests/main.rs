@@ -4,6 +4,7 @@ mod attacks;
 mod backup;
 mod browser;
 mod catch_up;
+mod certificates;
 mod cluster;
 mod console_access;
 mod console_keys;

@@ -179,13 +179,6 @@ pub const MUTANTS: &[Mutant] = &[
         "member/lib the_timeout_for_a_read_index",
     ),
     mutant(
-        "queue large reads that cannot meet their deadline",
-        "crates/core/member/src/frontend/read_pace.rs",
-        "self.samples == SAMPLES_MAX",
-        "false",
-        "member/lib would_miss_its_deadline",
-    ),
-    mutant(
         "forward only 16 renewals at once",
         "crates/net/rafthttp/src/pool.rs",
         "if may_grow {",

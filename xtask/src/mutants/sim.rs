@@ -8,6 +8,24 @@ const fn mutant(name: &'static str, file: &'static str, from: &'static str, to: 
 
 pub const MUTANTS: &[Mutant] = &[
     mutant(
+        "never release a reservation",
+        "crates/base/budget/src/lib.rs",
+        "self.set(0);",
+        "",
+    ),
+    mutant(
+        "keep the memory of a cancelled watcher",
+        "crates/core/member/src/frontend/watch/mod.rs",
+        "self.watchers.remove(&id);",
+        "std::mem::forget(self.watchers.remove(&id));",
+    ),
+    mutant(
+        "lose a pair between two pieces",
+        "crates/core/member/src/frontend/pieces.rs",
+        "revs[start..end]",
+        "revs[start + usize::from(start > 0)..end]",
+    ),
+    mutant(
         "never sync the WAL (14370)",
         "crates/core/member/src/wal_stage.rs",
         "match wal.sync() {",
@@ -187,8 +205,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "write queue: a cancelled write keeps its memory",
         "crates/core/member/src/frontend/write_queue.rs",
-        "fetch_sub(write.bytes(),",
-        "fetch_sub(write.bytes() * usize::from(cost > 0),",
+        "connection.bytes -= memory.bytes();",
+        "connection.bytes -= memory.bytes(); if cost == 0 { std::mem::forget(memory); }",
     ),
     mutant(
         "write queue: report a timeout as a refusal",

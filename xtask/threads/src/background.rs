@@ -20,7 +20,6 @@ use crate::request::BackupRequest;
 use crate::single_run::SingleRun;
 use crate::source::{Member, PeerState};
 use crate::surroundings::in_parallel;
-use crate::unsent::Unsent;
 
 /// Three front threads use a lane with one thread for the first time. A thread that outlives the pool is a deadlock.
 pub fn console_pool() {
@@ -32,20 +31,6 @@ pub fn console_pool() {
         wait.recv().unwrap()
     });
     assert_eq!(threads, [threads[0]; 3]);
-}
-
-/// One of these responses uses the whole budget of its client.
-pub fn console_budget() {
-    let (unsent, is_taken) = (Unsent::default(), AtomicBool::new(false));
-    let admit = move || unsent.admit((None, None), vec![0; 40 << 20]);
-    let shared = admit.clone();
-    in_parallel(3, move |_| {
-        if let Ok(_body) = shared() {
-            assert!(!is_taken.swap(true, SeqCst));
-            is_taken.store(false, SeqCst);
-        }
-    });
-    assert!(admit().is_ok());
 }
 
 pub fn console_cache() {

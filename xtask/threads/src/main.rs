@@ -51,8 +51,6 @@ mod stage;
 mod timer;
 #[path = "../../../crates/core/member/src/tokens.rs"]
 mod tokens;
-#[path = "../../../crates/ops/console/src/unsent.rs"]
-mod unsent;
 #[path = "../../../crates/programs/server/src/driver/worker_parker.rs"]
 mod worker_parker;
 

@@ -96,11 +96,6 @@ pub const ALL: &[(&str, usize, fn())] = &[
         background::console_pool,
     ),
     (
-        "the budget of the console holds and is freed",
-        1000,
-        background::console_budget,
-    ),
-    (
         "the cache of the console keeps users apart",
         1000,
         background::console_cache,

@@ -130,6 +130,8 @@ pub struct Config {
     pub unsafe_no_fsync: bool,
     /// The bytes of data file pages that are kept in memory.
     pub page_cache_bytes_max: usize,
+    /// `--client-memory-limit`: the bytes that clients together may make the member hold.
+    pub client_memory_bytes: usize,
     /// The size at which a WAL segment ends. Only tests and the simulator differ from etcd's.
     pub segment_bytes: u64,
     /// The number of front threads.
@@ -232,6 +234,7 @@ impl Default for Config {
             serves_before_ready: false,
             unsafe_no_fsync: false,
             page_cache_bytes_max: 16 << 20,
+            client_memory_bytes: 1 << 30,
             segment_bytes: wal::SEGMENT_BYTES,
             fronts: 1,
             secrets: Arc::new(NoSecrets),

@@ -26,12 +26,12 @@
 //! | what is limited | limit | module |
 //! |---|---|---|
 //! | writes in flight, per front thread | about 256 operations; the rest are queued | `frontend::write_queue` |
-//! | queued writes | 256 MiB in all; 2 s of waiting per connection | `frontend::write_queue` |
+//! | memory that clients make the member hold | `--client-memory-limit` | the `budget` crate |
+//! | queued writes | an eighth of that memory; 2 s of waiting per connection | `frontend::write_queue` |
 //! | proposals waiting for a leader | 10,000 | `raft_stage` |
 //! | proposals that are not yet in the WAL | 128 MiB | `raft_stage` |
-//! | entries committed but not yet applied | 5,000 | `frontend::calls` |
+//! | entries committed but not yet applied | 5,000; half as many bytes as the client memory | `frontend::calls`, `raft_stage::unapplied` |
 //! | changes applied but not yet in the data file | 512 MiB | `apply::commit_schedule` |
-//! | unsent read responses, per connection | 256 MiB, or 1 MiB once the member holds 512 MiB | `frontend::unsent` |
 //! | unsent watch events | 1 MiB per stream, 32 MiB per connection; watchers catch up later | `frontend::watch` |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -3,6 +3,7 @@
 
 mod gathering;
 mod leadership_transfer;
+mod unapplied;
 mod unsent;
 mod wal_holds;
 mod warnings;
@@ -38,6 +39,7 @@ use crate::shared::Shared;
 
 use gathering::{Gathering, LeaderLog};
 use leadership_transfer::DiskFullTransfer;
+use unapplied::Unapplied;
 use unsent::UnsentProposals;
 use wal_holds::WalHolds;
 use warnings::Warnings;
@@ -107,6 +109,7 @@ pub struct RaftStage {
     wal_full: bool,
     file_full: bool,
     overloaded: bool,
+    unapplied: Unapplied,
     inflight_writes: InflightWrites,
     disk_full_transfer: DiskFullTransfer,
     warnings: Warnings,
@@ -212,6 +215,7 @@ impl RaftStage {
             wal_full: false,
             file_full: false,
             overloaded: false,
+            unapplied: Unapplied::new(config.client_memory_bytes),
             inflight_writes: InflightWrites::default(),
             disk_full_transfer: DiskFullTransfer::new(u64::from(config.election_ticks)),
             warnings: Warnings::default(),
@@ -227,6 +231,7 @@ impl RaftStage {
     pub fn handle(&mut self, inputs: &mut Vec<ToRaft>, now: Instant, router: &dyn Router) {
         let mut proposals = Vec::new();
         let last_index = self.raft.last_index();
+        self.unapplied.note_applied(self.shared.applied());
         for input in inputs.drain(..) {
             for input in self.gathering.push(input) {
                 self.take(input, &mut proposals, now, router);
@@ -354,7 +359,7 @@ impl RaftStage {
             return;
         }
         // Further entries would stay in memory. The leader sends them again, or a snapshot.
-        if message.kind == raft::MessageKind::Append && self.overloaded {
+        if message.kind == raft::MessageKind::Append && self.lacks_memory() {
             return;
         }
         match self.history.examine(&mut message, &self.raft, now, router) {
@@ -537,13 +542,20 @@ impl RaftStage {
         otherwise
     }
 
+    /// Whether too many entries wait to be applied, or too many changes for the data file.
+    fn lacks_memory(&self) -> bool {
+        self.overloaded || self.unapplied.is_full()
+    }
+
     /// Why proposals are refused now; `None` if they are accepted.
     fn refusal(&self) -> Option<Status> {
         if self.stop_state != StopState::Running {
             Some(error::STOPPED)
         } else if self.wal_full || self.file_full {
             Some(error::NO_SPACE)
-        } else if self.overloaded || self.inflight_writes.bytes() + self.pending_bytes > INFLIGHT_BYTES_MAX {
+        } else if self.lacks_memory()
+            || self.inflight_writes.bytes() + self.pending_bytes > INFLIGHT_BYTES_MAX
+        {
             Some(error::REQUEST_TOO_MANY_REQUESTS)
         } else {
             None
@@ -717,6 +729,7 @@ impl RaftStage {
         if !output.committed.is_empty() {
             let entries = output.committed;
             self.committed_bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
+            self.unapplied.push(&entries);
             router.to_apply(ToApply::Committed(CommittedBatch { entries }));
         }
         for read in output.read_states {

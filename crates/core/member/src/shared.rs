@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use api::error::{Code, Status};
 use api::etcdserverpb::{AlarmMember, AlarmType};
 use api::version::{ReleaseLine, Version};
 use arc_swap::ArcSwap;
+use budget::Budget;
 use mutex::lock;
 use state_machine::Machine;
 pub use state_machine::Member as MemberInfo;
@@ -81,8 +82,8 @@ pub struct Shared {
     pub counters: StageCounters,
     /// The counters of each front thread.
     pub front_counters: Vec<FrontCounters>,
-    /// The memory of the writes that the front threads have not proposed yet.
-    pub(crate) queued_write_bytes: Arc<AtomicUsize>,
+    /// The memory that clients make this member hold. Each connection has a child of this budget.
+    pub memory: Budget,
     /// The number of front threads.
     pub fronts: usize,
     /// The simple tokens that were granted.
@@ -147,7 +148,7 @@ impl Shared {
             member_id,
             raft_status: Arc::new(RaftStatus::default()),
             counters: StageCounters::default(),
-            queued_write_bytes: Arc::default(),
+            memory: Budget::default(),
             front_counters: (0..fronts).map(|_| FrontCounters::default()).collect(),
             fronts,
             ids: Arc::new(ids),

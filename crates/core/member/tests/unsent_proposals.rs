@@ -80,3 +80,20 @@ fn a_follower_without_memory_receives_its_entries_later() {
     trio.members[follower].queues.to_raft(ToRaft::Overloaded(false));
     trio.until("the entry", |trio| revision(trio, follower) == before + 1);
 }
+
+#[test]
+fn a_follower_that_cannot_apply_stops_taking_entries() {
+    let mut trio = Trio::start(|config| config.client_memory_bytes = 16 << 20);
+    let leader = trio.leader();
+    let follower = (leader + 1) % 3;
+    let committed = |trio: &Trio, at: usize| trio.members[at].member.shared.raft_status.committed();
+    trio.members[follower].apply_is_frozen = true;
+    for _ in 0..12 {
+        trio.call(leader, put("k", "v".repeat(1 << 20)));
+    }
+    assert!(committed(&trio, follower) < committed(&trio, leader));
+    trio.members[follower].apply_is_frozen = false;
+    trio.until("the entries", |trio| {
+        revision(trio, follower) == revision(trio, leader)
+    });
+}

@@ -225,6 +225,22 @@ impl Connection {
         self.streams.borrow().output.response_bytes
     }
 
+    /// The number of streams that have not ended in both directions.
+    pub fn open_streams(&self) -> usize {
+        self.streams.borrow().open_count()
+    }
+
+    /// The bytes that were received and not yet read, and those of the frames that wait for the socket. The queues of
+    /// the streams are not included, because the server knows what it has sent.
+    pub fn buffered_bytes(&self) -> usize {
+        let streams = self.streams.borrow();
+        let continued = self
+            .continued
+            .as_ref()
+            .map_or(0, |continued| continued.block.len());
+        self.input.len() + continued + streams.unread_bytes + streams.output.len()
+    }
+
     /// Responds to a ping.
     pub fn pong(&mut self, payload: [u8; 8]) {
         self.streams

@@ -41,7 +41,7 @@ pub(crate) struct Streams {
     /// All request bytes so far. This serves as a clock for [`State::unread_since`].
     received_bytes: u64,
     /// The request bytes that the streams hold.
-    unread_bytes: usize,
+    pub unread_bytes: usize,
     /// The part of `unread_bytes` that has already been returned to the connection's window.
     set_aside_bytes: usize,
     pub send_window: SendWindow,

@@ -115,6 +115,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Task<S, H> {
         }
     }
 
+    /// The connection, for example to find out how much memory it holds.
+    pub fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
     /// Asks the client to send no more requests. The connection ends after the open ones.
     pub fn shut_down(&mut self) {
         self.connection.shut_down();

@@ -224,10 +224,14 @@ impl Piece {
 }
 
 impl Piece {
-    /// Compresses the message, unless it is empty, very long, or not gRPC.
+    /// Whether this is a gRPC message that is neither empty nor very long.
+    pub fn is_compressible(&self) -> bool {
+        self.prefix_sent == 0 && (1..=COMPRESSED_MAX).contains(&(self.remaining() - PREFIX_LEN))
+    }
+
+    /// Compresses the message if it [is compressible](Piece::is_compressible).
     pub fn compressed(self) -> Piece {
-        let length = self.first.len() + self.rest.iter().map(Bytes::len).sum::<usize>();
-        if self.prefix_sent > 0 || length == 0 || length > COMPRESSED_MAX {
+        if !self.is_compressible() {
             return self;
         }
         let mut zip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(GZIP_LEVEL));

@@ -57,7 +57,7 @@ impl Settings {
                         .ok_or_else(|| invalid("log-interval", text, "0, or a duration of at least 1s"))?,
                 ),
             },
-            log_hold_bytes: parse_size(&given.log_hold)
+            log_hold_bytes: config::parse_size(&given.log_hold)
                 .ok_or_else(|| invalid("log-hold", &given.log_hold, "a size such as 512MiB or 4GiB"))?,
             options: StoreOptions {
                 member: config.name.clone(),
@@ -73,18 +73,4 @@ impl Settings {
             },
         }))
     }
-}
-
-/// Parses a number of bytes, with or without a unit.
-fn parse_size(text: &str) -> Option<u64> {
-    let units = [
-        ("MiB", 1 << 20),
-        ("GiB", 1 << 30),
-        ("MB", 1_000_000),
-        ("GB", 1_000_000_000),
-        ("", 1),
-    ];
-    units
-        .into_iter()
-        .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes))
 }

@@ -25,7 +25,6 @@ mod sign_in;
 mod source;
 mod state;
 mod status;
-mod unsent;
 mod wire;
 
 pub use error::{Error, Kind};

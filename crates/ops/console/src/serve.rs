@@ -71,18 +71,17 @@ impl Console {
             };
             guard::check_origin(request, connection.tls)?;
             let context = Context::authorize(&self.state, member, connection, &request.headers, route.right)?;
-            let body = (route.run)(&context, body)?;
-            // Overview has to work under any load, and a change that was made must not look refused.
-            let mut response = match route.lane == Lane::Data && route.right != Right::Editing {
-                true => guard::json(self.state.unsent.admit(
-                    (
-                        connection.address.map(crate::sessions::network_of),
-                        context.user(),
-                    ),
-                    body,
-                )?),
-                false => guard::json(body),
-            };
+            if context.user().is_some() {
+                connection.memory.log_in();
+            }
+            // Overview has to work under any load, and so does a change.
+            if route.lane == Lane::Data && route.right != Right::Editing && !connection.memory.has_room() {
+                return Err(Error::new(
+                    Kind::Busy,
+                    "The member is short of memory for large responses. Try again later.",
+                ));
+            }
+            let mut response = guard::json((route.run)(&context, body)?);
             if let Some(Ok(cookie)) = context.new_cookie.get().map(HeaderValue::try_from) {
                 response.headers_mut().insert(SET_COOKIE, cookie);
             }

@@ -103,6 +103,8 @@ pub struct Connection {
     pub address: Option<IpAddr>,
     /// The common name of the verified client certificate, with `--client-cert-auth`.
     pub common_name: Option<Arc<str>>,
+    /// The memory budget of the connection. The server charges it for each response.
+    pub memory: budget::Budget,
 }
 
 impl Connection {
@@ -144,6 +146,7 @@ mod tests {
                 tls,
                 address: Some(address.parse().unwrap()),
                 common_name: None,
+                memory: budget::Budget::default(),
             };
             assert_eq!(connection.is_private(), is_private, "{address}");
         }

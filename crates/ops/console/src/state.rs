@@ -10,7 +10,6 @@ use crate::events::Events;
 use crate::peers::Peers;
 use crate::series::Series;
 use crate::sessions::Sessions;
-use crate::unsent::Unsent;
 
 #[derive(Default)]
 pub(crate) struct State {
@@ -22,6 +21,5 @@ pub(crate) struct State {
     pub survey: Mutex<Option<(Instant, serde_json::Value)>>,
     pub events: Mutex<Events>,
     pub peers: Peers,
-    pub unsent: Unsent,
     pub figures: crate::cache::Cache,
 }

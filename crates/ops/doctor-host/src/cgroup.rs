@@ -12,18 +12,26 @@ const LIMIT_BYTES_MAX: u64 = 1 << 62;
 /// The memory of the cgroup that is closest to its limit. Cached files do not count, because the kernel reclaims them.
 pub(crate) fn memory_bytes(root: &Path, groups: &str) -> Option<Share> {
     largest(root, groups, "memory", |dir| {
-        let limit = read(dir, "memory.max").or_else(|| read(dir, "memory.limit_in_bytes"))?;
-        let total = limit
-            .trim()
-            .parse()
-            .ok()
-            .filter(|limit| *limit < LIMIT_BYTES_MAX)?;
+        let total = own_memory_limit(dir)?;
         let stat = read(dir, "memory.stat")?;
         let either = |v1, v2| field(&stat, v1).or_else(|| field(&stat, v2));
         let shared = either("total_shmem", "shmem").unwrap_or(0);
         let part = either("total_rss", "anon")?.saturating_add(shared);
         Some(Share { part, total })
     })
+}
+
+/// The lowest memory limit of the cgroup and its ancestors.
+pub(crate) fn memory_limit(root: &Path, groups: &str) -> Option<u64> {
+    hierarchy(root, groups, "memory")
+        .iter()
+        .filter_map(|dir| own_memory_limit(dir))
+        .min()
+}
+
+fn own_memory_limit(dir: &Path) -> Option<u64> {
+    let limit = read(dir, "memory.max").or_else(|| read(dir, "memory.limit_in_bytes"))?;
+    limit.trim().parse().ok().filter(|limit| *limit < LIMIT_BYTES_MAX)
 }
 
 /// The periods of the cgroup that has reached its CPU limit most often.
@@ -40,19 +48,25 @@ pub(crate) fn throttled_periods(root: &Path, groups: &str) -> Option<Share> {
     })
 }
 
-/// Looks at the cgroup and all its ancestors, because each may have a limit. In a container, only the mount point may exist.
 fn largest(
     root: &Path,
     groups: &str,
     controller: &str,
     share: impl Fn(&Path) -> Option<Share>,
 ) -> Option<Share> {
-    let own = directory(root, groups, controller).or_else(|| directory(root, groups, ""))?;
-    let shares = own
-        .ancestors()
-        .take_while(|dir| dir.starts_with(root))
-        .filter_map(share);
+    let dirs = hierarchy(root, groups, controller);
+    let shares = dirs.iter().filter_map(|dir| share(dir));
     shares.max_by_key(|share| share.percent().map(|percent| percent as u64))
+}
+
+/// The cgroup and all its ancestors, because each may have a limit. In a container, only the mount point may exist.
+fn hierarchy(root: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
+    let own = directory(root, groups, controller).or_else(|| directory(root, groups, ""));
+    let ancestors = own.iter().flat_map(|own| own.ancestors());
+    ancestors
+        .take_while(|dir| dir.starts_with(root))
+        .map(Path::to_path_buf)
+        .collect()
 }
 
 /// The line of version 2 has an empty controller.
@@ -81,14 +95,19 @@ mod tests {
 
     const CPU: &str = "nr_periods 50\nnr_throttled 5\n";
 
-    /// Returns the percentages of memory and of throttled periods.
-    fn percentages(groups: &str, files: &[(&str, &str)]) -> [Option<f64>; 2] {
+    fn mounted(files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         for (path, text) in files {
             let path = root.path().join(path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
+        root
+    }
+
+    /// Returns the percentages of memory and of throttled periods.
+    fn percentages(groups: &str, files: &[(&str, &str)]) -> [Option<f64>; 2] {
+        let root = mounted(files);
         [memory_bytes, throttled_periods].map(|read| read(root.path(), groups)?.percent())
     }
 
@@ -115,6 +134,25 @@ mod tests {
         ];
         let groups = "4:memory:/docker/x\n3:cpuset:/\n2:cpu,cpuacct:/docker/x\n0::/\n";
         assert_eq!(percentages(groups, &files), [Some(90.0), Some(10.0)]);
+    }
+
+    #[test]
+    fn the_lowest_memory_limit_of_the_hierarchy_applies() {
+        let root = mounted(&[
+            ("a/memory.max", "2000\n"),
+            ("a/b/memory.max", "3000\n"),
+            ("a/b/c/memory.max", "max\n"),
+            ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("memory/x/memory.limit_in_bytes", "1000\n"),
+        ]);
+        for (groups, limit) in [
+            ("0::/a/b/c\n", Some(2000)),
+            ("0::/\n", None),
+            ("4:memory:/x/y\n0::/\n", Some(1000)),
+            ("4:memory:/\n", None),
+        ] {
+            assert_eq!(memory_limit(root.path(), groups), limit, "{groups}");
+        }
     }
 
     #[test]

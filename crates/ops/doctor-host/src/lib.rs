@@ -29,6 +29,19 @@ pub fn of_this_process(config: &Config) -> Host {
     }
 }
 
+/// The bytes that this process may use: the memory of the machine, or the limit of its cgroup if that is lower. It is
+/// 4 GiB if neither is known.
+pub fn available_memory_bytes() -> usize {
+    let read = |path| fs::read_to_string(path).unwrap_or_default();
+    let of_machine = read("/proc/meminfo").lines().find_map(|line| {
+        let kibibytes = line.strip_prefix("MemTotal:")?.split_whitespace().next()?;
+        kibibytes.parse::<u64>().ok()?.checked_mul(1024)
+    });
+    let of_cgroup = cgroup::memory_limit(Path::new("/sys/fs/cgroup"), &read("/proc/self/cgroup"));
+    let bytes = of_machine.into_iter().chain(of_cgroup).min();
+    usize::try_from(bytes.unwrap_or(4 << 30)).unwrap_or(usize::MAX)
+}
+
 /// The facts about a member with these settings, without the limits of its process.
 pub fn of_settings(config: &Config) -> Host {
     let clients = config

@@ -81,6 +81,8 @@ pub struct Config {
     pub backend_batch_limit: usize,
     pub max_txn_ops: usize,
     pub max_request_bytes: usize,
+    /// `--client-memory-limit` in bytes, or `None` to derive it from the available memory.
+    pub client_memory_limit: Option<usize>,
     pub max_concurrent_streams: u32,
     pub grpc_keepalive_min_time: Duration,
     pub grpc_keepalive_interval: Duration,
@@ -388,6 +390,25 @@ fn not_yet(given: &Given) -> Option<&'static str> {
         }
         _ => None,
     }
+}
+
+/// Parses a size such as `512MiB`, `4GB` or a number of bytes.
+pub fn parse_size(text: &str) -> Option<u64> {
+    let units = [
+        ("MiB", 1 << 20),
+        ("GiB", 1 << 30),
+        ("MB", 1_000_000),
+        ("GB", 1_000_000_000),
+        ("", 1),
+    ];
+    units
+        .into_iter()
+        .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes))
+}
+
+/// The least client memory with which a member can serve requests of `max_request_bytes`, also as JSON.
+pub fn client_memory_min(max_request_bytes: usize) -> usize {
+    max_request_bytes.saturating_mul(16).max(16 << 20)
 }
 
 #[cfg(test)]

@@ -190,6 +190,24 @@ pub fn resolve(
     Ok(config)
 }
 
+fn client_memory_limit(s: &Settings<'_>) -> Result<Option<usize>, ConfigError> {
+    let text = s.text("client-memory-limit");
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let least = crate::client_memory_min(s.size("max-request-bytes"));
+    match crate::parse_size(&text).map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)) {
+        Some(bytes) if bytes >= least => Ok(Some(bytes)),
+        Some(_) => Err(invalid(format!(
+            "--client-memory-limit must be at least {}MiB, so that a few requests of --max-request-bytes fit",
+            least.div_ceil(1 << 20)
+        ))),
+        None => Err(invalid(format!(
+            "--client-memory-limit must be a size such as 512MiB or 4GiB, but is {text:?}"
+        ))),
+    }
+}
+
 fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
     let name = s.text("name");
     let data_dir = match s.text("data-dir") {
@@ -228,6 +246,7 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         backend_batch_limit: positive_or(s.int("backend-batch-limit"), 10_000),
         max_txn_ops: s.size("max-txn-ops"),
         max_request_bytes: s.size("max-request-bytes"),
+        client_memory_limit: client_memory_limit(s)?,
         max_concurrent_streams: u32::try_from(s.nonzero("max-concurrent-streams")).unwrap_or(u32::MAX),
         grpc_keepalive_min_time: s.span("grpc-keepalive-min-time"),
         grpc_keepalive_interval: s.span("grpc-keepalive-interval"),

@@ -402,7 +402,7 @@ const CONSOLE: [Flag; 8] = section("Console", [
 ]);
 
 #[rustfmt::skip]
-const FEATURES: [Flag; 18] = section("Features", [
+const FEATURES: [Flag; 19] = section("Features", [
     ("corrupt-check-time", SPAN, "0s", USED, "Time between two comparisons of the members' data; 0 for none."),
     ("compact-hash-check-time", SPAN, "1m0s", USED, "Time between two comparisons of compaction hashes."),
     ("compaction-batch-limit", INT, "0", USED, "Largest number of revisions that one step of a compaction deletes; 0 for 1000."),
@@ -414,6 +414,7 @@ const FEATURES: [Flag; 18] = section("Features", [
     ("auto-disarm", BOOL, "true", USED, "Remove the alarm NOSPACE when less than 90 % of the quota has been in use for 10 seconds."),
     ("auto-compaction-guard", BOOL, "true", USED, "Compact old revisions when 90 % of the quota is in use and no client has compacted for an hour. Only without --auto-compaction-retention."),
     ("serve-before-ready", BOOL, "false", USED, "After a restart without a leader, serve serializable reads and snapshots by the stored users and roles, which may be outdated."),
+    ("client-memory-limit", TEXT, "", USED, "Memory for the connections, requests, responses and watchers of all clients, such as 512MiB; empty to derive it from the memory of the cgroup or the machine."),
     ("doctor-ignore", Kind::List, "", USED, "Checks of doctor whose findings you accept, separated by commas."),
     ("max-learners", INT, "1", USED, "Largest number of learners in the cluster."),
     ("snapshot-catchup-entries", UINT, "5000", USED, "Number of entries to keep for slow members after a snapshot."),

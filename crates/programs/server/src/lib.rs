@@ -24,9 +24,9 @@
 //! The raft stage has no thread of its own. It never blocks, so the thread that brings it a message runs it on the
 //! spot.
 //!
-//! The server adds two limits to those of the `member` crate. It drops peer messages when 128 MiB of them are waiting
-//! for the raft stage (`driver::peer_queue_budget`), and it refuses large requests when those of one connection already
-//! hold 256 MiB (`front_thread::request_memory`).
+//! The server adds one limit to those of the `member` crate: it drops peer messages when 128 MiB of them are waiting
+//! for the raft stage (`driver::peer_queue_budget`). It also gives each client connection a memory budget
+//! (`accept::thread`), and charges it for the buffers, headers and request messages that the frontend never sees.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

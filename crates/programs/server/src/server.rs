@@ -231,7 +231,6 @@ impl Server {
         });
         let common = Arc::new(Common {
             usage: usage.transpose()?,
-            unsent_bytes: Arc::default(),
             gateway_calls: Semaphore::new(calls_max.min(Semaphore::MAX_PERMITS)),
             console: Default::default(),
             console_pools: Default::default(),
@@ -525,6 +524,10 @@ fn member_config(config: &Config, fronts: usize, log: &Log) -> Result<member::Co
         backend_batch_interval: config.backend_batch_interval,
         backend_batch_limit: config.backend_batch_limit,
         request_bytes_max: config.max_request_bytes,
+        client_memory_bytes: config.client_memory_limit.unwrap_or_else(|| {
+            let derived = budget::default_limit(doctor_host::available_memory_bytes());
+            derived.max(config::client_memory_min(config.max_request_bytes))
+        }),
         txn_ops_max: config.max_txn_ops,
         strict_reconfig_check: config.strict_reconfig_check,
         learners_max: usize::try_from(config.max_learners).unwrap_or(0),

@@ -61,6 +61,8 @@ pub struct PendingRequest {
     pub serializable_floor: Revision,
     /// The call in the key's history, if its linearizability is checked.
     pub open: Option<OpenCall>,
+    /// A response in pieces has begun, and its permission was checked then.
+    pub has_begun: bool,
 }
 
 /// A request.

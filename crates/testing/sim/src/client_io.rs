@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api::method::Method;
 use bytes::Bytes;
-use member::frontend::{Context, Outcome, Token};
+use member::frontend::{Context, Delivery, Outcome, Token};
 use types::{LeaseId, LogIndex, MemberId, Revision};
 
 use crate::actor::{Actor, Caller, Connection};
@@ -40,6 +40,17 @@ impl Simulation {
                 // A stream client reads in its own time.
                 _ => {}
             },
+            // The member decides before the first piece. Users may change while the others are sent.
+            FromFront::Begun(outline) => {
+                if let Caller::Actor(Actor::Client(client)) = caller
+                    && let Some(pending) = &mut self.clients[client].pending
+                    && pending.token == token
+                {
+                    pending.has_begun = true;
+                    let pending = pending.clone();
+                    self.check_response_auth(&pending, &outline);
+                }
+            }
             FromFront::Reply(result) => {
                 running.callers[front].remove(&token);
                 match caller {
@@ -199,6 +210,10 @@ impl Simulation {
         }
         let context = Context {
             connection: self.overload.connection(client),
+            memory: running
+                .memory
+                .connection(front, token, self.overload.connection(client)),
+            delivery: [Delivery::Either, Delivery::Pieces][client % 2],
             deadline: Some(local + deadline),
             ..origin.identity.context()
         };
@@ -216,6 +231,7 @@ impl Simulation {
                 .copied()
                 .unwrap_or_default(),
             open,
+            has_begun: false,
         };
         let outcome = running.call(front, &pending, context, local);
         match outcome {
@@ -246,14 +262,19 @@ impl Simulation {
         result: Result<Bytes, api::error::Status>,
     ) {
         match result {
-            Ok(answer) => {
+            Ok(response) => {
+                // The checkers keep slices of the answer. A copy releases the member's reservation, as a socket would.
+                let answer = Bytes::copy_from_slice(&response);
+                drop(response);
                 self.trace.count(Counter::Responses);
                 if let Some(open) = pending.open.clone()
                     && let Some(call) = pending.op.register_call(Some(&answer))
                 {
                     self.histories.end(open, call);
                 }
-                self.check_response_auth(&pending, &answer);
+                if !pending.has_begun {
+                    self.check_response_auth(&pending, &answer);
+                }
                 let node_index = self.clients[client].node_index;
                 let serializable_revisions = self
                     .serializable_revisions
@@ -387,6 +408,7 @@ impl Simulation {
         let token = running.token(front, Caller::Actor(Actor::Watcher(watcher)));
         let context = Context {
             connection: 1,
+            memory: running.memory.connection(front, token, 1),
             ..origin.identity.context()
         };
         let opened = running.fronts[front].stream_open(token, Method::Watch, context, local);

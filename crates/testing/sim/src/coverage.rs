@@ -106,6 +106,8 @@ goals {
     RequestIdsExhausted => "runs in which processes reached the end of the request IDs",
 }
 others {
+    ResponsesInPieces => "responses sent in pieces",
+    ConnectionsEvicted => "connections evicted for their memory",
     SnapshotsSuperseded => "snapshots superseded while they were being opened",
     SnapshotsOverMembershipChanges => "snapshots received while a membership change was not applied",
     FaultsWhileGathering => "faults while a leader had gathered proposals",

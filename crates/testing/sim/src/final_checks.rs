@@ -125,9 +125,13 @@ impl Simulation {
         }
         for (node_index, node) in self.nodes.iter().enumerate() {
             let Some(running) = &node.running else { continue };
+            running
+                .check_memory_released()
+                .map_err(|leak| format!("m{node_index} {leak}"))?;
             let counters = &running.member.shared.front_counters;
             let is_idle = counters.iter().all(|front| front.proposals_pending.get() == 0);
-            for (cost, bytes) in running.fronts.iter().map(Frontend::write_load) {
+            let bytes = running.member.shared.memory.total_for(budget::Purpose::Writes);
+            for cost in running.fronts.iter().map(Frontend::write_load) {
                 if is_idle && (cost, bytes) != (0, 0) {
                     return Err(format!(
                         "m{node_index} has no writes, but its queue counts a cost of {cost} and {bytes} bytes"

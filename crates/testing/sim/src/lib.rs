@@ -15,6 +15,7 @@ mod bursts;
 mod campaign;
 mod client;
 mod client_io;
+mod client_memory;
 mod corruption_scenario;
 mod coverage;
 mod data_file_layout;

@@ -21,6 +21,7 @@ use types::{LogIndex, MemberId};
 
 use crate::actor::Caller;
 use crate::client::PendingRequest;
+use crate::client_memory::ClientMemory;
 use crate::corruption_scenario::DiskHealth;
 use crate::coverage::Counter;
 use crate::job_pool::JobPool;
@@ -161,6 +162,7 @@ pub struct Running {
     pub callers: Vec<BTreeMap<Token, Caller>>,
     /// By front thread.
     pub write_checkers: [WriteChecker; FRONTS],
+    pub memory: ClientMemory,
     next_token: u64,
     /// Responses and notifications of the front threads.
     pub replies: Vec<(usize, Token, FromFront)>,
@@ -176,6 +178,8 @@ pub struct Running {
 pub enum FromFront {
     /// The response of a call.
     Reply(Result<bytes::Bytes, api::error::Status>),
+    /// The outline of a response whose pieces follow.
+    Begun(bytes::Bytes),
     /// A stream has new messages.
     Wake,
 }
@@ -206,6 +210,7 @@ impl Running {
         member.start(now, &queues);
         let tokens_since = member.views.peek().applied_index;
         Ok(Running {
+            memory: ClientMemory::new(&member.shared.memory),
             member,
             queues,
             pool: JobPool::default(),
@@ -242,8 +247,11 @@ impl Running {
         context: Context,
         now: Instant,
     ) -> Outcome {
-        let may_wait_elsewhere = request.origin.identity.granted_at()
-            > self.member.views.peek().applied_index
+        let (identity, view) = (&request.origin.identity, self.member.views.load());
+        let auth_revision = state_machine::Shared::of(&view).map_or(0, |shared| shared.auth.revision());
+        let claims = identity.token.as_deref().and_then(crate::secrets::claims);
+        let may_wait_elsewhere = identity.granted_at() > view.applied_index
+            || claims.is_some_and(|claims| claims.revision > auth_revision)
             || self.fronts[front].config().quota_bytes > 0;
         let connection = (!may_wait_elsewhere).then_some(context.connection);
         let (method, message) = request.op.call();
@@ -271,7 +279,7 @@ impl Running {
                 !queues.fronts[front].borrow().is_empty() || self.replies.iter().any(|(of, ..)| *of == front),
                 self.fronts[front].next_tick(),
             ),
-            Stage::FrontJob(front) => (!self.front_jobs[front].is_empty(), None),
+            Stage::FrontJob(front) => (self.has_jobs(front), None),
         }
     }
 
@@ -314,8 +322,19 @@ impl Running {
                     self.fronts[front].job_done(done, now);
                     self.drain_front(front);
                 }
+                self.send_pieces(front);
             }
         }
+    }
+
+    /// Whether a front thread has work for the thread pool.
+    pub fn has_jobs(&self, front: usize) -> bool {
+        !self.front_jobs[front].is_empty()
+            || self
+                .memory
+                .responses
+                .iter()
+                .any(|response| response.front == front)
     }
 
     fn turn_front(&mut self, front: usize, now: Instant) {
@@ -355,7 +374,17 @@ impl Running {
                     self.queues.to_raft(ToRaft::Requests(asks));
                 }
                 Output::Apply(asks) => self.queues.to_apply(ToApply::Requests(asks)),
-                Output::LargeReply { .. } => unreachable!("simulated clients set no `Context::unsent`"),
+                Output::LargeReply {
+                    token,
+                    outline,
+                    pieces,
+                } => {
+                    self.replies.push((front, token, FromFront::Begun(outline)));
+                    ended.push(token);
+                    self.memory
+                        .responses
+                        .push_back(crate::client_memory::LargeResponse::new(front, token, pieces));
+                }
                 Output::Job(job) => self.front_jobs[front].push_back(job),
                 Output::Fatal(fatal) => self.queues.fatal(fatal),
             }

@@ -1,9 +1,8 @@
-//! Overloaded runs: the write queues have tiny limits, so writes wait, overtake those of other connections, are
-//! cancelled while they wait, and are refused. Watchers wait for the other watchers of their connection.
+//! Overloaded runs: the write window and the client memory are tiny, so writes wait, overtake those of other connections, are
+//! cancelled while they wait, and are refused. Reads are sent in pieces, and connections are evicted.
+//! Watchers wait for the other watchers of their connection.
 
 use std::time::Duration;
-
-use member::frontend::WriteLimits;
 
 use crate::plan::Plan;
 
@@ -14,8 +13,10 @@ pub fn is_overloaded(seed: u64) -> bool {
 
 /// The write queues and the connections of a run.
 pub struct Overload {
-    /// `None` unless the run is overloaded.
-    pub limits: Option<WriteLimits>,
+    /// The cost of the writes in flight. `None` unless the run is overloaded.
+    pub write_window: Option<u64>,
+    /// The client memory of each member.
+    pub memory_bytes: usize,
     /// The unsent bytes of the watchers of a connection. `None` unless the run is overloaded.
     pub watch_bytes_max: Option<usize>,
     /// The clients share this many connections to each front thread.
@@ -26,16 +27,15 @@ pub struct Overload {
 impl Overload {
     pub fn draw(plan: &Plan) -> Overload {
         let mut rng = plan.rng("overload");
-        let mut limits = WriteLimits {
-            window_cost: 1 << rng.u32(0..3),
-            ..WriteLimits::default()
-        };
-        if rng.bool() {
-            limits.queued_bytes_max = rng.usize(0..16 << 10);
-            limits.connection_bytes_min = rng.usize(0..8 << 10);
-        }
+        let write_window = 1 << rng.u32(0..3);
+        let is_short = is_overloaded(plan.seed) && rng.u8(0..4) > 0;
         Overload {
-            limits: is_overloaded(plan.seed).then_some(limits),
+            write_window: is_overloaded(plan.seed).then_some(write_window),
+            memory_bytes: if is_short {
+                rng.usize(16 << 10..64 << 10)
+            } else {
+                1 << 30
+            },
             watch_bytes_max: is_overloaded(plan.seed).then_some(64 << (plan.seed / 11 % 6)),
             connections: rng.u64(1..6),
             rng,
@@ -49,7 +49,7 @@ impl Overload {
 
     /// The deadline in this run of a request of a burst. Some end while the write is queued.
     pub fn deadline(&mut self, usual: Duration) -> Duration {
-        match self.limits.is_some() && self.rng.u8(0..4) == 0 {
+        match self.write_window.is_some() && self.rng.u8(0..4) == 0 {
             true => Duration::from_micros(self.rng.u64(50..3000)),
             false => usual,
         }

@@ -533,13 +533,16 @@ impl Simulation {
         node.jumped = Duration::ZERO;
         node.stalls.clear();
         node.rate = node.next_rate;
+        node.config.client_memory_bytes = self.overload.memory_bytes;
         let right_ms = self.start_unix_ms + self.now.since_start().as_millis() as u64;
         let unix_ms = node.wall_clock.unix_ms(right_ms);
         let seed = self.rng.u64(..);
         match Running::start(&node.disk, &node.config, Instant::default(), unix_ms, seed) {
             Ok(mut running) => {
                 for front in &mut running.fronts {
-                    front.set_write_limits(self.overload.limits.unwrap_or_default());
+                    if let Some(cost) = self.overload.write_window {
+                        front.set_write_window(cost);
+                    }
                     if let Some(bytes) = self.overload.watch_bytes_max {
                         front.set_watch_bytes_max(bytes);
                     }
@@ -856,6 +859,7 @@ impl Simulation {
     /// Checks and delivers the output of a turn: messages, responses and committed entries.
     pub(crate) fn process_output(&mut self, node_index: usize) {
         self.check_proposals(node_index);
+        self.check_memory(node_index);
         let Some(running) = &mut self.nodes[node_index].running else {
             return;
         };

@@ -6,12 +6,13 @@ use api::error::{self, Code, Status, undecodable};
 use api::etcdserverpb::{
     AlarmRequest, AlarmType, HashKvRequest, LeaseGrantRequest, LeaseLeasesResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest, MoveLeaderRequest, PutRequest,
-    RangeRequest, TxnRequest,
+    RangeRequest, RequestOp, TxnRequest,
 };
 use api::etcdserverpb::{CompactionRequest, alarm_request::AlarmAction};
 use api::etcdserverpb::{DeleteRangeRequest, DowngradeRequest, LeaseRevokeRequest};
 use api::method::{Method, Shape};
 use api::version::ReleaseLine;
+use budget::Purpose;
 use bytes::Bytes;
 use prost::Message;
 use state_machine::Caller;
@@ -104,6 +105,12 @@ impl Frontend {
                     Err(status) => Err(self.first_error(method, &message).unwrap_or(status)),
                 };
                 self.last_user = context.caller.user;
+                if let Ok(Outcome::Pending) = answer
+                    && let Some(waiting) = self.waiting.get_mut(&self.last_wait)
+                    && waiting.caller == token
+                {
+                    waiting.memory = context.memory;
+                }
                 answer
             }
             Err(status) => Err(self.first_error(method, &message).unwrap_or(status)),
@@ -259,7 +266,13 @@ impl Frontend {
             return self.write(token, field::TXN, &request, operations_of(&request), context);
         }
         let serializable = validate::is_serializable(&request);
-        let read = Read::Txn(Box::new(request));
+        // An operation of a few bytes needs far more memory once it is decoded.
+        let operations = request.compare.len() + request.success.len() + request.failure.len();
+        let decoded = context
+            .memory
+            .try_reserve(Purpose::Requests, operations * size_of::<RequestOp>())
+            .map_err(|_| error::REQUEST_TOO_MANY_REQUESTS)?;
+        let read = Read::Txn(Box::new(request), decoded);
         Ok(match serializable {
             true => self.read_now(token, read, context),
             false => self.read_linearizable(token, read, context),
@@ -421,7 +434,9 @@ impl Frontend {
             operations,
             entry: self.proposal(field, request, id, &context.caller)?,
         };
-        let admission = self.writes.push(write, self.now, &mut self.to_raft)?;
+        let admission = self
+            .writes
+            .push(write, &context.memory, self.now, &mut self.to_raft)?;
         let waiting = self.wait_as(id, token, WaitFor::Done, self.consensus_deadline(context));
         waiting.admission = Some(admission);
         self.note_proposed(id);

@@ -6,6 +6,7 @@ use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use api::clock::Instant;
 use api::error::{self, Code, Status};
 use api::method::Method;
 use bytes::Bytes;
@@ -133,6 +134,22 @@ impl Frontend {
                 Ok(Identity::GrantedAt(before.saturating_add(1)))
             }
             _ => Err(self.refuse_token(token)),
+        }
+    }
+
+    /// Lets the budget of an anonymous connection log in if the credentials are valid, or if clients need none. Call it
+    /// when the headers of a call have arrived, so that a user's request does not count as anonymous while it is read.
+    pub fn note_login(&self, context: &Context, now: Instant) {
+        if !context.memory.is_anonymous() {
+            return;
+        }
+        let is_valid = |credentials: &Arc<Credentials>| match &credentials.token {
+            None => credentials.common_name.is_some(),
+            Some(token) if self.shared.signs_tokens => self.shared.secrets.verify(token).is_some(),
+            Some(token) => self.shared.tokens.use_token(token, now).is_some(),
+        };
+        if !self.is_auth_enabled() || context.credentials.as_ref().is_some_and(is_valid) {
+            context.memory.log_in();
         }
     }
 

@@ -12,18 +12,19 @@ use std::time::Duration;
 use api::clock::Instant;
 use api::error::{self, Status};
 use api::etcdserverpb::{AuthenticateRequest, DowngradeRequest, RangeRequest, TxnRequest};
+use budget::{Budget, Reservation};
 use bytes::Bytes;
 use mvcc::{View, Wait};
 use state_machine::Caller;
 use types::{LogIndex, Revision};
 
 use super::identity::auth_of;
+use super::pieces::{Delivery, Recipient, piece_bytes};
 use super::read::{Failure, Response};
-use super::read_queue::{Permit, SizeClass};
-use super::unsent::{COUNTED_BYTES_MIN, SMALL_BYTES_MAX};
+use super::read_queue::{Permit, refusal_time};
 use super::{
-    Context, Frontend, FrontendJob, GIVEN_UP, Outcome, Output, Pieces, RaftRequest, Token, Unsent, WaitFor,
-    Waiting, read,
+    Context, Frontend, FrontendJob, GIVEN_UP, Outcome, Output, Pieces, RaftRequest, Token, WaitFor, Waiting,
+    read,
 };
 use crate::ids::IdMap;
 use crate::router::JobKind;
@@ -38,7 +39,8 @@ const INLINE_KEYS_MAX: usize = 2_000;
 #[derive(Debug)]
 pub(super) enum Read {
     Range(Box<RangeRequest>),
-    Txn(Box<TxnRequest>),
+    /// A transaction, and the memory of its decoded operations.
+    Txn(Box<TxnRequest>, Reservation),
     Members,
     /// The alarms of a kind, or all.
     Alarms(i32),
@@ -57,7 +59,7 @@ impl Read {
         let auth = auth_of(view)?;
         match self {
             Read::Range(range) => auth.check_read(caller, &range.key, &range.range_end),
-            Read::Txn(txn) => auth.check_read_txn(caller, txn),
+            Read::Txn(txn, _) => auth.check_read_txn(caller, txn),
             Read::Members | Read::Alarms(_) => auth.check_user(caller),
             Read::Downgrade(_) => auth.check_root(caller),
             // Each chunk of a stream is checked by itself, and other members need no user.
@@ -156,14 +158,14 @@ impl Frontend {
         if let Err(status) = read.check(&context.caller, &view) {
             return Outcome::Done(Err(status));
         }
-        let job = match self.inline(&read, &view, context.unsent.as_ref()) {
+        let job = match self.inline(&read, &view, &context.memory) {
             Inline::Done(result) => return Outcome::Done(result),
             Inline::NeedsJob(job) => job,
         };
         let what = WaitFor::Read(
             read,
             context.caller.clone(),
-            context.unsent.clone(),
+            Recipient::of(context),
             context.deadline,
         );
         let id = self.wait(token, what, Frontend::client_deadline(context));
@@ -192,7 +194,7 @@ impl Frontend {
         let what = WaitFor::Read(
             read,
             context.caller.clone(),
-            context.unsent.clone(),
+            Recipient::of(context),
             context.deadline,
         );
         let id = self.wait(token, what, deadline);
@@ -225,18 +227,18 @@ impl Frontend {
     }
 
     /// Serves a read at once if it is small and its pages are in memory. Otherwise returns the kind of job that it needs.
-    fn inline(&mut self, read: &Read, view: &Arc<View>, unsent: Option<&Arc<Unsent>>) -> Inline {
+    fn inline(&mut self, read: &Read, view: &Arc<View>, memory: &Budget) -> Inline {
         if is_large(view, read) {
             return Inline::NeedsJob(JobKind::LargeRead);
         }
-        let (header, bytes_max) = (self.header(), Some(SMALL_BYTES_MAX));
+        let (header, bytes_max) = (self.header(), Some(piece_bytes(memory)));
         let result = match read {
             Read::Range(request) => read::range(view, request, header, Wait::Refuse, bytes_max),
-            Read::Txn(request) => read::txn(view, request, header, Wait::Refuse, bytes_max),
+            Read::Txn(request, _) => read::txn(view, request, header, Wait::Refuse, bytes_max),
             _ => return Inline::NeedsJob(JobKind::Read),
         };
         let result = match result {
-            Ok(Response::Whole(response)) => admit(response, unsent),
+            Ok(Response::Whole(response)) => memory.try_hold(response).map_err(Failure::from),
             Ok(Response::Incomplete(_)) | Err(Failure::Store(mvcc::Error::OverBudget)) => {
                 return Inline::NeedsJob(JobKind::LargeRead);
             }
@@ -252,7 +254,7 @@ impl Frontend {
         let counters = self.counters();
         let ranges = match read {
             Read::Range(_) => 1,
-            Read::Txn(request) => {
+            Read::Txn(request, _) => {
                 let ops = request.success.len().max(request.failure.len());
                 (request.compare.len() + ops) as u64
             }
@@ -302,14 +304,14 @@ impl Frontend {
     /// Serves a pending read. `job` is the result of [`Frontend::inline`], if that was tried already.
     fn serve(&mut self, id: u64, view: &Arc<View>, job: Option<JobKind>) -> Served {
         let Some(Waiting {
-            what: WaitFor::Read(read, user, unsent, _),
+            what: WaitFor::Read(read, user, recipient, _),
             caller,
             ..
         }) = self.waiting.get_mut(&id)
         else {
             return Served::Later;
         };
-        let (token, unsent) = (*caller, unsent.take());
+        let (token, recipient) = (*caller, std::mem::take(recipient));
         if let Err(status) = read.check(user, view) {
             return Served::Done(Err(status));
         }
@@ -318,20 +320,22 @@ impl Frontend {
             Read::DowngradeForPeer => Read::DowngradeForPeer,
             read => std::mem::replace(read, Read::Members),
         };
-        let job = match job.map_or_else(|| self.inline(&read, view, unsent.as_ref()), Inline::NeedsJob) {
+        let job = match job.map_or_else(|| self.inline(&read, view, &recipient.memory), Inline::NeedsJob) {
             Inline::Done(result) => return Served::Done(result),
             Inline::NeedsJob(job) => job,
         };
         self.count_read(&read);
-        let class = (job == JobKind::LargeRead).then(|| SizeClass::of(pairs_of(view, &read)));
         let (header, view) = (self.header(), Arc::clone(view));
         match read {
-            Read::Range(request) => self.read_in_job(id, class, view, unsent, move |view, bytes_max| {
+            Read::Range(request) => self.read_in_job(id, job, view, recipient, move |view, bytes_max| {
                 read::range(view, &request, header, Wait::Block, bytes_max)
             }),
-            Read::Txn(request) => self.read_in_job(id, class, view, unsent, move |view, bytes_max| {
-                read::txn(view, &request, header, Wait::Block, bytes_max)
-            }),
+            Read::Txn(request, decoded) => {
+                self.read_in_job(id, job, view, recipient, move |view, bytes_max| {
+                    let _decoded = decoded;
+                    read::txn(view, &request, header, Wait::Block, bytes_max)
+                })
+            }
             Read::Members => Served::Done(Ok(self.members())),
             Read::Alarms(kind) => Served::Done(Ok(self.alarms(kind, view.revision))),
             Read::Downgrade(request) => self.downgrade_now(id, &request, &view),
@@ -348,13 +352,12 @@ impl Frontend {
         }
     }
 
-    /// Only a large read has a `class`.
     fn read_in_job(
         &mut self,
         id: u64,
-        class: Option<SizeClass>,
+        kind: JobKind,
         view: Arc<View>,
-        unsent: Option<Arc<Unsent>>,
+        recipient: Recipient,
         read: impl FnOnce(&View, Option<usize>) -> Result<Response, Failure> + Send + 'static,
     ) -> Served {
         let Some(Waiting {
@@ -365,38 +368,29 @@ impl Frontend {
         else {
             return Served::Later;
         };
-        let (deadline, connection) = (*deadline, unsent.clone());
-        let read = Box::new(move || read_within_memory(view, unsent.as_ref(), read));
+        let (deadline, connection) = (*deadline, recipient.memory.id());
+        let needs_permit = kind == JobKind::LargeRead && recipient.delivery != Delivery::Whole;
+        let read = Box::new(move || read_within_memory(view, &recipient, read));
         *queued_read = Some(Arc::new(QueuedRead(Mutex::new(Some(read)))));
-        match (class, connection) {
-            (None, _) => self.start_read_job(id, JobKind::Read, None),
-            (Some(_), None) => self.start_read_job(id, JobKind::LargeRead, None),
-            (Some(class), Some(connection)) => {
-                if let Err(status) = self.large_reads.push(id, class, connection, deadline, self.now) {
-                    return Served::Done(Err(status));
-                }
-                // The member's timeout covers only the read index (etcd: v3_server.go, Range).
-                self.set_deadline(id, deadline.map(|at| (at, GIVEN_UP)));
-            }
+        if needs_permit {
+            self.large_reads.push(id, connection);
+            self.set_deadline(
+                id,
+                Some((refusal_time(self.now, deadline), error::REQUEST_TOO_MANY_REQUESTS)),
+            );
+        } else {
+            self.start_read_job(id, kind, None);
         }
         Served::Later
     }
 
-    /// Starts the large reads that get a permit, and refuses those of them that would miss their deadline.
+    /// Starts the large reads that get a permit.
     pub(super) fn start_large_reads(&mut self) {
-        while let Some((id, arrival, permit)) = self.large_reads.pop() {
-            let is_too_late = |(deadline, _): &(Instant, Status)| {
-                self.large_reads
-                    .would_end_late(permit.class, arrival, *deadline, self.now)
-            };
-            match self.waiting.get(&id) {
-                Some(waiting) if !waiting.deadline.as_ref().is_some_and(is_too_late) => {
-                    self.start_read_job(id, JobKind::LargeRead, Some(permit));
-                }
-                _ => {
-                    self.large_reads.pace(permit.class).cancel();
-                    self.finish(id, Err(error::REQUEST_TOO_MANY_REQUESTS));
-                }
+        while let Some((id, permit)) = self.large_reads.pop() {
+            if let Some(&WaitFor::Read(.., deadline)) = self.waiting.get(&id).map(|waiting| &waiting.what) {
+                // The member's timeout covers only the read index (etcd: v3_server.go, Range).
+                self.set_deadline(id, deadline.map(|at| (at, GIVEN_UP)));
+                self.start_read_job(id, JobKind::LargeRead, Some(permit));
             }
         }
     }
@@ -416,19 +410,12 @@ impl Frontend {
 
     /// There is no `result` if the call has ended before the job began.
     fn read_job_done(&mut self, id: u64, result: Option<JobResult>, permit: Option<Permit>) {
-        if let Some(permit) = &permit {
-            let pace = self.large_reads.pace(permit.class);
-            match result {
-                Some(_) => pace.finish(self.now),
-                None => pace.cancel(),
-            }
-        }
         let Some(result) = result else { return };
         let result = self.client_result(result);
         match result.and_then(|response| self.check_unchanged(id).map(|()| response)) {
             Ok((outline, Some(mut pieces))) => {
                 let Some(waiting) = self.forget(id) else { return };
-                pieces.permit = permit.filter(|permit| permit.class.covers(pieces.total_bytes()));
+                pieces.permit = permit;
                 self.outputs.push_back(Output::LargeReply {
                     token: waiting.caller,
                     outline,
@@ -522,28 +509,16 @@ impl Frontend {
     }
 }
 
-/// Counts a response as unsent, or refuses it.
-fn admit(response: Bytes, unsent: Option<&Arc<Unsent>>) -> Result<Bytes, Failure> {
-    match unsent.filter(|_| response.len() >= COUNTED_BYTES_MIN) {
-        Some(unsent) if unsent.is_full() => Err(Failure::Overloaded),
-        Some(unsent) => Ok(unsent.count(response)),
-        None => Ok(response),
-    }
-}
-
 /// Returns the response if the member has memory for it, and otherwise its outline and its pieces.
 fn read_within_memory(
     view: Arc<View>,
-    unsent: Option<&Arc<Unsent>>,
+    recipient: &Recipient,
     read: impl FnOnce(&View, Option<usize>) -> Result<Response, Failure>,
 ) -> JobResult {
-    match read(&view, unsent.map(|unsent| unsent.whole_bytes_max()))? {
-        Response::Whole(response) => Ok((admit(response, unsent)?, None)),
+    match read(&view, recipient.whole_bytes_max())? {
+        Response::Whole(response) => Ok((recipient.memory.try_hold(response)?, None)),
         Response::Incomplete(results) => {
-            let unsent = unsent
-                .filter(|unsent| !unsent.is_full())
-                .ok_or(Failure::Overloaded)?;
-            let pieces = Pieces::measure(view, &results, unsent)?;
+            let pieces = Pieces::measure(view, &results, &recipient.memory)?;
             Ok((results.outline(), Some(Box::new(pieces))))
         }
     }
@@ -554,7 +529,7 @@ fn is_large(view: &View, read: &Read) -> bool {
     let mut left = INLINE_KEYS_MAX + 1;
     match read {
         Read::Range(request) => left -= range_cost(view, request, left),
-        Read::Txn(request) => {
+        Read::Txn(request, _) => {
             for compare in &request.compare {
                 left -= view.reader().visit_cost(&compare.key, &compare.range_end, left);
             }
@@ -566,26 +541,6 @@ fn is_large(view: &View, read: &Read) -> bool {
         _ => {}
     }
     left == 0
-}
-
-/// About how many pairs the response has. The index knows the number at its newest revision without a scan.
-fn pairs_of(view: &View, read: &Read) -> u64 {
-    let pairs = |range: &RangeRequest| {
-        let keys = view.reader().count(&range.key, &range.range_end, view.revision);
-        match range.limit {
-            _ if range.count_only => 0,
-            limit @ 1.. => keys.min(limit) as u64,
-            _ => keys as u64,
-        }
-    };
-    match read {
-        Read::Range(range) => pairs(range),
-        Read::Txn(txn) => u64::max(
-            read::ranges(&txn.success).map(pairs).sum(),
-            read::ranges(&txn.failure).map(pairs).sum(),
-        ),
-        _ => 0,
-    }
 }
 
 /// How many keys a range visits, at most `keys_max`.

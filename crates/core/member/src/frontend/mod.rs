@@ -17,13 +17,11 @@ mod password_queue;
 mod peer_calls;
 mod pieces;
 mod read;
-mod read_pace;
 mod read_queue;
 mod snapshot;
 mod streams;
 #[cfg(test)]
 mod tests;
-mod unsent;
 mod validate;
 mod watch;
 mod write_queue;
@@ -36,6 +34,7 @@ use std::time::Duration;
 use api::clock::Instant;
 use api::error::{self, Code, Status};
 use api::version::{ReleaseLine, Version};
+use budget::Budget;
 use bytes::Bytes;
 use mvcc::{EventBatch, View, ViewSource};
 use smallvec::SmallVec;
@@ -56,11 +55,9 @@ pub use crate::message::{ApplyRequest, FrontendEvent, LeaderRequest, LeaseInfo, 
 pub use identity::Credentials;
 pub use jobs::{FrontendJob, FrontendJobDone};
 pub use peer_calls::PeerRequest;
-pub use pieces::Pieces;
-pub use unsent::Unsent;
+pub use pieces::{Delivery, Pieces};
 pub use validate::is_read_only;
 pub use watch::WatcherInfo;
-pub use write_queue::WriteLimits;
 
 /// Identifies a call or a stream. The caller chooses it; it must be unique among the open ones of a frontend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -78,8 +75,11 @@ pub struct Context {
     pub connection: u64,
     /// The write is proposed at once, also under overload. Later writes of any connection then cannot overtake it.
     pub skips_queue: bool,
-    /// The unsent responses of the connection. Only a call with this value can end with [`Output::LargeReply`].
-    pub unsent: Option<Arc<Unsent>>,
+    /// The budget of the connection, which is charged for all that the call makes the frontend hold. The member's own
+    /// calls use the default, which is never refused.
+    pub memory: Budget,
+    /// Whether the call can end with [`Output::LargeReply`].
+    pub delivery: Delivery,
     /// A health check of the member itself. Learners answer it too, because etcd's checks bypass the interceptors of
     /// the server.
     pub is_health_check: bool,
@@ -256,6 +256,8 @@ struct Waiting {
     proposed: bool,
     admission: Option<write_queue::Admission>,
     queued_read: Option<Arc<linearizable::QueuedRead>>,
+    /// The budget that is charged for the response.
+    memory: Budget,
 }
 
 /// The condition that a request waits for.
@@ -268,7 +270,7 @@ enum WaitFor {
     /// The NOSPACE alarm. The request is refused when it is raised.
     NoSpaceAlarm,
     /// An index to be applied, or a page of the data file. The last field is the client's deadline.
-    Read(linearizable::Read, Caller, Option<Arc<Unsent>>, Option<Instant>),
+    Read(linearizable::Read, Caller, pieces::Recipient, Option<Instant>),
     /// A [`FrontendEvent::Lease`]. If the client requests the keys, `keys_for` is the user, who must be allowed to read
     /// them.
     Lease {
@@ -345,7 +347,7 @@ pub struct Frontend {
     calls: IdMap<Token, u64>,
     deadlines: BTreeSet<(Instant, u64)>,
     reads: PendingReads,
-    large_reads: read_queue::ReadQueues,
+    large_reads: read_queue::ReadQueue,
     writes: write_queue::WriteQueue,
     streams: IdMap<Token, Stream>,
     streams_opened: u64,
@@ -394,8 +396,8 @@ impl Frontend {
         });
         Frontend {
             ids: shared.ids(config.slot),
-            large_reads: read_queue::ReadQueues::new(shared.fronts),
-            writes: write_queue::WriteQueue::new(shared.queued_write_bytes.clone()),
+            large_reads: read_queue::ReadQueue::new(shared.fronts),
+            writes: write_queue::WriteQueue::new(),
             quota: state_machine::Quota::from_config(config.quota_bytes),
             config,
             now: Instant::default(),
@@ -437,9 +439,9 @@ impl Frontend {
         &self.config
     }
 
-    /// Replaces the limits of the write queue, for the simulation.
-    pub fn set_write_limits(&mut self, limits: WriteLimits) {
-        self.writes.limits = limits;
+    /// Replaces the cost of the writes that may be in flight, for the simulation. It must be at least 1.
+    pub fn set_write_window(&mut self, cost: u64) {
+        self.writes.window_cost = cost;
     }
 
     /// Replaces the limit for the unsent watch responses of a connection, for the simulation.
@@ -447,9 +449,8 @@ impl Frontend {
         self.hub.set_connection_bytes_max(bytes);
     }
 
-    /// The part of the write window that open calls use, and the bytes in the write queues of the member. The
-    /// simulation checks that both return to 0.
-    pub fn write_load(&self) -> (u64, usize) {
+    /// The part of the write window that open calls use. The simulation checks that it returns to 0.
+    pub fn write_load(&self) -> u64 {
         self.writes.load()
     }
 
@@ -728,6 +729,7 @@ impl Frontend {
             proposed: false,
             admission: None,
             queued_read: None,
+            memory: Budget::default(),
         };
         self.waiting.entry(id).insert_entry(waiting).into_mut()
     }
@@ -794,6 +796,11 @@ impl Frontend {
             (_, true, false) => Ending::Unanswered,
             (WaitFor::Read(..), false, _) => Ending::Read,
             _ => Ending::Other,
+        };
+        let result = match ending {
+            // A read has asked for the memory of its response, since it can still be refused.
+            Ending::Read => result,
+            _ => result.map(|response| waiting.memory.hold(response)),
         };
         if ending == Ending::Unanswered {
             self.counters().proposals_failed.add(1);

@@ -6,18 +6,67 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use budget::{Budget, Purpose, Reservation};
 use bytes::Bytes;
 use mvcc::{Rev, View, Wait};
 use state_machine::wire::message_len;
 use types::Revision;
 
+use super::Context;
 use super::encode::{self, RangeTail};
 use super::read::{ANSWER_BYTES_MAX, Failure, Incomplete};
 use super::read_queue::Permit;
-use super::unsent::{Reservation, Unsent};
 
-/// A piece ends with the pair that makes it this long.
+/// A piece ends with the pair that makes it this long. It is shorter if the member has very little client memory.
 const PIECE_BYTES: usize = 256 << 10;
+/// Longer responses are built in one piece only while all unsent ones fit into this much memory. That takes less CPU
+/// time, because each page is read once.
+const WHOLE_BYTES_MAX: usize = 32 << 20;
+
+/// How a caller can deliver a large response.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Delivery {
+    /// Only in one piece.
+    #[default]
+    Whole,
+    /// In one piece while the member has memory to spare, and otherwise in [`Pieces`].
+    Either,
+    /// Always in [`Pieces`]. A conversion to JSON, for example, needs several times the memory of its input.
+    Pieces,
+}
+
+/// The client of a read, as far as it matters for the memory of the response.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Recipient {
+    pub(super) memory: Budget,
+    pub(super) delivery: Delivery,
+}
+
+impl Recipient {
+    pub(super) fn of(context: &Context) -> Recipient {
+        Recipient {
+            memory: context.memory.clone(),
+            delivery: context.delivery,
+        }
+    }
+
+    /// The longest response that may be built in one piece now, or `None` if there is no other way.
+    pub(super) fn whole_bytes_max(&self) -> Option<usize> {
+        let spare = WHOLE_BYTES_MAX
+            .min(self.memory.limit() / 32)
+            .saturating_sub(self.memory.total_for(Purpose::Responses));
+        match self.delivery {
+            Delivery::Whole => None,
+            Delivery::Either => Some(spare.max(piece_bytes(&self.memory))),
+            Delivery::Pieces => Some(piece_bytes(&self.memory)),
+        }
+    }
+}
+
+/// The length of a piece. No shorter response is divided.
+pub(super) fn piece_bytes(memory: &Budget) -> usize {
+    PIECE_BYTES.min(memory.limit() / 128)
+}
 
 /// The rest of a response. The pieces, one after the other, are the encoded message.
 pub struct Pieces {
@@ -44,11 +93,7 @@ enum Piece {
 
 impl Pieces {
     /// Measures the unread pairs of `read`, which is a result of `view`. May wait for the disk.
-    pub(super) fn measure(
-        view: Arc<View>,
-        read: &Incomplete,
-        unsent: &Arc<Unsent>,
-    ) -> Result<Pieces, Failure> {
+    pub(super) fn measure(view: Arc<View>, read: &Incomplete, memory: &Budget) -> Result<Pieces, Failure> {
         let mut pieces = VecDeque::new();
         if let Some(succeeded) = read.succeeded {
             pieces.push_back(Piece::Encoded(encode::read_txn_response(
@@ -68,7 +113,7 @@ impl Pieces {
                 let pairs = encode::range_response(&result.kvs, &RangeTail::default());
                 range.push(Piece::EncodedPairs(pairs));
             }
-            range.extend(split(&view, &result.unread, keys_only)?);
+            range.extend(split(&view, &result.unread, keys_only, piece_bytes(memory))?);
             range.push(Piece::Encoded(encode::range_response(&[], &tail)));
             if read.succeeded.is_some() {
                 let mut prefix = Vec::new();
@@ -82,8 +127,9 @@ impl Pieces {
             return Err(Failure::TooLarge(total_bytes));
         }
         let longest = pieces.iter().map(Piece::len).max().unwrap_or(0);
+        let bytes = longest + pieces.iter().map(Piece::memory_bytes).sum::<usize>();
         Ok(Pieces {
-            _reservation: unsent.reserve(longest + pieces.iter().map(Piece::memory_bytes).sum::<usize>()),
+            _reservation: memory.try_reserve(Purpose::Responses, memory.cap(bytes))?,
             pieces,
             total_bytes,
             view,
@@ -170,7 +216,7 @@ impl Piece {
 }
 
 /// Measures the pairs of `revs`, and divides them into pieces.
-fn split(view: &View, revs: &[Rev], keys_only: bool) -> Result<Vec<Piece>, mvcc::Error> {
+fn split(view: &View, revs: &[Rev], keys_only: bool, piece_bytes: usize) -> Result<Vec<Piece>, mvcc::Error> {
     let mut lengths = vec![0; revs.len()];
     view.reader()
         .visit_records(revs, keys_only, Wait::Block, |position, kv| {
@@ -180,7 +226,7 @@ fn split(view: &View, revs: &[Rev], keys_only: bool) -> Result<Vec<Piece>, mvcc:
     let (mut pieces, mut start, mut bytes) = (Vec::new(), 0, 0);
     for (end, length) in (1..).zip(lengths) {
         bytes += length;
-        if bytes >= PIECE_BYTES || end == revs.len() {
+        if bytes >= piece_bytes || end == revs.len() {
             pieces.push(Piece::Pairs {
                 revs: revs[start..end].to_vec(),
                 keys_only,

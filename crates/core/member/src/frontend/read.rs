@@ -37,6 +37,12 @@ impl From<mvcc::Error> for Failure {
     }
 }
 
+impl From<budget::Refused> for Failure {
+    fn from(_: budget::Refused) -> Failure {
+        Failure::Overloaded
+    }
+}
+
 /// Refuses a response that is too long before memory is allocated for it.
 fn check_len(results: &[RangeResult], len_max: usize) -> Result<(), Failure> {
     let pairs = results.iter().flat_map(|result| &result.kvs);

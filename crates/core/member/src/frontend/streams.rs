@@ -11,6 +11,7 @@ use api::etcdserverpb::{
 };
 use api::method::{Method, Shape};
 use api::version::ReleaseLine;
+use budget::{Budget, Purpose, Reservation};
 use bytes::Bytes;
 use mvcc::{View, Wait};
 use prost::Message;
@@ -34,6 +35,10 @@ const READ_AHEAD_BYTES: usize = 512 * 1024;
 /// The number of renewals of a stream that may be pending.
 const RENEWALS_MAX: usize = 256;
 
+/// The memory of an open stream, and of a renewal from its request until its response is sent.
+const STREAM_BYTES: usize = 1 << 10;
+const RENEWAL_BYTES: usize = 512;
+
 /// An open stream.
 #[derive(Debug)]
 pub(super) struct Stream {
@@ -49,6 +54,7 @@ pub(super) struct Stream {
     /// Whether a message waits for the entry that grants its token.
     is_held: bool,
     kind: Kind,
+    _memory: Reservation,
 }
 
 enum Kind {
@@ -85,6 +91,7 @@ struct Renewal {
     /// v3rpc/lease.go).
     header: Header,
     ttl: Option<i64>,
+    memory: Reservation,
 }
 
 /// A source that is read in chunks, up to a limited number of bytes ahead of the client.
@@ -109,9 +116,14 @@ impl<R> Default for Source<R> {
 }
 
 impl<R> Source<R> {
-    fn push(&mut self, message: Bytes) {
+    /// Queues a message, unless its connection has no memory for it.
+    fn push(&mut self, message: Bytes, memory: &Budget) -> Result<(), Status> {
+        let message = memory
+            .try_hold(message)
+            .map_err(|_| error::REQUEST_TOO_MANY_REQUESTS)?;
         self.queued_bytes += message.len();
         self.queue.push_back(message);
+        Ok(())
     }
 
     fn pop(&mut self, bytes_max: usize) -> Vec<Frame> {
@@ -172,9 +184,13 @@ impl Frontend {
         if let Some(refusal) = self.shared.withholds_data() {
             return Err(refusal);
         }
+        let memory = context
+            .memory
+            .try_reserve(Purpose::Requests, STREAM_BYTES)
+            .map_err(|_| error::REQUEST_TOO_MANY_REQUESTS)?;
         let kind = match method {
             Method::Watch => {
-                self.hub.open(token, context.connection, now);
+                self.hub.open(token, &context.memory, now);
                 Kind::Watch
             }
             Method::LeaseKeepAlive => Kind::KeepAlive(KeepAlive::default()),
@@ -204,6 +220,7 @@ impl Frontend {
             caller: Caller::default(),
             is_held: false,
             kind,
+            _memory: memory,
         };
         self.streams.insert(token, stream);
         Ok(())
@@ -220,8 +237,13 @@ impl Frontend {
             }) => self.hub.is_ready(token),
             Some(Stream {
                 kind: Kind::KeepAlive(keep_alive),
+                context,
                 ..
-            }) => keep_alive.renewals.len() < RENEWALS_MAX,
+            }) => match keep_alive.renewals.len() {
+                // However short memory is, a stream can renew one lease at a time.
+                0 => true,
+                pending => pending < RENEWALS_MAX && context.memory.has_room(),
+            },
             _ => true,
         }
     }
@@ -249,7 +271,9 @@ impl Frontend {
                 if let Some(stream) = self.streams.get_mut(&token) {
                     stream.is_held = true;
                 }
-                return self.postpone_message(token, message, index);
+                // The message waits even if its stream is closed in the meantime.
+                let memory = context.memory.reserve(Purpose::Requests, message.len());
+                return self.postpone_message(token, memory.attach(message), index);
             }
             Ok(Identity::Known(caller)) => {
                 self.last_user = caller.user.clone();
@@ -466,6 +490,7 @@ impl Frontend {
         let lease = LeaseId(request.id);
         if let Some(Stream {
             kind: Kind::KeepAlive(keep_alive),
+            context,
             ..
         }) = self.streams.get_mut(&token)
         {
@@ -474,6 +499,7 @@ impl Frontend {
                 lease,
                 header,
                 ttl: None,
+                memory: context.memory.reserve(Purpose::Requests, RENEWAL_BYTES),
             });
         }
         let caller = self.streams.get(&token).map(|stream| stream.caller.clone());
@@ -627,19 +653,15 @@ impl Frontend {
         let Some(Stream {
             kind: Kind::RangeStream(source),
             end,
+            context,
             ..
         }) = self.stream_of(token, serial)
         else {
             return;
         };
-        match result {
-            Ok(message) => {
-                source.push(message);
-                match chunk.is_finished() {
-                    true => *end = Some(Ok(())),
-                    false => source.reader = Some(chunk),
-                }
-            }
+        match result.and_then(|message| source.push(message, &context.memory)) {
+            Ok(()) if chunk.is_finished() => *end = Some(Ok(())),
+            Ok(()) => source.reader = Some(chunk),
             Err(status) => *end = Some(Err(status)),
         }
         self.outputs.push_back(Output::Wake(token));
@@ -687,19 +709,16 @@ impl Frontend {
         let Some(Stream {
             kind: Kind::Snapshot(source),
             end,
+            context,
             ..
         }) = self.stream_of(token, serial)
         else {
             return;
         };
-        match result {
-            Ok(messages) => {
-                messages.into_iter().for_each(|message| source.push(message));
-                match reader.is_finished() {
-                    true => *end = Some(Ok(())),
-                    false => source.reader = Some(reader),
-                }
-            }
+        let push = |message| source.push(message, &context.memory);
+        match result.and_then(|messages| messages.into_iter().try_for_each(push)) {
+            Ok(()) if reader.is_finished() => *end = Some(Ok(())),
+            Ok(()) => source.reader = Some(reader),
             Err(status) => *end = Some(Err(status)),
         }
         self.outputs.push_back(Output::Wake(token));
@@ -727,15 +746,18 @@ impl KeepAlive {
             lease,
             header,
             ttl: Some(ttl),
+            memory,
             ..
-        }) = self.renewals.front()
+        }) = self.renewals.front_mut()
         {
             let response = LeaseKeepAliveResponse {
                 header: Some(header.to_message()),
                 id: lease.0,
                 ttl: *ttl,
             };
-            frames.push(Frame::from(Bytes::from(response.encode_to_vec())));
+            frames.push(Frame::from(
+                std::mem::take(memory).attach(response.encode_to_vec().into()),
+            ));
             self.renewals.pop_front();
         }
         frames

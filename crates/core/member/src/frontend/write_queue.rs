@@ -6,14 +6,13 @@
 //! See docs/decisions/overload.md.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use api::clock::Instant;
 use api::error::{self, Status};
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{RequestOp, TxnRequest};
+use budget::{Budget, Purpose, Reservation};
 use bytes::Bytes;
 
 use crate::message::RaftRequest;
@@ -31,15 +30,15 @@ const DELAY_COST_MAX: u64 = 32 << 10;
 const IDLE_INTERVAL: Duration = Duration::from_millis(2);
 /// The most connections without queued writes whose position is kept.
 const IDLE_CONNECTIONS_MAX: usize = 1 << 16;
-/// The memory of the queued writes of all front threads.
-const QUEUED_BYTES_MAX: usize = 256 << 20;
-/// A connection with less is not refused for lack of memory.
-const CONNECTION_BYTES_MIN: usize = 256 << 10;
+/// The queued writes of all front threads may use this fraction of the client memory. A longer backlog would only time out.
+const MEMORY_DIVISOR: usize = 8;
+/// A connection whose queued writes use less than this fraction is not refused for the backlog of others.
+const CONNECTION_DIVISOR: usize = 8192;
 /// The memory of a queued write without its request and its entry.
-const OVERHEAD_BYTES: usize = 2 << 10;
+const OVERHEAD_BYTES: usize = 1 << 10;
 /// While a write has waited this long, further ones of its connection are refused. After a timeout, the client could not
 /// know whether they were applied.
-pub(super) const WAIT_MAX: Duration = Duration::from_secs(2);
+const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The writes of one front thread that are not proposed yet.
 #[derive(Default)]
@@ -57,29 +56,8 @@ pub(super) struct WriteQueue {
     abandoned: BTreeMap<u64, (u64, Instant)>,
     /// When [`IDLE_INTERVAL`] ends.
     idle_at: Instant,
-    member_bytes: Arc<AtomicUsize>,
-    pub(super) limits: WriteLimits,
-}
-
-/// The limits of a write queue. Only the simulation changes them, so that few clients overload a member.
-#[derive(Clone, Copy, Debug)]
-pub struct WriteLimits {
-    /// The cost of the in-flight writes of one front thread; at least 1.
-    pub window_cost: u64,
-    /// The memory of the queued writes of all front threads.
-    pub queued_bytes_max: usize,
-    /// A connection with less is not refused for lack of memory.
-    pub connection_bytes_min: usize,
-}
-
-impl Default for WriteLimits {
-    fn default() -> WriteLimits {
-        WriteLimits {
-            window_cost: WINDOW_COST,
-            queued_bytes_max: QUEUED_BYTES_MAX,
-            connection_bytes_min: CONNECTION_BYTES_MIN,
-        }
-    }
+    /// See [`WINDOW_COST`].
+    pub(super) window_cost: u64,
 }
 
 /// A write of a client.
@@ -102,16 +80,21 @@ pub(super) struct Admission {
 struct Connection {
     /// Grows by the cost of each proposed write.
     position: u64,
-    /// The writes with their arrival times, by sequence number.
-    queued: BTreeMap<u64, (Write, Instant)>,
+    /// By sequence number.
+    queued: BTreeMap<u64, Queued>,
     bytes: usize,
 }
 
+struct Queued {
+    write: Write,
+    since: Instant,
+    memory: Reservation,
+}
+
 impl WriteQueue {
-    /// All front threads count their memory in `member_bytes`.
-    pub(super) fn new(member_bytes: Arc<AtomicUsize>) -> WriteQueue {
+    pub(super) fn new() -> WriteQueue {
         WriteQueue {
-            member_bytes,
+            window_cost: WINDOW_COST,
             ..WriteQueue::default()
         }
     }
@@ -120,6 +103,7 @@ impl WriteQueue {
     pub(super) fn push(
         &mut self,
         write: Write,
+        budget: &Budget,
         now: Instant,
         to_raft: &mut Vec<RaftRequest>,
     ) -> Result<Admission, Status> {
@@ -130,7 +114,7 @@ impl WriteQueue {
             cost: write.cost(),
         };
         if self.turns.is_empty() {
-            if self.in_flight_cost < self.limits.window_cost {
+            if self.in_flight_cost < self.window_cost {
                 self.connections.clear();
                 self.propose(write, to_raft);
                 return Ok(admission);
@@ -144,22 +128,34 @@ impl WriteQueue {
         let connection = self.connections.entry(write.connection).or_default();
         // An idle connection earns no credit.
         connection.position = connection.position.max(self.position);
-        let oldest = connection.queued.first_key_value().map(|(_, (_, since))| *since);
+        let oldest = connection
+            .queued
+            .first_key_value()
+            .map(|(_, queued)| queued.since);
         if oldest.is_none() && connection.position + write.cost() <= self.position + ALLOWANCE_COST {
             connection.position += write.cost();
             self.propose(write, to_raft);
             return Ok(admission);
         }
-        let bytes = connection.bytes + write.bytes();
-        let is_full = bytes > self.limits.connection_bytes_min
-            && self.member_bytes.load(Ordering::Relaxed) >= self.limits.queued_bytes_max;
+        let bytes = OVERHEAD_BYTES + write.entry.len();
+        let is_full = connection.bytes + bytes > budget.limit() / CONNECTION_DIVISOR
+            && budget.total_for(Purpose::Writes) >= budget.limit() / MEMORY_DIVISOR;
         if is_full || oldest.is_some_and(|since| now >= since + WAIT_MAX) {
             return Err(error::REQUEST_TOO_MANY_REQUESTS);
         }
-        connection.bytes = bytes;
-        self.member_bytes.fetch_add(write.bytes(), Ordering::Relaxed);
+        let memory = budget
+            .try_reserve(Purpose::Writes, bytes)
+            .map_err(|_| error::REQUEST_TOO_MANY_REQUESTS)?;
+        connection.bytes += bytes;
         self.turns.insert((connection.position, write.connection));
-        connection.queued.insert(self.sequence, (write, now));
+        connection.queued.insert(
+            self.sequence,
+            Queued {
+                write,
+                since: now,
+                memory,
+            },
+        );
         Ok(admission)
     }
 
@@ -207,13 +203,10 @@ impl WriteQueue {
         }
     }
 
-    /// The in-flight cost of the open calls, and the queued bytes of the member.
-    pub(super) fn load(&self) -> (u64, usize) {
+    /// The in-flight cost of the open calls.
+    pub(super) fn load(&self) -> u64 {
         let abandoned: u64 = self.abandoned.values().map(|(cost, _)| cost).sum();
-        (
-            self.in_flight_cost - abandoned,
-            self.member_bytes.load(Ordering::Relaxed),
-        )
+        self.in_flight_cost - abandoned
     }
 
     /// When to call [`WriteQueue::release`] at the latest. `None` if no write is queued.
@@ -224,7 +217,7 @@ impl WriteQueue {
     /// Moves the writes that may be proposed now to `to_raft`. `is_idle` says whether all committed entries are applied.
     pub(super) fn release(&mut self, now: Instant, is_idle: bool, to_raft: &mut Vec<RaftRequest>) {
         self.forget_lost(now);
-        let mut cost_max = self.limits.window_cost;
+        let mut cost_max = self.window_cost;
         if now >= self.idle_at {
             self.idle_at = now + IDLE_INTERVAL;
             if is_idle {
@@ -241,7 +234,7 @@ impl WriteQueue {
 
     fn take_next(&mut self) -> Option<Write> {
         let (position, number) = *self.turns.first()?;
-        let (sequence, (write, _)) = self.connections.get(&number)?.queued.first_key_value()?;
+        let (sequence, Queued { write, .. }) = self.connections.get(&number)?.queued.first_key_value()?;
         self.position = position;
         let cost_max = (DELAY_COST_MAX / self.turns.len() as u64).max(1);
         self.take(number, *sequence, write.cost().min(cost_max))
@@ -250,13 +243,8 @@ impl WriteQueue {
     /// Takes a write out of the queue, and adds `cost` to the position of its connection.
     fn take(&mut self, number: u64, sequence: u64, cost: u64) -> Option<Write> {
         let connection = self.connections.get_mut(&number)?;
-        let (write, _) = connection.queued.remove(&sequence)?;
-        connection.bytes -= write.bytes();
-        let queued = self.member_bytes.fetch_sub(write.bytes(), Ordering::Relaxed);
-        assert!(
-            write.bytes() <= queued,
-            "the write budget must not release more than was reserved"
-        );
+        let Queued { write, memory, .. } = connection.queued.remove(&sequence)?;
+        connection.bytes -= memory.bytes();
         self.turns.remove(&(connection.position, number));
         connection.position += cost;
         if !connection.queued.is_empty() {
@@ -277,11 +265,6 @@ impl WriteQueue {
 impl Write {
     fn cost(&self) -> u64 {
         (self.operations.max(1) + self.entry.len() / BYTES_PER_COST) as u64
-    }
-
-    /// The server keeps the request for its statistics, so the bytes of the entry exist twice.
-    fn bytes(&self) -> usize {
-        OVERHEAD_BYTES + 2 * self.entry.len()
     }
 }
 

@@ -181,7 +181,7 @@ fn assemble(
     let id_source =
         IdSource::new(log.member_id, unix_ms, earlier.reduce(ids::later), seed).above_leases(leases);
     last_start::record(&**disk, config, id_source.first_number())?;
-    let shared = Shared::new(
+    let mut shared = Shared::new(
         config.line,
         log.cluster_id,
         log.member_id,
@@ -190,6 +190,7 @@ fn assemble(
         config.secrets.clone(),
         config.auth_token_ttl(),
     );
+    shared.memory = budget::Budget::new(config.client_memory_bytes);
     let shared = Arc::new(shared.with_data_file(&config.db_path()));
     let storage_version = storage_version(&db, config)?;
     shared.set_cluster_info(ClusterInfo::of(&machine, storage_version));

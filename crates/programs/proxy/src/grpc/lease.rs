@@ -9,6 +9,7 @@ use std::time::Duration;
 use api::error::{Code, REQUEST_TOO_MANY_REQUESTS, Status};
 use api::etcdserverpb::LeaseKeepAliveRequest;
 use api::method::Method;
+use budget::{Budget, Purpose, Reservation};
 use bytes::Bytes;
 use client::Stream;
 use listener::framing::Piece;
@@ -18,8 +19,7 @@ use tokio::task::spawn_local;
 use types::LeaseId;
 
 use crate::grpc::caller::Caller;
-use crate::grpc::members::Members;
-use crate::grpc::memory::{Memory, Permit};
+use crate::grpc::members::{Members, STREAM_BYTES};
 use crate::grpc::reply::Outbox;
 use crate::grpc::requests::Requests;
 use crate::grpc::store::Store;
@@ -33,7 +33,7 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 /// The shared streams.
 pub struct Renewals {
     store: Rc<Store>,
-    memory: Memory,
+    memory: Budget,
     shared: RefCell<HashMap<Key, Rc<Shared>>>,
 }
 
@@ -45,7 +45,7 @@ struct Shared {
     requests: UnboundedSender<LeaseId>,
     /// The client of each in-flight renewal. A member responds in the order of the requests.
     waiting: RefCell<VecDeque<Rc<Renewer>>>,
-    _permit: Permit,
+    _memory: Reservation,
 }
 
 /// The call of a client.
@@ -64,7 +64,7 @@ impl Renewer {
 }
 
 impl Renewals {
-    pub fn new(store: Rc<Store>, memory: Memory) -> Rc<Renewals> {
+    pub fn new(store: Rc<Store>, memory: Budget) -> Rc<Renewals> {
         Rc::new(Renewals {
             store,
             memory,
@@ -112,12 +112,13 @@ impl Renewals {
         if let Some(shared) = all.get(&key) {
             return Some(shared.clone());
         }
-        let permit = self.memory.for_stream(key.0.as_ref().map_or(0, String::len))?;
+        let bytes = STREAM_BYTES + key.0.as_ref().map_or(0, String::len);
+        let memory = self.memory.try_reserve(Purpose::Requests, bytes).ok()?;
         let (requests, queue) = unbounded_channel();
         let shared = Rc::new(Shared {
             requests,
             waiting: RefCell::default(),
-            _permit: permit,
+            _memory: memory,
         });
         spawn_local(self.clone().run(key.clone(), shared.clone(), queue));
         all.insert(key, shared.clone());

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use budget::{Budget, Purpose};
 use http::Method;
 use http::header::CONTENT_TYPE;
 use http2::{Head, Reason, Stream};
@@ -27,6 +28,12 @@ use crate::grpc::services::Services;
 /// How long a client may take to send the head of an HTTP/1 request. This also limits how long a connection may be idle,
 /// so it has to be longer than the usual scrape intervals.
 const HEAD_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// The memory of an idle connection, and of a request without its headers.
+const CONNECTION_BYTES: usize = 32 << 10;
+const REQUEST_BYTES: usize = 8 << 10;
+/// The buffer of an HTTP/1 connection, which only asks for pages.
+const HTTP1_BUFFER_BYTES: usize = 16 << 10;
 
 /// Serves the connections of all listeners.
 pub struct Server {
@@ -60,7 +67,17 @@ impl Server {
         let log = self.log.clone();
         accept_all(&log, listener, |incoming, acceptor| {
             let (kind, tls) = (acceptor.kind, acceptor.tls.clone());
-            spawn_local(self.clone().serve(incoming, kind, tls));
+            let memory = self.services.memory.child();
+            // The proxy cannot check a token, so all its clients are equal.
+            memory.log_in();
+            let server = self.clone();
+            spawn_local(async move {
+                let _reservation = memory.reserve(Purpose::Connections, CONNECTION_BYTES);
+                tokio::select! {
+                    () = memory.evicted() => {}
+                    () = server.serve(incoming, kind, tls, memory.clone()) => {}
+                }
+            });
         })
         .await;
     }
@@ -70,6 +87,7 @@ impl Server {
         incoming: listener::Incoming,
         kind: ListenerKind,
         tls: Option<Arc<ListenerTls>>,
+        memory: Budget,
     ) {
         let Ok(plain) = incoming.register() else { return };
         let peer = plain.addresses().map(|(_, remote)| remote);
@@ -86,6 +104,7 @@ impl Server {
                 service_fn(|request| async move { Ok::<_, Infallible>(pages.respond(request).await) });
             let connection = http1::Builder::new()
                 .timer(TokioTimer::new())
+                .max_buf_size(HTTP1_BUFFER_BYTES)
                 .header_read_timeout(HEAD_MAX)
                 .serve_connection(TokioIo::new(socket), service);
             // An error concerns only this client, which has gone or does not speak HTTP.
@@ -93,16 +112,23 @@ impl Server {
             return;
         }
         let settings = self.http2;
+        let mut buffers = memory.reserve(Purpose::Connections, 0);
         let mut task = Task::new(
             socket,
             Client {
                 server: self,
                 kind,
                 peer,
+                memory,
             },
             settings,
         );
-        while let Ok(Turn::CutShort) = poll_fn(|cx| task.poll_turn(cx)).await {
+        let mut poll_turn = |cx: &mut std::task::Context<'_>| {
+            let turn = task.poll_turn(cx);
+            buffers.set(task.connection().buffered_bytes());
+            turn
+        };
+        while let Ok(Turn::CutShort) = poll_fn(&mut poll_turn).await {
             tokio::task::yield_now().await;
         }
         task.close().await;
@@ -115,12 +141,20 @@ struct Client {
     server: Rc<Server>,
     kind: ListenerKind,
     peer: Option<SocketAddr>,
+    memory: Budget,
 }
 
 impl Handler for Client {
     fn open(&mut self, head: Head, stream: Stream) {
+        let Ok(reservation) = self
+            .memory
+            .try_reserve(Purpose::Requests, REQUEST_BYTES + head.bytes())
+        else {
+            return stream.reset(Reason::RefusedStream);
+        };
         let (client, stream) = (self.clone(), Rc::new(stream));
         spawn_local(async move {
+            let _reservation = reservation;
             tokio::select! {
                 biased;
                 () = poll_fn(|cx| stream.poll_reset(cx)) => {}
@@ -142,13 +176,16 @@ impl Client {
                 .server
                 .services
                 .clone()
-                .call(request, stream, self.peer)
+                .call(request, stream, self.peer, &self.memory)
                 .await;
         }
         let is_bodyless = request.method() == Method::HEAD;
         let mut response = self.server.pages.respond(request).await;
         if is_bodyless {
             *response.body_mut() = Reply::Page(None);
+        }
+        if let Reply::Page(page) = response.body_mut() {
+            *page = page.take().map(|page| self.memory.hold(page));
         }
         reply::send(response, stream).await;
     }

@@ -11,6 +11,9 @@ use prost::Message;
 
 use crate::grpc::caller::Caller;
 
+/// The memory of a stream to a member, without its key range and its token.
+pub const STREAM_BYTES: usize = 8 << 10;
+
 /// The connections to the members.
 pub struct Members {
     calls: Pool,

@@ -19,7 +19,6 @@ mod lease;
 mod leasing;
 mod listeners;
 mod members;
-mod memory;
 mod metrics;
 mod namespace;
 mod pages;
@@ -38,6 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::discovered::{Discovery, discover};
+use budget::Budget;
 use clap::CommandFactory;
 use client::{Config, Keepalive};
 use listener::{ConnectionLimits, Listener, ListenerKind, descriptors};
@@ -52,7 +52,6 @@ use self::lease::Renewals;
 use self::leasing::Leasing;
 use self::listeners::Server;
 use self::members::Members;
-use self::memory::Memory;
 use self::metrics::Metrics;
 use self::namespace::Namespace;
 use self::pages::Pages;
@@ -217,7 +216,8 @@ fn services(settings: &Settings, members: Members, log: &Log) -> Rc<Services> {
     let namespace = Namespace::new(settings.namespace.clone());
     let is_ordered = settings.experimental_serializable_ordering;
     let store = Rc::new(Store::new(members, namespace, is_ordered));
-    let (memory, metrics) = (Memory::default(), Rc::new(Metrics::default()));
+    let memory = Budget::new(budget::default_limit(doctor_host::available_memory_bytes()));
+    let metrics = Rc::new(Metrics::default());
     let leasing = match settings.experimental_leasing_prefix.as_str() {
         "" => None,
         prefix => {
@@ -243,7 +243,8 @@ fn services(settings: &Settings, members: Members, log: &Log) -> Rc<Services> {
     Rc::new(Services {
         kv: Kv::new(store.clone(), leasing, metrics.clone()),
         watches: Watches::new(store.clone(), memory.clone(), metrics.clone()),
-        renewals: Renewals::new(store.clone(), memory),
+        renewals: Renewals::new(store.clone(), memory.clone()),
+        memory,
         cluster,
         store,
         metrics,

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use api::error::{Code, Status};
+use budget::{Budget, Purpose, Reservation};
 use bytes::{Buf, Bytes};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Response};
@@ -133,12 +134,15 @@ pub struct Outbox {
     room: Rc<Notify>,
     closed: Notify,
     record: CallRecord,
+    call: Reservation,
 }
 
 #[derive(Default)]
 struct State {
     queue: VecDeque<Piece>,
     bytes: usize,
+    /// Covers `bytes`, and the last message that was taken from the queue until the next one is asked for.
+    memory: Reservation,
     turns: u64,
     /// The status that follows the queued messages.
     end: Option<Result<(), Status>>,
@@ -148,13 +152,23 @@ struct State {
 }
 
 impl Outbox {
-    pub fn new(record: CallRecord, room: Rc<Notify>) -> Rc<Outbox> {
+    /// `call` belongs to the budget that is charged for the queued messages.
+    pub fn new(record: CallRecord, room: Rc<Notify>, call: Reservation) -> Rc<Outbox> {
         Rc::new(Outbox {
-            state: RefCell::default(),
+            state: RefCell::new(State {
+                memory: call.budget().reserve(Purpose::Responses, 0),
+                ..State::default()
+            }),
+            call,
             room,
             closed: Notify::new(),
             record,
         })
+    }
+
+    /// The budget of the client's connection.
+    pub fn budget(&self) -> &Budget {
+        self.call.budget()
     }
 
     /// Queues a message.
@@ -164,7 +178,10 @@ impl Outbox {
             return;
         }
         self.record.sent();
-        state.bytes += piece.remaining() + MESSAGE_BYTES;
+        let bytes = piece.remaining() + MESSAGE_BYTES;
+        state.bytes += bytes;
+        let held = self.budget().cap(state.memory.bytes() + bytes);
+        state.memory.set(held);
         state.queue.push_back(piece);
         wake(&mut state);
     }
@@ -218,6 +235,7 @@ impl Outbox {
         state.is_closed = true;
         state.queue.clear();
         state.bytes = 0;
+        state.memory.set(0);
         drop(state);
         self.closed.notify_waiters();
         self.room.notify_waiters();
@@ -225,6 +243,8 @@ impl Outbox {
 
     fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<Frame<Piece>>> {
         let mut state = self.state.borrow_mut();
+        let held = self.budget().cap(state.bytes);
+        state.memory.set(held);
         if let Some(piece) = state.queue.pop_front() {
             let had_room = state.bytes < QUEUE_BYTES_MAX;
             state.bytes = state.bytes.saturating_sub(piece.remaining() + MESSAGE_BYTES);
@@ -262,7 +282,11 @@ mod tests {
     use crate::grpc::metrics::Metrics;
 
     fn outbox() -> Rc<Outbox> {
-        Outbox::new(CallRecord::new(&Rc::new(Metrics::default()), None), Rc::default())
+        Outbox::new(
+            CallRecord::new(&Rc::new(Metrics::default()), None),
+            Rc::default(),
+            Reservation::default(),
+        )
     }
 
     fn next(reply: &mut Reply) -> Option<Frame<Piece>> {

@@ -3,7 +3,8 @@
 use std::future::poll_fn;
 use std::rc::Rc;
 
-use api::error::{Code, Status};
+use api::error::{Code, REQUEST_TOO_MANY_REQUESTS, Status};
+use budget::{Budget, Purpose, Reservation};
 use bytes::Bytes;
 use http::HeaderMap;
 use http2::Stream;
@@ -21,10 +22,12 @@ pub struct Requests {
     joiner: Joiner,
     encoding: Option<String>,
     has_ended: bool,
+    /// Covers the longest message so far, since the buffer does not shrink.
+    memory: Reservation,
 }
 
 impl Requests {
-    pub fn new(headers: &HeaderMap, stream: Rc<Stream>) -> Result<Requests, Status> {
+    pub fn new(headers: &HeaderMap, stream: Rc<Stream>, memory: &Budget) -> Result<Requests, Status> {
         let encoding = headers.get("grpc-encoding").and_then(|value| value.to_str().ok());
         check_encoding(encoding)?;
         Ok(Requests {
@@ -32,6 +35,7 @@ impl Requests {
             joiner: Joiner::default(),
             encoding: encoding.map(str::to_owned),
             has_ended: false,
+            memory: memory.reserve(Purpose::Requests, 0),
         })
     }
 
@@ -51,6 +55,10 @@ impl Requests {
     async fn next_encoded(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             let message = self.joiner.next(MESSAGE_BYTES_MAX, self.encoding.as_deref())?;
+            let held = message.as_ref().map_or(0, Bytes::len) + self.joiner.left();
+            self.memory
+                .try_set(held.max(self.memory.bytes()))
+                .map_err(|_| REQUEST_TOO_MANY_REQUESTS)?;
             if message.is_some() {
                 return Ok(message);
             }

@@ -7,6 +7,7 @@ use api::error::{Code, Status};
 use api::etcdserverpb as pb;
 use api::method::{Method, Shape};
 use api::version::ReleaseLine;
+use budget::{Budget, Purpose};
 use bytes::Bytes;
 use http::Request;
 use http2::Stream;
@@ -27,6 +28,8 @@ use crate::grpc::watch::Watches;
 
 /// All services.
 pub struct Services {
+    /// The memory of all clients. Each connection has a child of this budget.
+    pub memory: Budget,
     pub store: Rc<Store>,
     pub kv: Kv,
     pub watches: Rc<Watches>,
@@ -46,12 +49,13 @@ struct CallLog {
 }
 
 impl Services {
-    /// Serves a gRPC call.
+    /// Serves a gRPC call. `memory` is the budget of its connection.
     pub async fn call(
         self: Rc<Self>,
         http_request: Request<()>,
         stream: &Rc<Stream>,
         peer: Option<SocketAddr>,
+        memory: &Budget,
     ) {
         let (head, ()) = http_request.into_parts();
         let route = match Route::find(head.uri.path(), ReleaseLine::V3_7) {
@@ -60,7 +64,7 @@ impl Services {
         };
         let record = CallRecord::new(&self.metrics, Some(route));
         let opened = Caller::of(&head.headers)
-            .and_then(|caller| Ok((caller, Requests::new(&head.headers, stream.clone())?)));
+            .and_then(|caller| Ok((caller, Requests::new(&head.headers, stream.clone(), memory)?)));
         let (caller, mut requests) = match opened {
             Ok(opened) => opened,
             Err(status) => {
@@ -78,7 +82,13 @@ impl Services {
                 let message = requests.only().await?;
                 record.received();
                 log.request(&message);
-                self.unary(route, message, &caller).await
+                let response = self.unary(route, message, &caller).await?;
+                match route {
+                    Route::Member(Method::Range) => memory
+                        .try_hold(response)
+                        .map_err(|_| api::error::REQUEST_TOO_MANY_REQUESTS),
+                    _ => Ok(memory.hold(response)),
+                }
             };
             let result = caller.within(work).await;
             log.response(&result);
@@ -88,7 +98,7 @@ impl Services {
             }
             return send(Reply::to_call(result), stream).await;
         }
-        let outbox = self.watches.outbox(record);
+        let outbox = self.watches.outbox(record, memory.reserve(Purpose::Responses, 0));
         // Only one task may wait for a stream, so both directions run in this one.
         let sending = send(Reply::to_stream(outbox.clone()), stream);
         tokio::join!(self.stream(log, requests, outbox, caller), sending);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::thread;
 
+use budget::{Budget, Purpose};
 use listener::handshake::{self, DETECT_PROTOCOL_MAX};
 use listener::{Incoming, Listener, ListenerKind, ListenerTls, Plain, Protocol};
 use member::FrontendParts;
@@ -23,6 +24,10 @@ use crate::services::auth::Bearer;
 
 /// Concurrent DNS lookups. The host names in certificates of peers are resolved.
 const LOOKUPS_MAX: usize = 4;
+
+/// The memory of an idle connection, and the additional memory for TLS.
+const CONNECTION_BYTES: usize = 8 << 10;
+const TLS_BYTES: usize = 24 << 10;
 
 /// A command to a front thread.
 pub enum FrontCommand {
@@ -106,8 +111,31 @@ async fn accept(front: Rc<Front>, listener: Listener, all: Arc<Vec<CommandSender
     .await;
 }
 
+/// Serves a connection until it ends or is evicted. No connection is refused for lack of memory, because it might
+/// carry a health check or a login.
 async fn serve(front: Rc<Front>, plain: Plain, kind: ListenerKind, listener_tls: Option<Arc<ListenerTls>>) {
     let _connection = front.open_connection();
+    let memory = front.common.shared.memory.child();
+    if !front.is_auth_enabled() {
+        memory.log_in();
+    }
+    let tls_bytes = listener_tls.as_ref().map_or(0, |_| TLS_BYTES);
+    let _reservation = memory.reserve(Purpose::Connections, CONNECTION_BYTES + tls_bytes);
+    let remote = plain.addresses().map(|(_, remote)| remote.ip());
+    tokio::select! {
+        biased;
+        () = memory.evicted() => front.log_eviction(remote),
+        () = serve_socket(&front, plain, kind, listener_tls, memory.clone()) => {}
+    }
+}
+
+async fn serve_socket(
+    front: &Rc<Front>,
+    plain: Plain,
+    kind: ListenerKind,
+    listener_tls: Option<Arc<ListenerTls>>,
+    memory: Budget,
+) {
     let (local, remote) = plain.addresses().unzip();
     let admitted = tokio::select! {
         admitted = handshake::admit(&front.common.log, plain, listener_tls.as_deref()) => admitted,
@@ -147,8 +175,8 @@ async fn serve(front: Rc<Front>, plain: Plain, kind: ListenerKind, listener_tls:
         () = front.stopped() => return,
     };
     match (protocol, policy.http.clone()) {
-        (Ok(Ok(Protocol::Http2)), _) => grpc::serve(front.clone(), socket, policy).await,
-        (Ok(Ok(Protocol::Http1)), Some(routes)) => http::serve(front.clone(), socket, routes).await,
+        (Ok(Ok(Protocol::Http2)), _) => grpc::serve(front.clone(), socket, policy, memory).await,
+        (Ok(Ok(Protocol::Http1)), Some(routes)) => http::serve(front.clone(), socket, routes, memory).await,
         _ => {}
     }
 }

@@ -262,11 +262,6 @@ impl Driver {
         }
     }
 
-    /// Works on a response that has begun. It does not wait for all large reads in the queue.
-    pub fn response_job(&self, work: impl FnOnce() + Send + 'static) {
-        self.options.large_reads.run_urgent(yielding::job(work));
-    }
-
     /// Returns whether this thread ran the stage.
     fn run_raft_here(&self) -> bool {
         self.raft.run_ready(|raft, batch| {

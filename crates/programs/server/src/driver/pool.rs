@@ -4,16 +4,10 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
 
 use mutex::lock;
 
 use super::worker_parker::WorkerParker;
-
-/// While both queues have jobs, the urgent ones get this many times as much time as the others.
-const URGENT_SHARE: u32 = 3;
-/// The most time that urgent jobs can save while their queue is empty.
-const URGENT_CREDIT_MAX: Duration = Duration::from_millis(500);
 
 /// One job.
 pub type Work = Box<dyn FnOnce() + Send>;
@@ -25,39 +19,8 @@ pub struct Pool {
 }
 
 struct Shared {
-    queue: Mutex<Queue>,
+    queue: Mutex<VecDeque<Work>>,
     parker: WorkerParker,
-}
-
-#[derive(Default)]
-struct Queue {
-    urgent: VecDeque<Work>,
-    other: VecDeque<Work>,
-    /// How long urgent jobs may run before the next other job.
-    urgent_credit: Duration,
-}
-
-impl Queue {
-    fn len(&self) -> usize {
-        self.urgent.len() + self.other.len()
-    }
-
-    /// Returns the next job, and whether it is urgent.
-    fn pop(&mut self) -> Option<(Work, bool)> {
-        let is_urgent = !self.urgent.is_empty() && (!self.urgent_credit.is_zero() || self.other.is_empty());
-        let work = match is_urgent {
-            true => self.urgent.pop_front(),
-            false => self.other.pop_front(),
-        };
-        Some((work?, is_urgent))
-    }
-
-    fn charge(&mut self, is_urgent: bool, took: Duration) {
-        self.urgent_credit = match is_urgent {
-            true => self.urgent_credit.saturating_sub(took),
-            false => URGENT_CREDIT_MAX.min(self.urgent_credit + took * URGENT_SHARE),
-        };
-    }
 }
 
 impl Pool {
@@ -84,13 +47,11 @@ impl Pool {
                     // priority.
                     let _ = rustix::process::nice(niceness);
                 }
-                let has_work = || lock(&shared.queue).len() > 0;
+                let has_work = || !lock(&shared.queue).is_empty();
                 loop {
-                    let work = lock(&shared.queue).pop();
-                    if let Some((work, is_urgent)) = work {
-                        let started = Instant::now();
+                    let work = lock(&shared.queue).pop_front();
+                    if let Some(work) = work {
                         work();
-                        lock(&shared.queue).charge(is_urgent, started.elapsed());
                     } else if !shared.parker.park_unless(has_work) && !has_work() {
                         return;
                     }
@@ -101,13 +62,7 @@ impl Pool {
     }
 
     pub fn run(&self, work: Work) {
-        lock(&self.shared.queue).other.push_back(work);
-        self.shared.parker.wake_one();
-    }
-
-    /// Runs a job from a second queue. The two queues share the time, so neither can starve the other.
-    pub fn run_urgent(&self, work: Work) {
-        lock(&self.shared.queue).urgent.push_back(work);
+        lock(&self.shared.queue).push_back(work);
         self.shared.parker.wake_one();
     }
 
@@ -147,22 +102,6 @@ impl Drop for LazyPool {
 mod tests {
     use super::*;
     use std::sync::mpsc;
-
-    #[test]
-    fn short_urgent_jobs_get_their_share_of_the_time_next_to_long_ones() {
-        let jobs = |count| (0..count).map(|_| Box::new(|| {}) as Work).collect();
-        let mut queue = Queue {
-            urgent: jobs(9),
-            other: jobs(2),
-            ..Queue::default()
-        };
-        let mut order = String::new();
-        while let Some((_, is_urgent)) = queue.pop() {
-            order.push(if is_urgent { 'u' } else { 'O' });
-            queue.charge(is_urgent, Duration::from_millis(if is_urgent { 1 } else { 2 }));
-        }
-        assert_eq!(order, "OuuuuuuOuuu");
-    }
 
     #[test]
     fn every_job_runs_once_with_any_number_of_threads() {

@@ -67,7 +67,7 @@ pub async fn unary(front: &Front, method: Method, message: Bytes, context: Conte
     Ok(response)
 }
 
-/// Makes a unary call with [`Context::unsent`]. If it returns pieces, the bytes are their outline.
+/// Makes a unary call with [`Context::delivery`]. If it returns pieces, the bytes are their outline.
 pub async fn unary_or_pieces(
     front: &Front,
     method: Method,

@@ -1,5 +1,5 @@
 //! Keeps slow work on large responses off the front thread. Decoding a response of 1 GB for the server log takes
-//! hundreds of milliseconds, and freeing it tens.
+//! hundreds of milliseconds.
 //!
 //! The work gets its own thread. In the queue of a pool, it would keep the response in memory until all earlier reads
 //! have created theirs.
@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::{Common, Front};
 
-/// A smaller response is decoded or freed within a few milliseconds.
+/// A smaller response is decoded within a few milliseconds.
 const LARGE_BYTES_MIN: usize = 32 << 20;
 
 impl Front {
@@ -19,7 +19,9 @@ impl Front {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let (done, result) = tokio::sync::oneshot::channel();
-        self.common.driver.response_job(move || drop(done.send(work())));
+        self.common
+            .driver
+            .front_job(member::JobKind::LargeRead, move || drop(done.send(work())));
         result.await.ok()
     }
 
@@ -34,29 +36,6 @@ impl Front {
         }
         let (common, result) = (self.common.clone(), result.clone());
         spawn(move || inspect(&common, &result));
-    }
-}
-
-/// Returns the same bytes. If they are large, another thread frees them in the end.
-pub(super) fn freed_in_background(response: Bytes) -> Bytes {
-    match response.len() < LARGE_BYTES_MIN {
-        true => response,
-        false => Bytes::from_owner(FreedInBackground(response)),
-    }
-}
-
-struct FreedInBackground(Bytes);
-
-impl AsRef<[u8]> for FreedInBackground {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl Drop for FreedInBackground {
-    fn drop(&mut self) {
-        let response = std::mem::take(&mut self.0);
-        spawn(move || drop(response));
     }
 }
 

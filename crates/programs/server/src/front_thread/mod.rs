@@ -6,13 +6,11 @@ pub mod counting;
 pub mod large_responses;
 mod measure;
 mod pieces;
-mod request_memory;
 mod rounds;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 use api::error::Status;
 use api::method::Method;
@@ -26,7 +24,6 @@ use slab::Slab;
 use tokio::sync::Semaphore;
 
 pub use self::pieces::PieceSink;
-pub use self::request_memory::RequestMemory;
 use crate::clock::Clock;
 use crate::driver::{Driver, LazyPool, Mailbox};
 use crate::metrics::{FrontMetrics, Metrics};
@@ -40,7 +37,7 @@ const STREAM_BATCH: usize = 64 << 10;
 pub trait Owner {
     /// The call in `slot` has ended. Its token is free.
     fn reply(&self, slot: usize, token: Token, result: Result<Bytes, Status>);
-    /// Like `reply`, for [`member::frontend::Output::LargeReply`]. An owner that sets [`Context::unsent`] must implement it.
+    /// Like `reply`, for [`member::frontend::Output::LargeReply`]. An owner that sets [`Context::delivery`] must implement it.
     fn reply_in_pieces(&self, slot: usize, token: Token, _outline: Bytes, _pieces: Pieces) {
         self.reply(slot, token, Err(api::error::REQUEST_TOO_MANY_REQUESTS));
     }
@@ -79,8 +76,6 @@ pub struct Common {
     /// The permits for calls of the JSON gateway. etcd's gateway uses one connection to its own server, so that
     /// `--max-concurrent-streams` limits all its calls together.
     pub gateway_calls: Semaphore,
-    /// The memory of the read responses that clients have not received yet.
-    pub unsent_bytes: Arc<AtomicUsize>,
     pub console: ::console::Console,
     /// One pool for each `console::Lane`.
     pub console_pools: [LazyPool; 4],
@@ -173,6 +168,8 @@ pub struct Front {
     stopping: Cell<bool>,
     connections: Cell<usize>,
     last_connection_number: Cell<u64>,
+    /// In seconds since the start.
+    eviction_logged_at: Cell<Option<u64>>,
     stop_notify: tokio::sync::Notify,
     empty_notify: tokio::sync::Notify,
 }
@@ -207,6 +204,7 @@ impl Front {
             stopping: Cell::new(false),
             connections: Cell::new(0),
             last_connection_number: Cell::new(0),
+            eviction_logged_at: Cell::new(None),
             stop_notify: tokio::sync::Notify::new(),
             empty_notify: tokio::sync::Notify::new(),
         })
@@ -266,6 +264,23 @@ impl Front {
     /// See [`Frontend::user_of`].
     pub fn user_of(&self, context: &Context) -> Option<Arc<str>> {
         self.frontend.borrow_mut().user_of(context)
+    }
+
+    /// See [`Frontend::note_login`].
+    pub fn note_login(&self, context: &Context, now: api::clock::Instant) {
+        self.frontend.borrow().note_login(context, now);
+    }
+
+    /// Reports that a connection was closed to free its memory. Many can be evicted at once, so only one line a second is logged.
+    pub fn log_eviction(&self, remote: Option<std::net::IpAddr>) {
+        let second = self.now().since_start().as_secs();
+        if self.eviction_logged_at.replace(Some(second)) != Some(second) {
+            let text = "closed the connections that held the most memory; find the client, or raise --client-memory-limit";
+            let line = self.common.log.warn(text);
+            line.text("remote-addr", remote.map(|ip| ip.to_string()).unwrap_or_default())
+                .num("limit-bytes", self.common.shared.memory.limit() as u64)
+                .emit();
+        }
     }
 
     /// The counters of this front thread.

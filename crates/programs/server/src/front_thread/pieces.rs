@@ -11,11 +11,9 @@ use super::Front;
 const MOVE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a response may keep an old view after a compaction of its revision.
 const COMPACTED_MAX: Duration = Duration::from_secs(60);
-/// A token bucket for time spent waiting on the client: 50 ms at first, 10 ms more per chunk, 250 ms at most. When it is
-/// empty, the response gives up its permit, so a client slower than about 25 MB/s delays no other read for long.
-const WAIT_CREDIT_FIRST: Duration = Duration::from_millis(50);
-const WAIT_CREDIT_PER_PIECE: Duration = Duration::from_millis(10);
-const WAIT_CREDIT_MAX: Duration = MOVE_INTERVAL;
+/// A response gives up its permit when it has waited this long for its client in total, so that a slow or frozen client
+/// delays other reads only briefly.
+const PERMIT_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// The destination of the pieces.
 pub trait PieceSink {
@@ -46,7 +44,7 @@ impl Front {
         mut read: impl FnMut(&mut Pieces) -> Result<Option<Bytes>, mvcc::Error> + Send + 'static,
         sink: &mut impl PieceSink,
     ) -> bool {
-        let (mut moved_at, mut credit) = (self.now(), WAIT_CREDIT_FIRST);
+        let (mut moved_at, mut patience) = (self.now(), PERMIT_WAIT_MAX);
         loop {
             if pieces.move_to(self.common.views.load()) {
                 moved_at = self.now();
@@ -59,14 +57,14 @@ impl Front {
                 return false;
             }
             let wait_max = if pieces.has_permit() {
-                credit
+                patience
             } else {
                 MOVE_INTERVAL
             };
             let waited_from = self.now();
             let is_open = tokio::time::timeout(wait_max, sink.wait_for_capacity()).await;
-            credit = credit.saturating_sub(self.now() - waited_from);
-            if credit.is_zero() && pieces.has_permit() {
+            patience = patience.saturating_sub(self.now() - waited_from);
+            if patience.is_zero() && pieces.has_permit() {
                 pieces.release_permit();
                 self.mailbox.notify();
             }
@@ -81,7 +79,6 @@ impl Front {
             };
             let result;
             (result, pieces, read) = returned;
-            credit = WAIT_CREDIT_MAX.min(credit + WAIT_CREDIT_PER_PIECE);
             match result {
                 Ok(Some(piece)) => sink.send_piece(piece),
                 Ok(None) => return true,

@@ -13,7 +13,6 @@ use member::ToFront;
 use member::frontend::{Ending, Frontend, Output, Token};
 use usage_stats::Path;
 
-use super::large_responses::freed_in_background;
 use super::{Front, Waiting};
 use crate::driver::{FromMember, Mailbox};
 
@@ -123,9 +122,7 @@ impl Front {
                     // Read the clock once for all responses of a round.
                     let end = *answered_at.get_or_insert_with(|| self.now());
                     if let Some(waiting) = self.end_call(token, &result, 0, ending, now, end) {
-                        waiting
-                            .owner
-                            .reply(waiting.slot, token, result.map(freed_in_background));
+                        waiting.owner.reply(waiting.slot, token, result);
                     }
                 }
                 Output::LargeReply {

@@ -7,14 +7,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use api::error::{Code, Status};
+use api::error::{Code, REQUEST_TOO_MANY_REQUESTS, Status};
 use api::method::{Method, Shape};
+use budget::{Budget, Purpose, Reservation};
 use bytes::Bytes;
 use http2::{Head, Reason, Reset, Stream};
 use listener::framing::{Joiner, PREFIX_LEN, Piece, check_encoding};
 use listener::route::Route;
 use listener::status::DEADLINE_EXCEEDED;
-use member::frontend::{self, Pieces, Token, Unsent};
+use member::frontend::{self, Delivery, Pieces, Token};
 use member::human_bytes;
 use slab::Slab;
 use tokio::time::Sleep;
@@ -25,14 +26,12 @@ use super::ready_calls::ReadyCalls;
 use super::sender::Sender;
 use super::trace::CallTrace;
 use super::{http_calls, pieces, stats};
-use crate::front_thread::{Front, Owner, RequestMemory, Started, counting};
+use crate::front_thread::{Front, Owner, Started, counting};
 use crate::http::{HttpRoutes, SharedConnection};
 use crate::metrics::UNKNOWN_VERSION;
 use crate::services::health;
 use crate::services::recipes::RunningRecipe;
 
-/// How many unary calls of one connection may wait for their request message.
-pub const READING_MAX: usize = 10_000;
 /// A health check has no use for a longer message, and a watch decodes it again and again.
 const HEALTH_BYTES_MAX: usize = 1 << 10;
 
@@ -45,11 +44,13 @@ const TOKEN_BYTES_PER_COST: usize = 1 << 10;
 /// The same for a response.
 const RESPONSE_BYTES_PER_COST: usize = 16 << 10;
 
-/// The memory of the open HTTP requests of one connection. Each has its own copy of its headers, which a client can
-/// repeat with a few bytes.
-const HTTP_BYTES_MAX: usize = 32 << 20;
-/// The memory of an HTTP request without its headers.
-const HTTP_REQUEST_BYTES: usize = 4 << 10;
+/// The memory of a call without its headers. It includes a short request message.
+const CALL_BYTES: usize = 2 << 10;
+const SHORT_MESSAGE_BYTES: usize = 512;
+/// The same for an HTTP request, and for a call of the lock or election service. Both have a future of their own.
+const TASK_BYTES: usize = 8 << 10;
+/// The lock and election services copy a request into several of their own.
+const RECIPE_COPIES: usize = 4;
 
 /// Responses and wake-ups from the front for the calls of one connection.
 #[derive(Default)]
@@ -103,10 +104,10 @@ struct Call {
     /// The deadline of a stream. The front checks the deadlines of unary calls.
     deadline: Option<Pin<Box<Sleep>>>,
     joiner: Joiner,
-    /// Counts the headers, the longest message and the incomplete one.
-    memory: RequestMemory,
-    head_bytes: usize,
-    longest_message_bytes: usize,
+    /// Covers `fixed_bytes` and the most request bytes that the call has held, since its buffers do not shrink.
+    memory: Reservation,
+    /// The memory of the call with its headers. Each call has its own copy of those, which a client can repeat with a few bytes.
+    fixed_bytes: usize,
     /// The client has closed its side.
     has_request_ended: bool,
     /// The request message of a unary call.
@@ -145,40 +146,35 @@ pub(super) struct Calls {
     version: (Option<String>, usize),
     message_bytes_max: usize,
     slots: Slab<Call>,
-    /// The number of unary calls whose request message is incomplete.
-    reading: usize,
-    request_memory: RequestMemory,
+    memory: Budget,
     /// The used part of [`TURN_COST_MAX`].
     turn_cost: usize,
     /// The calls that were ready, and for which the last turn had no time.
     left_over: VecDeque<usize>,
-    /// The used part of [`HTTP_BYTES_MAX`].
-    http_bytes: Rc<Cell<usize>>,
-    unsent: Arc<Unsent>,
-    unsent_json: Arc<Unsent>,
     events: Rc<CallEvents>,
     ready: Arc<ReadyCalls>,
 }
 
 impl Calls {
-    pub(super) fn new(front: Rc<Front>, policy: ConnectionPolicy) -> Calls {
+    pub(super) fn new(front: Rc<Front>, policy: ConnectionPolicy, memory: Budget) -> Calls {
         Calls {
             connection_number: front.next_connection_number(),
             message_bytes_max: front.message_bytes_max(),
-            unsent: Unsent::new(front.common.unsent_bytes.clone()),
-            unsent_json: Unsent::for_json(front.common.unsent_bytes.clone()),
             version: (None, UNKNOWN_VERSION),
             front,
             policy,
             slots: Slab::new(),
-            reading: 0,
-            request_memory: RequestMemory::default(),
+            memory,
             turn_cost: 0,
             left_over: VecDeque::new(),
-            http_bytes: Rc::default(),
             events: Rc::new(CallEvents::default()),
             ready: Arc::default(),
         }
+    }
+
+    /// The number of open gRPC calls.
+    pub(super) fn len(&self) -> usize {
+        self.slots.len()
     }
 
     /// Allows the work of one turn.
@@ -204,13 +200,29 @@ impl Calls {
             Ok(admitted) => admitted,
             Err(refusal) => return stream.end(Some(&refusal.into_response())),
         };
-        let sender = Sender::new(stream, admitted.response_encoding);
+        let sender = Sender::new(stream, admitted.response_encoding, &self.memory);
         let route = match Route::find(path, self.front.common.config.emulated).and_then(|route| {
             check_encoding(admitted.encoding.as_deref())?;
             Ok(route)
         }) {
             Ok(route) => route,
             Err(refusal) => return sender.end(&Err(refusal)),
+        };
+        admitted.context.memory = self.memory.clone();
+        if self.memory.is_anonymous() {
+            // Checking a signed token takes as long as a request.
+            self.turn_cost += 1;
+            self.front.note_login(&admitted.context, started);
+        }
+        let fixed_bytes = head.bytes()
+            + if let Route::Recipe(_) = route {
+                TASK_BYTES
+            } else {
+                CALL_BYTES
+            };
+        let Ok(memory) = self.memory.try_reserve(Purpose::Requests, fixed_bytes) else {
+            // This reason tells the client that nothing was done, so that it may try again.
+            return sender.stream.reset(Reason::RefusedStream);
         };
         self.front.metrics().started(route);
         admitted.context.connection = self.connection_number;
@@ -238,9 +250,8 @@ impl Calls {
                 ))
             }),
             joiner: Joiner::default(),
-            memory: self.request_memory.clone(),
-            head_bytes: head.bytes(),
-            longest_message_bytes: 0,
+            memory,
+            fixed_bytes,
             has_request_ended: false,
             message: None,
             trace: Cell::new(trace),
@@ -248,16 +259,7 @@ impl Calls {
         };
         let slot = self.slots.insert(call);
         match (route, route.shape()) {
-            (Route::Recipe(_), _) | (_, Shape::Unary) => {
-                if self.read_unary(slot) {
-                    return;
-                }
-                if self.reading < READING_MAX {
-                    self.reading += 1;
-                } else {
-                    self.refuse(slot);
-                }
-            }
+            (Route::Recipe(_), _) | (_, Shape::Unary) => self.read_unary(slot),
             (_, Shape::ServerStream | Shape::Duplex) => self.open_stream(slot),
         }
     }
@@ -277,67 +279,46 @@ impl Calls {
     }
 
     fn open_http(&self, head: Head, stream: Stream, routes: HttpRoutes) {
-        let (used, bytes) = (self.http_bytes.clone(), HTTP_REQUEST_BYTES + head.bytes());
-        if used.get() + bytes > HTTP_BYTES_MAX {
+        let Ok(reservation) = self
+            .memory
+            .try_reserve(Purpose::Requests, TASK_BYTES + head.bytes())
+        else {
             return stream.reset(Reason::RefusedStream);
-        }
-        used.set(used.get() + bytes);
+        };
         let front = self.front.clone();
         let connection = SharedConnection {
             number: self.connection_number,
-            unsent: self.unsent_json.clone(),
-            request_memory: self.request_memory.clone(),
+            memory: self.memory.clone(),
         };
         tokio::task::spawn_local(async move {
             http_calls::exchange(front, head, stream, routes, connection).await;
-            used.set(used.get() - bytes);
+            drop(reservation);
         });
     }
 
-    /// Resets a call with `REFUSED_STREAM`, which lets the client retry it.
-    fn refuse(&mut self, slot: usize) {
-        self.slots[slot].sender.stream.reset(Reason::RefusedStream);
-        self.drop_call(slot);
-    }
-
-    /// Continues to read the message of a unary call. Returns true when the message is complete or the call has
-    /// ended.
-    fn read_unary(&mut self, slot: usize) -> bool {
+    /// Continues to read the message of a unary call, and starts the call when the message is complete.
+    fn read_unary(&mut self, slot: usize) {
         let Some(call) = self.slots.get_mut(slot) else {
-            return true;
+            return;
         };
         let mut cx = Context::from_waker(Waker::noop());
         match call.read(self.message_bytes_max, &mut self.turn_cost, &mut cx) {
-            Read::Pending => {
-                // Most messages arrive with their headers, so the waker is created only now.
-                self.drop_if_reset(slot);
-                false
-            }
-            Read::Message(message) => {
-                self.call(slot, message);
-                true
-            }
+            // Most messages arrive with their headers, so the waker is created only now.
+            Read::Pending => self.drop_if_reset(slot),
+            Read::Message(message) => self.call(slot, message),
             Read::End => {
                 let status = match call.route.shape() {
                     Shape::Unary => Status::new(Code::Unknown, "EOF"),
                     Shape::ServerStream | Shape::Duplex => NO_REQUEST,
                 };
                 self.finish_unary(slot, Err(status));
-                true
             }
             Read::Truncated(in_prefix) => {
                 let text = if in_prefix { "EOF" } else { "unexpected EOF" };
                 self.finish_unary(slot, Err(Status::new(Code::Unknown, text)));
-                true
             }
-            Read::Invalid(status) => {
-                self.finish_unary(slot, Err(status));
-                true
-            }
-            Read::Reset => {
-                self.drop_call(slot);
-                true
-            }
+            Read::Invalid(status) => self.finish_unary(slot, Err(status)),
+            Read::Reset => self.drop_call(slot),
         }
     }
 
@@ -354,7 +335,7 @@ impl Calls {
             Route::Member(method) => {
                 let owner: Rc<dyn Owner> = self.events.clone();
                 let mut context = call.context.clone();
-                context.unsent = matches!(method, Method::Range | Method::Txn).then(|| self.unsent.clone());
+                context.delivery = Delivery::Either;
                 self.front.call(&owner, slot, method, message, context)
             }
             Route::Recipe(recipe) => {
@@ -523,7 +504,8 @@ impl Calls {
                 return;
             };
             for frame in polled.frames {
-                sender.send(Piece::from_parts(frame.parts));
+                let parts = frame.parts.into_iter().map(|part| self.memory.hold(part));
+                sender.send(Piece::from_parts(parts));
             }
             if let Some(end) = polled.end {
                 return self.end_stream(slot, &end);
@@ -759,7 +741,7 @@ impl Calls {
                 }
                 Some(CallState::Recipe(..)) => self.run_recipe(slot),
                 Some(CallState::Waiting(..)) => self.drop_if_reset(slot),
-                Some(CallState::Reading) => self.reading -= usize::from(self.read_unary(slot)),
+                Some(CallState::Reading) => self.read_unary(slot),
                 None => {}
             }
         }
@@ -825,18 +807,25 @@ impl Call {
                 *turn_cost += 1
                     + message.len() / REQUEST_BYTES_PER_COST
                     + token.map_or(0, String::len) / TOKEN_BYTES_PER_COST;
-                self.longest_message_bytes = self.longest_message_bytes.max(message.len());
             }
             // The message may have been decompressed up to the limit.
             Read::Invalid(_) => *turn_cost += TURN_COST_MAX,
             _ => {}
         }
-        // After a message, the rest may be many short ones. The window of the stream limits them.
-        let incomplete = matches!(read, Read::Pending).then(|| self.joiner.left());
-        let bytes = self.head_bytes + self.longest_message_bytes + incomplete.unwrap_or(0);
-        match (read, self.memory.set(bytes)) {
-            (Read::Pending | Read::Message(_), Err(status)) => Read::Invalid(status),
-            (read, _) => read,
+        let held = match &read {
+            Read::Message(message) => message.len() + self.joiner.left(),
+            Read::Pending => self.joiner.left(),
+            _ => return read,
+        };
+        let copies = if let Route::Recipe(_) = self.route {
+            RECIPE_COPIES
+        } else {
+            1
+        };
+        let bytes = self.fixed_bytes + (copies * held).saturating_sub(SHORT_MESSAGE_BYTES);
+        match self.memory.try_set(bytes.max(self.memory.bytes())) {
+            Ok(()) => read,
+            Err(_) => Read::Invalid(REQUEST_TOO_MANY_REQUESTS),
         }
     }
 

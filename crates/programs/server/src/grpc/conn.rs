@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
+use budget::{Budget, Purpose};
 use http2::{Head, Stream};
 use listener::connection::{Handler, Settings, Task, Turn};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -15,8 +16,12 @@ use super::calls::Calls;
 use super::debug;
 use crate::front_thread::Front;
 
+/// The memory of a stream whose call has ended before its client has accepted the response. A longer response has a
+/// reservation of its own.
+const ENDED_STREAM_BYTES: usize = 5 << 10;
+
 /// Serves one connection until it ends.
-pub async fn serve<S>(front: Rc<Front>, socket: S, policy: ConnectionPolicy)
+pub async fn serve<S>(front: Rc<Front>, socket: S, policy: ConnectionPolicy, memory: Budget)
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -27,7 +32,8 @@ where
         keepalive_interval: config.grpc_keepalive_interval,
         keepalive_timeout: config.grpc_keepalive_timeout,
     };
-    let mut task = Task::new(socket, Calls::new(front.clone(), policy), settings);
+    let mut buffers = memory.reserve(Purpose::Connections, 0);
+    let mut task = Task::new(socket, Calls::new(front.clone(), policy, memory), settings);
     let mut stopped = pin!(front.stopped());
     let mut is_stopping = false;
     // One poll is enough to wake this task when the server stops.
@@ -37,7 +43,13 @@ where
             task.shut_down();
             task.handler.end_streams();
         }
-        task.poll_turn(cx)
+        let turn = task.poll_turn(cx);
+        let ended = task
+            .connection()
+            .open_streams()
+            .saturating_sub(task.handler.len());
+        buffers.set(task.connection().buffered_bytes() + ended * ENDED_STREAM_BYTES);
+        turn
     };
     // An error means that the client has gone.
     while let Ok(Turn::CutShort) = poll_fn(&mut poll_turn).await {

@@ -4,7 +4,6 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -13,7 +12,6 @@ use http::{HeaderValue, Method, Response};
 use http2::{Head, HeaderBlock, Reason, Stream};
 use hyper::body::Body as _;
 use listener::connection::{http_request, with_headers};
-use member::frontend::Unsent;
 
 use crate::front_thread::Front;
 use crate::http::{Body, HttpRoutes, Inbound, SharedConnection, respond};
@@ -30,7 +28,7 @@ pub async fn exchange(
     let Some(mut request) = http_request(head, Inbound::Http2(stream.clone())) else {
         return stream.reset(Reason::Protocol);
     };
-    let (method, unsent) = (request.method().clone(), connection.unsent.clone());
+    let (method, memory) = (request.method().clone(), connection.memory.clone());
     // Other requests may have an effect, so their client must not repeat them. The metrics accept any method.
     let may_refuse = method == Method::GET || request.uri().path().contains("/metrics");
     request.extensions_mut().insert(connection);
@@ -39,10 +37,12 @@ pub async fn exchange(
         () = poll_fn(|cx| stream.poll_reset(cx)) => return,
         response = respond(front.clone(), request, routes) => response,
     };
-    if may_refuse && unsent.is_full() {
+    // A short response, such as that of a health check, needs no more memory than its request.
+    let is_long = response.body().size_hint().lower() >= memory.negligible_bytes() as u64;
+    if may_refuse && is_long && !memory.has_room() {
         return stream.reset(Reason::RefusedStream);
     }
-    send(response, &stream, method == Method::HEAD, &unsent).await;
+    send(response, &stream, method == Method::HEAD).await;
     tokio::select! {
         () = drain(Inbound::Http2(stream)) => {}
         () = front.stopped() => {}
@@ -62,14 +62,14 @@ async fn drain(mut body: Inbound) {
     }
 }
 
-async fn send(response: Response<Body>, stream: &Stream, bodyless: bool, unsent: &Arc<Unsent>) {
+async fn send(response: Response<Body>, stream: &Stream, bodyless: bool) {
     let (head, mut body) = head_and_body(response);
     if bodyless || body.is_end_stream() {
         return stream.end(Some(&head));
     }
     stream.send_headers(&head);
     while let Some(bytes) = poll_fn(|cx| next(stream, &mut body, cx)).await {
-        stream.send_data(unsent.count(bytes));
+        stream.send_data(bytes);
     }
     stream.end(None);
 }

@@ -14,6 +14,4 @@ mod stats;
 mod trace;
 
 pub use admit::ConnectionPolicy;
-#[cfg(test)]
-pub use calls::READING_MAX;
 pub use conn::serve;

@@ -4,6 +4,8 @@ use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use api::error::Status;
+use budget::Budget;
+use bytes::Buf;
 use http::StatusCode;
 use http2::{HeaderBlock, Stream};
 use listener::connection::with_headers;
@@ -53,12 +55,15 @@ pub(super) struct Sender {
     pub(super) stream: Stream,
     encoding: ResponseEncoding,
     has_sent_headers: bool,
+    /// The budget for compressed messages, which replace those that the frontend has counted. `None` without compression.
+    compressed: Option<Budget>,
 }
 
 impl Sender {
-    pub(super) fn new(stream: Stream, encoding: ResponseEncoding) -> Sender {
+    pub(super) fn new(stream: Stream, encoding: ResponseEncoding, memory: &Budget) -> Sender {
         Sender {
             stream,
+            compressed: encoding.compressed.then(|| memory.clone()),
             encoding,
             has_sent_headers: false,
         }
@@ -68,9 +73,12 @@ impl Sender {
         if !std::mem::replace(&mut self.has_sent_headers, true) {
             self.stream.send_headers(&self.encoding.headers_before_messages());
         }
-        self.stream.send_data(match self.encoding.compressed {
-            true => piece.compressed(),
-            false => piece,
+        self.stream.send_data(match &self.compressed {
+            Some(memory) if piece.is_compressible() => {
+                let mut piece = piece.compressed();
+                Piece::raw(memory.hold(piece.copy_to_bytes(piece.remaining())))
+            }
+            _ => piece,
         });
     }
 

@@ -63,6 +63,14 @@ impl Body {
         Body(Inner::Full(None))
     }
 
+    /// Charges a complete body to `memory` until it is sent. The other kinds of body count their memory themselves.
+    pub fn held_by(self, memory: &budget::Budget) -> Body {
+        match self.0 {
+            Inner::Full(bytes) => Body(Inner::Full(bytes.map(|bytes| memory.hold(bytes)))),
+            _ => self,
+        }
+    }
+
     /// The pieces of a channel, up to `None`. If the channel closes before that, the response is aborted.
     pub fn pieces(pieces: mpsc::Receiver<Option<Bytes>>) -> Body {
         Body(Inner::Pieces(pieces))

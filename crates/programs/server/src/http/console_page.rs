@@ -5,13 +5,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ::console::{Connection, Console, Error, Kind, Lane, PeerState, refusal};
+use budget::{Purpose, Reservation};
 use config::ConsoleMode;
 use http::{Request, Response};
 use rafthttp::{HttpRequest, HttpResponse};
 
 use super::{Body, Inbound, doctor_page};
 use crate::console::{REPORT_PATH, run};
-use crate::front_thread::{Front, RequestMemory};
+use crate::front_thread::Front;
 
 /// How long a client may take to send a body.
 const BODY_MAX: Duration = Duration::from_secs(30);
@@ -32,7 +33,7 @@ pub async fn respond(front: &Rc<Front>, request: Request<Inbound>, connection: C
             ));
         }
         let bytes_max = front.common.console.body_bytes_max(&front.common.config, &head);
-        let mut memory = super::body_memory(&head);
+        let mut memory = connection.memory.reserve(Purpose::Requests, 0);
         let body = tokio::time::timeout(BODY_MAX, read(body, bytes_max, &mut memory))
             .await
             .map_err(incomplete)??;
@@ -51,7 +52,7 @@ pub async fn respond(front: &Rc<Front>, request: Request<Inbound>, connection: C
         .map(Body::full)
 }
 
-async fn read(mut body: Inbound, bytes_max: usize, memory: &mut RequestMemory) -> Result<Vec<u8>, Error> {
+async fn read(mut body: Inbound, bytes_max: usize, memory: &mut Reservation) -> Result<Vec<u8>, Error> {
     let mut whole = Vec::new();
     while let Some(piece) = poll_fn(|cx| body.poll_next(cx)).await {
         let piece = piece.map_err(incomplete)?;
@@ -62,7 +63,7 @@ async fn read(mut body: Inbound, bytes_max: usize, memory: &mut RequestMemory) -
             ));
         }
         whole.extend_from_slice(&piece);
-        memory.set(whole.len()).map_err(|_| busy())?;
+        memory.try_set(whole.len()).map_err(|_| busy())?;
     }
     Ok(whole)
 }

@@ -8,17 +8,18 @@ use std::task::{Context, Poll};
 use api::error::{self, Code, Status};
 use api::method::{Method, Shape};
 use api::version::ReleaseLine;
+use budget::{Purpose, Reservation};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use listener::route::{Recipe, Route};
 use listener::status::{DEADLINE_EXCEEDED, timeout_unit};
-use member::frontend::{self, StreamPoll, Unsent};
+use member::frontend::{self, Delivery, StreamPoll};
 use tokio::sync::SemaphorePermit;
 
 use super::body::{Body, Inbound};
 use super::protojson::{self, Requests};
 use super::{ClientAddress, SharedConnection, json_pieces, json_response, routes, text_response};
-use crate::front_thread::{Common, Front, RequestMemory, call};
+use crate::front_thread::{Common, Front, call};
 use crate::metrics::UNKNOWN_VERSION;
 use crate::services::auth::Bearer;
 use crate::services::recipes::RunningRecipe;
@@ -41,30 +42,31 @@ pub async fn respond(front: Rc<Front>, path: &str, request: Request<Inbound>) ->
         Ok(route) => route,
         Err(code) => return unrouted(code, line),
     };
-    let connection = head.extensions.get::<SharedConnection>();
-    // A WebSocket needs each response as one message.
-    let may_send_pieces =
-        matches!(route, Route::Member(Method::Range | Method::Txn)) && !matches!(body, Inbound::Fed(_));
-    let unsent = may_send_pieces.then(|| match connection {
-        Some(connection) => connection.unsent.clone(),
-        None => Unsent::for_json(front.common.unsent_bytes.clone()),
-    });
+    let connection = SharedConnection::of(&head.extensions);
+    let delivery = match body {
+        // A WebSocket needs each response as one message.
+        Inbound::Fed(_) => Delivery::Whole,
+        _ if matches!(route, Route::Member(Method::Range | Method::Txn)) => Delivery::Pieces,
+        _ => Delivery::Whole,
+    };
     let context = match context(&head.headers, front.now()) {
         Ok(context) => frontend::Context {
             client: head.extensions.get().and_then(|&ClientAddress(client)| client),
-            connection: connection.map_or(0, |connection| connection.number),
-            unsent,
+            connection: connection.number,
+            memory: connection.memory,
+            delivery,
             ..context
         },
         Err(status) => return refuse(&status, line),
     };
+    front.note_login(&context, front.now());
     let exchange = Exchange {
+        memory: context.memory.reserve(Purpose::Requests, 0),
         front,
         route,
         context,
         body,
         requests: Requests::new(route),
-        memory: super::body_memory(&head),
     };
     let responded = match route.shape() {
         Shape::Unary => exchange.unary().await,
@@ -162,7 +164,8 @@ struct Exchange {
     context: frontend::Context,
     body: Inbound,
     requests: Requests,
-    memory: RequestMemory,
+    /// Covers the longest request so far, since the buffer does not shrink.
+    memory: Reservation,
 }
 
 impl Exchange {
@@ -187,8 +190,11 @@ impl Exchange {
     }
 
     fn buffer(&mut self, bytes: &[u8]) -> Result<(), Status> {
+        let needed = self.requests.pending_bytes() + bytes.len();
+        self.memory
+            .try_set(needed.max(self.memory.bytes()))
+            .map_err(|_| error::REQUEST_TOO_MANY_REQUESTS)?;
         self.requests.push(bytes);
-        self.memory.set(self.requests.pending_bytes())?;
         check_size(self.requests.pending_bytes(), pending_bytes_max(&self.front))
     }
 
@@ -493,7 +499,7 @@ impl Lines {
             self.source = None;
         }
         let failure = failure.filter(|_| alone).map(|status| status.code);
-        let text = Bytes::from(out);
+        let text = self.exchange.context.memory.hold(out.into());
         (!text.is_empty()).then_some(Part { text, failure })
     }
 

@@ -27,6 +27,7 @@ pub fn page(common: &Common) -> String {
     write_store(&mut text, common);
     write_watches(&mut text, common);
     write_leases(&mut text, common);
+    write_memory(&mut text, &common.shared.memory);
     write_calls(&mut text, metrics);
     write_requests(&mut text, metrics);
     write_stages(&mut text, metrics);
@@ -54,6 +55,17 @@ fn sum<T>(parts: &[T], of: impl Fn(&T) -> &Counter) -> u64 {
 
 fn load(number: &AtomicU64) -> u64 {
     number.load(Ordering::Relaxed)
+}
+
+#[rustfmt::skip]
+fn write_memory(text: &mut Text, memory: &budget::Budget) {
+    text.gauge("mainstay_client_memory_limit_bytes", "The memory that clients together may make the member hold.", memory.limit());
+    text.head("mainstay_client_memory_bytes", "gauge", "The estimated memory that the member holds for clients.");
+    for (purpose, name) in budget::Purpose::ALL {
+        text.labelled("mainstay_client_memory_bytes", &format!("purpose=\"{name}\""), memory.total_for(purpose));
+    }
+    text.counter("mainstay_client_memory_refusals_total", "Requests, responses and watchers that were refused for lack of client memory.", memory.refusals());
+    text.counter("mainstay_client_memory_evictions_total", "Connections that were closed to free client memory.", memory.evictions());
 }
 
 #[rustfmt::skip]

@@ -8,6 +8,7 @@ mod gateway;
 mod health;
 mod info;
 mod json_pieces;
+mod metered;
 mod metrics_page;
 pub mod peer_endpoints;
 pub(crate) mod protojson;
@@ -21,6 +22,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use budget::{Budget, Purpose};
 use http::header::{ALLOW, CONTENT_TYPE, DATE, HOST, ORIGIN};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use hyper::body::Incoming;
@@ -29,7 +31,8 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::front_thread::{Front, RequestMemory};
+use self::metered::{MessageEnd, Metered};
+use crate::front_thread::Front;
 pub use body::{Body, Inbound};
 pub use health::wal_failure;
 
@@ -37,6 +40,9 @@ pub use health::wal_failure;
 const HEAD_BYTES_MAX: usize = (1 << 20) + (4 << 10);
 /// The most headers of a request. Go limits only their bytes.
 const HEADERS_MAX: usize = 1000;
+/// The memory of a parsed header without its text, and of the buffers and tasks of an HTTP/1.1 connection at its start.
+const HEADER_BYTES: usize = 128;
+const CONNECTION_BYTES: usize = 24 << 10;
 
 /// How long the client may take to send a request head (embed/serve.go, ReadHeaderTimeout). This also limits how
 /// long a connection may be idle.
@@ -68,21 +74,18 @@ pub enum HttpRoutes {
 #[derive(Clone, Copy, Default)]
 struct ClientAddress(Option<IpAddr>);
 
-/// The HTTP/2 connection of a request, as its extension. Its requests share the limits for their memory.
-#[derive(Clone)]
+/// The connection of a request, as its extension.
+#[derive(Clone, Default)]
 pub struct SharedConnection {
-    /// See [`member::frontend::Context::connection`].
+    /// See [`member::frontend::Context::connection`]. It is 0 for HTTP/1.1.
     pub number: u64,
-    pub unsent: Arc<member::frontend::Unsent>,
-    pub request_memory: RequestMemory,
+    pub memory: Budget,
 }
 
-/// The count for the memory of a request's body.
-fn body_memory(head: &http::request::Parts) -> RequestMemory {
-    let connection = head.extensions.get::<SharedConnection>();
-    connection.map_or_else(RequestMemory::default, |connection| {
-        connection.request_memory.clone()
-    })
+impl SharedConnection {
+    fn of(extensions: &http::Extensions) -> SharedConnection {
+        extensions.get().cloned().unwrap_or_default()
+    }
 }
 
 /// `doctor` compares clocks by this header. hyper's own one stands still after the clock was set back.
@@ -93,15 +96,21 @@ pub fn set_date(headers: &mut HeaderMap) {
 }
 
 /// Serves one HTTP/1.1 connection until it ends.
-pub async fn serve<S>(front: Rc<Front>, socket: S, routes: HttpRoutes)
+pub async fn serve<S>(front: Rc<Front>, socket: S, routes: HttpRoutes, memory: Budget)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    let _reservation = memory.reserve(Purpose::Connections, CONNECTION_BYTES);
+    let socket = Metered::new(socket, &memory, HEAD_BYTES_MAX, MessageEnd::Write);
     let handler = {
         let front = front.clone();
-        service_fn(move |request: Request<Incoming>| {
-            let (front, routes) = (front.clone(), routes.clone());
+        service_fn(move |mut request: Request<Incoming>| {
+            let (front, routes, memory) = (front.clone(), routes.clone(), memory.clone());
             async move {
+                let _headers = memory.reserve(Purpose::Requests, request.headers().len() * HEADER_BYTES);
+                request
+                    .extensions_mut()
+                    .insert(SharedConnection { number: 0, memory });
                 let mut response = match rafthttp::host_refusal(&request) {
                     Some(reason) => {
                         text_response(StatusCode::BAD_REQUEST, format!("400 Bad Request{reason}"))
@@ -136,7 +145,8 @@ where
 /// Responds to a request.
 pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: HttpRoutes) -> Response<Body> {
     clean_path(request.uri_mut());
-    match routes {
+    let memory = SharedConnection::of(request.extensions()).memory;
+    let response = match routes {
         // The console has stricter checks than `guarded`, and must not get its CORS headers.
         HttpRoutes::Client {
             has_console: true,
@@ -148,6 +158,7 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
                 tls,
                 address: client,
                 common_name,
+                memory: memory.clone(),
             };
             console_page::respond(&front, request, connection).await
         }
@@ -165,11 +176,13 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
                 tls: false,
                 address: client,
                 common_name,
+                memory: memory.clone(),
             };
             doctor_page::call(&front, request.headers(), connection).await
         }
         HttpRoutes::Metrics => endpoint(&front, &request).await.unwrap_or_else(not_found),
-    }
+    };
+    response.map(|body| body.held_by(&memory))
 }
 
 /// embed/serve.go accessController. The text tells the client why its certificate does not authenticate it.

@@ -21,13 +21,16 @@ use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 
-use super::ClientAddress;
 use super::body::{Body, Inbound};
-use super::{gateway, text_response};
+use super::metered::{MessageEnd, Metered};
+use super::{ClientAddress, SharedConnection, gateway, text_response};
 use crate::front_thread::Front;
 
 /// The size of each connection's read buffer. Most messages are watch requests of about 100 bytes.
 const READ_BUFFER_BYTES: usize = 4 << 10;
+
+/// The memory of an idle WebSocket with its call.
+const CONNECTION_BYTES: usize = 32 << 10;
 
 /// Whether the request asks for an upgrade to WebSocket.
 pub fn is_upgrade(request: &Request<Inbound>) -> bool {
@@ -72,8 +75,13 @@ pub fn respond(front: Rc<Front>, path: String, mut request: Request<Inbound>) ->
     let upgrade = hyper::upgrade::on(&mut request);
     tokio::task::spawn_local(async move {
         let _connection = front.open_connection();
-        if let Ok(socket) = upgrade.await {
-            serve(front.clone(), path, inner, sender, TokioIo::new(socket)).await;
+        let Ok(socket) = upgrade.await else { return };
+        let memory = SharedConnection::of(inner.extensions()).memory;
+        let client = inner.extensions().get().and_then(|&ClientAddress(client)| client);
+        let _reservation = memory.reserve(budget::Purpose::Connections, CONNECTION_BYTES + path.len());
+        tokio::select! {
+            () = memory.evicted() => front.log_eviction(client),
+            () = serve(front.clone(), path, inner, sender, TokioIo::new(socket)) => {}
         }
     });
     response
@@ -87,7 +95,7 @@ fn accept(key: &str) -> String {
     BASE64_STANDARD.encode(hash.finalize())
 }
 
-/// The request to the gateway. It keeps the client's address and of the headers only the token. A browser cannot set `Authorization`, so
+/// The request to the gateway. It keeps the connection, the client's address and of the headers only the token. A browser cannot set `Authorization`, so
 /// it sends the token as the name of a second subprotocol.
 fn inner_request(upgrade: &Request<Inbound>, messages: mpsc::Receiver<Bytes>) -> Request<Inbound> {
     let headers = upgrade.headers();
@@ -96,6 +104,9 @@ fn inner_request(upgrade: &Request<Inbound>, messages: mpsc::Receiver<Bytes>) ->
     request
         .extensions_mut()
         .insert(client.copied().unwrap_or_default());
+    request
+        .extensions_mut()
+        .insert(SharedConnection::of(upgrade.extensions()));
     *request.method_mut() = Method::POST;
     let protocols = headers.get(SEC_WEBSOCKET_PROTOCOL);
     let token = protocols.and_then(|protocols| protocols.to_str().ok()?.strip_prefix("Bearer,"));
@@ -114,11 +125,13 @@ async fn serve(
     messages: mpsc::Sender<Bytes>,
     socket: impl AsyncRead + AsyncWrite + Unpin,
 ) {
-    let bytes_max = Some(gateway::pending_bytes_max(&front));
+    let memory = SharedConnection::of(inner.extensions()).memory;
+    let bytes_max = gateway::pending_bytes_max(&front);
+    let socket = Metered::new(socket, &memory, bytes_max.saturating_mul(2), MessageEnd::Reported);
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BUFFER_BYTES)
-        .max_frame_size(bytes_max)
-        .max_message_size(bytes_max);
+        .max_frame_size(Some(bytes_max))
+        .max_message_size(Some(bytes_max));
     let mut socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
     let mut responding = pin!(gateway::respond(front.clone(), &path, inner));
     let mut stopped = pin!(front.stopped());
@@ -130,11 +143,12 @@ async fn serve(
                     return;
                 }
             }
-            response = &mut responding, if body.is_none() => body = Some(response.into_body()),
+            response = &mut responding, if body.is_none() => body = Some(response.into_body().held_by(&memory)),
             lines = next(&mut body), if body.is_some() => {
                 let Some(lines) = lines else {
                     break;
                 };
+                socket.get_mut().note_buffer(lines.len());
                 for line in String::from_utf8_lossy(&lines).lines() {
                     if socket.feed(Message::text(line)).await.is_err() {
                         return;
@@ -153,7 +167,7 @@ async fn serve(
 
 /// Passes the next message of the client on. Returns false if the connection has ended. Dropping the future loses
 /// no message.
-async fn receive<S>(socket: &mut WebSocketStream<S>, messages: &mpsc::Sender<Bytes>) -> bool
+async fn receive<S>(socket: &mut WebSocketStream<Metered<S>>, messages: &mpsc::Sender<Bytes>) -> bool
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -166,10 +180,11 @@ where
     let Some(Ok(message)) = socket.next().await else {
         return false;
     };
-    if (message.is_text() || message.is_binary())
-        && let Ok(permit) = permit
-    {
-        permit.send(message.into_data());
+    if message.is_text() || message.is_binary() {
+        socket.get_mut().end_message();
+        if let Ok(permit) = permit {
+            permit.send(message.into_data());
+        }
     }
     true
 }

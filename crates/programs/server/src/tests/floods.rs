@@ -5,6 +5,9 @@ use super::*;
 /// The beginning of every connection: the preface and empty settings.
 const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
+/// With this limit, one connection can hold 12 MiB.
+const LITTLE_MEMORY: &[&str] = &["--client-memory-limit=32MiB"];
+
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut out = u32::try_from(payload.len()).unwrap().to_be_bytes()[1..].to_vec();
     out.extend([kind, flags]);
@@ -38,32 +41,55 @@ fn endless_headers_close_the_connection() {
     running.server.stop(TIMEOUT).unwrap();
 }
 
+fn connect(running: &Running) -> TcpStream {
+    let socket = TcpStream::connect(&running.client).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    socket
+}
+
 #[test]
-fn calls_without_a_message_are_refused_beyond_a_limit() {
+fn calls_without_a_message_are_refused_beyond_their_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let running = start(dir.path(), &[]);
+    let running = start(dir.path(), LITTLE_MEMORY);
+    let memory = &running.server.common.shared.memory;
+    for path in [
+        "/etcdserverpb.KV/Put",
+        "/v3lockpb.Lock/Lock",
+        "/grpc.health.v1.Health/Watch",
+    ] {
+        let mut socket = connect(&running);
+        let calls = (1..=12_001)
+            .step_by(2)
+            .flat_map(|stream| call_headers(stream, path));
+        socket
+            .write_all(&[HELLO, &calls.collect::<Vec<u8>>()].concat())
+            .unwrap();
+        read_until(&mut socket, &frame(3, 0, 12_001, &[0, 0, 0, 7]));
+        Client::connect(&running.client).put("a", &"b".repeat(1 << 20));
+        drop(socket);
+        eventually(0, || memory.used());
+    }
+    running.server.stop(TIMEOUT).unwrap();
+}
+
+#[test]
+fn many_connections_with_unfinished_heads_are_evicted_in_favour_of_small_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), LITTLE_MEMORY);
     let mut client = Client::connect(&running.client);
-    let mut requests = client.requests.clone();
-    let flood = async {
-        let mut open = Vec::new();
-        loop {
-            requests = requests.ready().await.unwrap();
-            let request = Client::request("/etcdserverpb.KV/Put").header("content-type", "application/grpc");
-            let (response, send) = requests.send_request(request.body(()).unwrap(), false).unwrap();
-            open.push(send);
-            // The last call below the limit never gets a response.
-            if open.len() > crate::grpc::READING_MAX {
-                return (open, response.await.unwrap_err());
-            }
-        }
-    };
-    let timed = async { tokio::time::timeout(TIMEOUT, flood).await };
-    let (open, error) = client.runtime.block_on(timed).unwrap();
-    assert_eq!(error.reason(), Some(h2::Reason::REFUSED_STREAM));
-    // Complete requests are still served.
+    let head = format!("GET /version HTTP/1.1\r\nx: {}", "x".repeat(1_000_000));
+    let sockets = [(); 40].map(|()| {
+        let mut socket = connect(&running);
+        // The connection may be evicted before it has sent everything.
+        let _ = socket.write_all(head.as_bytes());
+        socket
+    });
+    let memory = &running.server.common.shared.memory;
+    eventually(true, || memory.evictions() > 0 && memory.used() < 30 << 20);
     client.put("a", "b");
-    drop(open);
-    drop(client);
+    let health = "GET /health HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
+    assert!(http(&running.client, health).1.contains("true"));
+    drop((sockets, client));
     running.server.stop(TIMEOUT).unwrap();
 }
 
@@ -97,7 +123,7 @@ fn read_until(socket: &mut TcpStream, wanted: &[u8]) -> Vec<u8> {
 /// Sends frames to a new server, and returns its bytes up to the end of `wanted`.
 fn exchange(frames: &[u8], wanted: &[u8]) -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
-    let running = start(dir.path(), &[]);
+    let running = start(dir.path(), LITTLE_MEMORY);
     let mut socket = TcpStream::connect(&running.client).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.write_all(&[HELLO, frames].concat()).unwrap();
@@ -130,13 +156,13 @@ fn a_health_watch_responds_only_to_its_first_message() {
 #[test]
 fn incomplete_messages_are_refused_beyond_their_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let running = start(dir.path(), &[]);
+    let running = start(dir.path(), LITTLE_MEMORY);
     let mut client = Client::connect(&running.client);
     let mut requests = client.requests.clone();
     let incomplete = framed(&vec![0; 2 << 20]).slice(..2 << 20);
     let flood = async {
         let mut calls = tokio::task::JoinSet::new();
-        for _ in 0..132 {
+        for _ in 0..8 {
             requests = requests.ready().await.unwrap();
             let request = Client::request("/etcdserverpb.KV/Put").header("content-type", "application/grpc");
             let (response, mut send) = requests.send_request(request.body(()).unwrap(), false).unwrap();
@@ -227,7 +253,7 @@ fn the_messages_of_open_streams_are_refused_beyond_their_memory() {
     let request = [&b"\x7a\x80\x89\x7a"[..], &[0; 2_000_000]].concat();
     let message = super::compression::zipped(&request);
     let mut frames = Vec::new();
-    for stream in (1..300).step_by(2) {
+    for stream in (1..20).step_by(2) {
         let mut headers = call_headers(stream, "/etcdserverpb.Lease/LeaseKeepAlive").split_off(9);
         headers.extend(b"\x00\x0dgrpc-encoding\x04gzip");
         frames.extend(frame(1, 4, stream, &headers));
@@ -243,9 +269,9 @@ fn the_messages_of_open_streams_are_refused_beyond_their_memory() {
 #[test]
 fn pages_that_a_client_does_not_read_are_refused_while_memory_is_short() {
     let dir = tempfile::tempdir().unwrap();
-    let running = start(dir.path(), &[]);
-    let unsent = &running.server.common.unsent_bytes;
-    unsent.fetch_add(1 << 30, std::sync::atomic::Ordering::Relaxed);
+    let running = start(dir.path(), LITTLE_MEMORY);
+    let memory = &running.server.common.shared.memory;
+    let _others = memory.reserve(budget::Purpose::Responses, 20 << 20);
     let mut socket = TcpStream::connect(&running.client).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.write_all(HELLO).unwrap();
@@ -282,13 +308,13 @@ fn a_websocket_that_does_not_read_its_pongs_cannot_send_more_pings() {
 #[test]
 fn unfinished_json_bodies_are_refused_beyond_their_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let running = start(dir.path(), &[]);
+    let running = start(dir.path(), LITTLE_MEMORY);
     let client = Client::connect(&running.client);
     let mut requests = client.requests.clone();
     let body = Bytes::from(format!("{}{{}}", " ".repeat(3 << 20)));
     let flood = async {
         let mut open = Vec::new();
-        for _ in 0..100 {
+        for _ in 0..6 {
             requests = requests.ready().await.unwrap();
             let request = Client::request("/v3/maintenance/status").body(()).unwrap();
             let (response, mut send) = requests.send_request(request, false).unwrap();
@@ -299,7 +325,7 @@ fn unfinished_json_bodies_are_refused_beyond_their_memory() {
             send.reserve_capacity(0);
             open.push((response, send));
         }
-        let (response, mut send) = open.remove(95);
+        let (response, mut send) = open.remove(4);
         send.send_data(Bytes::new(), true).unwrap();
         response.await.unwrap().status()
     };
@@ -329,8 +355,8 @@ fn lists_that_a_client_does_not_read_do_not_block_its_later_ones() {
         client.put(key, &"v".repeat(200_000));
     }
     // All large responses are sent in pieces from now on.
-    let unsent = &running.server.common.unsent_bytes;
-    unsent.fetch_add(100 << 20, std::sync::atomic::Ordering::Relaxed);
+    let memory = &running.server.common.shared.memory;
+    let _others = memory.reserve(budget::Purpose::Responses, memory.limit() / 32);
     let mut socket = TcpStream::connect(&running.client).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.write_all(HELLO).unwrap();

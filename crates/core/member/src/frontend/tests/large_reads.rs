@@ -1,7 +1,6 @@
 //! Responses in pieces, and the memory of responses that clients do not read.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use api::etcdserverpb::{self as pb, request_op::Request};
 use types::LeaseId;
@@ -33,12 +32,9 @@ fn read(
     rig: &mut Rig,
     method: Method,
     request: &impl Message,
-    unsent: Option<&Arc<Unsent>>,
+    connection: Option<&Context>,
 ) -> (Result<Bytes, Status>, Option<Pieces>) {
-    let context = Context {
-        unsent: unsent.cloned(),
-        ..Context::default()
-    };
+    let context = connection.cloned().unwrap_or_default();
     if let Outcome::Done(result) = rig.call_with(1, method, request, context) {
         return (result, None);
     }
@@ -66,9 +62,16 @@ fn join(mut pieces: Pieces) -> Bytes {
     joined.into()
 }
 
-/// A connection of a member that has no memory for large responses.
-fn short_of_memory() -> Arc<Unsent> {
-    Unsent::new(Arc::new(AtomicUsize::new(100 << 20)))
+/// A connection that gets all large responses in pieces.
+fn short_of_memory() -> Context {
+    static ROOT: std::sync::LazyLock<Budget> = std::sync::LazyLock::new(|| Budget::new(1 << 30));
+    let memory = ROOT.child();
+    memory.log_in();
+    Context {
+        memory,
+        delivery: Delivery::Pieces,
+        ..Context::default()
+    }
 }
 
 #[test]
@@ -143,15 +146,17 @@ fn writes_and_a_compaction_do_not_change_a_response_in_pieces() {
 fn only_a_connection_that_does_not_read_is_refused() {
     let mut rig = filled();
     rig.put("small", "v");
-    let before = 510 << 20;
-    let member = Arc::new(AtomicUsize::new(before));
-    let (stalled, other) = (Unsent::new(member.clone()), Unsent::new(member.clone()));
+    rig.memory = Budget::new(32 << 20);
+    let [stalled, other] = [1, 2].map(|number| Context {
+        delivery: Delivery::Either,
+        ..rig.on(number)
+    });
     for request in [all(), pb::RangeRequest { limit: 20, ..all() }] {
-        let held: Vec<_> = (0..50)
+        let held: Vec<_> = (0..150)
             .map(|_| read(&mut rig, Method::Range, &request, Some(&stalled)))
             .collect();
-        assert!(held[0].0.is_ok() && held[49].0 == Err(error::REQUEST_TOO_MANY_REQUESTS));
-        assert!(member.load(Ordering::Relaxed) < 513 << 20);
+        assert!(held[0].0.is_ok() && held[149].0 == Err(error::REQUEST_TOO_MANY_REQUESTS));
+        assert!(rig.memory.used() <= 10 << 20);
         let small = pb::RangeRequest {
             key: "small".into(),
             ..Default::default()
@@ -159,7 +164,7 @@ fn only_a_connection_that_does_not_read_is_refused() {
         assert!(read(&mut rig, Method::Range, &small, Some(&stalled)).0.is_ok());
         assert!(read(&mut rig, Method::Range, &request, Some(&other)).0.is_ok());
         drop(held);
-        assert_eq!(member.load(Ordering::Relaxed), before);
+        assert_eq!(rig.memory.used(), 0);
     }
 }
 
@@ -187,74 +192,12 @@ fn a_transaction_cannot_multiply_the_store_without_a_limit() {
 }
 
 #[test]
-fn large_reads_are_refused_while_an_earlier_one_of_their_connection_waits_too_long() {
-    let mut rig = filled();
-    let (busy, other) = (short_of_memory(), short_of_memory());
-    let call = |rig: &mut Rig, token, unsent: &Arc<Unsent>| {
-        let context = Context {
-            unsent: Some(unsent.clone()),
-            ..Context::default()
-        };
-        rig.call_with(token, Method::Range, &all(), context)
-    };
-    rig.hold_jobs = true;
-    // Five reads get a permit, and the sixth waits.
-    for token in 100..106 {
-        assert_eq!(call(&mut rig, token, &busy), Outcome::Pending);
-    }
-    assert_eq!(call(&mut rig, 2, &other), Outcome::Pending);
-    rig.pass(Duration::from_millis(1900));
-    for token in 10..30 {
-        assert_eq!(call(&mut rig, token, &busy), Outcome::Pending);
-    }
-    rig.pass(Duration::from_millis(200));
-    let refused = Outcome::Done(Err(error::REQUEST_TOO_MANY_REQUESTS));
-    assert_eq!(call(&mut rig, 3, &busy), refused);
-    assert_eq!(call(&mut rig, 4, &other), Outcome::Pending);
-    rig.run_jobs(1);
-    assert_eq!(begun(&mut rig).len(), 1);
-    rig.drain();
-    assert_eq!(call(&mut rig, 5, &busy), Outcome::Pending);
-}
-
-#[test]
-fn a_large_read_that_would_miss_its_deadline_is_refused_if_its_connection_waits_already() {
-    let mut rig = filled();
-    let (busy, other) = (short_of_memory(), short_of_memory());
-    let mut tokens = 1..;
-    let mut is_refused = |rig: &mut Rig, unsent: &Arc<Unsent>, seconds: Option<u64>| {
-        let context = Context {
-            unsent: Some(unsent.clone()),
-            deadline: seconds.map(|seconds| rig.now + Duration::from_secs(seconds)),
-            ..Context::default()
-        };
-        let outcome = rig.call_with(tokens.next().unwrap(), Method::Range, &all(), context);
-        outcome == Outcome::Done(Err(error::REQUEST_TOO_MANY_REQUESTS))
-    };
-    rig.hold_jobs = true;
-    for _ in 0..2 {
-        assert!((0..16).all(|_| !is_refused(&mut rig, &busy, None)));
-        for _ in 0..8 {
-            // The pace is not trusted yet. An empty queue forgets it.
-            assert!(!is_refused(&mut rig, &busy, Some(5)));
-            rig.pass(Duration::from_millis(200));
-            finish_lists(&mut rig, 1);
-        }
-        assert!(is_refused(&mut rig, &busy, Some(5)));
-        assert!(!is_refused(&mut rig, &busy, Some(7)));
-        assert!(!is_refused(&mut rig, &busy, None));
-        assert!((0..10).all(|_| !is_refused(&mut rig, &other, Some(5))));
-        finish_lists(&mut rig, 28);
-    }
-}
-
-#[test]
 fn the_timeout_for_a_read_index_does_not_end_a_large_read() {
     let mut rig = filled();
     rig.shared.raft_status.set_committed(rig.index + 1);
     rig.hold_jobs = true;
     let context = Context {
-        unsent: Some(Unsent::new(Arc::default())),
+        delivery: Delivery::Either,
         ..Context::default()
     };
     assert_eq!(rig.call_with(1, Method::Range, &all(), context), Outcome::Pending);
@@ -299,11 +242,10 @@ fn a_short_response_that_needs_large_values_is_read_in_a_job() {
 }
 
 /// Starts a list of all keys, which must wait.
-fn list(rig: &mut Rig, token: u64, connection: &Arc<Unsent>, deadline: Option<Instant>) {
+fn list(rig: &mut Rig, token: u64, connection: &Context, deadline: Option<Instant>) {
     let context = Context {
-        unsent: Some(connection.clone()),
         deadline,
-        ..Context::default()
+        ..connection.clone()
     };
     let outcome = rig.call_with(token, Method::Range, &all(), context);
     assert_eq!(outcome, Outcome::Pending);
@@ -320,105 +262,39 @@ fn begun(rig: &mut Rig) -> BTreeMap<u64, Box<Pieces>> {
     responses.collect()
 }
 
-/// Runs the oldest held jobs, and sends their responses.
-fn finish_lists(rig: &mut Rig, count: usize) {
-    for _ in 0..count {
-        rig.run_jobs(1);
-        drop(begun(rig));
-        rig.drain();
-    }
-}
-
-#[test]
-fn a_page_does_not_wait_for_the_permits_of_whole_lists() {
-    let mut rig = Rig::new();
-    rig.apply(|txn| {
-        for number in 0..3_000 {
-            txn.put(number.to_string().as_bytes(), &[0; 1000], LeaseId::NONE);
-        }
-    });
-    let connection = short_of_memory();
-    (2..=7).for_each(|token| list(&mut rig, token, &connection, None));
-    let lists = begun(&mut rig);
-    assert_eq!(lists.len(), 5);
-    let page = pb::RangeRequest { limit: 500, ..all() };
-    assert!(
-        read(&mut rig, Method::Range, &page, Some(&connection))
-            .1
-            .is_some()
-    );
-}
-
 #[test]
 fn connections_take_turns_with_the_permits_for_large_reads() {
     let mut rig = filled();
     let (busy, other) = (short_of_memory(), short_of_memory());
     (1..=9).for_each(|token| list(&mut rig, token, &busy, None));
-    (11..=13).for_each(|token| list(&mut rig, token, &other, None));
+    (11..=12).for_each(|token| list(&mut rig, token, &other, None));
     let mut open = begun(&mut rig);
-    // Each connection has its own permit, and the first one has taken the shared ones.
-    assert!(open.keys().eq(&[1, 2, 3, 4, 5, 11]), "{open:?}");
+    assert!(open.keys().eq(&[1, 2, 3, 4]), "{open:?}");
     assert!(rig.front.next_tick().is_some());
 
     open.get_mut(&2).unwrap().release_permit();
     let mut next = begun(&mut rig);
     rig.front.cancel(Token(7));
-    for token in [6, 12, 13, 8] {
+    for token in [5, 11, 6, 12, 8] {
         assert!(next.keys().eq(&[token]), "{next:?} instead of {token}");
         next.clear();
         next = begun(&mut rig);
     }
     assert!(next.keys().eq(&[9]) && rig.front.next_tick().is_none());
-
-    // A waiting read also takes the permit of its connection.
-    list(&mut rig, 14, &other, None);
-    assert!(begun(&mut rig).is_empty());
-    open.remove(&11);
-    assert!(begun(&mut rig).keys().eq(&[14]));
 }
 
 #[test]
-fn a_waiting_large_read_is_refused_if_it_would_start_too_late() {
+fn a_large_read_is_refused_if_it_has_no_permit_halfway_to_its_deadline() {
     let mut rig = filled();
     let connection = short_of_memory();
     let deadline = rig.now + Duration::from_secs(5);
-    (1..=30).for_each(|token| list(&mut rig, token, &connection, Some(deadline)));
-    let (mut open, mut served) = (begun(&mut rig), Vec::new());
-    while let Some((token, response)) = open.pop_last() {
+    (1..=5).for_each(|token| list(&mut rig, token, &connection, Some(deadline)));
+    list(&mut rig, 6, &connection, None);
+    let _open = begun(&mut rig);
+    for (token, milliseconds) in [(5, 2_400), (6, 27_300)] {
+        rig.pass(Duration::from_millis(milliseconds));
+        assert_eq!(rig.reply(token), None);
         rig.pass(Duration::from_millis(200));
-        served.push(token);
-        drop(response);
-        open.extend(begun(&mut rig));
+        assert_eq!(rig.reply(token), Some(Err(error::REQUEST_TOO_MANY_REQUESTS)));
     }
-    let refused = Some(Err(error::REQUEST_TOO_MANY_REQUESTS));
-    let unserved: Vec<u64> = (1..=30).filter(|token| !served.contains(token)).collect();
-    // Read 24 would start after 3.8 s, next to four others. The last read takes no permit from another one.
-    assert_eq!(unserved, (24..=29).collect::<Vec<u64>>());
-    assert!(unserved.iter().all(|&token| rig.reply(token) == refused));
-}
-
-#[test]
-fn a_list_of_few_large_values_keeps_no_permit_of_the_pages() {
-    let mut rig = Rig::new();
-    for key in 0..17 {
-        rig.put(&key.to_string(), &"v".repeat(1 << 20));
-    }
-    let connection = short_of_memory();
-    (1..=7).for_each(|token| list(&mut rig, token, &connection, None));
-    assert_eq!(begun(&mut rig).len(), 7);
-}
-
-#[test]
-fn a_large_read_that_has_not_waited_is_not_refused_for_the_pace_of_others() {
-    let mut rig = filled();
-    let busy = short_of_memory();
-    rig.hold_jobs = true;
-    (1..=20).for_each(|token| list(&mut rig, token, &busy, None));
-    for _ in 0..8 {
-        rig.pass(Duration::from_secs(1));
-        finish_lists(&mut rig, 1);
-    }
-    let deadline = rig.now + Duration::from_secs(1);
-    list(&mut rig, 21, &short_of_memory(), Some(deadline));
-    assert_eq!(rig.reply_now(21), None);
 }

@@ -4,6 +4,7 @@ mod auth;
 mod calls;
 mod golden;
 mod large_reads;
+mod memory;
 mod overload;
 mod streams;
 mod watch_model;
@@ -18,6 +19,7 @@ use api::error::Status;
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion};
 use api::method::{Method, Shape};
 use api::version::ReleaseLine;
+use budget::{Budget, Purpose};
 use bytes::Bytes;
 use disk::Disk;
 use disk::mem::MemDisk;
@@ -44,6 +46,9 @@ pub(super) struct Rig {
     pub(super) hold_jobs: bool,
     pub(super) jobs: Vec<FrontendJob>,
     pub(super) jobs_run: usize,
+    /// The root budget. Replace it before the first connection.
+    pub(super) memory: Budget,
+    connections: std::collections::BTreeMap<u64, Budget>,
 }
 
 pub(super) fn config(line: ReleaseLine) -> FrontendConfig {
@@ -133,6 +138,8 @@ impl Rig {
             hold_jobs: false,
             jobs: Vec::new(),
             jobs_run: 0,
+            memory: Budget::new(1 << 30),
+            connections: Default::default(),
         }
     }
 
@@ -324,11 +331,25 @@ impl Rig {
         self.open_on(0, token, method);
     }
 
-    pub(super) fn open_on(&mut self, connection: u64, token: u64, method: Method) {
-        let context = Context {
+    /// The context of a call on a connection that has logged in. The number 0 stands for the member itself.
+    pub(super) fn on(&mut self, connection: u64) -> Context {
+        if connection == 0 {
+            return Context::default();
+        }
+        let memory = self
+            .connections
+            .entry(connection)
+            .or_insert_with(|| self.memory.child());
+        memory.log_in();
+        Context {
             connection,
+            memory: memory.clone(),
             ..Context::default()
-        };
+        }
+    }
+
+    pub(super) fn open_on(&mut self, connection: u64, token: u64, method: Method) {
+        let context = self.on(connection);
         self.front
             .stream_open(Token(token), method, context, self.now)
             .unwrap();

@@ -24,10 +24,7 @@ fn put(rig: &mut Rig, token: u64, connection: u8, value_bytes: usize) -> Outcome
         value: vec![0; value_bytes].into(),
         ..pb::PutRequest::default()
     };
-    let context = Context {
-        connection: connection.into(),
-        ..Context::default()
-    };
+    let context = rig.on(connection.into());
     rig.call_with(token, Method::Put, &request, context)
 }
 

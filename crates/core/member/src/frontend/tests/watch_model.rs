@@ -356,6 +356,11 @@ impl Run {
             for token in self.streams.clone() {
                 any |= self.read(token, usize::MAX);
             }
+            // A poll without frames can still make room, so that events are queued for a stream that was already read.
+            any |= self
+                .streams
+                .iter()
+                .any(|token| self.rig.front.hub.queued_bytes(Token(*token)) > 0);
             if !any && self.rig.front.next_tick() != Some(Instant::default()) {
                 break;
             }

@@ -2,13 +2,14 @@
 //! have thousands of streams.
 //!
 //! The streams of a full connection receive no events. They wait in a queue, and continue from the history when the
-//! client has read. Other connections never wait. If the client reads some streams and not others, the limit of its
-//! connection rises, so that the streams that it reads continue.
+//! client has read. If the client reads some streams and not others, the limit of its connection rises, so that the
+//! streams that it reads continue. A connection is also full while its memory budget has no room.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use api::clock::Instant;
+use budget::{Budget, Purpose, Reservation};
 
 use crate::frontend::Token;
 use crate::ids::IdMap;
@@ -19,8 +20,10 @@ const CONNECTION_BYTES: usize = 32 << 20;
 const STALLED_FACTOR_MAX: usize = 8;
 /// If streams have waited for this long and none has continued, the unsent bytes belong to stalled streams.
 const STALL_INTERVAL: Duration = Duration::from_millis(250);
+/// If a connection has not moved for this many intervals, the largest connections are evicted in case memory is short.
+const STALLS_BEFORE_EVICTION: u32 = 20;
 
-/// The connections that have watch streams.
+/// The connections that have watch streams, by the IDs of their budgets.
 #[derive(Debug)]
 pub(super) struct Backlogs {
     /// See [`CONNECTION_BYTES`].
@@ -42,6 +45,11 @@ struct Backlog {
     stalled_bytes: usize,
     /// A stream has continued, or was the first to wait, since the last search for stalled streams.
     has_moved: bool,
+    /// How many searches in a row have found that no stream has continued.
+    stalls: u32,
+    /// The part of `bytes` to reserve, which is less if a stream holds a huge revision. `memory` follows it in steps.
+    charged_bytes: usize,
+    memory: Reservation,
     /// The waiting streams by their tickets.
     waiting: BTreeMap<u64, Token>,
     is_ready: bool,
@@ -52,6 +60,7 @@ struct Backlog {
 pub(super) struct Share {
     connection: u64,
     bytes: usize,
+    charged_bytes: usize,
     /// The last position of the stream in the queue of its connection.
     ticket: u64,
 }
@@ -68,12 +77,18 @@ impl Backlogs {
         }
     }
 
-    /// Adds a stream. The number 0 stands for the streams of many clients, and has no limit.
-    pub(super) fn open(&mut self, connection: u64) -> Share {
-        self.connections.entry(connection).or_default().streams += 1;
+    /// Adds a stream. The streams of the member itself have no budget, and no limit.
+    pub(super) fn open(&mut self, budget: &Budget) -> Share {
+        let connection = budget.id();
+        let backlog = self.connections.entry(connection).or_insert_with(|| Backlog {
+            memory: budget.reserve(Purpose::Events, 0),
+            ..Backlog::default()
+        });
+        backlog.streams += 1;
         Share {
             connection,
             bytes: 0,
+            charged_bytes: 0,
             ticket: 0,
         }
     }
@@ -92,6 +107,10 @@ impl Backlogs {
         }
     }
 
+    pub(super) fn budget(&self, share: &Share) -> &Budget {
+        self.connections[&share.connection].memory.budget()
+    }
+
     pub(super) fn is_full(&self, share: &Share) -> bool {
         share.connection != 0 && self.connections[&share.connection].is_full(self.connection_bytes)
     }
@@ -101,6 +120,16 @@ impl Backlogs {
         let backlog = self.backlog_mut(share);
         backlog.bytes = backlog.bytes + bytes - std::mem::replace(&mut share.bytes, bytes);
         backlog.stalled_bytes = backlog.stalled_bytes.min(backlog.bytes);
+        let budget = backlog.memory.budget();
+        let charged = budget.cap(bytes);
+        backlog.charged_bytes =
+            backlog.charged_bytes + charged - std::mem::replace(&mut share.charged_bytes, charged);
+        // All front threads share the budget, so it is not updated for each small event.
+        if backlog.bytes == 0
+            || backlog.charged_bytes.abs_diff(backlog.memory.bytes()) >= budget.negligible_bytes()
+        {
+            backlog.memory.set(backlog.charged_bytes);
+        }
         if !backlog.waiting.is_empty() {
             self.schedule(share.connection);
         }
@@ -137,8 +166,14 @@ impl Backlogs {
             let Some(backlog) = found.filter(|backlog| !backlog.waiting.is_empty()) else {
                 continue;
             };
-            if !std::mem::take(&mut backlog.has_moved) {
+            if std::mem::take(&mut backlog.has_moved) {
+                backlog.stalls = 0;
+            } else {
                 backlog.stalled_bytes = backlog.bytes.min(stalled_bytes_max);
+                backlog.stalls = backlog.stalls.saturating_add(1);
+            }
+            if backlog.stalls >= STALLS_BEFORE_EVICTION {
+                backlog.memory.budget().make_room();
             }
             self.suspects.insert(connection);
             self.schedule(connection);
@@ -186,7 +221,12 @@ impl Backlogs {
 
 impl Backlog {
     fn is_full(&self, bytes_max: usize) -> bool {
-        self.bytes - self.stalled_bytes >= bytes_max
+        let budget = self.memory.budget();
+        match self.bytes - self.stalled_bytes {
+            // However much else the connection holds, its watchers must be able to make progress.
+            0 => budget.is_short(),
+            moving => moving >= bytes_max || !budget.has_room(),
+        }
     }
 
     fn may_continue(&self, bytes_max: usize) -> bool {

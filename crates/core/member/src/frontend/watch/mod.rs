@@ -24,6 +24,7 @@ use api::clock::Instant;
 use api::error::{self, Status};
 use api::etcdserverpb::WatchCreateRequest;
 use api::etcdserverpb::watch_create_request::FilterType;
+use budget::{Budget, Purpose, Reservation};
 use bytes::Bytes;
 use failpoint::failpoint;
 use mvcc::{Event, EventBatch, EventKind, View, Wait};
@@ -42,6 +43,9 @@ pub use self::list::WatcherInfo;
 
 /// The watch ID in responses that belong to no watcher (etcd: clientv3.InvalidWatchID).
 const NO_WATCH_ID: i64 = -1;
+
+/// The memory of a watcher and its index entries, without its keys.
+const WATCHER_BYTES: usize = 512;
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -75,6 +79,7 @@ struct Watcher {
     /// `None` if the watcher wants no progress notifications. Otherwise whether to send the next one: it is not needed
     /// if events were sent since the last one.
     progress: Option<bool>,
+    _memory: Reservation,
 }
 
 impl Watcher {
@@ -181,11 +186,11 @@ impl Hub {
     }
 
     /// Opens a stream.
-    pub(super) fn open(&mut self, token: Token, connection: u64, now: Instant) {
+    pub(super) fn open(&mut self, token: Token, memory: &Budget, now: Instant) {
         // etcd adds up to a tenth, so that clients that arrive together do not receive their notifications together.
         let jitter = self.settings.progress_interval.mul_f64(self.chance() / 10.0);
         let interval = self.settings.progress_interval + jitter;
-        let stream = WatchStream::new(self.backlogs.open(connection), now + interval, interval);
+        let stream = WatchStream::new(self.backlogs.open(memory), now + interval, interval);
         self.progress.insert((stream.progress_at, token));
         self.streams.insert(token, stream);
     }
@@ -223,9 +228,17 @@ impl Hub {
 
     /// Creates a watcher. `view` is the newest view, loaded after `Shared::want_views`.
     pub(super) fn create(&mut self, token: Token, request: WatchCreateRequest, view: &View) {
-        if !self.streams.contains_key(&token) {
+        let Some(stream) = self.streams.get(&token) else {
             return;
-        }
+        };
+        let bytes = WATCHER_BYTES + request.key.len() + request.range_end.len();
+        let Ok(memory) = self
+            .backlogs
+            .budget(&stream.share)
+            .try_reserve(Purpose::Watchers, bytes)
+        else {
+            return self.refuse(token, error::REQUEST_TOO_MANY_REQUESTS.message, view);
+        };
         if request.start_revision < 0 {
             return self.refuse(token, error::COMPACTED.message, view);
         }
@@ -233,7 +246,7 @@ impl Hub {
             return self.refuse(token, EMPTY_RANGE, view);
         };
         match self.take_id(token, request.watch_id) {
-            Some(watch_id) => self.add(token, watch_id, span, &request, view),
+            Some(watch_id) => self.add(token, watch_id, span, &request, view, memory),
             None => self.refuse(token, DUPLICATE_ID, view),
         }
     }
@@ -288,7 +301,15 @@ impl Hub {
         }
     }
 
-    fn add(&mut self, token: Token, watch_id: i64, span: Span, request: &WatchCreateRequest, view: &View) {
+    fn add(
+        &mut self,
+        token: Token,
+        watch_id: i64,
+        span: Span,
+        request: &WatchCreateRequest,
+        view: &View,
+        memory: Reservation,
+    ) {
         if self.synced_count == 0 {
             // No watcher has received the batches up to this view, and none needs them.
             self.revision = self.revision.max(view.revision);
@@ -318,6 +339,7 @@ impl Hub {
             prev_kv: request.prev_kv,
             fragment: request.fragment,
             progress: request.progress_notify.then_some(true),
+            _memory: memory,
         };
         let next = watcher.next;
         let stream = self.streams.get_mut(&token).expect("looked up by the caller");

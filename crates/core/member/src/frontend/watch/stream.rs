@@ -26,8 +26,8 @@ const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// The approximate memory of a queued item besides its events.
 const ITEM_BYTES: usize = 64;
 
-/// Fewer bytes do not count as unsent after they were taken from the queue. The number of streams limits their memory.
-const TAKEN_BYTES_MIN: usize = 4 << 10;
+/// Fewer bytes do not count as unsent after they were taken from the queue. The charge for the stream covers them.
+const TAKEN_BYTES_MIN: usize = 1 << 10;
 
 /// The events of one response.
 pub(super) type EncodedEvents = SmallVec<[Bytes; 1]>;
@@ -310,7 +310,7 @@ mod tests {
 
     #[test]
     fn small_responses_of_one_watcher_are_joined() {
-        let share = Backlogs::new().open(0);
+        let share = Backlogs::new().open(&budget::Budget::default());
         let mut stream = WatchStream::new(share, Instant::default(), std::time::Duration::from_secs(1));
         stream.push_events(1, Revision(5), [event(10)].into(), false);
         stream.push_events(1, Revision(6), [event(10)].into(), false);

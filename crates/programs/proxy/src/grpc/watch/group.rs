@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use api::etcdserverpb::ResponseHeader;
+use budget::{Budget, Purpose, Reservation};
 use bytes::Bytes;
 use tokio::sync::Notify;
 use types::Revision;
 
 use super::batch::Batch;
 use super::watcher::Watcher;
-use crate::grpc::memory::{Memory, Permit};
+use crate::grpc::members::STREAM_BYTES;
 use crate::grpc::metrics::Metrics;
 
 /// How many bytes of past events a group remembers.
@@ -44,13 +45,13 @@ pub struct Group {
     pub wants_progress: Cell<bool>,
     /// The task of the group must look at its state.
     pub changed: Notify,
-    memory: Memory,
-    _permit: Permit,
+    memory: Budget,
+    _reservation: Reservation,
     metrics: Rc<Metrics>,
 }
 
 struct Recent {
-    batches: VecDeque<(Rc<Batch>, Permit)>,
+    batches: VecDeque<(Rc<Batch>, Reservation)>,
     bytes: usize,
     /// `batches` has all events from this revision on.
     from: Revision,
@@ -62,11 +63,13 @@ impl Group {
         span: Span,
         token: Option<String>,
         next: Revision,
-        memory: &Memory,
+        memory: &Budget,
         metrics: &Rc<Metrics>,
     ) -> Option<Rc<Group>> {
         let length = span.key.len() + span.range_end.len() + token.as_ref().map_or(0, String::len);
-        let permit = memory.for_stream(length)?;
+        let reservation = memory
+            .try_reserve(Purpose::Watchers, STREAM_BYTES + length)
+            .ok()?;
         Some(Rc::new(Group {
             span,
             token,
@@ -80,7 +83,7 @@ impl Group {
             wants_progress: Cell::new(false),
             changed: Notify::new(),
             memory: memory.clone(),
-            _permit: permit,
+            _reservation: reservation,
             metrics: metrics.clone(),
         }))
     }
@@ -204,9 +207,14 @@ impl Group {
         let mut recent = self.recent.borrow_mut();
         loop {
             let fits = recent.bytes + batch.len() <= RECENT_BYTES_MAX && recent.batches.len() < RECENT_MAX;
-            if fits && let Some(permit) = self.memory.for_events(batch.len()) {
+            // Past events only save work, so all groups together get a small part of the memory for them.
+            let is_spare = self.memory.total_for(Purpose::Events) + batch.len() <= self.memory.limit() / 16;
+            if fits
+                && is_spare
+                && let Ok(reservation) = self.memory.try_reserve(Purpose::Events, batch.len())
+            {
                 recent.bytes += batch.len();
-                recent.batches.push_back((batch, permit));
+                recent.batches.push_back((batch, reservation));
                 return;
             }
             let Some((oldest, _)) = recent.batches.pop_front() else {

@@ -24,6 +24,7 @@ use api::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use api::method::Method;
+use budget::{Budget, Purpose, Reservation};
 use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
@@ -34,7 +35,6 @@ use self::batch::{Batch, Options, revision};
 use self::group::{Group, Span};
 use self::watcher::{ClientStream, NO_WATCH_ID, Watcher};
 use crate::grpc::caller::Caller;
-use crate::grpc::memory::Memory;
 use crate::grpc::metrics::{CallRecord, Metrics, add};
 use crate::grpc::reply::Outbox;
 use crate::grpc::requests::Requests;
@@ -47,6 +47,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const LEADER_ATTEMPTS: usize = 8;
 /// The most watchers of one client stream, so that a client that forgets to cancel its watches leaves memory for others.
 const STREAM_WATCHERS_MAX: usize = 1 << 14;
+/// The memory of a watcher, without its key range.
+const WATCHER_BYTES: usize = 512;
 /// How often a group that catches up asks whether it has received all events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -67,7 +69,7 @@ pub struct Watches {
     /// The groups of each range. There is usually one.
     groups: RefCell<HashMap<Span, Vec<Rc<Group>>>>,
     watchers_made: Cell<u64>,
-    memory: Memory,
+    memory: Budget,
     /// A client stream has room again.
     room: Rc<Notify>,
     /// The header of the last response, for refusals.
@@ -87,7 +89,7 @@ enum Ended {
 }
 
 impl Watches {
-    pub fn new(store: Rc<Store>, memory: Memory, metrics: Rc<Metrics>) -> Rc<Watches> {
+    pub fn new(store: Rc<Store>, memory: Budget, metrics: Rc<Metrics>) -> Rc<Watches> {
         Rc::new(Watches {
             store,
             metrics,
@@ -100,8 +102,8 @@ impl Watches {
     }
 
     /// The queue for the responses to a client.
-    pub fn outbox(&self, record: CallRecord) -> Rc<Outbox> {
-        Outbox::new(record, self.room.clone())
+    pub fn outbox(&self, record: CallRecord, call: Reservation) -> Rc<Outbox> {
+        Outbox::new(record, self.room.clone(), call)
     }
 
     /// Serves the call `Watch` of a client.
@@ -212,11 +214,17 @@ impl Watches {
             requires_leader: stream.requires_leader,
         };
         let may_add = stream.watchers.borrow().len() < STREAM_WATCHERS_MAX;
-        let permit = self.memory.for_watcher().filter(|_| may_add);
-        let group = permit
+        let bytes = WATCHER_BYTES + span.key.len() + span.range_end.len();
+        let memory = stream
+            .outbox
+            .budget()
+            .try_reserve(Purpose::Watchers, bytes)
+            .ok()
+            .filter(|_| may_add);
+        let group = memory
             .as_ref()
             .and_then(|_| self.group_for(&span, &stream.token, next));
-        let Some((permit, group)) = permit.zip(group) else {
+        let Some((memory, group)) = memory.zip(group) else {
             return self.refuse(stream, &REQUEST_TOO_MANY_REQUESTS.message);
         };
         stream.respond(&WatchResponse {
@@ -228,7 +236,7 @@ impl Watches {
         let options = Options::new(request.prev_kv, &request.filters);
         self.watchers_made.set(self.watchers_made.get() + 1);
         let number = self.watchers_made.get();
-        let watcher = Watcher::new(number, id, stream, next, options, request.progress_notify, permit);
+        let watcher = Watcher::new(number, id, stream, next, options, request.progress_notify, memory);
         stream.watchers.borrow_mut().insert(id, watcher.clone());
         group.join(watcher);
     }

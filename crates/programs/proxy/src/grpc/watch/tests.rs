@@ -23,9 +23,9 @@ struct TestClient {
 impl TestClient {
     fn new(number: u64, next: i64) -> TestClient {
         let record = CallRecord::new(&Rc::default(), None);
-        let outbox = Outbox::new(record, Rc::default());
+        let outbox = Outbox::new(record, Rc::default(), Reservation::default());
         let stream = ClientStream::new(outbox.clone(), None, false);
-        let permit = Memory::default().for_watcher().unwrap();
+        let permit = Reservation::default();
         let watcher = Watcher::new(
             number,
             0,
@@ -69,7 +69,7 @@ fn span() -> Span {
 }
 
 fn group(next: i64) -> Rc<Group> {
-    Group::new(span(), None, Revision(next), &Memory::default(), &Rc::default()).unwrap()
+    Group::new(span(), None, Revision(next), &Budget::default(), &Rc::default()).unwrap()
 }
 
 fn put(group: &Group, revision: i64, value_len: usize) -> Vec<Rc<Watcher>> {
@@ -122,7 +122,7 @@ fn a_progress_response_waits_for_all_watchers_of_the_client() {
     let groups = [group(1), group(1)];
     let mut client = TestClient::new(1, 1);
     let stream = client.watcher.stream.clone();
-    let permit = Memory::default().for_watcher().unwrap();
+    let permit = Reservation::default();
     let other = Watcher::new(2, 1, &stream, Revision(1), Options::default(), true, permit);
     stream.watchers.borrow_mut().insert(1, other.clone());
     groups[0].join(client.watcher.clone());
@@ -161,7 +161,7 @@ fn a_progress_response_waits_for_all_watchers_of_the_client() {
     // A watcher that was created after the request would miss its events, or get some from before its start.
     for start in [1, 100] {
         stream.request_progress();
-        let permit = Memory::default().for_watcher().unwrap();
+        let permit = Reservation::default();
         let late = Watcher::new(3, 2, &stream, Revision(start), Options::default(), false, permit);
         stream.watchers.borrow_mut().insert(2, late);
         groups.iter().for_each(|group| group.progress(&header(11), true));
@@ -185,9 +185,9 @@ fn a_group_gets_a_turn_although_another_one_has_filled_the_queue_again() {
     run(async {
         let member = FakeMember::start(1000).await;
         let proxy = TestProxy::start(&member, "").await;
-        let watches = Watches::new(proxy.services.store.clone(), Memory::default(), Rc::default());
+        let watches = Watches::new(proxy.services.store.clone(), Budget::default(), Rc::default());
         let (busy, quiet, mut client) = (group(1), group(1), TestClient::new(1, 1));
-        let permit = Memory::default().for_watcher().unwrap();
+        let permit = Reservation::default();
         let stream = client.watcher.stream.clone();
         quiet.join(Watcher::new(
             2,
@@ -253,7 +253,7 @@ fn watch_ids_are_chosen_by_the_client_or_counted() {
 #[test]
 fn all_watchers_of_a_group_share_an_event() {
     let metrics = Rc::<Metrics>::default();
-    let group = Group::new(span(), None, Revision(1), &Memory::default(), &metrics).unwrap();
+    let group = Group::new(span(), None, Revision(1), &Budget::default(), &metrics).unwrap();
     let mut clients: Vec<TestClient> = (0..10_000).map(|number| TestClient::new(number, 1)).collect();
     clients
         .iter()
@@ -284,10 +284,13 @@ fn all_watchers_of_a_group_share_an_event() {
 
 #[test]
 fn past_events_of_all_groups_share_a_limit() {
-    let memory = Memory::default();
+    let memory = Budget::new(1 << 20);
     let groups = [(); 2].map(|()| Group::new(span(), None, Revision(1), &memory, &Rc::default()).unwrap());
     groups.iter().for_each(|group| drop(put(group, 2, 1)));
-    let rest = memory.exhaust();
+    let rest = memory.reserve(
+        Purpose::Events,
+        memory.limit() / 16 - memory.total_for(Purpose::Events),
+    );
     // The group forgets its own events for the new one.
     put(&groups[0], 3, 1);
     assert_eq!([2, 3].map(|next| groups[0].covers(Revision(next))), [false, true]);
@@ -625,8 +628,12 @@ fn new_watches_are_refused_without_memory_for_them() {
         let mut client = Client::watch(&proxy, &mut member, &[], 0).await;
         let (mut watch, _) = watched(&mut member).await;
         let watches = &proxy.services.watches;
-        let rest = watches.memory.exhaust();
-        let refused = client.add(&mut member, 0).await;
+        // Only small connections get memory now, and no new group does.
+        let rest = watches
+            .memory
+            .reserve(Purpose::Events, watches.memory.limit() / 4 * 3);
+        // This watcher starts in the past, so it needs a group of its own.
+        let refused = client.add(&mut member, 1).await;
         assert!(refused.created && refused.canceled, "{refused:?}");
         assert_eq!(refused.cancel_reason, "etcdserver: too many requests");
         // Existing watches go on.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 
 use api::etcdserverpb::{ResponseHeader, WatchResponse};
+use budget::Reservation;
 use bytes::Bytes;
 use listener::framing::Piece;
 use prost::Message;
@@ -12,7 +13,6 @@ use types::Revision;
 
 use super::batch::{Batch, Options};
 use super::group::Group;
-use crate::grpc::memory::Permit;
 use crate::grpc::reply::Outbox;
 
 /// The watch ID in responses that belong to no watcher (etcd: clientv3.InvalidWatchID).
@@ -52,7 +52,7 @@ pub struct Watcher {
     /// Whether the client wants progress notifications.
     notify_progress: bool,
     group: RefCell<Weak<Group>>,
-    _permit: Permit,
+    _memory: Reservation,
 }
 
 impl ClientStream {
@@ -160,7 +160,7 @@ impl Watcher {
         next: Revision,
         options: Options,
         notify_progress: bool,
-        permit: Permit,
+        memory: Reservation,
     ) -> Rc<Watcher> {
         Rc::new(Watcher {
             number,
@@ -171,7 +171,7 @@ impl Watcher {
             options,
             notify_progress,
             group: RefCell::default(),
-            _permit: permit,
+            _memory: memory,
         })
     }
 

@@ -1,0 +1,491 @@
+//! Accounts for the memory that clients make a server hold, and decides who must do without when it runs short.
+//!
+//! The server has one root [`Budget`], and each connection has a child. Whatever a client makes the server hold is
+//! covered by a [`Reservation`], which counts for both until it is dropped. Nothing here allocates that memory or
+//! waits for it.
+//!
+//! The more a connection holds, the sooner it is refused, so a hog always leaves room for the others. (Network switches
+//! share their packet buffers in the same way, under the name of dynamic thresholds.) With `total` for the bytes of all
+//! connections and `own` for those of the one that asks, the thresholds are:
+//!
+//! | share of the limit | compared with | what happens beyond it |
+//! |---|---|---|
+//! | 10/16 | `total + own` | A large connection gets no large reservations, and its optional work waits. |
+//! | 12/16 | `total + own` | A large connection gets no reservations at all. |
+//! | 14/16 | `total` | The optional work of small connections waits too. |
+//! | 15/16 | `total` | The largest connections are evicted, until the others hold at most 13/16. |
+//! | 16/16 | `total` | Small connections are refused too. |
+//!
+//! Eviction is the answer to a client that spreads its load over many small connections. Connections without a login
+//! are held to the same rules a second time, among themselves and with a quarter of the limit, so they cannot take the
+//! memory of those that have logged in. docs/decisions/memory.md gives the reasons.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex};
+use std::task::{Poll, Waker};
+
+use bytes::Bytes;
+use mutex::lock;
+
+/// The thresholds of the table above, in sixteenths of the limit.
+const BULK: usize = 10;
+const LARGE_CONNECTION: usize = 12;
+const AFTER_EVICTION: usize = 13;
+const SHORTAGE: usize = 14;
+const EVICTION: usize = 15;
+
+/// The limit for a budget that limits nothing. Sums of a few such values do not overflow.
+const UNLIMITED: usize = usize::MAX / 16;
+/// A reservation that grows beyond this is a large one.
+const SMALL_RESERVATION_BYTES: usize = 16 << 10;
+/// The top bit of [`Connection::state`].
+const HAS_LOGIN: usize = 1 << (usize::BITS - 1);
+
+/// The memory of a server, or the part that one connection holds. A clone refers to the same budget.
+///
+/// The default value counts and refuses nothing. It is meant for the server's own work, such as health checks.
+#[derive(Clone, Debug, Default)]
+pub struct Budget(Option<Arc<Account>>);
+
+/// What memory is held for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Purpose {
+    /// Connections and their buffers.
+    #[default]
+    Connections,
+    /// Open calls and streams, with their headers and messages.
+    Requests,
+    /// Writes that wait for their turn.
+    Writes,
+    /// Responses that their clients have not received.
+    Responses,
+    /// Watchers.
+    Watchers,
+    /// Watch events.
+    Events,
+}
+
+impl Purpose {
+    /// All purposes, with their names in metrics.
+    pub const ALL: [(Purpose, &str); 6] = [
+        (Purpose::Connections, "connections"),
+        (Purpose::Requests, "requests"),
+        (Purpose::Writes, "writes"),
+        (Purpose::Responses, "responses"),
+        (Purpose::Watchers, "watchers"),
+        (Purpose::Events, "events"),
+    ];
+}
+
+/// The budget has no room for a reservation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Refused;
+
+#[derive(Debug)]
+struct Account {
+    root: Arc<Root>,
+    /// `None` for the root's own account.
+    connection: Option<Arc<Connection>>,
+}
+
+#[derive(Debug, Default)]
+struct Root {
+    limit: usize,
+    /// By purpose.
+    used: [AtomicUsize; Purpose::ALL.len()],
+    /// The bytes of the connections without a login. It can be negative for a moment while one of them logs in.
+    anonymous: AtomicIsize,
+    last_id: AtomicU64,
+    connections: Mutex<BTreeMap<u64, Arc<Connection>>>,
+    refusals: AtomicU64,
+    evictions: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Connection {
+    id: u64,
+    /// The bytes in use, and the bit [`HAS_LOGIN`]. They share a word so that each byte moves out of
+    /// [`Root::anonymous`] exactly once, even if another thread releases it during the login.
+    state: AtomicUsize,
+    is_evicted: AtomicBool,
+    /// The task that closes the connection after an eviction.
+    waker: Mutex<Option<Waker>>,
+}
+
+/// A set of connections that share a limit: all of them, or those without a login.
+#[derive(Clone, Copy)]
+struct Pool {
+    limit: usize,
+    total: usize,
+    is_anonymous: bool,
+}
+
+/// The default limit for a process that may use `memory_bytes`: a quarter, because the index, the data file's cache and
+/// the Raft log need the rest. Beyond 1 GiB it grows more slowly, since few sound workloads need that much.
+pub fn default_limit(memory_bytes: usize) -> usize {
+    (memory_bytes / 4).clamp(32 << 20, 1 << 30).max(memory_bytes / 32)
+}
+
+impl Budget {
+    /// The root budget of a server.
+    pub fn new(limit_bytes: usize) -> Budget {
+        let root = Arc::new(Root {
+            limit: limit_bytes.min(UNLIMITED),
+            ..Root::default()
+        });
+        Budget(Some(Arc::new(Account {
+            root,
+            connection: None,
+        })))
+    }
+
+    /// The budget of a new connection, which has no login yet. Close the connection when it is [evicted](Self::evicted).
+    pub fn child(&self) -> Budget {
+        Budget(self.root().map(|root| {
+            let connection = Arc::new(Connection {
+                id: root.last_id.fetch_add(1, Relaxed) + 1,
+                ..Connection::default()
+            });
+            lock(&root.connections).insert(connection.id, connection.clone());
+            Arc::new(Account {
+                root: root.clone(),
+                connection: Some(connection),
+            })
+        }))
+    }
+
+    /// A number that no other connection has, or 0 if this is not the budget of a connection.
+    pub fn id(&self) -> u64 {
+        self.connection().map_or(0, |connection| connection.id)
+    }
+
+    /// Lifts the stricter limit for anonymous connections. Also call it if clients need no login.
+    pub fn log_in(&self) {
+        if let (Some(root), Some(connection)) = (self.root(), self.connection()) {
+            let state = connection.state.fetch_or(HAS_LOGIN, Relaxed);
+            if state & HAS_LOGIN == 0 {
+                root.anonymous.fetch_sub(state as isize, Relaxed);
+            }
+        }
+    }
+
+    /// Whether this is the budget of a connection that has not [logged in](Self::log_in).
+    pub fn is_anonymous(&self) -> bool {
+        self.connection().is_some_and(Connection::is_anonymous)
+    }
+
+    /// Counts memory that cannot be refused, for example because it is already allocated. This may evict connections.
+    pub fn reserve(&self, purpose: Purpose, bytes: usize) -> Reservation {
+        let mut reservation = Reservation {
+            budget: self.clone(),
+            purpose,
+            bytes: 0,
+        };
+        reservation.set(bytes);
+        reservation
+    }
+
+    /// Counts memory if the connection is entitled to it. Threads that ask at the same moment may all succeed.
+    pub fn try_reserve(&self, purpose: Purpose, bytes: usize) -> Result<Reservation, Refused> {
+        let mut reservation = self.reserve(purpose, 0);
+        reservation.try_set(bytes)?;
+        Ok(reservation)
+    }
+
+    /// Counts a response until its last slice is dropped, unless it is [negligible](Self::negligible_bytes).
+    pub fn hold(&self, response: Bytes) -> Bytes {
+        match response.len() < self.negligible_bytes() {
+            true => response,
+            false => self
+                .reserve(Purpose::Responses, self.cap(response.len()))
+                .attach(response),
+        }
+    }
+
+    /// Like [`hold`](Self::hold), for a response that can be refused because its request had no effect.
+    pub fn try_hold(&self, response: Bytes) -> Result<Bytes, Refused> {
+        match response.len() < self.negligible_bytes() {
+            true => Ok(response),
+            false => Ok(self
+                .try_reserve(Purpose::Responses, self.cap(response.len()))?
+                .attach(response)),
+        }
+    }
+
+    /// Shorter responses are not worth counting one by one. The fixed charge for their stream must cover them.
+    pub fn negligible_bytes(&self) -> usize {
+        (self.limit() / 1024).min(4 << 10)
+    }
+
+    /// The bytes to count for a message that cannot be divided. A huge one counts as an eighth of the limit, or else it
+    /// could never be sent.
+    pub fn cap(&self, bytes: usize) -> usize {
+        let divisor = if self.is_anonymous() { 32 } else { 8 };
+        bytes.min(self.limit() / divisor)
+    }
+
+    /// Whether the connection may begin optional work whose size is not known in advance, such as reading ahead.
+    pub fn has_room(&self) -> bool {
+        let own = self.connection().map(Connection::used);
+        self.pools().all(|pool| match own {
+            Some(own) if pool.is_small(own) => pool.is_within(0, SHORTAGE),
+            own => pool.is_within(own.unwrap_or(0), BULK),
+        })
+    }
+
+    /// Whether even a small connection would have no [room](Self::has_room).
+    pub fn is_short(&self) -> bool {
+        !self.pools().all(|pool| pool.is_within(0, SHORTAGE))
+    }
+
+    /// Evicts the largest connections if memory [is short](Self::is_short). Call it when optional work has waited too long.
+    pub fn make_room(&self) {
+        self.evict_beyond(SHORTAGE);
+    }
+
+    /// Whether the connection must be closed to free its memory.
+    pub fn is_evicted(&self) -> bool {
+        self.connection()
+            .is_some_and(|connection| connection.is_evicted.load(Relaxed))
+    }
+
+    /// Waits until the connection [is evicted](Self::is_evicted). Only the task that has polled last is woken.
+    pub async fn evicted(&self) {
+        poll_fn(|cx| {
+            let Some(connection) = self.connection() else {
+                return Poll::Pending;
+            };
+            let mut waker = lock(&connection.waker);
+            if connection.is_evicted.load(Relaxed) {
+                return Poll::Ready(());
+            }
+            waker
+                .get_or_insert_with(|| cx.waker().clone())
+                .clone_from(cx.waker());
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// The limit of the root, in bytes.
+    pub fn limit(&self) -> usize {
+        self.root().map_or(UNLIMITED, |root| root.limit)
+    }
+
+    /// The bytes that this connection holds, or for the root the bytes of all connections.
+    pub fn used(&self) -> usize {
+        match self.connection() {
+            Some(connection) => connection.used(),
+            None => self.root().map_or(0, |root| root.total()),
+        }
+    }
+
+    /// The bytes that all connections together hold for one purpose.
+    pub fn total_for(&self, purpose: Purpose) -> usize {
+        self.root()
+            .map_or(0, |root| root.used[purpose as usize].load(Relaxed))
+    }
+
+    /// How many reservations the root has refused.
+    pub fn refusals(&self) -> u64 {
+        self.root().map_or(0, |root| root.refusals.load(Relaxed))
+    }
+
+    /// How many connections the root has evicted.
+    pub fn evictions(&self) -> u64 {
+        self.root().map_or(0, |root| root.evictions.load(Relaxed))
+    }
+
+    fn root(&self) -> Option<&Arc<Root>> {
+        Some(&self.0.as_ref()?.root)
+    }
+
+    fn connection(&self) -> Option<&Connection> {
+        self.0.as_ref()?.connection.as_deref()
+    }
+
+    /// The pools whose rules apply to this budget, the narrower one first.
+    fn pools(&self) -> impl Iterator<Item = Pool> {
+        let anonymous = self.root().filter(|_| self.is_anonymous()).map(|root| Pool {
+            limit: root.limit / 4,
+            total: root.anonymous.load(Relaxed).max(0) as usize,
+            is_anonymous: true,
+        });
+        let all = self.root().map(|root| Pool {
+            limit: root.limit,
+            total: root.total(),
+            is_anonymous: false,
+        });
+        anonymous.into_iter().chain(all)
+    }
+
+    fn allows(&self, more: usize, is_bulk: bool) -> bool {
+        let own = self.connection().map(|connection| connection.used() + more);
+        let threshold = if is_bulk { BULK } else { LARGE_CONNECTION };
+        self.pools().all(|pool| match own {
+            Some(own) if pool.is_small(own) => pool.total + more <= pool.limit,
+            own => pool.is_within(more + own.unwrap_or(0), threshold),
+        })
+    }
+
+    /// Adds `change`, which may be negative, to the connection and to the root.
+    fn add(&self, purpose: Purpose, change: isize) {
+        let Some(root) = self.root() else { return };
+        // Atomic additions wrap around, so adding the two's complement subtracts.
+        root.used[purpose as usize].fetch_add(change as usize, Relaxed);
+        if let Some(connection) = self.connection()
+            && connection.state.fetch_add(change as usize, Relaxed) & HAS_LOGIN == 0
+        {
+            root.anonymous.fetch_add(change, Relaxed);
+        }
+        if change > 0 {
+            self.evict_beyond(EVICTION);
+        }
+    }
+
+    fn evict_beyond(&self, threshold: usize) {
+        for pool in self.pools().filter(|pool| !pool.is_within(0, threshold)) {
+            self.root().inspect(|root| root.evict(pool));
+        }
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        if let Some(connection) = &self.connection {
+            lock(&self.root.connections).remove(&connection.id);
+        }
+    }
+}
+
+impl Root {
+    fn total(&self) -> usize {
+        self.used.iter().map(|used| used.load(Relaxed)).sum()
+    }
+
+    /// Evicts the largest connections of a pool. The memory of earlier victims counts as free, since they are closing.
+    fn evict(&self, pool: Pool) {
+        let connections = lock(&self.connections);
+        let mut excess = pool.total.saturating_sub(pool.share(AFTER_EVICTION));
+        let mut candidates = Vec::new();
+        for connection in connections.values() {
+            if pool.is_anonymous && !connection.is_anonymous() {
+                continue;
+            }
+            match connection.is_evicted.load(Relaxed) {
+                true => excess = excess.saturating_sub(connection.used()),
+                false => candidates.push((connection.used(), connection)),
+            }
+        }
+        // Victims that are still closing have already made room, so a little more is no reason for further ones.
+        if excess <= pool.share(SHORTAGE - AFTER_EVICTION) {
+            return;
+        }
+        candidates.sort_by_key(|(used, _)| Reverse(*used));
+        for (used, connection) in candidates {
+            if excess == 0 || used == 0 {
+                break;
+            }
+            excess = excess.saturating_sub(used);
+            self.evictions.fetch_add(1, Relaxed);
+            connection.is_evicted.store(true, Relaxed);
+            lock(&connection.waker)
+                .as_ref()
+                .inspect(|waker| waker.wake_by_ref());
+        }
+    }
+}
+
+impl Connection {
+    fn used(&self) -> usize {
+        self.state.load(Relaxed) & !HAS_LOGIN
+    }
+
+    fn is_anonymous(&self) -> bool {
+        self.state.load(Relaxed) & HAS_LOGIN == 0
+    }
+}
+
+impl Pool {
+    fn share(self, sixteenths: usize) -> usize {
+        self.limit / 16 * sixteenths
+    }
+
+    fn is_within(self, more: usize, sixteenths: usize) -> bool {
+        self.total + more <= self.share(sixteenths)
+    }
+
+    /// A connection is small up to 1/256 of the limit. In a small pool it still needs enough for a few calls.
+    fn is_small(self, own: usize) -> bool {
+        own <= (self.limit / 256).max(64 << 10).min(self.limit / 16)
+    }
+}
+
+/// Counts bytes against a [`Budget`] until it is dropped. The default value belongs to no budget.
+#[derive(Debug, Default)]
+#[must_use = "dropping a reservation releases it"]
+pub struct Reservation {
+    budget: Budget,
+    purpose: Purpose,
+    bytes: usize,
+}
+
+impl Reservation {
+    /// The reserved bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The budget that counts them.
+    pub fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    /// Changes the size, whether or not there is room. See [`Budget::reserve`].
+    pub fn set(&mut self, bytes: usize) {
+        let bytes = bytes.min(UNLIMITED);
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if bytes != before {
+            self.budget.add(self.purpose, bytes as isize - before as isize);
+        }
+    }
+
+    /// Changes the size, unless it grows and the connection is not entitled to that. The size then stays as it was.
+    pub fn try_set(&mut self, bytes: usize) -> Result<(), Refused> {
+        let more = bytes.min(UNLIMITED).saturating_sub(self.bytes);
+        if more > 0 && !self.budget.allows(more, bytes > SMALL_RESERVATION_BYTES) {
+            self.budget.root().map(|root| root.refusals.fetch_add(1, Relaxed));
+            return Err(Refused);
+        }
+        self.set(bytes);
+        Ok(())
+    }
+
+    /// Returns the same bytes, which keep this reservation until their last slice is dropped.
+    pub fn attach(self, bytes: Bytes) -> Bytes {
+        struct Attached(Bytes, #[allow(dead_code)] Reservation);
+
+        impl AsRef<[u8]> for Attached {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+
+        Bytes::from_owner(Attached(bytes, self))
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}

@@ -1,0 +1,45 @@
+//! Counts the committed entries that wait for the apply stage, which falls behind if reads of the data file hang.
+
+use std::collections::VecDeque;
+
+use types::LogIndex;
+
+/// The batches that were sent to the apply stage and are not applied yet.
+pub(super) struct Unapplied {
+    /// The last index and the bytes of each batch.
+    batches: VecDeque<(LogIndex, usize)>,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl Unapplied {
+    /// The entries may use half as much memory as the clients, but are not charged to them: they come from the leader.
+    pub(super) fn new(client_memory_bytes: usize) -> Unapplied {
+        Unapplied {
+            batches: VecDeque::new(),
+            bytes: 0,
+            bytes_max: (client_memory_bytes / 2).max(8 << 20),
+        }
+    }
+
+    pub(super) fn push(&mut self, entries: &[raft::Entry]) {
+        let Some(last) = entries.last() else { return };
+        let bytes = size_of_val(entries) + entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+        self.batches.push_back((last.index, bytes));
+        self.bytes += bytes;
+    }
+
+    pub(super) fn note_applied(&mut self, applied: LogIndex) {
+        while let Some(&(last, bytes)) = self.batches.front()
+            && last <= applied
+        {
+            self.batches.pop_front();
+            self.bytes -= bytes;
+        }
+    }
+
+    /// Whether the member must take no further entries for now.
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes > self.bytes_max
+    }
+}

@@ -1,0 +1,97 @@
+//! Counts the buffers of the HTTP/1.1 and WebSocket libraries, which do not report their sizes.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use budget::{Budget, Purpose, Reservation};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// A socket that assumes that its reader buffers all bytes of a message. Buffers do not shrink, so the longest message
+/// stays reserved until the socket is closed.
+pub(super) struct Metered<S> {
+    socket: S,
+    /// The bytes that were read since the last message ended.
+    read_bytes: usize,
+    /// The reader's own limit for its buffer.
+    bytes_max: usize,
+    message_end: MessageEnd,
+    memory: Reservation,
+}
+
+/// How a [`Metered`] socket learns that its reader has taken a message out of its buffer.
+#[derive(PartialEq, Eq)]
+pub(super) enum MessageEnd {
+    /// The reader responds.
+    Write,
+    /// By [`Metered::end_message`].
+    Reported,
+}
+
+impl<S> Metered<S> {
+    pub(super) fn new(socket: S, memory: &Budget, bytes_max: usize, message_end: MessageEnd) -> Metered<S> {
+        Metered {
+            socket,
+            read_bytes: 0,
+            bytes_max,
+            message_end,
+            memory: memory.reserve(Purpose::Connections, 0),
+        }
+    }
+
+    pub(super) fn end_message(&mut self) {
+        self.read_bytes = 0;
+    }
+
+    /// Notes that a buffer has held this many bytes.
+    pub(super) fn note_buffer(&mut self, bytes: usize) {
+        let bytes = self.memory.budget().cap(bytes);
+        self.memory.set(bytes.max(self.memory.bytes()));
+    }
+
+    fn before_write(&mut self) -> Pin<&mut S>
+    where
+        S: Unpin,
+    {
+        if self.message_end == MessageEnd::Write {
+            self.end_message();
+        }
+        Pin::new(&mut self.socket)
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let (this, before) = (self.get_mut(), buf.filled().len());
+        ready!(Pin::new(&mut this.socket).poll_read(cx, buf))?;
+        this.read_bytes = this.bytes_max.min(this.read_bytes + buf.filled().len() - before);
+        this.memory.set(this.read_bytes.max(this.memory.bytes()));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Metered<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.before_write().poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.before_write().poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}

@@ -106,6 +106,7 @@ fn a_ping_without_other_traffic_gets_its_response() {
         socket.write_all(&frame(PING, 0, 0, payload)).unwrap();
         read_until(&mut socket, &frame(PING, 1, 0, payload));
     }
+    drop(socket);
     running.server.stop(TIMEOUT).unwrap();
 }
 

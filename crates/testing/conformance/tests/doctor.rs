@@ -267,7 +267,7 @@ fn the_preflight_reaches_peers_only_with_their_authority() {
     let keys = cluster.enable_tls(&[]);
     keys.pair("foreign", &keys.authority("other"), "");
     cluster.start_all();
-    for (pair, expected) in [("member", ""), ("foreign", "peers peers")] {
+    for (pair, expected) in [("member", ""), ("foreign", "certificate-file peers peers")] {
         let mut flags = keys.server("peer-", "ca", pair);
         flags.extend(listeners(&member));
         flags.push(format!("{},default={}", cluster.initial(&[0, 1]), member.peer()));

@@ -84,13 +84,14 @@ impl Recipe for Release {
             }
             Err(status) => return Step::failure(status),
         };
-        let Some(kv) = found(&response).next().flatten() else {
-            return self.released(response.header);
-        };
-        let created = Revision(kv.create_revision);
-        match *self.created.get_or_insert(created) == created {
-            true => self.delete(Some(Revision(kv.mod_revision))),
-            false => self.released(response.header),
+        let kv = found(&response).next().flatten();
+        let created = Revision(kv.as_ref().map_or(0, |kv| kv.create_revision));
+        let is_wanted = *self.created.get_or_insert(created) == created;
+        match kv.filter(|_| is_wanted) {
+            Some(kv) => self.delete(Some(Revision(kv.mod_revision))),
+            None if self.is_deleting => self.released(response.header),
+            // This deletes nothing, but it fails if the caller may not write the key, as the call does in etcd.
+            None => self.delete(Some(Revision::ZERO)),
         }
     }
 }

@@ -102,6 +102,10 @@ fn all_series_of_etcd_exist_from_the_start() {
         let mut ours = look("metrics-shape-ours", Program::Mainstay("3.7"));
         for own in [
             "mainstay_build_info",
+            "mainstay_client_memory_bytes",
+            "mainstay_client_memory_evictions_total",
+            "mainstay_client_memory_limit_bytes",
+            "mainstay_client_memory_refusals_total",
             "mainstay_disk_full",
             "mainstay_doctor_findings",
         ] {

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use api::error::Status;
 use api::method::Method;
@@ -11,6 +12,16 @@ use bytes::Bytes;
 use member::frontend::{Context, PeerRequest, Pieces, StreamPoll, Token};
 
 use super::{Front, Owner, Started};
+
+/// Waits between two calls, without blocking the front thread.
+pub async fn pause(duration: Duration) {
+    tokio::time::sleep(duration).await;
+}
+
+/// Lets work continue on this front thread after its client has left.
+pub fn detach(work: impl Future<Output = ()> + 'static) {
+    tokio::task::spawn_local(work);
+}
 
 #[derive(Default)]
 struct Waiter {

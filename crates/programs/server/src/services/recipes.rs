@@ -198,7 +198,7 @@ impl Runner {
             Next::KeepWaiting => {}
             Next::Pause(pause) => {
                 self.wait = Wait::Input(Box::pin(async move {
-                    tokio::time::sleep(pause).await;
+                    call::pause(pause).await;
                     Input::Resumed
                 }));
             }
@@ -239,7 +239,7 @@ impl Runner {
             return;
         }
         DETACHED_BYTES.set(DETACHED_BYTES.get() + self.bytes);
-        tokio::task::spawn_local(async move {
+        call::detach(async move {
             poll_fn(|cx| self.poll(cx)).await;
             DETACHED_BYTES.set(DETACHED_BYTES.get() - self.bytes);
         });

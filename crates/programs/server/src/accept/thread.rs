@@ -116,9 +116,6 @@ async fn accept(front: Rc<Front>, listener: Listener, all: Arc<Vec<CommandSender
 async fn serve(front: Rc<Front>, plain: Plain, kind: ListenerKind, listener_tls: Option<Arc<ListenerTls>>) {
     let _connection = front.open_connection();
     let memory = front.common.shared.memory.child();
-    if !front.is_auth_enabled() {
-        memory.log_in();
-    }
     let tls_bytes = listener_tls.as_ref().map_or(0, |_| TLS_BYTES);
     let _reservation = memory.reserve(Purpose::Connections, CONNECTION_BYTES + tls_bytes);
     let remote = plain.addresses().map(|(_, remote)| remote.ip());
@@ -144,6 +141,10 @@ async fn serve_socket(
     let Some(mut socket) = admitted else {
         return;
     };
+    // Not before the handshake, or sockets without a certificate could use up the memory of clients that have one.
+    if !front.is_auth_enabled() {
+        memory.log_in();
+    }
     let tls = socket.is_tls();
     // Like etcd, ignore the name in a certificate if clients are not required to have one.
     let requires_certificate = front.common.config.client_tls.client_cert_auth;

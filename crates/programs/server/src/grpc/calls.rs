@@ -812,9 +812,11 @@ impl Call {
             Read::Invalid(_) => *turn_cost += TURN_COST_MAX,
             _ => {}
         }
-        let held = match &read {
-            Read::Message(message) => message.len() + self.joiner.left(),
-            Read::Pending => self.joiner.left(),
+        // Requests that have piled up behind this one are counted but not refused, because backpressure on a stream
+        // must not end it. Its flow control window limits them.
+        let (refusable, piled_up) = match &read {
+            Read::Message(message) => (message.len(), self.joiner.left()),
+            Read::Pending => (self.joiner.left(), 0),
             _ => return read,
         };
         let copies = if let Route::Recipe(_) = self.route {
@@ -822,11 +824,12 @@ impl Call {
         } else {
             1
         };
-        let bytes = self.fixed_bytes + (copies * held).saturating_sub(SHORT_MESSAGE_BYTES);
-        match self.memory.try_set(bytes.max(self.memory.bytes())) {
-            Ok(()) => read,
-            Err(_) => Read::Invalid(REQUEST_TOO_MANY_REQUESTS),
+        let bytes = self.fixed_bytes + (copies * refusable).saturating_sub(SHORT_MESSAGE_BYTES);
+        if self.memory.try_set(bytes.max(self.memory.bytes())).is_err() {
+            return Read::Invalid(REQUEST_TOO_MANY_REQUESTS);
         }
+        self.memory.set((bytes + piled_up).max(self.memory.bytes()));
+        read
     }
 
     fn join(&mut self, bytes_max: usize, cx: &mut Context<'_>) -> Read {

@@ -891,6 +891,7 @@ fn the_last_copy_is_kept_after_a_quorum_has_started_without_data() {
 }
 
 #[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_survivor_behind_an_emptied_cluster_stops_and_can_be_recovered() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "other-history", &[OURS; 3], &[]);

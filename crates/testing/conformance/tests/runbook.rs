@@ -89,6 +89,7 @@ fn after<'a>(output: &'a str, label: &str) -> &'a str {
 }
 
 #[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_printed_commands_recover_a_static_pod_and_a_systemd_service_from_quorum_loss() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "runbook", &[OURS; 2], &[]);
@@ -130,6 +131,7 @@ fn the_printed_commands_recover_a_static_pod_and_a_systemd_service_from_quorum_l
 }
 
 #[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_damaged_data_file_is_rebuilt_from_the_wal_or_from_a_backup_and_the_wal() {
     let harness = Harness::find();
     for is_restored in [false, true] {

@@ -388,6 +388,9 @@ fn a_count_in_steps_folds_prefixes_and_ignores_later_writes() {
             .chain(["/z/a/b".to_owned()]),
         1,
     );
+    rig.commit();
+    // A count that began before this growth of the file would be outdated, and be repeated at once.
+    rig.store.publish();
     assert!(rig.usage.space().progress.is_some());
     rig.fill(["/z/a/b".to_owned(), "/z/a/c".to_owned()], 1);
     rig.commit();

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::{cargo_test, root, run, target};
+use crate::{cargo, root, run, target};
 
 #[derive(clap::Args)]
 pub struct Options {
@@ -23,8 +23,8 @@ pub fn run_all(options: &Options) -> Result<(), String> {
             .args(&options.args)
             .current_dir(root()));
     }
-    // Cargo builds the programs of a package together with its integration tests.
-    run(&mut cargo_test(&["--quiet", "--no-run", "--test=sim"]))?;
+    // Selecting a test of the whole workspace gives the features of `cargo test`, so that nothing is built twice.
+    cargo(&["build", "--workspace", "--bin=sim", "--test=conformance"])?;
     let mut command = Command::new(target().join("debug/sim"));
     match options.args.is_empty() {
         true => command.args(["--minutes", "1"]),

@@ -97,8 +97,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "do not count the messages of open calls",
         "crates/programs/server/src/grpc/calls.rs",
-        "copies * held",
-        "copies * held * 0",
+        "copies * refusable",
+        "copies * refusable * 0",
         "server/lib floods::the_messages",
     ),
     mutant(

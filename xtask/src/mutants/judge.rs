@@ -28,20 +28,14 @@ impl Judges {
     /// Builds all judges with one call of cargo, so that they share their dependencies.
     pub fn build(tree: &Path, judges: &BTreeSet<&str>) -> Result<Judges, String> {
         let mut cargo = Command::new("cargo");
-        cargo.args(["test", "--no-run", "--message-format=json-render-diagnostics"]);
+        cargo.args(["build", "--tests", "--message-format=json-render-diagnostics"]);
         let mut args = BTreeSet::new();
         for judge in judges {
-            let (package, target) = judge.split_once('/').unwrap_or_default();
+            let (package, _) = judge.split_once('/').unwrap_or_default();
             args.insert(format!("--package={package}"));
-            // Cargo builds the programs of a package, such as the simulator, together with its integration tests.
-            args.insert(
-                if target.starts_with("lib") {
-                    "--lib"
-                } else {
-                    "--tests"
-                }
-                .to_owned(),
-            );
+            if *judge == SIMULATION {
+                args.insert("--bin=sim".to_owned());
+            }
         }
         cargo
             .args(args)

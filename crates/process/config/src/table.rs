@@ -411,7 +411,7 @@ const FEATURES: [Flag; 19] = section("Features", [
     ("downgrade-check-time", SPAN, "5s", USED, "Time between two checks for a requested downgrade."),
     ("bootstrap-defrag-threshold-megabytes", UINT, "0", USED, "Defragment the data file at the start if this frees at least this many megabytes; 0 for never."),
     ("auto-shrink", BOOL, "true", USED, "Shrink the data file in the background when more than half of it is free."),
-    ("auto-disarm", BOOL, "true", USED, "Remove the alarm NOSPACE when less than 90 % of the quota has been in use for 10 seconds."),
+    ("auto-disarm", BOOL, "true", USED, "Remove a NOSPACE alarm once less than 90 % of the quota has been in use for 10 seconds, and any alarm of a removed member or from a restored snapshot."),
     ("auto-compaction-guard", BOOL, "true", USED, "Compact old revisions when 90 % of the quota is in use and no client has compacted for an hour. Only without --auto-compaction-retention."),
     ("serve-before-ready", BOOL, "false", USED, "After a restart without a leader, serve serializable reads and snapshots by the stored users and roles, which may be outdated."),
     ("client-memory-limit", TEXT, "", USED, "Memory for the connections, requests, responses and watchers of all clients, such as 512MiB; empty to derive it from the memory of the cgroup or the machine."),

@@ -15,6 +15,8 @@ const SURVIVOR: usize = 2;
 
 #[derive(Clone, Copy, Debug)]
 struct Story {
+    /// Decides the order in which the stages run.
+    seed: u64,
     old_writes: usize,
     new_writes: usize,
     /// The number of entries that members keep in memory. With few, the survivor is sent a snapshot.
@@ -34,7 +36,7 @@ fn write(trio: &mut Trio, prefix: &str, count: usize) {
 }
 
 fn play(story: Story) {
-    let mut trio = Trio::start(|config| {
+    let mut trio = Trio::start_with(story.seed, |config| {
         (config.snapshot_count, config.snapshot_catchup_entries) = (story.kept, story.kept);
     });
     write(&mut trio, "old", story.old_writes);
@@ -92,6 +94,7 @@ fn a_survivor_stops_with_its_data_and_the_majority_continues() {
                 // Only the longer log can win.
                 if !wins || old_writes > new_writes {
                     play(Story {
+                        seed: 0,
                         old_writes,
                         new_writes,
                         kept,
@@ -100,6 +103,39 @@ fn a_survivor_stops_with_its_data_and_the_majority_continues() {
                     });
                 }
             }
+        }
+    }
+}
+
+/// The two logs can end, and be compacted, at any position relative to each other.
+#[test]
+fn a_survivor_stops_whatever_the_lengths_of_the_logs() {
+    for seed in 0..150 {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let (old_writes, new_writes) = (rng.usize(1..20), rng.usize(0..20));
+        let restarts = rng.bool();
+        play(Story {
+            seed,
+            old_writes,
+            new_writes,
+            kept: rng.u64(1..25),
+            restarts,
+            // Members without any keys have nothing to lose, and may follow a survivor that wins.
+            wins: restarts && new_writes > 0 && old_writes > new_writes + 8 && rng.bool(),
+        });
+    }
+}
+
+/// Each follower asks the new leader for the last entry, which the leader's snapshot already covers.
+#[test]
+fn a_restart_right_after_a_snapshot_transfers_no_data_file() {
+    let mut trio = Trio::start(|config| config.snapshot_count = 1);
+    for round in 0..4 {
+        write(&mut trio, "key", 2 + round);
+        (0..3).for_each(|at| trio.restart(at));
+        write(&mut trio, "after", 1);
+        for at in 0..3 {
+            assert_eq!(trio.logged(at, "sending merged snapshot"), 0, "round {round}");
         }
     }
 }

@@ -154,19 +154,17 @@ fn committed(raft: &Raft) -> (LogIndex, Term) {
 }
 
 impl Guard {
-    /// `compacted` is the witness to use if raft has none in memory.
     pub(crate) fn new(
         raft: &Raft,
-        compacted: Option<Entry>,
         started_restored: bool,
         ids: RequestIds,
         disk: Arc<dyn Disk>,
         config: &Config,
     ) -> Guard {
         let indexes = (raft.first_index().0..=raft.commit_index().0).rev();
-        let in_memory = indexes.filter_map(|index| entry_at(raft, LogIndex(index)));
+        let mut in_memory = indexes.filter_map(|index| entry_at(raft, LogIndex(index)));
         Guard {
-            witness: in_memory.chain(compacted).find(can_witness),
+            witness: in_memory.find(can_witness),
             started_restored,
             trials: BTreeMap::new(),
             acknowledgements: Vec::new(),

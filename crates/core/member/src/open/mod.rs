@@ -202,7 +202,6 @@ fn assemble(
     shared.raft_status.set_leader(raft.term(), MemberId::NONE);
     let guard = Guard::new(
         &raft,
-        log.witness,
         history::is_freshly_restored(&views.peek()),
         shared.ids(shared.fronts),
         disk.clone(),

@@ -44,8 +44,6 @@ pub(super) struct OpenedWal {
     pub(super) applied_bytes: u64,
     /// The newest request ID of this member in the WAL.
     pub(super) newest_id: Option<u64>,
-    /// The last entry with data up to the snapshot record, if the WAL still has it.
-    pub(super) witness: Option<raft::Entry>,
 }
 
 /// The identity of a member without a WAL.
@@ -235,7 +233,6 @@ pub(super) fn create(
         snapshot_index: LogIndex::ZERO,
         applied_bytes: 0,
         newest_id: None,
-        witness: None,
     })
 }
 
@@ -276,7 +273,7 @@ pub(super) fn open(
         entries: seen,
         committed,
         newest_id,
-        witness,
+        overlap,
         end,
     } = read_wal(&**disk, config, &start)?;
     check_data_file(&end, &start, &seen, &known, config)?;
@@ -369,6 +366,9 @@ pub(super) fn open(
     let is_applied = |entry: &&wal::Entry| entry.index > newest.index && entry.index <= known.deliver_after;
     let applied = entries.iter().filter(is_applied);
     let applied_bytes = applied.map(|entry| entry.data.len() as u64).sum();
+    // Followers ask each new leader for the last entry with data (see `history`). If it weren't in memory, they would
+    // all receive the data file instead.
+    let base = start.index - overlap.len() as u64;
     Ok(OpenedWal {
         wal,
         cluster_id,
@@ -376,9 +376,9 @@ pub(super) fn open(
         restored: Restored {
             hard_state: raft_hard_state(&hard_state),
             conf_state: known.conf_state,
-            snapshot_index: start.index,
+            snapshot_index: base,
             snapshot_term: start.term,
-            entries: entries.into_iter().map(raft_entry).collect(),
+            entries: overlap.into_iter().chain(entries).map(raft_entry).collect(),
             applied: known.deliver_after,
         },
         seed: known.seed,
@@ -388,7 +388,6 @@ pub(super) fn open(
         snapshot_index: newest.index,
         applied_bytes,
         newest_id,
-        witness: witness.map(raft_entry),
     })
 }
 
@@ -418,8 +417,9 @@ pub(super) struct WalContent {
     committed: LogIndex,
     /// The newest request ID of this member in any entry.
     newest_id: Option<u64>,
-    /// The last entry with data up to the snapshot record, if it is known to be the committed one.
-    witness: Option<wal::Entry>,
+    /// The entries up to the snapshot record, from the last one with data on. They and the entry before them have the
+    /// term of the record, which proves that they are the committed ones. Empty if the WAL has no such entries.
+    overlap: Vec<wal::Entry>,
     end: End,
 }
 
@@ -457,10 +457,10 @@ pub(super) fn read_wal(
     let mut entries: Vec<wal::Entry> = Vec::new();
     // The newest entry that sets the cluster version.
     let mut version_set = None;
-    let mut witness: Option<wal::Entry> = None;
+    let mut overlap: Vec<wal::Entry> = Vec::new();
     // The indexes and terms of writes through the v2 API.
     let mut v2_writes = Vec::new();
-    let mut previous = LogIndex::ZERO;
+    let mut previous = None;
     let (mut snapshot_record_found, mut term_at_start, mut committed) = (false, None, start.index);
     while let Some(located) = records.next()? {
         let mut entry = match located.record()? {
@@ -490,13 +490,17 @@ pub(super) fn read_wal(
             entries.clear();
             version_set = None;
             term_at_start = (entry.index == start.index).then_some(entry.term);
-            // A gap means that a received snapshot has replaced the entries before it.
-            let follows = entry.index <= previous + 1;
-            previous = entry.index;
-            witness = match entry.data.is_empty() {
-                true => witness.filter(|older| follows && older.index < entry.index),
-                false => Some(entry),
-            };
+            // Each member writes the entries of term 1 itself, so they are never compared.
+            let follows = start.term > Term(1)
+                && entry.term == start.term
+                && previous == Some((entry.index.saturating_sub(1), start.term));
+            previous = Some((entry.index, entry.term));
+            if !follows || !entry.data.is_empty() {
+                overlap.clear();
+            }
+            if follows && !(entry.data.is_empty() && overlap.is_empty()) {
+                overlap.push(entry);
+            }
             continue;
         }
         // A later record replaces the entry with its index and all entries after it.
@@ -533,14 +537,16 @@ pub(super) fn read_wal(
             cluster,
         });
     }
+    if term_at_start != Some(start.term) {
+        overlap.clear();
+    }
     Ok(WalContent {
         member_id,
         cluster_id,
         entries,
         committed,
         newest_id,
-        // Only an entry of the snapshot's own term is certain to precede it in the committed log.
-        witness: witness.filter(|entry| term_at_start == Some(start.term) && entry.term == start.term),
+        overlap,
         end: End::of(disk, &config.wal_dir(), records.tail())?,
     })
 }

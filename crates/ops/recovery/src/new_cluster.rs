@@ -114,10 +114,12 @@ pub fn put_members(batch: &mut Batch, membership: &Membership) {
             member.to_json().into(),
         );
     }
-    for (key, value) in [
-        ("consistent_index", membership.members.len() as u64),
-        ("term", TERM.0),
-    ] {
+    put_consistent_index(batch, LogIndex(membership.members.len() as u64), TERM);
+}
+
+/// Stores the index and the term of the last entry that the data file includes.
+pub fn put_consistent_index(batch: &mut Batch, index: LogIndex, term: Term) {
+    for (key, value) in [("consistent_index", index.0), ("term", term.0)] {
         batch.put(
             schema::META.as_bytes(),
             key.into(),

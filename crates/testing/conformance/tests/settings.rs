@@ -43,6 +43,26 @@ fn a_bumped_revision_covers_the_whole_wal_and_reaches_new_members() {
     }
 }
 
+/// Replaying the WAL onto the older file would give the later writes their revisions from before the bump.
+#[test]
+fn a_data_file_from_before_a_bump_is_refused() {
+    let (harness, member) = (Harness::find(), Member::new("bump-old-file"));
+    let server = member.start(&harness, MAINSTAY, &[]);
+    output_of(&member, "put k v");
+    server.stop(Stop::Term);
+    let path = member.db();
+    let before = fs::read(&path).expect("the data file");
+    let flags = ["--force-new-cluster", "--force-new-cluster-bump-amount=700"];
+    let server = member.start(&harness, MAINSTAY, &flags);
+    output_of(&member, "put later v");
+    server.stop(Stop::Term);
+    fs::write(&path, before).expect("the data file");
+    let mut server = member.spawn(&harness, MAINSTAY, &[]);
+    assert!(!server.wait().success());
+    let log = server.log();
+    assert!(log.contains("failed to find database snapshot file"), "{log}");
+}
+
 #[test]
 fn snapshots_reach_pipes_and_links_and_status_checks_their_hash() {
     let member = Member::new("save");

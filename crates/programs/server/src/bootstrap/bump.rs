@@ -13,14 +13,19 @@ use member::Config;
 use mvcc::schema;
 use recovery::new_cluster;
 use state_machine::{Member, Membership};
-use types::Revision;
-use wal::{SnapshotRecord, Wal, snapfile};
+use types::{MemberId, Revision};
+use wal::{HardState, SnapshotRecord, Wal, snapfile};
 
 use super::StartError;
 
 /// Raises the revision by `amount`, and marks all older revisions as compacted. The member must be closed, and
 /// `--force-new-cluster` must have committed its whole WAL. The work is done on a copy of the data file, so after a
 /// crash the member has either its old revision or the new one.
+///
+/// No entry can express the bump, so nothing may ever replay the log across it. We therefore make the copy look like a
+/// snapshot from a leader, at an index for which the WAL has no entry. The member installs it at its next start. Because
+/// of that gap, new members receive the data file, the log archive begins a new chain, and a data file from before the
+/// bump is never brought up to date from the WAL.
 pub fn bump_revision(
     disk: &Arc<dyn Disk>,
     config: &Config,
@@ -76,28 +81,36 @@ fn bump_with(
     }
     let mut batch = Batch::new();
     new_cluster::raise_revision(&mut batch, revision);
+    let index = recovered.entries.last().map_or(start.index, |entry| entry.index) + 1;
+    let term = recovered.hard_state.term + 1;
+    new_cluster::put_consistent_index(&mut batch, index, term);
     db.commit(&batch)?;
+    let membership = membership_of(&db)?;
+    drop(db);
 
-    // No entry records the bump, so a member that joins and replays the raft log would end up with other revisions.
-    // A snapshot at the last entry makes the leader send its data file instead.
-    if let Some(last) = recovered.entries.last() {
-        let membership = membership_of(&db)?;
-        let snapshot = snapfile::Snapshot {
-            index: last.index,
-            term: last.term,
-            conf_state: membership.conf_state(),
-            data: state_machine::v2store::document(&membership).into(),
-        };
-        snapfile::write(&**disk, &config.snap_dir(), &snapshot)?;
-        wal.save_snapshot_record(&SnapshotRecord {
-            index: last.index,
-            term: last.term,
-            conf_state: Some(snapshot.conf_state),
-        })?;
-    }
-    wal.close()?;
-    disk.rename(copy, &path)?;
+    let snapshot = snapfile::Snapshot {
+        index,
+        term,
+        conf_state: membership.conf_state(),
+        data: state_machine::v2store::document(&membership).into(),
+    };
+    disk.rename(copy, &snapfile::db_path(&config.snap_dir(), index))?;
     disk::sync_parent(&**disk, &path)?;
+    snapfile::write(&**disk, &config.snap_dir(), &snapshot)?;
+    wal.save_snapshot_record(&SnapshotRecord {
+        index,
+        term,
+        conf_state: Some(snapshot.conf_state),
+    })?;
+    // The snapshot record counts only once the commit index covers it.
+    let state = HardState {
+        term,
+        vote: MemberId::NONE,
+        commit: index,
+    };
+    wal.append(Some(&state), &[])?;
+    wal.sync()?;
+    wal.close()?;
     Ok(revision)
 }
 

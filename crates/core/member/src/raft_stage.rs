@@ -3,32 +3,30 @@
 
 mod gathering;
 mod leadership_transfer;
+mod proposal_queue;
 mod unapplied;
-mod unsent;
 mod wal_holds;
 mod warnings;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::clock::Instant;
 use api::error::{self, Status};
 use api::raftpb;
-use bytes::Bytes;
 use failpoint::failpoint;
 use gocompat::log::{Level, LogLine};
 use prost::Message;
-use raft::Raft;
+use raft::{EntryKind, Raft};
 use types::{LogIndex, MemberId, Term};
 
 use crate::catch_up_reader::CatchUpReader;
 use crate::config::Config;
 use crate::convert::{wal_entry, wal_hard_state};
-use crate::error::{Fatal, invariant};
+use crate::error::Fatal;
 use crate::heartbeats::Heartbeats;
 use crate::history::{Guard, Verdict};
-use crate::inflight_writes::{self, InflightWrites};
+use crate::inflight_writes::InflightWrites;
 use crate::message::{
     CommittedBatch, FrontendEvent, FullDisk, Leadership, RaftRequest, SaveBatch, ToApply, ToFront, ToRaft,
     ToWal,
@@ -39,13 +37,10 @@ use crate::shared::Shared;
 
 use gathering::{Gathering, LeaderLog};
 use leadership_transfer::DiskFullTransfer;
+use proposal_queue::{Proposal, ProposalQueue};
 use unapplied::Unapplied;
-use unsent::UnsentProposals;
 use wal_holds::WalHolds;
 use warnings::Warnings;
-
-/// When this many proposals wait for a leader, new ones are refused.
-const WAITING_MAX: usize = 10_000;
 
 /// The share of the leader's raft log, in percent, that a learner must have before it may become a voter (etcd:
 /// server.go, readyPercentThreshold).
@@ -98,9 +93,9 @@ pub struct RaftStage {
     heartbeats: Heartbeats,
     /// The role and the term that were logged last.
     logged_role: (raft::Role, Term),
-    waiting: VecDeque<Waiting>,
+    /// Delays inputs before they are admitted to `proposals`.
     gathering: Gathering,
-    unsent: UnsentProposals,
+    proposals: ProposalQueue,
     /// A lone voter campaigns as soon as it has applied all entries up to this index, which were committed when it
     /// started.
     campaign_at: Option<LogIndex>,
@@ -115,37 +110,7 @@ pub struct RaftStage {
     warnings: Warnings,
     /// Promotions that wait for their learner.
     promotions: Vec<Promotion>,
-    /// The proposals whose calls have ended, and when each is forgotten. The transport may still return them as unsent.
-    withdrawn: BTreeMap<u64, Instant>,
-    /// Bytes of proposals that raft has not accepted yet.
-    pending_bytes: u64,
     stop_state: StopState,
-}
-
-struct Proposal {
-    id: u64,
-    kind: raft::EntryKind,
-    data: Bytes,
-    /// Drop the proposal if this member does not lead.
-    as_leader: bool,
-}
-
-impl Proposal {
-    fn normal(id: u64, data: Bytes) -> Proposal {
-        Proposal {
-            id,
-            kind: raft::EntryKind::Normal,
-            data,
-            as_leader: false,
-        }
-    }
-
-    fn conf_change(id: u64, change: &raftpb::ConfChange) -> Proposal {
-        Proposal {
-            kind: raft::EntryKind::ConfChange,
-            ..Proposal::normal(id, change.encode_to_vec().into())
-        }
-    }
 }
 
 /// A promotion that waits for its learner to catch up.
@@ -153,12 +118,6 @@ struct Promotion {
     id: u64,
     change: raftpb::ConfChange,
     refusal: Option<Status>,
-    until: Instant,
-}
-
-/// A proposal that waits for a leader.
-struct Waiting {
-    proposal: Proposal,
     until: Instant,
 }
 
@@ -193,6 +152,7 @@ impl RaftStage {
             raft,
             history,
             catch_up_reader,
+            proposals: ProposalQueue::new(shared.clone(), config.request_timeout()),
             shared,
             wal_holds: WalHolds::default(),
             fatal_source: format!("raft, WAL in {}", config.wal_dir().display()),
@@ -207,9 +167,7 @@ impl RaftStage {
             was_downgraded: false,
             heartbeats: Heartbeats::new(config.tick),
             logged_role: (raft::Role::Follower, Term::ZERO),
-            waiting: VecDeque::new(),
             gathering: Gathering::default(),
-            unsent: UnsentProposals::default(),
             campaign_at,
             leader: MemberId::NONE,
             wal_full: false,
@@ -220,8 +178,6 @@ impl RaftStage {
             disk_full_transfer: DiskFullTransfer::new(u64::from(config.election_ticks)),
             warnings: Warnings::default(),
             promotions: Vec::new(),
-            withdrawn: BTreeMap::new(),
-            pending_bytes: 0,
             stop_state: StopState::Running,
         }
     }
@@ -229,21 +185,18 @@ impl RaftStage {
     /// Takes a batch of messages, and sends what follows from them. `inputs` is drained. It may be empty if only time
     /// has passed.
     pub fn handle(&mut self, inputs: &mut Vec<ToRaft>, now: Instant, router: &dyn Router) {
-        let mut proposals = Vec::new();
         let last_index = self.raft.last_index();
         self.unapplied.note_applied(self.shared.applied());
         for input in inputs.drain(..) {
             for input in self.gathering.push(input) {
-                self.take(input, &mut proposals, now, router);
+                self.take(input, now, router);
             }
         }
         for input in self.gathering.take_due(self.leader_log(), now) {
-            self.take(input, &mut proposals, now, router);
+            self.take(input, now, router);
         }
-        self.promote_waiting(&mut proposals, now, router);
-        let leader = self.raft.soft_state().leader;
-        proposals.extend(self.unsent.take_for(leader, self.raft.term()));
-        self.propose(&mut proposals, now, router);
+        self.promote_waiting(now, router);
+        self.proposals.propose_new(&mut self.raft, router);
         if let Some(log) = self.leader_log().filter(|log| log.last_index > last_index) {
             self.gathering.appended(log.last_index, now);
         }
@@ -253,12 +206,6 @@ impl RaftStage {
         self.history.send_acknowledgements(router);
         self.compact();
         self.finish_stop(router);
-        // Bytes that are never subtracted would add up until the member refuses every write.
-        invariant!(
-            (self.pending_bytes == 0) == (self.waiting.is_empty() && self.unsent.is_empty()),
-            "pending bytes must agree with the proposal queues, but are {}",
-            self.pending_bytes
-        );
     }
 
     /// Whether proposals wait for the commit of earlier entries. The simulation counts this.
@@ -266,19 +213,19 @@ impl RaftStage {
         self.gathering.has_proposals()
     }
 
-    fn take(&mut self, input: ToRaft, proposals: &mut Vec<Proposal>, now: Instant, router: &dyn Router) {
+    fn take(&mut self, input: ToRaft, now: Instant, router: &dyn Router) {
         if !matches!(input, ToRaft::Requests(_)) {
-            self.propose(proposals, now, router);
+            self.proposals.propose_new(&mut self.raft, router);
         }
         match input {
             ToRaft::Requests(requests) => {
                 for request in requests {
-                    self.take_request(request, proposals, now, router);
+                    self.take_request(request, now, router);
                 }
             }
             ToRaft::Tick => {
                 self.raft.tick();
-                self.expire(now, router);
+                self.proposals.expire(now, router);
                 self.inflight_writes.tick();
                 self.transfer_from_stalled_disk(router);
                 self.transfer_from_unwritable_data_file(router);
@@ -311,8 +258,7 @@ impl RaftStage {
             }
             ToRaft::Unreachable { id } => self.raft.report_unreachable(id),
             ToRaft::Unsent(message) if self.stop_state == StopState::Running => {
-                let (term, timeout) = (self.raft.term(), self.request_timeout);
-                self.pending_bytes += self.unsent.keep(*message, term, now, timeout);
+                self.proposals.take_back(*message, self.raft.term(), now);
             }
             // The clients of a member that stops get an error.
             ToRaft::Unsent(_) => {}
@@ -336,14 +282,7 @@ impl RaftStage {
                         transferee: None,
                     };
                     router.to_wal(ToWal::Stopping { until });
-                    let waiting = std::mem::take(&mut self.waiting);
-                    let mut refused: Vec<Proposal> =
-                        waiting.into_iter().map(|waiting| waiting.proposal).collect();
-                    refused.extend(self.unsent.take_all());
-                    for proposal in refused {
-                        self.pending_bytes -= cost(&proposal.data);
-                        self.refuse(proposal.id, error::STOPPED, router);
-                    }
+                    self.proposals.refuse_where(router, |_, _| Some(error::STOPPED));
                 }
             }
         }
@@ -394,29 +333,23 @@ impl RaftStage {
         fail(&self.shared, router, Fatal::new(&self.fatal_source, error));
     }
 
-    fn take_request(
-        &mut self,
-        request: RaftRequest,
-        proposals: &mut Vec<Proposal>,
-        now: Instant,
-        router: &dyn Router,
-    ) {
+    fn take_request(&mut self, request: RaftRequest, now: Instant, router: &dyn Router) {
         match request {
             RaftRequest::Propose { id, data } => {
-                self.admit(Proposal::normal(id, data), proposals, router);
+                self.admit(Proposal::new(id, EntryKind::Normal, data), now, router);
             }
             RaftRequest::ProposeAsLeader { id, term, data } => {
                 if !self.leads() || self.raft.term() != term {
-                    return self.refuse(id, error::NOT_LEADER, router);
+                    return refuse(&self.shared, id, error::NOT_LEADER, router);
                 }
-                let proposal = Proposal {
-                    as_leader: true,
-                    ..Proposal::normal(id, data)
-                };
-                self.admit(proposal, proposals, router);
+                self.admit(
+                    Proposal::new(id, EntryKind::Normal, data).only_as_leader(),
+                    now,
+                    router,
+                );
             }
             RaftRequest::ProposeConfChange { id, change } => {
-                self.admit(Proposal::conf_change(id, &change), proposals, router);
+                self.admit(conf_change(id, &change), now, router)
             }
             RaftRequest::Promote { id, change, refusal } => {
                 let until = now + LEARNER_PATIENCE;
@@ -428,25 +361,18 @@ impl RaftStage {
                 });
             }
             // A leader has appended its proposals, except during a leadership transfer.
-            RaftRequest::Withdraw { .. }
-                if self.leads()
-                    && self.waiting.is_empty()
-                    && self.unsent.is_empty()
-                    && proposals.is_empty() => {}
-            RaftRequest::Withdraw { id } => drop(self.withdrawn.insert(id, now + 2 * self.request_timeout)),
+            RaftRequest::Withdraw { .. } if self.leads() && self.proposals.is_empty() => {}
+            RaftRequest::Withdraw { id } => self.proposals.withdraw(id, now),
             // If raft drops the request, the front thread repeats it.
             RaftRequest::ReadIndex { id } => drop(self.raft.read_index(id)),
             RaftRequest::TransferLeader { to } => self.raft.transfer(to),
         }
     }
 
-    fn admit(&mut self, proposal: Proposal, proposals: &mut Vec<Proposal>, router: &dyn Router) {
+    fn admit(&mut self, proposal: Proposal, now: Instant, router: &dyn Router) {
         match self.refusal() {
-            Some(status) => self.refuse(proposal.id, status, router),
-            None => {
-                self.pending_bytes += cost(&proposal.data);
-                proposals.push(proposal);
-            }
+            Some(status) => refuse(&self.shared, proposal.id, status, router),
+            None => self.proposals.push(proposal, now),
         }
     }
 
@@ -493,7 +419,7 @@ impl RaftStage {
     }
 
     /// Proposes or refuses the promotions whose learner has caught up or whose time is over.
-    fn promote_waiting(&mut self, proposals: &mut Vec<Proposal>, now: Instant, router: &dyn Router) {
+    fn promote_waiting(&mut self, now: Instant, router: &dyn Router) {
         for promotion in std::mem::take(&mut self.promotions) {
             let learner = MemberId(promotion.change.node_id());
             if promotion.until > now && self.is_nearly_ready(learner) {
@@ -504,14 +430,8 @@ impl RaftStage {
                 id, change, refusal, ..
             } = promotion;
             match self.refuse_promotion(learner, refusal, router) {
-                Some(status) => self.refuse(id, status, router),
-                None => {
-                    let proposal = Proposal {
-                        as_leader: true,
-                        ..Proposal::conf_change(id, &change)
-                    };
-                    self.admit(proposal, proposals, router);
-                }
+                Some(status) => refuse(&self.shared, id, status, router),
+                None => self.admit(conf_change(id, &change).only_as_leader(), now, router),
             }
         }
     }
@@ -554,99 +474,11 @@ impl RaftStage {
         } else if self.wal_full || self.file_full {
             Some(error::NO_SPACE)
         } else if self.lacks_memory()
-            || self.inflight_writes.bytes() + self.pending_bytes > INFLIGHT_BYTES_MAX
+            || self.inflight_writes.bytes() + self.proposals.bytes() > INFLIGHT_BYTES_MAX
         {
             Some(error::REQUEST_TOO_MANY_REQUESTS)
         } else {
             None
-        }
-    }
-
-    /// Passes a batch of proposals to raft. Without a leader, they wait for one.
-    fn propose(&mut self, proposals: &mut Vec<Proposal>, now: Instant, router: &dyn Router) {
-        proposals.retain(|proposal| self.is_wanted(proposal, router));
-        if proposals.is_empty() {
-            return;
-        }
-        if self.waiting.is_empty() {
-            self.submit(proposals);
-        }
-        for proposal in proposals.drain(..) {
-            let status = match proposal.as_leader {
-                // A leader accepts no proposals during a leadership transfer. NOT_LEADER would be wrong: the front
-                // thread would look for the leader, find this member, and send the request again at once.
-                true if self.leads() => Some(error::LEADER_CHANGED),
-                true => Some(error::NOT_LEADER),
-                false if self.waiting.len() >= WAITING_MAX => Some(error::REQUEST_TOO_MANY_REQUESTS),
-                false => None,
-            };
-            if let Some(status) = status {
-                self.pending_bytes -= cost(&proposal.data);
-                self.refuse(proposal.id, status, router);
-                continue;
-            }
-            let until = now + self.request_timeout;
-            self.waiting.push_back(Waiting { proposal, until });
-        }
-    }
-
-    /// Refuses a proposal if it is withdrawn. Returns false in that case.
-    fn is_wanted(&mut self, proposal: &Proposal, router: &dyn Router) -> bool {
-        let is_withdrawn = self.withdrawn.remove(&proposal.id).is_some();
-        if is_withdrawn {
-            self.pending_bytes -= cost(&proposal.data);
-            self.refuse(proposal.id, error::TIMEOUT, router);
-        }
-        !is_withdrawn
-    }
-
-    /// Removes the proposals that raft accepts. Consecutive proposals of the same kind are passed on together.
-    fn submit(&mut self, proposals: &mut Vec<Proposal>) {
-        let mut taken = 0;
-        while taken < proposals.len() {
-            let normal = |proposal: &&Proposal| proposal.kind == raft::EntryKind::Normal;
-            let data: Vec<Bytes> = proposals[taken..]
-                .iter()
-                .take_while(normal)
-                .map(|proposal| proposal.data.clone())
-                .collect();
-            let count = data.len().max(1);
-            let result = match data.is_empty() {
-                true => self.raft.propose_conf_change(proposals[taken].data.clone()),
-                false => self.raft.propose(data),
-            };
-            if result.is_err() {
-                break;
-            }
-            taken += count;
-        }
-        for proposal in proposals.drain(..taken) {
-            self.pending_bytes -= cost(&proposal.data);
-        }
-    }
-
-    /// Refuses the proposals that have waited too long for a leader.
-    fn expire(&mut self, now: Instant, router: &dyn Router) {
-        self.withdrawn.retain(|_, until| *until > now);
-        let mut expired = self.unsent.take_expired(now);
-        while self.waiting.front().is_some_and(|waiting| waiting.until <= now) {
-            let waiting = self.waiting.pop_front().expect("just looked at");
-            expired.push(waiting.proposal);
-        }
-        for proposal in expired {
-            self.pending_bytes -= cost(&proposal.data);
-            self.refuse(proposal.id, error::TIMEOUT, router);
-        }
-    }
-
-    /// Replies that a proposal will never be in the raft log.
-    fn refuse(&self, id: u64, status: Status, router: &dyn Router) {
-        for front in self.shared.fronts_of(id) {
-            let result = Err(status.clone());
-            router.to_front(front, ToFront::Events(vec![FrontendEvent::Done(id, result)]));
-        }
-        if self.shared.is_own(id) {
-            router.to_apply(ToApply::Dropped { id });
         }
     }
 
@@ -669,21 +501,7 @@ impl RaftStage {
             for wanted in self.raft.take_catch_up_reads() {
                 self.catch_up_reader.fetch(wanted, router);
             }
-            if self.waiting.is_empty() || self.raft.soft_state().leader == MemberId::NONE {
-                return;
-            }
-            let waiting = std::mem::take(&mut self.waiting).into_iter();
-            let waiting = waiting.filter(|waiting| self.is_wanted(&waiting.proposal, router));
-            let (mut proposals, mut untils): (Vec<Proposal>, Vec<Instant>) =
-                waiting.map(|waiting| (waiting.proposal, waiting.until)).unzip();
-            self.submit(&mut proposals);
-            // Raft has accepted the first ones. The others keep their deadlines.
-            let untils = untils.split_off(untils.len() - proposals.len());
-            let left = proposals.into_iter().zip(untils);
-            self.waiting = left
-                .map(|(proposal, until)| Waiting { proposal, until })
-                .collect();
-            if !self.waiting.is_empty() {
+            if !self.proposals.propose(&mut self.raft, router) {
                 return;
             }
         }
@@ -850,6 +668,17 @@ fn is_caught_up(matched: LogIndex, last: LogIndex) -> bool {
     matched.0 * 100 >= last.0 * LEARNER_READY_PERCENT
 }
 
-fn cost(data: &Bytes) -> u64 {
-    inflight_writes::cost(data.len())
+fn conf_change(id: u64, change: &raftpb::ConfChange) -> Proposal {
+    Proposal::new(id, EntryKind::ConfChange, change.encode_to_vec().into())
+}
+
+/// Replies that a proposal will never be in the raft log.
+fn refuse(shared: &Shared, id: u64, status: Status, router: &dyn Router) {
+    for front in shared.fronts_of(id) {
+        let result = Err(status.clone());
+        router.to_front(front, ToFront::Events(vec![FrontendEvent::Done(id, result)]));
+    }
+    if shared.is_own(id) {
+        router.to_apply(ToApply::Dropped { id });
+    }
 }

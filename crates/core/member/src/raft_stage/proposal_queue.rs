@@ -1,0 +1,189 @@
+//! The proposals that the raft stage has admitted, but that are not on their way into the raft log yet.
+//!
+//! Normally a proposal leaves this queue in the step in which it arrives. It stays while there is no leader, during a
+//! leadership transfer, and when the transport returns it because the leader could not be reached. No part of a
+//! returned proposal was sent, so it can go to the next leader without being stored twice.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::clock::Instant;
+use api::error::{self, Status};
+use bytes::Bytes;
+use raft::{EntryKind, Raft};
+use types::{MemberId, Term};
+
+use super::refuse;
+use crate::error::invariant;
+use crate::inflight_writes::cost;
+use crate::router::Router;
+use crate::shared::Shared;
+
+/// When this many proposals are waiting, further ones are refused.
+const WAITING_MAX: usize = 10_000;
+
+/// The leaders that may receive a proposal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Target {
+    AnyLeader,
+    /// Only this member. If raft does not accept the proposal at once, it is refused rather than kept.
+    ThisMember,
+    /// Any leader except the one that the proposal has failed to reach in this term.
+    Except(MemberId, Term),
+}
+
+pub(super) struct Proposal {
+    id: u64,
+    kind: EntryKind,
+    data: Bytes,
+    target: Target,
+    until: Instant,
+}
+
+pub(super) struct ProposalQueue {
+    shared: Arc<Shared>,
+    /// How long a proposal may wait for a leader.
+    timeout: Duration,
+    queue: Vec<Proposal>,
+    /// The memory of `queue`.
+    bytes: u64,
+    /// Whether `queue` has grown since it was last offered to raft.
+    has_new: bool,
+    /// The deadlines of the proposals that were sent again, by request ID, in case they come back once more.
+    deadlines: BTreeMap<u64, Instant>,
+    /// The proposals whose calls have ended, and when each is forgotten. The transport may still return them.
+    withdrawn: BTreeMap<u64, Instant>,
+}
+
+impl ProposalQueue {
+    pub(super) fn new(shared: Arc<Shared>, timeout: Duration) -> ProposalQueue {
+        ProposalQueue {
+            shared,
+            timeout,
+            queue: Vec::new(),
+            bytes: 0,
+            has_new: false,
+            deadlines: BTreeMap::new(),
+            withdrawn: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn push(&mut self, id: u64, kind: EntryKind, data: Bytes, target: Target, now: Instant) {
+        let until = self.deadlines.remove(&id).unwrap_or(now + self.timeout);
+        self.bytes += cost(data.len());
+        self.queue.push(Proposal {
+            id,
+            kind,
+            data,
+            target,
+            until,
+        });
+        self.has_new = true;
+    }
+
+    /// Takes back the proposals of a message that the transport could not send.
+    pub(super) fn take_back(&mut self, message: raft::Message, term: Term, now: Instant) {
+        for entry in message.entries {
+            let id = state_machine::request_id(&entry.data).unwrap_or_default();
+            self.push(id, entry.kind, entry.data, Target::Except(message.to, term), now);
+        }
+    }
+
+    /// Keeps a proposal whose call has ended from being sent to a later leader.
+    pub(super) fn withdraw(&mut self, id: u64, now: Instant) {
+        self.withdrawn.insert(id, now + 2 * self.timeout);
+    }
+
+    /// Offers newly arrived proposals to raft, and refuses those that may not wait. Call this before raft takes any
+    /// other input, because a proposal that needs this member to lead must not outlive its term.
+    pub(super) fn propose_new(&mut self, raft: &mut Raft, router: &dyn Router) {
+        if !std::mem::take(&mut self.has_new) {
+            return;
+        }
+        self.propose(raft, router);
+        // A leader accepts no proposals during a leadership transfer. NOT_LEADER would be wrong then: the front thread
+        // would look for the leader, find this member, and send the request again at once.
+        let leads = raft.soft_state().role == raft::Role::Leader;
+        self.refuse_where(router, |position, proposal| match proposal.target {
+            Target::ThisMember if leads => Some(error::LEADER_CHANGED),
+            Target::ThisMember => Some(error::NOT_LEADER),
+            _ => (position >= WAITING_MAX).then_some(error::REQUEST_TOO_MANY_REQUESTS),
+        });
+    }
+
+    /// Offers the proposals to raft in their order, and returns whether it has accepted any.
+    pub(super) fn propose(&mut self, raft: &mut Raft, router: &dyn Router) -> bool {
+        let (leader, term) = (raft.soft_state().leader, raft.term());
+        if self.queue.is_empty() || leader == MemberId::NONE {
+            return false;
+        }
+        let mut withdrawn = std::mem::take(&mut self.withdrawn);
+        self.refuse_where(router, |_, proposal| {
+            withdrawn.remove(&proposal.id).map(|_| error::TIMEOUT)
+        });
+        self.withdrawn = withdrawn;
+        // Proposals that have already failed to reach this leader move to the back, and wait for the next one.
+        let is_held = |proposal: &Proposal| proposal.target == Target::Except(leader, term);
+        self.queue.sort_by_key(is_held);
+        let ready = &self.queue[..self.queue.partition_point(|proposal| !is_held(proposal))];
+        let mut accepted = 0;
+        for batch in ready.chunk_by(|a, b| a.kind == EntryKind::Normal && b.kind == EntryKind::Normal) {
+            let result = match batch[0].kind {
+                EntryKind::Normal => {
+                    raft.propose(batch.iter().map(|proposal| proposal.data.clone()).collect())
+                }
+                _ => raft.propose_conf_change(batch[0].data.clone()),
+            };
+            if result.is_err() {
+                break;
+            }
+            accepted += batch.len();
+        }
+        for proposal in self.queue.drain(..accepted) {
+            self.bytes -= cost(proposal.data.len());
+            if let Target::Except(..) = proposal.target {
+                self.deadlines.insert(proposal.id, proposal.until);
+            }
+        }
+        accepted > 0
+    }
+
+    /// Refuses the proposals that have waited too long.
+    pub(super) fn expire(&mut self, now: Instant, router: &dyn Router) {
+        self.withdrawn.retain(|_, until| *until > now);
+        self.deadlines.retain(|_, until| *until > now);
+        self.refuse_where(router, |_, proposal| {
+            (proposal.until <= now).then_some(error::TIMEOUT)
+        });
+        // Bytes that are never subtracted would add up until the member refuses every write.
+        let held: u64 = self.queue.iter().map(|proposal| cost(proposal.data.len())).sum();
+        invariant!(held == self.bytes, "the proposal queue must count its bytes");
+    }
+
+    /// Removes and refuses each proposal for which `reason`, given its position in the queue, returns an error.
+    pub(super) fn refuse_where(
+        &mut self,
+        router: &dyn Router,
+        mut reason: impl FnMut(usize, &Proposal) -> Option<Status>,
+    ) {
+        let mut kept = 0;
+        self.queue.retain(|proposal| {
+            let Some(status) = reason(kept, proposal) else {
+                kept += 1;
+                return true;
+            };
+            self.bytes -= cost(proposal.data.len());
+            refuse(&self.shared, proposal.id, status, router);
+            false
+        });
+    }
+}

@@ -14,6 +14,7 @@ use std::time::Duration;
 use api::clock::Instant;
 use api::error::{self, Status};
 use api::raftpb;
+use bytes::Bytes;
 use failpoint::failpoint;
 use gocompat::log::{Level, LogLine};
 use prost::Message;
@@ -36,8 +37,8 @@ use crate::router::{Job, JobKind, Router, fail};
 use crate::shared::Shared;
 
 use gathering::{Gathering, LeaderLog};
-use leadership_transfer::DiskFullTransfer;
-use proposal_queue::{Proposal, ProposalQueue};
+use leadership_transfer::{DiskFullTransfer, Removal};
+use proposal_queue::{ProposalQueue, Target};
 use unapplied::Unapplied;
 use wal_holds::WalHolds;
 use warnings::Warnings;
@@ -129,6 +130,7 @@ enum StopState {
     Transferring {
         until: Instant,
         transferee: Option<MemberId>,
+        removal: Removal,
     },
     /// Proposals are refused. The stage waits until the WAL holds all entries.
     Draining,
@@ -280,6 +282,7 @@ impl RaftStage {
                     self.stop_state = StopState::Transferring {
                         until,
                         transferee: None,
+                        removal: Removal::Unannounced,
                     };
                     router.to_wal(ToWal::Stopping { until });
                     self.proposals.refuse_where(router, |_, _| Some(error::STOPPED));
@@ -336,20 +339,17 @@ impl RaftStage {
     fn take_request(&mut self, request: RaftRequest, now: Instant, router: &dyn Router) {
         match request {
             RaftRequest::Propose { id, data } => {
-                self.admit(Proposal::new(id, EntryKind::Normal, data), now, router);
+                self.admit(id, EntryKind::Normal, data, Target::AnyLeader, now, router);
             }
             RaftRequest::ProposeAsLeader { id, term, data } => {
                 if !self.leads() || self.raft.term() != term {
                     return refuse(&self.shared, id, error::NOT_LEADER, router);
                 }
-                self.admit(
-                    Proposal::new(id, EntryKind::Normal, data).only_as_leader(),
-                    now,
-                    router,
-                );
+                self.admit(id, EntryKind::Normal, data, Target::ThisMember, now, router);
             }
             RaftRequest::ProposeConfChange { id, change } => {
-                self.admit(conf_change(id, &change), now, router)
+                let data = change.encode_to_vec().into();
+                self.admit(id, EntryKind::ConfChange, data, Target::AnyLeader, now, router);
             }
             RaftRequest::Promote { id, change, refusal } => {
                 let until = now + LEARNER_PATIENCE;
@@ -369,10 +369,18 @@ impl RaftStage {
         }
     }
 
-    fn admit(&mut self, proposal: Proposal, now: Instant, router: &dyn Router) {
+    fn admit(
+        &mut self,
+        id: u64,
+        kind: EntryKind,
+        data: Bytes,
+        target: Target,
+        now: Instant,
+        router: &dyn Router,
+    ) {
         match self.refusal() {
-            Some(status) => refuse(&self.shared, proposal.id, status, router),
-            None => self.proposals.push(proposal, now),
+            Some(status) => refuse(&self.shared, id, status, router),
+            None => self.proposals.push(id, kind, data, target, now),
         }
     }
 
@@ -429,9 +437,10 @@ impl RaftStage {
             let Promotion {
                 id, change, refusal, ..
             } = promotion;
+            let data = change.encode_to_vec().into();
             match self.refuse_promotion(learner, refusal, router) {
                 Some(status) => refuse(&self.shared, id, status, router),
-                None => self.admit(conf_change(id, &change).only_as_leader(), now, router),
+                None => self.admit(id, EntryKind::ConfChange, data, Target::ThisMember, now, router),
             }
         }
     }
@@ -552,6 +561,7 @@ impl RaftStage {
         }
         for read in output.read_states {
             let (id, index) = (read.context, read.index);
+            self.note_confirmed_read(id);
             for front in self.shared.fronts_of(id) {
                 router.to_front(
                     front,
@@ -666,10 +676,6 @@ impl RaftStage {
 /// Whether a learner has enough of the leader's raft log to become a voter.
 fn is_caught_up(matched: LogIndex, last: LogIndex) -> bool {
     matched.0 * 100 >= last.0 * LEARNER_READY_PERCENT
-}
-
-fn conf_change(id: u64, change: &raftpb::ConfChange) -> Proposal {
-    Proposal::new(id, EntryKind::ConfChange, change.encode_to_vec().into())
 }
 
 /// Replies that a proposal will never be in the raft log.

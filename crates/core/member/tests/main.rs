@@ -13,6 +13,7 @@ mod history;
 mod learner_promotion;
 mod membership_repair;
 mod other_history;
+mod removed_leader;
 mod retention;
 mod single_member;
 mod snapshot_install;

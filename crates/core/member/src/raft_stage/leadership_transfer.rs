@@ -95,6 +95,14 @@ impl DiskFullTransfer {
     }
 }
 
+/// How far a stopping leader has come in telling the others that it was removed, if it was.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Removal {
+    Unannounced,
+    Announced,
+    Confirmed,
+}
+
 /// The voter that can lead at once: it was active recently, and has the longest raft log. A voter that loses messages
 /// is the last choice, because a member that has just crashed counts as active until the next quorum check.
 fn pick_transferee(status: &raft::Status, may: impl Fn(&raft::PeerStatus) -> bool) -> Option<MemberId> {
@@ -173,10 +181,15 @@ impl RaftStage {
 
     /// Transfers leadership before the member stops, if another voter can lead (etcd: server.go,
     /// TryTransferLeadershipOnShutdown).
+    ///
+    /// A removed leader first makes sure that a quorum knows of the removal. If the last other voter took over without
+    /// knowing, it would wait forever for this member to acknowledge its entries. A read index serves as the proof,
+    /// because the heartbeats that confirm it carry the commit index.
     pub(super) fn transfer_before_stop(&mut self, now: Instant, router: &dyn Router) {
         let StopState::Transferring {
             until,
             transferee: asked,
+            mut removal,
         } = self.stop_state
         else {
             return;
@@ -184,7 +197,15 @@ impl RaftStage {
         let status = self.raft.status();
         match pick_transferee(&status, |_| true) {
             Some(transferee) if status.soft_state.role == raft::Role::Leader && now < until => {
-                if asked.is_none() {
+                let is_removed = !self.raft.conf_state().voters.contains(&status.id);
+                let mut chosen = asked;
+                if is_removed && removal != Removal::Confirmed {
+                    if removal == Removal::Unannounced && self.raft.read_index(self.removal_read_id()).is_ok()
+                    {
+                        removal = Removal::Announced;
+                    }
+                } else if asked.is_none() || status.transferee == MemberId::NONE {
+                    // An attempt can lapse, for example if the transferee is still applying a membership change.
                     router.log(
                         LogLine::info("leadership transfer starting")
                             .with_id("local-member-id", status.id)
@@ -192,16 +213,31 @@ impl RaftStage {
                             .with_id("transferee-member-id", transferee),
                     );
                     self.raft.transfer(transferee);
-                    self.stop_state = StopState::Transferring {
-                        until,
-                        transferee: Some(transferee),
-                    };
+                    chosen = Some(transferee);
                 }
+                self.stop_state = StopState::Transferring {
+                    until,
+                    transferee: chosen,
+                    removal,
+                };
             }
             _ => {
                 self.log_transfer_outcome(asked, router);
                 self.stop_state = StopState::Draining;
             }
+        }
+    }
+
+    /// No request has this ID, because all of those begin with the low bits of the member ID.
+    fn removal_read_id(&self) -> u64 {
+        !(self.raft.id().0 << 48)
+    }
+
+    pub(super) fn note_confirmed_read(&mut self, id: u64) {
+        if id == self.removal_read_id()
+            && let StopState::Transferring { removal, .. } = &mut self.stop_state
+        {
+            *removal = Removal::Confirmed;
         }
     }
 

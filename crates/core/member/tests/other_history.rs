@@ -203,3 +203,19 @@ fn a_restored_data_file_is_refused_next_to_an_older_wal() {
         "{refusal}"
     );
 }
+
+/// A member that has replaced another at the same address can receive a late heartbeat for its predecessor.
+#[test]
+fn a_message_for_another_member_is_no_evidence() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    let follower = (leader + 1) % 3;
+    let term = trio.members[leader].member.shared.raft_status.term();
+    let predecessor = types::MemberId(7);
+    let mut heartbeat = raft::Message::new(raft::MessageKind::Heartbeat, predecessor, trio.id(leader), term);
+    heartbeat.commit = types::LogIndex(1000);
+    trio.members[follower].queues.hear(heartbeat);
+    trio.pass(Duration::from_secs(1));
+    assert_eq!(trio.logged(follower, "dropped a message that makes no sense"), 1);
+    trio.call(follower, put("after", ""));
+}

@@ -234,6 +234,10 @@ impl Guard {
         now: Instant,
         router: &dyn Router,
     ) -> Verdict {
+        // A late message for our predecessor at this address proves nothing about us, and raft rejects it.
+        if message.to != raft.id() {
+            return Verdict::Pass;
+        }
         let known = self.trials.get(&message.from);
         let is_dropped = match message.kind {
             MessageKind::Append | MessageKind::Heartbeat | MessageKind::Snapshot => {

@@ -406,9 +406,11 @@ impl Simulation {
         let Some(running) = &mut node.running else { return };
         let front = running.front(front);
         let token = running.token(front, Caller::Actor(Actor::Watcher(watcher)));
+        // The smallest budgets have no room for all watchers on one connection, but in the end each must be served.
+        let connection = if self.settling { 1000 + watcher as u64 } else { 1 };
         let context = Context {
-            connection: 1,
-            memory: running.memory.connection(front, token, 1),
+            connection,
+            memory: running.memory.connection(front, token, connection),
             ..origin.identity.context()
         };
         let opened = running.fronts[front].stream_open(token, Method::Watch, context, local);

@@ -31,8 +31,9 @@ use std::future::poll_fn;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex};
-use std::task::{Poll, Waker};
+use std::task::Poll;
 
+use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use mutex::lock;
 
@@ -42,11 +43,16 @@ const LARGE_CONNECTION: usize = 12;
 const AFTER_EVICTION: usize = 13;
 const SHORTAGE: usize = 14;
 const EVICTION: usize = 15;
+const FULL: usize = 16;
 
-/// The limit for a budget that limits nothing. Sums of a few such values do not overflow.
+/// The limit of a budget that refuses nothing. It is small enough that adding a few such values cannot overflow.
 const UNLIMITED: usize = usize::MAX / 16;
-/// A reservation that grows beyond this is a large one.
+/// A reservation counts as large once it grows beyond this many bytes.
 const SMALL_RESERVATION_BYTES: usize = 16 << 10;
+/// A connection needs this much for a few calls, so it still counts as small where 1/256 of its pool is less.
+const SMALL_CONNECTION_BYTES: usize = 64 << 10;
+/// A connection of this size is crowded under any limit, because stalled watchers would soon hold up its other ones.
+const CROWDED_BYTES: usize = 192 << 20;
 /// The top bit of [`Connection::state`].
 const HAS_LOGIN: usize = 1 << (usize::BITS - 1);
 
@@ -93,14 +99,14 @@ pub struct Refused;
 #[derive(Debug)]
 struct Account {
     root: Arc<Root>,
-    /// `None` for the root's own account.
-    connection: Option<Arc<Connection>>,
+    /// What is reserved directly at the root counts as one more connection, which has the ID 0 and is never evicted.
+    connection: Arc<Connection>,
 }
 
 #[derive(Debug, Default)]
 struct Root {
     limit: usize,
-    /// By purpose.
+    /// The bytes of all connections, indexed by [`Purpose`].
     used: [AtomicUsize; Purpose::ALL.len()],
     /// The bytes of the connections without a login. It can be negative for a moment while one of them logs in.
     anonymous: AtomicIsize,
@@ -118,7 +124,7 @@ struct Connection {
     state: AtomicUsize,
     is_evicted: AtomicBool,
     /// The task that closes the connection after an eviction.
-    waker: Mutex<Option<Waker>>,
+    waker: AtomicWaker,
 }
 
 /// A set of connections that share a limit: all of them, or those without a login.
@@ -136,30 +142,27 @@ pub fn default_limit(memory_bytes: usize) -> usize {
 }
 
 impl Budget {
-    /// The root budget of a server.
+    /// Creates the root budget of a server.
     pub fn new(limit_bytes: usize) -> Budget {
         let root = Arc::new(Root {
             limit: limit_bytes.min(UNLIMITED),
             ..Root::default()
         });
-        Budget(Some(Arc::new(Account {
-            root,
-            connection: None,
-        })))
+        let connection = Arc::default();
+        let budget = Budget(Some(Arc::new(Account { root, connection })));
+        budget.log_in();
+        budget
     }
 
-    /// The budget of a new connection, which has no login yet. Close the connection when it is [evicted](Self::evicted).
+    /// Creates the budget of a new, anonymous connection. Close the connection when it is [evicted](Self::evicted).
     pub fn child(&self) -> Budget {
-        Budget(self.root().map(|root| {
+        Budget(self.root().cloned().map(|root| {
             let connection = Arc::new(Connection {
                 id: root.last_id.fetch_add(1, Relaxed) + 1,
                 ..Connection::default()
             });
             lock(&root.connections).insert(connection.id, connection.clone());
-            Arc::new(Account {
-                root: root.clone(),
-                connection: Some(connection),
-            })
+            Arc::new(Account { root, connection })
         }))
     }
 
@@ -168,13 +171,12 @@ impl Budget {
         self.connection().map_or(0, |connection| connection.id)
     }
 
-    /// Lifts the stricter limit for anonymous connections. Also call it if clients need no login.
+    /// Frees the connection from the stricter limit for anonymous clients. Call it too if the server needs no login.
     pub fn log_in(&self) {
-        if let (Some(root), Some(connection)) = (self.root(), self.connection()) {
-            let state = connection.state.fetch_or(HAS_LOGIN, Relaxed);
-            if state & HAS_LOGIN == 0 {
-                root.anonymous.fetch_sub(state as isize, Relaxed);
-            }
+        let Some(account) = &self.0 else { return };
+        let state = account.connection.state.fetch_or(HAS_LOGIN, Relaxed);
+        if state & HAS_LOGIN == 0 {
+            account.root.anonymous.fetch_sub(state as isize, Relaxed);
         }
     }
 
@@ -203,46 +205,47 @@ impl Budget {
 
     /// Counts a response until its last slice is dropped, unless it is [negligible](Self::negligible_bytes).
     pub fn hold(&self, response: Bytes) -> Bytes {
-        match response.len() < self.negligible_bytes() {
-            true => response,
-            false => self
-                .reserve(Purpose::Responses, self.cap(response.len()))
-                .attach(response),
+        if response.len() < self.negligible_bytes() {
+            return response;
         }
+        let bytes = self.cap(response.len());
+        self.reserve(Purpose::Responses, bytes).attach(response)
     }
 
-    /// Like [`hold`](Self::hold), for a response that can be refused because its request had no effect.
+    /// Like [`hold`](Self::hold), for a response that can still be refused because its request had no effect.
     pub fn try_hold(&self, response: Bytes) -> Result<Bytes, Refused> {
-        match response.len() < self.negligible_bytes() {
-            true => Ok(response),
-            false => Ok(self
-                .try_reserve(Purpose::Responses, self.cap(response.len()))?
-                .attach(response)),
+        if response.len() < self.negligible_bytes() {
+            return Ok(response);
         }
+        let bytes = self.cap(response.len());
+        Ok(self.try_reserve(Purpose::Responses, bytes)?.attach(response))
     }
 
-    /// Shorter responses are not worth counting one by one. The fixed charge for their stream must cover them.
+    /// Responses shorter than this are not worth counting one by one, so the fixed charge for a stream must cover them.
     pub fn negligible_bytes(&self) -> usize {
         (self.limit() / 1024).min(4 << 10)
     }
 
-    /// The bytes to count for a message that cannot be divided. A huge one counts as an eighth of the limit, or else it
-    /// could never be sent.
+    /// Returns the charge for a message that cannot be divided. It is at most an eighth of the connection's pool,
+    /// because a larger message could otherwise never be sent.
     pub fn cap(&self, bytes: usize) -> usize {
-        let divisor = if self.is_anonymous() { 32 } else { 8 };
-        bytes.min(self.limit() / divisor)
+        bytes.min(self.limit() / if self.is_anonymous() { 32 } else { 8 })
     }
 
     /// Whether the connection may begin optional work whose size is not known in advance, such as reading ahead.
     pub fn has_room(&self) -> bool {
-        let own = self.connection().map(Connection::used);
-        self.pools().all(|pool| match own {
-            Some(own) if pool.is_small(own) => pool.is_within(0, SHORTAGE),
-            own => pool.is_within(own.unwrap_or(0), BULK),
-        })
+        self.allows(0, SHORTAGE, BULK)
     }
 
-    /// Whether even a small connection would have no [room](Self::has_room).
+    /// Whether the connection is large and has used half of its [room](Self::has_room). This is the time to reset its
+    /// stalled streams, before its other calls are refused because of them.
+    pub fn is_crowded(&self) -> bool {
+        let own = self.own();
+        let is_crowded = |pool: Pool| !pool.is_small(own) && !pool.is_within(3 * own, BULK);
+        own > SMALL_CONNECTION_BYTES && (own > CROWDED_BYTES || self.pools().any(is_crowded))
+    }
+
+    /// Whether memory is so short that not even a small connection has [room](Self::has_room).
     pub fn is_short(&self) -> bool {
         !self.pools().all(|pool| pool.is_within(0, SHORTAGE))
     }
@@ -261,17 +264,12 @@ impl Budget {
     /// Waits until the connection [is evicted](Self::is_evicted). Only the task that has polled last is woken.
     pub async fn evicted(&self) {
         poll_fn(|cx| {
-            let Some(connection) = self.connection() else {
-                return Poll::Pending;
-            };
-            let mut waker = lock(&connection.waker);
-            if connection.is_evicted.load(Relaxed) {
-                return Poll::Ready(());
+            self.connection().inspect(|own| own.waker.register(cx.waker()));
+            if self.is_evicted() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
             }
-            waker
-                .get_or_insert_with(|| cx.waker().clone())
-                .clone_from(cx.waker());
-            Poll::Pending
         })
         .await;
     }
@@ -283,9 +281,9 @@ impl Budget {
 
     /// The bytes that this connection holds, or for the root the bytes of all connections.
     pub fn used(&self) -> usize {
-        match self.connection() {
-            Some(connection) => connection.used(),
-            None => self.root().map_or(0, |root| root.total()),
+        match self.root() {
+            Some(root) if self.id() == 0 => root.total(),
+            _ => self.own(),
         }
     }
 
@@ -310,7 +308,11 @@ impl Budget {
     }
 
     fn connection(&self) -> Option<&Connection> {
-        self.0.as_ref()?.connection.as_deref()
+        Some(&self.0.as_ref()?.connection)
+    }
+
+    fn own(&self) -> usize {
+        self.connection().map_or(0, Connection::used)
     }
 
     /// The pools whose rules apply to this budget, the narrower one first.
@@ -328,24 +330,22 @@ impl Budget {
         anonymous.into_iter().chain(all)
     }
 
-    fn allows(&self, more: usize, is_bulk: bool) -> bool {
-        let own = self.connection().map(|connection| connection.used() + more);
-        let threshold = if is_bulk { BULK } else { LARGE_CONNECTION };
-        self.pools().all(|pool| match own {
-            Some(own) if pool.is_small(own) => pool.total + more <= pool.limit,
-            own => pool.is_within(more + own.unwrap_or(0), threshold),
+    /// Whether the connection may grow by `more` bytes, given the thresholds for small and for large connections.
+    fn allows(&self, more: usize, if_small: usize, if_large: usize) -> bool {
+        let own = self.own() + more;
+        self.pools().all(|pool| match pool.is_small(own) {
+            true => pool.is_within(more, if_small),
+            false => pool.is_within(more + own, if_large),
         })
     }
 
     /// Adds `change`, which may be negative, to the connection and to the root.
     fn add(&self, purpose: Purpose, change: isize) {
-        let Some(root) = self.root() else { return };
+        let Some(account) = &self.0 else { return };
         // Atomic additions wrap around, so adding the two's complement subtracts.
-        root.used[purpose as usize].fetch_add(change as usize, Relaxed);
-        if let Some(connection) = self.connection()
-            && connection.state.fetch_add(change as usize, Relaxed) & HAS_LOGIN == 0
-        {
-            root.anonymous.fetch_add(change, Relaxed);
+        account.root.used[purpose as usize].fetch_add(change as usize, Relaxed);
+        if account.connection.state.fetch_add(change as usize, Relaxed) & HAS_LOGIN == 0 {
+            account.root.anonymous.fetch_add(change, Relaxed);
         }
         if change > 0 {
             self.evict_beyond(EVICTION);
@@ -361,9 +361,7 @@ impl Budget {
 
 impl Drop for Account {
     fn drop(&mut self) {
-        if let Some(connection) = &self.connection {
-            lock(&self.root.connections).remove(&connection.id);
-        }
+        lock(&self.root.connections).remove(&self.connection.id);
     }
 }
 
@@ -386,7 +384,7 @@ impl Root {
                 false => candidates.push((connection.used(), connection)),
             }
         }
-        // Victims that are still closing have already made room, so a little more is no reason for further ones.
+        // While earlier victims are still closing, a small excess is no reason to evict further connections.
         if excess <= pool.share(SHORTAGE - AFTER_EVICTION) {
             return;
         }
@@ -398,9 +396,7 @@ impl Root {
             excess = excess.saturating_sub(used);
             self.evictions.fetch_add(1, Relaxed);
             connection.is_evicted.store(true, Relaxed);
-            lock(&connection.waker)
-                .as_ref()
-                .inspect(|waker| waker.wake_by_ref());
+            connection.waker.wake();
         }
     }
 }
@@ -424,9 +420,10 @@ impl Pool {
         self.total + more <= self.share(sixteenths)
     }
 
-    /// A connection is small up to 1/256 of the limit. In a small pool it still needs enough for a few calls.
     fn is_small(self, own: usize) -> bool {
-        own <= (self.limit / 256).max(64 << 10).min(self.limit / 16)
+        own <= (self.limit / 256)
+            .max(SMALL_CONNECTION_BYTES)
+            .min(self.limit / 16)
     }
 }
 
@@ -459,10 +456,12 @@ impl Reservation {
         }
     }
 
-    /// Changes the size, unless it grows and the connection is not entitled to that. The size then stays as it was.
+    /// Changes the size. Growth is refused if the connection is not entitled to it, and the old size then stays.
     pub fn try_set(&mut self, bytes: usize) -> Result<(), Refused> {
         let more = bytes.min(UNLIMITED).saturating_sub(self.bytes);
-        if more > 0 && !self.budget.allows(more, bytes > SMALL_RESERVATION_BYTES) {
+        let is_bulk = bytes > SMALL_RESERVATION_BYTES;
+        let if_large = if is_bulk { BULK } else { LARGE_CONNECTION };
+        if more > 0 && !self.budget.allows(more, FULL, if_large) {
             self.budget.root().map(|root| root.refusals.fetch_add(1, Relaxed));
             return Err(Refused);
         }

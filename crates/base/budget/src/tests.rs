@@ -1,7 +1,7 @@
 //! Hogs, modest clients and anonymous ones, competing for a budget of 1 GiB.
 
 use std::pin::pin;
-use std::task::{Context, Wake};
+use std::task::{Context, Wake, Waker};
 
 use super::*;
 

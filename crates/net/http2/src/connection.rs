@@ -188,6 +188,13 @@ impl Connection {
         self.streams.borrow_mut().set_unread_aside();
     }
 
+    /// Resets the streams that have waited for their clients since the previous call, and have moved less than 16 KiB
+    /// in between. A stream waits while its own window holds back its response, or while the server
+    /// [awaits the rest](Stream::await_rest) of a request message. Call this periodically while memory is short.
+    pub fn reset_stalled_streams(&mut self) {
+        self.streams.borrow_mut().reset_stalled();
+    }
+
     /// Whether [`Connection::next_event`] may return an event.
     pub fn has_events(&self) -> bool {
         !self.events.is_empty()

@@ -7,6 +7,8 @@ pub enum Reason {
     NoError = 0,
     /// The client broke a rule that has no code of its own.
     Protocol = 1,
+    /// The server has given up on the stream. etcd's clients resume a watch after this code, but not after most others.
+    Internal = 2,
     /// The client exceeded a flow-control window.
     FlowControl = 3,
     /// The client sent a frame after the end of its request.

@@ -37,6 +37,12 @@ impl Stream {
         })
     }
 
+    /// Notes that the server cannot go on without more of the request. Unlike an idle stream, this one then counts as
+    /// stalled if nothing arrives. The note lasts until [`Stream::poll_data`] returns the next bytes.
+    pub fn await_rest(&self) {
+        self.streams.borrow_mut().states[self.key].awaits_rest = true;
+    }
+
     /// Waits until the stream has no queued data. A long response must wait for this between its parts.
     pub fn poll_capacity(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.poll_until(cx, |state| state.queued_bytes == 0)

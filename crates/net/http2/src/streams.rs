@@ -69,6 +69,11 @@ pub(crate) struct State {
     pub queued_bytes: usize,
     response: Response,
     send_window: SendWindow,
+
+    /// See [`crate::Stream::await_rest`].
+    pub awaits_rest: bool,
+    /// The request and response bytes since the last search for stalled streams, if the stream was blocked then.
+    moved_bytes: Option<usize>,
 }
 
 enum Response {
@@ -81,6 +86,16 @@ enum Response {
 impl State {
     pub(crate) fn can_send(&self) -> bool {
         matches!(self.response, Response::Open)
+    }
+
+    /// Whether the stream waits for its own client, rather than for the connection or the server.
+    fn is_blocked(&self) -> bool {
+        let lacks_rest = self.awaits_rest && self.received.is_empty() && !self.has_request_ended;
+        lacks_rest || (self.queued_bytes > 0 && self.send_window.available() == 0)
+    }
+
+    fn note_moved(&mut self, bytes: usize) {
+        self.moved_bytes = self.moved_bytes.map(|moved| moved.saturating_add(bytes));
     }
 
     fn wake(&mut self) {
@@ -102,6 +117,7 @@ impl State {
         }
         // A copy joins short frames, and keeps no read buffer alive.
         self.received.extend_from_slice(data);
+        self.note_moved(data.len());
         self.has_request_ended = is_last;
         self.wake();
         Ok(())
@@ -150,6 +166,8 @@ impl Streams {
             queued_bytes: 0,
             response: Response::Open,
             send_window: SendWindow::new(self.initial_window_bytes),
+            awaits_rest: false,
+            moved_bytes: None,
         });
         self.keys.insert(id, key);
         key
@@ -193,6 +211,7 @@ impl Streams {
     /// Takes the unread bytes of a request, and lets the client send as many more.
     pub(crate) fn take_received(&mut self, key: usize) -> Vec<u8> {
         let received = std::mem::take(&mut self.states[key].received);
+        self.states[key].awaits_rest = false;
         self.release_stream(key, received.len());
         let in_window = received.len().min(self.unread_bytes - self.set_aside_bytes);
         self.unread_bytes -= received.len();
@@ -218,6 +237,18 @@ impl Streams {
         }
         self.release_connection(self.unread_bytes - self.set_aside_bytes);
         self.set_aside_bytes = self.unread_bytes;
+    }
+
+    /// See [`crate::Connection::reset_stalled_streams`].
+    pub(crate) fn reset_stalled(&mut self) {
+        for key in self.keys.values().copied().collect::<Vec<_>>() {
+            let state = &mut self.states[key];
+            match state.moved_bytes.take() {
+                _ if !state.is_blocked() => {}
+                Some(..PAYLOAD_BYTES_MAX) => self.reset(key, Reason::Internal),
+                _ => state.moved_bytes = Some(0),
+            }
+        }
     }
 
     fn release_stream(&mut self, key: usize, bytes: usize) {
@@ -250,6 +281,7 @@ impl Streams {
         if is_next && (1..=room.min(state.send_window.available())).contains(&bytes) {
             self.send_window.consume(bytes);
             state.send_window.consume(bytes);
+            state.note_moved(bytes);
             self.output.begin(kind::DATA, 0, state.id, bytes);
             return self.output.copy(data);
         }
@@ -289,6 +321,7 @@ impl Streams {
         let mut bytes = room.min(state.send_window.available()).min(state.queued_bytes);
         self.send_window.consume(bytes);
         state.send_window.consume(bytes);
+        state.note_moved(bytes);
         state.queued_bytes -= bytes;
         self.output.begin(kind::DATA, 0, state.id, bytes);
         while bytes > 0 {

@@ -318,6 +318,39 @@ fn stalled_streams_leave_the_window_open_and_hold_limited_memory() {
 }
 
 #[test]
+fn only_streams_that_keep_waiting_for_their_clients_are_reset_as_stalled() {
+    let mut server = Server::new(0);
+    let [idle, frozen, trickling, reading, incomplete, uploading, queued] = [1, 3, 5, 7, 9, 11, 13];
+    let opened = (1..=13).step_by(2).flat_map(open).collect();
+    server.exchange(&[set(setting::INITIAL_WINDOW_SIZE, 0), opened].concat());
+    let mut search = |input: &[Vec<u8>]| {
+        for id in [frozen, trickling, reading, queued] {
+            server.streams[id as usize / 2].send_data(&[0; 100_000][..]);
+        }
+        server.exchange(&input.concat());
+        for id in [incomplete, uploading] {
+            let _ = read(&server.streams[id as usize / 2]);
+            server.streams[id as usize / 2].await_rest();
+        }
+        server.connection.reset_stalled_streams();
+        let output = server.exchange(&[]);
+        let resets = frames(&output).filter(|frame| frame.kind == RST_STREAM);
+        resets.map(|frame| frame.stream).collect::<Vec<u32>>()
+    };
+    assert_eq!(search(&[]), []);
+    let progress = [
+        widen(trickling, 100),
+        widen(reading, 20_000),
+        frame(DATA, 0, uploading, &[0; 1 << 14]),
+        // This stream uses up the window of the connection, and then waits for that.
+        widen(queued, 1 << 20),
+    ];
+    assert_eq!(search(&progress), [frozen, trickling, incomplete]);
+    assert_eq!(search(&[]), [reading, uploading]);
+    assert!(!server.streams[idle as usize / 2].is_reset());
+}
+
+#[test]
 fn an_orderly_end_serves_in_flight_requests() {
     let mut server = Server::new(0);
     server.connection.shut_down();

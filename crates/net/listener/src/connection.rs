@@ -38,6 +38,9 @@ const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most bytes that are read and dropped after it. A client that only receives sends far fewer.
 const LAST_READ_BYTES_MAX: u64 = 64 << 10;
 
+/// How long a stream of a crowded connection may wait for its client before it is reset.
+const STALL_MAX: Duration = Duration::from_secs(1);
+
 /// The flags that apply to a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
@@ -51,10 +54,13 @@ pub struct Settings {
     pub keepalive_timeout: Duration,
 }
 
-/// Serves the requests of one connection. A handler that starts a task for each request only needs [`Handler::open`].
+/// Serves the requests of one connection. A handler that starts a task for each request can ignore the turns.
 pub trait Handler {
     /// Starts to serve a request.
     fn open(&mut self, head: Head, stream: Stream);
+
+    /// Whether the connection holds so much memory that its calls may soon be refused.
+    fn is_crowded(&self) -> bool;
 
     /// Allows the work of one turn.
     fn begin_turn(&mut self) {}
@@ -88,6 +94,8 @@ pub struct Task<S, H> {
     last_read: Instant,
     keepalive: Keepalive,
     pongs: Pongs,
+    /// The next search for stalled streams, while the connection is crowded.
+    stall_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Task<S, H> {
@@ -112,6 +120,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Task<S, H> {
             last_read: Instant::now(),
             keepalive: Keepalive::new(interval, timeout),
             pongs: Pongs::new(settings.ping_interval_min.map(Strikes::new)),
+            stall_timer: None,
         }
     }
 
@@ -141,6 +150,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Task<S, H> {
         if !has_new_calls && !has_ready_calls {
             self.connection.set_stalled_streams_aside();
         }
+        self.shed_stalled_streams(cx);
         if self
             .keepalive
             .has_timed_out(&mut self.connection, self.last_read, cx)
@@ -156,6 +166,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Task<S, H> {
         match has_work || (!waits_for_input && self.connection.wants_input()) {
             true => Poll::Ready(Ok(Turn::CutShort)),
             false => Poll::Pending,
+        }
+    }
+
+    /// Behind a proxy, many clients share one connection and its memory. If stalled streams could keep all of it, one
+    /// client would get the calls of the others refused.
+    fn shed_stalled_streams(&mut self, cx: &mut Context<'_>) {
+        while self
+            .stall_timer
+            .as_mut()
+            .is_none_or(|timer| timer.as_mut().poll(cx).is_ready())
+        {
+            self.stall_timer = None;
+            if self.connection.open_streams() < 2 || !self.handler.is_crowded() {
+                return;
+            }
+            self.connection.reset_stalled_streams();
+            self.stall_timer = Some(Box::pin(tokio::time::sleep(STALL_MAX)));
         }
     }
 

@@ -64,6 +64,10 @@ impl Handler for Calls {
         Calls::open(self, head, stream);
     }
 
+    fn is_crowded(&self) -> bool {
+        self.memory.is_crowded()
+    }
+
     fn begin_turn(&mut self) {
         Calls::begin_turn(self);
     }

@@ -21,6 +21,14 @@ pub enum Inbound {
 }
 
 impl Inbound {
+    /// Like [`Inbound::poll_next`], for a body that is needed as a whole. A client that pauses then counts as stalled.
+    pub fn poll_rest(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, String>>> {
+        if let Inbound::Http2(stream) = self {
+            stream.await_rest();
+        }
+        self.poll_next(cx)
+    }
+
     /// The next bytes, or `None` at the end. Taking bytes opens the flow-control window for as many more.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, String>>> {
         match self {

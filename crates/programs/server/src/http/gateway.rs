@@ -173,7 +173,7 @@ impl Exchange {
     /// because a client does not read the response while it is still sending.
     async fn only_request(&mut self) -> Result<Bytes, Status> {
         let mut buffered = Ok(());
-        while let Some(bytes) = poll_fn(|cx| self.body.poll_next(cx)).await {
+        while let Some(bytes) = poll_fn(|cx| self.body.poll_rest(cx)).await {
             let bytes = bytes.map_err(|error| Status::with(Code::InvalidArgument, error))?;
             if buffered.is_ok() {
                 buffered = self.buffer(&bytes);

@@ -417,3 +417,89 @@ fn an_idle_client_may_ping_at_the_allowed_rate() {
     drop(socket);
     running.server.stop(TIMEOUT).unwrap();
 }
+
+/// A connection on which no response can be sent until the client opens the window of its stream.
+fn connect_with_closed_windows(running: &Running) -> TcpStream {
+    let mut socket = connect(running);
+    let settings = frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]);
+    socket.write_all(&[HELLO, &settings, &widen(0)].concat()).unwrap();
+    socket
+}
+
+fn widen(stream: u32) -> Vec<u8> {
+    frame(8, 0, stream, &(1u32 << 20).to_be_bytes())
+}
+
+fn data_frames(stream: u32, bytes: &[u8]) -> Vec<u8> {
+    let frames = bytes.chunks(16 << 10).map(|part| frame(0, 0, stream, part));
+    frames.collect::<Vec<_>>().concat()
+}
+
+#[test]
+fn stalled_streams_are_reset_when_they_hold_the_memory_of_their_connection() {
+    fn get_a(stream: u32) -> Vec<u8> {
+        let request = frame(0, 1, stream, &framed(b"\x0a\x01a"));
+        [call_headers(stream, "/etcdserverpb.KV/Range"), request].concat()
+    }
+    fn half_a_put(stream: u32) -> Vec<u8> {
+        let half = data_frames(stream, &framed(&[0; 200_000])[..100_000]);
+        [call_headers(stream, "/etcdserverpb.KV/Put"), half].concat()
+    }
+    fn half_a_json_body(stream: u32) -> Vec<u8> {
+        let head = frame(1, 4, stream, b"\x83\x86\x04\x0a/v3/kv/put");
+        [head, data_frames(stream, &[b'['; 100_000])].concat()
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), LITTLE_MEMORY);
+    let memory = &running.server.common.shared.memory;
+    Client::connect(&running.client).put("a", &format!("{}end", "v".repeat(100_000)));
+    for stalled in [get_a, half_a_put, half_a_json_body] {
+        let mut socket = connect_with_closed_windows(&running);
+        for stream in (1..160).step_by(2) {
+            socket.write_all(&stalled(stream)).unwrap();
+        }
+        let internal_error = frame(3, 0, 1, &[0, 0, 0, 2]);
+        read_until(&mut socket, &internal_error);
+        eventually(true, || memory.used() < 6 << 20);
+        socket.write_all(&[get_a(161), widen(161)].concat()).unwrap();
+        read_until(&mut socket, b"vend");
+    }
+    running.server.stop(TIMEOUT).unwrap();
+}
+
+#[test]
+fn requests_that_pile_up_behind_backpressure_are_charged_but_not_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), LITTLE_MEMORY);
+    let memory = &running.server.common.shared.memory;
+    let _others = memory.reserve(budget::Purpose::Responses, 21 << 20);
+    let mut socket = connect_with_closed_windows(&running);
+    // Renewals with an unknown field of 1,000 bytes, and a last one whose lease ID marks the last response.
+    let padded = framed(&[&b"\x7a\xe8\x07"[..], &[0; 1000]].concat());
+    let renewals = [&padded.repeat(600)[..], &framed(b"\x08\xb9\xe0\x01")].concat();
+    let frames = [
+        call_headers(1, "/etcdserverpb.Lease/LeaseKeepAlive"),
+        data_frames(1, &renewals),
+        widen(1),
+    ];
+    socket.write_all(&frames.concat()).unwrap();
+    read_until(&mut socket, b"\x10\xb9\xe0\x01");
+    assert!(memory.total_for(budget::Purpose::Requests) > 150_000);
+    drop(socket);
+    running.server.stop(TIMEOUT).unwrap();
+}
+
+#[test]
+fn sockets_count_as_anonymous_until_their_handshake_has_ended() {
+    let dir = tempfile::tempdir().unwrap();
+    let tls = ["--listen-client-urls=https://127.0.0.1:0", "--auto-tls"];
+    let running = start(dir.path(), &[LITTLE_MEMORY, &tls].concat());
+    // Connections without a login share 8 MiB, so this one is evicted only if the sockets are among them.
+    let anonymous = running.server.common.shared.memory.child();
+    let _held = anonymous.reserve(budget::Purpose::Requests, (15 << 19) - 1000);
+    assert!(!anonymous.is_evicted());
+    let socket = connect(&running);
+    eventually(true, || anonymous.is_evicted());
+    drop(socket);
+    running.server.stop(TIMEOUT).unwrap();
+}

@@ -82,10 +82,24 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "let a frozen client keep its permits for large reads",
-        "crates/programs/server/src/front_thread/pieces.rs",
-        "patience.is_zero()",
+        "crates/core/member/src/frontend/pieces.rs",
+        "self.patience() == Some(Duration::ZERO)",
         "false",
         "server/lib do_not_block_its_later_ones",
+    ),
+    mutant(
+        "let stalled streams keep the memory of their connection",
+        "crates/net/listener/src/connection.rs",
+        "self.connection.reset_stalled_streams();",
+        "",
+        "server/lib stalled_streams_are_reset",
+    ),
+    mutant(
+        "get watchers evicted by a huge revision",
+        "crates/core/member/src/frontend/watch/backlog.rs",
+        "CHARGE_DIVISOR: usize = 32",
+        "CHARGE_DIVISOR: usize = 8",
+        "member/lib a_huge_revision",
     ),
     mutant(
         "let a stream take all its messages in one turn",

@@ -26,9 +26,9 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "send a withdrawn write to the next leader",
-        "crates/core/member/src/raft_stage.rs",
-        "self.withdrawn.remove(&proposal.id).is_some()",
-        "false",
+        "crates/core/member/src/raft_stage/proposal_queue.rs",
+        "self.withdrawn.insert(id, now + 2 * self.timeout);",
+        "let _ = (id, now);",
         "member/tests unsent_proposals::",
     ),
     mutant(

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use budget::{Budget, Purpose};
-use member::frontend::{Pieces, Token};
+use member::frontend::{StreamedResponse, Token};
 
 use crate::actor::{Actor, Caller};
 use crate::coverage::Counter;
@@ -30,12 +30,12 @@ pub struct ClientMemory {
 pub struct LargeResponse {
     pub front: usize,
     token: Token,
-    pieces: Box<Pieces>,
+    pieces: Box<StreamedResponse>,
     sent: Vec<u8>,
 }
 
 impl LargeResponse {
-    pub fn new(front: usize, token: Token, pieces: Box<Pieces>) -> LargeResponse {
+    pub fn new(front: usize, token: Token, pieces: Box<StreamedResponse>) -> LargeResponse {
         LargeResponse {
             front,
             token,

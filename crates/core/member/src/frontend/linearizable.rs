@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::clock::Instant;
@@ -18,13 +18,14 @@ use mvcc::{View, Wait};
 use state_machine::Caller;
 use types::{LogIndex, Revision};
 
+use super::encode::Header;
 use super::identity::auth_of;
 use super::pieces::{Delivery, Recipient, piece_bytes};
 use super::read::{Failure, Response};
 use super::read_queue::{Permit, refusal_time};
 use super::{
-    Context, Frontend, FrontendJob, GIVEN_UP, Outcome, Output, Pieces, RaftRequest, Token, WaitFor, Waiting,
-    read,
+    Context, Frontend, FrontendJob, GIVEN_UP, Outcome, Output, PendingRequest, RaftRequest, StreamedResponse,
+    Token, WaitFor, read,
 };
 use crate::ids::IdMap;
 use crate::router::JobKind;
@@ -40,7 +41,7 @@ const INLINE_KEYS_MAX: usize = 2_000;
 pub(super) enum Read {
     Range(Box<RangeRequest>),
     /// A transaction, and the memory of its decoded operations.
-    Txn(Box<TxnRequest>, Reservation),
+    Txn(Box<TxnRequest>, #[allow(dead_code)] Reservation),
     Members,
     /// The alarms of a kind, or all.
     Alarms(i32),
@@ -54,6 +55,21 @@ pub(super) enum Read {
 }
 
 impl Read {
+    fn pending(self, context: &Context) -> WaitFor {
+        let (memory, delivery) = (context.memory.clone(), context.delivery);
+        let recipient = Recipient { memory, delivery };
+        WaitFor::Read(self, context.caller.clone(), recipient, context.deadline)
+    }
+
+    /// Reads the keys of a range or transaction. Returns `None` for other requests.
+    fn run(&self, view: &View, header: Header, wait: Wait, max: Option<usize>) -> Option<ReadResult> {
+        match self {
+            Read::Range(request) => Some(read::range(view, request, header, wait, max)),
+            Read::Txn(request, _) => Some(read::txn(view, request, header, wait, max)),
+            _ => None,
+        }
+    }
+
     /// Whether the caller may read this, according to the users and roles in the view that is read.
     fn check(&self, caller: &Caller, view: &View) -> Result<(), Status> {
         let auth = auth_of(view)?;
@@ -68,17 +84,31 @@ impl Read {
     }
 }
 
+type ReadResult = Result<Response, Failure>;
 /// A response, or its outline and its pieces.
-type JobResult = Result<(Bytes, Option<Box<Pieces>>), Failure>;
+type JobResult = Result<(Bytes, Option<Box<StreamedResponse>>), Failure>;
 
-/// A read that waits for a pool thread. The job has only a weak reference, so the end of the call frees the request and
-/// the view.
-pub(super) struct QueuedRead(Mutex<Option<Box<dyn FnOnce() -> JobResult + Send>>>);
+/// A range or transaction that waits for a permit or a pool thread. The job has only a weak reference, so the end of the
+/// call frees the request and the view.
+pub(super) struct QueuedRead {
+    read: Read,
+    view: Arc<View>,
+    header: Header,
+    recipient: Recipient,
+}
 
 impl QueuedRead {
-    fn run(&self) -> Option<JobResult> {
-        let read = mutex::lock(&self.0).take()?;
-        Some(read())
+    /// Returns the response if the member has memory for it, and otherwise its outline and its pieces.
+    fn run(&self) -> JobResult {
+        let (memory, bytes_max) = (&self.recipient.memory, self.recipient.whole_bytes_max());
+        let response = self.read.run(&self.view, self.header, Wait::Block, bytes_max);
+        match response.expect("only reads of keys are queued")? {
+            Response::Whole(response) => Ok((memory.try_hold(response)?, None)),
+            Response::Incomplete(results) => {
+                let pieces = StreamedResponse::measure(self.view.clone(), &results, memory)?;
+                Ok((results.outline(), Some(Box::new(pieces))))
+            }
+        }
     }
 }
 
@@ -162,13 +192,7 @@ impl Frontend {
             Inline::Done(result) => return Outcome::Done(result),
             Inline::NeedsJob(job) => job,
         };
-        let what = WaitFor::Read(
-            read,
-            context.caller.clone(),
-            Recipient::of(context),
-            context.deadline,
-        );
-        let id = self.wait(token, what, Frontend::client_deadline(context));
+        let id = self.wait(token, read.pending(context), Frontend::client_deadline(context));
         match self.serve(id, &view, Some(job)) {
             Served::Done(result) => {
                 self.forget(id);
@@ -191,13 +215,7 @@ impl Frontend {
             Some(at) if at <= self.now + self.config.request_timeout => Frontend::client_deadline(context),
             _ => Some((self.now + self.config.request_timeout, error::TIMEOUT)),
         };
-        let what = WaitFor::Read(
-            read,
-            context.caller.clone(),
-            Recipient::of(context),
-            context.deadline,
-        );
-        let id = self.wait(token, what, deadline);
+        let id = self.wait(token, read.pending(context), deadline);
         self.wait_for_commits(id);
         Outcome::Pending
     }
@@ -231,11 +249,8 @@ impl Frontend {
         if is_large(view, read) {
             return Inline::NeedsJob(JobKind::LargeRead);
         }
-        let (header, bytes_max) = (self.header(), Some(piece_bytes(memory)));
-        let result = match read {
-            Read::Range(request) => read::range(view, request, header, Wait::Refuse, bytes_max),
-            Read::Txn(request, _) => read::txn(view, request, header, Wait::Refuse, bytes_max),
-            _ => return Inline::NeedsJob(JobKind::Read),
+        let Some(result) = read.run(view, self.header(), Wait::Refuse, Some(piece_bytes(memory))) else {
+            return Inline::NeedsJob(JobKind::Read);
         };
         let result = match result {
             Ok(Response::Whole(response)) => memory.try_hold(response).map_err(Failure::from),
@@ -303,7 +318,7 @@ impl Frontend {
 
     /// Serves a pending read. `job` is the result of [`Frontend::inline`], if that was tried already.
     fn serve(&mut self, id: u64, view: &Arc<View>, job: Option<JobKind>) -> Served {
-        let Some(Waiting {
+        let Some(PendingRequest {
             what: WaitFor::Read(read, user, recipient, _),
             caller,
             ..
@@ -327,14 +342,14 @@ impl Frontend {
         self.count_read(&read);
         let (header, view) = (self.header(), Arc::clone(view));
         match read {
-            Read::Range(request) => self.read_in_job(id, job, view, recipient, move |view, bytes_max| {
-                read::range(view, &request, header, Wait::Block, bytes_max)
-            }),
-            Read::Txn(request, decoded) => {
-                self.read_in_job(id, job, view, recipient, move |view, bytes_max| {
-                    let _decoded = decoded;
-                    read::txn(view, &request, header, Wait::Block, bytes_max)
-                })
+            Read::Range(_) | Read::Txn(..) => {
+                let read = QueuedRead {
+                    read,
+                    view,
+                    header,
+                    recipient,
+                };
+                self.read_in_job(id, job, read)
             }
             Read::Members => Served::Done(Ok(self.members())),
             Read::Alarms(kind) => Served::Done(Ok(self.alarms(kind, view.revision))),
@@ -352,15 +367,8 @@ impl Frontend {
         }
     }
 
-    fn read_in_job(
-        &mut self,
-        id: u64,
-        kind: JobKind,
-        view: Arc<View>,
-        recipient: Recipient,
-        read: impl FnOnce(&View, Option<usize>) -> Result<Response, Failure> + Send + 'static,
-    ) -> Served {
-        let Some(Waiting {
+    fn read_in_job(&mut self, id: u64, kind: JobKind, read: QueuedRead) -> Served {
+        let Some(PendingRequest {
             what: WaitFor::Read(.., deadline),
             queued_read,
             ..
@@ -368,16 +376,13 @@ impl Frontend {
         else {
             return Served::Later;
         };
-        let (deadline, connection) = (*deadline, recipient.memory.id());
-        let needs_permit = kind == JobKind::LargeRead && recipient.delivery != Delivery::Whole;
-        let read = Box::new(move || read_within_memory(view, &recipient, read));
-        *queued_read = Some(Arc::new(QueuedRead(Mutex::new(Some(read)))));
+        let (deadline, connection) = (*deadline, read.recipient.memory.id());
+        let needs_permit = kind == JobKind::LargeRead && read.recipient.delivery != Delivery::Whole;
+        *queued_read = Some(Arc::new(read));
         if needs_permit {
             self.large_reads.push(id, connection);
-            self.set_deadline(
-                id,
-                Some((refusal_time(self.now, deadline), error::REQUEST_TOO_MANY_REQUESTS)),
-            );
+            let refusal = (refusal_time(self.now, deadline), error::REQUEST_TOO_MANY_REQUESTS);
+            self.set_deadline(id, Some(refusal));
         } else {
             self.start_read_job(id, kind, None);
         }
@@ -401,7 +406,7 @@ impl Frontend {
         };
         let read = waiting.queued_read.as_ref().map(Arc::downgrade);
         let mut job = FrontendJob::new(kind, move || {
-            let result = read.and_then(|read| read.upgrade()?.run());
+            let result = read.and_then(|read| Some(read.upgrade()?.run()));
             move |frontend: &mut Frontend| frontend.read_job_done(id, result, permit)
         });
         job.reads_for = Some(waiting.caller);
@@ -506,21 +511,6 @@ impl Frontend {
             self.wait_for_index(in_flight.reads, index);
         }
         self.request_read_index();
-    }
-}
-
-/// Returns the response if the member has memory for it, and otherwise its outline and its pieces.
-fn read_within_memory(
-    view: Arc<View>,
-    recipient: &Recipient,
-    read: impl FnOnce(&View, Option<usize>) -> Result<Response, Failure>,
-) -> JobResult {
-    match read(&view, recipient.whole_bytes_max())? {
-        Response::Whole(response) => Ok((recipient.memory.try_hold(response)?, None)),
-        Response::Incomplete(results) => {
-            let pieces = Pieces::measure(view, &results, &recipient.memory)?;
-            Ok((results.outline(), Some(Box::new(pieces))))
-        }
     }
 }
 

@@ -17,7 +17,7 @@ use types::{MemberId, Revision};
 use super::identity::auth_of;
 use super::linearizable::Read;
 use super::snapshot::SnapshotReader;
-use super::{Context, Frontend, Outcome, RaftRequest, Token, WaitFor, Waiting};
+use super::{Context, Frontend, Outcome, PendingRequest, RaftRequest, Token, WaitFor};
 use crate::router::JobKind;
 use crate::shared::ClusterInfo;
 use crate::version_monitor;
@@ -164,7 +164,7 @@ impl Frontend {
 
     /// The data file contains everything that was applied when the request arrived.
     pub(super) fn pinned(&mut self, id: u64, result: Result<bbolt::Stream, Status>) {
-        let Some(Waiting { what, caller, .. }) = self.waiting.get_mut(&id) else {
+        let Some(PendingRequest { what, caller, .. }) = self.waiting.get_mut(&id) else {
             return;
         };
         let token = *caller;

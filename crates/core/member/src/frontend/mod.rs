@@ -55,7 +55,7 @@ pub use crate::message::{ApplyRequest, FrontendEvent, LeaderRequest, LeaseInfo, 
 pub use identity::Credentials;
 pub use jobs::{FrontendJob, FrontendJobDone};
 pub use peer_calls::PeerRequest;
-pub use pieces::{Delivery, Pieces};
+pub use pieces::{Delivery, StreamedResponse};
 pub use validate::is_read_only;
 pub use watch::WatcherInfo;
 
@@ -134,7 +134,7 @@ pub enum Output {
         /// The response with an empty message in the place of each pair, for statistics. It must not reach the client.
         outline: Bytes,
         /// The response.
-        pieces: Box<Pieces>,
+        pieces: Box<StreamedResponse>,
     },
     /// A stream has messages for `stream_poll`, or accepts further messages of its client.
     Wake(Token),
@@ -246,7 +246,7 @@ const GIVEN_UP: Status = Status::new(Code::DeadlineExceeded, "context deadline e
 
 /// A request that waits for something.
 #[derive(Debug)]
-struct Waiting {
+struct PendingRequest {
     caller: Token,
     what: WaitFor,
     started: Instant,
@@ -342,7 +342,7 @@ pub struct Frontend {
     quota: state_machine::Quota,
     ids: RequestIds,
     /// By request ID.
-    waiting: IdMap<u64, Waiting>,
+    waiting: IdMap<u64, PendingRequest>,
     /// The pending unary calls.
     calls: IdMap<Token, u64>,
     deadlines: BTreeSet<(Instant, u64)>,
@@ -485,7 +485,7 @@ impl Frontend {
 
     /// The call has ended, so the raft stage must not send its proposal to the next leader.
     fn withdraw(&mut self, id: u64) {
-        let is_in_flight = |waiting: &Waiting| {
+        let is_in_flight = |waiting: &PendingRequest| {
             waiting.proposed
                 && !waiting
                     .admission
@@ -696,7 +696,7 @@ impl Frontend {
     /// Stops the member by [`Output::Fatal`], because the data file cannot be read.
     pub fn fail(&mut self, error: &mvcc::Error) {
         self.has_failed = true;
-        let fatal = Fatal::new(&self.shared.data_file, error);
+        let fatal = Fatal::new(&self.shared.data_file, error).with_repair(error.is_damage());
         self.outputs.push_back(Output::Fatal(fatal));
     }
 
@@ -713,7 +713,7 @@ impl Frontend {
         caller: Token,
         what: WaitFor,
         deadline: Option<(Instant, Status)>,
-    ) -> &mut Waiting {
+    ) -> &mut PendingRequest {
         self.last_wait = id;
         if let Some((at, _)) = &deadline {
             self.deadlines.insert((*at, id));
@@ -721,7 +721,7 @@ impl Frontend {
         if !self.streams.contains_key(&caller) {
             self.calls.insert(caller, id);
         }
-        let waiting = Waiting {
+        let waiting = PendingRequest {
             caller,
             what,
             started: self.now,
@@ -762,7 +762,7 @@ impl Frontend {
     }
 
     /// Removes a request and all references to it.
-    fn forget(&mut self, id: u64) -> Option<Waiting> {
+    fn forget(&mut self, id: u64) -> Option<PendingRequest> {
         let waiting = self.waiting.remove(&id)?;
         if let Some((at, _)) = &waiting.deadline {
             self.deadlines.remove(&(*at, id));
@@ -890,7 +890,7 @@ impl Frontend {
             self.leader.absent_checks = 0;
         }
         for id in self.leader.transfers.clone() {
-            if let Some(Waiting {
+            if let Some(PendingRequest {
                 what: WaitFor::Leader { to },
                 ..
             }) = self.waiting.get(&id)

@@ -1,10 +1,11 @@
-//! The response to a large read, which is never in memory as a whole.
+//! Streams the response to a large read in pieces, so that it is never in memory as a whole.
 //!
-//! A gRPC message begins with its length. So the pairs are read twice: once to measure them, and then piece by piece, as
-//! fast as the client accepts them. The pair of a revision never changes, so both passes read the same bytes.
+//! A gRPC message begins with its length, so we read the key-value pairs twice: first to measure them, and then piece by
+//! piece, as fast as the client accepts them. A stored revision never changes, so both passes see the same bytes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use budget::{Budget, Purpose, Reservation};
 use bytes::Bytes;
@@ -12,30 +13,33 @@ use mvcc::{Rev, View, Wait};
 use state_machine::wire::message_len;
 use types::Revision;
 
-use super::Context;
 use super::encode::{self, RangeTail};
 use super::read::{ANSWER_BYTES_MAX, Failure, Incomplete};
 use super::read_queue::Permit;
 
-/// A piece ends with the pair that makes it this long. It is shorter if the member has very little client memory.
+/// The target size of a piece, in bytes. A member with very little client memory uses smaller pieces.
 const PIECE_BYTES: usize = 256 << 10;
-/// Longer responses are built in one piece only while all unsent ones fit into this much memory. That takes less CPU
-/// time, because each page is read once.
+/// The member-wide allowance, in bytes, for buffering large responses. Beyond it they are streamed, which costs more CPU
+/// time because pages are read repeatedly.
 const WHOLE_BYTES_MAX: usize = 32 << 20;
+/// How long a response may wait for its client and still keep its permit. It earns this much for each [`PIECE_BYTES`]
+/// that it has read, up to 250 ms in total, so a client that accepts nothing hardly delays other reads.
+const PATIENCE_PER_PIECE: Duration = Duration::from_millis(10);
+const PATIENT_PIECES_MAX: usize = 25;
 
-/// How a caller can deliver a large response.
+/// The forms in which a caller can deliver a large response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Delivery {
-    /// Only in one piece.
+    /// Only as a single buffer.
     #[default]
     Whole,
-    /// In one piece while the member has memory to spare, and otherwise in [`Pieces`].
+    /// As a single buffer while the member has memory to spare, and otherwise as a [`StreamedResponse`].
     Either,
-    /// Always in [`Pieces`]. A conversion to JSON, for example, needs several times the memory of its input.
+    /// Always as a [`StreamedResponse`]. Converting to JSON, for example, takes several times the memory of the input.
     Pieces,
 }
 
-/// The client of a read, as far as it matters for the memory of the response.
+/// Whose budget pays for a response, and how the response can be delivered.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Recipient {
     pub(super) memory: Budget,
@@ -43,14 +47,7 @@ pub(super) struct Recipient {
 }
 
 impl Recipient {
-    pub(super) fn of(context: &Context) -> Recipient {
-        Recipient {
-            memory: context.memory.clone(),
-            delivery: context.delivery,
-        }
-    }
-
-    /// The longest response that may be built in one piece now, or `None` if there is no other way.
+    /// The largest response that may be buffered right now, or `None` if the caller cannot stream it anyway.
     pub(super) fn whole_bytes_max(&self) -> Option<usize> {
         let spare = WHOLE_BYTES_MAX
             .min(self.memory.limit() / 32)
@@ -63,27 +60,32 @@ impl Recipient {
     }
 }
 
-/// The length of a piece. No shorter response is divided.
+/// The target size of a piece, in bytes. Smaller responses are never streamed.
 pub(super) fn piece_bytes(memory: &Budget) -> usize {
     PIECE_BYTES.min(memory.limit() / 128)
 }
 
-/// The rest of a response. The pieces, one after the other, are the encoded message.
-pub struct Pieces {
-    pieces: VecDeque<Piece>,
+/// The unsent part of a large response. Concatenating its pieces gives the encoded message.
+pub struct StreamedResponse {
+    pieces: VecDeque<Part>,
     total_bytes: usize,
-    /// A view that has all revisions of the pieces.
+    read_bytes: usize,
+    /// The total time spent waiting for the client.
+    waited: Duration,
+    /// A view in which all revisions of the response can still be read.
     view: Arc<View>,
     oldest_revision: Revision,
     _reservation: Reservation,
     pub(super) permit: Option<Permit>,
 }
 
-enum Piece {
-    /// Fields other than pairs.
+/// What it takes to produce one piece.
+enum Part {
+    /// Encoded fields other than key-value pairs.
     Encoded(Bytes),
-    /// Pairs that were read before the response became too large.
+    /// The pairs that had already been read when the response turned out to be too large.
     EncodedPairs(Bytes),
+    /// Pairs that still have to be read, and their encoded size.
     Pairs {
         revs: Vec<Rev>,
         keys_only: bool,
@@ -91,12 +93,16 @@ enum Piece {
     },
 }
 
-impl Pieces {
-    /// Measures the unread pairs of `read`, which is a result of `view`. May wait for the disk.
-    pub(super) fn measure(view: Arc<View>, read: &Incomplete, memory: &Budget) -> Result<Pieces, Failure> {
+impl StreamedResponse {
+    /// Measures the pairs that `read` has left unread in `view`. This may wait for the disk.
+    pub(super) fn measure(
+        view: Arc<View>,
+        read: &Incomplete,
+        memory: &Budget,
+    ) -> Result<StreamedResponse, Failure> {
         let mut pieces = VecDeque::new();
         if let Some(succeeded) = read.succeeded {
-            pieces.push_back(Piece::Encoded(encode::read_txn_response(
+            pieces.push_back(Part::Encoded(encode::read_txn_response(
                 read.header,
                 succeeded,
                 &[],
@@ -108,30 +114,32 @@ impl Pieces {
                 header: tail.header.take(),
                 ..RangeTail::default()
             };
-            let mut range = vec![Piece::Encoded(encode::range_response(&[], &head))];
+            let mut range = vec![Part::Encoded(encode::range_response(&[], &head))];
             if !result.kvs.is_empty() {
                 let pairs = encode::range_response(&result.kvs, &RangeTail::default());
-                range.push(Piece::EncodedPairs(pairs));
+                range.push(Part::EncodedPairs(pairs));
             }
             range.extend(split(&view, &result.unread, keys_only, piece_bytes(memory))?);
-            range.push(Piece::Encoded(encode::range_response(&[], &tail)));
+            range.push(Part::Encoded(encode::range_response(&[], &tail)));
             if read.succeeded.is_some() {
                 let mut prefix = Vec::new();
-                encode::put_range_op_prefix(&mut prefix, range.iter().map(Piece::len).sum());
-                pieces.push_back(Piece::Encoded(prefix.into()));
+                encode::put_range_op_prefix(&mut prefix, range.iter().map(Part::len).sum());
+                pieces.push_back(Part::Encoded(prefix.into()));
             }
             pieces.extend(range);
         }
-        let total_bytes = pieces.iter().map(Piece::len).sum();
+        let total_bytes = pieces.iter().map(Part::len).sum();
         if total_bytes > ANSWER_BYTES_MAX {
             return Err(Failure::TooLarge(total_bytes));
         }
-        let longest = pieces.iter().map(Piece::len).max().unwrap_or(0);
-        let bytes = longest + pieces.iter().map(Piece::memory_bytes).sum::<usize>();
-        Ok(Pieces {
+        let longest = pieces.iter().map(Part::len).max().unwrap_or(0);
+        let bytes = longest + pieces.iter().map(Part::memory_bytes).sum::<usize>();
+        Ok(StreamedResponse {
             _reservation: memory.try_reserve(Purpose::Responses, memory.cap(bytes))?,
             pieces,
             total_bytes,
+            read_bytes: 0,
+            waited: Duration::ZERO,
             view,
             oldest_revision: read.oldest_revision,
             permit: None,
@@ -143,18 +151,21 @@ impl Pieces {
         self.total_bytes
     }
 
-    /// Whether other large reads may be waiting for the end of this response.
-    pub fn has_permit(&self) -> bool {
-        self.permit.is_some()
+    /// How much longer the response may wait for its client before it loses its permit, or `None` if it has no permit.
+    pub fn patience(&self) -> Option<Duration> {
+        let pieces = (self.read_bytes / PIECE_BYTES).clamp(1, PATIENT_PIECES_MAX) as u32;
+        (self.permit.is_some()).then(|| (PATIENCE_PER_PIECE * pieces).saturating_sub(self.waited))
     }
 
-    /// Lets another large read start at the next poll of the frontend. Call it if the client is slow.
-    pub fn release_permit(&mut self) {
-        self.permit = None;
+    /// Records a wait for the client. Returns true if the response has just given up its permit, in which case the
+    /// next poll of the frontend can start another large read.
+    pub fn note_wait(&mut self, wait: Duration) -> bool {
+        self.waited += wait;
+        self.patience() == Some(Duration::ZERO) && self.permit.take().is_some()
     }
 
-    /// Continues on a newer view, so that the pages of the old one can be reused. Returns false and keeps the old view if
-    /// the revision of the read is compacted in the newer one.
+    /// Switches to a newer view, so that the pages of the old view can be reused. Returns false and keeps the old view
+    /// if the requested revision has been compacted since.
     pub fn move_to(&mut self, newer: Arc<View>) -> bool {
         let is_readable = newer.reader().check_revision(self.oldest_revision).is_ok();
         if is_readable {
@@ -168,10 +179,11 @@ impl Pieces {
     /// # Errors
     /// The data file cannot be read. The member must stop.
     pub fn read_next(&mut self) -> Result<Option<Bytes>, mvcc::Error> {
+        self.read_bytes += self.pieces.front().map_or(0, Part::len);
         let (revs, keys_only) = match self.pieces.pop_front() {
             None => return Ok(None),
-            Some(Piece::Encoded(bytes) | Piece::EncodedPairs(bytes)) => return Ok(Some(bytes)),
-            Some(Piece::Pairs { revs, keys_only, .. }) => (revs, keys_only),
+            Some(Part::Encoded(bytes) | Part::EncodedPairs(bytes)) => return Ok(Some(bytes)),
+            Some(Part::Pairs { revs, keys_only, .. }) => (revs, keys_only),
         };
         let mut kvs = vec![Bytes::new(); revs.len()];
         self.view
@@ -183,40 +195,42 @@ impl Pieces {
         Ok(Some(encode::range_response(&kvs, &RangeTail::default())))
     }
 
-    /// Like [`Pieces::read_next`], but skips the pieces without pairs. The result is a `RangeResponse` with only pairs,
-    /// which belong to one range.
+    /// Like [`StreamedResponse::read_next`], but skips the pieces without pairs. Each result is a
+    /// `RangeResponse` that contains nothing but pairs, all from the same range.
     pub fn read_next_pairs(&mut self) -> Result<Option<Bytes>, mvcc::Error> {
-        while let Some(Piece::Encoded(_)) = self.pieces.front() {
+        while let Some(Part::Encoded(_)) = self.pieces.front() {
             self.pieces.pop_front();
         }
         self.read_next()
     }
 }
 
-impl std::fmt::Debug for Pieces {
+impl std::fmt::Debug for StreamedResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Pieces").field(&self.total_bytes).finish()
+        f.debug_tuple("StreamedResponse")
+            .field(&self.total_bytes)
+            .finish()
     }
 }
 
-impl Piece {
+impl Part {
     fn len(&self) -> usize {
         match self {
-            Piece::Encoded(bytes) | Piece::EncodedPairs(bytes) => bytes.len(),
-            Piece::Pairs { bytes, .. } => *bytes,
+            Part::Encoded(bytes) | Part::EncodedPairs(bytes) => bytes.len(),
+            Part::Pairs { bytes, .. } => *bytes,
         }
     }
 
     fn memory_bytes(&self) -> usize {
         match self {
-            Piece::Encoded(bytes) | Piece::EncodedPairs(bytes) => bytes.len(),
-            Piece::Pairs { revs, .. } => size_of_val(&revs[..]),
+            Part::Encoded(bytes) | Part::EncodedPairs(bytes) => bytes.len(),
+            Part::Pairs { revs, .. } => size_of_val(&revs[..]),
         }
     }
 }
 
 /// Measures the pairs of `revs`, and divides them into pieces.
-fn split(view: &View, revs: &[Rev], keys_only: bool, piece_bytes: usize) -> Result<Vec<Piece>, mvcc::Error> {
+fn split(view: &View, revs: &[Rev], keys_only: bool, piece_bytes: usize) -> Result<Vec<Part>, mvcc::Error> {
     let mut lengths = vec![0; revs.len()];
     view.reader()
         .visit_records(revs, keys_only, Wait::Block, |position, kv| {
@@ -227,7 +241,7 @@ fn split(view: &View, revs: &[Rev], keys_only: bool, piece_bytes: usize) -> Resu
     for (end, length) in (1..).zip(lengths) {
         bytes += length;
         if bytes >= piece_bytes || end == revs.len() {
-            pieces.push(Piece::Pairs {
+            pieces.push(Part::Pairs {
                 revs: revs[start..end].to_vec(),
                 keys_only,
                 bytes,

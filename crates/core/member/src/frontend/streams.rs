@@ -102,6 +102,10 @@ struct Source<R> {
     reader: Option<Box<R>>,
     queue: VecDeque<Bytes>,
     queued_bytes: usize,
+    /// Whether a message has been queued, so that it is too late to refuse the stream.
+    has_responded: bool,
+    /// Whether the last poll returned messages, which the client may not have accepted yet.
+    is_sending: bool,
 }
 
 impl<R> Default for Source<R> {
@@ -111,16 +115,20 @@ impl<R> Default for Source<R> {
             reader: None,
             queue: VecDeque::new(),
             queued_bytes: 0,
+            has_responded: false,
+            is_sending: false,
         }
     }
 }
 
 impl<R> Source<R> {
-    /// Queues a message, unless its connection has no memory for it.
+    /// Queues a message. Only the first one can be refused for lack of memory: a download that is under way slows down
+    /// instead, because aborting it would waste all the work so far.
     fn push(&mut self, message: Bytes, memory: &Budget) -> Result<(), Status> {
-        let message = memory
-            .try_hold(message)
-            .map_err(|_| error::REQUEST_TOO_MANY_REQUESTS)?;
+        let message = match std::mem::replace(&mut self.has_responded, true) {
+            true => memory.hold(message),
+            false => (memory.try_hold(message)).map_err(|_| error::REQUEST_TOO_MANY_REQUESTS)?,
+        };
         self.queued_bytes += message.len();
         self.queue.push_back(message);
         Ok(())
@@ -137,15 +145,20 @@ impl<R> Source<R> {
             frames.push(Frame::from(message));
         }
         self.queued_bytes -= bytes;
+        self.is_sending = !frames.is_empty();
         frames
     }
 
-    /// Takes the reader if it should read more now.
-    fn take_to_read(&mut self) -> Option<Box<R>> {
-        match self.queued_bytes < READ_AHEAD_BYTES {
-            true => self.reader.take(),
-            false => None,
-        }
+    /// Takes the reader if it should read more now. While memory is short, it waits until everything has been sent.
+    fn take_to_read(&mut self, memory: &Budget) -> Option<Box<R>> {
+        let is_drained = self.queue.is_empty() && !self.is_sending;
+        let may_read = is_drained || (self.queued_bytes < READ_AHEAD_BYTES && memory.has_room());
+        self.reader.take_if(|_| may_read)
+    }
+
+    /// Whether another poll is due once the client has accepted the messages of this one.
+    fn has_more(&self) -> bool {
+        !self.queue.is_empty() || (self.is_sending && self.reader.is_some())
     }
 }
 
@@ -355,8 +368,8 @@ impl Frontend {
         self.read_ahead(token);
         if let Some(stream) = self.streams.get_mut(&token) {
             poll.more |= match &stream.kind {
-                Kind::RangeStream(source) => !source.queue.is_empty(),
-                Kind::Snapshot(source) => !source.queue.is_empty(),
+                Kind::RangeStream(source) => source.has_more(),
+                Kind::Snapshot(source) => source.has_more(),
                 Kind::Watch | Kind::KeepAlive(_) => false,
             };
             if !poll.more
@@ -607,7 +620,7 @@ impl Frontend {
             // The stream may be polled before its read index is known.
             Kind::RangeStream(_) if stream.wait.is_some() => {}
             Kind::RangeStream(source) => {
-                let Some(mut chunk) = source.take_to_read() else {
+                let Some(mut chunk) = source.take_to_read(&stream.context.memory) else {
                     return;
                 };
                 let view = self.views.load();
@@ -628,7 +641,7 @@ impl Frontend {
                 });
             }
             Kind::Snapshot(source) => {
-                if let Some(mut reader) = source.take_to_read() {
+                if let Some(mut reader) = source.take_to_read(&stream.context.memory) {
                     self.push_job(JobKind::SnapshotStream, move || {
                         let result = reader.read();
                         move |frontend: &mut Frontend| {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use api::error::Status;
 use api::method::Method;
 use bytes::Bytes;
-use member::frontend::{Context, PeerRequest, Pieces, StreamPoll, Token};
+use member::frontend::{Context, PeerRequest, StreamPoll, StreamedResponse, Token};
 
 use super::{Front, Owner, Started};
 
@@ -27,7 +27,7 @@ pub fn detach(work: impl Future<Output = ()> + 'static) {
 struct Waiter {
     response: RefCell<Option<Result<Bytes, Status>>>,
     /// If set, the response is their outline.
-    pieces: RefCell<Option<Box<Pieces>>>,
+    pieces: RefCell<Option<Box<StreamedResponse>>>,
     woken: RefCell<bool>,
     waker: RefCell<Option<Waker>>,
 }
@@ -41,15 +41,17 @@ impl Waiter {
 }
 
 impl Owner for Waiter {
-    fn reply(&self, _slot: usize, _token: Token, result: Result<Bytes, Status>) {
+    fn reply(
+        &self,
+        _slot: usize,
+        _token: Token,
+        result: Result<Bytes, Status>,
+        pieces: Option<Box<StreamedResponse>>,
+    ) {
+        *self.pieces.borrow_mut() = pieces;
         let previous = self.response.replace(Some(result));
         assert!(previous.is_none(), "a call is finished at most once");
         self.notify();
-    }
-
-    fn reply_in_pieces(&self, slot: usize, token: Token, outline: Bytes, pieces: Pieces) {
-        *self.pieces.borrow_mut() = Some(Box::new(pieces));
-        self.reply(slot, token, Ok(outline));
     }
 
     fn wake(&self, _slot: usize) {
@@ -84,7 +86,7 @@ pub async fn unary_or_pieces(
     method: Method,
     message: Bytes,
     context: Context,
-) -> Result<(Bytes, Option<Box<Pieces>>), Status> {
+) -> Result<(Bytes, Option<Box<StreamedResponse>>), Status> {
     let waiter = Rc::default();
     let start = |owner: &Rc<dyn Owner>| front.call(owner, 0, method, message, context);
     let response = wait_for_response(front, &waiter, start).await?;

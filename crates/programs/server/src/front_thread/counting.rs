@@ -9,7 +9,7 @@ use bytes::Bytes;
 use member::frontend::{Context, Frame, Frontend, StreamPoll, Token};
 use usage_stats::{Connection, Counts, Path, Sender, Watchers};
 
-use super::{Front, MeasuredCall, Owner, Waiting};
+use super::{Front, MeasuredCall, OpenCall, Owner};
 
 const CANCELED: Status = Status::new(Code::Canceled, "the client cancelled the request");
 
@@ -93,7 +93,7 @@ impl Front {
 
     pub(super) fn count_request(&self, token: Token, message: Bytes) {
         let mut list = self.waiting.borrow_mut();
-        let Some(Waiting {
+        let Some(OpenCall {
             owner,
             sender,
             stream: Some(stream),

@@ -1,31 +1,87 @@
-//! Keeps slow work on large responses off the front thread. Decoding a response of 1 GB for the server log takes
-//! hundreds of milliseconds.
-//!
-//! The work gets its own thread. In the queue of a pool, it would keep the response in memory until all earlier reads
-//! have created theirs.
+//! Keeps slow work on large responses off the front thread: reading their pieces, and decoding them for the server log.
+
+use std::time::Duration;
 
 use api::error::Status;
 use bytes::Bytes;
+use member::JobKind;
+use member::frontend::StreamedResponse;
 
 use super::{Common, Front};
 
-/// A smaller response is decoded within a few milliseconds.
+/// How often a response that waits for its client moves to the newest view. The data file grows while an old view is in use.
+const MOVE_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a response may keep an old view once its revision has been compacted.
+const COMPACTED_MAX: Duration = Duration::from_secs(60);
+/// A response below this size is decoded within a few milliseconds.
 const LARGE_BYTES_MIN: usize = 32 << 20;
 
+/// The client that receives the pieces of a [`StreamedResponse`].
+pub trait PieceSink {
+    /// Waits until the client accepts another piece. Returns false if the client has gone.
+    async fn wait_for_capacity(&mut self) -> bool;
+
+    fn send_piece(&mut self, piece: Bytes);
+}
+
 impl Front {
+    /// Sends the pieces that `read` returns, and reads each on a pool thread once the client has accepted the previous one.
+    /// If this returns false, the caller must abort the response, so that no client takes a part for the whole.
+    pub async fn send_pieces(
+        &self,
+        mut response: Box<StreamedResponse>,
+        mut read: impl FnMut(&mut StreamedResponse) -> Result<Option<Bytes>, mvcc::Error> + Send + 'static,
+        sink: &mut impl PieceSink,
+    ) -> bool {
+        let mut moved_at = self.now();
+        let is_complete = loop {
+            let now = self.now();
+            if response.move_to(self.common.views.load()) {
+                moved_at = now;
+            } else if now - moved_at > COMPACTED_MAX {
+                let text = "canceled a response that its client reads too slowly; its revision is compacted";
+                let bytes = response.total_bytes() as u64;
+                self.common.log.warn(text).num("total-bytes", bytes).emit();
+                break false;
+            }
+            let wait_max = response.patience().unwrap_or(MOVE_INTERVAL);
+            let is_open = tokio::time::timeout(wait_max, sink.wait_for_capacity()).await;
+            if response.note_wait(self.now() - now) {
+                self.mailbox.notify();
+            }
+            match is_open {
+                Ok(true) => {}
+                Ok(false) => break false,
+                Err(_) => continue,
+            }
+            let reading = self.in_background(move || (read(&mut response), response, read));
+            let Some(returned) = reading.await else {
+                break false;
+            };
+            let result;
+            (result, response, read) = returned;
+            match result.inspect_err(|error| self.fail(error)) {
+                Ok(Some(piece)) => sink.send_piece(piece),
+                end => break end.is_ok(),
+            }
+        };
+        // The permit is free by the time the frontend is polled, so another large read can start.
+        self.mailbox.notify();
+        is_complete
+    }
+
     /// Runs `work` on a thread for large reads. Returns `None` if the member stops first.
     pub async fn in_background<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let (done, result) = tokio::sync::oneshot::channel();
-        self.common
-            .driver
-            .front_job(member::JobKind::LargeRead, move || drop(done.send(work())));
+        let job = move || drop(done.send(work()));
+        self.common.driver.front_job(JobKind::LargeRead, job);
         result.await.ok()
     }
 
-    /// Runs `inspect` at once, or on another thread if the response is large.
+    /// Runs `inspect` at once, or on a thread for large reads if the response is large.
     pub fn inspect_response(
         &self,
         result: &Result<Bytes, Status>,
@@ -35,13 +91,9 @@ impl Front {
             return inspect(&self.common, result);
         }
         let (common, result) = (self.common.clone(), result.clone());
-        spawn(move || inspect(&common, &result));
+        let job = move || inspect(&common, &result);
+        self.common.driver.front_job(JobKind::LargeRead, job);
     }
-}
-
-/// If the system refuses a thread, `work` is dropped here, together with its response.
-fn spawn(work: impl FnOnce() + Send + 'static) {
-    let _ = std::thread::Builder::new().name("response".into()).spawn(work);
 }
 
 /// The fields of a `RangeResponse` that the server log needs. Decoding them allocates nothing.

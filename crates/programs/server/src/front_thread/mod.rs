@@ -5,7 +5,6 @@ pub mod call;
 pub mod counting;
 pub mod large_responses;
 mod measure;
-mod pieces;
 mod rounds;
 
 use std::cell::{Cell, RefCell};
@@ -18,12 +17,12 @@ use bytes::Bytes;
 use config::Config;
 use logging::Log;
 use member::Shared;
-use member::frontend::{Context, Frontend, Outcome, PeerRequest, Pieces, StreamPoll, Token};
+use member::frontend::{Context, Frontend, Outcome, PeerRequest, StreamPoll, StreamedResponse, Token};
 use otlp::Tracer;
 use slab::Slab;
 use tokio::sync::Semaphore;
 
-pub use self::pieces::PieceSink;
+pub use self::large_responses::PieceSink;
 use crate::clock::Clock;
 use crate::driver::{Driver, LazyPool, Mailbox};
 use crate::metrics::{FrontMetrics, Metrics};
@@ -35,12 +34,15 @@ const STREAM_BATCH: usize = 64 << 10;
 
 /// Receives the responses and wake-ups of the calls that it has started.
 pub trait Owner {
-    /// The call in `slot` has ended. Its token is free.
-    fn reply(&self, slot: usize, token: Token, result: Result<Bytes, Status>);
-    /// Like `reply`, for [`member::frontend::Output::LargeReply`]. An owner that sets [`Context::delivery`] must implement it.
-    fn reply_in_pieces(&self, slot: usize, token: Token, _outline: Bytes, _pieces: Pieces) {
-        self.reply(slot, token, Err(api::error::REQUEST_TOO_MANY_REQUESTS));
-    }
+    /// The call in `slot` has ended, and its token is free. If [`Context::delivery`] allows it, the response can come in
+    /// `pieces`, and `result` is then only its outline.
+    fn reply(
+        &self,
+        slot: usize,
+        token: Token,
+        result: Result<Bytes, Status>,
+        pieces: Option<Box<StreamedResponse>>,
+    );
     /// The stream in `slot` may have new responses.
     fn wake(&self, slot: usize);
     /// The connection under which the calls are counted. Without one, [`Context::agent`] decides.
@@ -83,7 +85,7 @@ pub struct Common {
     pub dialer: rafthttp::Dialer,
 }
 
-struct Waiting {
+struct OpenCall {
     owner: Rc<dyn Owner>,
     slot: usize,
     /// `Some` for a unary call of a client.
@@ -99,21 +101,21 @@ struct Waiting {
 /// The calls in progress, by token. Tokens are never reused, so a stale token cannot refer to another client's
 /// call.
 #[derive(Default)]
-struct WaitingList {
-    slab: Slab<Waiting>,
+struct OpenCalls {
+    slab: Slab<OpenCall>,
     admitted: u64,
 }
 
 /// The low bits of a token are the index in the slab. The others count all calls.
 const INDEX_BITS: u32 = 24;
 
-impl WaitingList {
+impl OpenCalls {
     fn admit(&mut self, owner: Rc<dyn Owner>, slot: usize, call: Option<MeasuredCall>) -> Token {
         let entry = self.slab.vacant_entry();
         let index = entry.key() as u64 & ((1 << INDEX_BITS) - 1);
         self.admitted += 1;
         let token = Token(self.admitted << INDEX_BITS | index);
-        entry.insert(Waiting {
+        entry.insert(OpenCall {
             owner,
             slot,
             call,
@@ -130,15 +132,15 @@ impl WaitingList {
         (self.slab.get(index)?.token == token).then_some(index)
     }
 
-    fn get(&self, token: Token) -> Option<&Waiting> {
+    fn get(&self, token: Token) -> Option<&OpenCall> {
         self.slab.get(self.index(token)?)
     }
 
-    fn get_mut(&mut self, token: Token) -> Option<&mut Waiting> {
+    fn get_mut(&mut self, token: Token) -> Option<&mut OpenCall> {
         self.index(token).map(|index| &mut self.slab[index])
     }
 
-    fn remove(&mut self, token: Token) -> Option<Waiting> {
+    fn remove(&mut self, token: Token) -> Option<OpenCall> {
         self.index(token).map(|index| self.slab.remove(index))
     }
 }
@@ -156,7 +158,7 @@ pub struct Front {
     pub common: Arc<Common>,
     number: usize,
     frontend: RefCell<Frontend>,
-    waiting: RefCell<WaitingList>,
+    waiting: RefCell<OpenCalls>,
     /// `None` with `--console=off`.
     recorder: Option<RefCell<usage_stats::Recorder>>,
     mailbox: Arc<Mailbox>,
@@ -471,14 +473,21 @@ mod tests {
     struct IgnoreAll;
 
     impl Owner for IgnoreAll {
-        fn reply(&self, _slot: usize, _token: Token, _result: Result<Bytes, Status>) {}
+        fn reply(
+            &self,
+            _slot: usize,
+            _token: Token,
+            _result: Result<Bytes, Status>,
+            _: Option<Box<StreamedResponse>>,
+        ) {
+        }
         fn wake(&self, _slot: usize) {}
     }
 
     #[test]
     fn a_stale_token_does_not_refer_to_the_next_call() {
         let owner: Rc<dyn Owner> = Rc::new(IgnoreAll);
-        let mut list = WaitingList::default();
+        let mut list = OpenCalls::default();
         let first = list.admit(owner.clone(), 1, None);
         assert!(list.remove(first).is_some());
         // It reuses the index.

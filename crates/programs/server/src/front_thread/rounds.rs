@@ -13,7 +13,7 @@ use member::ToFront;
 use member::frontend::{Ending, Frontend, Output, Token};
 use usage_stats::Path;
 
-use super::{Front, Waiting};
+use super::{Front, OpenCall};
 use crate::driver::{FromMember, Mailbox};
 
 impl Front {
@@ -76,7 +76,7 @@ impl Front {
         ending: Ending,
         round: Instant,
         end: Instant,
-    ) -> Option<Waiting> {
+    ) -> Option<OpenCall> {
         let waiting = self.waiting.borrow_mut().remove(token)?;
         if let Some(measured) = &waiting.call {
             self.record_response(measured, result, omitted_bytes, ending, round, end);
@@ -122,7 +122,7 @@ impl Front {
                     // Read the clock once for all responses of a round.
                     let end = *answered_at.get_or_insert_with(|| self.now());
                     if let Some(waiting) = self.end_call(token, &result, 0, ending, now, end) {
-                        waiting.owner.reply(waiting.slot, token, result);
+                        waiting.owner.reply(waiting.slot, token, result, None);
                     }
                 }
                 Output::LargeReply {
@@ -130,13 +130,11 @@ impl Front {
                     outline,
                     pieces,
                 } => {
-                    let (result, omitted) = (Ok(outline.clone()), pieces.total_bytes() - outline.len());
+                    let (omitted, result) = (pieces.total_bytes() - outline.len(), Ok(outline));
                     if let Some(waiting) =
                         self.end_call(token, &result, omitted, Ending::Read, now, self.now())
                     {
-                        waiting
-                            .owner
-                            .reply_in_pieces(waiting.slot, token, outline, *pieces);
+                        waiting.owner.reply(waiting.slot, token, result, Some(pieces));
                     }
                 }
                 Output::Wake(token) => {

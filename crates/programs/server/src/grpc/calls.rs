@@ -15,7 +15,7 @@ use http2::{Head, Reason, Reset, Stream};
 use listener::framing::{Joiner, PREFIX_LEN, Piece, check_encoding};
 use listener::route::Route;
 use listener::status::DEADLINE_EXCEEDED;
-use member::frontend::{self, Delivery, Pieces, Token};
+use member::frontend::{self, Delivery, StreamedResponse, Token};
 use member::human_bytes;
 use slab::Slab;
 use tokio::time::Sleep;
@@ -62,8 +62,7 @@ struct CallEvents {
 }
 
 enum CallEvent {
-    Reply(usize, Token, Result<Bytes, Status>),
-    ReplyInPieces(usize, Token, Bytes, Box<Pieces>),
+    Reply(usize, Token, Result<Bytes, Status>, Option<Box<StreamedResponse>>),
     Wake(usize),
 }
 
@@ -78,12 +77,14 @@ impl CallEvents {
 }
 
 impl Owner for CallEvents {
-    fn reply(&self, slot: usize, token: Token, result: Result<Bytes, Status>) {
-        self.push(CallEvent::Reply(slot, token, result));
-    }
-
-    fn reply_in_pieces(&self, slot: usize, token: Token, outline: Bytes, pieces: Pieces) {
-        self.push(CallEvent::ReplyInPieces(slot, token, outline, Box::new(pieces)));
+    fn reply(
+        &self,
+        slot: usize,
+        token: Token,
+        result: Result<Bytes, Status>,
+        pieces: Option<Box<StreamedResponse>>,
+    ) {
+        self.push(CallEvent::Reply(slot, token, result, pieces));
     }
 
     fn wake(&self, slot: usize) {
@@ -146,7 +147,7 @@ pub(super) struct Calls {
     version: (Option<String>, usize),
     message_bytes_max: usize,
     slots: Slab<Call>,
-    memory: Budget,
+    pub(super) memory: Budget,
     /// The used part of [`TURN_COST_MAX`].
     turn_cost: usize,
     /// The calls that were ready, and for which the last turn had no time.
@@ -376,7 +377,7 @@ impl Calls {
         call.sender.end(&result);
     }
 
-    fn finish_in_pieces(&mut self, slot: usize, outline: Bytes, pieces: Box<Pieces>) {
+    fn finish_in_pieces(&mut self, slot: usize, outline: Bytes, pieces: Box<StreamedResponse>) {
         let call = self.slots.remove(slot);
         self.ended(&call, None);
         self.front.metrics().sent(call.route, pieces.total_bytes());
@@ -710,13 +711,11 @@ impl Calls {
         let events = std::mem::take(&mut *self.events.queue.borrow_mut());
         for event in events {
             match event {
-                CallEvent::Reply(slot, token, result) if self.waits(slot, token) => {
-                    self.finish_unary(slot, result)
+                CallEvent::Reply(slot, token, ..) if !self.waits(slot, token) => {}
+                CallEvent::Reply(slot, _, Ok(outline), Some(rest)) => {
+                    self.finish_in_pieces(slot, outline, rest)
                 }
-                CallEvent::ReplyInPieces(slot, token, outline, pieces) if self.waits(slot, token) => {
-                    self.finish_in_pieces(slot, outline, pieces)
-                }
-                CallEvent::Reply(..) | CallEvent::ReplyInPieces(..) => {}
+                CallEvent::Reply(slot, _, result, _) => self.finish_unary(slot, result),
                 CallEvent::Wake(slot) => self.send_stream(slot),
             }
         }
@@ -838,6 +837,9 @@ impl Call {
                 Ok(Some(message)) => return Read::Message(message),
                 Ok(None) => {}
                 Err(status) => return Read::Invalid(status),
+            }
+            if self.joiner.left() > 0 || matches!(self.state, CallState::Reading) {
+                self.sender.stream.await_rest();
             }
             match self.sender.stream.poll_data(cx) {
                 Poll::Pending => return Read::Pending,

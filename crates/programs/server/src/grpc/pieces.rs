@@ -5,15 +5,18 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use listener::framing::Piece;
-use member::frontend::Pieces;
+use member::frontend::StreamedResponse;
 
 use super::sender::Sender;
 use crate::front_thread::{Front, PieceSink};
 
 /// Sends the message and ends the call. Dropping the sender before that resets the stream.
-pub(super) async fn send(front: Rc<Front>, mut sender: Sender, pieces: Box<Pieces>) {
+pub(super) async fn send(front: Rc<Front>, mut sender: Sender, pieces: Box<StreamedResponse>) {
     sender.send(Piece::only_prefix(pieces.total_bytes()));
-    if front.send_pieces(pieces, Pieces::read_next, &mut sender).await {
+    if front
+        .send_pieces(pieces, StreamedResponse::read_next, &mut sender)
+        .await
+    {
         sender.end(&Ok(()));
     }
 }

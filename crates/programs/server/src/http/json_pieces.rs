@@ -9,7 +9,7 @@ use api::error::{self, Status};
 use api::method::Method;
 use bytes::Bytes;
 use listener::route::Route;
-use member::frontend::Pieces;
+use member::frontend::StreamedResponse;
 use tokio::sync::mpsc;
 
 use super::body::Body;
@@ -23,14 +23,14 @@ pub(super) async fn body(
     front: Rc<Front>,
     route: Route,
     outline: Bytes,
-    pieces: Box<Pieces>,
+    pieces: Box<StreamedResponse>,
 ) -> Result<Body, Status> {
     let convert = move || protojson::response(route, outline);
     let outline = front.in_background(convert).await.ok_or(error::STOPPED)??;
     let mut text = Text { outline, sent: 0 };
     let (mut sender, receiver) = mpsc::channel(1);
     tokio::task::spawn_local(async move {
-        let read = move |pieces: &mut Pieces| text.read_next(pieces);
+        let read = move |pieces: &mut StreamedResponse| text.read_next(pieces);
         if front.send_pieces(pieces, read, &mut sender).await {
             let _ = sender.send(None).await;
         }
@@ -56,7 +56,7 @@ struct Text {
 }
 
 impl Text {
-    fn read_next(&mut self, pieces: &mut Pieces) -> Result<Option<Bytes>, mvcc::Error> {
+    fn read_next(&mut self, pieces: &mut StreamedResponse) -> Result<Option<Bytes>, mvcc::Error> {
         let rest = &self.outline[self.sent..];
         let (Some(start), Some(pairs)) = (rest.find(PLACEHOLDER), pieces.read_next_pairs()?) else {
             self.sent = self.outline.len();

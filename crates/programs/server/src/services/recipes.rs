@@ -1,6 +1,5 @@
 //! Runs the calls of the lock and election services on a front thread. The crate `recipes` makes all decisions.
 
-use std::cell::Cell;
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -11,6 +10,7 @@ use std::task::{Context, Poll, Waker, ready};
 use api::error::{self, Code, Status, undecodable};
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion};
 use api::method::Method;
+use budget::Purpose;
 use bytes::Bytes;
 use listener::route::Recipe;
 use listener::status::DEADLINE_EXCEEDED;
@@ -20,15 +20,8 @@ use recipes::{Call, Input, Next};
 
 use crate::front_thread::{Front, call};
 
-/// The memory, in bytes, that a front thread spends on calls that still delete their keys after their clients have
-/// left. No stream limit covers them. Beyond it, a key stays until its lease ends.
-const DETACHED_BYTES_MAX: usize = 32 << 20;
-/// The approximate size of such a call, apart from the copies of its request.
+/// The approximate memory of a call, apart from the copies of its request.
 const CALL_BYTES: usize = 2 << 10;
-
-thread_local! {
-    static DETACHED_BYTES: Cell<usize> = const { Cell::new(0) };
-}
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
@@ -133,7 +126,7 @@ struct Runner {
     user: Option<Arc<str>>,
     call: Call,
     wait: Wait,
-    /// The share of [`DETACHED_BYTES_MAX`].
+    /// The memory to reserve if the call outlives its client.
     bytes: usize,
 }
 
@@ -234,15 +227,17 @@ impl Runner {
 
     /// Lets the call finish without its client. The first request goes out at once, in case the server is stopping.
     fn detach(mut self) {
-        let is_done = self.poll(&mut Context::from_waker(Waker::noop())).is_ready();
-        if is_done || DETACHED_BYTES.get() + self.bytes > DETACHED_BYTES_MAX {
+        if self.poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             return;
         }
-        DETACHED_BYTES.set(DETACHED_BYTES.get() + self.bytes);
-        call::detach(async move {
-            poll_fn(|cx| self.poll(cx)).await;
-            DETACHED_BYTES.set(DETACHED_BYTES.get() - self.bytes);
-        });
+        // The client's connection may be gone, so the root budget pays. If it refuses, the key stays until its lease ends.
+        let root = &self.front.common.shared.memory;
+        if let Ok(reservation) = root.try_reserve(Purpose::Requests, self.bytes) {
+            call::detach(async move {
+                poll_fn(|cx| self.poll(cx)).await;
+                drop(reservation);
+            });
+        }
     }
 }
 

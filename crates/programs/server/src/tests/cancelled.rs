@@ -77,3 +77,31 @@ fn a_cancelled_lock_deletes_its_key_as_its_user() {
     eventually(1, || metric(address, "etcd_mvcc_delete_total"));
     running.server.stop(TIMEOUT).unwrap();
 }
+
+/// The key cannot be deleted without a quorum, which needs a second member that never starts.
+#[test]
+fn the_cleanup_of_a_cancelled_lock_counts_for_the_memory_budget() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &[]);
+    let (address, memory) = (&running.client[..], &running.server.common.shared.memory);
+    post(address, "/v3/lease/grant", r#"{"ID":1,"TTL":600}"#);
+    post(address, "/v3/lease/grant", r#"{"ID":2,"TTL":600}"#);
+    post(address, "/v3/lock/lock", r#"{"name":"bA==","lease":1}"#);
+    let (mut waiter, body) = (
+        TcpStream::connect(address).unwrap(),
+        r#"{"name":"bA==","lease":2}"#,
+    );
+    let head = format!("host: x\r\ncontent-length: {}", body.len());
+    write!(waiter, "POST /v3/lock/lock HTTP/1.1\r\n{head}\r\n\r\n{body}").unwrap();
+    eventually(2, || metric(address, "etcd_mvcc_put_total"));
+    post(
+        address,
+        "/v3/cluster/member/add",
+        r#"{"peerURLs":["http://127.0.0.1:1"]}"#,
+    );
+    drop(waiter);
+    eventually(true, || {
+        memory.total_for(budget::Purpose::Connections) == 0 && memory.used() > 0
+    });
+    running.server.stop(TIMEOUT).unwrap();
+}

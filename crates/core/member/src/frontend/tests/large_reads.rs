@@ -33,7 +33,7 @@ fn read(
     method: Method,
     request: &impl Message,
     connection: Option<&Context>,
-) -> (Result<Bytes, Status>, Option<Pieces>) {
+) -> (Result<Bytes, Status>, Option<StreamedResponse>) {
     let context = connection.cloned().unwrap_or_default();
     if let Outcome::Done(result) = rig.call_with(1, method, request, context) {
         return (result, None);
@@ -45,14 +45,14 @@ fn read(
             outline, mut pieces, ..
         }) => {
             // The server does this for a client that does not read.
-            pieces.release_permit();
+            pieces.note_wait(Duration::from_secs(1));
             (Ok(outline), Some(*pieces))
         }
         other => panic!("{other:?}"),
     }
 }
 
-fn join(mut pieces: Pieces) -> Bytes {
+fn join(mut pieces: StreamedResponse) -> Bytes {
     let mut joined = Vec::new();
     while let Some(piece) = pieces.read_next().unwrap() {
         assert!(piece.len() < 300 << 10);
@@ -252,7 +252,7 @@ fn list(rig: &mut Rig, token: u64, connection: &Context, deadline: Option<Instan
 }
 
 /// Takes the responses that have begun, by token.
-fn begun(rig: &mut Rig) -> BTreeMap<u64, Box<Pieces>> {
+fn begun(rig: &mut Rig) -> BTreeMap<u64, Box<StreamedResponse>> {
     rig.drain();
     let is_large = |output: &mut Output| matches!(output, Output::LargeReply { .. });
     let responses = rig.outputs.extract_if(.., is_large).map(|output| match output {
@@ -272,7 +272,7 @@ fn connections_take_turns_with_the_permits_for_large_reads() {
     assert!(open.keys().eq(&[1, 2, 3, 4]), "{open:?}");
     assert!(rig.front.next_tick().is_some());
 
-    open.get_mut(&2).unwrap().release_permit();
+    open.get_mut(&2).unwrap().note_wait(Duration::from_secs(1));
     let mut next = begun(&mut rig);
     rig.front.cancel(Token(7));
     for token in [5, 11, 6, 12, 8] {
@@ -281,6 +281,21 @@ fn connections_take_turns_with_the_permits_for_large_reads() {
         next = begun(&mut rig);
     }
     assert!(next.keys().eq(&[9]) && rig.front.next_tick().is_none());
+}
+
+#[test]
+fn a_response_keeps_its_permit_longer_the_more_its_client_has_accepted() {
+    let mut rig = filled();
+    let connection = short_of_memory();
+    (1..=2).for_each(|token| list(&mut rig, token, &connection, None));
+    let mut open = begun(&mut rig).into_values();
+    let (mut frozen, mut reading) = (open.next().unwrap(), open.next().unwrap());
+    (0..2).for_each(|_| drop(frozen.read_next()));
+    (0..5).for_each(|_| drop(reading.read_next()));
+    let wait = Duration::from_millis(20);
+    assert!(frozen.note_wait(wait));
+    assert!(!reading.note_wait(wait));
+    assert!(reading.note_wait(10 * wait));
 }
 
 #[test]

@@ -86,3 +86,47 @@ fn range_streams_that_are_not_read_are_refused_beyond_their_memory() {
     assert_eq!(end(10), Some(Err(error::REQUEST_TOO_MANY_REQUESTS)));
     assert_eq!(end(1), Some(Ok(())));
 }
+
+#[test]
+fn a_range_stream_that_has_begun_survives_a_shortage_without_reading_ahead() {
+    let mut rig = with_memory(1 << 20);
+    // The first chunk has ten keys, which are enough to make the connection a large one.
+    (0..100).for_each(|number| rig.put(&format!("k{number}"), &"v".repeat(7000)));
+    rig.open_on(1, 1, Method::RangeStream);
+    let request = pb::RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..Default::default()
+    };
+    rig.send(1, &request);
+    let others = rig.on(2).memory.reserve(Purpose::Responses, 700 << 10);
+    assert!(rig.front.stream_poll(Token(1), 1, rig.now).more);
+    rig.drain();
+    assert_eq!(rig.memory.total_for(Purpose::Responses), others.bytes());
+
+    let (rest, end) = rig.receive::<pb::RangeStreamResponse>(1);
+    let ranges = rest.into_iter().filter_map(|chunk| chunk.range_response);
+    assert_eq!(ranges.map(|range| range.kvs.len()).sum::<usize>(), 90);
+    assert_eq!(end, Some(Ok(())));
+}
+
+#[test]
+fn a_huge_revision_reaches_all_watchers_without_an_eviction() {
+    let mut rig = with_memory(1 << 20);
+    let mut unserved: Vec<u64> = (1..=60).collect();
+    for &token in &unserved {
+        rig.open_on(token, token, Method::Watch);
+        rig.watch(token, of_key("k"));
+        rig.responses(token);
+    }
+    rig.put("k", &"v".repeat(200_000));
+    // The clients are slow, but one of them finishes every second.
+    while !unserved.is_empty() {
+        rig.pass(Duration::from_secs(1));
+        assert_eq!(rig.memory.evictions(), 0);
+        let served = unserved
+            .iter()
+            .position(|token| !rig.responses(*token).is_empty());
+        unserved.remove(served.unwrap());
+    }
+}

@@ -5,7 +5,7 @@
 //! client has read. If the client reads some streams and not others, the limit of its connection rises, so that the
 //! streams that it reads continue. A connection is also full while its memory budget has no room.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use api::clock::Instant;
@@ -20,19 +20,24 @@ const CONNECTION_BYTES: usize = 32 << 20;
 const STALLED_FACTOR_MAX: usize = 8;
 /// If streams have waited for this long and none has continued, the unsent bytes belong to stalled streams.
 const STALL_INTERVAL: Duration = Duration::from_millis(250);
-/// If a connection has not moved for this many intervals, the largest connections are evicted in case memory is short.
-const STALLS_BEFORE_EVICTION: u32 = 20;
+/// If memory has been short for this many intervals and no stream has continued, the largest connections are evicted.
+const SHORTAGES_BEFORE_EVICTION: u32 = 20;
+/// A stream is charged at most this fraction of the budget. Streams receive revisions of any size until memory is short,
+/// so a larger charge for a huge revision would cross the threshold for eviction.
+const CHARGE_DIVISOR: usize = 32;
 
 /// The connections that have watch streams, by the IDs of their budgets.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Backlogs {
     /// See [`CONNECTION_BYTES`].
     pub(super) connection_bytes: usize,
     connections: IdMap<u64, Backlog>,
     /// The connections that may have room and waiting streams, in the order of their turns.
     ready: VecDeque<u64>,
-    /// The connections in which streams have waited since the last search for stalled streams.
-    suspects: BTreeSet<u64>,
+    /// Whether a stream has waited since the last search for stalled streams.
+    has_waiting: bool,
+    /// How many searches in a row have found memory short, without any stream continuing in between.
+    shortages: u32,
     next_search: Instant,
     last_ticket: u64,
 }
@@ -45,8 +50,6 @@ struct Backlog {
     stalled_bytes: usize,
     /// A stream has continued, or was the first to wait, since the last search for stalled streams.
     has_moved: bool,
-    /// How many searches in a row have found that no stream has continued.
-    stalls: u32,
     /// The part of `bytes` to reserve, which is less if a stream holds a huge revision. `memory` follows it in steps.
     charged_bytes: usize,
     memory: Reservation,
@@ -56,11 +59,10 @@ struct Backlog {
 }
 
 /// The part of one stream in the backlog of its connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Share {
     connection: u64,
     bytes: usize,
-    charged_bytes: usize,
     /// The last position of the stream in the queue of its connection.
     ticket: u64,
 }
@@ -69,11 +71,7 @@ impl Backlogs {
     pub(super) fn new() -> Backlogs {
         Backlogs {
             connection_bytes: CONNECTION_BYTES,
-            connections: IdMap::default(),
-            ready: VecDeque::new(),
-            suspects: BTreeSet::new(),
-            next_search: Instant::default(),
-            last_ticket: 0,
+            ..Backlogs::default()
         }
     }
 
@@ -87,15 +85,13 @@ impl Backlogs {
         backlog.streams += 1;
         Share {
             connection,
-            bytes: 0,
-            charged_bytes: 0,
-            ticket: 0,
+            ..Share::default()
         }
     }
 
     pub(super) fn close(&mut self, mut share: Share) {
         self.count(&mut share, 0);
-        let backlog = self.backlog_mut(&share);
+        let backlog = self.backlog_mut(share.connection);
         backlog.waiting.remove(&share.ticket);
         backlog.streams -= 1;
         if backlog.streams == 0 {
@@ -117,13 +113,13 @@ impl Backlogs {
 
     /// Sets the unsent bytes of a stream.
     pub(super) fn count(&mut self, share: &mut Share, bytes: usize) {
-        let backlog = self.backlog_mut(share);
-        backlog.bytes = backlog.bytes + bytes - std::mem::replace(&mut share.bytes, bytes);
+        let backlog = self.backlog_mut(share.connection);
+        let before = std::mem::replace(&mut share.bytes, bytes);
+        backlog.bytes = backlog.bytes + bytes - before;
         backlog.stalled_bytes = backlog.stalled_bytes.min(backlog.bytes);
         let budget = backlog.memory.budget();
-        let charged = budget.cap(bytes);
-        backlog.charged_bytes =
-            backlog.charged_bytes + charged - std::mem::replace(&mut share.charged_bytes, charged);
+        let charge = |bytes: usize| bytes.min(budget.limit() / CHARGE_DIVISOR);
+        backlog.charged_bytes = backlog.charged_bytes + charge(bytes) - charge(before);
         // All front threads share the budget, so it is not updated for each small event.
         if backlog.bytes == 0
             || backlog.charged_bytes.abs_diff(backlog.memory.bytes()) >= budget.negligible_bytes()
@@ -139,45 +135,49 @@ impl Backlogs {
     pub(super) fn wait(&mut self, share: &mut Share, token: Token) {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
-        let backlog = self.backlog_mut(share);
+        let backlog = self.backlog_mut(share.connection);
         if !backlog.waiting.contains_key(&share.ticket) {
             share.ticket = ticket;
             backlog.has_moved |= backlog.waiting.is_empty();
             backlog.waiting.insert(ticket, token);
         }
-        self.suspects.insert(share.connection);
+        self.has_waiting = true;
         self.schedule(share.connection);
     }
 
     /// When to call [`Backlogs::tick`].
     pub(super) fn next_tick(&self) -> Option<Instant> {
-        (!self.suspects.is_empty()).then_some(self.next_search)
+        self.has_waiting.then_some(self.next_search)
     }
 
-    /// Raises the limits of the connections with stalled streams.
+    /// Raises the limits of the connections with stalled streams, and lets streams continue if memory has become free.
     pub(super) fn tick(&mut self, now: Instant) {
         if self.next_tick().is_none_or(|at| now < at) {
             return;
         }
         self.next_search = now + STALL_INTERVAL;
         let stalled_bytes_max = self.connection_bytes.saturating_mul(STALLED_FACTOR_MAX - 1);
-        for connection in std::mem::take(&mut self.suspects) {
-            let found = self.connections.get_mut(&connection);
-            let Some(backlog) = found.filter(|backlog| !backlog.waiting.is_empty()) else {
-                continue;
-            };
-            if std::mem::take(&mut backlog.has_moved) {
-                backlog.stalls = 0;
-            } else {
+        let oldest = |(id, backlog): (&u64, &Backlog)| Some((*backlog.waiting.keys().next()?, *id));
+        let waiting: BTreeMap<u64, u64> = self.connections.iter().filter_map(oldest).collect();
+        self.has_waiting = !waiting.is_empty();
+        let mut is_short = false;
+        for connection in waiting.into_values() {
+            let backlog = self.backlog_mut(connection);
+            if !std::mem::take(&mut backlog.has_moved) {
                 backlog.stalled_bytes = backlog.bytes.min(stalled_bytes_max);
-                backlog.stalls = backlog.stalls.saturating_add(1);
             }
-            if backlog.stalls >= STALLS_BEFORE_EVICTION {
-                backlog.memory.budget().make_room();
+            let budget = self.connections[&connection].memory.budget();
+            is_short |= budget.is_short();
+            if self.shortages >= SHORTAGES_BEFORE_EVICTION {
+                budget.make_room();
             }
-            self.suspects.insert(connection);
             self.schedule(connection);
         }
+        self.shortages = if is_short {
+            self.shortages.saturating_add(1)
+        } else {
+            0
+        };
     }
 
     /// Whether [`Backlogs::take_next`] may return a stream.
@@ -196,6 +196,7 @@ impl Backlogs {
                 && let Some((_, token)) = backlog.waiting.pop_first()
             {
                 backlog.has_moved = true;
+                self.shortages = 0;
                 self.schedule(connection);
                 return Some(token);
             }
@@ -212,10 +213,9 @@ impl Backlogs {
         }
     }
 
-    fn backlog_mut(&mut self, share: &Share) -> &mut Backlog {
-        self.connections
-            .get_mut(&share.connection)
-            .expect("a connection stays until its last stream is closed")
+    fn backlog_mut(&mut self, connection: u64) -> &mut Backlog {
+        let backlog = self.connections.get_mut(&connection);
+        backlog.expect("a connection stays until its last stream is closed")
     }
 }
 

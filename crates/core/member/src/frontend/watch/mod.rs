@@ -498,6 +498,10 @@ impl Hub {
         let Ok(encoded) = encoded else {
             return false;
         };
+        // Encoding a huge revision takes long enough for the other front threads to use up the memory with it.
+        if encoded.len() > 64 && stream.is_blocked(&self.backlogs) {
+            return false;
+        }
         self.events_pending += encoded.len() as u64;
         stream.push_events(watcher.watch_id, header, encoded, watcher.fragment);
         stream.count_unsent(&mut self.backlogs);

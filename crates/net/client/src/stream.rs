@@ -81,11 +81,28 @@ impl Stream {
         std::future::poll_fn(|cx| self.poll_next(cx)).await
     }
 
+    /// Returns the length of the next message as soon as it is known, so that the caller can check its memory first.
+    ///
+    /// # Errors
+    /// As for [`next`](Stream::next).
+    pub async fn next_length(&mut self) -> Result<Option<usize>, Status> {
+        std::future::poll_fn(|cx| self.poll_until(cx, |stream| stream.announced_length())).await
+    }
+
     /// [`next`](Stream::next) without a future, so that its code is compiled in this crate: see [`BoxFuture`](crate::BoxFuture).
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        self.poll_until(cx, Stream::take_message)
+    }
+
+    /// Receives until `find` has a result, or until the call ends.
+    fn poll_until<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        find: fn(&mut Stream) -> Result<Option<T>, Status>,
+    ) -> Poll<Result<Option<T>, Status>> {
         loop {
-            if let Some(message) = self.take_message()? {
-                return Poll::Ready(Ok(Some(message)));
+            if let Some(found) = find(self)? {
+                return Poll::Ready(Ok(Some(found)));
             }
             match &mut self.response {
                 Response::Ended => return Poll::Ready(Ok(None)),
@@ -133,7 +150,7 @@ impl Stream {
         }
     }
 
-    fn take_message(&mut self) -> Result<Option<Bytes>, Status> {
+    fn announced_length(&self) -> Result<Option<usize>, Status> {
         let Some(head) = self.buffer.get(..5) else {
             return Ok(None);
         };
@@ -151,9 +168,14 @@ impl Stream {
                 format!("grpc: received message larger than max ({length} vs. {max})"),
             ));
         }
-        if self.buffer.len() < 5 + length {
+        Ok(Some(length))
+    }
+
+    fn take_message(&mut self) -> Result<Option<Bytes>, Status> {
+        let announced = self.announced_length()?;
+        let Some(length) = announced.filter(|length| self.buffer.len() >= 5 + length) else {
             return Ok(None);
-        }
+        };
         self.buffer.advance(5);
         Ok(Some(self.buffer.split_to(length).freeze()))
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use api::error::{INVALID_AUTH_TOKEN, Status};
+use budget::Budget;
 use client::REQUIRE_LEADER;
 use http::HeaderMap;
 use listener::status::{DEADLINE_EXCEEDED, parse_timeout};
@@ -20,11 +21,13 @@ pub struct Caller {
     /// Whether the call must fail while the cluster has no leader.
     pub requires_leader: bool,
     pub deadline: Option<Instant>,
+    /// The budget of its connection, which pays for responses while they arrive from a member.
+    pub memory: Budget,
 }
 
 impl Caller {
     /// Reads the headers of a call.
-    pub fn of(headers: &HeaderMap) -> Result<Caller, Status> {
+    pub fn of(headers: &HeaderMap, memory: &Budget) -> Result<Caller, Status> {
         let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let timeout = header("grpc-timeout").map(parse_timeout).transpose()?;
         let token = header("token").filter(|token| !token.is_empty());
@@ -35,6 +38,7 @@ impl Caller {
             token: token.map(str::to_owned),
             requires_leader: header("hasleader") == Some("true"),
             deadline: timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
+            memory: memory.clone(),
         })
     }
 

@@ -130,7 +130,7 @@ impl Renewals {
         let caller = Caller {
             token: key.0.clone(),
             requires_leader: key.1,
-            deadline: None,
+            ..Caller::default()
         };
         let result = forward(&self.store.members, &caller, &shared, &mut queue).await;
         // From here on, new renewals use another stream.

@@ -145,6 +145,10 @@ struct Client {
 }
 
 impl Handler for Client {
+    fn is_crowded(&self) -> bool {
+        self.memory.is_crowded()
+    }
+
     fn open(&mut self, head: Head, stream: Stream) {
         let Ok(reservation) = self
             .memory

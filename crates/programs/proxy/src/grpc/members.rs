@@ -1,9 +1,10 @@
 //! Calls to the members. Most methods pass through as they are: the proxy does not decode their messages. A call is sent
 //! once; clients know better than the proxy which requests may be repeated.
 
-use api::error::{Code, Status};
+use api::error::{Code, REQUEST_TOO_MANY_REQUESTS, Status};
 use api::method::{Method, Shape};
 use api::version::ReleaseLine;
+use budget::Purpose;
 use bytes::Bytes;
 use client::{Config, Pool, Stream, WhenFull};
 use listener::route::{Recipe, Route};
@@ -49,6 +50,13 @@ impl Members {
     pub async fn unary(&self, path: &str, message: Bytes, caller: &Caller) -> Result<Bytes, Status> {
         let work = async {
             let mut stream = self.open(path, message, caller).await?;
+            let bytes = caller.memory.cap(stream.next_length().await?.unwrap_or(0));
+            // A read has had no effect, so it can still be refused before its response fills the memory.
+            let _memory = match path == Method::Range.path() {
+                true => caller.memory.try_reserve(Purpose::Responses, bytes),
+                false => Ok(caller.memory.reserve(Purpose::Responses, bytes)),
+            }
+            .map_err(|_| REQUEST_TOO_MANY_REQUESTS)?;
             let mut response = None;
             while let Some(next) = stream.next().await? {
                 response = Some(next);

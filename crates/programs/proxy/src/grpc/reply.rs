@@ -127,6 +127,13 @@ impl Drop for Reply {
     }
 }
 
+impl State {
+    fn charge(&mut self) {
+        let own = (self.bytes + self.taken_bytes).saturating_sub(self.shared_bytes);
+        self.memory.set(self.memory.budget().cap(own));
+    }
+}
+
 /// The queue of a stream to a client.
 pub struct Outbox {
     state: RefCell<State>,
@@ -141,7 +148,10 @@ pub struct Outbox {
 struct State {
     queue: VecDeque<Piece>,
     bytes: usize,
-    /// Covers `bytes`, and the last message that was taken from the queue until the next one is asked for.
+    /// The size of the last message that was taken from the queue, which is unsent until the next one is asked for.
+    taken_bytes: usize,
+    /// The part of the unsent bytes that other clients share, and for which the root budget pays.
+    shared_bytes: usize,
     memory: Reservation,
     turns: u64,
     /// The status that follows the queued messages.
@@ -173,17 +183,29 @@ impl Outbox {
 
     /// Queues a message.
     pub fn push(&self, piece: Piece) {
+        self.push_shared(piece, 0);
+    }
+
+    /// Queues a message of which `shared_bytes` are already charged to the root budget. Charging them to each client
+    /// would get healthy clients evicted whenever many of them receive the same large event.
+    pub fn push_shared(&self, piece: Piece, shared_bytes: usize) {
         let mut state = self.state.borrow_mut();
         if state.is_closed || state.end.is_some() {
             return;
         }
         self.record.sent();
-        let bytes = piece.remaining() + MESSAGE_BYTES;
-        state.bytes += bytes;
-        let held = self.budget().cap(state.memory.bytes() + bytes);
-        state.memory.set(held);
+        state.bytes += piece.remaining() + MESSAGE_BYTES;
+        state.shared_bytes += shared_bytes;
+        state.charge();
         state.queue.push_back(piece);
         wake(&mut state);
+    }
+
+    /// Charges the client for all its unsent messages, because it may soon be the only one that keeps them in memory.
+    pub fn stop_sharing(&self) {
+        let mut state = self.state.borrow_mut();
+        state.shared_bytes = 0;
+        state.charge();
     }
 
     /// Ends the call after the queued messages. Only the first status counts.
@@ -234,8 +256,8 @@ impl Outbox {
         let mut state = self.state.borrow_mut();
         state.is_closed = true;
         state.queue.clear();
-        state.bytes = 0;
-        state.memory.set(0);
+        (state.bytes, state.taken_bytes) = (0, 0);
+        state.charge();
         drop(state);
         self.closed.notify_waiters();
         self.room.notify_waiters();
@@ -243,11 +265,13 @@ impl Outbox {
 
     fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<Frame<Piece>>> {
         let mut state = self.state.borrow_mut();
-        let held = self.budget().cap(state.bytes);
-        state.memory.set(held);
+        let sent = std::mem::take(&mut state.taken_bytes);
+        state.shared_bytes = state.shared_bytes.saturating_sub(sent).min(state.bytes);
+        state.charge();
         if let Some(piece) = state.queue.pop_front() {
             let had_room = state.bytes < QUEUE_BYTES_MAX;
-            state.bytes = state.bytes.saturating_sub(piece.remaining() + MESSAGE_BYTES);
+            state.taken_bytes = piece.remaining() + MESSAGE_BYTES;
+            state.bytes = state.bytes.saturating_sub(state.taken_bytes);
             if !had_room && state.bytes < QUEUE_BYTES_MAX {
                 state.turns += 1;
                 self.room.notify_waiters();

@@ -55,10 +55,14 @@ impl Requests {
     async fn next_encoded(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             let message = self.joiner.next(MESSAGE_BYTES_MAX, self.encoding.as_deref())?;
+            // Requests that have piled up behind this one are counted but not refused, because backpressure on a stream
+            // must not end it. Its flow control window limits them.
+            let refusable = message.as_ref().map_or(self.joiner.left(), Bytes::len);
             let held = message.as_ref().map_or(0, Bytes::len) + self.joiner.left();
             self.memory
-                .try_set(held.max(self.memory.bytes()))
+                .try_set(refusable.max(self.memory.bytes()))
                 .map_err(|_| REQUEST_TOO_MANY_REQUESTS)?;
+            self.memory.set(held.max(self.memory.bytes()));
             if message.is_some() {
                 return Ok(message);
             }
@@ -67,6 +71,9 @@ impl Requests {
                     0 => Ok(None),
                     _ => Err(Status::new(Code::Internal, "unexpected EOF")),
                 };
+            }
+            if self.joiner.left() > 0 {
+                self.stream.await_rest();
             }
             match poll_fn(|cx| self.stream.poll_data(cx)).await {
                 Ok(None) => self.has_ended = true,
@@ -78,6 +85,7 @@ impl Requests {
 
     /// The only message of a call.
     pub async fn only(&mut self) -> Result<Bytes, Status> {
+        self.stream.await_rest();
         self.next_encoded()
             .await?
             .ok_or(Status::new(Code::Internal, "the request has no message"))

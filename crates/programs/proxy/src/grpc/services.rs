@@ -63,7 +63,7 @@ impl Services {
             Err(status) => return send(Reply::to_call(Err(status)), stream).await,
         };
         let record = CallRecord::new(&self.metrics, Some(route));
-        let opened = Caller::of(&head.headers)
+        let opened = Caller::of(&head.headers, memory)
             .and_then(|caller| Ok((caller, Requests::new(&head.headers, stream.clone(), memory)?)));
         let (caller, mut requests) = match opened {
             Ok(opened) => opened,

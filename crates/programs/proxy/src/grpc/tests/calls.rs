@@ -250,3 +250,22 @@ fn a_transaction_with_many_writes_removes_cached_reads() {
         }
     });
 }
+
+#[test]
+fn a_list_is_refused_by_its_announced_length_while_memory_is_short() {
+    run(async {
+        let mut member = FakeMember::start(100).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let memory = &proxy.services.memory;
+        let _others = memory.reserve(budget::Purpose::Responses, memory.limit() / 4 * 3);
+        let announce = async {
+            let mut call = member.call(Method::Range).await;
+            let prefix = Bytes::from_static(&[0, 0x10, 0, 0, 0]);
+            call.responses.send_data(prefix, false).unwrap();
+            call
+        };
+        let request = api::etcdserverpb::RangeRequest::default();
+        let (result, _call) = tokio::join!(proxy.call::<()>(Method::Range, &request), announce);
+        assert_eq!(result, Err(api::error::REQUEST_TOO_MANY_REQUESTS));
+    });
+}

@@ -7,6 +7,7 @@ use api::etcdserverpb::watch_create_request::FilterType;
 use api::etcdserverpb::{ResponseHeader, WatchResponse};
 use api::mvccpb::Event;
 use api::mvccpb::event::EventType;
+use budget::Budget;
 use bytes::Bytes;
 use prost::Message;
 use types::Revision;
@@ -47,6 +48,8 @@ pub struct Batch {
     events: Vec<Event>,
     /// The encoded events, by the number of the options.
     encoded: [OnceCell<Bytes>; 8],
+    /// If several watchers share the encoded events: the root budget, which then pays for them, and the number of watchers.
+    pub payer: Option<(Budget, usize)>,
 }
 
 impl Batch {
@@ -56,6 +59,7 @@ impl Batch {
             header,
             events,
             encoded: Default::default(),
+            payer: None,
         }
     }
 
@@ -76,12 +80,27 @@ impl Batch {
 
     /// The encoded events from revision `next` on. Empty if the watcher wants none of them.
     pub fn encoded(&self, next: Revision, options: Options) -> Bytes {
+        let encode = || match &self.payer {
+            Some((root, _)) => root.hold(self.encode(next, options)),
+            None => self.encode(next, options),
+        };
         match self.first() >= next {
             true => {
                 let encoded = &self.encoded[options.number()];
-                encoded.get_or_init(|| self.encode(next, options)).clone()
+                encoded.get_or_init(encode).clone()
             }
-            false => self.encode(next, options),
+            false => encode(),
+        }
+    }
+
+    /// How many bytes of a result of [`Batch::encoded`] need not be charged to a client. Each client is still charged
+    /// its share, or frozen clients could fill the root budget and get the others evicted in their place.
+    pub fn shared_bytes(&self, encoded: &Bytes) -> usize {
+        match &self.payer {
+            Some((root, watchers)) if encoded.len() >= root.negligible_bytes() => {
+                encoded.len() - encoded.len() / watchers
+            }
+            _ => 0,
         }
     }
 

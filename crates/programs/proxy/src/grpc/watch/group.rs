@@ -121,6 +121,7 @@ impl Group {
 
     /// Removes a watcher.
     pub fn leave(&self, watcher: &Watcher) {
+        watcher.stream.outbox.stop_sharing();
         self.change(|watchers| watchers.remove(&watcher.number));
         self.changed.notify_one();
     }
@@ -180,10 +181,11 @@ impl Group {
 
     /// Gives a batch to the watchers. Returns those whose clients are too slow, which have left the group and have not
     /// received it. They are never all of them.
-    pub fn deliver(&self, batch: Batch) -> Vec<Rc<Watcher>> {
+    pub fn deliver(&self, mut batch: Batch) -> Vec<Rc<Watcher>> {
+        batch.payer = (self.len() > 1).then(|| (self.memory.clone(), self.len()));
         let batch = Rc::new(batch);
         // The room of a queue is looked at before the first event, so the watchers of one client stay together.
-        let slow = self.change(|watchers| {
+        let slow: Vec<Rc<Watcher>> = self.change(|watchers| {
             // If no client has room, only the one with the shortest queue stays. The queue of a frozen client would otherwise
             // grow with each turn of another client.
             let streams = watchers.values().map(|watcher| &watcher.stream);
@@ -195,6 +197,8 @@ impl Group {
             let slow: Vec<u64> = slow.map(|watcher| watcher.number).collect();
             slow.iter().filter_map(|number| watchers.remove(number)).collect()
         });
+        slow.iter()
+            .for_each(|watcher| watcher.stream.outbox.stop_sharing());
         let watchers = self.watchers.borrow();
         watchers.values().for_each(|watcher| watcher.deliver(&batch));
         drop(watchers);

@@ -386,7 +386,7 @@ impl Watches {
         let caller = Caller {
             token: group.token.clone(),
             requires_leader: group.span.requires_leader,
-            deadline: None,
+            ..Caller::default()
         };
         let mut watching = self.store.watch(request, &caller).await?;
         // A member ignores a request for progress while the watch is behind. A request may also have been lost with the

@@ -22,8 +22,12 @@ struct TestClient {
 
 impl TestClient {
     fn new(number: u64, next: i64) -> TestClient {
+        TestClient::with_memory(number, next, &Budget::default())
+    }
+
+    fn with_memory(number: u64, next: i64, memory: &Budget) -> TestClient {
         let record = CallRecord::new(&Rc::default(), None);
-        let outbox = Outbox::new(record, Rc::default(), Reservation::default());
+        let outbox = Outbox::new(record, Rc::default(), memory.reserve(Purpose::Responses, 0));
         let stream = ClientStream::new(outbox.clone(), None, false);
         let permit = Reservation::default();
         let watcher = Watcher::new(
@@ -96,6 +100,29 @@ fn a_late_watcher_receives_each_event_once() {
     // Old events are forgotten, and then a watcher cannot join from the beginning.
     (9..=12).for_each(|revision| drop(put(&group, revision, 100 << 10)));
     assert!(!group.covers(Revision(3)) && group.covers(Revision(12)));
+}
+
+#[test]
+fn a_client_pays_for_its_share_of_an_event_until_it_falls_behind() {
+    let memory = Budget::new(32 << 20);
+    let group = Group::new(span(), None, Revision(1), &memory, &Rc::default()).unwrap();
+    let join = |number| {
+        let connection = memory.child();
+        connection.log_in();
+        let client = TestClient::with_memory(number, 1, &connection);
+        group.join(client.watcher.clone());
+        client
+    };
+    let mut clients: Vec<TestClient> = (0..40).map(join).collect();
+    put(&group, 1, 1 << 20);
+    assert_eq!((memory.used() >> 20, memory.evictions()), (2, 0));
+    let slow = clients.pop().unwrap();
+    assert!((25 << 10..30 << 10).contains(&slow.watcher.stream.outbox.budget().used()));
+    clients
+        .iter_mut()
+        .for_each(|client| assert_eq!(client.revisions(), [1]));
+    assert_eq!(put(&group, 2, 1).len(), 1);
+    assert!(slow.watcher.stream.outbox.budget().used() > 1 << 20);
 }
 
 #[test]

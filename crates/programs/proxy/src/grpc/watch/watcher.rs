@@ -220,7 +220,10 @@ impl Watcher {
             ..WatchResponse::default()
         };
         let head = Bytes::from(head.encode_to_vec());
-        self.stream.outbox.push(Piece::from_parts(vec![head, events]));
+        let shared_bytes = batch.shared_bytes(&events);
+        self.stream
+            .outbox
+            .push_shared(Piece::from_parts(vec![head, events]), shared_bytes);
     }
 
     /// The client has received all events up to the revision of the header, unless the watcher begins later.

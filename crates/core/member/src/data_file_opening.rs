@@ -46,7 +46,10 @@ pub(crate) fn find_free_pages(db: bbolt::Db, shared: Arc<Shared>) -> Job {
         let error = match db.find_free_pages() {
             Ok(()) => return,
             Err(error @ bbolt::Error::Io { .. }) => error,
-            Err(error) => return fail(&shared, router, Fatal::new(&shared.data_file, &error)),
+            Err(error) => {
+                let fatal = Fatal::new(&shared.data_file, &error).with_repair(error.is_damage());
+                return fail(&shared, router, fatal);
+            }
         };
         router.log(
             LogLine::warn("failed to look for free pages; the file grows instead")

@@ -18,6 +18,10 @@ macro_rules! invariant {
 }
 pub(crate) use invariant;
 
+/// The advice for damaged files. Only `recover` can compare them with the other members and with the backups.
+pub(crate) const REPAIR: &str = "Run 'mainstay recover --plan' on this machine to see what can be saved or rebuilt, before you \
+                                 replace the member (mainstay recover --join)";
+
 /// Why a member could not be opened. Each text names the file and the next step.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -46,13 +50,12 @@ pub enum Error {
         /// The cluster version.
         cluster: Version,
     },
-    /// The directory is damaged. Nothing was overwritten. Restore the member from a snapshot, or remove it and add it
-    /// again.
-    #[error("{}: {reason}", path.display())]
+    /// The directory is damaged. Nothing was overwritten.
+    #[error("{}: {reason}. {REPAIR}", path.display())]
     Damaged {
         /// The damaged file.
         path: PathBuf,
-        /// The damage, and the next step.
+        /// The damage.
         reason: String,
     },
     /// A received snapshot comes from another history than this member's store. Report it as
@@ -60,7 +63,7 @@ pub enum Error {
     #[error("the snapshot has another history than the data of this member, and would overwrite that data")]
     ForeignSnapshot,
     /// The WAL or a snapshot file cannot be read. Nothing was overwritten. The text names the file and says what to do.
-    #[error("{0}")]
+    #[error("{}", with_repair(.0.to_string(), .0.is_damage()))]
     Log(wal::Error),
     /// A directory of the member cannot be created or written to.
     #[error(
@@ -113,16 +116,9 @@ impl Error {
 
     /// An error of a file's reader, with the name of the file in front of it and the repair after it.
     pub(crate) fn damaged(path: &std::path::Path, error: impl std::fmt::Display) -> Error {
-        let mut reason = without_name(&path.display().to_string(), &error);
-        if !reason.contains(bbolt::REPAIR) {
-            reason = format!("{reason}; if the file is damaged, {}", bbolt::REPAIR);
-        }
-        if path.ends_with("db") {
-            reason += ". But first run 'mainstay recover --plan': the WAL can often rebuild this file without any loss";
-        }
         Error::Damaged {
             path: path.to_path_buf(),
-            reason,
+            reason: without_name(&path.display().to_string(), &error),
         }
     }
 }
@@ -142,6 +138,14 @@ impl Fatal {
             reason: without_name(what, error),
         }
     }
+
+    /// Adds the advice for damaged files if damage is the cause.
+    pub(crate) fn with_repair(self, is_damage: bool) -> Fatal {
+        Fatal {
+            reason: with_repair(self.reason, is_damage),
+            ..self
+        }
+    }
 }
 
 /// Why the apply stage cannot continue.
@@ -155,7 +159,9 @@ pub(crate) enum ApplyError {
 impl ApplyError {
     pub(crate) fn into_fatal(self, data_file: &str) -> Fatal {
         match self {
-            ApplyError::State(state_machine::Error::Store(error)) => Fatal::new(data_file, &error),
+            ApplyError::State(state_machine::Error::Store(error)) => {
+                Fatal::new(data_file, &error).with_repair(error.is_damage())
+            }
             ApplyError::State(error) => Fatal::new("apply", &error),
             ApplyError::Other(fatal) => fatal,
         }
@@ -177,6 +183,13 @@ impl From<mvcc::Error> for ApplyError {
 impl From<Fatal> for ApplyError {
     fn from(fatal: Fatal) -> ApplyError {
         ApplyError::Other(fatal)
+    }
+}
+
+fn with_repair(text: String, is_damage: bool) -> String {
+    match is_damage {
+        true => format!("{text}. {REPAIR}"),
+        false => text,
     }
 }
 

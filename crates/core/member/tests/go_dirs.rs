@@ -291,10 +291,7 @@ fn damaged_directories_are_refused_and_not_changed() {
     // end, which could be repaired.
     for (beyond, expected) in [
         (0, "exceeds the last WAL entry index"),
-        (
-            20,
-            "etcdutl snapshot restore /data/member/snap/db --skip-hash-check",
-        ),
+        (20, "mainstay recover --plan"),
     ] {
         check_damaged(
             "3.7-kill",

@@ -136,6 +136,8 @@ struct Failure {
 /// The failures that a command handles differently from the rest.
 #[derive(Debug, PartialEq, Eq)]
 enum Cause {
+    /// A data file or a snapshot is damaged.
+    DamagedFile,
     Other,
     TimedOut,
     LoginTimedOut,
@@ -245,7 +247,7 @@ fn tip(message: &str) -> &'static str {
         ),
         (
             TOO_MANY_LEARNERS,
-            "promote or remove the learner that 'member list -w table' shows",
+            "promote or remove the learner that 'etcdctl member list -w table' shows",
         ),
         (
             INVALID_AUTH_MGMT,

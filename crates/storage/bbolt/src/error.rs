@@ -1,11 +1,8 @@
-//! The errors of a data file, and what an operator can do about each.
+//! The errors of a data file. What to do about damage depends on whether the file belongs to a member or is a backup, so
+//! the caller asks [`Error::is_damage`] and adds the advice.
 
 use std::io;
 use std::path::PathBuf;
-
-/// The advice at the end of errors about a damaged file. It fits the data file of a member, not a backup.
-pub const REPAIR: &str =
-    "replace the member (mainstay recover --join), or restore the whole cluster from a snapshot";
 
 /// Why a call on a data file failed.
 #[derive(Debug, thiserror::Error)]
@@ -24,8 +21,8 @@ pub enum Error {
     /// Something else has changed the open file, so the next start would not find what was committed to it.
     #[error(
         "{}: the data file was {how} while it was in use; if it was only moved or unmounted, put it back and start \
-         the member again, otherwise {}",
-        file.display(), REPAIR
+         the member again",
+        file.display()
     )]
     Displaced {
         /// The data file.
@@ -34,7 +31,7 @@ pub enum Error {
         how: &'static str,
     },
     /// The content of a page violates the format.
-    #[error("{}: page {page} is damaged: {what}; {}", file.display(), REPAIR)]
+    #[error("{}: page {page} is damaged: {what}", file.display())]
     Corrupt {
         /// The data file.
         file: PathBuf,
@@ -44,8 +41,7 @@ pub enum Error {
         what: &'static str,
     },
     /// Neither meta page is valid: the file is not a bbolt file, or both pages were destroyed.
-    #[error("{}: neither meta page is valid (page 0: {meta0}; page 1: {meta1}); this is not a bbolt file or it was overwritten: \
-             {}", file.display(), REPAIR)]
+    #[error("{}: neither meta page is valid (page 0: {meta0}; page 1: {meta1}); this is not a bbolt file or it was overwritten", file.display())]
     BadMetas {
         /// The data file.
         file: PathBuf,
@@ -55,7 +51,7 @@ pub enum Error {
         meta1: &'static str,
     },
     /// The file is shorter than its meta page says. It may also have been truncated while it was open.
-    #[error("{}: the file was cut short: it has {has} bytes and needs {needs}; {}", file.display(), REPAIR)]
+    #[error("{}: the file was cut short: it has {has} bytes and needs {needs}", file.display())]
     Truncated {
         /// The data file.
         file: PathBuf,
@@ -108,8 +104,8 @@ pub enum Error {
     },
     /// A key was found in place of a bucket, or a bucket in place of a key. The compacting copy also reports
     /// nested buckets like this. Either the caller is wrong or the file is damaged.
-    #[error("{}: {} is a bucket where a key was meant or a key where a bucket was meant: the file is damaged, or not etcd's; \
-             {}", file.display(), name.escape_ascii(), REPAIR)]
+    #[error("{}: {} is a bucket where a key was meant or a key where a bucket was meant: the file is damaged, or not etcd's",
+            file.display(), name.escape_ascii())]
     Incompatible {
         /// The data file.
         file: PathBuf,
@@ -127,6 +123,19 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether the file is damaged or missing, so that another attempt would fail in the same way.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            Error::Displaced { .. }
+                | Error::Corrupt { .. }
+                | Error::BadMetas { .. }
+                | Error::Truncated { .. }
+                | Error::Incompatible { .. }
+        )
+    }
+
     /// Whether the disk is full. The operation can be repeated when there is space again.
     #[must_use]
     pub fn is_out_of_space(&self) -> bool {

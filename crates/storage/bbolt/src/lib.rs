@@ -78,7 +78,7 @@ pub use batch::Batch;
 pub use compact::compact;
 pub use cursor::Cursor;
 pub use db::{Commit, Db, Options};
-pub use error::{Error, REPAIR, Violation};
+pub use error::{Error, Violation};
 pub use meta::is_meta_page;
 pub use shrink::Shrink;
 pub use snapshot::{Snapshot, Wait};

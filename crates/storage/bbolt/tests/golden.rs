@@ -205,7 +205,7 @@ fn one_damaged_meta_page_is_tolerated_and_two_are_an_error() {
                 }
                 Err(error) => {
                     assert_eq!(bad.len(), 2, "{error}");
-                    assert!(error.to_string().contains("restore the whole cluster"), "{error}");
+                    assert!(error.is_damage(), "{error}");
                     assert!(std::fs::read(&path).unwrap() == bytes, "nothing is overwritten");
                 }
             }

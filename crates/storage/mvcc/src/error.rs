@@ -17,9 +17,7 @@ pub enum Error {
     #[error("the read needs more of the data file than its budget allows")]
     OverBudget,
     /// A row of the data file is damaged. The member must stop.
-    #[error(
-        "bucket {bucket:?}, key {key}: {why}; replace the member (mainstay recover --join), or restore the whole cluster from a snapshot"
-    )]
+    #[error("bucket {bucket:?}, key {key}: {why}")]
     Corrupt {
         /// The bucket of the row.
         bucket: &'static str,
@@ -28,7 +26,7 @@ pub enum Error {
         /// The defect.
         why: String,
     },
-    /// The data file cannot be read or written. [`bbolt::Error`] names the next step.
+    /// The data file cannot be read or written.
     #[error(transparent)]
     Backend(bbolt::Error),
 }
@@ -43,6 +41,14 @@ impl From<bbolt::Error> for Error {
 }
 
 impl Error {
+    /// Whether the data file is damaged or missing.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Error::Backend(error) => error.is_damage(),
+            error => matches!(error, Error::Corrupt { .. }),
+        }
+    }
+
     /// The error for a damaged row.
     pub(crate) fn corrupt(bucket: &'static str, key: &[u8], why: impl Into<String>) -> Error {
         let shown = &key[..key.len().min(64)];

@@ -1,12 +1,10 @@
-//! The errors of the WAL and of snapshot files. Each one names the file and the next step for the operator.
+//! The errors of the WAL and of snapshot files. Each one names the file. What to do about damage depends on the
+//! caller, which asks [`Error::is_damage`].
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use types::{LogIndex, Term};
-
-const REPAIR: &str =
-    "replace the member (mainstay recover --join), or restore the whole cluster from a snapshot";
 
 /// An error of the WAL or of a snapshot file.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +34,7 @@ pub enum Error {
     /// Something else has changed a segment of an open WAL, so the next start would not find what was written to it.
     #[error(
         "{}: the segment was {how} while the member was running, so further writes would be lost; if it was only \
-         moved or unmounted, put it back and start the member again, otherwise {REPAIR}",
+         moved or unmounted, put it back and start the member again",
         path.display()
     )]
     Displaced {
@@ -58,7 +56,7 @@ pub enum Error {
         dir: PathBuf,
     },
     /// The segments with the first needed entries are missing: they were removed, or this is the wrong directory.
-    #[error("{}: no WAL segment covers index {index}; restore the missing segments, or {REPAIR}", dir.display())]
+    #[error("{}: no WAL segment covers index {index}; restore the missing segments if you can", dir.display())]
     NoSegment {
         /// The directory of the WAL.
         dir: PathBuf,
@@ -66,7 +64,7 @@ pub enum Error {
         index: LogIndex,
     },
     /// A segment is missing between two others.
-    #[error("{}: WAL segment {expected:016x} is missing before {found}; restore it, or {REPAIR}", dir.display())]
+    #[error("{}: WAL segment {expected:016x} is missing before {found}; restore it if you can", dir.display())]
     MissingSegment {
         /// The directory of the WAL.
         dir: PathBuf,
@@ -82,7 +80,7 @@ pub enum Error {
         path: PathBuf,
     },
     /// The checksum of a record is wrong, and an interrupted write cannot be the reason: the file is damaged.
-    #[error("{} at byte {offset}: checksum mismatch (stored {stored:08x}, computed {computed:08x}); the file is damaged, {REPAIR}", path.display())]
+    #[error("{} at byte {offset}: checksum mismatch (stored {stored:08x}, computed {computed:08x}); the file is damaged", path.display())]
     Checksum {
         /// The damaged segment.
         path: PathBuf,
@@ -95,7 +93,7 @@ pub enum Error {
     },
     /// A segment ends within a record, and an interrupted write cannot be the reason: another segment follows, or the
     /// first records are incomplete.
-    #[error("{} at byte {offset}: the file is cut short; {REPAIR}", path.display())]
+    #[error("{} at byte {offset}: the file is cut short", path.display())]
     Truncated {
         /// The segment.
         path: PathBuf,
@@ -103,7 +101,7 @@ pub enum Error {
         offset: u64,
     },
     /// A record cannot be decoded, and an interrupted write cannot be the reason.
-    #[error("{} at byte {offset}: {what} cannot be decoded; the file is damaged or from a newer version; run that version, or {REPAIR}", path.display())]
+    #[error("{} at byte {offset}: {what} cannot be decoded; the file is damaged or from a newer version", path.display())]
     Undecodable {
         /// The file.
         path: PathBuf,
@@ -113,7 +111,7 @@ pub enum Error {
         what: &'static str,
     },
     /// A record has an unknown type.
-    #[error("{} at byte {offset}: unexpected record type {kind}; the file is damaged or from a newer version; run that version, or {REPAIR}", path.display())]
+    #[error("{} at byte {offset}: unexpected record type {kind}; the file is damaged or from a newer version", path.display())]
     UnknownRecord {
         /// The segment.
         path: PathBuf,
@@ -123,7 +121,7 @@ pub enum Error {
         kind: i64,
     },
     /// The directory holds segments of different members or clusters.
-    #[error("{} at byte {offset}: the segment belongs to another member or cluster than those before it; {REPAIR}", path.display())]
+    #[error("{} at byte {offset}: the segment belongs to another member or cluster than those before it", path.display())]
     MetadataConflict {
         /// The first segment that differs.
         path: PathBuf,
@@ -131,7 +129,7 @@ pub enum Error {
         offset: u64,
     },
     /// The WAL has a snapshot record at the index from which to read, but in another term.
-    #[error("{} at byte {offset}: the WAL has a snapshot at index {index} of term {found}, not {wanted}: WAL and data file do not belong together; {REPAIR}", path.display())]
+    #[error("{} at byte {offset}: the WAL has a snapshot at index {index} of term {found}, not {wanted}: WAL and data file do not belong together", path.display())]
     SnapshotRecordMismatch {
         /// The segment.
         path: PathBuf,
@@ -145,7 +143,7 @@ pub enum Error {
         found: Term,
     },
     /// Entries are missing between two others.
-    #[error("{} at byte {offset}: entry {found} follows entry {last}: entries are missing; {REPAIR}", path.display())]
+    #[error("{} at byte {offset}: entry {found} follows entry {last}: entries are missing", path.display())]
     Gap {
         /// The segment.
         path: PathBuf,
@@ -163,7 +161,7 @@ pub enum Error {
         index: LogIndex,
     },
     /// A snapshot file is damaged.
-    #[error("{}: not a valid snapshot file: {what}; {REPAIR}", path.display())]
+    #[error("{}: not a valid snapshot file: {what}", path.display())]
     BadSnapshot {
         /// The file.
         path: PathBuf,
@@ -173,6 +171,20 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether a file is damaged or missing, so that another attempt would fail in the same way.
+    pub fn is_damage(&self) -> bool {
+        !matches!(
+            self,
+            Error::Io { .. }
+                | Error::Poisoned { .. }
+                | Error::Exchanging(_)
+                | Error::MustJoin(_)
+                | Error::Exists { .. }
+                | Error::Locked { .. }
+                | Error::SnapshotRecordIncomplete { .. }
+        )
+    }
+
     /// Whether this is [`Error::Poisoned`], after which repeating the operation does not make the data durable.
     pub fn is_poison(&self) -> bool {
         matches!(self, Error::Poisoned { .. })

@@ -113,7 +113,7 @@ fn a_member_with_an_empty_disk_replaces_itself_although_it_is_killed_at_each_ste
 
         // Wrong settings remove no member: a wrong WAL directory, and the settings of m2 on another machine.
         let wal = format!("--wal-dir={}", cluster.members[2].dir.join("other").display());
-        run_until(&mut cluster, 2, &[&join, &wal], "set the right --wal-dir");
+        run_until(&mut cluster, 2, &[&join, &wal], "check --wal-dir");
         let other = add_machine(&mut cluster, "rejoin-other", JOINER);
         let url = format!("--initial-advertise-peer-urls={}", cluster.peer(2));
         run_until(

@@ -141,8 +141,7 @@ fn from_snapshot(
             return Err(Error::Damaged {
                 path: config.db_path(),
                 reason: format!(
-                    "it names no members, and {} has no readable snapshot file of index {}: \
-                     replace the member (mainstay recover --join), or restore the whole cluster from a snapshot",
+                    "it names no members, and {} has no readable snapshot file of index {}",
                     config.snap_dir().display(),
                     start.index
                 ),

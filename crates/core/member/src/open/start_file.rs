@@ -15,7 +15,7 @@ use wal::{SnapshotRecord, snapfile};
 use super::snapshot_records::{earlier_snapshot_record, newest_snapshot_record};
 use crate::config::Config;
 use crate::data_file_opening::db_options;
-use crate::error::Error;
+use crate::error::{Error, REPAIR};
 
 /// The data file of a directory without a WAL. It must be new as well.
 pub(super) fn open_new(disk: &Arc<dyn Disk>, config: &Config) -> Result<Db, Error> {
@@ -25,8 +25,7 @@ pub(super) fn open_new(disk: &Arc<dyn Disk>, config: &Config) -> Result<Db, Erro
         schema::consistent_index(&db.snapshot()).map_err(|error| Error::damaged(&path, error))?;
     if index > LogIndex::ZERO {
         return Err(Error::Refused(format!(
-            "{} holds data up to index {index}, but there is no WAL in {}: set the right --wal-dir, \
-             replace the member (mainstay recover --join), or restore the whole cluster from a snapshot",
+            "{} holds data up to index {index}, but there is no WAL in {}: check --wal-dir. {REPAIR}",
             path.display(),
             config.wal_dir().display()
         )));
@@ -84,8 +83,7 @@ pub(super) fn open_with_log(
                 path: path.clone(),
                 reason: format!(
                     "failed to find database snapshot file (snap: snapshot file doesn't exist): the data \
-                     file is at index {index}, the newest snapshot at {}; replace the member \
-                     (mainstay recover --join), or restore the whole cluster from a snapshot",
+                     file is at index {index}, the newest snapshot at {}",
                     start.index
                 ),
             });
@@ -142,7 +140,7 @@ fn check_received(disk: &Arc<dyn Disk>, received: &Path, start_index: LogIndex) 
             path: received.to_path_buf(),
             reason: format!(
                 "database file ({} index {index}) does not match with snapshot (index {start_index}): the entries \
-                 between them are missing; replace the member (mainstay recover --join), or restore the whole cluster from a snapshot",
+                 between them are missing",
                 received.display()
             ),
         });

@@ -22,7 +22,7 @@ use super::snapshot_records::earlier_snapshot_record;
 use crate::apply::VersionWindow;
 use crate::config::{Config, InitialMember, Join};
 use crate::convert::{raft_entry, raft_hard_state, state_kind};
-use crate::error::Error;
+use crate::error::{Error, REPAIR};
 use crate::ids::{self, IdSource};
 
 /// An open WAL and the state that was read from it.
@@ -292,8 +292,7 @@ pub(super) fn open(
         known.check_member(member_id, &seen[..sure], &start, config)?;
         if is_foreign {
             return Err(Error::Refused(format!(
-                "{} belongs to another cluster than the WAL in {}; bring the right files together, or replace the member \
-                 (mainstay recover --join)",
+                "{} belongs to another cluster than the WAL in {}; bring the right files together if you can. {REPAIR}",
                 path.display(),
                 dir.display()
             )));
@@ -585,10 +584,7 @@ fn check_data_file(
             path: end.segment.clone(),
             reason: format!(
                 "adjusted commit index {} exceeds the last WAL entry index {last}{torn}: {db} has newer data than the \
-                 WAL, which was cut short, or belongs to another member. Restore the missing segments. If they are lost, replace the member \
-                 (mainstay recover --join). If it is the only member, create a new directory from its data: \
-                 etcdutl snapshot restore {db} --skip-hash-check --data-dir NEW_DIR, with the member's \
-                 --name and --initial-* flags",
+                 WAL, which was cut short, or belongs to another member. Restore the missing segments if you can",
                 known.applied
             ),
         });
@@ -604,7 +600,7 @@ fn check_data_file(
             path: end.segment.clone(),
             reason: format!(
                 "entry {} has term {term} in the WAL and term {} in {}: they belong to different members; \
-                 bring the right files together, or replace the member (mainstay recover --join)",
+                 bring the right files together if you can",
                 known.applied,
                 known.applied_term,
                 config.db_path().display()
@@ -625,9 +621,7 @@ fn set_up(wal: &mut Wal, config: &Config) {
 fn identity(disk: &dyn Disk, dir: &Path) -> Result<(MemberId, u64), Error> {
     let damaged = |reason: &str| Error::Damaged {
         path: dir.to_path_buf(),
-        reason: format!(
-            "{reason}; replace the member (mainstay recover --join), or restore the whole cluster from a snapshot"
-        ),
+        reason: reason.to_owned(),
     };
     let mut records = Records::open(disk, dir)?;
     while let Some(located) = records.next()? {

@@ -21,7 +21,7 @@ use crate::completion::{self, COMPLETION};
 use crate::flags::{Command, Kind, Parsed, Tool, WRITE_OUT, command, flag, text_flag};
 use crate::progress::Progress;
 use crate::text::{bytes, duration};
-use crate::{EXIT_BAD_FEATURE, EXIT_ERROR, Failure, ctl, json, log, table};
+use crate::{Cause, EXIT_BAD_FEATURE, EXIT_ERROR, Failure, ctl, json, log, table};
 
 pub(crate) static TOOL: Tool = Tool {
     name: "etcdutl",
@@ -176,10 +176,11 @@ fn open_snapshot(parsed: &Parsed, path: &str) -> Result<Db, Failure> {
         return Err(failed(format!("stat {path}: no such file or directory")));
     }
     let file = snapshot_file::SnapshotFile::open(source, &std::env::temp_dir())?;
-    let db = open_for_reading(parsed, &file.path.to_string_lossy()).map_err(|failure| Failure {
-        text: failure.text.replace(bbolt::REPAIR, restore::NOT_A_SNAPSHOT),
-        ..failure
-    })?;
+    let db =
+        open_for_reading(parsed, &file.path.to_string_lossy()).map_err(|failure| match failure.cause {
+            Cause::DamagedFile => failure.with_tip(restore::NOT_A_SNAPSHOT),
+            _ => failure,
+        })?;
     restore::verify(source, &file)?;
     Ok(db)
 }
@@ -223,6 +224,10 @@ fn wait_for_lock<T>(
                     "{error}: stop the member that runs on it, or give --timeout more than {}",
                     duration(timeout)
                 )));
+            }
+            Err(error) if error.is_damage() => {
+                let tip = format!("if this is the data file of a member, {}", check::REPAIR);
+                return Err(failed(error).with_cause(Cause::DamagedFile).with_tip(tip));
             }
             done => return done.map_err(failed),
         }

@@ -150,6 +150,10 @@ async fn open_one(endpoint: &str, tls: Option<&ClientSide>) -> Result<RawConnect
             "etcdclient: no available endpoints".to_string(),
         ));
     }
+    if let Some((_, host)) = authority.rsplit_once('@') {
+        let text = format!("{host}: an endpoint cannot contain a user or password; give them with --user");
+        return Err(DialError::Permanent(text));
+    }
     if split_host_port(authority).is_none() {
         let text = format!("{authority}: the port is missing; clients usually use 2379");
         return Err(DialError::Permanent(text));
@@ -210,6 +214,16 @@ fn handshake_failed(why: &dyn std::fmt::Display) -> String {
     format!("connection error: desc = \"transport: authentication handshake failed: {why}\"")
 }
 
+/// The text for a certificate that either side has refused.
+pub(crate) fn refusal(error: &rustls::Error) -> String {
+    match error {
+        rustls::Error::AlertReceived(AlertDescription::CertificateRequired) => {
+            "the server requires a client certificate: give it by --cert, and its key by --key".to_owned()
+        }
+        error => handshake_failed(&go_error_text(error)),
+    }
+}
+
 /// Why a server refused a TLS connection, or the client did. Another attempt has the same certificates, so it would fail
 /// as well.
 fn tls_failure(authority: &str, error: &io::Error, tls: &ClientSide) -> DialError {
@@ -218,11 +232,8 @@ fn tls_failure(authority: &str, error: &io::Error, tls: &ClientSide) -> DialErro
         .and_then(|inner| inner.downcast_ref::<rustls::Error>());
     let text = match inner {
         Some(rustls::Error::InvalidMessage(_)) => "the server does not use TLS; use http://".to_owned(),
-        Some(rustls::Error::AlertReceived(AlertDescription::CertificateRequired)) => {
-            "the server requires a client certificate: give it by --cert, and its key by --key".to_owned()
-        }
         Some(error @ (rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_))) => {
-            handshake_failed(&go_error_text(error))
+            refusal(error)
         }
         Some(error) => return DialError::Temporary(handshake_failed(&go_error_text(error))),
         // The server has closed the connection, and its alert may be lost. A peer URL does so too, since it has no HTTP/2.
@@ -237,30 +248,68 @@ fn tls_failure(authority: &str, error: &io::Error, tls: &ClientSide) -> DialErro
     DialError::Permanent(format!("{authority}: {text}"))
 }
 
-/// Reports the result of the first read.
-fn report_first_read(io: Box<dyn Io>, reporter: oneshot::Sender<io::Result<()>>) -> Box<dyn Io> {
-    let (reader, writer) = tokio::io::split(io);
-    let reader = FirstRead {
-        reader,
+/// Reports the result of the first read. With TLS 1.3, that is where a client learns that its certificate was refused.
+pub(crate) fn report_first_read(io: Box<dyn Io>, reporter: oneshot::Sender<io::Result<()>>) -> Box<dyn Io> {
+    Box::new(FirstRead {
+        io,
         reporter: Some(reporter),
-    };
-    Box::new(tokio::io::join(reader, writer))
+    })
 }
 
-struct FirstRead<R> {
-    reader: R,
+struct FirstRead {
+    io: Box<dyn Io>,
     /// `None` after the first read.
     reporter: Option<oneshot::Sender<io::Result<()>>>,
 }
 
-impl<R: AsyncRead + Unpin> AsyncRead for FirstRead<R> {
+impl FirstRead {
+    /// A server that refuses a certificate sends an alert and closes the connection. A write can notice that first, and
+    /// would end the connection with the alert still unread. So until the first read, failed writes count as done.
+    fn written<T>(&self, result: Poll<io::Result<T>>, done: T) -> Poll<io::Result<T>> {
+        match result {
+            Poll::Ready(Err(_)) if self.reporter.is_some() => Poll::Ready(Ok(done)),
+            result => result,
+        }
+    }
+}
+
+impl AsyncWrite for FirstRead {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.io).poll_write(cx, buf);
+        self.written(result, buf.len())
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.io).poll_write_vectored(cx, bufs);
+        self.written(result, bufs.iter().map(|buf| buf.len()).sum())
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = Pin::new(&mut self.io).poll_flush(cx);
+        self.written(result, ())
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}
+
+impl AsyncRead for FirstRead {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let start = buf.filled().len();
-        let read = ready!(Pin::new(&mut self.reader).poll_read(cx, buf));
+        let read = ready!(Pin::new(&mut self.io).poll_read(cx, buf));
         let Some(reporter) = self.reporter.take() else {
             return Poll::Ready(read);
         };
@@ -336,5 +385,31 @@ async fn drive(mut connection: Connection<Box<dyn Io>, Bytes>, keepalive: Keepal
     tokio::select! {
         _ = connection => {}
         () = silent => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_last_words_of_a_server_are_read_although_a_write_fails_first() {
+        let ((client, mut server), (reporter, _)) = (tokio::io::duplex(64), oneshot::channel());
+        server.write_all(b"!").await.unwrap();
+        drop(server);
+        let mut io = report_first_read(Box::new(client), reporter);
+        io.write_all(b"request").await.unwrap();
+        assert_eq!(io.read_u8().await.unwrap(), b'!');
+        assert!(io.write_all(b"request").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_password_in_an_endpoint_is_refused_without_being_shown() {
+        let Err(DialError::Permanent(text)) = open_one("http://root:secret@127.0.0.1:1", None).await else {
+            panic!("the endpoint is not refused");
+        };
+        assert!(text.contains("--user") && !text.contains("secret"), "{text}");
     }
 }

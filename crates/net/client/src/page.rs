@@ -8,7 +8,9 @@ use http::header::{CONNECTION, HOST};
 use http::{Request, StatusCode, Version};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::TokioIo;
+use tokio::sync::oneshot;
 
+use crate::dial::{refusal, report_first_read};
 use crate::{BoxFuture, Config, Error, Io, open};
 
 /// A longer body is an error.
@@ -71,8 +73,14 @@ fn send(config: &Config, request: http::request::Builder, body: Bytes) -> BoxFut
     Box::pin(async move {
         let opened = open(config).await?;
         let request = request.header(HOST, opened.authority).header(CONNECTION, "close");
-        exchange(opened.io, request, body).await.map_err(|error| {
-            // The innermost error is the useful one, for example the TLS alert behind hyper's "connection error".
+        let (reporter, mut first_read) = oneshot::channel();
+        let io = report_first_read(opened.io, reporter);
+        exchange(io, request, body).await.map_err(|error| {
+            if let Ok(Err(error)) = first_read.try_recv() {
+                let alert = error.get_ref().and_then(|inner| inner.downcast_ref());
+                return Error::Failed(alert.map_or_else(|| error.to_string(), refusal));
+            }
+            // The innermost error is the useful one, since hyper's own is often just "connection error".
             let mut cause: &dyn std::error::Error = &*error;
             while let Some(source) = cause.source() {
                 cause = source;

@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use prost::Message;
 use types::MemberId;
 
+use crate::evidence::{self, Evidence};
 use crate::observation::{Health, History, Observation};
 use crate::plan::Change;
 
@@ -93,21 +94,83 @@ impl Admin {
             self.must_log_in = true;
         }
         let (cluster_id, leader, members) = found?;
-        let members = members.into_iter().map(|member| {
+        let status_of = |member: &pb::Member| {
             let mut all = own.iter().chain(probes.values().flatten());
-            let status = all.find(|status| ids(status) == (cluster_id, MemberId(member.id)));
-            let status = status
-                .cloned()
-                .ok_or_else(|| health_without_status(&member, &probes));
-            (member, status)
+            all.find(|status| ids(status) == (cluster_id, MemberId(member.id)))
+        };
+        let active = match members.iter().all(|member| status_of(member).is_some()) {
+            true => None,
+            false => self.active_peers(MemberId(leader.leader)).await,
+        };
+        let members = members.iter().map(async |member| {
+            let status = match status_of(member) {
+                Some(status) => Ok(status.clone()),
+                None => Err(self.health_without_status(member, &probes, active.as_ref()).await),
+            };
+            (member.clone(), status)
         });
-        let members = history.rate(&leader, members.collect(), now);
+        let members = history.rate(&leader, join_all(members).await, now);
         self.history = history;
         Ok(Observation {
             cluster_id,
             leader: MemberId(leader.leader),
             members,
+            program: self.program(),
         })
+    }
+
+    fn program(&self) -> String {
+        program_for(&self.config)
+    }
+
+    /// The members to which the leader is connected, if its client URL serves metrics.
+    async fn active_peers(&self, leader: MemberId) -> Option<BTreeSet<MemberId>> {
+        let config = Config {
+            endpoints: vec![self.leader_url.clone()],
+            ..self.config.clone()
+        };
+        let page = tokio::time::timeout(self.request_timeout, client::page::get(&config, "/metrics")).await;
+        evidence::active_peers(&page.ok()?.ok()?, leader)
+    }
+
+    async fn health_without_status(
+        &self,
+        member: &pb::Member,
+        probes: &Probes,
+        active: Option<&BTreeSet<MemberId>>,
+    ) -> Health {
+        let reason = match why_silent(member, probes) {
+            Ok(reason) => reason,
+            Err(health) => return health,
+        };
+        if let Some(active) = active {
+            let is_connected = active.contains(&MemberId(member.id));
+            return Evidence::OfLeader { is_connected }.health(reason);
+        }
+        let is_unexplained = |url: &&String| !matches!(probes.get(*url), Some(Ok(_)));
+        let urls = member
+            .client_ur_ls
+            .iter()
+            .filter(is_unexplained)
+            .chain(&member.peer_ur_ls);
+        let found = join_all(
+            urls.take(URLS_MAX)
+                .map(async |url| self.is_open(url).await.then(|| url.clone())),
+        );
+        let open = found.await.into_iter().flatten().next();
+        Evidence::OfPorts { open }.health(reason)
+    }
+
+    /// Whether a process accepts connections at a URL, whatever it does with them.
+    async fn is_open(&self, url: &str) -> bool {
+        let connect = async {
+            match url.split_once("://").unwrap_or(("", url)) {
+                ("unix" | "unixs", path) => tokio::net::UnixStream::connect(path).await.is_ok(),
+                (_, address) => client::connect_tcp(address.trim_end_matches('/')).await.is_ok(),
+            }
+        };
+        let limit = self.config.dial_timeout.max(Duration::from_secs(1));
+        tokio::time::timeout(limit, connect).await.unwrap_or(false)
     }
 
     /// Sends a change to the leader of the last observation. A follower would not do: some releases of etcd forward a
@@ -302,9 +365,10 @@ impl Admin {
             _ if error.is_one_of(&[error::UNHEALTHY]) => Error::Temporary(
                 "the leader accepts the change when the voters have been connected for 5 s; other lost voters must be removed first".to_owned(),
             ),
-            _ if error.is_one_of(&[error::TOO_MANY_LEARNERS]) => Error::Temporary(
-                "another learner must be promoted or removed first; 'etcdctl member list -w table' shows it".to_owned(),
-            ),
+            _ if error.is_one_of(&[error::TOO_MANY_LEARNERS]) => Error::Temporary(format!(
+                "another learner must be promoted or removed first; to see it, run: {} member list -w table",
+                self.program()
+            )),
             _ => Error::Temporary(text),
         }
     }
@@ -381,9 +445,9 @@ fn best_voter(probes: &Probes, cluster_id: u64) -> Result<(String, pb::StatusRes
         .ok_or_else(|| Error::Temporary(format!("no voter of the cluster {cluster_id:x} responds")))
 }
 
-/// A member is down only if each of its URLs accepts no connection, or belongs to another server now. A server that
-/// refuses the certificate or the request may be this member.
-fn health_without_status(member: &pb::Member, probes: &Probes) -> Health {
+/// Why the client URLs did not lead to a member, or its health if that follows already. A server that refuses the
+/// certificate or the request may be this member.
+fn why_silent(member: &pb::Member, probes: &Probes) -> Result<String, Health> {
     let mut reason = None;
     for url in &member.client_ur_ls {
         match probes.get(url) {
@@ -392,11 +456,39 @@ fn health_without_status(member: &pb::Member, probes: &Probes) -> Health {
             Some(Err(error @ CallError::Connection(client::Error::TimedOut { .. }))) => {
                 reason = Some(error.text(url))
             }
-            Some(Err(error)) => return Health::Unwell(error.text(url)),
+            Some(Err(error)) => return Err(Health::Unwell(error.text(url))),
         }
     }
     match reason {
-        None if !member.client_ur_ls.is_empty() => Health::Unwell("it has no client URL with TLS".to_owned()),
-        reason => Health::Down(reason.unwrap_or_default()),
+        None if !member.client_ur_ls.is_empty() => {
+            Err(Health::Unwell("it has no client URL with TLS".to_owned()))
+        }
+        reason => Ok(reason.unwrap_or_default()),
     }
+}
+
+/// The beginning of a shell command that connects as `config` does, to be followed by words such as `member list`. It
+/// sets variables, because a flag is refused in a shell that has exported its variable. It never contains a password.
+pub fn program_for(config: &Config) -> String {
+    let tls = &config.security.info;
+    let has_tls = !config.endpoints.iter().all(|url| url.starts_with("http://"));
+    let if_tls = |value: &str| if has_tls { value.to_owned() } else { String::new() };
+    let user = match &config.identity {
+        Some(Identity::User(name, _)) => name.clone(),
+        _ => String::new(),
+    };
+    let variables = [
+        ("ENDPOINTS", config.endpoints.join(",")),
+        ("CACERT", if_tls(&tls.trusted_ca_file)),
+        ("CERT", if_tls(&tls.cert_file)),
+        ("KEY", if_tls(&tls.key_file)),
+        (
+            "INSECURE_SKIP_TLS_VERIFY",
+            if_tls(if tls.insecure_skip_verify { "true" } else { "" }),
+        ),
+        ("USER", user),
+    ];
+    let set = variables.iter().filter(|(_, value)| !value.is_empty());
+    let set = set.map(|(name, value)| format!("ETCDCTL_{name}={} ", installation::quote(value)));
+    set.collect::<String>() + "mainstay ctl"
 }

@@ -10,8 +10,9 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod admin;
+mod evidence;
 mod observation;
 pub mod plan;
 
-pub use admin::{Admin, Error, PAUSE};
+pub use admin::{Admin, Error, PAUSE, program_for};
 pub use observation::{Health, Member, Observation};

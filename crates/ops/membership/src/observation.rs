@@ -27,6 +27,8 @@ pub struct Observation {
     pub leader: MemberId,
     /// The members, from a linearizable read.
     pub members: Vec<Member>,
+    /// How a shell command for this cluster begins: see [`crate::program_for`].
+    pub program: String,
 }
 
 impl Observation {
@@ -74,6 +76,11 @@ impl Member {
         matches!(self.health, Health::Down(_))
     }
 
+    /// Whether the member does not respond, but has not been shown to be down either.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        matches!(self.health, Health::Connected(_) | Health::Listening(_))
+    }
+
     /// Whether `text` is the name of the member, or its ID in hexadecimal digits.
     pub(crate) fn is_called(&self, text: &str) -> bool {
         (!text.is_empty() && self.name == text) || u64::from_str_radix(text, 16).map(MemberId) == Ok(self.id)
@@ -95,6 +102,12 @@ impl Member {
             Health::Healthy => format!("{self} is healthy"),
             Health::Behind(entries) => format!("{self} is {entries} entries behind"),
             Health::Unwell(reason) => format!("{self} is not healthy ({reason})"),
+            Health::Connected(reason) => {
+                format!(
+                    "{self} is still connected to the leader, although it does not respond here ({reason})"
+                )
+            }
+            Health::Listening(url) => format!("{self} may be running, because {url} accepts connections"),
             Health::Down(reason) => format!("{self} does not respond ({reason})"),
         }
     }
@@ -118,7 +131,12 @@ pub enum Health {
     Behind(u64),
     /// It may be running, but there is no proof that it follows the leader.
     Unwell(String),
-    /// It responds at none of its client URLs.
+    /// It responds at none of its client URLs, for this reason, but the leader is connected to it. The leader takes a few
+    /// seconds to notice a machine that has lost power.
+    Connected(String),
+    /// It responds at none of its client URLs, and the leader's view is unknown, but this URL accepts connections.
+    Listening(String),
+    /// It responds at none of its client URLs, and the leader has no connection to it or all of its ports are closed.
     Down(String),
 }
 

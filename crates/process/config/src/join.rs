@@ -26,8 +26,20 @@ impl Join {
     }
 
     /// The TLS settings for client URLs of other members. The arguments are those of this member's listeners.
+    /// Without `--join-cert`, it uses the peer certificate, or the certificate of the client port if that port has a CA of
+    /// its own and accepts only the latter.
     pub fn tls(&self, client_tls: &tls::Info, peer_tls: &tls::Info) -> tls::Info {
+        let is_accepted = |(cert, key): (&str, &str)| {
+            let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+            let ca_file = &client_tls.trusted_ca_file;
+            !ca_file.is_empty()
+                && tls::Inspected::pair(cert, key)
+                    .is_ok_and(|pair| !pair.is_refused(ca_file, tls::Use::Client, now))
+        };
         let (cert, key) = match self.cert.as_str() {
+            "" if !is_accepted(peer_tls.client_files()) && is_accepted(client_tls.client_files()) => {
+                client_tls.client_files()
+            }
             "" => peer_tls.client_files(),
             cert => (cert, self.key.as_str()),
         };

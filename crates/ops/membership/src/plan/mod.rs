@@ -4,11 +4,11 @@
 //!
 //! - A new member is a learner until it has caught up.
 //! - The healthy voters are a quorum before and after each change.
-//! - A member that responds is removed only after its successor votes.
+//! - A member that may be running is removed only after its successor votes.
 
 use types::MemberId;
 
-use crate::observation::{Member, Observation};
+use crate::observation::{Health, Member, Observation};
 
 /// The next step.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,12 +97,18 @@ impl Joiner<'_> {
             Err(text) => return Step::Refuse(text),
         };
         if let Some(running) = replaced.filter(|member| !member.is_down()) {
-            return Step::Refuse(format!(
-                "--join-replaces is for a lost member, but {}; to move it, run 'etcdctl member replace {:x} --peer-urls={}'",
+            let text = format!(
+                "--join-replaces is for a lost member, but {}; to move it, run: {} member replace {:x} --peer-urls={}",
                 running.condition(),
+                cluster.program,
                 running.id,
                 self.peer_urls.join(",")
-            ));
+            );
+            return if running.is_in_doubt() {
+                Step::Wait(text)
+            } else {
+                Step::Refuse(text)
+            };
         }
         match (self.refuse_name(cluster, replaced), replaced) {
             (Some(refusal), _) => refusal,
@@ -114,11 +120,19 @@ impl Joiner<'_> {
     /// The next step if `listed` has a peer URL of this server.
     fn succeed(&self, cluster: &Observation, listed: &Member) -> Step {
         let urls = listed.peer_urls.join(",");
-        if !listed.is_down() {
-            return Step::Refuse(format!(
-                "{}, and has the peer URL {urls}; give this server its own --initial-advertise-peer-urls",
+        // This server has bound its ports already, so it is the one that accepts connections at its own URLs.
+        let is_own_port = matches!(listed.health, Health::Listening(_))
+            && (listed.has_any_of(self.verified_urls) || !listed.has_started());
+        if !listed.is_down() && !is_own_port {
+            let text = format!(
+                "{}, and has the peer URL {urls}; if it runs, give this server its own --initial-advertise-peer-urls",
                 listed.condition()
-            ));
+            );
+            return if listed.is_in_doubt() {
+                Step::Wait(text)
+            } else {
+                Step::Refuse(text)
+            };
         }
         if !listed.has_started() {
             return match listed.has_exactly(self.peer_urls) {
@@ -191,8 +205,8 @@ impl Replacement {
         let found = elsewhere.or_else(|| cluster.voters().find(|member| member.is_called(old)));
         if let Some(learner) = found.filter(|member| member.is_learner) {
             return Err(format!(
-                "{learner} is a learner and needs no successor; remove it by 'etcdctl member remove {:x}'",
-                learner.id
+                "{learner} is a learner and needs no successor; to remove it, run: {} member remove {:x}",
+                cluster.program, learner.id
             ));
         }
         let replacement = Replacement {
@@ -202,7 +216,8 @@ impl Replacement {
         let is_known = |new: &Member| !new.is_learner || new.is_called(old);
         match (found, replacement.successor(cluster)) {
             (None, new) if !(resumes || new.is_some_and(is_known)) => Err(format!(
-                "no member has the name or ID {old:?}; see 'etcdctl member list', or add --resume if an earlier run has removed it"
+                "no member has the name or ID {old:?}; add --resume if an earlier run has removed it. To list the members, run: {} member list",
+                cluster.program
             )),
             (Some(_), Some(new)) if !(new.is_learner || resumes) => Err(format!(
                 "{new} has these peer URLs and votes already; correct --peer-urls, or add --resume if it is the new member"
@@ -291,7 +306,7 @@ impl Replacement {
     /// started stays, because it may be receiving a large snapshot, or may promote itself at this moment.
     pub fn undo(&self, cluster: &Observation) -> Option<Change> {
         let new = self.successor(cluster)?;
-        (new.is_learner && !new.has_started()).then_some(Change::Remove(new.id))
+        (new.is_learner && !new.has_started() && new.is_down()).then_some(Change::Remove(new.id))
     }
 }
 
@@ -313,9 +328,14 @@ fn wait_until_caught_up(member: &Member) -> Option<Step> {
         (true, false) => Some(Step::Wait(format!(
             "{member} has caught up, and must keep up for 5 s"
         ))),
-        (false, _) if member.is_learner && member.has_started() && member.is_down() => Some(Step::Wait(
-            format!("{}; it may still be receiving the data", member.condition()),
-        )),
+        (false, _)
+            if member.is_learner && member.has_started() && (member.is_down() || member.is_in_doubt()) =>
+        {
+            Some(Step::Wait(format!(
+                "{}; it may still be receiving the data",
+                member.condition()
+            )))
+        }
         (false, _) => Some(Step::Wait(member.condition())),
     }
 }

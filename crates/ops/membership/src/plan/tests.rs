@@ -11,7 +11,8 @@ fn urls(hosts: &str) -> Vec<String> {
 }
 
 /// A member is `NAME[@HOSTS][:MARKS]`, and its host is its name by default. IDs count from 1, and the first member
-/// leads. The marks are `l`earner, `d`own, `u`nwell, `b`ehind, `n`ever started, and `?` for a health that is not steady.
+/// leads. The marks are `l`earner, `d`own, `u`nwell, `b`ehind, `c`onnected to the leader, `o`pen port, `n`ever started,
+/// and `?` for a health that is not steady.
 fn cluster(text: &str) -> Observation {
     let members = text.split_whitespace().zip(1..).map(|(word, id)| {
         let (word, marks) = word.split_once(':').unwrap_or((word, ""));
@@ -24,6 +25,8 @@ fn cluster(text: &str) -> Observation {
             is_learner: marks.contains('l'),
             health: match marks.trim_matches(['l', '?']) {
                 "d" | "n" => Health::Down(String::new()),
+                "c" | "nc" => Health::Connected(String::new()),
+                "o" | "no" => Health::Listening(String::new()),
                 "u" => Health::Unwell(String::new()),
                 "b" => Health::Behind(5000),
                 _ => Health::Healthy,
@@ -35,6 +38,7 @@ fn cluster(text: &str) -> Observation {
         cluster_id: 1,
         leader: MemberId(1),
         members: members.collect(),
+        program: String::new(),
     }
 }
 
@@ -85,6 +89,12 @@ fn a_joiner_removes_only_its_predecessor_or_the_named_member() {
         ("p x:d", "x", "", "Wait quorum"),
         ("p q x", "x", "x", "Refuse its own"),
         ("p q x:u", "x", "", "Refuse its own"),
+        ("p q x:c", "x", "x", "Wait still connected"),
+        ("p q x:o", "", "x", "Wait may be running"),
+        ("p q x:o", "x", "", "Remove(3)"),
+        ("p q @x:lno", "", "", "Done(3)"),
+        ("p q r:c", "x", "r", "Wait still connected"),
+        ("p q r:o", "x", "r", "Wait may be running"),
         ("p q x:d", "", "", "Wait does not lead to this server"),
         ("p q x:d", "", "x", "Remove(3)"),
         ("p x@q r@x:d", "x", "", "Refuse has the name"),
@@ -146,6 +156,8 @@ fn a_replacement_continues_from_each_state() {
         // The old member runs.
         ("p q r", "x", "Add"),
         ("p q r:u", "x", "Add"),
+        ("p q r:c", "x", "Add"),
+        ("p q r:o", "r", "Wait stop it"),
         ("p q:d r", "x", "Wait that member first"),
         ("p q r x:l", "x", "Promote(4)"),
         // The old member stops during the move.
@@ -204,7 +216,7 @@ fn only_a_learner_that_never_started_is_removed_after_the_timeout() {
         replacement.undo(&cluster("r @x:ln")),
         Some(Change::Remove(MemberId(2)))
     );
-    for members in ["r", "r x:ld", "r @x:n", "r @y:ln"] {
+    for members in ["r", "r x:ld", "r @x:n", "r @x:lnc", "r @y:ln"] {
         assert_eq!(replacement.undo(&cluster(members)), None, "{members}");
     }
 }

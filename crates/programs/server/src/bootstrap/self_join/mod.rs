@@ -183,8 +183,10 @@ impl SelfJoin<'_> {
             .and_then(|leader| bootstrap.is_downgrading(&send, leader))
             == Some(true)
         {
-            let text = "a downgrade is under way; wait for its end, or run 'etcdctl downgrade cancel'";
-            return Err(Error::Temporary(text.to_owned()));
+            return Err(Error::Temporary(format!(
+                "a downgrade is under way; wait for its end, or run: {} downgrade cancel",
+                cluster.program
+            )));
         }
         let version = bootstrap.compatible_version(&send, leader.as_slice(), None, once);
         version.ok_or_else(|| {

@@ -1,0 +1,66 @@
+//! Decides whether a member that reports no status is lost. Does no I/O.
+//!
+//! A failed request proves little. A running member closes connections when it has too many, a firewall may block only
+//! this machine, and a shared client URL may lead to another member each time. Nor does an accepted connection prove that
+//! the member runs, since a port forwarder accepts connections for a dead one too. So we ask the leader whether it is
+//! connected to the member. If the leader's metrics are out of reach, all of the member's ports must be closed.
+
+use std::collections::BTreeSet;
+
+use types::MemberId;
+
+use crate::observation::Health;
+
+/// What is known about a member that reports no status.
+pub(crate) enum Evidence {
+    /// Whether the leader has a connection to the member's peer port.
+    OfLeader { is_connected: bool },
+    /// One of the member's URLs that accepts connections, if there is any.
+    OfPorts { open: Option<String> },
+}
+
+impl Evidence {
+    /// The health of the member, given the reason why its client URLs did not lead to it.
+    pub(crate) fn health(self, reason: String) -> Health {
+        match self {
+            Evidence::OfLeader { is_connected: true } => Health::Connected(reason),
+            Evidence::OfPorts { open: Some(url) } => Health::Listening(url),
+            Evidence::OfLeader { is_connected: false } | Evidence::OfPorts { open: None } => {
+                Health::Down(reason)
+            }
+        }
+    }
+}
+
+/// The members to which the leader is connected, or `None` if this is not the leader's page of metrics.
+pub(crate) fn active_peers(metrics: &str, leader: MemberId) -> Option<BTreeSet<MemberId>> {
+    let ids = |family: &'static str, label: &'static str| {
+        metrics.lines().filter_map(move |line| {
+            let (labels, value) = line.strip_prefix(family)?.strip_prefix('{')?.split_once('}')?;
+            let id = labels.split(',').find_map(|pair| pair.strip_prefix(label))?;
+            let id = u64::from_str_radix(id.trim_matches(['=', '"']), 16).ok()?;
+            (value.trim().parse::<f64>().ok()? > 0.0).then_some(MemberId(id))
+        })
+    };
+    ids("etcd_server_id", "server_id")
+        .any(|id| id == leader)
+        .then(|| ids("etcd_network_active_peers", "Remote").collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_leaders_own_metrics_count() {
+        let metrics = "etcd_server_id{server_id=\"1a\"} 1\n\
+                       etcd_network_active_peers{Local=\"1a\",Remote=\"b\"} 1\n\
+                       etcd_network_active_peers{Local=\"1a\",Remote=\"c\"} 0\n";
+        assert_eq!(
+            active_peers(metrics, MemberId(0x1a)),
+            Some([MemberId(0xb)].into())
+        );
+        assert_eq!(active_peers(metrics, MemberId(0xb)), None);
+        assert_eq!(active_peers("404 page not found", MemberId(0x1a)), None);
+    }
+}

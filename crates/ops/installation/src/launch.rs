@@ -275,6 +275,12 @@ impl Installation {
     pub fn start(&self) -> Step {
         match (&self.kind, &self.launch.place) {
             (Kind::Process { .. }, Place::Unknown) => Step::Run(self.relaunch("server")),
+            // A pod that keeps crashing has never been parked, and the kubelet starts it again by itself.
+            (Kind::StaticPod { manifest, .. }, _) => Step::Run(format!(
+                "test -e {} || {}",
+                kind::path(manifest),
+                self.kind.start()
+            )),
             _ => self.kind.start(),
         }
     }

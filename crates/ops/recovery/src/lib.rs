@@ -15,9 +15,11 @@ mod local;
 mod members;
 pub mod new_cluster;
 mod rebuild;
+mod remains;
 
 pub use decision::{Answers, Plan, Probe, Refusal, Response, Situation, Source};
 pub use error::Error;
 pub use exchange::Directories;
 pub use local::{Files, Local, Survivor};
 pub use members::{Members, label};
+pub use remains::Remains;

@@ -8,11 +8,15 @@ use bbolt::Db;
 use mvcc::schema;
 use prost::Message;
 use types::{LogIndex, MemberId, Revision, Term};
-use wal::{Entry, EntryKind, Record, Records, snapfile};
+use wal::{Entry, EntryKind, Record, Records, Salvaged, snapfile};
 
 use crate::error::Error;
 use crate::exchange::Directories;
 use crate::members::Members;
+use crate::remains::Remains;
+
+/// The file that a member leaves when it stops because its leader has another history.
+const OTHER_HISTORY: &str = "member/other-history";
 
 /// The member on this machine, as far as its files can be read.
 #[derive(Default)]
@@ -29,6 +33,8 @@ pub struct Local {
     pub db: Option<Db>,
     /// Whether the data file itself is missing or damaged, as opposed to the WAL or the way the two fit together.
     pub has_damaged_data_file: bool,
+    /// If only the WAL is damaged: the data file with the entries that could be saved, and what is known of the others.
+    pub salvage: Option<(Survivor, Remains)>,
 }
 
 /// The state of the files of a member.
@@ -45,7 +51,7 @@ pub enum Files {
     Intact(Survivor),
 }
 
-/// The data of a stopped member with intact files.
+/// The data of a stopped member whose data file is intact.
 #[derive(Default, PartialEq, Eq)]
 pub struct Survivor {
     /// The data file, or a newer one that was received from the leader and not installed yet.
@@ -107,7 +113,9 @@ impl Local {
             return Err(Error::Io(path, error));
         }
         let abandoned_id = identity(dirs, &dirs.staged_wal_dir()).and_then(|staged| staged.cluster_id);
-        let identity = identity(dirs, &dirs.wal_dir()).unwrap_or_default();
+        let identity = identity(dirs, &dirs.wal_dir())
+            .or_else(|| salvaged_identity(dirs))
+            .unwrap_or_default();
         let mut local = Local {
             cluster_id: identity.cluster_id,
             member_id: identity.node_id.map(MemberId),
@@ -119,13 +127,30 @@ impl Local {
             Err(Error::Pages(bbolt::Error::Locked { .. })) => Files::InUse,
             Err(error) if error.is_denied() => return Err(error),
             Err(error) => {
-                // The last part of such a text is advice for a cluster with a quorum.
-                let mut text = error.to_string();
-                text.truncate(text.rfind("; ").unwrap_or(text.len()));
-                Files::Damaged(text)
+                if !local.has_damaged_data_file {
+                    local.salvage = local.salvage(dirs, members, progress);
+                }
+                Files::Damaged(error.to_string())
             }
         };
         Ok(local)
+    }
+
+    /// The usable data of the stopped member, which may lack some entries if its WAL is damaged.
+    pub fn survivor(&self) -> Option<&Survivor> {
+        match &self.files {
+            Files::Intact(survivor) => Some(survivor),
+            _ => self.salvage.as_ref().map(|(survivor, _)| survivor),
+        }
+    }
+
+    /// The index of the last entry in the data file, if that much of it can be read.
+    pub fn applied(&self) -> LogIndex {
+        let end = self
+            .db
+            .as_ref()
+            .and_then(|db| schema::consistent_index(&db.snapshot()).ok());
+        end.map_or(LogIndex::ZERO, |(index, _)| index)
     }
 
     /// Whether the member may have changes of keys after the state with this index and revision. A write that is only in
@@ -147,7 +172,42 @@ impl Local {
             .as_ref()
             .and_then(|db| crate::new_cluster::revision_of(&db.snapshot()).ok());
         stored > Some(revision)
-            || matches!(&self.files, Files::Intact(survivor) if survivor.entries.iter().any(is_later_write))
+            || self
+                .survivor()
+                .is_some_and(|survivor| survivor.entries.iter().any(is_later_write))
+    }
+
+    /// Takes the data file on its own, and adds the entries of the WAL that provably continue it.
+    fn salvage(
+        &self,
+        dirs: &Directories,
+        members: &mut Members,
+        progress: &mut dyn FnMut(u64),
+    ) -> Option<(Survivor, Remains)> {
+        let db = self.db.clone()?;
+        let applied = schema::consistent_index(&db.snapshot()).ok()?;
+        let rows = schema::members(&db.snapshot()).ok()?;
+        let is_own = |id| rows.iter().any(|row| row.id == id) || members.is_removed(id);
+        if applied.0 == LogIndex::ZERO
+            || !self.member_id.is_none_or(is_own)
+            || !db.check_from(None, progress).is_empty()
+        {
+            return None;
+        }
+        mvcc::Store::open(db, mvcc::StoreOptions::default()).ok()?;
+        let mut remains = dirs.remains_after(applied).ok()??;
+        let entries = std::mem::take(&mut remains.entries);
+        let commit = remains.commit.clamp(applied.0, remains.reached);
+        members.add_entries(&entries, commit);
+        let survivor = Survivor {
+            data_file: dirs.data_file(),
+            applied,
+            commit,
+            last_request_id: last_request_id(remains.last_request.iter().chain(&entries), commit),
+            entries,
+            met_other_history: dirs.exists(&dirs.data.join(OTHER_HISTORY)).ok()?,
+        };
+        Some((survivor, remains))
     }
 
     fn examine(
@@ -170,13 +230,13 @@ impl Local {
                 self.has_damaged_data_file = is_member && !is_locked;
             })?;
         if !has_wal {
-            return Ok(match applied.0 {
-                LogIndex::ZERO => Files::Empty,
-                _ => Files::Damaged(format!(
+            return match applied.0 {
+                LogIndex::ZERO => Ok(Files::Empty),
+                _ => Err(Error::Damaged(format!(
                     "there is no WAL in {} (check --wal-dir)",
                     wal_dir.display()
-                )),
-            });
+                ))),
+            };
         }
         let (records, _) = wal::valid_snapshot_records(disk, &wal_dir)?;
         let newest = records.last().map_or(LogIndex::ZERO, |record| record.index);
@@ -208,11 +268,11 @@ impl Local {
             .commit
             .min(entries.last().map_or(LogIndex::ZERO, |entry| entry.index))
             .max(applied.0);
-        let last_request_id = entries
-            .iter()
-            .rev()
-            .filter(|entry| entry.index <= commit && entry.kind == EntryKind::Normal)
-            .find_map(|entry| Some(InternalRaftRequest::decode(entry.data.clone()).ok()?.header?.id));
+        // An idle member may have no request after its last snapshot record.
+        let last_request_id = last_request_id(entries.iter(), commit).or_else(|| {
+            let remains = dirs.remains_after(applied).ok()??;
+            last_request_id(remains.last_request.iter(), commit)
+        });
         let later = entries.split_off(entries.partition_point(|entry| entry.index <= applied.0));
         members.add_entries(&later, commit);
         // Data files of etcd 3.5 may lack members, or have a voter as a learner.
@@ -249,9 +309,16 @@ impl Local {
             commit,
             entries: later,
             last_request_id,
-            met_other_history: dirs.exists(&dirs.data.join("member/other-history"))?,
+            met_other_history: dirs.exists(&dirs.data.join(OTHER_HISTORY))?,
         }))
     }
+}
+
+fn last_request_id<'a>(entries: impl DoubleEndedIterator<Item = &'a Entry>, commit: LogIndex) -> Option<u64> {
+    entries
+        .rev()
+        .filter(|entry| entry.index <= commit && entry.kind == EntryKind::Normal)
+        .find_map(|entry| Some(InternalRaftRequest::decode(entry.data.clone()).ok()?.header?.id))
 }
 
 /// Opens a data file for reading, unless it is missing or empty.
@@ -287,4 +354,16 @@ fn identity(dirs: &Directories, wal_dir: &Path) -> Option<Metadata> {
             return Metadata::decode(bytes).ok();
         }
     }
+}
+
+/// Each segment repeats the IDs, so they survive the loss of the first one.
+fn salvaged_identity(dirs: &Directories) -> Option<Metadata> {
+    let mut metadata = None;
+    let mut note = |found| {
+        if let Salvaged::Record(Record::Metadata(bytes)) = found {
+            metadata = Metadata::decode(bytes).ok();
+        }
+    };
+    wal::salvage(&*dirs.disk, &dirs.wal_dir(), &mut note).ok()?;
+    metadata
 }

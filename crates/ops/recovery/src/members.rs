@@ -56,7 +56,7 @@ impl Members {
 
     /// Adds the membership changes and the client URLs among `entries`. The outcome of those after the index `commit` is
     /// unknown, so their additions count and their removals do not.
-    pub(crate) fn add_entries(&mut self, entries: &[Entry], commit: LogIndex) {
+    pub fn add_entries(&mut self, entries: &[Entry], commit: LogIndex) {
         for entry in entries {
             if entry.kind != EntryKind::ConfChange {
                 self.add_attributes(entry);

@@ -3,14 +3,17 @@
 //! The member applies the missing entries itself when it starts, as it does after any crash. It keeps its identity, its
 //! vote and every entry that it has acknowledged, so this is safe whatever state the rest of the cluster is in.
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use bbolt::Db;
 use mvcc::schema;
-use types::{LogIndex, Term};
+use types::{LogIndex, MemberId, Term};
+use wal::{EntryKind, Record, Salvaged};
 
 use crate::error::Error;
 use crate::exchange::Directories;
+use crate::members::Members;
 
 impl Directories {
     /// Whether the WAL has every entry after the one with this index and term, and has that history itself. Index zero
@@ -23,6 +26,61 @@ impl Directories {
         let entries = wal::read(disk, &dir, &start)?.entries;
         let mut known = entries.iter().map(|entry| (entry.index, entry.term));
         Ok((start.index, start.term) == (index, term) || known.any(|found| found == (index, term)))
+    }
+
+    /// The entries that the member once had but won't find in its WAL, because damage looks like the end of the WAL.
+    /// `applied` is the last entry of its data file.
+    pub fn hidden_entries(&self, applied: LogIndex) -> Result<Option<RangeInclusive<LogIndex>>, Error> {
+        let (disk, dir, mut end) = (&*self.disk, self.wal_dir(), LogIndex::ZERO);
+        let summary = wal::check(disk, &dir)?;
+        let snapshots = summary.snapshot_records.iter().map(|record| record.index);
+        let readable = snapshots.fold(summary.last_index, LogIndex::max);
+        wal::salvage(disk, &dir, &mut |found| {
+            if let Salvaged::Record(Record::Entry(entry)) = found {
+                end = entry.index;
+            }
+        })?;
+        let end = end.max(applied);
+        Ok((end > readable).then(|| readable + 1..=end))
+    }
+
+    /// Adds the members that any readable record of the WAL names, for a member whose data file can't tell.
+    pub fn add_members_in_wal(&self, members: &mut Members) -> Result<(), Error> {
+        let (mut changes, mut commit) = (Vec::new(), LogIndex::ZERO);
+        wal::salvage(&*self.disk, &self.wal_dir(), &mut |found| match found {
+            Salvaged::Record(Record::Entry(entry)) if entry.kind == EntryKind::ConfChange => {
+                changes.push(entry)
+            }
+            Salvaged::Record(Record::State(state)) => commit = state.commit,
+            Salvaged::Record(Record::Snapshot(snapshot)) => {
+                for id in snapshot.conf_state.iter().flat_map(|state| &state.voters) {
+                    members.add(state_machine::Member {
+                        id: MemberId(*id),
+                        ..state_machine::Member::default()
+                    });
+                }
+            }
+            _ => {}
+        })?;
+        members.add_entries(&changes, commit);
+        Ok(())
+    }
+
+    /// The `.snap` files that are damaged. They hold no keys, and a member starts without them.
+    pub fn damaged_snapshot_files(&self) -> Result<Vec<PathBuf>, Error> {
+        let dir = disk::parent(&self.data_file()).to_owned();
+        let names = self
+            .names(&dir)?
+            .into_iter()
+            .filter(|name| name.ends_with(".snap"));
+        let is_damaged =
+            |path: &PathBuf| wal::snapfile::read(&*self.disk, path).is_err_and(|error| error.is_damage());
+        Ok(names.map(|name| dir.join(name)).filter(is_damaged).collect())
+    }
+
+    /// Renames a damaged `.snap` file as etcd does, so that the member ignores it.
+    pub fn set_aside(&self, snapshot_file: &Path) -> Result<(), Error> {
+        self.rename(snapshot_file, &snapshot_file.with_extension("snap.broken"))
     }
 
     /// The newest intact data file that the member has received from a leader, if the WAL continues it.

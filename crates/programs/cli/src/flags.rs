@@ -16,6 +16,8 @@ pub(crate) enum Kind {
     Bool,
     /// A text.
     Text,
+    /// A text that may be left out: `--f`, `--f TEXT`.
+    OptionalText,
     /// Texts, comma separated; given again, the flag adds to them.
     List,
     /// A decimal number.
@@ -101,6 +103,11 @@ impl Flag {
                 .default_missing_value("true")
                 .value_parser(|text: &str| gocompat::parse_bool(text).ok_or("write true or false")),
             Kind::Text => arg.value_name("text"),
+            Kind::OptionalText => arg
+                .value_name("text")
+                .num_args(0..=1)
+                .allow_hyphen_values(false)
+                .default_missing_value(""),
             Kind::List => arg
                 .value_name("list")
                 .action(ArgAction::Append)

@@ -26,7 +26,7 @@
 //!
 //! Start with `wal`, which appends and syncs, and `open`, which recovers the log at startup with the help of `scan`.
 //! `spare` preallocates the next segment and `purge` deletes old ones. `committed` reads a WAL that is still being
-//! written, and `snapfile` handles the `.snap` files.
+//! written, `salvage` reads a damaged one, and `snapfile` handles the `.snap` files.
 //!
 //! # The format
 //!
@@ -54,6 +54,7 @@ mod inspect;
 mod open;
 mod purge;
 mod record;
+mod salvage;
 mod scan;
 mod segment_name;
 pub mod snapfile;
@@ -67,6 +68,7 @@ pub use inspect::{Summary, check, has_other_members, read, snapshot_record_befor
 pub use open::Recovered;
 pub use purge::{Segments, purge};
 pub use record::{ConfState, Entry, EntryKind, HardState, Record, SnapshotRecord};
+pub use salvage::{Salvaged, salvage};
 pub use scan::{Located, Records, Tail};
 pub use segment_name::{EXCHANGE_MARKER, JOIN_MARKER, awaits_join, exists};
 pub use spare::{Spare, SpareJob};

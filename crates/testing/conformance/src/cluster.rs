@@ -48,6 +48,8 @@ pub struct Cluster<'a> {
     pub client_scheme: &'static str,
     /// Flags of all clients, for etcdctl and for the interop tool.
     pub client_flags: Vec<String>,
+    /// Whether [`Cluster::ctl`] and its relatives run our own client rather than etcd's.
+    pub has_own_client: bool,
 }
 
 impl<'a> Cluster<'a> {
@@ -64,7 +66,15 @@ impl<'a> Cluster<'a> {
             scheme: "http",
             client_scheme: "http",
             client_flags: Vec::new(),
+            has_own_client: false,
         }
+    }
+
+    /// A cluster of Mainstay members that has not been started. Its client is ours too, so a test can do without etcd.
+    pub fn own(harness: &'a Harness, name: &str, members: usize) -> Cluster<'a> {
+        let mut cluster = Cluster::new(harness, name, &vec![Program::Mainstay("3.7"); members], &[]);
+        cluster.has_own_client = true;
+        cluster
     }
 
     /// A cluster that serves.
@@ -197,7 +207,12 @@ impl<'a> Cluster<'a> {
 
     /// Runs etcdctl against a member, with this standard input. Returns whether it succeeded, and its output.
     pub fn try_ctl(&self, at: usize, args: &[&str], input: &str) -> (bool, String) {
-        let mut child = Command::new(self.harness.etcd_program("3.7", "etcdctl"))
+        let (program, first): (_, &[&str]) = match self.has_own_client {
+            true => (self.harness.mainstay.clone(), &["ctl"]),
+            false => (self.harness.etcd_program("3.7", "etcdctl"), &[]),
+        };
+        let mut child = Command::new(program)
+            .args(first)
             .arg(format!("--endpoints={}", self.endpoint(at)))
             .args(&self.client_flags)
             .args(args)

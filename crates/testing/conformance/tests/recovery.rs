@@ -691,6 +691,11 @@ fn a_cluster_with_bad_certificates_or_closed_ports_is_left_alone() {
     let usual = cluster.flags.clone();
     for pair in ["expired", "early", "foreign", "missing"] {
         cluster.flags = [usual.clone(), keys.server("peer-", "ca", pair)].concat();
+        if pair == "foreign" {
+            // The client ports still accept the member's other certificate.
+            refuses(&cluster, 0, "", "the cluster has a leader");
+        }
+        cluster.flags.extend(keys.server("", "ca", pair));
         refuses(&cluster, 0, "", UNCLEAR);
     }
     cluster.flags = usual;
@@ -891,10 +896,10 @@ fn the_last_copy_is_kept_after_a_quorum_has_started_without_data() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_survivor_behind_an_emptied_cluster_stops_and_can_be_recovered() {
     let harness = Harness::find();
-    let mut cluster = Cluster::start(&harness, "other-history", &[OURS; 3], &[]);
+    let mut cluster = Cluster::own(&harness, "other-history", 3);
+    cluster.start_all();
     cluster.put(0, "old");
     let old = all_keys(&cluster, 0);
     cluster.stop(0, Stop::Term);

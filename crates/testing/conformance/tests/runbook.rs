@@ -2,13 +2,13 @@
 //! pastes the commands that it prints.
 
 use std::fs;
+use std::net::TcpListener;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::process::Command;
 
 use conformance::cluster::{Cluster, FREQUENT_SNAPSHOTS};
-use conformance::{Harness, Program, Stop, eventually};
+use conformance::{Harness, Program, Stop, eventually, free_port};
 
-const OURS: Program = Program::Mainstay("3.7");
 const MANIFEST: &str = "etc/kubernetes/manifests/etcd.yaml";
 
 fn write(cluster: &Cluster, at: usize, path: &str, text: &str) {
@@ -32,7 +32,26 @@ fn install_unit(cluster: &Cluster, at: usize, more: &str) {
         cluster.peer(at),
         cluster.endpoint(at)
     );
-    write(cluster, at, "etc/default/etcd", &settings);
+    // Each member's directory is the root of its machine, and the certificates are in that of the first one.
+    if at != 0 {
+        let keys = cluster.members[0].dir.join("keys");
+        let link = cluster.members[at]
+            .dir
+            .join(keys.strip_prefix("/").expect("an absolute path"));
+        fs::create_dir_all(link.parent().expect("a directory")).expect("it is created");
+        std::os::unix::fs::symlink(keys, link).expect("a link");
+    }
+    let variable = |flag: &String| {
+        let (name, value) = flag[2..].split_once('=').unwrap_or((&flag[2..], "true"));
+        format!("\nETCD_{}={value}", name.to_uppercase().replace('-', "_"))
+    };
+    let shared: String = cluster
+        .flags
+        .iter()
+        .chain([&cluster.initial(&cluster.all())])
+        .map(variable)
+        .collect();
+    write(cluster, at, "etc/default/etcd", &(settings + &shared));
     write(
         cluster,
         at,
@@ -60,6 +79,20 @@ spec:
         cluster.endpoint(at),
         cluster.members[at].data().display()
     );
+    // The pod sees the certificates under another path than the host.
+    let keys = cluster.members[0].dir.join("keys").display().to_string();
+    let flags = cluster
+        .flags
+        .iter()
+        .map(|flag| format!("    - {}\n", flag.replace(&keys, "/pki")));
+    let mounts = format!(
+        "{}    volumeMounts: [{{name: pki, mountPath: /pki}}, ",
+        flags.collect::<String>()
+    );
+    let volumes = format!("volumes: [{{name: pki, hostPath: {{path: {keys}}}}}, ");
+    let manifest = manifest
+        .replace("    volumeMounts: [", &mounts)
+        .replace("volumes: [", &volumes);
     write(cluster, at, MANIFEST, &manifest);
 }
 
@@ -89,10 +122,11 @@ fn after<'a>(output: &'a str, label: &str) -> &'a str {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_printed_commands_recover_a_static_pod_and_a_systemd_service_from_quorum_loss() {
     let harness = Harness::find();
-    let mut cluster = Cluster::start(&harness, "runbook", &[OURS; 2], &[]);
+    let mut cluster = Cluster::own(&harness, "runbook", 2);
+    cluster.enable_tls(&[]);
+    cluster.start_all();
     install_pod(&cluster, 0);
     install_unit(&cluster, 1, "");
     cluster.put(0, "saved");
@@ -109,6 +143,11 @@ fn the_printed_commands_recover_a_static_pod_and_a_systemd_service_from_quorum_l
     let answers = after(&plan, "A script confirms this by");
     assert!(answers.starts_with("--gone=m1 "), "{plan}");
     let steps = paste(&cluster, 0, &format!("mainstay recover {answers}"));
+    // The operator may have missed the end of that run.
+    let again = paste(&cluster, 0, "mainstay recover || true");
+    assert_eq!(after(&again, "usual settings:"), after(&steps, "usual settings:"));
+    paste(&cluster, 0, after(&steps, "usual settings:"));
+    // The command also works if the manifest is in place, as that of a crashing pod is.
     paste(&cluster, 0, after(&steps, "usual settings:"));
     assert!(read(&cluster, 0, MANIFEST).contains("--name=m0"));
     cluster.spawn(0, &[]);
@@ -131,11 +170,11 @@ fn the_printed_commands_recover_a_static_pod_and_a_systemd_service_from_quorum_l
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_damaged_data_file_is_rebuilt_from_the_wal_or_from_a_backup_and_the_wal() {
     let harness = Harness::find();
     for is_restored in [false, true] {
-        let mut cluster = Cluster::new(&harness, "rebuild", &[OURS], &[]);
+        let mut cluster = Cluster::own(&harness, "rebuild", 1);
+        cluster.enable_tls(&[]);
         let dir = cluster.members[0].dir.display().to_string();
         cluster.snapshots = Some(FREQUENT_SNAPSHOTS);
         cluster.start_all();
@@ -155,12 +194,7 @@ fn a_damaged_data_file_is_rebuilt_from_the_wal_or_from_a_backup_and_the_wal() {
             );
             cluster.spawn(0, &[]);
             cluster.wait(0);
-            let endpoint = cluster.endpoint(0);
-            paste(
-                &cluster,
-                0,
-                &format!("mainstay backup now --endpoints={endpoint} --backup-target={dir}/target"),
-            );
+            paste(&cluster, 0, "mainstay backup now");
         }
         cluster.put(0, "late");
         let keys = |cluster: &Cluster| cluster.ctl_until_success(0, &["get", "", "--prefix"]);
@@ -182,6 +216,188 @@ fn a_damaged_data_file_is_rebuilt_from_the_wal_or_from_a_backup_and_the_wal() {
             .expect("a path");
         assert_eq!(fs::read(kept).expect("it is kept")[0], 0x55);
         cluster.spawn(0, &[]);
+        cluster.wait(0);
         assert_eq!((keys(&cluster), cluster.id(0)), before);
     }
+}
+
+fn overwrite(cluster: &Cluster, at: usize, file: &str, offset: u64, bytes: &[u8]) {
+    let path = cluster.members[at].data().join("member").join(file);
+    let file = fs::File::options().write(true).open(path).expect("a file");
+    file.write_all_at(bytes, offset).expect("written");
+}
+
+const SEGMENT: &str = "wal/0000000000000000-0000000000000000.wal";
+
+/// Starts a member that must refuse its files, and returns the output of the command that its log recommends.
+fn follow_advice(cluster: &mut Cluster, at: usize) -> String {
+    cluster.spawn(at, &[]);
+    assert!(!cluster.server(at).wait().success());
+    let log = cluster.servers[at].take().expect("it was started").log();
+    let command = after(&log, "Run '").split('\'').next().expect("a command");
+    paste(cluster, at, &format!("{command} || true"))
+}
+
+#[test]
+fn a_lone_member_keeps_all_keys_when_its_wal_or_a_snapshot_file_is_damaged() {
+    let harness = Harness::find();
+    let check = |damage: &str, lost: &str| {
+        let mut cluster = Cluster::own(&harness, "salvage", 1);
+        // Members of 3.7 don't read snapshot files.
+        cluster.programs[0] = Program::Mainstay("3.6");
+        cluster.snapshots = Some(FREQUENT_SNAPSHOTS);
+        cluster.start_all();
+        install_unit(&cluster, 0, "");
+        (0..12).for_each(|n| cluster.put(0, &format!("early{n}")));
+        if damage == "both" {
+            // The running member doesn't know the target, so it archives no later write.
+            let target = cluster.members[0].dir.join("target");
+            fs::create_dir(&target).expect("a target");
+            let settings = read(&cluster, 0, "etc/default/etcd");
+            let settings = format!("{settings}\nETCD_BACKUP_TARGET={}", target.display());
+            write(&cluster, 0, "etc/default/etcd", &settings);
+            paste(&cluster, 0, "mainstay backup now");
+        }
+        cluster.stop(0, Stop::Term);
+        let (db, old) = (cluster.members[0].db(), cluster.members[0].dir.join("old"));
+        fs::copy(&db, &old).expect("copied");
+        cluster.spawn(0, &[]);
+        cluster.put(0, "late");
+        let keys = |cluster: &Cluster| cluster.ctl_until_success(0, &["get", "", "--prefix"]);
+        let before = keys(&cluster);
+        cluster.stop(0, Stop::Term);
+        let member = cluster.members[0].data().join("member");
+        match damage {
+            "zeros" => {
+                // The last write is only in the WAL, behind the damage.
+                fs::copy(&old, &db).expect("copied");
+                overwrite(&cluster, 0, SEGMENT, 512, &[0; 512]);
+            }
+            "both" => {
+                overwrite(&cluster, 0, "snap/db", 0, &[0x55; 8192]);
+                overwrite(&cluster, 0, SEGMENT, 256, &[0x55; 64]);
+            }
+            "segment" => fs::remove_file(member.join(SEGMENT)).expect("removed"),
+            _ => drop(paste(
+                &cluster,
+                0,
+                &format!("truncate -s 9 {}/snap/*.snap", member.display()),
+            )),
+        }
+        let plan = follow_advice(&mut cluster, 0);
+        assert!(plan.contains(lost), "{damage}: {plan}");
+        let answers = if damage == "snap" {
+            ""
+        } else {
+            after(&plan, "A script confirms this by")
+        };
+        paste(&cluster, 0, &format!("mainstay recover {answers}"));
+        cluster.spawn(0, &[]);
+        cluster.wait(0);
+        assert_eq!(keys(&cluster), before, "{damage}");
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| check("zeros", "no known write"));
+        scope.spawn(|| check("both", "and this member's WAL up to entry"));
+        scope.spawn(|| check("segment", "only writes after entry"));
+        scope.spawn(|| check("snap", "No write is lost"));
+    });
+}
+
+/// Zeroes the WAL record of a put. That looks like the end of the WAL, although more records follow.
+fn hide_put(cluster: &Cluster, at: usize, key: &str) {
+    let mut bytes = vec![0; 1 << 16];
+    let file = fs::File::open(cluster.members[at].data().join("member").join(SEGMENT)).expect("a segment");
+    file.read_exact_at(&mut bytes, 0).expect("it is preallocated");
+    let place = bytes.windows(key.len()).position(|found| found == key.as_bytes());
+    let (place, mut frame) = (place.expect("the put is in the WAL"), 0..0);
+    while frame.end <= place {
+        let head = u64::from_le_bytes(bytes[frame.end..][..8].try_into().expect("eight bytes"));
+        frame = frame.end..frame.end + 8 + (head as u32 as usize).next_multiple_of(8);
+    }
+    overwrite(cluster, at, SEGMENT, frame.start as u64, &vec![0; frame.len()]);
+}
+
+#[test]
+fn only_a_lone_member_is_rebuilt_from_a_wal_that_has_lost_entries() {
+    let harness = Harness::find();
+    let check = |members: usize, expected: &str| {
+        let mut cluster = Cluster::own(&harness, "forgotten", members);
+        cluster.start_all();
+        install_unit(&cluster, 0, "");
+        ["kept", "hidden", "later", "last"]
+            .iter()
+            .for_each(|key| cluster.put(0, key));
+        (0..members).for_each(|at| cluster.stop(at, Stop::Kill));
+        fs::remove_file(cluster.members[0].db()).expect("removed");
+        hide_put(&cluster, 0, "hidden");
+        let output = paste(&cluster, 0, "! mainstay recover");
+        assert!(output.contains(expected), "{output}");
+        assert!(!cluster.members[0].db().exists());
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| check(1, "would be lost. To accept that"));
+        scope.spawn(|| check(2, "recover on another member"));
+    });
+}
+
+#[test]
+fn a_member_is_replaced_only_when_it_is_down_and_by_the_printed_commands() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "closing", 3);
+    cluster.enable_tls(&[]);
+    // The last member advertises a port that closes each connection, as a member with too many clients does.
+    let closing = TcpListener::bind(("127.0.0.1", free_port())).expect("a port");
+    let advertised = format!(
+        "--advertise-client-urls=https://{}",
+        closing.local_addr().expect("an address")
+    );
+    std::thread::spawn(move || closing.incoming().for_each(drop));
+    (0..2).for_each(|at| cluster.spawn(at, &[]));
+    cluster.wait(0);
+    cluster.spawn(2, &[&advertised]);
+    cluster.put(2, "saved");
+    cluster.make_leader(0);
+    let peer = format!("--peer-urls={}", cluster.peer(2));
+    let (_, text) = cluster.try_ctl(0, &["member", "replace", "m2", &peer, "--wait=1ms"], "");
+    assert!(text.contains("still connected to the leader"), "{text}");
+    let (_, text) = cluster.try_ctl(0, &["member", "replace", "m9", "--peer-urls=https://m9:1"], "");
+    assert!(paste(&cluster, 2, after(&text, "run:")).contains("m2"));
+
+    cluster.stop(2, Stop::Term);
+    install_unit(&cluster, 2, "");
+    overwrite(&cluster, 2, SEGMENT, 128, &[0x55; 64]);
+    let advice = follow_advice(&mut cluster, 2);
+    let steps = paste(&cluster, 2, after(&advice, "from them, run:"));
+    paste(&cluster, 2, after(&steps, "where to join:"));
+    let join = format!(
+        "--join={}",
+        after(&read(&cluster, 2, "etc/default/etcd"), "ETCD_JOIN=")
+    );
+    cluster.spawn(2, &[&join]);
+    assert!(
+        cluster
+            .ctl_until_success(2, &["get", "saved", "--consistency=s"])
+            .contains("saved")
+    );
+}
+
+#[test]
+fn a_backup_in_the_target_of_the_installed_member_is_encrypted_for_its_key() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "installed-key", 1);
+    cluster.start_all();
+    let dir = cluster.members[0].dir.display().to_string();
+    let key = paste(
+        &cluster,
+        0,
+        &format!("mainstay backup keygen {dir}/key 2>/dev/null"),
+    );
+    install_unit(
+        &cluster,
+        0,
+        &format!("ETCD_BACKUP_TARGET={dir}/target\nETCD_BACKUP_ENCRYPT_TO={key}"),
+    );
+    let saved = paste(&cluster, 0, "mainstay backup now -w json");
+    assert!(saved.contains(".db.age"), "{saved}");
 }

@@ -31,6 +31,8 @@ pub struct Situation {
     pub backup: Option<(LogIndex, Term)>,
     /// The Unix time, in seconds, before which that entry was committed.
     pub backup_time: i64,
+    /// Whether the local WAL is known to continue that backup, although the local files are damaged.
+    pub wal_continues_backup: bool,
     /// Whether the operator has selected that backup.
     pub backup_is_selected: bool,
     /// The IDs of the clusters that earlier recoveries have made from the old one.
@@ -78,7 +80,7 @@ impl Response {
 /// The origin of the data of the new cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// The local data file and all entries in the WAL.
+    /// The local data file and all entries in the WAL that continue it.
     Survivor,
     /// The restored backup.
     Backup,
@@ -185,14 +187,12 @@ impl Situation {
     /// Refuses if the leader lacks entries that this member has committed. In Raft, that happens only after a quorum has
     /// started without its data, or with older data.
     pub fn check_leader(&self) -> Result<(), Refusal> {
-        match (&self.local.files, self.leader_commit) {
-            (Files::Intact(survivor), Some(leader)) if survivor.commit > leader => Err(Refusal::DataLost {
+        match (self.local.survivor(), self.leader_commit) {
+            (Some(survivor), Some(leader)) if survivor.commit > leader => Err(Refusal::DataLost {
                 local: survivor.commit,
                 leader,
             }),
-            (Files::Intact(survivor), _)
-                if survivor.met_other_history && self.urls_with_leader().next().is_some() =>
-            {
+            (Some(survivor), _) if survivor.met_other_history && self.urls_with_leader().next().is_some() => {
                 Err(Refusal::OtherHistory)
             }
             _ => Ok(()),
@@ -203,7 +203,7 @@ impl Situation {
     /// the cluster, so a member does not count if its peer URL reports another cluster than the local files.
     pub fn urls_with_leader(&self) -> impl Iterator<Item = &str> {
         let is_foreign = |member: &str| {
-            self.probes.iter().any(|probe| {
+            self.local.cluster_id.is_some() && self.probes.iter().any(|probe| {
                 probe.member == member
                     && matches!(probe.response, Response::Member { cluster_id: id @ Some(_), .. } if id != self.local.cluster_id)
             })
@@ -238,23 +238,28 @@ impl Situation {
 
     /// Whether a backup that ends at this index may have entries that the local files lack.
     pub fn needs_backup(&self, index: LogIndex) -> bool {
-        !matches!(&self.local.files, Files::Intact(survivor) if index <= survivor.commit)
+        self.local
+            .survivor()
+            .is_none_or(|survivor| index > survivor.commit)
     }
 
     /// Chooses the source that has all entries which are known to be committed, unless the operator has selected one.
     pub fn plan(&self) -> Result<Plan, Refusal> {
         self.check_stopped()?;
-        let source = match (&self.local.files, self.backup) {
+        let is_damaged = matches!(self.local.files, Files::Damaged(_));
+        let source = match (self.local.survivor(), self.backup) {
             (_, Some(_)) if self.backup_is_selected => Source::Backup,
-            (Files::InUse, _) => Source::Survivor,
-            (Files::Damaged(_), _) => return Err(Refusal::Damaged),
-            (Files::Intact(survivor), backup)
-                if backup.is_none_or(|(index, term)| survivor.has(index, term)) =>
-            {
+            _ if self.local.files == Files::InUse => Source::Survivor,
+            (None, _) if is_damaged && !self.wal_continues_backup => return Err(Refusal::Damaged),
+            (Some(survivor), backup) if backup.is_none_or(|(index, term)| survivor.has(index, term)) => {
                 Source::Survivor
             }
-            // A restore begins the indexes again, so the history from before it can be longer.
-            (Files::Intact(survivor), _) if survivor.has_request_after(self.backup_time) => {
+            // A restore begins the indexes again, so the history from before it can be longer. Within one history, terms
+            // never go down.
+            (Some(survivor), Some((_, term)))
+                if survivor.has_request_after(self.backup_time)
+                    || (term > Term::ZERO && survivor.applied.1 > term) =>
+            {
                 return Err(Refusal::Forked);
             }
             (_, Some(_)) => Source::Backup,
@@ -267,7 +272,7 @@ impl Situation {
             .filter(|id| Some(**id) != self.local.cluster_id);
         let successors: BTreeSet<String> = successors.map(|id| format!("{id:x}")).collect();
         if source == Source::Survivor
-            && self.local.files != Files::InUse
+            && matches!(self.local.files, Files::Intact(_))
             && successors.is_empty()
             && voters.map(|voter| voter.id).eq(self.local.member_id)
         {

@@ -420,3 +420,17 @@ fn a_running_survivor_allows_a_preview_and_nothing_else() {
     seen.is_preview = true;
     assert_eq!(seen.plan().unwrap().source, Source::Survivor);
 }
+
+#[test]
+fn a_longer_backup_with_an_older_term_is_another_history() {
+    let mut seen = Situation::default();
+    seen.local.files = Files::Intact(Survivor {
+        applied: (LogIndex(5), Term(3)),
+        commit: LogIndex(5),
+        ..Survivor::default()
+    });
+    for (term, expected) in [(2, Err(Refusal::Forked)), (3, Ok(Source::Backup))] {
+        seen.backup = Some((LogIndex(9), Term(term)));
+        assert_eq!(seen.plan().map(|plan| plan.source), expected);
+    }
+}

@@ -6,8 +6,9 @@ use std::io::stdin;
 use bbolt::Db;
 use doctor::{Scope, Severity};
 use mvcc::{Store, StoreOptions};
-use recovery::{Answers, Files, Plan, Refusal, Response, Source};
+use recovery::{Answers, Files, Plan, Refusal, Remains, Response, Source};
 use serde_json::{Value, json};
+use types::Term;
 
 use super::Recovery;
 use crate::Failure;
@@ -69,7 +70,30 @@ impl Recovery<'_> {
             ),
         };
         self.show_row("Here", format!("{} {files}", self.dirs.data.display()));
-        if seen.local.member_id.is_some_and(|id| seen.members.is_removed(id)) {
+        if let Some((survivor, _)) = &seen.local.salvage {
+            let (index, term) = survivor.last();
+            self.show_row("Here", format!("The data file is intact. With what is left of the WAL, it reaches term {term}, entry {index}."));
+        }
+        if let Files::Intact(survivor) = &seen.local.files {
+            if let Ok(Some(hidden)) = self.dirs.hidden_entries(survivor.last().0) {
+                self.show_row(
+                    "Warning",
+                    format!(
+                        "The WAL breaks off before the entries {} to {}, which cannot be used. A power failure can leave it like \
+                         that, and then they were never acknowledged by this member. If there was none, the disk has lost them.",
+                        hidden.start(),
+                        hidden.end()
+                    ),
+                );
+            }
+            for path in self.dirs.damaged_snapshot_files().unwrap_or_default() {
+                self.show_row(
+                    "Here",
+                    format!("{} is damaged, but it holds no keys.", path.display()),
+                );
+            }
+        }
+        if self.is_removed() {
             self.show_row(
                 "Here",
                 "This member was REMOVED from its cluster, so its data and its member list may be old.",
@@ -141,13 +165,37 @@ impl Recovery<'_> {
             format!("{:x}", plan.cluster_id),
             Vec::from_iter(plan.others.iter().cloned()).join(","),
         );
-        let (source, data, lost) = match plan.source {
+        let (source, remains) = match plan.source {
             Source::Survivor => (
                 "survivor",
-                "all entries of this member",
-                "writes that this member has not received",
+                self.seen.local.salvage.as_ref().map(|(_, remains)| remains),
             ),
-            Source::Backup => ("backup", self.sources.description.as_str(), "all later writes"),
+            Source::Backup => ("backup", self.sources.remains.as_ref()),
+        };
+        let data = match (plan.source, remains) {
+            (Source::Survivor, None) => "all entries of this member".to_owned(),
+            (Source::Survivor, Some(remains)) => {
+                format!(
+                    "rebuilt from this member's data file and the rest of its WAL, up to entry {}",
+                    remains.reached
+                )
+            }
+            (Source::Backup, None) => self.sources.description.clone(),
+            (Source::Backup, Some(remains)) => {
+                format!(
+                    "{}, and this member's WAL up to entry {}",
+                    self.sources.description, remains.reached
+                )
+            }
+        };
+        let lost = match (plan.source, remains) {
+            (Source::Survivor, None) => "writes that this member has not received".to_owned(),
+            (Source::Backup, None) => "all later writes, if there were any".to_owned(),
+            (_, Some(remains)) if others.is_empty() => self.loss(remains),
+            (_, Some(remains)) => format!(
+                "{}. Another member may have more: compare the plans.",
+                self.loss(remains)
+            ),
         };
         if !self.seen.backup_is_selected {
             self.show("If a quorum of the members can be started with their disks, do that instead: it loses nothing.");
@@ -160,7 +208,14 @@ impl Recovery<'_> {
         self.show_row("  Data", data);
         self.show_row("  Lost", lost);
         if plan.source == Source::Backup && self.sources.loses_authentication {
-            self.show_row("  Warning", "Authentication is on in this member, and OFF in that data. Run 'etcdctl auth enable' afterwards.");
+            let own = self.config.advertise_client_urls.iter().map(ToString::to_string);
+            let command = self.client_command(own.collect(), "auth enable");
+            self.show_row(
+                "  Warning",
+                format!(
+                    "Authentication is on in this member, and OFF in that data. Afterwards, run: {command}"
+                ),
+            );
         }
         self.show("\nTwo clusters would accept writes unless all of this is true:");
         self.show("  - The recovery is made on this machine only.");
@@ -180,6 +235,44 @@ impl Recovery<'_> {
             "A script confirms this by --gone={gone} --confirm={old}\n"
         ));
         json!({"cluster_id": old, "source": source, "gone": plan.others, "successors": plan.successors})
+    }
+
+    /// What the damage of the WAL costs.
+    fn loss(&self, remains: &Remains) -> String {
+        let archived = self.sources.newest.map(|newest| newest.index).unwrap_or_default();
+        let (reached, end) = (remains.reached, remains.end.max(archived));
+        match (end > reached, remains.is_cut) {
+            (true, is_cut) => format!(
+                "the writes in the entries {} to {end}{}, because the WAL is damaged there",
+                reached + 1,
+                if is_cut { " and any later ones" } else { "" }
+            ),
+            (false, true) => format!(
+                "only writes after entry {reached}, if the missing end of the WAL had any. A running member updates its data file \
+                 about every 100 ms"
+            ),
+            (false, false) => {
+                format!("no known write: the WAL can be read to its end, which is entry {reached}")
+            }
+        }
+    }
+
+    /// Repeats the last words of an earlier run, which may have been killed before it could print them. A cluster is in
+    /// term 1 only until its first start.
+    pub(super) fn show_finished_recovery(&self) {
+        let local = &self.seen.local;
+        let is_new = matches!(&local.files, Files::Intact(survivor) if survivor.last().1 == Term(1));
+        if let (true, 1, Some(id), Some(db)) = (
+            is_new,
+            self.seen.members.iter().count(),
+            local.cluster_id,
+            &local.db,
+        ) {
+            self.show(
+                "An earlier recovery or restore has finished here, and its cluster has not been started yet.",
+            );
+            self.show_next_steps(id, &advice_for_clients(db).unwrap_or_default());
+        }
     }
 
     /// Takes the answers from the flags, or else from one line of standard input.
@@ -211,6 +304,9 @@ impl Recovery<'_> {
 
     pub(super) fn refuse(&self, refusal: Refusal) -> Failure {
         let stop = self.installation.kind.stop();
+        let join = self.installation.command("recover --join");
+        let needs_data =
+            matches!(self.seen.local.files, Files::Damaged(_) | Files::Empty) || self.is_removed();
         let tip = match &refusal {
             Refusal::HasLeader if self.context.parsed.given("join") => format!(
                 "this member's cluster runs, and --join names another one. To repair this member, give the client URLs of its own \
@@ -218,10 +314,21 @@ impl Recovery<'_> {
                  now (here: {stop}), and run this command on each"
             ),
             Refusal::HasLeader | Refusal::HasQuorum if self.seen.backup_is_selected => {
-                format!("stop all members first: {stop}. 'backup get --put' brings keys back without that")
+                format!("stop all members first: {stop}. 'mainstay backup get KEY --put' brings keys back without that")
+            }
+            Refusal::HasLeader if needs_data => {
+                format!("the other members are running. To move the files here aside and copy the data from them, run: {join}")
+            }
+            Refusal::HasLeader if self.is_unlisted => {
+                let words = format!("recover --join --confirm={:x}", self.seen.cluster_id.unwrap_or_default());
+                format!(
+                    "the cluster no longer lists this member, so it cannot start with these files. To move them aside and \
+                     join again, run: {}",
+                    self.installation.command(&words)
+                )
             }
             Refusal::HasLeader => {
-                "start stopped members again; 'mainstay member replace' replaces a lost one".to_owned()
+                "start stopped members again. If a member has lost its data, run 'mainstay recover --join' on its machine".to_owned()
             }
             Refusal::DataLost { .. } | Refusal::OtherHistory => "do not start or replace this member: it may have the only copy. Stop the others, and run 'mainstay recover' \
                  here without --join. If you have given them older data on purpose, move this member's files away, and use --join".to_owned(),
@@ -232,8 +339,8 @@ impl Recovery<'_> {
                     .iter()
                     .flat_map(|member| member.client_urls.first().cloned());
                 format!(
-                    "no data is lost. Check the peer URLs above, and certificates, clocks and disks: mainstay doctor --endpoints={}",
-                    Vec::from_iter(clients).join(",")
+                    "no data is lost. Check the peer URLs above, and certificates, clocks and disks: {}",
+                    self.client_command(clients.collect(), "doctor")
                 )
             }
             Refusal::Running(_) => {
@@ -245,7 +352,7 @@ impl Recovery<'_> {
             ),
             Refusal::OtherCluster(url) => {
                 format!(
-                    "join it by 'mainstay recover --join CLIENT_URL'. If it serves other clients, add --unrelated={url}"
+                    "if it serves other clients, add --unrelated={url}. To join it, run: {join}"
                 )
             }
             Refusal::OnlyVoter => format!("start it: {}", self.installation.start()),
@@ -256,7 +363,7 @@ impl Recovery<'_> {
             Refusal::NoData => format!("{GIVE_SETTINGS}; --backup-target or --snapshot names a backup"),
             Refusal::Recovered(id) => {
                 format!(
-                    "join it by 'mainstay recover --join CLIENT_URL'. If it is gone as well, add {id} to the names of the members"
+                    "if it is gone as well, add {id} to the names of the members. To join it, run: {join}"
                 )
             }
             Refusal::Unconfirmed => {
@@ -267,10 +374,14 @@ impl Recovery<'_> {
     }
 
     pub(super) fn other_sources(&self) -> String {
-        format!(
-            "recover on another member, or from the backup by --at=latest. The last resort is --snapshot={}",
-            self.dirs.data_file().display()
-        )
+        let mut text = "recover on another member, or from the backup by --at=latest".to_owned();
+        if self.seen.local.db.is_some() {
+            text += &format!(
+                ". The last resort is --snapshot={}",
+                self.dirs.data_file().display()
+            );
+        }
+        text
     }
 
     pub(super) fn show_next_steps(&self, cluster_id: u64, advice: &[&str]) {

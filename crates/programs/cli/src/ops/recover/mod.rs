@@ -42,7 +42,7 @@ pub(crate) const RECOVER: Command = command(
     switch("plan", "only show what would be done"),
     flag("gone", Kind::List, "", "all other members; you promise that their data is never started or recovered"),
     text_flag("confirm", "the ID of the old cluster; with it, no question is asked"),
-    text_flag("join", "move damaged or old files aside, to join the running cluster with these client URLs"),
+    flag("join", Kind::OptionalText, "", "move damaged or old files aside, to join the running cluster with these client URLs (default: those of the other members)"),
     moment::AT,
     moment::REVISION,
     moment::BEFORE,
@@ -70,6 +70,10 @@ struct Recovery<'a> {
     seen: Situation,
     /// The member IDs of other clusters that respond at a URL of the old one, or of a successor that the target records.
     successor_members: Vec<MemberId>,
+    /// The client URLs in the member lists of all peers that respond.
+    listed_urls: Vec<String>,
+    /// Whether the member's own cluster runs, and its member list lacks this member.
+    is_unlisted: bool,
     sources: Sources,
 }
 
@@ -90,6 +94,8 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         },
         lock: None,
         successor_members: Vec::new(),
+        listed_urls: Vec::new(),
+        is_unlisted: false,
         seen: Situation {
             peer_urls: config
                 .initial_advertise_peer_urls
@@ -115,7 +121,7 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     recovery.check_data_dir()?;
     recovery.check_wal_dir()?;
     match context.parsed.given("join") {
-        true => recovery.join(context.parsed.text("join")),
+        true => recovery.join(),
         false => recovery.recover(),
     }
 }
@@ -127,7 +133,10 @@ impl Recovery<'_> {
         }
         let planned = self.plan();
         self.show_observations();
-        let plan = planned?;
+        if planned.is_err() && self.repair_snapshot_files()? {
+            return Ok(());
+        }
+        let plan = planned.inspect_err(|_| self.show_finished_recovery())?;
         self.check_settings()?;
         let mut report = self.show_plan(&plan);
         if self.context.parsed.is("plan") {
@@ -195,8 +204,8 @@ impl Recovery<'_> {
         }
     }
 
-    /// `--join`: moves the old files away, so that the member receives the data of the cluster at the URL.
-    fn join(&mut self, url: &str) -> Result<(), Failure> {
+    /// `--join`: moves the old files away, so that the member receives the data of the running cluster.
+    fn join(&mut self) -> Result<(), Failure> {
         if self.seen.local.files == Files::InUse {
             return Err(self.refuse(Refusal::InUse));
         }
@@ -204,6 +213,7 @@ impl Recovery<'_> {
             self.show_row("Warning", "If this machine still has the data of an old member, --data-dir is wrong. Do not start that member: it would return to the old cluster.");
         }
         self.check_settings()?;
+        let url = &self.urls_to_join()?;
         let asked = join_all(url.split(',').map(|url| self.ask_client(url)));
         let responses = self.runtime.block_on(asked);
         let response = responses
@@ -250,6 +260,47 @@ impl Recovery<'_> {
         Ok(())
     }
 
+    /// The URLs in `--join`, or else those in the member's settings, or else those of the other members that are known.
+    fn urls_to_join(&mut self) -> Result<String, Failure> {
+        if let Some(urls) = self.configured_urls_to_join() {
+            return Ok(urls);
+        }
+        self.probe();
+        let own = Vec::from_iter(self.config.advertise_client_urls.iter().map(ToString::to_string));
+        let is_other = |member: &&state_machine::Member| Some(member.id) != self.seen.local.member_id;
+        let known = self
+            .seen
+            .members
+            .iter()
+            .filter(is_other)
+            .flat_map(|member| &member.client_urls);
+        // A running member knows its cluster better than our files do, which may be from before a recovery.
+        let mut urls = if self.listed_urls.is_empty() {
+            known.cloned().collect()
+        } else {
+            self.listed_urls.clone()
+        };
+        let has_tls = urls.iter().any(|url| url.starts_with("https://"));
+        urls.retain(|url| !own.contains(url) && url.starts_with("https://") == has_tls);
+        urls.sort_unstable();
+        urls.dedup();
+        if urls.is_empty() {
+            let tip = format!(
+                "give the client URL of a running member after --join. If this was the only member, run: {}",
+                self.installation.command("recover --plan")
+            );
+            return Err(failed("no other member is known; nothing was changed").with_tip(tip));
+        }
+        Ok(urls.join(","))
+    }
+
+    fn configured_urls_to_join(&self) -> Option<String> {
+        let given = self.context.parsed.text("join").to_owned();
+        [given, self.config.join.endpoints.join(",")]
+            .into_iter()
+            .find(|urls| !urls.is_empty())
+    }
+
     /// The cluster of the local files may run only if this member is repaired from it. `joined` is the response of the
     /// URL in `--join`.
     fn check_old_cluster(&self, joined: &Response) -> Result<(), Failure> {
@@ -275,8 +326,8 @@ impl Recovery<'_> {
             }
             return Ok(());
         }
-        // Valid files can have wrong rows, as after the alarm CORRUPT.
-        if needs_confirmation {
+        // Valid files can have wrong rows, as after the alarm CORRUPT. Those of a removed member can never start again.
+        if needs_confirmation && !self.is_removed() {
             self.show_observations();
             return Err(self.refuse(Refusal::HasLeader).with_tip(format!(
                 "--join names this member's own cluster, and its files look intact. To replace them nevertheless, add \
@@ -284,6 +335,11 @@ impl Recovery<'_> {
             )));
         }
         Ok(())
+    }
+
+    fn is_removed(&self) -> bool {
+        let seen = &self.seen;
+        seen.local.member_id.is_some_and(|id| seen.members.is_removed(id))
     }
 
     /// Finishes an exchange that an earlier run has committed.
@@ -297,7 +353,13 @@ impl Recovery<'_> {
         self.read_local()?;
         match (self.seen.local.cluster_id, &self.seen.local.db) {
             (Some(id), Some(db)) => self.show_next_steps(id, &dialog::advice_for_clients(db)?),
-            _ => self.show_join_steps("<client URL of the new cluster>"),
+            _ => match self.configured_urls_to_join() {
+                Some(urls) => self.show_join_steps(&urls),
+                None => self.show(format!(
+                    "For the remaining steps, run:  {}",
+                    self.installation.command("recover --join")
+                )),
+            },
         }
         self.report(&json!({"old_directories": old}));
         Ok(())
@@ -349,8 +411,11 @@ impl Recovery<'_> {
         let wal_dir = self.dirs.wal_dir();
         if self.seen.local.files != Files::InUse && self.dirs.data_file().exists() && !wal_dir.exists() {
             let text = format!("{} does not exist; nothing was changed", wal_dir.display());
-            return Err(failed(text)
-                .with_tip("give the --wal-dir of the member. If its WAL is lost, create this directory"));
+            return Err(failed(text).with_tip(format!(
+                "give the --wal-dir of the member, or mount its disk. If the WAL is lost, create the directory, and this \
+                 command can rebuild the member from its data file or from the other members: mkdir -p {}",
+                installation::quote(&wal_dir.to_string_lossy())
+            )));
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::io;
 
 use client::page::{self, Page};
 use futures_util::future::join_all;
-use recovery::{Files, Probe, Response, label};
+use recovery::{Probe, Response, label};
 use state_machine::Member;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
@@ -54,7 +54,14 @@ impl Recovery<'_> {
                 )
             });
             for (probe, members) in self.runtime.block_on(join_all(asked)) {
+                if probe.response.has_leader() && !self.seen.unrelated_urls.contains(&probe.url) {
+                    self.listed_urls
+                        .extend(members.iter().flat_map(|member| member.client_urls.clone()));
+                }
                 if self.seen.is_old_member(&probe.response) {
+                    let lacks = |id| !members.is_empty() && members.iter().all(|member| member.id != id);
+                    self.is_unlisted |=
+                        probe.response.has_leader() && self.seen.local.member_id.is_some_and(lacks);
                     members
                         .into_iter()
                         .for_each(|member| self.seen.members.add(member));
@@ -85,7 +92,7 @@ impl Recovery<'_> {
             }
         }
         self.seen.probes.sort_by_key(|probe| probe.member.clone());
-        if matches!(self.seen.local.files, Files::Intact(_)) {
+        if self.seen.local.survivor().is_some() {
             let members = self
                 .seen
                 .urls_with_leader()
@@ -158,6 +165,15 @@ impl Recovery<'_> {
                 .tls(&self.config.client_tls, &self.config.peer_tls);
         }
         config
+    }
+
+    /// A command such as `doctor` that reaches these client URLs with the certificates that we use.
+    pub(super) fn client_command(&self, endpoints: Vec<String>, words: &str) -> String {
+        let config = client::Config {
+            endpoints,
+            ..self.as_client("")
+        };
+        format!("{} {words}", membership::program_for(&config))
     }
 
     pub(super) async fn has_quorum(&self, url: &str) -> bool {

@@ -1,9 +1,9 @@
-//! Repairs a member whose data file is damaged while its WAL is intact. Nothing is lost and no new cluster is made, so
-//! there is no question to answer.
+//! Repairs a member whose data file or `.snap` file is damaged while its WAL is usable. The member keeps its identity and
+//! no new cluster is made, so there is no question to answer unless entries would be lost.
 
 use std::path::PathBuf;
 
-use recovery::{Error, Refusal};
+use recovery::{Error, Files, Refusal};
 use serde_json::json;
 use types::{LogIndex, Term};
 
@@ -36,16 +36,51 @@ impl Recovery<'_> {
             );
             return Ok(false);
         };
+        let hidden = self.dirs.hidden_entries(self.seen.local.applied())?;
+        if let Some(lost) = &hidden {
+            self.show_row(
+                "Here",
+                format!(
+                    "The WAL is damaged too: it breaks off before entry {}.",
+                    lost.start()
+                ),
+            );
+            // A member that has forgotten entries must not vote again, because it could elect a leader that lacks them.
+            self.dirs.add_members_in_wal(&mut self.seen.members)?;
+            if self
+                .seen
+                .members
+                .iter()
+                .any(|member| Some(member.id) != self.seen.local.member_id)
+            {
+                return Ok(false);
+            }
+            // The backup may have the entries that a rebuild would lack.
+            self.read_sources()?;
+            if self.seen.backup.is_some() {
+                return Ok(false);
+            }
+        }
         let source = match &base {
             Base::Empty => "the WAL, which has every entry since the cluster began".to_owned(),
             Base::Received(path) => format!("{} and the later entries in the WAL", path.display()),
             Base::Backup => format!("{}, and the later entries in the WAL", self.sources.description),
         };
         self.show(format!("\nThe plan is to rebuild the data file from {source}."));
-        self.show("No write is lost, and the member stays in its cluster.");
+        let id = format!("{:x}", self.seen.cluster_id.unwrap_or_default());
+        match &hidden {
+            None => self.show("No write is lost, and the member stays in its cluster."),
+            Some(lost) => self.show(format!(
+                "The writes in the entries {} to {} would be lost. To accept that, add --confirm={id}",
+                lost.start(),
+                lost.end()
+            )),
+        }
         let mut report = json!({"source": "rebuild"});
         if self.context.parsed.is("plan") {
             self.show("To carry out the plan, run the same command without --plan.");
+        } else if hidden.is_some() && self.context.parsed.text("confirm") != id {
+            return Err(failed("the loss is not confirmed; nothing was changed"));
         } else {
             let kept = self.with_staging(|this| this.install(&base))?;
             if let Some(path) = &kept {
@@ -59,6 +94,33 @@ impl Recovery<'_> {
             self.show("It replays its WAL as it starts. If its cluster has lost the quorum for good, run this command again afterwards.");
         }
         self.report(&report);
+        Ok(true)
+    }
+
+    /// Sets damaged `.snap` files aside if the cluster needs no recovery. Returns whether there were any.
+    pub(super) fn repair_snapshot_files(&self) -> Result<bool, Failure> {
+        let only_needs_start = matches!(
+            self.seen.plan(),
+            Err(Refusal::OnlyVoter | Refusal::HasLeader | Refusal::HasQuorum)
+        );
+        if !only_needs_start
+            || self.seen.backup_is_selected
+            || !matches!(self.seen.local.files, Files::Intact(_))
+        {
+            return Ok(false);
+        }
+        let damaged = self.dirs.damaged_snapshot_files()?;
+        if damaged.is_empty() {
+            return Ok(false);
+        }
+        self.show("The plan is to set the damaged snapshot files aside. No write is lost, and the member stays in its cluster.");
+        if self.context.parsed.is("plan") {
+            self.show("To carry out the plan, run the same command without --plan.");
+        } else {
+            damaged.iter().try_for_each(|path| self.dirs.set_aside(path))?;
+            self.show(format!("Start this member:  {}", self.installation.start()));
+        }
+        self.report(&json!({"source": "rebuild", "damaged_snapshot_files": damaged}));
         Ok(true)
     }
 

@@ -7,7 +7,7 @@ use backup::age::Identity;
 use backup::{Archive, Inventory, Location, Moment, Point, Restorer, Snapshot, Successor, format_time};
 use bbolt::Db;
 use mvcc::schema;
-use recovery::{Files, new_cluster};
+use recovery::{Files, Remains, new_cluster};
 
 use super::Recovery;
 use crate::flags::Parsed;
@@ -16,17 +16,20 @@ use crate::utl::snapshot_file::SnapshotFile;
 use crate::{Failure, moment};
 
 const OTHER_CLUSTER: &str =
-    "--cluster-id selects the cluster from before an earlier recovery; 'backup list' shows it";
+    "--cluster-id selects the cluster from before an earlier recovery; 'mainstay backup list' shows it";
 
 /// The findings in the target or the snapshot file.
 #[derive(Default)]
 pub(super) struct Sources {
+    is_read: bool,
     pub archive: Option<Archive>,
     /// The end of the data in the target.
     pub newest: Option<Point>,
     pub successors: Vec<Successor>,
     /// The restored backup. `None` with `--snapshot`.
     pub snapshot: Option<Snapshot>,
+    /// The entries that continue the restored backup, if the local files are damaged.
+    pub remains: Option<Remains>,
     /// The backup or the snapshot file, for the plan.
     pub description: String,
     /// Whether authentication is on in the local data file, and off in that data.
@@ -56,12 +59,14 @@ pub(super) fn is_selected(parsed: &Parsed) -> Result<bool, Failure> {
 
 impl Recovery<'_> {
     pub(super) fn read_sources(&mut self) -> Result<(), Failure> {
+        if std::mem::replace(&mut self.sources.is_read, true) {
+            return Ok(());
+        }
         let parsed = &self.context.parsed;
         let can_do_without =
             parsed.given("snapshot") || (self.seen.local.db.is_some() && !self.seen.backup_is_selected);
         self.read_target().map_err(|failure| match can_do_without {
-            true => failure
-                .with_tip("the target may have newer data; if you cannot correct this, add --no-backup"),
+            true => self.offer_no_backup(failure),
             false => failure,
         })?;
         if parsed.given("snapshot") {
@@ -80,6 +85,24 @@ impl Recovery<'_> {
         Ok(())
     }
 
+    /// Adds `--no-backup` to the advice, together with what it would cost.
+    fn offer_no_backup(&self, failure: Failure) -> Failure {
+        let own = self.seen.local.survivor().map(|survivor| survivor.last().0);
+        let offer = match (self.sources.newest, own) {
+            (Some(newest), Some(own)) if newest.index > own => format!(
+                "the target has newer data; if you cannot correct this, add --no-backup, which gives up the entries {} to {}",
+                own + 1,
+                newest.index
+            ),
+            _ => "the target may have newer data; if you cannot correct this, add --no-backup".to_owned(),
+        };
+        let tip = match failure.tip.as_str() {
+            "" => offer,
+            first => format!("{first}. Note that {offer}"),
+        };
+        failure.with_tip(tip)
+    }
+
     fn open_archive(&self) -> Result<Option<Archive>, Failure> {
         let parsed = &self.context.parsed;
         let url = match &self.config.backup {
@@ -92,6 +115,12 @@ impl Recovery<'_> {
         let location = Location::open(&url)?;
         let cluster_id = match self.seen.local.cluster_id {
             Some(own) if !parsed.given(CLUSTER_ID.name) => own,
+            _ if location.clusters()?.is_empty() => {
+                return Err(
+                    failed(format!("{} has no backups, or is not mounted", location.url))
+                        .with_tip("check the URL and the mount; --backup-target names another target"),
+                );
+            }
             _ => choose_cluster(self.context, &location)?,
         };
         Ok(Some(Archive { location, cluster_id }))
@@ -112,7 +141,7 @@ impl Recovery<'_> {
             .filter(|end| self.seen.needs_backup(end.index))
         {
             note!(
-                "The old cluster has reached {end}, but the target lacks files to restore that. 'backup list' shows the gap."
+                "The old cluster has reached {end}, but the target lacks files to restore that. 'mainstay backup list' shows the gap."
             );
         }
         for gap in inventory
@@ -173,8 +202,8 @@ impl Recovery<'_> {
             "the target ends at {end}, and this member has later writes; nothing was changed"
         ))
         .with_tip(format!(
-            "start the members without clients, and wait until 'backup list' shows their revision. \
-             Or give --revision={} or an earlier one; 'backup find KEY' shows the archived changes",
+            "start the members without clients, and wait until 'mainstay backup list' shows their revision. \
+             Or give --revision={} or an earlier one; 'mainstay backup find KEY' shows the archived changes",
             end.revision
         )))
     }
@@ -184,6 +213,10 @@ impl Recovery<'_> {
         let may_be_older = self.seen.backup_is_selected && !self.context.parsed.given(CLUSTER_ID.name);
         match error {
             backup::Error::Unreachable(_) if may_be_older => failed(error).with_tip(OTHER_CLUSTER),
+            backup::Error::NoKey(_) => failed(error).with_tip(match self.context.parsed.given(IDENTITY.name) {
+                true => "this is no sign of damage: the backup was encrypted for another key. The file may hold several keys, such as those from before and after a key change",
+                false => "this is no sign of damage. Add --identity=FILE, with the file that 'mainstay backup keygen' wrote",
+            }),
             _ => error.into(),
         }
     }
@@ -193,7 +226,10 @@ impl Recovery<'_> {
         let is_same = |entry: &wal::Entry| {
             entry.index == point.index && backup::fingerprint(entry) == point.fingerprint
         };
-        matches!(&self.seen.local.files, Files::Intact(survivor) if survivor.entries.iter().any(is_same))
+        self.seen
+            .local
+            .survivor()
+            .is_some_and(|survivor| survivor.entries.iter().any(is_same))
     }
 
     fn restore(
@@ -234,7 +270,9 @@ impl Recovery<'_> {
                 .map_err(|error| failed(error).with_tip(OTHER_CLUSTER))?;
             entry.warning().inspect(|warning| note!("{warning}"));
             (
-                archive.fetch(entry, &identities, &work_dir, &progress)?,
+                archive
+                    .fetch(entry, &identities, &work_dir, &progress)
+                    .map_err(|error| self.not_restored(error))?,
                 entry.id.time,
             )
         } else {
@@ -242,11 +280,11 @@ impl Recovery<'_> {
                 .restore(&moment)
                 .map_err(|error| self.not_restored(error))?;
             restored.notes.iter().for_each(|note| note!("{note}"));
-            if restored.is_partial && !self.seen.backup_is_selected {
-                return Err(failed(format!(
-                    "the target is damaged after revision {0}; --revision={0} accepts the loss of later changes",
-                    restored.snapshot.content.revision
-                )));
+            if !self.seen.backup_is_selected {
+                self.find_remains(&restored.snapshot)?;
+                if restored.is_partial && self.sources.remains.is_none() {
+                    return Err(self.damaged_target(&restored.snapshot));
+                }
             }
             (restored.snapshot, restored.time)
         };
@@ -263,6 +301,43 @@ impl Recovery<'_> {
         )?;
         self.sources.snapshot = Some(snapshot);
         Ok(())
+    }
+
+    /// Looks for entries in the WAL of a damaged member that are newer than the backup.
+    fn find_remains(&mut self, backup: &Snapshot) -> Result<(), Failure> {
+        let local = &self.seen.local;
+        if !matches!(local.files, Files::Damaged(_)) {
+            return Ok(());
+        }
+        let remains = self
+            .dirs
+            .remains_after((backup.content.index, backup.content.term))?;
+        if let Some(mut remains) = remains.filter(|remains| remains.is_linked) {
+            if local.has_damaged_data_file {
+                remains.end = remains.end.max(local.applied());
+            }
+            self.seen.wal_continues_backup = true;
+            self.seen
+                .members
+                .add_entries(&remains.entries, backup.content.index);
+            self.sources.remains = Some(remains);
+        }
+        Ok(())
+    }
+
+    /// The refusal of a target that can be restored only up to `restored`.
+    fn damaged_target(&self, restored: &Snapshot) -> Failure {
+        let (revision, own) = (restored.content.revision, self.seen.local.survivor());
+        failed(
+            match own.is_some_and(|survivor| survivor.last().0 >= restored.content.index) {
+                true => format!(
+                    "the target is damaged after revision {revision}, and this member has all that can be restored from it"
+                ),
+                false => format!(
+                    "the target is damaged after revision {revision}; --revision={revision} accepts the loss of later changes"
+                ),
+            },
+        )
     }
 
     /// Members may have been added after the selected moment.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use api::etcdserverpb::AlarmType;
 use backup::{Replayer, Rules, Successor};
 use bbolt::Db;
-use recovery::{Error, Files, Source, Survivor, new_cluster};
+use recovery::{Error, Source, new_cluster};
 use types::{MemberId, Revision};
 
 use super::{Recovery, dialog};
@@ -55,11 +55,17 @@ impl Recovery<'_> {
     pub(super) fn stage(&mut self, source: Source) -> Result<(Successor, Vec<&'static str>), Failure> {
         let path = self.dirs.staged_snap_dir().join("db");
         let snapshot = self.sources.snapshot.take().filter(|_| source == Source::Backup);
-        match (&self.seen.local.files, source, snapshot) {
-            (Files::Intact(survivor), Source::Survivor, _) => self.copy_survivor(survivor, &path)?,
+        match (self.seen.local.survivor(), source, snapshot) {
+            (Some(survivor), Source::Survivor, _) => {
+                self.copy(&survivor.data_file, &path)?;
+                self.replay(&survivor.entries, &path)?;
+            }
             (_, _, Some(snapshot)) => {
                 self.check_room(snapshot.content.bytes)?;
                 snapshot.save_data_file(&path).map_err(failed)?;
+                if let Some(remains) = &self.sources.remains {
+                    self.replay(&remains.entries, &path)?;
+                }
             }
             _ => self.copy(Path::new(self.context.parsed.text("snapshot")), &path)?,
         }
@@ -98,8 +104,7 @@ impl Recovery<'_> {
         Ok((successor, dialog::advice_for_clients(&db)?))
     }
 
-    fn copy_survivor(&self, survivor: &Survivor, path: &Path) -> Result<(), Failure> {
-        self.copy(&survivor.data_file, path)?;
+    fn replay(&self, entries: &[wal::Entry], path: &Path) -> Result<(), Failure> {
         let replay = || {
             // The member applies its minimum to the TTLs of leases when it starts.
             let rules = Rules {
@@ -108,8 +113,7 @@ impl Recovery<'_> {
                 ..Rules::default()
             };
             let mut replayer = Replayer::open(path, rules)?;
-            survivor
-                .entries
+            entries
                 .chunks(BATCH_ENTRIES)
                 .try_for_each(|entries| replayer.apply(entries))?;
             replayer.finish()
@@ -153,7 +157,8 @@ impl Recovery<'_> {
             .max(self.sources.newest.as_ref().map(|newest| newest.revision))
             .unwrap_or(Revision::ZERO);
         // Members that have lost all data and started again have their old cluster ID, and use the same indexes again.
-        if staged < highest && !self.seen.backup_is_selected {
+        // If the WAL continues the backup, both have one history, and the plan has named the entries that are lost.
+        if staged < highest && !self.seen.backup_is_selected && !self.seen.wal_continues_backup {
             let text = format!(
                 "this member and the backup have different histories, with revisions {staged} and {highest}"
             );

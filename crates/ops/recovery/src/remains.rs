@@ -1,0 +1,236 @@
+//! Finds the entries in a damaged WAL that continue an intact copy of the data, such as the data file or a backup.
+
+use types::{LogIndex, Term};
+use wal::{Entry, EntryKind, Record, Salvaged};
+
+use crate::error::Error;
+use crate::exchange::Directories;
+
+/// The part of a WAL that can be applied to a copy of the data.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Remains {
+    /// The entries that follow the copy, without a gap.
+    pub entries: Vec<Entry>,
+    /// The index of the last of these entries, or else of the copy.
+    pub reached: LogIndex,
+    /// The highest index that the WAL is known to have had. The entries after `reached` are lost.
+    pub end: LogIndex,
+    /// Whether the WAL has the last entry of the copy, or provably continues it.
+    pub is_linked: bool,
+    /// Whether the WAL has damage after its last readable entry or ends before the copy, so that it may have had entries after `end`.
+    pub is_cut: bool,
+    /// The highest commit index in the WAL.
+    pub(crate) commit: LogIndex,
+    /// The last request that the copy includes, if the WAL still has it.
+    pub(crate) last_request: Option<Entry>,
+}
+
+impl Directories {
+    /// The remains of the WAL after the entry with this index and term. `None` if the WAL has another history.
+    pub fn remains_after(&self, base: (LogIndex, Term)) -> Result<Option<Remains>, Error> {
+        let (mut reader, dir) = (Reader::new(base), self.wal_dir());
+        if wal::exists(&*self.disk, &dir)? {
+            wal::salvage(&*self.disk, &dir, &mut |found| reader.add(found))?;
+        }
+        Ok(reader.finish())
+    }
+}
+
+#[derive(Default)]
+struct Reader {
+    base: (LogIndex, Term),
+    remains: Remains,
+    /// The term that the WAL has at the index of the base.
+    term_at_base: Option<Term>,
+    /// Whether the previous entry in the WAL is the base or the last of `remains.entries`, with no gap since.
+    is_chained: bool,
+    /// The index of the snapshot record with which a restore has begun this WAL.
+    restored_at: Option<LogIndex>,
+    newest_snapshot: LogIndex,
+}
+
+impl Reader {
+    fn new(base: (LogIndex, Term)) -> Reader {
+        Reader {
+            base,
+            ..Reader::default()
+        }
+    }
+
+    fn add(&mut self, found: Salvaged) {
+        match found {
+            Salvaged::Gap => (self.is_chained, self.remains.is_cut) = (false, true),
+            Salvaged::Record(Record::Entry(entry)) => self.add_entry(entry),
+            Salvaged::Record(Record::State(state)) if state.commit > self.remains.commit => {
+                self.drop_replaceable(state.term);
+                self.remains.commit = state.commit;
+            }
+            Salvaged::Record(Record::Snapshot(snapshot)) => {
+                self.newest_snapshot = self.newest_snapshot.max(snapshot.index);
+                if snapshot.term == Term(1) {
+                    self.restored_at = Some(snapshot.index);
+                }
+                // A snapshot from the leader replaces a raft log that differs from it.
+                if snapshot.index == self.base.0 && self.term_at_base != Some(snapshot.term) {
+                    if self.term_at_base.is_some() {
+                        self.remains.entries.clear();
+                    }
+                    self.term_at_base = Some(snapshot.term);
+                    self.is_chained |= self.remains.end <= snapshot.index;
+                }
+            }
+            Salvaged::Record(_) => {}
+        }
+    }
+
+    /// If damage is followed by a record of a later term, it may hide the entries with which the new leader has replaced
+    /// the uncommitted ones.
+    fn drop_replaceable(&mut self, term: Term) {
+        let remains = &mut self.remains;
+        if remains.is_cut && remains.entries.last().is_some_and(|last| last.term < term) {
+            remains.entries.retain(|entry| entry.index <= remains.commit);
+        }
+    }
+
+    fn add_entry(&mut self, entry: Entry) {
+        self.drop_replaceable(entry.term);
+        let remains = &mut self.remains;
+        remains.is_cut = false;
+        remains.end = entry.index;
+        if entry.index <= self.base.0 {
+            remains.entries.clear();
+            self.is_chained = entry.index == self.base.0;
+            self.term_at_base = self.is_chained.then_some(entry.term);
+            if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
+                remains.last_request = Some(entry);
+            }
+            return;
+        }
+        // The entry of a new leader replaces all entries from its index on.
+        let position = usize::try_from(entry.index - self.base.0 - 1).unwrap_or(usize::MAX);
+        remains.entries.truncate(position);
+        // The gap may hide such a replacement, unless one leader has written the entries on both sides of it, or the
+        // earlier one was committed. The base is committed, but only its term shows that it is of the same history.
+        let follows = match remains.entries.last() {
+            Some(previous) => {
+                previous.term == entry.term || previous.index <= remains.commit && self.term_at_base.is_some()
+            }
+            None => self.base.1 == entry.term,
+        };
+        self.is_chained = remains.entries.len() == position && (self.is_chained || follows);
+        if self.is_chained {
+            remains.entries.push(entry);
+        }
+    }
+
+    fn finish(self) -> Option<Remains> {
+        let (mut remains, (index, term)) = (self.remains, self.base);
+        let has_other_term = term != Term::ZERO && self.term_at_base.is_some_and(|found| found != term);
+        // A restore starts again at term 1 with data that is in no entry, and may keep all IDs. So the indexes and terms
+        // of the files from before and after it can match by chance.
+        let may_span_restore = match self.restored_at {
+            Some(at) => index < self.newest_snapshot || (term == Term(1)) != (index == at),
+            None => term == Term(1) && self.term_at_base.is_some(),
+        };
+        if has_other_term || may_span_restore {
+            return None;
+        }
+        remains.reached = index + remains.entries.len() as u64;
+        remains.end = remains.end.max(remains.commit).max(self.newest_snapshot);
+        remains.is_linked = self.term_at_base.is_some() || !remains.entries.is_empty();
+        remains.is_cut |= remains.end < index;
+        Some(remains)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use disk::Open;
+    use disk::mem::MemDisk;
+    use wal::Wal;
+
+    use super::*;
+
+    /// Writes entries as `INDEX@TERM` and hard states as `=COMMIT@TERM`, and overwrites the entries marked with `!` by
+    /// `filler`. Returns the entries that continue entry 3 of term 2, followed by the end of the WAL.
+    fn salvage(written: &str, filler: u8, covers_header: bool) -> String {
+        let (disk, dir) = (MemDisk::new().shared(), Path::new("/data/member/wal"));
+        disk.create_dir_all(Path::new("/data/member")).unwrap();
+        let mut wal = Wal::create(&disk, dir, b"IDs").unwrap();
+        for word in written.split(' ') {
+            let (index, term) = word.trim_matches(['!', '=']).split_once('@').unwrap();
+            let entry = Entry {
+                index: LogIndex(index.parse().unwrap()),
+                term: Term(term.parse().unwrap()),
+                kind: EntryKind::Normal,
+                data: word.repeat(20).into(),
+            };
+            let state = wal::HardState {
+                term: entry.term,
+                commit: entry.index,
+                ..wal::HardState::default()
+            };
+            match word.starts_with('=') {
+                true => wal.save(Some(&state), &[]).unwrap(),
+                false => wal.save(None, &[entry]).unwrap(),
+            };
+            wal.sync().unwrap();
+        }
+        wal.close().unwrap();
+        let mut records = wal::Records::open(&*disk, dir).unwrap();
+        let mut damaged = Vec::new();
+        while let Some(located) = records.next().unwrap() {
+            if matches!(located.record().unwrap(), Record::Entry(entry) if entry.data.ends_with(b"!")) {
+                damaged.push(located);
+            }
+        }
+        for located in damaged {
+            let offset = located.offset + if covers_header { 0 } else { 40 };
+            let file = disk.open(&located.path, Open::Write).unwrap();
+            file.write_at(&[filler; 32], offset).unwrap();
+        }
+        let dirs = Directories {
+            disk,
+            data: "/data".into(),
+            wal: None,
+        };
+        let Some(remains) = dirs.remains_after((LogIndex(3), Term(2))).unwrap() else {
+            return "another history".to_owned();
+        };
+        let entries = remains
+            .entries
+            .iter()
+            .map(|entry| format!("{}@{} ", entry.index, entry.term));
+        let cut = if remains.is_cut { "?" } else { "" };
+        format!("{}to {}{cut}", entries.collect::<String>(), remains.end)
+    }
+
+    #[test]
+    fn only_entries_that_provably_continue_the_data_are_saved() {
+        for (written, expected) in [
+            ("1@2 2@2 3@2 4@2 5@3", "4@2 5@3 to 5"),
+            ("1@2! 2@2 3@2 4@2 5@3", "4@2 5@3 to 5"),
+            ("1@2 2@2! 3@2 4@2 5@3", "4@2 5@3 to 5"),
+            ("1@2 2@2 3@2 4@2 5@2! 6@2 7@2", "4@2 to 7"),
+            ("1@2 2@2 3@2 4@2 5@2!", "4@2 to 4?"),
+            ("1@2 2@2", "to 2?"),
+            ("1@2 2@2 3@2 4@2 5@2 4@3", "4@3 to 4"),
+            // An intact hard state doesn't show that the damage before it had no entry.
+            ("1@2 2@2 3@2 4@2 5@2! =3@2 =4@2", "4@2 to 4?"),
+            // The damage hides that a new leader has replaced the entries that weren't committed.
+            ("1@2 2@2 3@2 4@2 5@2 4@3! 5@3 6@3 7@3", "to 7"),
+            ("1@2 2@2 3@2 4@2 5@2 4@3! =3@3 =4@3 5@3 6@3", "to 6"),
+            ("1@2 2@2 3@2 4@2 =4@2 5@2 5@3! =4@3 =5@3", "4@2 to 5?"),
+            // A committed entry can't be replaced, so another leader's entry may follow it after the damage.
+            ("1@2 2@2 3@2 4@2 =4@2 5@2! =4@3 5@3", "4@2 5@3 to 5"),
+            ("1@2 2@2 3@3 4@3", "another history"),
+        ] {
+            for (filler, covers_header) in [(0, true), (0x55, true), (0, false)] {
+                let found = salvage(written, filler, covers_header);
+                assert_eq!(found, expected, "{written}, {filler}, {covers_header}");
+            }
+        }
+    }
+}

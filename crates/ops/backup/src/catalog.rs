@@ -127,7 +127,7 @@ impl Catalog {
         if let ("latest", Some(before)) = (wanted, self.before_resets().last()) {
             return Err(Error::Settings(format!(
                 "the revision went back after the backup {0}, so later backups may lack its data; name a backup of \
-                 'backup list', or run 'backup delete {0}' if the old data is no longer needed",
+                 'mainstay backup list', or run 'mainstay backup delete {0}' if the old data is no longer needed",
                 before.short()
             )));
         }
@@ -143,7 +143,7 @@ impl Catalog {
             ))),
             (Some(entry), _) => Ok(entry),
             (None, _) => Err(Error::Settings(format!(
-                "there is no backup {wanted:?}; 'backup list' shows all"
+                "there is no backup {wanted:?}; 'mainstay backup list' shows all"
             ))),
         }
     }

@@ -38,7 +38,7 @@ pub(crate) fn parse(parsed: &Parsed) -> Result<Option<Moment>, Failure> {
         ("before", Ok(revision @ 2..)) => Moment::Before(Revision(revision)),
         _ => {
             return Err(Failure::bad_args(format!(
-                "--{name} needs a revision, as 'backup find' shows it; --at takes a time"
+                "--{name} needs a revision, as 'mainstay backup find' shows it; --at takes a time"
             )));
         }
     };

@@ -249,7 +249,8 @@ impl Cluster {
             return format!("{running} of {members} members: without a majority, reads and writes fail.");
         }
         let endpoints = clients(self.running.keys().copied());
-        format!("The cluster still works: mainstay ctl --endpoints={endpoints} member list")
+        let program = std::env::args().next().unwrap_or_default();
+        format!("The cluster still works: {program} ctl --endpoints={endpoints} member list")
     }
 }
 

@@ -80,7 +80,7 @@ impl Restorer<'_> {
         });
         let refuse = |text: &str| {
             Err(Error::Unreachable(format!(
-                "{text}; 'backup find KEY --since=7d' shows the known changes"
+                "{text}; 'mainstay backup find KEY --since=7d' shows the known changes"
             )))
         };
         for since in starts.map(|time| time.saturating_add(1)).chain([i64::MIN]) {

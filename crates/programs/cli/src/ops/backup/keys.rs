@@ -29,7 +29,7 @@ const PREFIX: Flag = switch("prefix", "all keys that begin with the given one");
 pub(crate) const FIND: Command = command(
     &["backup", "find"],
     "[options] <key> [range_end]",
-    "Lists the changes of keys in the target, each with its time and the revision for 'backup get'",
+    "Lists the changes of keys in the target, each with its time and the revision for 'mainstay backup get'",
 )
 .flags(&[
     TARGET,
@@ -101,7 +101,7 @@ pub(super) fn find(backups: &Backups<'_>, key: &str) -> Result<(), Failure> {
         .filter(|_| rows.is_empty() && damage.is_empty())
     {
         note!(
-            "No change was found up to {newest}. For a later one, run 'backup now' first. For an older one, use a longer --since."
+            "No change was found up to {newest}. For a later one, run 'mainstay backup now' first. For an older one, use a longer --since."
         );
     }
     print_rows(
@@ -213,7 +213,7 @@ fn check_archived(backups: &Backups<'_>, runtime: &Runtime, key: &[u8]) -> Resul
     match archived == present.kvs {
         true => Ok(()),
         false => Err(failed("the target does not have the last change of the key yet")
-            .with_tip("wait until 'backup find KEY' shows it, or give --revision")),
+            .with_tip("wait until 'mainstay backup find KEY' shows it, or give --revision")),
     }
 }
 
@@ -269,7 +269,7 @@ fn with_revision<'a>(backups: &'a Backups<'_>, revision: Revision) -> Option<&'a
 async fn put_missing(context: &Context, kvs: &[KeyValue]) -> Result<(), Failure> {
     if kvs.is_empty() {
         return Err(failed("there was no such key at this revision")
-            .with_tip("'backup find KEY --deleted' shows the value for --rev"));
+            .with_tip("'mainstay backup find KEY --deleted' shows the value for --rev"));
     }
     let (client, writes) = (context.connect().await?, context.parsed.is("yes"));
     let (mut rows, mut outcome) = (Vec::new(), Ok(()));

@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 use types::{MemberId, Revision};
 
 use super::files::describe;
-use super::{EXIT_UNVERIFIED, TARGET, WORK_DIR, failed, location, print, progress, setting, work_dir};
+use super::{EXIT_UNVERIFIED, TARGET, WORK_DIR, encrypt_to, failed, location, print, progress, work_dir};
 use crate::Failure;
 use crate::ctl::{Context, decode, within};
 use crate::flags::{Command, command, text_flag};
@@ -40,7 +40,7 @@ pub(crate) const NOW: Command = command(
 const RESPONSE_MAX: Duration = Duration::from_secs(120);
 
 pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
-    let (location, encrypt_to) = (location(context)?, setting(context, "backup-encrypt-to"));
+    let (location, encrypt_to) = (location(context)?, encrypt_to(context));
     let recipients = Recipient::parse_list(&encrypt_to)?;
     let name = context.parsed.given("name").then(|| context.parsed.text("name"));
     name.map(backup::check_name).transpose()?;
@@ -83,11 +83,11 @@ pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
             EXIT_UNVERIFIED,
             format!("the backup is not verified: {}", comparison.problems()),
         )
-        .with_tip("'etcdctl doctor --compare-data' finds members that are down or have other data"));
+        .with_tip("'mainstay doctor --compare-data' finds members that are down or have other data"));
     }
     if !comparison.different.is_empty() {
         note!(
-            "The data of {} differs. Run 'etcdctl doctor --compare-data'.",
+            "The data of {} differs. Run 'mainstay doctor --compare-data'.",
             comparison.different.join(", ")
         );
     }

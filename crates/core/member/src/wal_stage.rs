@@ -488,7 +488,7 @@ impl WalStage {
         self.wal = None;
         self.forget();
         router.log(LogLine::new(Level::Error, "failed to write the WAL").with("error", error.to_string()));
-        let fatal = Fatal::new(&self.wal_dir.display().to_string(), error);
+        let fatal = Fatal::new(&self.wal_dir.display().to_string(), error).with_repair(error.is_damage());
         fail(&self.shared, router, fatal);
     }
 }

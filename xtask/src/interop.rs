@@ -94,7 +94,7 @@ pub fn archive(minutes: u32) -> Result<(), String> {
         .env("MAINSTAY_ARCHIVE_MINUTES", minutes.to_string())
         .env("MAINSTAY_BIN", release_binary()?)
         .env("MAINSTAY_PEERS", peers::build(&LINES)?);
-    run_selected(&mut tests, &["random_moments", "log_archive::"])
+    run_selected(&mut tests, &["random_moments", "forks::", "log_archive::"])
 }
 
 /// Runs the long form of the comparison of our Raft core with etcd's, with both versions of the Go module.

@@ -19,6 +19,8 @@ pub struct Inventory {
     pub catalog: Catalog,
     /// Ascending by chain, and then by first index.
     pub(crate) files: Vec<LogFile>,
+    /// The files that have a receipt, but are missing or cut.
+    lost: Vec<LogFile>,
 }
 
 /// Log files without a gap, and the backups from which a replay of them can begin.
@@ -49,16 +51,25 @@ pub struct Gap {
 impl Archive {
     /// Lists the backups and the log files.
     pub fn inventory(&self) -> Result<Inventory, Error> {
-        let mut missing = self.receipts().list(LogFile::of_receipt)?;
+        let mut lost = self.receipts().list(LogFile::of_receipt)?;
         let mut files = Vec::new();
         for folder in self.log_folders()? {
             files.extend(self.log_files_in(folder)?);
         }
+        let as_receipt = |file: &LogFile| LogFile {
+            listed_bytes: 0,
+            ..file.clone()
+        };
+        for file in files.iter().filter(|file| file.is_complete()) {
+            lost.remove(&as_receipt(file));
+        }
+        if !lost.is_empty() {
+            // A member may have pruned these files, together with their receipts, since the first listing.
+            lost = &lost & &self.receipts().list(LogFile::of_receipt)?;
+        }
+        let mut missing = lost.clone();
         for file in &files {
-            missing.remove(&LogFile {
-                listed_bytes: 0,
-                ..file.clone()
-            });
+            missing.remove(&as_receipt(file));
         }
         // A missing file is treated like one that was cut to nothing.
         files.extend(missing);
@@ -67,6 +78,7 @@ impl Archive {
         Ok(Inventory {
             catalog: self.catalog()?,
             files,
+            lost: lost.into_iter().collect(),
         })
     }
 }
@@ -146,7 +158,7 @@ impl Inventory {
         newest.is_some_and(|span| span.bases.iter().all(|(_, base)| base.id == backup.id))
     }
 
-    /// The gaps after the beginning of the first span, oldest first. Without a span, all log files are a gap.
+    /// The gaps, oldest first. Without a span, all log files are a gap.
     pub fn gaps(&self) -> Vec<Gap> {
         let (spans, mut gaps) = (self.spans(), Vec::new());
         let Some(mut before) = spans.first() else {
@@ -158,6 +170,7 @@ impl Inventory {
                 .into_iter()
                 .collect();
         };
+        gaps.extend(self.lost_beginning(None, before));
         for after in &spans[1..] {
             let cause = match after.chain == before.chain {
                 true => Some("lost-file"),
@@ -170,6 +183,7 @@ impl Inventory {
                 to: after.from,
                 cause,
             }));
+            gaps.extend(self.lost_beginning(Some(before.chain), after));
             before = after;
         }
         gaps.extend(self.stranded().map(|to| Gap {
@@ -178,6 +192,28 @@ impl Inventory {
             cause: "lost-file",
         }));
         gaps
+    }
+
+    /// The gap before a span if its chain has lost its first files, or if the target has lost a whole chain after
+    /// `previous`, the chain of the span before it. Retention deletes the first files too, but moves their receipt.
+    fn lost_beginning(&self, previous: Option<Chain>, span: &Span<'_>) -> Option<Gap> {
+        let is_before = |from: &Point, chain: Chain| match chain == span.chain {
+            true => from.index < span.from.index,
+            // Two members may begin a chain at the same time, and one of these chains is never continued.
+            false => from.index < span.from.index || span.chain.is_fork && span.chain.number > chain.number,
+        };
+        let from = self
+            .lost
+            .iter()
+            .filter(|file| previous < Some(file.folder.chain) && file.folder.chain <= span.chain)
+            .filter_map(|file| self.span(file.to, vec![file]))
+            .find(|lost| is_before(&lost.from, lost.chain))?
+            .from;
+        Some(Gap {
+            from,
+            to: span.from,
+            cause: "lost-file",
+        })
     }
 
     /// The end of the newest log files, if they are cut or missing, or if no backup leads to them. The cluster then needs a new backup.

@@ -1,5 +1,6 @@
-//! Receipts: empty files in `<cluster ID>/ends/` that name each backup and the last log file. A listing alone cannot
-//! tell a target that has lost its newest files from one that never had them, but a receipt without its file can.
+//! Receipts: empty files in `<cluster ID>/ends/` that name each backup, the first log file of each chain, and the last
+//! log file. A listing alone cannot tell a target that has lost its oldest or newest files from one that never had them,
+//! but a receipt without its file can.
 //!
 //! A receipt is written after its file and deleted before it. The folder sorts before `full` and `log`, so a tool that
 //! copies the target in alphabetical order takes the receipts first, and an interrupted copy is noticed.

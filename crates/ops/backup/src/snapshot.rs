@@ -37,10 +37,8 @@ impl Snapshot {
     /// SHA-256 at the end of the file.
     pub(crate) fn open(file: File) -> Result<Snapshot, String> {
         let path = path_of(&file);
-        Snapshot::open_at(file, Path::new(&path)).map_err(|error| {
-            let text = error.to_string().replace(&path, "the snapshot");
-            text.replace(bbolt::REPAIR, "it cannot be restored")
-        })
+        Snapshot::open_at(file, Path::new(&path))
+            .map_err(|error| error.to_string().replace(&path, "the snapshot"))
     }
 
     fn open_at(file: File, path: &Path) -> Result<Snapshot, Box<dyn std::error::Error>> {

@@ -127,6 +127,8 @@ fn backups_continue_without_the_member_that_made_them() {
 
     cluster.flags = [
         "--backup-interval=1s",
+        // A member prunes only after it has checked the end of the log archive, which can take one interval.
+        "--backup-log-interval=1s",
         "--backup-retention=0",
         "--backup-keep=none",
     ]

@@ -145,6 +145,9 @@ fn each_second_of_a_run_with_faults_has_the_state_that_the_cluster_had() {
         check(&cluster, "ctl snapshot save live.db", 0);
         moments.push((content(&cluster, "live.db"), next_second()));
     }
+    // The log archive has to reach beyond the last moment.
+    cluster.put(0, "end");
+    wait_for_archive(&cluster);
     for (expected, time) in moments {
         check(&cluster, &format!("backup export past.db --at={time}"), 0);
         assert_eq!(content(&cluster, "past.db"), expected, "{time}");
@@ -398,7 +401,10 @@ fn a_stalled_target_delays_no_write_and_loses_no_second() {
     };
     let times: Vec<String> = rounds(2).map(write).collect();
     assert!(metric(&cluster.members[0], "log_lag_seconds") > 0);
+    let last = format!("backup get a --at={}", times.last().expect("a time"));
+    assert!(check(&cluster, &last, 1).contains("the target ends at"));
     bucket.fail(None);
+    cluster.put(0, "end");
     wait_for_archive(&cluster);
     for (round, time) in times.iter().enumerate() {
         assert_eq!(

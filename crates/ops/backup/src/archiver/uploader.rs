@@ -231,13 +231,7 @@ impl Uploader {
                             && entry.is_some_and(|entry| entry.data.is_empty()) =>
                     {
                         let point = end.from;
-                        let state = State::CheckingEnd {
-                            end,
-                            folder,
-                            point,
-                            mark,
-                        };
-                        Ok(run(Action::ReadEntry(point.index, mark), state, cx))
+                        Ok(compare_with_wal(end, folder, point, mark, cx))
                     }
                     Relation::Missing if point != end.to => {
                         self.on_end(end, folder, Relation::Same, marks, cx)
@@ -312,15 +306,7 @@ impl Uploader {
         }
         let point = end.to;
         match mark_for(&point, marks, cx) {
-            Ok(mark) => {
-                let state = State::CheckingEnd {
-                    end,
-                    folder,
-                    point,
-                    mark,
-                };
-                Ok(run(Action::ReadEntry(point.index, mark), state, cx))
-            }
+            Ok(mark) => Ok(compare_with_wal(end, folder, point, mark, cx)),
             Err(relation) => self.on_end(end, folder, relation, marks, cx),
         }
     }
@@ -548,6 +534,17 @@ impl Obstacle {
             | Obstacle::InTheFuture(chain, end) => Some((chain, end)),
         }
     }
+}
+
+/// Reads this member's entry at `point`, which is either end of the last log file.
+fn compare_with_wal(end: LogFile, folder: Folder, point: Point, mark: Mark, cx: &mut Context<'_>) -> State {
+    let state = State::CheckingEnd {
+        end,
+        folder,
+        point,
+        mark,
+    };
+    run(Action::ReadEntry(point.index, mark), state, cx)
 }
 
 fn start_chain(

@@ -122,7 +122,8 @@ impl Worker<'_> {
                     deleted.push(entry.id);
                 }
             }
-            self.archive.delete_log(&inventory.expired_log(policy, time))?;
+            self.archive
+                .delete_log(&inventory, &inventory.expired_log(policy, time))?;
         }
         Ok(Outcome::Pruned(deleted))
     }

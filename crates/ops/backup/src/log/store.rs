@@ -13,6 +13,7 @@ use crate::age::{self, Identity, Recipient};
 use crate::archive::Archive;
 use crate::checksum::{Hashing, copy};
 use crate::error::Error;
+use crate::inventory::Inventory;
 use crate::paced_file::{PacedFile, RESERVE_BYTES};
 
 /// A full folder still fits into one page of a listing.
@@ -89,12 +90,15 @@ impl Archive {
     }
 
     /// Deletes the receipts that the receipt of `file`, which was just stored, has made unnecessary. The receipt of a
-    /// later file stays, because it may be the only sign that the target has lost that file.
+    /// later file stays, because it may be the only sign that the target has lost that file. So does the first receipt
+    /// of each chain.
     pub(crate) fn delete_receipts_before(&self, file: &LogFile) -> Result<(), Error> {
         let place = |file: &LogFile| (file.folder.chain, file.to.index);
         let begins_chain = file.from == file.to;
+        let mut previous_chain = None;
         for other in self.receipts().list(LogFile::of_receipt)? {
-            if place(&other) < place(file)
+            let is_first = previous_chain.replace(other.folder.chain) != Some(other.folder.chain);
+            if !is_first && place(&other) < place(file)
                 || begins_chain && other.folder.chain.number > file.folder.chain.number
             {
                 self.receipts().delete(&other.receipt())?;
@@ -195,8 +199,9 @@ impl Archive {
         }
     }
 
-    /// Deletes log files in the given order, and the folders that become empty.
-    pub fn delete_log(&self, files: &[&LogFile]) -> Result<(), Error> {
+    /// Deletes log files of an inventory in the given order, and the folders that become empty. The file that becomes the
+    /// first of its chain gets a receipt.
+    pub fn delete_log(&self, inventory: &Inventory, files: &[&LogFile]) -> Result<(), Error> {
         if files.is_empty() {
             return Ok(());
         }
@@ -207,6 +212,18 @@ impl Archive {
             .filter(|name| receipts.contains(name))
         {
             self.receipts().delete(&name)?;
+        }
+        let deleted: BTreeSet<&LogFile> = files.iter().copied().collect();
+        for chain in inventory.files.chunk_by(|a, b| a.folder.chain == b.folder.chain) {
+            let first = chain
+                .iter()
+                .find(|file| file.is_complete() && !deleted.contains(file));
+            if let Some(name) = first.map(LogFile::receipt)
+                && chain.iter().any(|file| deleted.contains(file))
+                && !receipts.contains(&name)
+            {
+                self.receipts().write(&name)?;
+            }
         }
         for group in files.chunk_by(|a, b| a.folder == b.folder) {
             for file in group {

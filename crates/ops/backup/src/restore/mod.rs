@@ -1,5 +1,5 @@
-//! Restores a moment: downloads a backup, and replays the log files after it. Never returns an older state than the
-//! wanted one without a note.
+//! Restores a moment: downloads a backup, and replays the log files after it. A moment that the target doesn't cover is
+//! an error, so that nobody gets older data than they asked for.
 
 mod find;
 mod replay;
@@ -117,7 +117,8 @@ impl Restorer<'_> {
             );
             if gap.to.revision.0 <= gap.from.revision.0 / 2 {
                 return Err(Error::Settings(format!(
-                    "the {text}, and --at=\"0s ago\" the present one"
+                    "the {text}, and --at={} the newest one",
+                    format_time(inventory.newest().map_or(gap.to.time, |newest| newest.time))
                 )));
             }
             notes.push(format!("The {text}."));
@@ -169,38 +170,12 @@ impl Restorer<'_> {
         let backup = self.inventory.backup_after(end, time);
         let Some(closest) = backup.map(Entry::point).or(end) else {
             return Err(Error::Unreachable(
-                "the target has no state of that time; 'backup list' shows the oldest".to_owned(),
+                "the target has no state of that time; 'mainstay backup list' shows the oldest".to_owned(),
             ));
         };
         if closest.time < time {
-            let gaps = self.inventory.gaps();
-            // Changes that the target has lost at its end are missing from all later moments, too.
-            let lost_end = self.inventory.stranded().filter(|end| end.index > closest.index);
-            let gap = gaps.iter().find(|gap| {
-                (gap.from.time..gap.to.time).contains(&time)
-                    || Some(gap.to) == lost_end && gap.from.time <= time
-            });
-            let has_lost_backup = self.inventory.catalog.entries.iter().any(|entry| {
-                matches!(entry.state, State::Damaged(_))
-                    && entry.id.index > closest.index
-                    && (closest.time..=time).contains(&entry.id.time)
-            });
-            if gap.is_some()
-                || has_lost_backup
-                || self
-                    .inventory
-                    .newest()
-                    .is_some_and(|newest| newest.index != closest.index)
-            {
-                let reason = gap.map_or("does not cover that time".to_owned(), |gap| {
-                    format!("has a gap {gap}")
-                });
-                return Err(Error::Unreachable(format!(
-                    "the log archive {reason}; the closest earlier moment is --at={}",
-                    format_time(closest.time)
-                )));
-            }
-            notes.push(format!("The target has no change after {closest}."));
+            self.check_unchanged(closest, time)?;
+            notes.push(format!("Nothing has changed between {closest} and that time."));
         }
         match (backup, span) {
             (Some(entry), _) => self.of_backup(entry, notes),
@@ -210,6 +185,46 @@ impl Restorer<'_> {
                 notes,
             ),
         }
+    }
+
+    /// Refuses a time after `closest`, the last state before it, unless the target proves that the cluster was idle in
+    /// between. Missing log files are no such proof, because uploads may have failed.
+    fn check_unchanged(&self, closest: Point, time: i64) -> Result<(), Error> {
+        let inventory = self.inventory;
+        // Changes that the target has lost at its end are missing from all later moments, too.
+        let lost_end = inventory.stranded().filter(|end| end.index > closest.index);
+        let gap = inventory.gaps().into_iter().find(|gap| {
+            (gap.from.time..gap.to.time).contains(&time) || Some(gap.to) == lost_end && gap.from.time <= time
+        });
+        let next_backup = inventory
+            .catalog
+            .complete()
+            .find(|(entry, _)| entry.id.time >= time);
+        let closest_time = format_time(closest.time);
+        let reason = match (gap, next_backup) {
+            (Some(gap), _) => format!("has a gap {gap}"),
+            (None, Some((entry, manifest)))
+                if manifest.comparison.verified
+                    && (entry.id.index, entry.id.revision) == (closest.index, closest.revision) =>
+            {
+                return Ok(());
+            }
+            (None, None)
+                if inventory
+                    .newest()
+                    .is_some_and(|newest| newest.index == closest.index) =>
+            {
+                return Err(Error::Unreachable(format!(
+                    "the target ends at {closest}, before that time. The cluster was either idle since then, or its later \
+                     changes have not been uploaded. --at={closest_time} selects the end of the target. If the cluster \
+                     is running, you can also run 'mainstay backup now' and try again"
+                )));
+            }
+            (None, _) => "does not cover that time".to_owned(),
+        };
+        Err(Error::Unreachable(format!(
+            "the log archive {reason}; the closest earlier moment is --at={closest_time}"
+        )))
     }
 
     /// The highest index that any member had applied before a time.
@@ -299,7 +314,7 @@ impl Restorer<'_> {
             .chain(spans.iter().map(|span| span.to.revision));
         let next = match known.filter(|found| *found < revision).max() {
             Some(earlier) => format!("the closest earlier one is --revision={earlier}"),
-            None => "'backup list' shows the oldest".to_owned(),
+            None => "'mainstay backup list' shows the oldest".to_owned(),
         };
         Err(Error::Unreachable(format!(
             "the target does not have revision {revision}; {next}"

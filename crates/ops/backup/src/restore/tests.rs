@@ -1,5 +1,7 @@
 //! Restores moments of random histories, and compares them with a model that shares no code with the state machine.
 
+mod forks;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -382,7 +384,10 @@ fn random_moments_equal_the_model_despite_overlaps_and_failed_uploads() {
         for _ in 0..25 {
             let step = random.usize(..=end);
             let (point, model) = &run.steps[step];
-            run.expect(&Moment::Time(point.time + random.i64(0..2)), step);
+            run.expect(
+                &Moment::Time(point.time + random.i64(0..2) * i64::from(step < end)),
+                step,
+            );
             let restored = run.read(|restorer| restorer.restore(&Moment::Revision(point.revision)));
             assert_eq!(
                 Model::of(restored.unwrap().snapshot).keys,
@@ -580,7 +585,7 @@ fn pruning_for_a_year_keeps_exactly_the_log_files_that_the_retention_needs() {
             run.archive.delete(entry).unwrap();
         }
         run.archive
-            .delete_log(&inventory.expired_log(&policy(), now))
+            .delete_log(&inventory, &inventory.expired_log(&policy(), now))
             .unwrap();
         let oldest = step.saturating_sub(10);
         for (end, path) in &files {
@@ -637,6 +642,57 @@ fn missing_last_log_files_are_damage() {
 }
 
 #[test]
+fn missing_first_log_files_are_damage_unless_they_have_expired() {
+    for (is_pruned, is_cut) in [(false, false), (false, true), (true, false)] {
+        // A step is three days, so the retention has ten.
+        let mut run = Run {
+            step_seconds: 3 * DAY,
+            ..Run::new(0)
+        };
+        let mut files = Vec::new();
+        for step in [0, 8, 16, 24] {
+            run.back_up(step, true);
+            files.push(run.upload(step.saturating_sub(8), step));
+            let last = run.archive.log_end(None).unwrap().unwrap().0;
+            run.archive.delete_receipts_before(&last).unwrap();
+        }
+        assert_eq!(run.archive.receipts().list(LogFile::of_receipt).unwrap().len(), 2);
+        if is_pruned {
+            let inventory = run.archive.inventory().unwrap();
+            let expired = inventory.expired_log(&policy(), run.time);
+            run.archive.delete_log(&inventory, &expired).unwrap();
+            assert!(!files[0].exists() && files[1].exists());
+        }
+        assert!(run.gaps().is_empty());
+        for file in &files[usize::from(is_pruned)..3] {
+            match is_cut {
+                true => fs::write(file, "cut").unwrap(),
+                false => fs::remove_file(file).unwrap(),
+            }
+        }
+        assert_eq!(run.gaps(), ["lost-file"]);
+        run.refuses(&run.at(12), "has a gap");
+        assert!(!run.expect(&Moment::Latest, 24).0);
+    }
+}
+
+#[test]
+fn a_time_after_the_end_needs_a_later_backup_that_shows_no_change() {
+    let (mut run, ..) = Run::standard(0);
+    let (end, later) = (run.time, Moment::Time(run.time + 1));
+    run.refuses(&later, &format!("--at={} selects the end", format_time(end)));
+    run.steps[30].0.time = end + 100;
+    run.back_up(30, false);
+    run.steps[30].0.time = end;
+    run.expect(&later, 30);
+    run.refuses(&Moment::Time(end + 101), "the target ends at");
+
+    let (mut run, ..) = Run::standard(0);
+    run.back_up(31, false);
+    run.refuses(&later, "does not cover");
+}
+
+#[test]
 fn retention_keeps_the_whole_history_from_before_a_start_without_data() {
     // With one backup, only the log files show that the revision went back.
     for (old_backups, has_new_chain) in [(&[0, 15][..], false), (&[0], false), (&[0], true)] {
@@ -666,7 +722,7 @@ fn retention_keeps_the_whole_history_from_before_a_start_without_data() {
                 }
             }
             new.archive
-                .delete_log(&inventory.expired_log(&policy, new.time))
+                .delete_log(&inventory, &inventory.expired_log(&policy, new.time))
                 .unwrap();
         }
         assert_eq!(

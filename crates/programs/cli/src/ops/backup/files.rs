@@ -230,11 +230,11 @@ pub(super) fn verify(backups: &Backups<'_>) -> Result<(), Failure> {
     }
     print_rows(context, &["id", "time", "state", "problem"], rows.clone());
     if has_damaged_backup {
-        let tip = "make a new one with 'backup now', and then remove the damaged one with 'backup delete ID'";
+        let tip = "make a new one with 'mainstay backup now', and then remove the damaged one with 'mainstay backup delete ID'";
         return Err(failed("a backup is damaged").with_tip(tip));
     }
     if has(&rows, "damaged") {
-        let tip = "save the present data with 'backup now'; the seconds after the next scheduled backup are not affected";
+        let tip = "save the present data with 'mainstay backup now'; the seconds after the next scheduled backup are not affected";
         return Err(failed("the log archive is damaged").with_tip(tip));
     }
     match has(&rows, "unverified") {
@@ -268,7 +268,7 @@ pub(super) fn prune(backups: &Backups<'_>) -> Result<(), Failure> {
         for (entry, _) in plan.iter().filter(|(_, reasons)| reasons.is_empty()) {
             backups.archive.delete(entry)?;
         }
-        backups.archive.delete_log(&files)?;
+        backups.archive.delete_log(&backups.inventory, &files)?;
     }
     let log = files.last().map(|last| {
         (
@@ -288,15 +288,15 @@ pub(super) fn delete(backups: &Backups<'_>, wanted: &str) -> Result<(), Failure>
         .complete()
         .any(|(other, manifest)| other.id != entry.id && manifest.comparison.verified);
     if !has_other && !backups.context.parsed.is("yes") {
-        return Err(
-            failed("no verified backup would remain").with_tip("run 'backup now' first, or add --yes")
-        );
+        return Err(failed("no verified backup would remain")
+            .with_tip("run 'mainstay backup now' first, or add --yes"));
     }
     if backups.inventory.depends_on(entry) && !backups.context.parsed.is("yes") {
         let tip = "wait for the next scheduled backup. Or add --yes, and then restart a member, which saves one at once";
-        return Err(
-            failed("the log archive needs this backup; one of 'backup now' cannot replace it").with_tip(tip),
-        );
+        return Err(failed(
+            "the log archive needs this backup; one of 'mainstay backup now' cannot replace it",
+        )
+        .with_tip(tip));
     }
     backups.archive.delete(entry)?;
     let text = format!(

@@ -140,11 +140,11 @@ pub(super) fn verify(backups: &Backups<'_>, is_whole: bool) -> Result<Vec<(Value
         .catalog
         .complete()
         .filter(|(_, manifest)| manifest.policy.is_some());
-    let since = scheduled
-        .rev()
-        .nth(1)
-        .map_or(i64::MIN, |(entry, _)| entry.id.time);
-    let is_recent_loss = |gap: &Gap| gap.cause == "lost-file" && gap.from.time >= since;
+    let since = scheduled.rev().nth(1).map_or(i64::MIN, |(entry, manifest)| {
+        manifest.point.map_or(entry.id.time, |point| point.time)
+    });
+    let is_recent_loss =
+        |gap: &Gap| gap.cause == "lost-file" && (gap.from.time >= since || gap.to.time > since);
     for gap in inventory
         .gaps()
         .iter()

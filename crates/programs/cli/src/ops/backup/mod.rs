@@ -55,6 +55,11 @@ pub(crate) fn run(context: &Context, runtime: &Runtime, command: &str) -> Result
             "the formats of backup commands are simple, table and json",
         ));
     }
+    // With the installed member's target, the commands that need a cluster also connect to that member.
+    let needs_cluster = command == "now" || (command == "get" && context.parsed.is("put"));
+    let is_installed = needs_cluster && installed_settings(context).is_some();
+    let installed = is_installed.then(|| super::doctor::installed::connection(context).0);
+    let context = installed.as_ref().unwrap_or(context);
     let open = || Backups::open(context);
     match (command, context.args()) {
         ("now", []) => now::now(context, runtime),
@@ -130,7 +135,7 @@ pub(crate) fn choose_cluster(context: &Context, location: &Location) -> Result<u
     let cluster_id = match (context.parsed.text(CLUSTER_ID.name), all.as_slice()) {
         (_, []) => {
             let text = format!("{} has no backups", location.url);
-            return Err(failed(text).with_tip("check the URL, or make one with 'backup now'"));
+            return Err(failed(text).with_tip("check the URL, or make one with 'mainstay backup now'"));
         }
         ("", [only]) => Some(*only),
         (given, _) => u64::from_str_radix(given, 16).ok().filter(|id| all.contains(id)),
@@ -167,11 +172,35 @@ pub(crate) fn setting(context: &Context, flag: &str) -> String {
 }
 
 fn location(context: &Context) -> Result<Location, Failure> {
-    match setting(context, TARGET.name).as_str() {
-        "" => Err(Failure::bad_args("no target is given")
-            .with_tip("set --backup-target or ETCD_BACKUP_TARGET, for example to file:///var/backups/etcd")),
-        url => Ok(Location::open(url)?),
+    let mut url = setting(context, TARGET.name);
+    if let Some((settings, origin)) = installed_settings(context) {
+        note!("The target comes from {origin}.");
+        url = settings.target;
     }
+    if url.is_empty() {
+        return Err(Failure::bad_args("no target is given")
+            .with_tip("set --backup-target or ETCD_BACKUP_TARGET, for example to file:///var/backups/etcd"));
+    }
+    Ok(Location::open(&url)?)
+}
+
+/// The public keys for a new backup. A backup in the installed member's target is encrypted like that member's own.
+fn encrypt_to(context: &Context) -> String {
+    match setting(context, "backup-encrypt-to") {
+        given if !given.is_empty() => given,
+        _ => installed_settings(context).map_or_else(String::new, |(settings, _)| settings.encrypt_to),
+    }
+}
+
+/// The backup settings of the member that is installed on this machine, and where they were found, unless the operator
+/// has given a target. A server that was started by hand doesn't count, because it may belong to a test or to another user.
+fn installed_settings(context: &Context) -> Option<(config::Backup, String)> {
+    if !setting(context, TARGET.name).is_empty() {
+        return None;
+    }
+    let member = installation::find(&installation::Search::new(&[], doctor_host::default_host)).ok()?;
+    let is_installed = !matches!(member.kind, installation::Kind::Process { pid: Some(_) });
+    Some((member.config.backup.filter(|_| is_installed)?, member.origin))
 }
 
 fn work_dir(context: &Context) -> PathBuf {
@@ -222,7 +251,7 @@ impl From<Error> for Failure {
                 "check the credentials and their permissions: see docs/backup.md"
             }
             Error::WorkDir { .. } | Error::Store(_) => "--backup-work-dir selects another directory",
-            Error::Damaged { .. } => "'backup verify --all' shows which backups are intact",
+            Error::Damaged { .. } => "'mainstay backup verify --all' shows which backups are intact",
             _ => "",
         })
     }

@@ -2,6 +2,7 @@
 //! member's state and the time, and two workers carry out its actions. No other thread waits for them, except for the last
 //! upload when the server stops.
 
+mod other_clusters;
 mod source;
 mod workers;
 
@@ -118,15 +119,20 @@ impl Driver {
                     self.stop_reply = Some(reply);
                     Some(Input::Stop)
                 }
+                Ok(Message::OtherCluster(earlier)) => {
+                    lock(&self.status).of_other_cluster = earlier;
+                    None
+                }
                 Ok(Message::Report(report)) => {
                     if let Some(bytes) = report.held_bytes {
                         lock(&self.status).log.held_bytes = bytes;
                     }
-                    self.supervisors[report.lane as usize].accept(report)
+                    self.supervisors[report.lane as usize].accept(report, Instant::now())
                 }
                 Err(_) => None,
             };
-            let input = input.or_else(|| self.supervisors.iter_mut().find_map(Supervisor::time_out));
+            let time_out = |supervisor: &mut Supervisor| supervisor.time_out(Instant::now());
+            let input = input.or_else(|| self.supervisors.iter_mut().find_map(time_out));
             if let Some(Input::Done(lane, Ok(outcome))) = &input {
                 self.report(outcome, self.supervisors[*lane as usize].elapsed());
             }
@@ -148,7 +154,7 @@ impl Driver {
     fn carry_out(&mut self, output: Output) {
         let Common { source, settings, .. } = &*self.common;
         match output {
-            Output::Run(lane, action) => self.supervisors[lane as usize].run(action),
+            Output::Run(lane, action) => self.supervisors[lane as usize].run(action, Instant::now()),
             Output::HoldWal(index) => source.shared.hold_wal(index, settings.log_hold_bytes),
             Output::Archived(end) => {
                 let status = &mut lock(&self.status).log;
@@ -198,7 +204,7 @@ impl Driver {
                     .emit();
                 if !comparison.different.is_empty() {
                     self.log
-                        .error("members have different data; run 'etcdctl doctor --compare-data'")
+                        .error("members have different data; run 'mainstay doctor --compare-data'")
                         .list("same-as-backup", &comparison.same)
                         .list("different", &comparison.different)
                         .emit();

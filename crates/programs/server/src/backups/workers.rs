@@ -40,6 +40,8 @@ pub(super) struct Common {
 /// A message to the driver.
 pub(super) enum Message {
     Report(Report),
+    /// What the other clusters in the target have left there.
+    OtherCluster(Option<doctor::EarlierData>),
     /// Asks for the last upload, and receives its result.
     Stop(Sender<Result<(), String>>),
     Quit,
@@ -74,10 +76,15 @@ struct Vitals {
     copy: Mutex<Option<File>>,
 }
 
+/// The body of a worker thread.
+type Work = Arc<dyn Fn(Task, Receiver<Option<Action>>) + Send + Sync>;
+
 /// Runs the actions of one lane on a worker thread, and makes sure that each of them gets a result.
 pub(super) struct Supervisor {
     lane: Lane,
-    common: Arc<Common>,
+    url: String,
+    messages: Sender<Message>,
+    work: Work,
     /// `None` as a job only measures the held WAL.
     worker: Option<(Sender<Option<Action>>, Arc<Vitals>)>,
     began_at: Instant,
@@ -95,9 +102,21 @@ impl Supervisor {
         if common.settings.location.is_bucket() {
             HOOK.call_once(set_hook);
         }
+        let (url, messages) = (common.settings.location.url.clone(), common.messages.clone());
+        Supervisor::with_work(
+            lane,
+            url,
+            messages,
+            Arc::new(move |task, jobs| task.run(&common, jobs)),
+        )
+    }
+
+    fn with_work(lane: Lane, url: String, messages: Sender<Message>, work: Work) -> Supervisor {
         Supervisor {
             lane,
-            common,
+            url,
+            messages,
+            work,
             worker: None,
             began_at: Instant::now(),
             progressed_at: None,
@@ -107,10 +126,10 @@ impl Supervisor {
     }
 
     /// Begins an action. Its result comes from [`Supervisor::accept`] or [`Supervisor::time_out`].
-    pub(super) fn run(&mut self, action: Action) {
-        self.began_at = Instant::now();
+    pub(super) fn run(&mut self, action: Action, now: Instant) {
+        self.began_at = now;
         if self.worker.is_none() {
-            self.refusal = self.spawn().err();
+            self.refusal = self.spawn(now).err();
         }
         if let Some((jobs, _)) = &self.worker {
             self.progressed_at = Some(self.began_at);
@@ -131,13 +150,13 @@ impl Supervisor {
     }
 
     /// The result in a report, unless it comes from a worker that was given up.
-    pub(super) fn accept(&mut self, report: Report) -> Option<Input> {
+    pub(super) fn accept(&mut self, report: Report, now: Instant) -> Option<Input> {
         self.worker
             .as_ref()
             .filter(|(_, vitals)| Arc::ptr_eq(vitals, &report.worker))?;
         let result = match report.event {
             Event::Done(result) => *result,
-            Event::Panicked => Err(self.lose(Loss::Panicked)),
+            Event::Panicked => Err(self.lose(Loss::Panicked, now)),
             Event::Measured => return None,
         };
         self.progressed_at = None;
@@ -145,19 +164,19 @@ impl Supervisor {
     }
 
     /// The failure of an action that will get no report.
-    pub(super) fn time_out(&mut self) -> Option<Input> {
+    pub(super) fn time_out(&mut self, now: Instant) -> Option<Input> {
         if let Some(error) = self.refusal.take() {
             return Some(Input::Done(self.lane, Err(error)));
         }
         let (progressed_at, (_, vitals)) = self.progressed_at.as_mut().zip(self.worker.as_ref())?;
         if vitals.has_progressed.swap(false, Ordering::Relaxed) {
-            *progressed_at = Instant::now();
+            *progressed_at = now;
         }
-        self.progressed_at.take_if(|at| at.elapsed() > STALL_MAX)?;
-        Some(Input::Done(self.lane, Err(self.lose(Loss::Hung))))
+        self.progressed_at.take_if(|at| now - *at > STALL_MAX)?;
+        Some(Input::Done(self.lane, Err(self.lose(Loss::Hung, now))))
     }
 
-    fn lose(&mut self, loss: Loss) -> Error {
+    fn lose(&mut self, loss: Loss, now: Instant) -> Error {
         if let Some(copy) = self
             .worker
             .take()
@@ -167,8 +186,8 @@ impl Supervisor {
             // fails the read-back. The disk may be what hangs, so this gets a thread of its own.
             let _ = thread::Builder::new().spawn(move || copy.set_len(0));
         }
-        self.losses.retain(|(at, _)| at.elapsed() < DAY);
-        self.losses.push((Instant::now(), loss));
+        self.losses.retain(|(at, _)| now - *at < DAY);
+        self.losses.push((now, loss));
         self.error_of(loss)
     }
 
@@ -181,32 +200,32 @@ impl Supervisor {
             ),
             Loss::Hung => Error::Target {
                 action: "use",
-                path: self.common.settings.location.url.clone(),
+                path: self.url.clone(),
                 source: io::Error::other("an attempt made no progress for 20 minutes; check the target and the local disk"),
             },
         }
     }
 
-    fn spawn(&mut self) -> Result<(), Error> {
+    fn spawn(&mut self, now: Instant) -> Result<(), Error> {
         if let Some(&(at, loss)) = self.losses.last()
-            && at.elapsed().as_secs() < PAUSES_SECONDS[self.losses.len().min(PAUSES_SECONDS.len()) - 1]
+            && (now - at).as_secs() < PAUSES_SECONDS[self.losses.len().min(PAUSES_SECONDS.len()) - 1]
         {
             return Err(self.error_of(loss));
         }
         let (jobs, inbox) = mpsc::channel();
         let task = Task {
             lane: self.lane,
-            common: self.common.clone(),
+            messages: self.messages.clone(),
             vitals: Arc::default(),
         };
-        let vitals = task.vitals.clone();
+        let (vitals, work) = (task.vitals.clone(), self.work.clone());
         let name = match self.lane {
             Lane::Log => "backup-log",
             Lane::Backup => "backup",
         };
         // A fingerprint may have to decode a nested txn.
         let thread = thread::Builder::new().stack_size(state_machine::APPLY_STACK_BYTES);
-        let spawned = thread.name(name.to_owned()).spawn(move || task.run(inbox));
+        let spawned = thread.name(name.to_owned()).spawn(move || work(task, inbox));
         spawned.map_err(|error| Error::Source(format!("cannot start a thread: {error}")))?;
         self.worker = Some((jobs, vitals));
         Ok(())
@@ -216,7 +235,7 @@ impl Supervisor {
 #[derive(Clone)]
 struct Task {
     lane: Lane,
-    common: Arc<Common>,
+    messages: Sender<Message>,
     vitals: Arc<Vitals>,
 }
 
@@ -225,15 +244,16 @@ thread_local! {
 }
 
 impl Task {
-    fn run(self, jobs: Receiver<Option<Action>>) {
+    fn run(self, common: &Common, jobs: Receiver<Option<Action>>) {
         let _ = rustix::process::nice(NICENESS);
         TASK.set(Some(self.clone()));
-        let Common { settings, source, .. } = &*self.common;
+        let Common { settings, source, .. } = common;
         let (mut archive, mut wal) = (None, source.wal());
+        let mut has_suspect = true;
         let mut carry_out = |action| {
             let archive = match &mut archive {
                 Some(archive) => archive,
-                none => none.insert(self.open()?),
+                none => none.insert(self.open(common)?),
             };
             let mut worker = Worker {
                 archive,
@@ -247,7 +267,15 @@ impl Task {
                     *lock(&self.vitals.copy) = draft.snapshot.reader().and_then(File::try_clone).ok()
                 },
             };
-            worker.run(action)
+            let outcome = worker.run(action)?;
+            // Backups matter more than this search, so its failure only means another try after the next listing.
+            if let (Outcome::Inventory(own), true) = (&outcome, has_suspect)
+                && let Ok(found) = super::other_clusters::find(archive, own, &settings.options.member)
+            {
+                has_suspect = found.is_some();
+                let _ = self.messages.send(Message::OtherCluster(found));
+            }
+            Ok(outcome)
         };
         for job in jobs {
             let event = job.map_or(Event::Measured, |action| Event::Done(Box::new(carry_out(action))));
@@ -257,17 +285,17 @@ impl Task {
         }
     }
 
-    fn open(&self) -> Result<Archive, Error> {
-        let Location { url, target } = Location::open(&self.common.settings.target)?;
+    fn open(&self, common: &Common) -> Result<Archive, Error> {
+        let Location { url, target } = Location::open(&common.settings.target)?;
         let target = Arc::new(Watched(target, self.vitals.clone()));
         Ok(Archive {
             location: Location { url, target },
-            cluster_id: self.common.source.shared.cluster_id,
+            cluster_id: common.source.shared.cluster_id,
         })
     }
 
     fn report(&self, event: Event, held_bytes: Option<u64>) {
-        let _ = self.common.messages.send(Message::Report(Report {
+        let _ = self.messages.send(Message::Report(Report {
             lane: self.lane,
             held_bytes,
             worker: self.vitals.clone(),
@@ -329,5 +357,81 @@ impl<R: Read> Read for Watched<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.1.note_progress();
         self.0.read(buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const PATIENCE: Duration = Duration::from_secs(60);
+
+    fn failure(input: Option<Input>) -> Option<String> {
+        input.map(|input| match input {
+            Input::Done(Lane::Log, Err(error)) => error.to_string(),
+            other => panic!("{other:?}"),
+        })
+    }
+
+    #[test]
+    fn a_worker_without_progress_is_reported_and_replaced() {
+        // The test takes the place of each worker, so a worker hangs until the test acts for it.
+        let ((messages, inbox), (started, workers)) = (mpsc::channel(), mpsc::channel());
+        let work: Work = Arc::new(move |task, jobs| drop(started.send((task, jobs))));
+        let mut supervisor = Supervisor::with_work(Lane::Log, "file:///nfs".to_owned(), messages, work);
+        let finish = |task: &Task| {
+            task.report(Event::Done(Box::new(Ok(Outcome::EntriesMissing))), None);
+            match inbox.try_recv() {
+                Ok(Message::Report(report)) => report,
+                _ => panic!("no report"),
+            }
+        };
+        let mut now = Instant::now();
+        for pause in [1, 60, 600] {
+            supervisor.run(Action::ListAll, now);
+            let (task, _jobs) = workers.recv_timeout(PATIENCE).unwrap();
+            let mut copy = tempfile::tempfile().unwrap();
+            copy.write_all(b"data").unwrap();
+            *lock(&task.vitals.copy) = Some(copy.try_clone().unwrap());
+
+            // A slow transfer may take any time.
+            for _ in 0..3 {
+                now += STALL_MAX + SECOND;
+                Watched(io::repeat(0), task.vitals.clone())
+                    .read_exact(&mut [0])
+                    .unwrap();
+                assert_eq!(failure(supervisor.time_out(now)), None);
+            }
+            assert_eq!(failure(supervisor.time_out(now + STALL_MAX)), None);
+            now += STALL_MAX + SECOND;
+            let error = failure(supervisor.time_out(now)).unwrap();
+            assert!(
+                error.contains("file:///nfs") && error.contains("no progress"),
+                "{error}"
+            );
+            let deadline = Instant::now() + PATIENCE;
+            while copy.metadata().unwrap().len() > 0 {
+                assert!(Instant::now() < deadline, "the local copy keeps its disk space");
+                thread::yield_now();
+            }
+
+            // The action has had its one result, even if the lost worker wakes up.
+            assert!(supervisor.accept(finish(&task), now).is_none());
+            assert_eq!(failure(supervisor.time_out(now)), None);
+
+            now += SECOND * (pause - 1);
+            supervisor.run(Action::ListAll, now);
+            assert_eq!(failure(supervisor.time_out(now)), Some(error));
+            now += SECOND;
+        }
+        supervisor.run(Action::ListAll, now);
+        let (task, jobs) = workers.recv_timeout(PATIENCE).unwrap();
+        assert!(matches!(jobs.try_recv(), Ok(Some(Action::ListAll))));
+        let result = supervisor.accept(finish(&task), now);
+        assert!(matches!(result, Some(Input::Done(Lane::Log, Ok(_)))));
+        assert_eq!(failure(supervisor.time_out(now + DAY)), None);
     }
 }

@@ -22,6 +22,8 @@ pub struct Status {
     pub log: LogStatus,
     /// What the target held before this process started.
     pub earlier: Option<doctor::EarlierData>,
+    /// The same for the other cluster in the target that is most likely this one under a former ID.
+    pub of_other_cluster: Option<doctor::EarlierData>,
 }
 
 /// The log archive, as this member knows it.
@@ -88,7 +90,13 @@ impl Status {
             was_emptied: backups().any(|(later, at)| later.0 <= 1 && at > time),
             // This process may have written what has the second of its start. The page adds whether it began the cluster.
             is_refounded: time < started_at,
+            other_cluster: None,
         });
+    }
+
+    /// The earlier data of this cluster, and then that of the other one.
+    pub fn earlier_data(&self) -> Vec<doctor::EarlierData> {
+        self.earlier.into_iter().chain(self.of_other_cluster).collect()
     }
 
     /// Takes the facts of a listing. Returns whether the number of damaged backups has changed.

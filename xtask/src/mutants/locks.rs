@@ -47,4 +47,18 @@ pub const MUTANTS: &[Mutant] = &[
         "self.delete(None)",
         JUDGE,
     ),
+    mutant(
+        "a former leader can proclaim",
+        "crates/core/recipes/src/leader.rs",
+        "txn(Some(leads),",
+        "txn(Some(leads).filter(|_| false),",
+        JUDGE,
+    ),
+    mutant(
+        "an observer keeps following the key of a leader that has resigned",
+        "crates/core/recipes/src/leader.rs",
+        "match response.events.iter().any(is_delete)",
+        "match false",
+        JUDGE,
+    ),
 ];

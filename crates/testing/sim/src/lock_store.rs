@@ -96,6 +96,7 @@ impl Store {
                 });
             }
             Method::LeaseRevoke => entry.lease_revoke = Message::decode(message).ok(),
+            Method::Range => entry.range = Message::decode(message).ok(),
             _ => entry.txn = Message::decode(message).ok(),
         }
         let response = self.commit(entry);
@@ -154,7 +155,7 @@ impl Store {
         Some(change)
     }
 
-    /// The events for a watcher of one key.
+    /// The events for a watcher of one key, or of the whole queue if it has a range.
     pub fn events(&self, watcher: &pb::WatchCreateRequest) -> Vec<Event> {
         let first = self
             .history
@@ -171,7 +172,7 @@ impl Store {
         };
         self.history[first..]
             .iter()
-            .filter(|kv| kv.key == watcher.key)
+            .filter(|kv| kv.key == watcher.key || !watcher.range_end.is_empty())
             .map(event)
             .collect()
     }

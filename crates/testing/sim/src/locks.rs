@@ -6,13 +6,21 @@
 //!
 //! A client that holds the lock with a live lease must always have the oldest key, so there are never two holders. Once
 //! the faults have ended, every call must finish and every key must go, unless a client might hold that key.
+//!
+//! In an election, leaders also proclaim values, which may arrive after their turn, and one client observes. A
+//! proclamation must change only the key of its own leadership. The observer must see nothing but values that a leader
+//! has had, in their order, and must end up with the last one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use api::error::{self, Status};
 use api::etcdserverpb::{self as pb, WatchCreateRequest, WatchResponse};
 use api::method::Method;
-use api::v3electionpb::{CampaignRequest, CampaignResponse, LeaderKey, ResignRequest};
+use api::mvccpb::KeyValue;
+use api::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    ResignRequest,
+};
 use api::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use bytes::Bytes;
 use prost::Message;
@@ -28,6 +36,8 @@ const MEMBERS: u8 = 3;
 /// Time is counted in ticks, of which a request normally takes a few.
 const FAULTY_TICKS: u64 = 4_000;
 const CALM_TICKS: u64 = 2_000;
+/// The time for the last campaign of an election, and for its observer to learn of it.
+const LAST_TICKS: u64 = 100;
 
 /// Runs the scenario for a seed, and returns the first violation.
 pub(crate) fn run(plan: &Plan, trace: &mut Trace) -> Result<(), String> {
@@ -49,6 +59,10 @@ pub(crate) fn run(plan: &Plan, trace: &mut Trace) -> Result<(), String> {
         calls: BTreeMap::new(),
         excused: BTreeSet::new(),
         oldest_since: 0,
+        proclamations: BTreeMap::new(),
+        observer: None,
+        reports: Vec::new(),
+        unobserved: VecDeque::new(),
     };
     let result = world.run();
     result.map_err(|violation| format!("locks, tick {}: {violation}", world.now))
@@ -70,6 +84,14 @@ struct World<'a> {
     excused: BTreeSet<Bytes>,
     /// The sequence number at which the oldest key became the oldest.
     oldest_since: u64,
+    /// The calls of `Proclaim`, each with the revision that has created its leader's key.
+    proclamations: BTreeMap<u64, i64>,
+    /// The call of `Observe`.
+    observer: Option<u64>,
+    /// The messages for the observer that have not been checked yet.
+    reports: Vec<Bytes>,
+    /// The states of the oldest key, beginning with the one that was observed last.
+    unobserved: VecDeque<KeyValue>,
 }
 
 #[derive(Default)]
@@ -124,10 +146,36 @@ enum Event {
 impl World<'_> {
     fn run(&mut self) -> Result<(), String> {
         (0..CLIENTS).for_each(|client| self.after(0, Event::Act(client)));
-        while let Some(((at, _), event)) = self.events.pop_first() {
-            if at > FAULTY_TICKS + CALM_TICKS {
-                break;
-            }
+        self.run_until(FAULTY_TICKS + CALM_TICKS)?;
+        let calls = self.calls.keys().filter(|call| Some(**call) != self.observer);
+        match (self.store.oldest(), calls.count()) {
+            (Some(kv), _) => Err(format!("the key {:?} is stuck", kv.key)),
+            (None, 0) if self.is_election => self.check_last_leader(),
+            (None, 0) => Ok(()),
+            (None, calls) => Err(format!("{calls} calls never end")),
+        }
+    }
+
+    fn check_last_leader(&mut self) -> Result<(), String> {
+        // From here on, no client acts and no lease ends.
+        self.events.retain(|_, event| !matches!(event, Event::Act(_)));
+        self.acquire(0);
+        self.run_until(self.now + LAST_TICKS)?;
+        let State::Holding(held) = self.clients[0].state.clone() else {
+            return Err("a campaign without a rival does not win".to_owned());
+        };
+        self.proclaim(held);
+        self.run_until(self.now + LAST_TICKS)?;
+        let leader = self.store.oldest().filter(|kv| kv.version == 2);
+        match leader.is_some() && self.unobserved.front() == leader {
+            true => Ok(()),
+            false => Err("the observer has not seen the last proclamation".to_owned()),
+        }
+    }
+
+    fn run_until(&mut self, end: u64) -> Result<(), String> {
+        while let Some(next) = self.events.first_entry().filter(|next| next.key().0 <= end) {
+            let ((at, _), event) = next.remove_entry();
             self.now = at;
             match event {
                 Event::Act(client) => self.act(client),
@@ -141,12 +189,24 @@ impl World<'_> {
                 Event::Watch { call, wait, watchers } => self.watch(call, wait, watchers),
             }
             self.check_holders()?;
+            self.check_reports()?;
         }
-        match (self.store.oldest(), self.calls.len()) {
-            (Some(kv), _) => Err(format!("the key {:?} is stuck", kv.key)),
-            (None, 0) => Ok(()),
-            (None, calls) => Err(format!("{calls} calls never end")),
+        Ok(())
+    }
+
+    /// After a compaction or a new call, the observer may get the same value again.
+    fn check_reports(&mut self) -> Result<(), String> {
+        for report in std::mem::take(&mut self.reports) {
+            let kv = LeaderResponse::decode(report)
+                .unwrap_or_default()
+                .kv
+                .unwrap_or_default();
+            let position = self.unobserved.iter().position(|state| *state == kv);
+            let position =
+                position.ok_or_else(|| format!("{kv:?} is observed, but is outdated or has never led"))?;
+            self.unobserved.drain(..position);
         }
+        Ok(())
     }
 
     fn check_holders(&self) -> Result<(), String> {
@@ -196,6 +256,11 @@ impl World<'_> {
         let pause = self.rng.u64(1..20);
         self.after(pause, Event::Act(client));
         self.disturb(client);
+        if self.is_election && self.observer.is_none_or(|call| !self.calls.contains_key(&call)) {
+            let call = self.add_call(Call::observe(&LeaderRequest { name: NAME.into() }), Bytes::new());
+            self.observer = Some(call);
+            self.send(call, None, Input::Start);
+        }
         match self.clients[client].state.clone() {
             State::Idle if self.now < FAULTY_TICKS => self.acquire(client),
             State::Acquiring(call) if self.fault(3) => {
@@ -203,6 +268,7 @@ impl World<'_> {
                 self.clients[client].state = State::Idle;
                 self.send(call, None, Input::Cancelled);
             }
+            State::Holding(held) if self.is_election && self.fault(4) => self.proclaim(held),
             State::Holding(held) if !self.fault(2) => self.release(client, held),
             // If the member learned of this later, it could not tell the call from a release of the next turn.
             State::Releasing(call, _) if self.fault(3) => {
@@ -251,6 +317,11 @@ impl World<'_> {
         if self.store.oldest().map(|kv| kv.create_revision) != created_before {
             self.oldest_since = self.number();
         }
+        let changed = self
+            .store
+            .oldest()
+            .filter(|kv| self.unobserved.back() != Some(kv));
+        self.unobserved.extend(changed.cloned());
     }
 
     fn acquire(&mut self, client: usize) {
@@ -268,6 +339,7 @@ impl World<'_> {
             self.clients[client].state = State::Holding(LeaderKey {
                 key,
                 rev: kv.create_revision,
+                lease: kv.lease,
                 ..Default::default()
             });
             return;
@@ -290,6 +362,19 @@ impl World<'_> {
         };
         let call = self.add_call(call, key_of(lease));
         self.clients[client].state = State::Acquiring(call);
+        self.send(call, None, Input::Start);
+    }
+
+    /// The client doesn't wait for the result, so it may resign and campaign again in the meantime.
+    fn proclaim(&mut self, held: LeaderKey) {
+        let (created, value) = (held.rev, self.number().to_string().into());
+        let call = Call::proclaim(ProclaimRequest {
+            leader: Some(held),
+            value,
+        });
+        // A proclamation is no reason for a key to stay, so this call has no key that it could excuse.
+        let call = self.add_call(call.expect("the request names a leader"), Bytes::new());
+        self.proclamations.insert(call, created);
         self.send(call, None, Input::Start);
     }
 
@@ -353,7 +438,9 @@ impl World<'_> {
                 }
             }
         }
-        if let Some(end) = step.end {
+        if self.observer == Some(call) {
+            self.reports.extend(step.messages);
+        } else if let Some(end) = step.end {
             let result = end.map(|()| step.messages.concat().into());
             let is_success = result.is_ok();
             if !self.finish(call, result) && is_success {
@@ -437,6 +524,12 @@ impl World<'_> {
             self.excused.remove(&kv.key);
             return Ok(());
         }
+        if let Some(created) = self.proclamations.get(&call) {
+            return match self.store.oldest() == Some(&kv) && kv.create_revision == *created {
+                true => Ok(()),
+                false => Err(format!("a proclamation writes {:?} after its leadership", kv.key)),
+            };
+        }
         self.trace
             .count_many(Counter::LockKeysShared, (kv.version > 1).into());
         let running = self.calls.get_mut(&call).filter(|running| running.wait == wait);
@@ -459,14 +552,15 @@ impl World<'_> {
         }
     }
 
-    fn watch(&mut self, call: u64, wait: u64, watchers: Vec<WatchCreateRequest>) {
+    fn watch(&mut self, call: u64, wait: u64, mut watchers: Vec<WatchCreateRequest>) {
         if self.calls.get(&call).is_none_or(|running| running.wait != wait) {
             return;
         }
-        let events = watchers
-            .iter()
-            .map(|watcher| self.store.events(watcher))
-            .find(|events| !events.is_empty());
+        let events = watchers.iter_mut().find_map(|watcher| {
+            let events = self.store.events(watcher);
+            watcher.start_revision = events.last()?.kv.as_ref()?.mod_revision + 1;
+            Some(events)
+        });
         let response = match events {
             _ if self.fault(300) => Err(error::NO_LEADER),
             _ if self.fault(100) => Ok(WatchResponse {
@@ -480,7 +574,17 @@ impl World<'_> {
             }),
             None => return self.after(3, Event::Watch { call, wait, watchers }),
         };
-        self.send(call, Some(wait), Input::Watched(response));
+        let (delay, input) = (self.delay(), Input::Watched(response));
+        self.after(
+            delay,
+            Event::Input {
+                call,
+                wait: Some(wait),
+                input,
+            },
+        );
+        // The watch goes on if the call keeps waiting, and its responses never overtake each other.
+        self.after(delay + 1, Event::Watch { call, wait, watchers });
     }
 }
 

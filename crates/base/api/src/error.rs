@@ -418,6 +418,19 @@ pub const TABLE: &[Status] = &[
     DEADLINE_EXCEEDED,
 ];
 
+/// Mainstay's refusal while a member has not caught up since its start. Clients try another member after this code.
+pub const NOT_CAUGHT_UP: Status = Status::new(
+    Code::Unavailable,
+    "mainstay: no leader has brought this member up to date since it started, so its users and roles may be outdated. \
+     Use another member, or restart it with --serve-before-ready to read its data anyway",
+);
+/// As [`NOT_CAUGHT_UP`], if a full disk is the reason.
+pub const TOO_FULL_TO_CATCH_UP: Status = Status::new(
+    Code::Unavailable,
+    "mainstay: this member cannot catch up because its disk is full, so its users and roles may be outdated. Free some \
+     space, or restart it with --serve-before-ready to read its data anyway",
+);
+
 /// Finds the error with this text, as clients do.
 pub fn from_message(message: &str) -> Option<Status> {
     TABLE.iter().find(|status| status.message == message).cloned()

@@ -118,9 +118,9 @@ pub(crate) trait Recipe {
 /// Whether the member serves no such requests at present: it has no leader, is a learner, or has not caught up since
 /// its start. A request with such an error was not proposed.
 pub(crate) fn is_turned_away(status: &Status) -> bool {
-    *status == error::NO_LEADER
+    [error::NO_LEADER, error::NOT_CAUGHT_UP, error::TOO_FULL_TO_CATCH_UP].contains(status)
+        // The code of this error depends on the release line.
         || status.message == error::NOT_SUPPORTED_FOR_LEARNER.message
-        || status.code == Code::Unavailable && status.message.starts_with("mainstay:")
 }
 
 pub(crate) fn decode<M: Message + Default>(response: Result<Bytes, Status>) -> Result<M, Status> {

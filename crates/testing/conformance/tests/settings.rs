@@ -76,6 +76,25 @@ fn snapshots_reach_pipes_and_links_and_status_checks_their_hash() {
 
     std::os::unix::fs::symlink("/proc/self/fd/1", member.dir.join("stdout")).expect("a link");
     let piped = output_of(&member, "snapshot save stdout");
+
+    // A temporary file that somebody else has prepared must not receive the data.
+    let [planted, readable] = ["planted", "readable.part"].map(|name| member.dir.join(name));
+    let spies = [&planted, &readable].map(|path| fs::File::create(path).expect("a file"));
+    let sizes = || spies.each_ref().map(|spy| spy.metadata().expect("a file").len());
+    std::os::unix::fs::symlink(&planted, member.dir.join("trap.part")).expect("a link");
+    for name in ["trap", "readable"] {
+        output_of(&member, &format!("snapshot save {name}"));
+    }
+    assert_eq!(sizes(), [0, 0]);
+
+    // A file that is given by its descriptor, like a redirected `/dev/stdout`, must not be replaced by another one.
+    let descriptor = std::os::fd::AsRawFd::as_raw_fd(&spies[0]);
+    output_of(
+        &member,
+        &format!("snapshot save /proc/{}/fd/{descriptor}", std::process::id()),
+    );
+    assert_ne!(sizes()[0], 0);
+
     let mut changed = piped.clone();
     for at in (0..piped.len()).filter(|at| piped[*at..].starts_with(b"needle")) {
         changed[at] ^= 1;

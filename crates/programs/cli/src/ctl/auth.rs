@@ -477,6 +477,12 @@ async fn grant(context: &Context) -> Result<(), Failure> {
         format!("Role {role} updated"),
     )
     .await
+    .map_err(
+        |failure| match failure.text == api::error::INVALID_AUTH_MGMT.message {
+            true => failure.with_tip("the end of the range must sort after its key"),
+            false => failure,
+        },
+    )
 }
 
 async fn revoke(context: &Context) -> Result<(), Failure> {

@@ -1,6 +1,6 @@
 //! The command `snapshot save`: stores the data file of a member. The file appears only when it is complete.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -81,11 +81,22 @@ struct Output {
 
 impl Output {
     fn open(given: &Path) -> Result<Output, Failure> {
-        let is_stream = given.metadata().is_ok_and(|found| !found.is_file());
+        let mut is_stream = given.metadata().is_ok_and(|found| !found.is_file());
         // Replace the file that a symbolic link points to, and keep the link.
         let mut resolved = given.to_owned();
         for _ in 0..LINKS_MAX {
             let Ok(target) = resolved.read_link() else { break };
+            // The kernel refuses to follow a link that another user has planted in a directory such as `/tmp`.
+            if resolved
+                .metadata()
+                .is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
+            {
+                break;
+            }
+            // `/dev/stdout` leads to a file that the caller has open, and that may not even have a name.
+            is_stream |= disk::parent(&resolved)
+                .canonicalize()
+                .is_ok_and(|dir| dir.starts_with("/proc"));
             resolved.set_file_name("");
             resolved.push(target);
         }
@@ -94,24 +105,15 @@ impl Output {
             false => PathBuf::from(format!("{}.part", resolved.display())),
         };
         let name = path.display();
-        let failed = |why: String| {
-            Failure::new(
-                EXIT_INTERRUPTED,
-                format!("could not open {name} (open {name}: {why})"),
-            )
+        let file = match is_stream {
+            true => OpenOptions::new().write(true).append(given.is_file()).open(&path),
+            false => create_private(&path),
         };
-        let file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(&path);
-        let file = file.map_err(|error| failed(of_system(&error)))?;
+        let file = file.map_err(|error| {
+            let text = format!("could not open {name} (open {name}: {})", of_system(&error));
+            Failure::new(EXIT_INTERRUPTED, text)
+        })?;
         if !is_stream {
-            if matches!(file.try_lock(), Err(std::fs::TryLockError::WouldBlock)) {
-                return Err(failed("another 'snapshot save' is writing to it".to_owned()));
-            }
-            file.set_len(0).map_err(|error| failed(of_system(&error)))?;
             log::json_info("created temporary db file", &[("path", json!(name.to_string()))]);
         }
         Ok(Output {
@@ -158,6 +160,29 @@ impl Drop for Output {
             let _ = std::fs::remove_file(&self.path);
         }
     }
+}
+
+/// Creates and locks a new file that only its owner can read. Whatever has that name already is removed first: it may be
+/// readable by others, or be a link that somebody has planted in a shared directory such as `/tmp`.
+fn create_private(path: &Path) -> std::io::Result<File> {
+    let lock = |file: File| match file.try_lock() {
+        Err(TryLockError::WouldBlock) => {
+            Err(std::io::Error::other("another 'snapshot save' is writing to it"))
+        }
+        _ => Ok(file),
+    };
+    if let Ok(found) = path.symlink_metadata() {
+        let leftover = found.is_file().then(|| OpenOptions::new().write(true).open(path));
+        let _locked = leftover.and_then(Result::ok).map(lock).transpose()?;
+        std::fs::remove_file(path)?;
+    }
+    lock(
+        OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)?,
+    )
 }
 
 /// Asks a member for its snapshot.

@@ -599,4 +599,53 @@ mod tests {
             assert_eq!(run(&plan, &mut Trace::default()), Ok(()), "seed {seed}");
         }
     }
+
+    /// Random runs meet this order of events too rarely to rely on them.
+    #[test]
+    fn a_late_campaign_keeps_the_value_of_the_leader() {
+        fn drive(store: &mut Store, call: &mut Call, mut input: Input) -> Next {
+            loop {
+                match call.step(input, Cluster::Uniform).next {
+                    Next::Request(request) => input = Input::Response(store.apply(&request).0),
+                    next => return next,
+                }
+            }
+        }
+        let mut store = Store::new();
+        let (first, second) = (store.grant(), store.grant());
+        let [mut rival, mut winner, mut late] =
+            [(first, "rival"), (second, "new"), (second, "old")].map(|(lease, value)| {
+                Call::campaign(CampaignRequest {
+                    name: NAME.into(),
+                    lease,
+                    value: value.into(),
+                })
+            });
+        drive(&mut store, &mut rival, Input::Start);
+        let Next::Watch(watchers) = drive(&mut store, &mut winner, Input::Start) else {
+            panic!("the second candidate does not wait");
+        };
+
+        // The late call finds the key of its repetition. Its next write is delayed until the repetition has won.
+        let Next::Request(join) = late.step(Input::Start, Cluster::Uniform).next else {
+            panic!("the late call sends nothing");
+        };
+        let Next::Request(delayed) = late
+            .step(Input::Response(store.apply(&join).0), Cluster::Uniform)
+            .next
+        else {
+            panic!("the late call does not write again");
+        };
+        store.revoke(first);
+        let resigned = WatchResponse {
+            events: store.events(&watchers[0]),
+            ..Default::default()
+        };
+        assert!(matches!(
+            drive(&mut store, &mut winner, Input::Watched(Ok(resigned))),
+            Next::Done
+        ));
+        let (_, written) = store.apply(&delayed);
+        assert_eq!(written.unwrap().value, "new");
+    }
 }

@@ -252,6 +252,7 @@ impl Running {
         let claims = identity.token.as_deref().and_then(crate::secrets::claims);
         let may_wait_elsewhere = identity.granted_at() > view.applied_index
             || claims.is_some_and(|claims| claims.revision > auth_revision)
+            || (identity.token.is_none() && self.fronts[front].is_auth_enabled())
             || self.fronts[front].config().quota_bytes > 0;
         let connection = (!may_wait_elsewhere).then_some(context.connection);
         let (method, message) = request.op.call();

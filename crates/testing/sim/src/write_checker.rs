@@ -25,7 +25,8 @@ pub struct WriteChecker {
 
 struct Write {
     value: Bytes,
-    /// `None` if the call may wait outside the queue: for the entry of its auth token, or for a NOSPACE alarm.
+    /// `None` if the call may wait outside the queue: for the entry of its auth token, for current users if it is
+    /// anonymous, or for a NOSPACE alarm.
     connection: Option<u64>,
     is_queued: bool,
 }

@@ -14,6 +14,10 @@ use state_machine::Caller;
 use super::Frontend;
 use super::identity::auth_of;
 
+/// An anonymous request up to this size, in bytes, is proposed and then refused when it is applied, as in etcd. That
+/// keeps the order of etcd's errors, and costs little more space than the entry's own header.
+const ANONYMOUS_BYTES_MAX: usize = 256;
+
 /// The requirement of a method while authentication is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
@@ -97,10 +101,20 @@ impl Frontend {
         self.shared.is_readable() && !self.shared.is_ready()
     }
 
+    /// Whether a request is refused without being proposed, so that clients without a login cannot fill the WAL and the
+    /// log archive. It has to wait for current users first, because authentication may just have been disabled.
+    pub(super) fn is_large_and_anonymous(&self, method: Method, message: &Bytes, caller: &Caller) -> bool {
+        message.len() > ANONYMOUS_BYTES_MAX
+            && caller.revision == 0
+            && Rule::of(method, message) == Rule::Permissions
+            && self.is_auth_enabled()
+            && !self.stopped
+    }
+
     /// Whether a request has to wait for [`Frontend::confirm_users`]. When these entries are applied, nobody checks their
     /// user, or only its name and role. A member that is cut off would accept them from a revoked user, and hand them
     /// to the leader as soon as it is back.
-    pub(super) fn needs_current_users(&self, method: Method, message: &Bytes) -> bool {
+    pub(super) fn needs_current_users(&self, method: Method, message: &Bytes, caller: &Caller) -> bool {
         let is_privileged = match method {
             Method::Alarm => Rule::of(method, message) == Rule::Root,
             Method::Compact
@@ -123,7 +137,9 @@ impl Frontend {
             _ => false,
         };
         let is_current = |index| self.views.peek().applied_index >= index;
-        is_privileged && !self.stopped && !self.shared.raft_status.read_index().is_some_and(is_current)
+        (is_privileged || self.is_large_and_anonymous(method, message, caller))
+            && !self.stopped
+            && !self.shared.raft_status.read_index().is_some_and(is_current)
     }
 
     /// Whether the caller may use this method.

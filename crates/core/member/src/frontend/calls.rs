@@ -97,9 +97,15 @@ impl Frontend {
             Ok(Identity::Known(caller)) => {
                 context.caller = caller;
                 let answer = match self.authorize(method, &message, &context.caller) {
-                    Ok(()) if waited != Waited::ForUsers && self.needs_current_users(method, &message) => {
+                    Ok(())
+                        if waited != Waited::ForUsers
+                            && self.needs_current_users(method, &message, &context.caller) =>
+                    {
                         self.check_member_change(method, &message)
                             .map(|()| self.confirm_users(token, method, message, context.clone()))
+                    }
+                    Ok(()) if self.is_large_and_anonymous(method, &message, &context.caller) => {
+                        Err(self.first_error(method, &message).unwrap_or(error::USER_EMPTY))
                     }
                     Ok(()) => self.dispatch(token, method, message, &context),
                     Err(status) => Err(self.first_error(method, &message).unwrap_or(status)),

@@ -325,6 +325,33 @@ fn a_proposal_names_its_user() {
 }
 
 #[test]
+fn a_large_anonymous_write_is_proposed_only_if_authentication_has_been_disabled() {
+    let put = pb::PutRequest {
+        key: "z".into(),
+        value: vec![0; 1000].into(),
+        ..Default::default()
+    };
+    for is_disabled in [false, true] {
+        let (mut rig, _) = locked();
+        rig.shared.raft_status.set_read_gate(false);
+        assert_eq!(rig.call(3, Method::Put, &put), Outcome::Pending);
+        let [RaftRequest::ReadIndex { id }] = rig.decided()[..] else {
+            panic!("the member must find out whether its users are current");
+        };
+        let index = rig.index + 1;
+        rig.front.handle(FrontendEvent::ReadIndex { id, index }, rig.now);
+        let mut users = Users::new();
+        if !is_disabled {
+            users.enable();
+        }
+        rig.set_auth(&users);
+        assert_eq!(rig.reply(3), (!is_disabled).then_some(Err(error::USER_EMPTY)));
+        let is_proposed = matches!(rig.decided()[..], [RaftRequest::Propose { .. }]);
+        assert_eq!(is_proposed, is_disabled);
+    }
+}
+
+#[test]
 fn a_user_reads_only_permitted_keys() {
     let (mut rig, mut users) = locked();
     let denied = Err(error::PERMISSION_DENIED);

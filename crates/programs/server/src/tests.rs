@@ -156,6 +156,10 @@ impl Client {
         wanted: usize,
     ) -> (Vec<Bytes>, Option<End>) {
         let mut requests = self.requests.clone();
+        let content_type = match request.uri().path() {
+            doctor::EXAMINE_METHOD => "application/grpc+json",
+            _ => "application/grpc",
+        };
         let talk = async move {
             requests = requests.ready().await.unwrap();
             let (response, mut send) = requests.send_request(request, false).unwrap();
@@ -164,7 +168,7 @@ impl Client {
             if response.headers().contains_key("grpc-status") {
                 return (Vec::new(), Some(end_of(response.headers())));
             }
-            assert_eq!(response.headers()["content-type"], "application/grpc");
+            assert_eq!(response.headers()["content-type"], content_type);
             let mut body = response.into_body();
             let (mut bytes, mut messages) = (BytesMut::new(), Vec::new());
             while let Some(piece) = body.data().await {
@@ -430,6 +434,17 @@ fn the_client_port_serves_the_gateway_and_the_http_endpoints() {
         alive.contains(r#"{"result":{"#) && alive.contains(r#""TTL":"100""#),
         "{alive}"
     );
+    running.server.stop(TIMEOUT).unwrap();
+}
+
+#[test]
+fn the_call_of_doctor_ends_with_a_grpc_status() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path(), &[]);
+    let request = Client::request(doctor::EXAMINE_METHOD).header("content-type", "application/grpc");
+    let (messages, end) =
+        Client::connect(&running.client).exchange(request.body(()).unwrap(), framed(b""), true, usize::MAX);
+    assert_eq!((messages.len(), end.map(|end| end.0)), (1, Some(0)));
     running.server.stop(TIMEOUT).unwrap();
 }
 

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use http::header::CONTENT_LENGTH;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderValue, Method, Response};
 use http2::{Head, HeaderBlock, Reason, Stream};
 use hyper::body::Body as _;
@@ -63,6 +63,13 @@ async fn drain(mut body: Inbound) {
 }
 
 async fn send(response: Response<Body>, stream: &Stream, bodyless: bool) {
+    // The call of `doctor` is served here, and gRPC clients and proxies take a response without a status for a broken one.
+    let is_grpc = response
+        .headers()
+        .get(CONTENT_TYPE)
+        .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    let trailers =
+        is_grpc.then(|| with_headers(HeaderBlock::default(), &listener::status::trailers(&Ok(()))));
     let (head, mut body) = head_and_body(response);
     if bodyless || body.is_end_stream() {
         return stream.end(Some(&head));
@@ -71,7 +78,7 @@ async fn send(response: Response<Body>, stream: &Stream, bodyless: bool) {
     while let Some(bytes) = poll_fn(|cx| next(stream, &mut body, cx)).await {
         stream.send_data(bytes);
     }
-    stream.end(None);
+    stream.end(trailers.as_ref());
 }
 
 /// Adds the headers that hyper adds to HTTP/1.1 responses by itself.

@@ -72,3 +72,27 @@ fn a_member_on_a_full_disk_serves_reads_health_checks_and_snapshots() {
     assert!(matches!(running.server.next_event(), Event::Ready));
     running.server.stop(TIMEOUT).unwrap();
 }
+
+#[test]
+fn a_leader_whose_disk_fills_up_is_unhealthy_until_there_is_space_again() {
+    let disk = MemDisk::new();
+    let running = start_on(disk.shared(), Path::new("/data"), &[]);
+    assert!(matches!(running.server.next_event(), Event::Ready));
+    running.server.accept_clients();
+    disk.set_copy_on_write(true);
+    disk.set_space(Some(0));
+    let put = pb::PutRequest {
+        key: "foo".into(),
+        ..Default::default()
+    };
+    let mut client = Client::connect(&running.client);
+    let write = client.begin("/etcdserverpb.KV/Put", &put);
+    eventually((503, true), || {
+        let (status, body) = get(&running.client, "/health");
+        (status, body.contains("NOSPACE: a disk of this member is full"))
+    });
+    disk.set_space(None);
+    eventually(200, || get(&running.client, "/health").0);
+    drop((write, client));
+    running.server.stop(TIMEOUT).unwrap();
+}

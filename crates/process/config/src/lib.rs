@@ -88,7 +88,6 @@ pub struct Config {
     pub grpc_keepalive_interval: Duration,
     pub grpc_keepalive_timeout: Duration,
     pub socket_reuse_port: bool,
-    pub socket_reuse_address: bool,
     pub enable_grpc_gateway: bool,
     pub emulated: ReleaseLine,
     /// Whether `--emulated-version` was given. If not, the server follows its data directory or its cluster.

@@ -252,7 +252,6 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         grpc_keepalive_interval: s.span("grpc-keepalive-interval"),
         grpc_keepalive_timeout: s.span("grpc-keepalive-timeout"),
         socket_reuse_port: s.flag("socket-reuse-port"),
-        socket_reuse_address: s.flag("socket-reuse-address"),
         enable_grpc_gateway: s.flag("enable-grpc-gateway"),
         emulated: line(&s.text("emulated-version")),
         emulated_is_given: !s.text("emulated-version").is_empty(),

@@ -288,7 +288,7 @@ const MEMBER: [Flag; 30] = section("Member", [
     ("grpc-keepalive-interval", SPAN, "2h0m0s", USED, "Time without traffic after which the server pings a client; 0 for the default."),
     ("grpc-keepalive-timeout", SPAN, "20s", USED, "How long the server waits for the response to its ping; 0 for the default."),
     ("socket-reuse-port", BOOL, "false", USED, "Set SO_REUSEPORT on listeners."),
-    ("socket-reuse-address", BOOL, "false", USED, "Set SO_REUSEADDR on listeners."),
+    ("socket-reuse-address", BOOL, "false", USED, "Listeners always set SO_REUSEADDR, as they do in etcd."),
     ("enable-grpc-gateway", BOOL, "true", USED, "Serve the JSON gateway under /v3."),
     ("raft-read-timeout", SPAN, "5s", NO_EFFECT, "Accepted for compatibility. The read timeout of connections between members is fixed."),
     ("raft-write-timeout", SPAN, "5s", NO_EFFECT, "Accepted for compatibility. The write timeout of connections between members is fixed."),

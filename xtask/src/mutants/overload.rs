@@ -97,8 +97,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "get watchers evicted by a huge revision",
         "crates/core/member/src/frontend/watch/backlog.rs",
-        "CHARGE_DIVISOR: usize = 32",
-        "CHARGE_DIVISOR: usize = 8",
+        "budget.limit() / CHARGE_DIVISOR",
+        "budget.limit() / CHARGE_DIVISOR * 4",
         "member/lib a_huge_revision",
     ),
     mutant(

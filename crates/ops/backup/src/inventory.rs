@@ -1,5 +1,6 @@
 //! The time spans that a target can restore, by its listings and manifests. Downloads no snapshot and no log file.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use types::LogIndex;
@@ -80,6 +81,43 @@ impl Archive {
             files,
             lost: lost.into_iter().collect(),
         })
+    }
+
+    /// Deletes log files of an inventory in the given order, and the folders that become empty. The file that becomes the
+    /// first of its chain gets a receipt.
+    pub fn delete_log(&self, inventory: &Inventory, files: &[&LogFile]) -> Result<(), Error> {
+        if files.is_empty() {
+            return Ok(());
+        }
+        let receipts = self.receipts().list(|name| Some(name.to_owned()))?;
+        for name in files
+            .iter()
+            .map(|file| file.receipt())
+            .filter(|name| receipts.contains(name))
+        {
+            self.receipts().delete(&name)?;
+        }
+        let deleted: BTreeSet<&LogFile> = files.iter().copied().collect();
+        for chain in inventory.files.chunk_by(|a, b| a.folder.chain == b.folder.chain) {
+            let first = chain
+                .iter()
+                .find(|file| file.is_complete() && !deleted.contains(file));
+            if let Some(name) = first.map(LogFile::receipt)
+                && chain.iter().any(|file| deleted.contains(file))
+                && !receipts.contains(&name)
+            {
+                self.receipts().write(&name)?;
+            }
+        }
+        for group in files.chunk_by(|a, b| a.folder == b.folder) {
+            for file in group {
+                self.delete_file(&self.log_path(file))?;
+            }
+            self.location
+                .target
+                .delete_empty_folder(&self.log_path(group[0].folder));
+        }
+        Ok(())
     }
 }
 

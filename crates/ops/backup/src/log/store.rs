@@ -13,7 +13,6 @@ use crate::age::{self, Identity, Recipient};
 use crate::archive::Archive;
 use crate::checksum::{Hashing, copy};
 use crate::error::Error;
-use crate::inventory::Inventory;
 use crate::paced_file::{PacedFile, RESERVE_BYTES};
 
 /// A full folder still fits into one page of a listing.
@@ -199,43 +198,6 @@ impl Archive {
         }
     }
 
-    /// Deletes log files of an inventory in the given order, and the folders that become empty. The file that becomes the
-    /// first of its chain gets a receipt.
-    pub fn delete_log(&self, inventory: &Inventory, files: &[&LogFile]) -> Result<(), Error> {
-        if files.is_empty() {
-            return Ok(());
-        }
-        let receipts = self.receipts().list(|name| Some(name.to_owned()))?;
-        for name in files
-            .iter()
-            .map(|file| file.receipt())
-            .filter(|name| receipts.contains(name))
-        {
-            self.receipts().delete(&name)?;
-        }
-        let deleted: BTreeSet<&LogFile> = files.iter().copied().collect();
-        for chain in inventory.files.chunk_by(|a, b| a.folder.chain == b.folder.chain) {
-            let first = chain
-                .iter()
-                .find(|file| file.is_complete() && !deleted.contains(file));
-            if let Some(name) = first.map(LogFile::receipt)
-                && chain.iter().any(|file| deleted.contains(file))
-                && !receipts.contains(&name)
-            {
-                self.receipts().write(&name)?;
-            }
-        }
-        for group in files.chunk_by(|a, b| a.folder == b.folder) {
-            for file in group {
-                self.delete_file(&self.log_path(file))?;
-            }
-            self.location
-                .target
-                .delete_empty_folder(&self.log_path(group[0].folder));
-        }
-        Ok(())
-    }
-
     pub(crate) fn damaged_log(&self, file: &LogFile, reason: impl ToString) -> Error {
         Error::Damaged {
             path: format!("{}/{}", self.location.url, self.log_path(file)),
@@ -243,7 +205,7 @@ impl Archive {
         }
     }
 
-    fn log_path(&self, name: impl std::fmt::Display) -> String {
+    pub(crate) fn log_path(&self, name: impl std::fmt::Display) -> String {
         format!("{:016x}/log/{name}", self.cluster_id)
     }
 }

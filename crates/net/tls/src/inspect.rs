@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use rustls::pki_types::{CertificateDer, UnixTime};
+use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::public_key::PublicKey;
 
@@ -59,12 +60,36 @@ impl Inspected {
         !authorities.accepts(leaf, intermediates, wanted, UnixTime::since_unix_epoch(time))
     }
 
-    /// Whether a certificate has an RSA key of less than 2,048 bits. Go accepts signatures of such keys, and we don't.
-    pub fn has_short_key(&self) -> bool {
-        self.certificates.iter().any(|der| {
-            X509Certificate::from_der(der).is_ok_and(|(_, cert)| {
-                matches!(cert.public_key().parsed(), Ok(PublicKey::RSA(key)) if key.modulus.len() < 2048 / 8)
-            })
+    /// Whether a certificate of this chain names an authority in `ca_file` as its issuer. Nothing is verified.
+    pub fn claims_issuer_in(&self, ca_file: &str) -> bool {
+        let Ok(authorities) = verify::Authorities::load(ca_file, true) else {
+            return false;
+        };
+        parsed(authorities.certificates())
+            .any(|ca| parsed(&self.certificates).any(|cert| cert.issuer().as_raw() == ca.subject().as_raw()))
+    }
+
+    /// Describes the first thing in these certificates that works with Go and not with us, whatever the rest of the chain.
+    pub fn unsupported(&self) -> Option<&'static str> {
+        parsed(&self.certificates).find_map(|cert| {
+            let constraints = cert.name_constraints().ok().flatten().map(|found| found.value);
+            let mut limits = constraints
+                .iter()
+                .flat_map(|limits| limits.permitted_subtrees.iter().chain(&limits.excluded_subtrees))
+                .flatten();
+            match cert.public_key().parsed() {
+                Ok(PublicKey::RSA(key)) if key.modulus.len() < 2048 / 8 => {
+                    Some("an RSA key of less than 2,048 bits, whose signatures Mainstay refuses")
+                }
+                Ok(PublicKey::EC(point)) if point.key_size() < 256 => {
+                    Some("a key on the curve P-224, whose signatures Mainstay refuses")
+                }
+                _ if limits.any(|limit| !matches!(limit.base, GeneralName::DNSName(_) | GeneralName::IPAddress(_))) => Some(
+                    "name constraints on something other than DNS names and IP addresses, for which Mainstay refuses \
+                     certificates that etcd accepts",
+                ),
+                _ => None,
+            }
         })
     }
 
@@ -74,4 +99,10 @@ impl Inspected {
             .first()
             .is_some_and(|leaf| verify::is_valid_for(leaf, host))
     }
+}
+
+fn parsed<'a>(certificates: &'a [CertificateDer<'static>]) -> impl Iterator<Item = X509Certificate<'a>> {
+    certificates
+        .iter()
+        .filter_map(|der| Some(X509Certificate::from_der(der).ok()?.1))
 }

@@ -82,7 +82,12 @@ impl ExtendedKeyUsageValidator for UsageCheckedElsewhere {
 }
 
 /// Checks an issuer with `below` other issuers between it and the leaf.
-fn check_issuer(der: &CertificateDer<'_>, below: usize, wanted: Use, time: UnixTime) -> Result<(), Error> {
+pub(crate) fn check_issuer(
+    der: &CertificateDer<'_>,
+    below: usize,
+    wanted: Use,
+    time: UnixTime,
+) -> Result<(), Error> {
     let (_, cert) = X509Certificate::from_der(der).map_err(|_| Error::BadDer)?;
     let constraints = cert.basic_constraints().ok().flatten();
     let below_max = constraints.and_then(|found| found.value.path_len_constraint);
@@ -109,7 +114,7 @@ fn check_dates(cert: &X509Certificate<'_>, time: UnixTime) -> Result<(), Error> 
 }
 
 /// Whether a certificate may sign others. Those of version 1 cannot say so, and may.
-pub(crate) fn may_sign(cert: &X509Certificate<'_>) -> bool {
+fn may_sign(cert: &X509Certificate<'_>) -> bool {
     let signs = cert
         .key_usage()
         .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.flags == 0 || usage.value.key_cert_sign()));

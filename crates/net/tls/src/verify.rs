@@ -86,8 +86,12 @@ impl Authorities {
     ) -> bool {
         let known = self.all.iter().any(|known| known == cert);
         known && is_good_for(cert, wanted, now)
-            || webpki_gaps::is_signed_by_authority(cert, &self.all, wanted, now)
             || self.check_issuers(cert, intermediates, wanted, now).is_ok()
+            || webpki_gaps::is_signed_by_authority(cert, intermediates, &self.all, wanted, now)
+    }
+
+    pub(crate) fn certificates(&self) -> &[CertificateDer<'static>] {
+        &self.all
     }
 }
 
@@ -172,6 +176,7 @@ pub(crate) fn is_valid_for(cert: &CertificateDer<'_>, host: &str) -> bool {
 fn check_name(cert: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), RustlsError> {
     match name {
         ServerName::DnsName(host) if Names::of(cert).has_host(host.as_ref()) => Ok(()),
+        ServerName::IpAddress(address) if Names::of(cert).ips.contains(&(*address).into()) => Ok(()),
         _ => verify_server_name(&ParsedCertificate::try_from(cert)?, name),
     }
 }

@@ -1,40 +1,87 @@
-//! Accepts two kinds of certificates that Go accepts and webpki does not. openssl makes both by default: X.509 version
-//! 1 (`openssl x509 -req`), and a certificate that is marked as an authority's (`openssl req -x509 -CA`). They are
-//! trusted if a trusted authority has signed them directly. Other certificates, and chains with intermediate
-//! authorities, are left to webpki.
+//! Accepts the chains that Go accepts and webpki refuses because of a certificate's form. openssl makes two such forms by
+//! default: X.509 version 1 (`openssl x509 -req`), and a leaf that is marked as a CA (`openssl req -x509 -CA`). Company
+//! PKIs add critical certificate policies and unique IDs.
+//!
+//! Every chain that webpki refuses arrives here, so this module must refuse whatever it doesn't fully understand. That
+//! includes all constraints on names and policies, and certificates that Go would not parse.
+
+use std::collections::HashSet;
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error as RustlsError};
-use x509_parser::oid_registry::{
-    OID_X509_EXT_BASIC_CONSTRAINTS, OID_X509_EXT_EXTENDED_KEY_USAGE, OID_X509_EXT_KEY_USAGE,
-    OID_X509_EXT_SUBJECT_ALT_NAME,
-};
+use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
 
 use crate::certificate::{Use, is_good_for};
 use crate::{issuers, provider};
 
-/// Whether a certificate is of one of the two kinds, is signed by one of the authorities, and is valid now and for this
-/// use.
+/// The most intermediate CAs in a chain, as in webpki.
+const INTERMEDIATES_MAX: usize = 6;
+/// The most issuers that one search tries. The other side chooses the intermediates, and could make the search explode.
+const TRIES_MAX: usize = 32;
+
+/// Whether a chain leads from a certificate over `intermediates` to one of the authorities, and each of its certificates
+/// is valid now and for this use.
 pub(crate) fn is_signed_by_authority(
     der: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
     authorities: &[CertificateDer<'_>],
     wanted: Use,
     now: UnixTime,
 ) -> bool {
-    let Some(cert) = parse(der) else {
-        return false;
+    let mut search = Search {
+        intermediates,
+        authorities,
+        wanted,
+        now,
+        tries: 0,
     };
-    if !has_shape(&cert) || !has_canonical_end(der, &cert) || !is_good_for(der, wanted, now) {
-        return false;
+    is_good_for(der, wanted, now) && search.reaches_authority(der, 0)
+}
+
+struct Search<'a> {
+    intermediates: &'a [CertificateDer<'a>],
+    authorities: &'a [CertificateDer<'a>],
+    wanted: Use,
+    now: UnixTime,
+    tries: usize,
+}
+
+impl Search<'_> {
+    /// `below` is the number of intermediate CAs from the leaf up to and including this certificate.
+    fn reaches_authority(&mut self, der: &CertificateDer<'_>, below: usize) -> bool {
+        let Some(cert) = parse(der).filter(|cert| is_understood(cert) && has_canonical_end(der, cert)) else {
+            return false;
+        };
+        // A certificate of version 1 can't say whether it is a CA, so it may sign only if it is trusted itself.
+        if below > INTERMEDIATES_MAX || (below > 0 && !cert.is_ca()) {
+            return false;
+        }
+        let (authorities, intermediates) = (self.authorities, self.intermediates);
+        authorities
+            .iter()
+            .any(|issuer| self.has_issued(issuer, &cert, below))
+            || intermediates.iter().take(TRIES_MAX).any(|issuer| {
+                self.has_issued(issuer, &cert, below) && self.reaches_authority(issuer, below + 1)
+            })
     }
-    authorities.iter().any(|authority| {
-        let good = is_good_for(authority, wanted, now);
-        good && parse(authority).is_some_and(|authority| has_signed(&authority, &cert))
-    })
+
+    /// Go's `CheckSignatureFrom` and `isValid`, except that an issuer with constraints is never accepted.
+    fn has_issued(&mut self, der: &CertificateDer<'_>, cert: &X509Certificate<'_>, below: usize) -> bool {
+        let Some(issuer) = parse(der).filter(|issuer| issuer.subject().as_raw() == cert.issuer().as_raw())
+        else {
+            return false;
+        };
+        self.tries += 1;
+        self.tries <= TRIES_MAX
+            && issuers::check_issuer(der, below, self.wanted, self.now).is_ok()
+            && is_understood(&issuer)
+            && cert.signature_algorithm == cert.tbs_certificate.signature
+            && is_signed_with(issuer.public_key(), cert)
+    }
 }
 
 /// Parses a certificate, unless more bytes follow it.
@@ -43,22 +90,59 @@ fn parse<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     rest.is_empty().then_some(cert)
 }
 
-fn has_shape(cert: &X509Certificate<'_>) -> bool {
-    if cert.version() == X509Version::V1 {
-        return cert.extensions().is_empty();
+fn is_understood(cert: &X509Certificate<'_>) -> bool {
+    let may_have_extensions = match cert.version() {
+        X509Version::V1 | X509Version::V2 => false,
+        X509Version::V3 => true,
+        _ => return false,
+    };
+    let is_serial_negative = cert.raw_serial().first().is_none_or(|byte| *byte >= 0x80);
+    let has_no_repeats = cert.extensions_map().is_ok();
+    !is_serial_negative
+        && has_no_repeats
+        && cert
+            .extensions()
+            .iter()
+            .all(|extension| may_have_extensions && is_harmless(extension))
+}
+
+/// Whether an extension is well-formed, and either checked by us or without effect in Go.
+fn is_harmless(extension: &X509Extension<'_>) -> bool {
+    match extension.parsed_extension() {
+        // Names that we can't read would count as none, and a peer without names may connect from any address.
+        ParsedExtension::SubjectAlternativeName(names) => {
+            let mut has_usable_name = false;
+            for name in &names.general_names {
+                match name {
+                    GeneralName::DNSName(text) | GeneralName::RFC822Name(text) | GeneralName::URI(text)
+                        if text.is_ascii() =>
+                    {
+                        has_usable_name = true
+                    }
+                    GeneralName::IPAddress(bytes) if [4, 16].contains(&bytes.len()) => has_usable_name = true,
+                    GeneralName::OtherName(..)
+                    | GeneralName::DirectoryName(_)
+                    | GeneralName::RegisteredID(_) => {}
+                    _ => return false,
+                }
+            }
+            has_usable_name || !extension.critical
+        }
+        // Policies restrict nothing unless a policy constraint demands them, but Go refuses one that is listed twice.
+        ParsedExtension::CertificatePolicies(policies) => {
+            let distinct: HashSet<_> = policies.iter().map(|policy| &policy.policy_id).collect();
+            distinct.len() == policies.len()
+        }
+        ParsedExtension::BasicConstraints(_)
+        | ParsedExtension::KeyUsage(_)
+        | ParsedExtension::ExtendedKeyUsage(_) => true,
+        ParsedExtension::NameConstraints(_)
+        | ParsedExtension::PolicyConstraints(_)
+        | ParsedExtension::PolicyMappings(_)
+        | ParsedExtension::ParseError { .. } => false,
+        // An unknown critical extension may restrict the certificate to another use.
+        _ => !extension.critical,
     }
-    // An unknown critical extension may restrict the certificate to another use.
-    let known = [
-        OID_X509_EXT_BASIC_CONSTRAINTS,
-        OID_X509_EXT_EXTENDED_KEY_USAGE,
-        OID_X509_EXT_KEY_USAGE,
-        OID_X509_EXT_SUBJECT_ALT_NAME,
-    ];
-    let understood = cert
-        .extensions()
-        .iter()
-        .all(|extension| !extension.critical || known.contains(&extension.oid));
-    understood && cert.version() == X509Version::V3 && cert.is_ca()
 }
 
 /// Whether the part after the signed one has the canonical DER encoding. The parser accepts other encodings as well,
@@ -86,16 +170,6 @@ fn put_length(length: usize, out: &mut Vec<u8>) {
         (0, _) => out.extend_from_slice(&[0x81, low]),
         _ => out.extend_from_slice(&[0x82, high, low]),
     }
-}
-
-/// Whether an authority has signed a certificate (crypto/x509 `CheckSignatureFrom`). An authority that may only sign
-/// for certain names is not accepted.
-fn has_signed(authority: &X509Certificate<'_>, cert: &X509Certificate<'_>) -> bool {
-    issuers::may_sign(authority)
-        && matches!(authority.name_constraints(), Ok(None))
-        && authority.subject().as_raw() == cert.issuer().as_raw()
-        && cert.signature_algorithm == cert.tbs_certificate.signature
-        && is_signed_with(authority.public_key(), cert)
 }
 
 fn is_signed_with(key: &SubjectPublicKeyInfo<'_>, cert: &X509Certificate<'_>) -> bool {
@@ -138,22 +212,29 @@ fn identifier(algorithm: &AlgorithmIdentifier<'_>) -> Option<Vec<u8>> {
     Some(content)
 }
 
-/// The public key of a version 1 certificate. `None` means that rustls can read the certificate itself.
+/// Parses a certificate that rustls cannot read itself.
+fn parse_unusual<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+    webpki::EndEntityCert::try_from(der)
+        .err()
+        .and_then(|_| parse(der))
+}
+
+/// The public key of a certificate. `None` means that rustls can read the certificate itself, or that nobody can.
 pub(crate) fn public_key<'a>(der: &'a CertificateDer<'_>) -> Option<SubjectPublicKeyInfoDer<'a>> {
-    let cert = parse(der).filter(|cert| cert.version() == X509Version::V1)?;
+    let cert = parse_unusual(der)?;
     Some(SubjectPublicKeyInfoDer::from(
         cert.tbs_certificate.subject_pki.raw,
     ))
 }
 
-/// Verifies a TLS 1.2 handshake signature, also that of a version 1 certificate.
+/// Verifies a TLS 1.2 handshake signature, also for a certificate that rustls cannot read.
 pub(crate) fn verify_tls12(
     message: &[u8],
     der: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, RustlsError> {
     let supported = provider::algorithms();
-    let Some(cert) = parse(der).filter(|cert| cert.version() == X509Version::V1) else {
+    let Some(cert) = parse_unusual(der) else {
         return verify_tls12_signature(message, der, signed, &supported);
     };
     let key = cert.public_key();
@@ -175,7 +256,7 @@ pub(crate) fn verify_tls12(
     }
 }
 
-/// Verifies a TLS 1.3 handshake signature, also that of a version 1 certificate.
+/// Verifies a TLS 1.3 handshake signature, also for a certificate that rustls cannot read.
 pub(crate) fn verify_tls13(
     message: &[u8],
     der: &CertificateDer<'_>,
@@ -208,6 +289,7 @@ mod tests {
         let good = |cert: &CertificateDer<'_>, authority: &CertificateDer<'_>, year| {
             is_signed_by_authority(
                 cert,
+                &[],
                 &[stranger.clone(), authority.clone()],
                 Use::Client,
                 at(year),
@@ -255,7 +337,7 @@ mod tests {
             let signer = CertifiedIssuer::self_signed(params("ca", |_| {}), &keys[0]).unwrap();
             let cert = params("cert", cert).signed_by(&keys[1], &signer).unwrap();
             let now = UnixTime::since_unix_epoch(Duration::from_secs(60 * 31_557_600));
-            let accepted = is_signed_by_authority(cert.der(), &[shown.der().clone()], Use::Client, now);
+            let accepted = is_signed_by_authority(cert.der(), &[], &[shown.der().clone()], Use::Client, now);
             assert_eq!(accepted, expect, "{what}");
         };
         let expired: Change = |params| params.not_after = date_time_ymd(2000, 1, 1);
@@ -285,17 +367,131 @@ mod tests {
         check("it is over", |_| {}, expired, false);
         check("it is not yet", |_| {}, early, false);
         check("it is for servers", |_| {}, servers, false);
-        check(
-            "it has no such shape",
-            |_| {},
-            |params| params.is_ca = IsCa::ExplicitNoCa,
-            false,
-        );
         let strange: Change = |params| {
             let mut extension = CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]);
             extension.set_criticality(true);
             params.custom_extensions.push(extension);
         };
         check("it has an unknown critical extension", |_| {}, strange, false);
+    }
+
+    #[test]
+    fn unusual_certificates_are_accepted_below_an_intermediate_that_may_sign() {
+        use rcgen::{
+            BasicConstraints, CertificateParams, CertifiedIssuer, CustomExtension, DnType, IsCa, KeyPair,
+        };
+        type Change = fn(&mut CertificateParams);
+        fn add(params: &mut CertificateParams, last_arc: u64, content: &[u8]) {
+            let extension = CustomExtension::from_oid_content(&[2, 5, 29, last_arc], content.to_vec());
+            params.custom_extensions.push(extension);
+        }
+        fn add_critical(params: &mut CertificateParams, last_arc: u64, content: &[u8]) {
+            add(params, last_arc, content);
+            params.custom_extensions.last_mut().unwrap().set_criticality(true);
+        }
+        const NAME_X: &[u8] = &[0x30, 3, 0x82, 1, b'x'];
+        let same: Change = |_| {};
+        let policy: Change = |params| add_critical(params, 32, &[0x30, 6, 0x30, 4, 6, 2, 42, 3]);
+        let demands_policy: Change = |params| add_critical(params, 36, &[0x30, 3, 0x80, 1, 0]);
+        let only_x: Change = |params| add_critical(params, 30, &[0x30, 7, 0xa0, 5, 0x30, 3, 0x82, 1, b'x']);
+        let last_ca: Change = |params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        let no_ca: Change = |params| params.is_ca = IsCa::NoCa;
+        let expired: Change = |params| params.not_after = rcgen::date_time_ymd(2000, 1, 1);
+        let asks_for_policy: Change = |params| add(params, 36, &[0x30, 3, 0x80, 1, 0]);
+        let unknown: Change = |params| add_critical(params, 99, &[5, 0]);
+        let named: Change = |params| add_critical(params, 17, NAME_X);
+        let named_twice: Change = |params| (0..2).for_each(|_| add(params, 17, NAME_X));
+        let not_names: Change = |params| add(params, 17, &[5, 0]);
+        let short_address: Change = |params| add(params, 17, &[0x30, 3, 0x87, 1, 10]);
+        let only_an_id: Change = |params| add_critical(params, 17, &[0x30, 4, 0x88, 2, 42, 3]);
+        let not_policies: Change = |params| add_critical(params, 32, &[5, 0]);
+        let policy_twice: Change = |params| {
+            add(
+                params,
+                32,
+                &[0x30, 12, 0x30, 4, 6, 2, 42, 3, 0x30, 4, 6, 2, 42, 3],
+            )
+        };
+        let mut wrong = Vec::new();
+        for (what, of_root, of_issuer, of_leaf, expected) in [
+            ("a leaf that is marked as a CA", same, last_ca, same, true),
+            ("critical policies", same, policy, policy, true),
+            ("a policy constraint", same, demands_policy, same, false),
+            ("a name constraint", same, only_x, same, false),
+            ("a name constraint of the root", only_x, same, same, false),
+            ("a root that allows no intermediate", last_ca, same, same, false),
+            ("an issuer that is no CA", same, no_ca, same, false),
+            ("an expired issuer", same, expired, same, false),
+            (
+                "a non-critical policy constraint",
+                same,
+                asks_for_policy,
+                same,
+                false,
+            ),
+            ("an unknown extension of the root", unknown, same, same, false),
+            ("an unknown extension of the issuer", same, unknown, same, false),
+            ("critical names", same, same, named, true),
+            ("repeated names", same, same, named_twice, false),
+            ("malformed names", same, same, not_names, false),
+            ("a malformed address", same, same, short_address, false),
+            ("critical names of no usable kind", same, same, only_an_id, false),
+            ("malformed policies", same, same, not_policies, false),
+            ("a repeated policy", same, same, policy_twice, false),
+        ] {
+            let params = |name: &str, change: Change| {
+                let mut params = CertificateParams::default();
+                params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+                params.distinguished_name.push(DnType::CommonName, name);
+                change(&mut params);
+                params
+            };
+            let key = || KeyPair::generate().unwrap();
+            let root = CertifiedIssuer::self_signed(params("root", of_root), key()).unwrap();
+            let issuer = CertifiedIssuer::signed_by(params("issuer", of_issuer), key(), &root).unwrap();
+            let leaf = params("leaf", of_leaf).signed_by(&key(), &issuer).unwrap();
+            let impostor = CertifiedIssuer::self_signed(params("issuer", same), key()).unwrap();
+            let forged = params("leaf", of_leaf).signed_by(&key(), &impostor).unwrap();
+            let shown = [impostor.der().clone(), issuer.der().clone()];
+            let now = UnixTime::since_unix_epoch(Duration::from_secs(1 << 31));
+            let is_accepted =
+                |leaf| is_signed_by_authority(leaf, &shown, &[root.der().clone()], Use::Client, now);
+            wrong.extend((is_accepted(leaf.der()) != expected).then_some(what));
+            assert!(!is_accepted(forged.der()), "{what}");
+        }
+        assert!(wrong.is_empty(), "{wrong:?}");
+    }
+
+    #[test]
+    fn a_certificate_of_version_1_cannot_act_as_an_intermediate() {
+        use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, Issuer, KeyPair};
+        let ca = golden(include_str!("../tests/golden/openssl-ca.crt"));
+        let old = golden(include_str!("../tests/golden/openssl-v1.crt"));
+        let mut params = CertificateParams::default();
+        params.distinguished_name = DistinguishedName::new();
+        params
+            .distinguished_name
+            .push(DnType::CommonName, DnValue::Utf8String(crate::common_name(&old)));
+        let key = KeyPair::from_pem(include_str!("../tests/golden/openssl-v1.key")).unwrap();
+        let forged = CertificateParams::default();
+        let forged = forged
+            .signed_by(&KeyPair::generate().unwrap(), &Issuer::new(params, key))
+            .unwrap();
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(60 * 31_557_600));
+        let shown = [old];
+        assert!(is_signed_by_authority(
+            forged.der(),
+            &[],
+            &shown,
+            Use::Client,
+            now
+        ));
+        assert!(!is_signed_by_authority(
+            forged.der(),
+            &shown,
+            &[ca],
+            Use::Client,
+            now
+        ));
     }
 }

@@ -51,12 +51,29 @@ pub(crate) fn file_system(dir: &Path, data_file_bytes: u64) -> Option<FileSystem
     Some(FileSystem {
         path: dir.display().to_string(),
         magic: rustix::fs::statfs(&dir).ok()?.f_type as u32,
+        is_empty_dir: is_empty_dir(
+            &fs::read_to_string("/proc/self/mountinfo").unwrap_or_default(),
+            &dir.canonicalize().ok()?,
+        ),
         free_bytes: Share {
             part: space.f_bavail.saturating_mul(space.f_frsize),
             total: space.f_blocks.saturating_mul(space.f_frsize),
         },
         data_file_bytes,
     })
+}
+
+/// Whether a directory is on an `emptyDir` volume. The kubelet bind-mounts those from a directory with a telltale name,
+/// which is the fourth field of a line in /proc/self/mountinfo. The fifth field is the mount point.
+fn is_empty_dir(mountinfo: &str, dir: &Path) -> bool {
+    let mounts = mountinfo.lines().filter_map(|line| {
+        let mut fields = line.split(' ').skip(3);
+        Some((fields.next()?, fields.next()?.replace(r"\040", " ")))
+    });
+    let innermost = mounts
+        .filter(|(_, point)| dir.starts_with(point))
+        .max_by_key(|(_, point)| point.len());
+    innermost.is_some_and(|(source, _)| source.contains("/kubernetes.io~empty-dir/"))
 }
 
 /// Whether every user may read a file, and may enter all directories above it.
@@ -88,6 +105,21 @@ mod tests {
             assert_eq!(is_exposed(&file), expected, "{of_dir:o} {of_file:o}");
         }
         assert!(!is_exposed(Path::new("")));
+    }
+
+    #[test]
+    fn only_the_innermost_mount_decides_whether_a_directory_is_an_empty_dir() {
+        let mountinfo = "1 0 0:50 / / rw - overlay overlay rw\n\
+            2 1 8:1 /var/lib/kubelet/pods/7f/volumes/kubernetes.io~empty-dir/tmp /backups rw - ext4 /dev/sda1 rw\n\
+            3 2 8:2 / /backups/kept rw - ext4 /dev/sdb rw\n";
+        for (dir, expected) in [
+            ("/backups", true),
+            ("/backups/a", true),
+            ("/backups/kept/a", false),
+            ("/backups2", false),
+        ] {
+            assert_eq!(is_empty_dir(mountinfo, Path::new(dir)), expected, "{dir}");
+        }
     }
 
     #[test]

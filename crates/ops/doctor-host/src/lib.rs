@@ -15,6 +15,7 @@ use config::Config;
 use doctor::Host;
 
 pub use files::{existing_ancestor, of_directories};
+pub use settings::client_certificate;
 
 /// The facts about the member that this process runs.
 pub fn of_this_process(config: &Config) -> Host {

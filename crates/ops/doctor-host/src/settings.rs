@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use config::{ALL_GATES, AutoCompaction, Config, Scheme, Url};
 use doctor::CertificateFile;
@@ -61,29 +61,67 @@ pub(crate) fn private_keys(config: &Config) -> impl Iterator<Item = &str> {
         .chain([config.join.key.as_str(), &config.join.password_file])
 }
 
-/// Runs our verifier on the member's peer certificates, as the other members will if they have the same CA file. The
-/// certificate for clients is verified by the clients, whose CA file we don't know.
+/// Runs our verifier on the member's certificates, as other members and our commands will if they have the same CA file.
 fn refusal(file: &Inspected, flag: &str, info: &Info) -> Option<String> {
-    if file.has_short_key() {
-        return Some(
-            "it has an RSA key of less than 2,048 bits, whose signatures Mainstay refuses".to_owned(),
-        );
+    if let Some(feature) = file.unsupported() {
+        return Some(format!("it has {feature}"));
     }
     let (server, client) = ((Use::Server, "a server"), (Use::Client, "a client"));
-    let roles = match flag {
+    let of_peers = "members of Mainstay with the same --peer-trusted-ca-file";
+    let (verifiers, roles) = match flag {
         _ if info.trusted_ca_file.is_empty() => return None,
-        "peer-cert-file" if info.client_cert_file.is_empty() => vec![server, client],
-        "peer-cert-file" => vec![server],
-        "peer-client-cert-file" => vec![client],
+        "peer-cert-file" if info.client_cert_file.is_empty() => (of_peers, vec![server, client]),
+        "peer-cert-file" => (of_peers, vec![server]),
+        "peer-client-cert-file" => (of_peers, vec![client]),
+        // That CA file is for the clients' certificates, so the member's own one may rightly come from another CA.
+        _ if !file.claims_issuer_in(&info.trusted_ca_file) => return None,
+        "cert-file" => (
+            "Mainstay's etcdctl, proxies and --join, given the CAs of --trusted-ca-file,",
+            vec![server],
+        ),
+        "client-cert-file" => (
+            "members of Mainstay with the same --trusted-ca-file",
+            vec![client],
+        ),
         _ => return None,
     };
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let (_, role) = roles
         .into_iter()
-        .find(|(wanted, _)| file.is_refused(&info.trusted_ca_file, *wanted, now))?;
-    Some(format!(
-        "members of Mainstay with the same --peer-trusted-ca-file refuse it as the certificate of {role}"
-    ))
+        .find(|(wanted, _)| file.is_refused(&info.trusted_ca_file, *wanted, now()))?;
+    Some(format!("{verifiers} refuse it as the certificate of {role}"))
+}
+
+/// Tries a client's certificate against the CA file of the client port. `None` if that port verifies no certificates.
+pub fn client_certificate(config: &Config, cert: &str, key: &str) -> Option<CertificateFile> {
+    let ca_file = Some(&config.client_tls.trusted_ca_file).filter(|file| !file.is_empty())?;
+    let read = Inspected::pair(cert, key);
+    let is_refused = read
+        .as_ref()
+        .is_ok_and(|file| file.is_refused(ca_file, Use::Client, now()));
+    Some(CertificateFile {
+        flag: "cert".to_owned(),
+        path: absolute(Path::new(cert)),
+        refusal: match read {
+            Ok(_) => is_refused.then(|| "Mainstay refuses it as the certificate of a client".to_owned()),
+            Err(error) => Some(explained(&error, cert)),
+        },
+        ..CertificateFile::default()
+    })
+}
+
+/// A private key that we don't support looks like a damaged one, so this adds what its certificate reveals.
+fn explained(error: &tls::Error, cert: &str) -> String {
+    match Inspected::authorities(cert)
+        .ok()
+        .and_then(|file| file.unsupported())
+    {
+        Some(feature) => format!("{error}; it has {feature}"),
+        None => error.to_string(),
+    }
+}
+
+fn now() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
 /// Reads the certificate files for clients and for peers.
@@ -126,7 +164,7 @@ pub(crate) fn certificates(config: &Config) -> Vec<CertificateFile> {
                     .ok()
                     .and_then(|file| refusal(file, &format!("{prefix}{flag}"), info)),
                 expiry: read.as_ref().ok().and_then(|file| file.expiry),
-                error: read.err().map(|error| error.to_string()),
+                error: read.err().map(|error| explained(&error, path)),
             });
         }
     }

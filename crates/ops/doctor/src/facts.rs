@@ -1,5 +1,7 @@
 //! The facts about a cluster that the checks read.
 
+use std::collections::BTreeMap;
+
 use api::etcdserverpb::{AlarmType, StatusResponse};
 use installation::Kind;
 use types::{LogIndex, MemberId, Revision};
@@ -72,6 +74,11 @@ pub struct Member {
     pub clock: Option<ClockOffset>,
     /// Its machine and settings. `None` for a member of etcd.
     pub host: Option<Host>,
+    /// The switches on the command line of a member of etcd, by their names without dashes. Its variables and its
+    /// configuration file remain unknown.
+    pub switches: BTreeMap<String, String>,
+    /// Whether it has stopped because the leader had another history. Only its own machine knows that.
+    pub has_met_other_history: bool,
 }
 
 /// The hash of all keys.
@@ -108,7 +115,8 @@ impl Member {
 
     /// The value of a flag. `None` if the member does not report it.
     pub(crate) fn setting(&self, flag: &str) -> Option<&str> {
-        self.host.as_ref()?.settings.get(flag).map(String::as_str)
+        let settings = self.host.as_ref().map_or(&self.switches, |host| &host.settings);
+        settings.get(flag).map(String::as_str)
     }
 
     /// Whether the member has started at least once.
@@ -117,7 +125,7 @@ impl Member {
     }
 
     /// Whether the member runs Mainstay. `None` if its metrics are not known.
-    pub(crate) fn is_mainstay(&self) -> Option<bool> {
+    pub fn is_mainstay(&self) -> Option<bool> {
         let metrics = self.metrics.as_ref()?;
         Some(metrics.now("mainstay_build_info").is_some())
     }

@@ -77,6 +77,18 @@ pub struct Step {
     pub(crate) action: Option<Action>,
 }
 
+/// Splits a command that connects to the cluster, so that the caller can add its connection settings. Returns the
+/// assignment of `ETCDCTL_ENDPOINTS` with its trailing space, if the command is meant for one member, and the arguments.
+pub fn split_ctl(command: &str) -> Option<(&str, &str)> {
+    // Commands that etcd's own etcdctl lacks are spelled with our name.
+    match command.strip_prefix("mainstay ctl ") {
+        Some(rest) => Some(("", rest)),
+        None => command
+            .split_once("etcdctl ")
+            .filter(|(before, _)| before.is_empty() || before.starts_with("ETCDCTL_ENDPOINTS=")),
+    }
+}
+
 /// Something to do on a member's machine, for which the command depends on how the member is installed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {

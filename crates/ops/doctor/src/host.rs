@@ -41,15 +41,17 @@ pub struct Host {
     pub advertised_peer_urls: Vec<String>,
     /// `--listen-peer-urls`.
     pub listen_peer_urls: Vec<String>,
+    /// `--backup-target`, which can't hold credentials, and the cluster ID under which the backups are filed there.
+    pub backup_target: Option<(String, u64)>,
     /// The file system of a backup target that is a directory.
     pub backup_file_system: Option<FileSystem>,
     /// The file that records that the member used to make backups. It is only set while the member makes none.
     pub backup_marker: Option<String>,
-    /// What the backup target held when the member started. `None` until the member has caught up and listed the target.
-    pub earlier_data: Option<EarlierData>,
+    /// What the backup target held when the member started. It is empty until the member has caught up and listed the target.
+    pub earlier_data: Vec<EarlierData>,
 }
 
-/// The newest state of this cluster that the backup target held before the member started.
+/// The newest state that the backup target held before the member started.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EarlierData {
@@ -59,6 +61,18 @@ pub struct EarlierData {
     pub was_emptied: bool,
     /// Whether this process has founded the cluster as its only member, so that none of that data can be in the store.
     pub is_refounded: bool,
+    /// The cluster whose data it is, if that is another one.
+    pub other_cluster: Option<OtherCluster>,
+}
+
+/// A cluster in the same backup target. It may be this cluster under the ID that it had with other peer URLs or another token.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OtherCluster {
+    /// Its cluster ID.
+    pub id: u64,
+    /// Whether it had a member with this member's name.
+    pub has_namesake: bool,
 }
 
 /// A part of an amount.
@@ -85,6 +99,8 @@ pub struct FileSystem {
     pub path: String,
     /// `f_type` of statfs(2).
     pub magic: u32,
+    /// Whether the directory is on an `emptyDir` volume of Kubernetes.
+    pub is_empty_dir: bool,
     /// The bytes that a user without privileges can still write, of the size.
     pub free_bytes: Share,
     /// The size of the data file. It is 0 if the file is on another file system.
@@ -114,6 +130,10 @@ pub struct CertificateFile {
 pub struct Preflight {
     /// Settings that contradict each other or cannot work, each as a sentence.
     pub contradictions: Vec<String>,
+    /// The process that still runs this member, as it does before a swap.
+    pub predecessor: Option<String>,
+    /// The release of that process, if it is an etcd that applies some requests differently from Mainstay.
+    pub outdated_release: Option<String>,
     /// The URLs on which the member cannot listen.
     pub unusable_urls: Vec<(String, String)>,
     /// The URLs whose host has no address.
@@ -133,6 +153,8 @@ pub struct Preflight {
 pub struct Files {
     /// They keep the member from starting, or from serving the right data.
     pub problems: Vec<String>,
+    /// Intact files that must not be replaced or that Mainstay won't start with. Each text includes its advice.
+    pub refusals: Vec<String>,
     /// They need no repair.
     pub notes: Vec<String>,
 }

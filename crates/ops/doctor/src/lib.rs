@@ -14,11 +14,13 @@ mod host;
 mod metrics;
 mod page;
 
-pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope, UNCHECKED_NAME, seconds_until_full};
+pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope, quoted, seconds_until_full};
 pub use clock::ClockOffset;
 pub use facts::{Certificate, Cluster, Hash, Member};
-pub use finding::{Finding, Severity, Step};
-pub use host::{CertificateFile, EarlierData, FileSystem, Files, Host, Preflight, Share, Space};
+pub use finding::{Finding, Severity, Step, split_ctl};
+pub use host::{
+    CertificateFile, EarlierData, FileSystem, Files, Host, OtherCluster, Preflight, Share, Space,
+};
 pub use metrics::{Buckets, Metrics, Window};
 pub use page::{Access, EXAMINE_METHOD, Listed, PageFacts};
 
@@ -58,11 +60,18 @@ pub fn examine(cluster: &Cluster, scope: Scope) -> Report {
     (report.ignored, report.findings) = report
         .findings
         .drain(..)
-        .partition(|finding| finding.check != UNCHECKED_NAME && cluster.ignores(finding));
+        .partition(|finding| finding.check != checks::UNCHECKED_NAME && cluster.ignores(finding));
     report
 }
 
 impl Report {
+    /// Whether a member, or a part of one, has gone unchecked. Of these gaps, the operator can accept only the one that
+    /// members of etcd always leave.
+    pub fn is_incomplete(&self) -> bool {
+        let has = |findings: &[Finding], check: &str| findings.iter().any(|finding| finding.check == check);
+        checks::GAPS.iter().any(|check| has(&self.findings, check.name)) || has(&self.ignored, "member-down")
+    }
+
     /// Combines findings that differ only in the member that they name, so that one cause is reported once.
     pub fn merged(mut self) -> Report {
         let key = |finding: &Finding| {

@@ -120,7 +120,7 @@ fn the_doctor_finds_a_member_that_is_down() {
     let doctor = |cluster: &Cluster<'_>| {
         let output = Command::new(&harness.mainstay)
             .args(["ctl", "doctor", "--compare-data", "-w=json"])
-            .args(["--ignore", crate::doctor::OF_TEST_MACHINE])
+            .args(["--ignore", crate::doctor::OF_TEST_MACHINE, "--ignore=runs-etcd"])
             .arg(format!("--endpoints={}", cluster.endpoint(0)))
             .output()
             .expect("it runs");

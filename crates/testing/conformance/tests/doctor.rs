@@ -2,13 +2,14 @@
 
 use std::fs::{self, Permissions};
 use std::io::{Read, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
+use conformance::bucket::{Bucket, Fault};
 use conformance::cluster::Cluster;
 use conformance::keys::Keys;
 use conformance::{Harness, Member, Program, Stop, eventually, free_port, http};
@@ -25,6 +26,7 @@ fn doctor(harness: &Harness, args: &[&str]) -> (i32, Value) {
     let output = Command::new(&harness.mainstay)
         .args(["doctor", "-w=json", "--window=0s", "--ignore", OF_TEST_MACHINE])
         .args(args)
+        .envs(harness.env.clone())
         .env("ETCD_DISCOVERY_PASSWORD", "SECRET-variable")
         .output()
         .expect("it runs");
@@ -239,7 +241,7 @@ fn bundles_have_no_secrets() {
         )
         .0
     };
-    assert_eq!(before_start(&preflight), 7);
+    assert_eq!(before_start(&preflight), 0);
     assert_eq!(before_start(&online), 1, "a file is never replaced");
 
     let read = |path: &str| fs::read_to_string(path).expect("a file");
@@ -324,7 +326,13 @@ fn a_machine_is_examined_before_the_start_and_after_the_stop() {
     );
 
     let server = member.start(&harness, OURS, &[]);
-    assert_eq!(preflight(&[]), "7: data-dir ports ports");
+    assert_eq!(preflight(&[]), "0: data-dir");
+    server.signal("STOP");
+    let impatient = [&["--command-timeout=200ms", "--preflight", "--"], &own[..]].concat();
+    assert_eq!(found(&impatient), "7: data-dir ports ports");
+    server.signal("CONT");
+    let of_other_member = format!("--listen-peer-urls=http://127.0.0.1:{}", free_port());
+    assert_eq!(preflight(&[&of_other_member]), "7: data-dir ports");
     let offline = format!("--offline={}", member.data().display());
     assert_eq!(found(&[&offline]), "1: ");
     server.stop(Stop::Term);
@@ -431,6 +439,32 @@ fn the_installed_member_is_found_without_arguments() {
     );
 }
 
+/// Passes each connection to the next of these ports that accepts it, like a published port or a load balancer.
+pub(crate) fn forward(listener: TcpListener, mut ports: Vec<u16>) {
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            ports.rotate_left(1);
+            let Some(server) = ports
+                .iter()
+                .find_map(|port| TcpStream::connect(("127.0.0.1", *port)).ok())
+            else {
+                continue;
+            };
+            for (from, to) in [(&client, &server), (&server, &client)] {
+                let (mut from, mut to) = (
+                    from.try_clone().expect("a socket"),
+                    to.try_clone().expect("a socket"),
+                );
+                let _ = to.set_nodelay(true);
+                thread::spawn(move || {
+                    let _ = std::io::copy(&mut from, &mut to);
+                    let _ = to.shutdown(std::net::Shutdown::Write);
+                });
+            }
+        }
+    });
+}
+
 #[test]
 fn all_members_are_checked_through_one_load_balancer() {
     let (harness, listener) = (Harness::find(), TcpListener::bind("127.0.0.1:0").expect("a port"));
@@ -443,23 +477,7 @@ fn all_members_are_checked_through_one_load_balancer() {
         &[&advertised, "--pre-vote=false"],
     );
     let ports: Vec<u16> = cluster.members.iter().map(Member::client_port).collect();
-    thread::spawn(move || {
-        for (client, port) in listener.incoming().flatten().zip(ports.into_iter().cycle()) {
-            let Ok(server) = std::net::TcpStream::connect(("127.0.0.1", port)) else {
-                continue;
-            };
-            for (from, to) in [(&client, &server), (&server, &client)] {
-                let (mut from, mut to) = (
-                    from.try_clone().expect("a socket"),
-                    to.try_clone().expect("a socket"),
-                );
-                thread::spawn(move || {
-                    let _ = std::io::copy(&mut from, &mut to);
-                    let _ = to.shutdown(std::net::Shutdown::Write);
-                });
-            }
-        }
-    });
+    forward(listener, ports);
     eventually("one finding names all three members", || {
         let (code, report) = doctor(&harness, &["--endpoints", &url, "--command-timeout=30s"]);
         eprintln!("{report}");
@@ -467,5 +485,124 @@ fn all_members_are_checked_through_one_load_balancer() {
             .iter()
             .all(|name| report["findings"].to_string().contains(name));
         (code == 0 && checks(&report["findings"]) == "checks-off" && names_all).then_some(())
+    });
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_member_of_etcd_passes_only_if_the_operator_accepts_the_gap() {
+    let (harness, member) = (Harness::find(), Member::new("doctor-etcd"));
+    let endpoints = format!("--endpoints={}", member.endpoint());
+    let found = |ignored: &str| {
+        let (code, report) = doctor(&harness, &[&endpoints, "--command-timeout=30s", ignored]);
+        format!("{code}: {}", checks(&report["findings"]))
+    };
+    let server = member.start(&harness, Program::Etcd("3.7"), &[]);
+    assert_eq!(found("--ignore=member-single"), "1: runs-etcd");
+    assert_eq!(found("--ignore=member-single,runs-etcd"), "0: ");
+    server.stop(Stop::Kill);
+    let _server = member.start(&harness, Program::Etcd("3.7"), &["--unsafe-no-fsync"]);
+    assert_eq!(found("--ignore=member-single,runs-etcd"), "7: unsafe-no-fsync");
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn the_preflight_finds_the_v2_api_while_etcd_runs() {
+    let (harness, member) = (Harness::find(), Member::new("preflight-v2"));
+    let own = listeners(&member);
+    let preflight = |more: &[&str]| {
+        let (code, report) = doctor(
+            &harness,
+            &[
+                &["--preflight", "--"],
+                &own.each_ref().map(String::as_str)[..],
+                more,
+            ]
+            .concat(),
+        );
+        format!("{code}: {}", checks(&report["findings"]))
+    };
+    let server = member.start(&harness, Program::Etcd("3.5"), &["--enable-v2"]);
+    eventually("a cluster version", || {
+        get(member.client_port(), "/version").filter(|page| page.contains("3.5.0"))
+    });
+    assert_eq!(preflight(&[]), "0: data-dir");
+    assert_eq!(preflight(&["--enable-v2"]), "1: ");
+    let put = "PUT /v2/keys/a?value=b HTTP/1.0\r\nHost: localhost\r\n\r\n";
+    assert!(
+        http(member.client_port(), put)
+            .expect("a response")
+            .contains(" 201 ")
+    );
+    assert_eq!(preflight(&[]), "7: data-dir files");
+    server.stop(Stop::Term);
+
+    // The write is now behind the newest snapshot, and the key is in its file.
+    let server = member.start(&harness, Program::Etcd("3.5"), &["--snapshot-count=1"]);
+    eventually("a snapshot", || {
+        server.log().contains("saved snapshot").then_some(())
+    });
+    server.stop(Stop::Term);
+    let (is_fine, text) = conformance::run(&harness.mainstay, &["utl", "check", &own[0]]);
+    assert!(
+        !is_fine && text.contains(".snap has keys or writes of the v2 API"),
+        "{text}"
+    );
+}
+
+#[test]
+fn the_preflight_tries_each_permission_that_backups_need() {
+    let (mut harness, member, bucket) = (Harness::find(), Member::new("preflight-bucket"), Bucket::start());
+    harness.env = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]
+        .map(|name| (name, "x".to_owned()))
+        .into();
+    let (own, target) = (listeners(&member), format!("--backup-target={}", bucket.url()));
+    let initial = format!("--initial-cluster=default={}", member.peer());
+    let complaints = |fault| {
+        bucket.fail(fault);
+        // A WAL directory that cannot be used saves the time of the disk test.
+        let args = [
+            "--preflight",
+            "--ignore=data-dir",
+            "--",
+            "--wal-dir=/proc/wal",
+            &target,
+            &initial,
+        ];
+        doctor(
+            &harness,
+            &[&args[..], &own.each_ref().map(String::as_str)].concat(),
+        )
+        .1["findings"]
+            .to_string()
+    };
+    assert_eq!(complaints(None), "[]");
+    assert!(bucket.objects("").is_empty());
+    assert!(complaints(Some(("PUT", "", Fault::Status(403)))).contains("cannot write"));
+    assert!(complaints(Some(("PUT", "", Fault::Alter))).contains("other bytes"));
+    assert!(complaints(Some(("DELETE", "", Fault::Status(403)))).contains("cannot delete"));
+}
+
+#[test]
+fn an_empty_start_under_a_new_cluster_id_is_an_error() {
+    let (harness, member) = (Harness::find(), Member::new("doctor-new-id"));
+    let (endpoints, target) = (
+        format!("--endpoints={}", member.endpoint()),
+        format!("--backup-target={}/backups", member.dir.display()),
+    );
+    let server = member.start(&harness, OURS, &[]);
+    for args in [&["put", "k", "v"][..], &["backup", "now", &target]] {
+        let (is_done, text) = conformance::run(
+            &harness.mainstay,
+            &[&["ctl", &endpoints, "--command-timeout=30s"], args].concat(),
+        );
+        assert!(is_done, "{text}");
+    }
+    server.stop(Stop::Kill);
+    fs::remove_dir_all(member.data()).expect("removed");
+    let _server = member.start(&harness, OURS, &[&target, "--initial-cluster-token=changed"]);
+    eventually("doctor notices the loss", || {
+        let (code, report) = doctor(&harness, &[&endpoints]);
+        (code == 7 && report.to_string().contains("the cluster token has changed too")).then_some(())
     });
 }

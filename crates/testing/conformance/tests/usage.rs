@@ -293,3 +293,30 @@ fn nothing_is_counted_without_a_console() {
     let (is_ok, text) = top(&cluster, 0, &[]);
     assert!(!is_ok && text.contains("--console=off"), "{text}");
 }
+
+#[test]
+fn top_space_counts_again_after_a_burst() {
+    let harness = Harness::find();
+    let cluster = Cluster::start(&harness, "usage-burst", &[OURS], &[]);
+    let ctl = format!(
+        "{} ctl --command-timeout=30s --endpoints={}",
+        harness.mainstay.display(),
+        cluster.endpoint(0)
+    );
+    let put = |key: &str, bytes: usize| {
+        let (is_done, text) = run(
+            std::path::Path::new("sh"),
+            &["-c", &format!("yes | head -c {bytes} | {ctl} put {key}")],
+        );
+        assert!(is_done, "{text}");
+    };
+    put("/small/a", 10);
+    assert!(top(&cluster, 0, &["space"]).1.contains("/small/"));
+    put("/burst/a", 1_000_000);
+    eventually("the data file has grown", || {
+        (cluster.members[0].metric("etcd_mvcc_db_total_size_in_use_in_bytes") > 1_000_000).then_some(())
+    });
+    // The same request again would get a cached response for a moment.
+    let (_, text) = top(&cluster, 0, &["space", "--sort=keys"]);
+    assert!(text.contains("/burst/"), "{text}");
+}

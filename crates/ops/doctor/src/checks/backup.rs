@@ -14,27 +14,46 @@ pub(super) const STARTED_EMPTY: Check = Check {
             isn't mounted. Otherwise a warning, because an older backup may have been restored on purpose.",
     run: |cluster| {
         cluster.hosts().next()?;
-        let finding = cluster.hosts().find_map(|(member, host)| {
-            let earlier = host.earlier_data.filter(|earlier| earlier.revision > 1)?;
+        let candidates = cluster
+            .hosts()
+            .flat_map(|(member, host)| host.earlier_data.iter().map(move |earlier| (member, earlier)));
+        let findings = candidates.filter(|(_, earlier)| earlier.revision > 1).filter_map(|(member, earlier)| {
             let revision = member.status.as_ref()?.header.as_ref()?.revision;
             if revision >= earlier.revision && !earlier.is_refounded {
                 return None;
             }
-            let (severity, event) = match earlier.is_refounded || earlier.was_emptied || revision <= 1 {
+            let (mut severity, event) = match earlier.is_refounded || earlier.was_emptied || revision <= 1 {
                 true => (Severity::Error, "has started without its data"),
                 false => (Severity::Warning, "has gone back to older data"),
             };
-            let text = format!(
+            let mut text = format!(
                 "The cluster {event}. It is at revision {revision}, and its backup target had reached revision {} before {} started.",
                 earlier.revision,
                 member.label()
             );
+            match earlier.other_cluster {
+                Some(other) if other.has_namesake => {
+                    text += &format!(" Those backups have the cluster ID {:x}, so a peer URL or the cluster token has changed too.", other.id);
+                }
+                // Several clusters may share a target, so this is only a suspicion.
+                Some(other) if severity == Severity::Error => {
+                    severity = Severity::Warning;
+                    text = format!(
+                        "The cluster has started empty, and its backup target holds revision {} of the cluster {:x}. If this cluster is \
+                         meant to continue that one, it lacks its data.",
+                        earlier.revision, other.id
+                    );
+                }
+                Some(_) => return None,
+                None => {}
+            }
             Some(Finding::new(severity, &member.name, text)
                 .advise("Stop the clients and the members, and check that the volume of the data directory is mounted.")
                 .advise("If the data is gone, restore the last backup from before the loss: see docs/backup.md.")
-                .run("etcdctl doctor --ignore=backup-ahead", "if you have discarded the data on purpose"))
+                .run("mainstay ctl doctor --ignore=backup-ahead", "if you have discarded the data on purpose"))
         });
-        Some(finding.into_iter().collect())
+        let worst = findings.min_by_key(|finding| std::cmp::Reverse(finding.severity));
+        Some(worst.into_iter().collect())
     },
 };
 
@@ -59,16 +78,16 @@ pub(super) const STOPPED: Check = Check {
 
 pub(super) const VOLATILE: Check = Check {
     name: "backup-volatile",
-    about: "Backup directories in RAM or in a container's own layer. An error, or a warning if the data itself is on such a file system.",
+    about: "Backup directories in RAM, on an emptyDir volume or in a container's own layer. An error, or a warning if the data itself is on such a file system.",
     run: |cluster| {
         each(cluster.hosts(), |(member, host)| {
             let target = host.backup_file_system.as_ref()?;
-            let place = super::machine::volatile(target.magic)?;
+            let place = super::machine::volatile(target)?;
             // Such a member is a trial, and `disk-kind` reports it.
             let is_trial = host
                 .file_systems
                 .iter()
-                .any(|system| system.magic == target.magic);
+                .any(|system| super::machine::volatile(system) == Some(place));
             let text = format!(
                 "{} keeps its backups in {}, which is {place}.",
                 member.label(),
@@ -127,8 +146,8 @@ pub(super) const OLD: Check = Check {
                 span(interval)
             );
             Some(with_log_search(Finding::new(severity, "", text)).run(
-                "etcdctl backup now",
-                "with the ETCD_BACKUP_ variables of the members",
+                command(cluster, "now"),
+                "on a member's machine, with its other ETCD_BACKUP_ variables",
             ))
         })
     },
@@ -143,8 +162,11 @@ pub(super) const UNVERIFIED: Check = Check {
             let text = "The newest backup is not verified, so its data may differ from that of the cluster.";
             (verified < highest(cluster, LAST)?).then(|| {
                 Finding::new(Severity::Warning, "", text)
-                    .run("etcdctl backup list", "shows the reason")
-                    .run("etcdctl doctor --compare-data", "finds a member with other data")
+                    .run(command(cluster, "list"), "shows the reason")
+                    .run(
+                        "mainstay ctl doctor --compare-data",
+                        "finds a member with other data",
+                    )
             })
         })
     },
@@ -162,10 +184,9 @@ pub(super) const DAMAGED: Check = Check {
                     "",
                     format!("{count} of the backups cannot be restored."),
                 )
-                .run("etcdctl backup verify --all", "names the damage")
-                .run(
-                    "etcdctl backup delete ID",
-                    "for each damaged one. The members notice it within an hour",
+                .run(command(cluster, "verify --all"), "names the damage")
+                .advise(
+                    "Remove each damaged backup with 'backup delete'. The members notice it within an hour.",
                 ),
             )
         })
@@ -185,7 +206,7 @@ pub(super) const PLAIN: Check = Check {
             })?;
             let text = "Backups are not encrypted, so each reader of the bucket can read all keys.";
             Some(Finding::new(Severity::Note, "", text).run(
-                "etcdctl backup keygen backup.key",
+                "mainstay ctl backup keygen backup.key",
                 "then set ETCD_BACKUP_ENCRYPT_TO on all members",
             ))
         })
@@ -204,7 +225,7 @@ pub(super) const GAP: Check = Check {
             );
             (age < 86_400.0).then(|| {
                 Finding::new(Severity::Warning, "", text)
-                    .run("etcdctl backup list", "shows its times and its cause")
+                    .run(command(cluster, "list"), "shows its times and its cause")
             })
         })
     },
@@ -227,7 +248,7 @@ pub(super) const LOG_LATE: Check = Check {
             );
             Some(
                 with_log_search(Finding::new(Severity::Warning, "", text))
-                    .run("etcdctl backup list", "shows where the log archive ends"),
+                    .run(command(cluster, "list"), "shows where the log archive ends"),
             )
         })
     },
@@ -274,6 +295,19 @@ fn highest(cluster: &Cluster, metric: &str) -> Option<f64> {
         .measured()
         .filter_map(|(_, metrics)| metrics.now(metric))
         .reduce(f64::max)
+}
+
+/// A backup command with the members' target, which the operator's shell doesn't know.
+fn command(cluster: &Cluster, words: &str) -> String {
+    let mut command = format!("mainstay ctl backup {words}");
+    if let Some((target, id)) = cluster.hosts().find_map(|(_, host)| host.backup_target.as_ref()) {
+        command += &format!(" --backup-target={}", super::quoted(target));
+        // A new backup gets its cluster ID from the member.
+        if words != "now" {
+            command += &format!(" --cluster-id={id:x}");
+        }
+    }
+    command
 }
 
 fn with_log_search(finding: Finding) -> Finding {

@@ -145,7 +145,7 @@ pub(super) const OPEN_FILES: Check = Check {
                     member.label()
                 );
                 Finding::new(Severity::Warning, &member.name, text)
-                .run("ss -tn state established 'sport = :2379'", "on its machine, to see its clients")
+                .run(super::list_clients(member), "on its machine, to see its clients")
                 .advise("Raise LimitNOFILE in its systemd unit, and look for clients that open a connection for each request.")
             })
         })

@@ -3,6 +3,7 @@
 use super::{Check, each, megabytes, on_hosts, quoted};
 use crate::facts::Member;
 use crate::finding::{Action, Finding, Severity};
+use crate::host::FileSystem;
 
 /// A member needs space for two WAL segments.
 const FREE_BYTES_MIN: u64 = 128 << 20;
@@ -66,7 +67,7 @@ pub(super) const FREE: Check = Check {
 
 pub(super) const KIND: Check = Check {
     name: "disk-kind",
-    about: "Data on a file system that may lose synced writes: NFS, SMB, 9p, FUSE, overlay or RAM. A warning.",
+    about: "Data on a file system that may lose synced writes: NFS, SMB, 9p, FUSE, overlay, emptyDir or RAM. A warning.",
     run: |cluster| {
         on_hosts(cluster, |member, host| {
             host.file_systems.iter().filter_map(|system| {
@@ -74,7 +75,7 @@ pub(super) const KIND: Check = Check {
                 let place = match system.magic {
                     0x6969 | 0x517b | 0xff53_4d42 | 0xfe53_4d42 | 0x0102_1997 => "on a network file system, which may lose synced writes and locks",
                     0x6573_5546 => "on a FUSE file system, which may lose synced writes",
-                    magic => volatile(magic)?,
+                    _ => volatile(system)?,
                 };
                 let text = format!("The directory {} of {} is {place}.", system.path, member.label());
                 Some(Finding::new(Severity::Warning, &member.name, text).run(
@@ -87,8 +88,9 @@ pub(super) const KIND: Check = Check {
 };
 
 /// Describes a file system that doesn't outlive its container or a reboot.
-pub(super) fn volatile(magic: u32) -> Option<&'static str> {
-    match magic {
+pub(super) fn volatile(system: &FileSystem) -> Option<&'static str> {
+    match system.magic {
+        _ if system.is_empty_dir => Some("on an emptyDir volume. It is deleted together with the pod"),
         0x0102_1994 | 0x8584_58f6 => Some("in RAM. A reboot deletes it"),
         0x794c_7630 => Some("on an overlay file system. It is deleted together with the container"),
         _ => None,

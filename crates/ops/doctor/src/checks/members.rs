@@ -73,6 +73,29 @@ pub(super) const UNCHECKED: Check = Check {
     },
 };
 
+pub(super) const RUNS_ETCD: Check = Check {
+    name: "runs-etcd",
+    about: "Members that run etcd, which reports neither its machine nor most of its settings. A note, but the exit code is 1 unless you \
+            accept the gap with --ignore=runs-etcd.",
+    run: |cluster| {
+        let members = cluster
+            .members
+            .iter()
+            .filter(|member| member.host.is_none() && member.is_mainstay() == Some(false));
+        let findings = members.map(|member| {
+            let text = format!(
+                "{} runs etcd, so its free disk space, file systems, resource limits, certificate files and most of its settings were not \
+                 checked. Its status and metrics were.",
+                member.label()
+            );
+            Finding::new(Severity::Note, &member.name, text)
+                .run("mainstay doctor --preflight", "on its machine, checks its disks, certificates and settings while etcd runs")
+                .advise("Add --ignore=runs-etcd to accept this until all members run Mainstay.")
+        });
+        Some(findings.collect())
+    },
+};
+
 pub(super) const PEER_URL: Check = Check {
     name: "peer-url",
     about: "Members whose peer URLs in the member list differ from their settings, as after a change of address. A warning.",
@@ -165,6 +188,8 @@ pub(super) const DOWN: Check = Check {
             );
             // Without a leader, the members cannot be changed.
             match has_leader {
+                // `data-lost` has the advice for this member, which must not be replaced.
+                _ if member.has_met_other_history => finding,
                 true if member.is_learner => finding.run(
                     format!("etcdctl member remove {:x}", member.id),
                     "if it is not needed",
@@ -248,20 +273,34 @@ pub(super) const LEARNER_READY: Check = Check {
 
 pub(super) const DATA_LOST: Check = Check {
     name: "data-lost",
-    about: "Members that have applied more entries than the leader has committed. A quorum has then started without its data, or with older data.",
+    about: "Members that have applied more entries than the leader has committed, or that have stopped on this machine because of its history. A quorum has then started without its data, or with older data.",
     run: |cluster| {
-        let commit = cluster.leader_commit?;
-        each(cluster.running(), |(member, status)| {
+        let stopped = cluster.members.iter().filter(|member| member.has_met_other_history).map(|member| {
+            let name = member.label();
+            let text = format!("The leader has lost data: {name} has stopped because its history differs. {name} may have the only copy.");
+            (member, text)
+        });
+        let ahead = cluster.running().filter_map(|(member, status)| {
             let (name, applied) = (member.label(), LogIndex(status.raft_applied_index));
-            (applied > commit).then(|| {
-                let text = format!(
-                    "The leader has lost data: it is at entry {commit}, and {name} has applied entry {applied}. {name} may have the only copy."
-                );
-                Finding::new(Severity::Error, &member.name, text)
-                    .control(Action::Stop, "on all machines, and first on that of this member. Do not replace it")
-                    .run("mainstay recover", "on its machine. See \"Lose two members\" in docs/operations.md")
-            })
-        })
+            let commit = cluster.leader_commit.filter(|commit| applied > *commit)?;
+            let text = format!(
+                "The leader has lost data: it is at entry {commit}, and {name} has applied entry {applied}. {name} may have the only copy."
+            );
+            Some((member, text))
+        });
+        let findings = stopped.chain(ahead).map(|(member, text)| {
+            Finding::new(Severity::Error, &member.name, text)
+                .control(
+                    Action::Stop,
+                    "on all machines, and first on that of this member. Do not replace it",
+                )
+                .run(
+                    "mainstay recover --plan",
+                    "on its machine. See \"Lose two members\" in docs/operations.md",
+                )
+        });
+        let findings: Vec<Finding> = findings.collect();
+        (!findings.is_empty() || cluster.leader_commit.is_some()).then_some(findings)
     },
 };
 

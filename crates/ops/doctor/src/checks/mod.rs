@@ -43,11 +43,13 @@ pub const CHECKS: &[Check] = &[
     stopped::NAMES,
     stopped::DIRECTORY,
     stopped::PEERS,
+    stopped::RELEASE,
     members::NO_LEADER,
     members::DATA_LOST,
     backup::STARTED_EMPTY,
     members::DOWN,
     members::UNCHECKED,
+    members::RUNS_ETCD,
     members::DATA_DIFFERS,
     space::ALARM,
     disk::FULL,
@@ -108,6 +110,7 @@ pub const CHECKS: &[Check] = &[
 /// The checks that compare members, or need requests to them.
 const ONLY_CLUSTER: &[Check] = &[
     members::UNCHECKED,
+    members::RUNS_ETCD,
     members::CLIENT_URL,
     members::DATA_LOST,
     members::DATA_DIFFERS,
@@ -127,15 +130,20 @@ const ONLY_PREFLIGHT: &[Check] = &[
     stopped::NAMES,
     stopped::DIRECTORY,
     stopped::PEERS,
+    stopped::RELEASE,
 ];
 
-const ONLY_OFFLINE: &[Check] = &[stopped::FILES];
+/// The checks whose findings mean that something could not be checked.
+pub(crate) const GAPS: &[Check] = &[members::UNCHECKED, members::DOWN, members::RUNS_ETCD];
+
+const OF_FILES: &[Check] = &[stopped::FILES];
 
 /// The checks that need only the directories of a member.
 const OF_DIRECTORIES: &[Check] = &[machine::FREE, machine::KIND, machine::RIGHTS];
 
 /// The other checks of a running member that also work before its start.
 const ALSO_PREFLIGHT: &[Check] = &[
+    backup::VOLATILE,
     settings::FORCE_NEW,
     settings::NO_FSYNC,
     settings::CHECKS_OFF,
@@ -177,10 +185,10 @@ impl Scope {
                 .any(|other| other.name == check.name)
         };
         match self {
-            Scope::Cluster => !is_in(&[ONLY_PREFLIGHT, ONLY_OFFLINE]),
-            Scope::Member => !is_in(&[ONLY_PREFLIGHT, ONLY_OFFLINE, ONLY_CLUSTER]),
-            Scope::Preflight => is_in(&[ONLY_PREFLIGHT, OF_DIRECTORIES, ALSO_PREFLIGHT]),
-            Scope::Offline => is_in(&[ONLY_OFFLINE, OF_DIRECTORIES]),
+            Scope::Cluster => !is_in(&[ONLY_PREFLIGHT, OF_FILES]),
+            Scope::Member => !is_in(&[ONLY_PREFLIGHT, OF_FILES, ONLY_CLUSTER]),
+            Scope::Preflight => is_in(&[ONLY_PREFLIGHT, OF_FILES, OF_DIRECTORIES, ALSO_PREFLIGHT]),
+            Scope::Offline => is_in(&[OF_FILES, OF_DIRECTORIES]),
         }
     }
 }
@@ -226,7 +234,7 @@ fn megabytes(bytes: f64) -> String {
 }
 
 /// A text as one word of a shell command.
-fn quoted(text: &str) -> String {
+pub fn quoted(text: &str) -> String {
     match text
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "/._-:,".contains(c))
@@ -234,6 +242,15 @@ fn quoted(text: &str) -> String {
         true => text.to_owned(),
         false => format!("'{}'", text.replace('\'', r"'\''")),
     }
+}
+
+/// The command that lists a member's client connections on its machine.
+fn list_clients(member: &Member) -> String {
+    let port = member
+        .client_urls
+        .iter()
+        .find_map(|url| url.rsplit_once(':')?.1.parse::<u16>().ok());
+    format!("ss -tn state established 'sport = :{}'", port.unwrap_or(2379))
 }
 
 /// Whether other machines can reach a URL.

@@ -29,7 +29,7 @@ pub(super) const ROUND_TRIP: Check = Check {
                     milliseconds(took)
                 );
                 Finding::new(Severity::Warning, &from.name, text)
-                .run(format!("time curl {}", quoted(&version_url(to))), "repeats the measurement, with a new connection")
+                .run(ping(to), format!("on the machine of {}, measures the network alone", from.label()))
                 .advise(format!(
                     "If the distance is the reason, set --heartbeat-interval={:.0} and --election-timeout={:.0} on all members.",
                     took * 1000.0,
@@ -59,8 +59,8 @@ pub(super) const UNSTEADY: Check = Check {
                     to.label()
                 );
                 Finding::new(Severity::Warning, &from.name, text).run(
-                    format!("curl {}", quoted(&version_url(to))),
-                    format!("on the machine of {}", from.label()),
+                    ping(to),
+                    format!("on the machine of {}, shows lost packets", from.label()),
                 )
             })
         })
@@ -83,6 +83,9 @@ fn pairs(
     Some(findings.collect())
 }
 
-fn version_url(member: &Member) -> String {
-    format!("{}/version", member.peer_urls.first().map_or("", String::as_str))
+/// A request to the peer URL would need the peer certificate and its private key.
+fn ping(member: &Member) -> String {
+    let urls = api::url::parse_list(&member.peer_urls.join(",")).unwrap_or_default();
+    let host = urls.first().map_or("", |url| url.host().trim_matches(['[', ']']));
+    format!("ping -c 20 {}", quoted(host))
 }

@@ -1,6 +1,6 @@
 //! Settings that are unsafe, or that differ between members.
 
-use super::{Check, on_hosts};
+use super::Check;
 use crate::facts::{Cluster, Member};
 use crate::finding::{Action, Finding, Severity};
 
@@ -112,16 +112,19 @@ pub(super) const CHECKS_OFF: Check = Check {
 
 /// Finds members with one of these settings: a flag, its value, and the cost.
 fn harmful(cluster: &Cluster, severity: Severity, settings: &[(&str, &str, &str)]) -> Option<Vec<Finding>> {
-    on_hosts(cluster, |member, _| {
+    let findings = cluster.members.iter().flat_map(|member| {
         let set = settings
             .iter()
-            .filter(|(flag, value, _)| member.setting(flag) == Some(value));
-        set.map(|(flag, value, cost)| {
+            .filter(move |(flag, value, _)| member.setting(flag) == Some(value));
+        set.map(move |(flag, value, cost)| {
             let text = format!("{} has --{flag}={value}. {cost}", member.label());
             Finding::new(severity, &member.name, text).control(
                 Action::Settings,
                 "on its machine, to find the setting. Remove it, and then restart the member",
             )
         })
-    })
+    });
+    // A harmless command line proves nothing about a member of etcd, because it has other sources of settings.
+    let findings: Vec<Finding> = findings.collect();
+    (!findings.is_empty() || cluster.hosts().next().is_some()).then_some(findings)
 }

@@ -79,10 +79,18 @@ fn no_space(cluster: &Cluster, name: &str, used_share: Option<f64>) -> Finding {
     }
     let headers = cluster.running().filter_map(|(_, status)| status.header.as_ref());
     let revision = headers.map(|header| header.revision).max().unwrap_or_default();
-    let compacted = with_contents(finding(": its quota is used up"), cluster).run(
-        format!("etcdctl compaction --physical {revision}"),
-        "deletes old revisions. If that frees too little, delete keys, and run 'doctor' again",
-    );
+    let full = with_contents(finding(": its quota is used up"), cluster);
+    let is_compacted = |(_, metrics): (_, &crate::Window)| {
+        metrics.now("etcd_debugging_mvcc_compact_revision") == Some(revision as f64)
+    };
+    // A second compaction at the same revision would fail.
+    let compacted = match cluster.measured().any(is_compacted) {
+        true => full.advise("No old revisions are left. Delete keys, and run 'doctor' again."),
+        false => full.run(
+            format!("etcdctl compaction --physical {revision}"),
+            "deletes old revisions. If that frees too little, delete keys, and run 'doctor' again",
+        ),
+    };
     let runs_etcd = cluster
         .members
         .iter()

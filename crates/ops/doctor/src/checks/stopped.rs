@@ -83,6 +83,24 @@ pub(super) const DIRECTORY: Check = Check {
                     "shows owners and permissions. Run the preflight as the user of the member",
                 )
             });
+        let running = cluster.preflight.as_ref()?.predecessor.iter().map(|process| {
+            let text = format!("The member is still running ({process}), so its ports and the speed of its disk were not tested.");
+            Finding::new(Severity::Note, "", text).advise("Stop it before you start Mainstay.")
+        });
+        Some(findings.chain(running).collect())
+    },
+};
+
+pub(super) const RELEASE: Check = Check {
+    name: "etcd-release",
+    about: "Whether the etcd that runs this member is recent enough to share a cluster with Mainstay. An error.",
+    run: |cluster| {
+        let findings = cluster.preflight.as_ref()?.outdated_release.iter().map(|release| {
+            let text = format!("The member runs etcd {release}, which applies some requests differently. The data of a mixed cluster could diverge.");
+            Finding::new(Severity::Error, "", text)
+                .run("etcdctl endpoint status --cluster -w table", "shows the version of each member")
+                .advise("First upgrade all members to at least etcd 3.5.36, 3.6.14 or 3.7.1: see docs/replace-etcd.md.")
+        });
         Some(findings.collect())
     },
 };
@@ -109,9 +127,14 @@ pub(super) const PEERS: Check = Check {
 
 pub(super) const FILES: Check = Check {
     name: "files",
-    about: "Whether the WAL, the snapshot files and the data file are undamaged and belong together, as in 'etcdutl check'. Damage is an error.",
+    about: "Whether the WAL, the snapshot files and the data file are undamaged and belong together, as in 'etcdutl check'. Damage is an error. \
+            --preflight looks only for data that Mainstay refuses to start with, such as keys of the v2 API.",
     run: |cluster| {
         let files = cluster.files.as_ref()?;
+        let refusals = files
+            .refusals
+            .iter()
+            .map(|text| Finding::new(Severity::Error, "", text));
         let problems = files.problems.iter().map(|text| {
             Finding::new(Severity::Error, "", text)
                 .run(
@@ -124,6 +147,6 @@ pub(super) const FILES: Check = Check {
             .notes
             .iter()
             .map(|text| Finding::new(Severity::Note, "", text).advise("The files need no repair for this."));
-        Some(problems.chain(notes).collect())
+        Some(refusals.chain(problems).chain(notes).collect())
     },
 };

@@ -111,6 +111,7 @@ fn healthy_host(id: u64) -> Host {
         file_systems: vec![FileSystem {
             path: "/data".into(),
             magic: 0xef53,
+            is_empty_dir: false,
             free_bytes: Share {
                 part: 11 << 30,
                 total: 4 << 40,
@@ -188,11 +189,48 @@ fn scheduled_backups_replace_saved_snapshots() {
 
 fn with_earlier_data(cluster: &mut Cluster, revision: i64, is_refounded: bool) {
     status(cluster, 0).header.get_or_insert_default().revision = revision;
-    host(cluster).earlier_data = Some(crate::EarlierData {
+    host(cluster).earlier_data.push(crate::EarlierData {
         revision: 6,
         was_emptied: false,
         is_refounded,
+        other_cluster: None,
     });
+}
+
+fn with_other_cluster(cluster: &mut Cluster, revision: i64, has_namesake: bool) {
+    with_earlier_data(cluster, revision, false);
+    host(cluster).earlier_data.last_mut().unwrap().other_cluster = Some(crate::OtherCluster {
+        id: 0xab,
+        has_namesake,
+    });
+}
+
+#[test]
+fn an_unrelated_cluster_with_a_higher_revision_is_no_finding() {
+    let mut cluster = healthy();
+    with_other_cluster(&mut cluster, 5, false);
+    assert_eq!(examine(&cluster).findings, []);
+}
+
+#[test]
+fn only_the_gap_of_an_etcd_member_can_be_accepted() {
+    let gaps: [(&str, Change, bool); 3] = [
+        ("runs-etcd", run_etcd, false),
+        ("member-down", |c| c.members[2].status = None, true),
+        ("unchecked", |c| c.members[2].obstacle = Some("x".into()), true),
+    ];
+    assert!(!examine(&healthy()).is_incomplete());
+    for (check, change, remains) in gaps {
+        let mut cluster = healthy();
+        change(&mut cluster);
+        assert!(examine(&cluster).is_incomplete(), "{check}");
+        cluster.ignored = vec![check.into()];
+        assert_eq!(examine(&cluster).is_incomplete(), remains, "{check}");
+    }
+}
+
+fn run_etcd(cluster: &mut Cluster) {
+    cluster.members[2].host = None;
 }
 
 #[test]
@@ -280,6 +318,34 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     }),
     ("backup-ahead", Severity::Error, "at revision 99", |c| {
         with_earlier_data(c, 99, true)
+    }),
+    ("backup-ahead", Severity::Error, "cluster ID ab", |c| {
+        with_other_cluster(c, 1, true)
+    }),
+    ("backup-ahead", Severity::Error, "started without its data", |c| {
+        with_other_cluster(c, 1, false);
+        with_earlier_data(c, 1, false);
+    }),
+    ("backup-ahead", Severity::Warning, "of the cluster ab", |c| {
+        with_other_cluster(c, 1, false)
+    }),
+    ("backup-volatile", Severity::Error, "emptyDir", |c| {
+        host(c).backup_file_system = Some(FileSystem {
+            magic: 0xef53,
+            is_empty_dir: true,
+            ..FileSystem::default()
+        })
+    }),
+    ("runs-etcd", Severity::Note, "m3 runs etcd", run_etcd),
+    ("unsafe-no-fsync", Severity::Error, "m3 has", |c| {
+        run_etcd(c);
+        c.members[2].switches = [pair("unsafe-no-fsync", "true")].into();
+    }),
+    ("etcd-release", Severity::Error, "3.5.9", |c| {
+        preflight(c).outdated_release = Some("3.5.9".into())
+    }),
+    ("data-lost", Severity::Error, "m3 has stopped", |c| {
+        (c.members[2].status, c.members[2].has_met_other_history) = (None, true)
     }),
     ("backup-ahead", Severity::Warning, "older data", |c| {
         with_earlier_data(c, 5, false)

@@ -117,7 +117,7 @@ pub(super) const WATCHERS: Check = Check {
                     member.label()
                 );
                 Finding::new(Severity::Note, &member.name, text)
-                .run("ss -tn state established 'sport = :2379'", "on its machine, to see its clients")
+                .run(super::list_clients(member), "on its machine, to see its clients")
                 .advise(
                     "Spread the clients over all members, or let them share watches by 'etcd grpc-proxy'.",
                 )

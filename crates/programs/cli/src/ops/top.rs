@@ -147,16 +147,16 @@ struct Session<'a> {
 impl Session<'_> {
     /// Signs in at the first endpoint that has a console.
     async fn open(context: &Context) -> Result<Session<'_>, Failure> {
-        let mut failure = Failure::bad_args("--endpoints is empty");
+        let mut failures = Vec::new();
         for endpoint in context.endpoints() {
-            let (config, cookie) = (context.config(vec![endpoint]), String::new());
+            let (config, cookie) = (context.config(vec![endpoint.clone()]), String::new());
             let mut session = Session {
                 context,
                 config,
                 cookie,
             };
             match (session.call("session", &json!({})).await, &context.identity) {
-                (Err(error), _) => failure = error,
+                (Err(failure), _) => failures.push((endpoint, failure)),
                 (Ok(_), Some(Identity::User(user, password))) => {
                     session
                         .call("sign-in", &json!({"user": user, "password": password}))
@@ -172,7 +172,24 @@ impl Session<'_> {
                 }
             }
         }
-        Err(failure)
+        if failures.len() <= 1 {
+            return Err(failures
+                .pop()
+                .map_or(Failure::bad_args("--endpoints is empty"), |(_, only)| only));
+        }
+        let tip = failures
+            .iter()
+            .map(|(_, failure)| &failure.tip)
+            .find(|tip| !tip.is_empty());
+        let (mut text, tip) = (
+            "no endpoint has answered:".to_owned(),
+            tip.cloned().unwrap_or_default(),
+        );
+        for (endpoint, failure) in failures {
+            let host = endpoint.rsplit('@').next().unwrap_or_default();
+            text += &format!("\n  {host}: {}", failure.text);
+        }
+        Err(Failure::new(EXIT_ERROR, text).with_tip(tip))
     }
 
     async fn call(&mut self, name: &str, request: &Value) -> Result<Value, Failure> {

@@ -32,14 +32,16 @@ pub(super) const CHECK: Command = command(
     ),
 ]);
 
-const REPAIR: &str = "replace the member (mainstay recover --join), or restore the whole cluster from a snapshot \
-                      (etcdutl snapshot restore)";
+pub(super) const REPAIR: &str =
+    "run 'mainstay recover --plan' on its machine to see what can be saved or rebuilt";
 
 /// The result of a check. Each text is a sentence for the operator.
 #[derive(Default)]
 struct Report {
     /// They keep the member from starting, or from serving the right data.
     problems: Vec<String>,
+    /// Problems of intact files, for which replacing the member is the wrong remedy.
+    refusals: Vec<String>,
     /// They need no repair.
     notes: Vec<String>,
     /// Names and values that the files contain.
@@ -71,7 +73,8 @@ pub(super) fn check(parsed: &Parsed) -> Result<(), Failure> {
     if !["simple", "json"].contains(&format) {
         return Err(Failure::unsupported_format().with_tip("this command has the formats simple and json"));
     }
-    let report = examine(dir, &files_of(dir, parsed.text("wal-dir"))?)?;
+    let mut report = examine(dir, &files_of(dir, parsed.text("wal-dir"))?)?;
+    report.problems.append(&mut report.refusals);
     match format {
         "json" => say!("{}", json::line(&report.to_json())),
         _ => report.print(dir),
@@ -86,8 +89,61 @@ pub(super) fn check(parsed: &Parsed) -> Result<(), Failure> {
 
 /// Checks the files for `doctor --offline`. An error means that no check was possible.
 pub(crate) fn for_doctor(dir: &str, wal_dir: &str) -> Result<doctor::Files, Failure> {
-    let Report { problems, notes, .. } = examine(dir, &files_of(dir, wal_dir)?)?;
-    Ok(doctor::Files { problems, notes })
+    let Report {
+        problems,
+        refusals,
+        notes,
+        ..
+    } = examine(dir, &files_of(dir, wal_dir)?)?;
+    Ok(doctor::Files {
+        problems,
+        refusals,
+        notes,
+    })
+}
+
+/// Looks for data that etcd accepts and Mainstay refuses. It takes no lock, so the member may be running.
+pub(crate) fn for_preflight(data_dir: &Path, wal_dir: &Path) -> doctor::Files {
+    let (disk, mut files) = (RealDisk::shared(), doctor::Files::default());
+    if !matches!(wal::exists(&*disk, wal_dir), Ok(false)) {
+        // A running member can change its WAL while we read it.
+        let look = || v2_data(&*disk, &data_dir.join("member/snap"), wal_dir);
+        let found = look().or_else(|_| look());
+        files.refusals.extend(found.unwrap_or_else(|error| {
+            Some(format!(
+                "the WAL cannot be searched for keys of the v2 API: {error}"
+            ))
+        }));
+    }
+    files
+}
+
+/// Whether the member has stopped because a leader had another history. It leaves a marker file then.
+pub(crate) fn has_met_other_history(data_dir: &Path) -> bool {
+    data_dir.join("member/other-history").exists()
+}
+
+/// Reports keys of the v2 API in the newest snapshot file, and writes of that API in the WAL after it.
+fn v2_data(disk: &dyn Disk, snap_dir: &Path, wal_dir: &Path) -> Result<Option<String>, wal::Error> {
+    let newest = wal::valid_snapshot_records(disk, wal_dir)?
+        .0
+        .pop()
+        .unwrap_or_default();
+    let path = snap_dir.join(format!("{:016x}-{:016x}.snap", newest.term, newest.index));
+    let has_keys = snapfile::read(disk, &path)
+        .is_ok_and(|file| state_machine::v2store::parse(&file.data).is_ok_and(|store| store.has_user_data));
+    let is_write =
+        |entry: &wal::Entry| entry.kind == wal::EntryKind::Normal && state_machine::is_v2_write(&entry.data);
+    let place = match has_keys {
+        true => &path,
+        false if wal::read(disk, wal_dir, &newest)?.entries.iter().any(is_write) => wal_dir,
+        false => return Ok(None),
+    };
+    Ok(Some(format!(
+        "{} has keys or writes of the v2 API, so Mainstay refuses to start; delete all v2 keys with etcd 3.5, and then restart \
+         each member of etcd once with --snapshot-count=1",
+        place.display()
+    )))
 }
 
 /// `wal_dir` is empty if the WAL is in the data directory.
@@ -159,7 +215,7 @@ fn examine(dir: &str, files: &Files) -> Result<Report, Failure> {
                 )));
             }
             Err(error) => {
-                report.problems.push(error.to_string());
+                report.problems.push(problem(&error, error.is_damage()));
                 None
             }
         },
@@ -193,12 +249,32 @@ fn examine(dir: &str, files: &Files) -> Result<Report, Failure> {
     };
     if let Some(log) = &log {
         describe_log(files, log, &mut report);
+        report.refusals.extend(
+            v2_data(&*files.disk, &files.snap_dir, &files.wal_dir)
+                .ok()
+                .flatten(),
+        );
+    }
+    if has_met_other_history(Path::new(dir)) {
+        report.refusals.push(
+            "the member has stopped because the leader had another history, so it may have the only copy of the data; do not \
+             replace it, and run 'mainstay recover --plan'"
+                .to_owned(),
+        );
     }
     check_snapshot_files(files, &mut report)?;
     if let Some(db) = &db {
         check_data_file(files, db, log.as_ref(), &mut report);
     }
     Ok(report)
+}
+
+/// An error as a sentence for the operator.
+fn problem(error: &impl std::fmt::Display, is_damage: bool) -> String {
+    match is_damage {
+        true => format!("{error}; {REPAIR}"),
+        false => error.to_string(),
+    }
 }
 
 /// Reads the whole WAL. The error is a sentence for the operator.
@@ -210,7 +286,7 @@ fn read_log(files: &Files) -> Result<Log, String> {
             dir.display()
         ));
     }
-    let summary = wal::check(disk, dir).map_err(|error| error.to_string())?;
+    let summary = wal::check(disk, dir).map_err(|error| problem(&error, error.is_damage()))?;
     let (valid, _) = wal::valid_snapshot_records(disk, dir).map_err(|error| error.to_string())?;
     Ok(Log { summary, valid })
 }
@@ -286,7 +362,7 @@ fn check_data_file(files: &Files, db: &Db, log: Option<&Log>, report: &mut Repor
 /// Reads the store as a member does at its start.
 fn read_store(db: &Db, log: Option<&Log>, report: &mut Report) -> Result<(), String> {
     let rows = db.snapshot();
-    let text = |error: mvcc::Error| error.to_string();
+    let text = |error: mvcc::Error| problem(&error, error.is_damage());
     let line = ReleaseLine::V3_7;
     if let Some(version) = schema::storage_version(&rows).map_err(text)?
         && schema::migration(version, line.version(), line).is_err()
@@ -370,12 +446,12 @@ fn compare(
     if applied > last {
         return Err(format!(
             "the WAL in {} ends at entry {last}, but {db} has entries up to {applied}; bring back the missing segments, or \
-             {REPAIR}; the only member of a cluster can be restored from this data file: etcdutl snapshot restore {db} \
-             --skip-hash-check --data-dir NEW_DIR",
+             {REPAIR}",
             dir.display()
         ));
     }
-    let before = wal::snapshot_record_before(disk, dir, applied).map_err(|error| error.to_string())?;
+    let before = wal::snapshot_record_before(disk, dir, applied)
+        .map_err(|error| problem(&error, error.is_damage()))?;
     let Some(before) = before else {
         let received = snapfile::db_path(&files.snap_dir, newest.index);
         if newest.index > applied && received.exists() {

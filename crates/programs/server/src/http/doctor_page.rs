@@ -210,12 +210,16 @@ fn host(common: &Common) -> doctor::Host {
     let backups = common.backups.as_ref().filter(|_| common.shared.is_ready());
     doctor::Host {
         earlier_data: backups
-            .and_then(|status| mutex::lock(status).earlier)
+            .into_iter()
+            .flat_map(|status| mutex::lock(status).earlier_data())
             .map(|earlier| doctor::EarlierData {
                 is_refounded: earlier.is_refounded
                     && common.metrics.findings.has_founded_cluster.get().is_some(),
                 ..earlier
-            }),
+            })
+            .collect(),
+        backup_target: (common.config.backup.as_ref())
+            .map(|backup| (backup.target.clone(), common.shared.cluster_id)),
         growth_bytes_per_second: common.console.growth_bytes_per_second(),
         wal_is_stalled: common.shared.raft_status.wal_is_stalled(),
         data_file_is_stalled: common.shared.raft_status.data_file_is_stalled(),

@@ -5,24 +5,27 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::time::Duration;
 
 use api::etcdserverpb as pb;
 use doctor::{Cluster, Hash, Listed, Member, Metrics, PageFacts, Window};
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::future::{Either, join, join_all, select};
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use types::{MemberId, Revision};
 
-use super::pages;
 use super::reach::{self, Contact};
+use super::{installed, pages};
 use crate::ctl::print::Format;
 use crate::ctl::{Context, within};
 use crate::{Cause, EXIT_ERROR, Failure};
 
-/// How long a member may take to respond, unless `--command-timeout` is given. An outage costs this time at most twice.
+/// How long a member may take to respond, unless `--command-timeout` is given. An outage costs this time little more than twice.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// How long the installed member may take before its peers are contacted as well.
+const HEAD_START: Duration = Duration::from_millis(200);
 /// The time between the two readings during an outage. It is long enough for a running member's heartbeats to show.
 const SHORT_WINDOW: Duration = Duration::from_secs(1);
 /// How often a URL is tried again while members are missing, in case it is a load balancer.
@@ -41,13 +44,65 @@ struct Sweep {
     failures: BTreeMap<String, Failure>,
 }
 
-pub(super) async fn cluster(context: &Context) -> Result<Cluster, Failure> {
+/// Also returns the settings that have led to the cluster.
+pub(super) async fn cluster(context: &Context) -> Result<(Context, Cluster), Failure> {
     let patience = match context.parsed.given("command-timeout") {
         true => context.timeout(),
         false => PATIENCE,
     };
     let start = Instant::now();
-    let mut sweep = Sweep::run(context, patience).await;
+    let (context, sweep) = find_cluster(context, start, patience).await?;
+    let mut cluster = examine(&context, sweep, start, patience).await?;
+    installed::note_other_history(&mut cluster);
+    Ok((context, cluster))
+}
+
+/// Contacts the given endpoints, or else the installed member. If that member is down, its peers take its place.
+async fn find_cluster(
+    context: &Context,
+    start: Instant,
+    patience: Duration,
+) -> Result<(Context, Sweep), Failure> {
+    let (context, member) = installed::connection(context);
+    let own = Sweep::run(&context, start, patience);
+    let Some(member) = member else {
+        return Ok((context.clone(), own.await));
+    };
+    let of_peers = async {
+        sleep(HEAD_START).await;
+        let mut context = context.clone();
+        let others = timeout(patience / 2, installed::other_endpoints(&context, &member.config)).await;
+        context.endpoints = others.unwrap_or_default();
+        context.endpoints.extend(member.config.join.endpoints.clone());
+        let sweep = Sweep::run(&context, start, patience).await;
+        (context, sweep)
+    };
+    let (mut own, of_peers) = match select(pin!(own), pin!(of_peers)).await {
+        Either::Left((own, _)) if !own.contacts.is_empty() => return Ok((context.clone(), own)),
+        Either::Left((own, of_peers)) => (own, of_peers.await),
+        Either::Right((of_peers, own)) => (own.await, of_peers),
+    };
+    if !own.contacts.is_empty() {
+        return Ok((context.clone(), own));
+    }
+    if !of_peers.1.contacts.is_empty() {
+        note!("The member on this machine does not respond, so the other members are asked.");
+        return Ok(of_peers);
+    }
+    own.failures.extend(of_peers.1.failures);
+    let tip = match crate::utl::check::has_met_other_history(&member.config.data_dir) {
+        true => "the member on this machine may have the only copy of the data: run 'mainstay recover --plan' here".to_owned(),
+        false => format!("first start the stopped members. On this machine: {}", member.kind.start()),
+    };
+    Err(own.failure(&tip))
+}
+
+async fn examine(
+    context: &Context,
+    mut sweep: Sweep,
+    start: Instant,
+    patience: Duration,
+) -> Result<Cluster, Failure> {
     let cluster_id = sweep.cluster_id(context)?;
     let (mut contacts, foreign): (Vec<_>, Vec<_>) = std::mem::take(&mut sweep.contacts)
         .into_iter()
@@ -96,12 +151,19 @@ pub(super) async fn cluster(context: &Context) -> Result<Cluster, Failure> {
         true => context.parsed.duration("window"),
         false => SHORT_WINDOW,
     };
+    // The remaining requests share what is left of this time, so that several members that hang don't add up.
+    let deadline = start + window.saturating_sub(SHORT_WINDOW) + patience * 2;
+    let limited = |wanted: Duration| {
+        wanted
+            .min(deadline.saturating_duration_since(Instant::now()))
+            .max(patience / 8)
+    };
     if window > SHORT_WINDOW && context.printer.format == Format::Simple {
         note!("Looking at the members for {} seconds ...", window.as_secs());
     }
     let observed = contacts
         .iter_mut()
-        .map(|contact| observe(context, contact, start + window, patience));
+        .map(|contact| observe(context, contact, start + window, patience, &limited));
     let observations = join_all(observed).await;
     let has_quorum = observations.iter().any(|seen| seen.has_quorum);
     for (contact, seen) in contacts.iter().zip(&observations) {
@@ -124,25 +186,18 @@ pub(super) async fn cluster(context: &Context) -> Result<Cluster, Failure> {
     cluster.has_lost_quorum =
         !has_quorum && !cluster.may_lack_members && responding <= cluster.voters().count() / 2;
     judge_silent_members(&mut cluster, &sweep, &contacts, has_quorum);
-    let of_certificates = cluster
+    let without_host = cluster
         .members
         .iter_mut()
         .filter(|member| member.host.is_none() && !sweep.has_timed_out(member));
-    join_all(of_certificates.map(|member| async {
-        let config = context.config(member.client_urls.clone());
-        member.certificate = within(patience / 4, pages::certificate(context, &config))
-            .await
-            .ok()
-            .flatten();
-    }))
-    .await;
+    join_all(without_host.map(|member| ask_pages(context, member, &sweep, limited(patience / 4)))).await;
 
     let usable = contacts
         .iter_mut()
         .zip(&observations)
         .find(|(contact, seen)| seen.has_quorum && contact.client.is_some());
     if let Some((contact, _)) = usable {
-        let asked = within(patience, ask_cluster(context, contact, &mut cluster)).await;
+        let asked = within(limited(patience), ask_cluster(context, contact, &mut cluster)).await;
         // A member's own obstacle already explains a missing login.
         if let Some(failure) = asked.err().filter(|_| contact.obstacle.is_none()) {
             cluster.obstacles.push(format!(
@@ -156,7 +211,7 @@ pub(super) async fn cluster(context: &Context) -> Result<Cluster, Failure> {
         );
     }
     if let (None, Some(contact)) = (&cluster.alarms, contacts.first()) {
-        cluster.alarms = timeout(patience / 4, pages::alarms(context, &contact.url))
+        cluster.alarms = timeout(limited(patience / 4), pages::alarms(context, &contact.url))
             .await
             .ok()
             .flatten();
@@ -164,15 +219,50 @@ pub(super) async fn cluster(context: &Context) -> Result<Cluster, Failure> {
     if context.parsed.is("compare-data") {
         compare_data(context, &mut contacts, &mut cluster).await;
     }
+    for member in &mut cluster.members {
+        let is_checked =
+            member.metrics.is_some() && (member.host.is_some() || member.is_mainstay() == Some(false));
+        if member.status.is_some() && !is_checked {
+            member
+                .obstacle
+                .get_or_insert_with(|| "it has not reported its machine and metrics".to_owned());
+        }
+    }
     Ok(cluster)
 }
 
+/// Reads what even a member of etcd reveals about its certificate and settings.
+async fn ask_pages(context: &Context, member: &mut Member, sweep: &Sweep, limit: Duration) {
+    let advertised = context.config(member.client_urls.clone());
+    let switches = async {
+        // The page doesn't say whose it is, so a URL that leads to several members is of no use.
+        let own = sweep
+            .responders
+            .iter()
+            .filter(|(_, ids)| ids.iter().eq([&member.id]));
+        for (url, _) in own.filter(|_| member.is_mainstay() == Some(false)) {
+            if let Some(switches) = pages::switches(context, &context.config(vec![url.clone()])).await {
+                return switches;
+            }
+        }
+        BTreeMap::new()
+    };
+    let (certificate, switches) = join(
+        within(limit, pages::certificate(context, &advertised)),
+        timeout(limit, switches),
+    )
+    .await;
+    (member.certificate, member.switches) = (certificate.ok().flatten(), switches.unwrap_or_default());
+}
+
 impl Sweep {
-    async fn run(context: &Context, patience: Duration) -> Sweep {
+    /// `began` is when the command began to contact members, which may be before this sweep.
+    async fn run(context: &Context, began: Instant, patience: Duration) -> Sweep {
         let (mut sweep, start) = (Sweep::default(), Instant::now());
         // The members of which everything is known, so that further URLs only have to be identified.
         let complete = &RefCell::new(BTreeSet::new());
         let visit = |url: String, deadline: Instant| async move {
+            let deadline = deadline.min(began + patience * 3 / 2);
             let result = reach::contact(context, &url, deadline, |id| complete.borrow().contains(&id)).await;
             (url, result)
         };
@@ -247,22 +337,7 @@ impl Sweep {
         };
         let given: Vec<&Contact> = self.contacts.iter().filter(is_given).collect();
         if given.is_empty() {
-            let mut failures: Vec<Failure> = std::mem::take(&mut self.failures).into_values().collect();
-            if let Some(at) = failures
-                .iter()
-                .position(|failure| reach::is_fatal(failure) || !failure.tip.is_empty())
-            {
-                return Err(failures.swap_remove(at));
-            }
-            let texts: Vec<String> = failures.into_iter().map(|failure| failure.text).collect();
-            return Err(Failure::new(
-                EXIT_ERROR,
-                format!(
-                    "nothing was checked, because no member responds: {}",
-                    texts.join("; ")
-                ),
-            )
-            .with_tip(
+            return Err(self.failure(
                 "first start the stopped members, or give the client URLs of all members in --endpoints",
             ));
         }
@@ -286,6 +361,26 @@ impl Sweep {
                 .chain(&self.contacts)
                 .find_map(|contact| contact.cluster_id)),
         }
+    }
+
+    /// The error if no member has responded. `tip` is for the case that no failure has a better one.
+    fn failure(&mut self, tip: &str) -> Failure {
+        let mut failures: Vec<Failure> = std::mem::take(&mut self.failures).into_values().collect();
+        if let Some(at) = failures
+            .iter()
+            .position(|failure| reach::is_fatal(failure) || !failure.tip.is_empty())
+        {
+            return failures.swap_remove(at);
+        }
+        let texts: Vec<String> = failures.into_iter().map(|failure| failure.text).collect();
+        Failure::new(
+            EXIT_ERROR,
+            format!(
+                "nothing was checked, because no member responds: {}",
+                texts.join("; ")
+            ),
+        )
+        .with_tip(tip)
     }
 
     /// Why the member's advertised URLs have not led to it.
@@ -375,7 +470,13 @@ struct Observation {
     after: Result<Metrics, Failure>,
 }
 
-async fn observe(context: &Context, contact: &mut Contact, end: Instant, patience: Duration) -> Observation {
+async fn observe(
+    context: &Context,
+    contact: &mut Contact,
+    end: Instant,
+    patience: Duration,
+    limited: &impl Fn(Duration) -> Duration,
+) -> Observation {
     let config = context.config(vec![contact.url.clone()]);
     if contact.clock.is_none() && contact.metrics.is_some() && end > Instant::now() + SHORT_WINDOW {
         contact.clock = within(patience, pages::clock(context, &config))
@@ -398,10 +499,10 @@ async fn observe(context: &Context, contact: &mut Contact, end: Instant, patienc
             Err(failure) => reach::is_refusal(&failure),
         }
     };
-    let has_quorum = timeout(patience * 3 / 4, read).await.unwrap_or(false);
+    let has_quorum = timeout(limited(patience * 3 / 4), read).await.unwrap_or(false);
     Observation {
         has_quorum,
-        after: within(patience, contact.reread(context)).await,
+        after: within(limited(patience).max(patience / 4), contact.reread(context)).await,
     }
 }
 

@@ -20,16 +20,13 @@ const CONNECTION_FLAGS: [&str; 9] = [
 
 /// Replaces `etcdctl` with the program that the operator has run, and adds the same connection settings.
 pub(super) fn complete(context: &Context, command: &str) -> String {
-    // Commands that etcd's own etcdctl lacks are spelled with our name.
-    let own = command
-        .strip_prefix("mainstay ctl ")
-        .map(|rest| format!("etcdctl {rest}"));
-    let command = own.as_deref().unwrap_or(command);
-    let Some((before, rest)) = command
-        .split_once("etcdctl ")
-        .filter(|(before, _)| before.is_empty() || before.starts_with("ETCDCTL_ENDPOINTS="))
-    else {
-        return command.to_owned();
+    let typed = quote(&std::env::args().next().unwrap_or_default());
+    let is_mainstay = context.program.ends_with(" ctl");
+    let Some((before, rest)) = doctor::split_ctl(command) else {
+        return match command.strip_prefix("mainstay ").filter(|_| is_mainstay) {
+            Some(rest) => format!("{typed} {rest}"),
+            None => command.to_owned(),
+        };
     };
     let (parsed, mut variables, mut flags) = (&context.parsed, before.to_owned(), String::new());
     let files = &context.security.info;
@@ -42,6 +39,7 @@ pub(super) fn complete(context: &Context, command: &str) -> String {
             "cacert" => files.trusted_ca_file.clone(),
             "cert" => files.cert_file.clone(),
             "key" => files.key_file.clone(),
+            "insecure-skip-tls-verify" if files.insecure_skip_verify => "true".to_owned(),
             _ if !parsed.given(name) => continue,
             _ if name.starts_with("insecure-") => parsed.is(name).to_string(),
             _ => parsed.text(name).to_owned(),
@@ -65,13 +63,8 @@ pub(super) fn complete(context: &Context, command: &str) -> String {
         Some(Identity::User(name, _)) => flags += &format!(" --user={}", quote(name)),
         _ => {}
     }
-    let typed = std::env::args().next().unwrap_or_default();
-    let subcommand = if context.program.ends_with(" ctl") {
-        " ctl"
-    } else {
-        ""
-    };
-    format!("{variables}{}{subcommand} {rest}{flags}", quote(&typed))
+    let subcommand = if is_mainstay { " ctl" } else { "" };
+    format!("{variables}{typed}{subcommand} {rest}{flags}")
 }
 
 fn is_set(variable: &str) -> bool {

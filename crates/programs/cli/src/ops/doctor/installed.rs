@@ -1,7 +1,13 @@
 //! Fills in what the operator has left out from the member that is installed on this machine.
 
+use config::Config;
+use doctor::Cluster;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use installation::{Error, Installation, Search};
+use state_machine::Member;
 
+use super::preflight;
 use crate::ctl::Context;
 use crate::{EXIT_ERROR, Failure};
 
@@ -17,42 +23,126 @@ pub(super) fn find() -> Result<Option<Installation>, Failure> {
     }
 }
 
-/// Adds the installed member's client URLs and certificates, unless the operator has given endpoints.
-pub(super) fn connection(context: &Context) -> Context {
-    let mut context = context.clone();
-    let is_given = |flags: &[&str]| flags.iter().any(|flag| context.parsed.given(flag));
-    let has_tls_flags = is_given(&["cert", "cacert", "insecure-skip-tls-verify"]);
-    if is_given(&["endpoints", "discovery-srv"]) {
-        return context;
-    }
-    let found = find().unwrap_or_else(|failure| {
-        note!("Using the default endpoint: {}", failure.text);
-        None
-    });
-    let Some(Installation { config, .. }) = found else {
-        return context;
+/// Adds the installed member's client URLs and certificates, unless the operator has given endpoints. Also returns that
+/// member if its settings were used.
+pub(crate) fn connection(context: &Context) -> (Context, Option<Installation>) {
+    let found = match has_endpoints(context) {
+        true => None,
+        false => find().unwrap_or_else(|failure| {
+            note!("Using the default endpoint: {}", failure.text);
+            None
+        }),
     };
-    let Some(scheme) = config.advertise_client_urls.first().map(config::Url::scheme) else {
+    match found {
+        Some(member) => (reaching(context, &member.config), Some(member)),
+        None => (context.clone(), None),
+    }
+}
+
+fn has_endpoints(context: &Context) -> bool {
+    ["endpoints", "discovery-srv"]
+        .iter()
+        .any(|flag| context.parsed.given(flag))
+}
+
+/// Adds the client URLs and certificates of a member with these settings, unless the operator has given endpoints.
+pub(super) fn reaching(context: &Context, config: &Config) -> Context {
+    let mut context = context.clone();
+    let has_tls_flags = ["cert", "cacert", "insecure-skip-tls-verify"]
+        .iter()
+        .any(|flag| context.parsed.given(flag));
+    let Some(scheme) = config
+        .advertise_client_urls
+        .first()
+        .map(config::Url::scheme)
+        .filter(|_| !has_endpoints(&context))
+    else {
         return context;
     };
     // The advertised URL may lead to a service or exist only in a container network. The first scheme decides for all.
     let loopback = config
         .listen_client_urls
         .iter()
-        .filter(|url| ["127.0.0.1", "localhost"].contains(&url.host()));
+        .filter_map(|url| match url.host() {
+            "127.0.0.1" | "localhost" => Some((url.scheme(), url.to_string())),
+            "0.0.0.0" => Some((url.scheme(), url.to_string().replace("0.0.0.0", "127.0.0.1"))),
+            _ => None,
+        });
     context.endpoints.clear();
-    for url in config
+    let advertised = config
         .advertise_client_urls
         .iter()
-        .chain(loopback)
-        .filter(|url| url.scheme() == scheme)
-    {
-        if !context.endpoints.contains(&url.to_string()) {
-            context.endpoints.push(url.to_string());
+        .map(|url| (url.scheme(), url.to_string()));
+    for (other, url) in advertised.chain(loopback) {
+        if other == scheme && !context.endpoints.contains(&url) {
+            context.endpoints.push(url);
         }
     }
     if scheme.is_tls() && !has_tls_flags {
         context.security.info = config.join.tls(&config.client_tls, &config.peer_tls);
+        // Nobody can verify a certificate that the member has made for itself.
+        context.security.info.insecure_skip_verify = config.client_auto_tls && config.client_tls.is_empty();
     }
     context
+}
+
+/// The client URLs of the other members, for when the installed one doesn't respond. Its data file names them, but a
+/// member that hangs keeps that file locked, and a lost disk has none. The peers in `--initial-cluster` are asked then.
+pub(super) async fn other_endpoints(context: &Context, config: &Config) -> Vec<String> {
+    let rows = preflight::data_file(config).and_then(|db| mvcc::schema::members(&db.snapshot()).ok());
+    let mut members: Vec<Member> = rows.into_iter().flatten().map(Member::from_row).collect();
+    let is_other = |member: &Member| member.name != config.name && !member.client_urls.is_empty();
+    let listed = preflight::initial_cluster(&config.initial_cluster).unwrap_or_default();
+    let peers = listed
+        .iter()
+        .filter(|(name, _)| *name != config.name)
+        .map(|(_, url)| async move {
+            let page =
+                client::page::get(&preflight::as_peer(context, config, &url.to_string()), "/members").await;
+            let list: Vec<serde_json::Value> =
+                serde_json::from_str(&page.unwrap_or_default()).unwrap_or_default();
+            let members = list
+                .iter()
+                .filter_map(|member| Member::from_json(member.to_string().as_bytes()).ok());
+            members.collect::<Vec<_>>()
+        });
+    let mut peers: FuturesUnordered<_> = peers.collect();
+    while !members.iter().any(is_other)
+        && let Some(list) = peers.next().await
+    {
+        members = list;
+    }
+    let mut urls: Vec<String> = members
+        .into_iter()
+        .filter(is_other)
+        .flat_map(|member| member.client_urls)
+        .collect();
+    urls.sort();
+    urls.dedup();
+    urls
+}
+
+/// Marks the installed member if it has stopped because the others have lost their data. They can't know that themselves.
+pub(super) fn note_other_history(cluster: &mut Cluster) {
+    let mut stopped = cluster
+        .members
+        .iter_mut()
+        .filter(|member| !member.is_up())
+        .peekable();
+    if stopped.peek().is_some()
+        && let Ok(Installation { config, .. }) =
+            installation::find(&Search::new(&[], doctor_host::default_host))
+        && crate::utl::check::has_met_other_history(&config.data_dir)
+    {
+        // A member that has never started in the emptied cluster has no name there.
+        let own: Vec<String> = config
+            .initial_advertise_peer_urls
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        for member in stopped {
+            member.has_met_other_history =
+                member.name == config.name || member.peer_urls.iter().any(|url| own.contains(url));
+        }
+    }
 }

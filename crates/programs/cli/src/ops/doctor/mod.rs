@@ -3,7 +3,7 @@
 mod bundle;
 mod collect;
 mod commands;
-mod installed;
+pub(crate) mod installed;
 pub(crate) mod pages;
 pub(crate) mod preflight;
 mod reach;
@@ -84,19 +84,18 @@ pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
         find_check(name)?;
     }
     let scope = scope(parsed)?;
-    let context = &match scope {
-        Scope::Cluster => installed::connection(context),
-        _ => context.clone(),
-    };
-    let mut cluster = match scope {
+    let (context, mut cluster) = match scope {
         Scope::Preflight => preflight::collect(context).await?,
-        Scope::Offline => offline(parsed.text("offline"), parsed.text("wal-dir"))?,
+        Scope::Offline => (
+            context.clone(),
+            offline(parsed.text("offline"), parsed.text("wal-dir"))?,
+        ),
         Scope::Cluster | Scope::Member => collect::cluster(context).await?,
     };
     cluster.ignored = ignored;
     let mut report = doctor::examine(&cluster, scope).merged();
     for step in report.findings.iter_mut().flat_map(|finding| &mut finding.steps) {
-        step.command = commands::complete(context, &step.command);
+        step.command = commands::complete(&context, &step.command);
     }
     if !parsed.is("compare-data") {
         report.skipped.retain(|check| *check != doctor::DATA_DIFFERS_NAME);
@@ -114,14 +113,10 @@ pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
             &doctor::examine(&cluster, scope),
         )?;
     }
-    let is_incomplete = report
-        .findings
-        .iter()
-        .any(|finding| [doctor::UNCHECKED_NAME, "member-down"].contains(&finding.check));
     match report.findings.iter().any(|finding| finding.severity >= fail_on) {
         true => Err(Failure::new(EXIT_FINDINGS, "")),
         // A member that was not checked must not pass for a healthy one.
-        false if is_incomplete => Err(Failure::new(
+        false if report.is_incomplete() => Err(Failure::new(
             EXIT_ERROR,
             "not everything could be checked; the report says why",
         )),
@@ -240,15 +235,25 @@ fn print(cluster: &Cluster, report: &Report, scope: Scope) {
             Vec::from_iter(checks).join(", ")
         );
     }
-    let unknown = cluster
+    // This line stays even if the operator has accepted the gap.
+    let unchecked = cluster
         .members
         .iter()
-        .filter(|member| member.status.is_some() && member.host.is_none() && member.obstacle.is_none());
-    let unknown: Vec<String> = unknown.map(Member::label).collect();
-    if !unknown.is_empty() {
-        say!(
-            "The machines and settings of {} were not checked, because etcd does not report them.",
-            unknown.join(", ")
-        );
+        .filter(|member| member.host.is_none() && scope == Scope::Cluster);
+    let (partly, not_at_all): (Vec<_>, Vec<_>) = unchecked.partition(|member| member.status.is_some());
+    for (members, verdict) in [
+        (partly, "Checked without their machines and settings"),
+        (not_at_all, "Not checked at all"),
+    ] {
+        if !members.is_empty() {
+            say!(
+                "{verdict}: {}.",
+                members
+                    .into_iter()
+                    .map(Member::label)
+                    .collect::<Vec<_>>()
+                    .join(", ")
+            );
+        }
     }
 }

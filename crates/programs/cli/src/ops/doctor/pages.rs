@@ -1,5 +1,6 @@
 //! Collects facts from the HTTP pages of members. These need neither a leader nor a login.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use api::etcdserverpb::AlarmType;
@@ -93,6 +94,31 @@ pub(super) async fn facts(context: &Context, config: &Config) -> Option<PageFact
     let page = fetch(context, config, "/doctor").await.ok()?;
     let mut page: serde_json::Value = serde_json::from_str(&page.body).ok()?;
     serde_json::from_value(page.get_mut("facts")?.take()).ok()
+}
+
+/// The unsafe switches on the command line of a member of etcd, which it publishes with Go's other debugging variables.
+/// The rest of the command line may hold secrets, and is dropped.
+pub(super) async fn switches(context: &Context, config: &Config) -> Option<BTreeMap<String, String>> {
+    let page: serde_json::Value =
+        serde_json::from_str(&fetch(context, config, "/debug/vars").await.ok()?.body).ok()?;
+    let words = page["cmdline"]
+        .as_array()?
+        .iter()
+        .filter_map(|word| word.as_str()?.strip_prefix('-'));
+    let switches = words.filter_map(|word| {
+        let word = word.trim_start_matches('-');
+        let (name, value) = word.split_once('=').unwrap_or((word, "true"));
+        let is_on = ["1", "t", "true"].contains(&value.to_lowercase().as_str());
+        let is_wanted = [
+            "unsafe-no-fsync",
+            "force-new-cluster",
+            "strict-reconfig-check",
+            "pre-vote",
+        ]
+        .contains(&name);
+        is_wanted.then(|| (name.to_owned(), is_on.to_string()))
+    });
+    Some(switches.collect())
 }
 
 async fn fetch(context: &Context, config: &Config, path: &str) -> Result<Page, Failure> {

@@ -1,13 +1,14 @@
-//! `doctor --preflight`: tries out the settings of a member on this machine. It creates no directory, and writes only one temporary
-//! file.
+//! `doctor --preflight`: tries out the settings of a member on this machine. It creates no directory, and writes only a temporary
+//! file to the WAL disk and to the bucket. The member may still be running, as it is before etcd is replaced.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use api::version::{MIN_CLUSTER_VERSION, ReleaseLine, Version};
 use config::{Config, Loaded, Scheme, Sources, Url};
 use doctor::{ClockOffset, Cluster, Member, Preflight};
 use futures_util::future::join_all;
@@ -27,8 +28,9 @@ const DISK_TEST_MAX: Duration = Duration::from_secs(5);
 /// The name is fixed, so that the next run removes the file of an interrupted one.
 const TEST_FILE: &str = ".mainstay-preflight";
 
-/// Collects the facts. The first member is the one on this machine. The others have only a name and a clock.
-pub(super) async fn collect(context: &Context) -> Result<Cluster, Failure> {
+/// Collects the facts. The first member is the one on this machine. The others have only a name and a clock. Also
+/// returns the settings with which printed commands reach the member.
+pub(super) async fn collect(context: &Context) -> Result<(Context, Cluster), Failure> {
     let installed = match context.args() {
         [] => super::installed::find()?,
         _ => None,
@@ -43,15 +45,37 @@ pub(super) async fn collect(context: &Context) -> Result<Cluster, Failure> {
         .unwrap_or_else(|| config.data_dir.join("member/wal"));
     // A member with a WAL or with `--join` ignores `--initial-cluster`.
     let is_new = !wal::exists(&*disk::RealDisk::shared(), &wal_dir).unwrap_or(false);
-    config
-        .check_leftovers(release_line(&config), !is_new)
-        .map_err(refused)?;
+    let process = predecessor(&config);
+    let running = match process {
+        Some(_) => running_versions(context, &config).await,
+        None => None,
+    };
+    // A process that doesn't tell its release can't be vouched for, so its ports and files are reported as being in use.
+    let predecessor = process.filter(|_| running.is_some());
+    let (release, cluster_version) = match running {
+        Some((release, cluster_version)) => (Some(release), cluster_version),
+        None => (
+            None,
+            data_file(&config).and_then(|db| mvcc::schema::cluster_version(&db.snapshot()).ok()?),
+        ),
+    };
+    let line = match cluster_version {
+        Some(version) if !config.emulated_is_given && version > MIN_CLUSTER_VERSION => {
+            ReleaseLine::of(version)
+        }
+        _ => config.emulated,
+    };
+    config.check_leftovers(line, !is_new).map_err(refused)?;
     let is_listed = is_new && !config.join.is_asked_for();
     let listed = initial_cluster(if is_listed { &config.initial_cluster } else { "" })?;
     let mut found = Preflight {
         joins: config.initial_cluster_state != "new" || config.join.is_asked_for(),
         contradictions: contradictions(&config, &listed),
-        unusable_urls: try_listeners(&config),
+        unusable_urls: try_listeners(&config, predecessor.is_some()),
+        outdated_release: release
+            .filter(|release| is_outdated(*release))
+            .map(|release| release.to_string()),
+        predecessor,
         ..Preflight::default()
     };
     let advertised = config
@@ -68,12 +92,21 @@ pub(super) async fn collect(context: &Context) -> Result<Cluster, Failure> {
         .contradictions
         .extend(backups.map_err(|error| refused(error.to_string()))?);
     try_directories(&config, &mut found);
+    let mut host = doctor::Host {
+        kind,
+        ..doctor_host::of_settings(&config)
+    };
+    let client = &context.security.info;
+    if !client.cert_file.is_empty() {
+        host.certificates.extend(doctor_host::client_certificate(
+            &config,
+            &client.cert_file,
+            &client.key_file,
+        ));
+    }
     let mut members = vec![Member {
         name: config.name.clone(),
-        host: Some(doctor::Host {
-            kind,
-            ..doctor_host::of_settings(&config)
-        }),
+        host: Some(host),
         clock: Some(ClockOffset::default()),
         ..Member::default()
     }];
@@ -90,12 +123,14 @@ pub(super) async fn collect(context: &Context) -> Result<Cluster, Failure> {
             ..Member::default()
         });
     }
-    Ok(Cluster {
+    let cluster = Cluster {
         members,
         needs_login: (is_new && !found.joins).then_some(false),
         preflight: Some(found),
+        files: Some(crate::utl::check::for_preflight(&config.data_dir, &wal_dir)),
         ..Cluster::default()
-    })
+    };
+    Ok((super::installed::reaching(context, &config), cluster))
 }
 
 /// Reads the settings as the server does.
@@ -118,26 +153,57 @@ pub(crate) fn load(args: &[String]) -> Result<Config, Failure> {
     }
 }
 
-/// The release line that the member would serve as, as far as its settings and its data file tell.
-fn release_line(config: &Config) -> api::version::ReleaseLine {
+/// The member's data file. `None` if it is missing, damaged or in use.
+pub(super) fn data_file(config: &Config) -> Option<bbolt::Db> {
     let options = bbolt::Options {
         read_only: true,
         ..bbolt::Options::default()
     };
-    let db = bbolt::Db::open(
+    bbolt::Db::open(
         &disk::RealDisk::shared(),
         &config.data_dir.join("member/snap/db"),
         options,
-    );
-    match db
-        .ok()
-        .and_then(|db| mvcc::schema::cluster_version(&db.snapshot()).ok()?)
+    )
+    .ok()
+}
+
+/// The process that still runs this member. One that has the data directory but not the peer port is another member.
+fn predecessor(config: &Config) -> Option<String> {
+    let is_taken = |url| bind(url).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
+    let has_port = config.listen_peer_urls.iter().filter(is_tcp).any(is_taken);
+    disk::user_of(&config.data_dir.join("member/snap/db")).filter(|_| has_port)
+}
+
+/// The release of the running member, and the version of its cluster.
+async fn running_versions(context: &Context, config: &Config) -> Option<(Version, Option<Version>)> {
+    for url in config
+        .initial_advertise_peer_urls
+        .iter()
+        .chain(&config.listen_peer_urls)
     {
-        Some(version) if !config.emulated_is_given && version > api::version::MIN_CLUSTER_VERSION => {
-            api::version::ReleaseLine::of(version)
+        let peer = as_peer(context, config, &url.to_string());
+        if let Ok(Ok(page)) =
+            tokio::time::timeout(context.timeout(), client::page::get(&peer, "/version")).await
+        {
+            let page: serde_json::Value = serde_json::from_str(&page).ok()?;
+            let version = |field: &str| page[field].as_str()?.parse().ok();
+            return Some((version("etcdserver")?, version("etcdcluster")));
         }
-        _ => config.emulated,
     }
+    None
+}
+
+/// Whether a release applies some requests differently from Mainstay. docs/replace-etcd.md has the reasons.
+fn is_outdated(release: Version) -> bool {
+    let oldest = [
+        Version::new(3, 5, 36),
+        Version::new(3, 6, 14),
+        Version::new(3, 7, 1),
+    ];
+    release < oldest[0]
+        || oldest
+            .iter()
+            .any(|oldest| release.minor_only() == oldest.minor_only() && release < *oldest)
 }
 
 fn refused(reason: String) -> Failure {
@@ -204,7 +270,7 @@ fn contradictions(config: &Config, listed: &[(String, Url)]) -> Vec<String> {
 }
 
 /// Opens all TCP listeners together, so that two flags with the same port are found. Returns the URLs that fail.
-fn try_listeners(config: &Config) -> Vec<(String, String)> {
+fn try_listeners(config: &Config, is_running: bool) -> Vec<(String, String)> {
     let (mut open, mut failed) = (Vec::new(), Vec::new());
     for urls in [
         &config.listen_peer_urls,
@@ -219,10 +285,11 @@ fn try_listeners(config: &Config) -> Vec<(String, String)> {
             .filter(is_tcp)
             .filter(|url| seen.insert(url.address()))
         {
-            // The server uses only IPv4 for this name.
-            match TcpListener::bind(url.address().replace("localhost", "127.0.0.1")) {
+            match bind(url) {
                 Ok(listener) => open.push(listener),
-                Err(error) if error.kind() == io::ErrorKind::AddrInUse && config.socket_reuse_port => {}
+                Err(error)
+                    if error.kind() == io::ErrorKind::AddrInUse
+                        && (is_running || config.socket_reuse_port) => {}
                 Err(error) => failed.push((url.to_string(), of_system(&error))),
             }
         }
@@ -230,12 +297,48 @@ fn try_listeners(config: &Config) -> Vec<(String, String)> {
     failed
 }
 
-/// Returns the reasons why backups would fail. A bucket is only listed, because the member may lack the permission to delete.
+fn bind(url: &Url) -> io::Result<TcpListener> {
+    // The server uses only IPv4 for this name.
+    TcpListener::bind(url.address().replace("localhost", "127.0.0.1"))
+}
+
+/// Writes a small object, reads it back and deletes it. A member that doesn't prune needs no permission to delete, so the
+/// object may stay in that case.
+fn try_bucket(settings: &backup::Settings) -> Result<(), String> {
+    let (target, name) = (
+        &settings.location.target,
+        format!("{TEST_FILE}-{:016x}", fastrand::u64(..)),
+    );
+    let failed =
+        |action: &str, error: io::Error| format!("cannot {action} {}/{name}: {error}", settings.location.url);
+    target
+        .write(&name, &mut name.as_bytes())
+        .map_err(|error| failed("write", error))?;
+    let read = target
+        .read(&name)
+        .and_then(|object| io::read_to_string(object.take(1024)));
+    let deleted = target.delete(&name);
+    if read.map_err(|error| failed("read", error))? != name {
+        return Err(failed(
+            "read",
+            io::Error::other("the bucket returns other bytes than it has received"),
+        ));
+    }
+    match deleted {
+        Err(error) if settings.prunes => Err(failed("delete", error)),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the reasons why backups would fail.
 fn try_backups(config: &Config) -> Result<Vec<String>, backup::Error> {
     let Some(settings) = backup::Settings::of(config)? else {
         return Ok(Vec::new());
     };
     let mut reasons = Vec::from_iter(settings.location.clusters().err().map(|error| error.to_string()));
+    if reasons.is_empty() && settings.location.is_bucket() {
+        reasons.extend(try_bucket(&settings).err());
+    }
     let target = settings.location.url.strip_prefix("file://").map(Path::new);
     // The member creates its target and its data directory, but no other work directory.
     let work_dir = Some(settings.work_dir).filter(|dir| *dir != config.data_dir.join("member"));
@@ -262,7 +365,7 @@ fn try_backups(config: &Config) -> Result<Vec<String>, backup::Error> {
 fn try_directories(config: &Config, found: &mut Preflight) {
     let failed = &mut found.unusable_directories;
     let data_file = config.data_dir.join("member/snap/db");
-    if let Some(user) = disk::user_of(&data_file) {
+    if let Some(user) = disk::user_of(&data_file).filter(|_| found.predecessor.is_none()) {
         failed.push((
             config.data_dir.display().to_string(),
             format!("it is in use by {user}"),
@@ -274,7 +377,7 @@ fn try_directories(config: &Config, found: &mut Preflight) {
             failed.push((existing.display().to_string(), of_system(&error.into())));
         }
     }
-    if failed.is_empty() {
+    if failed.is_empty() && found.predecessor.is_none() {
         let dir = doctor_host::existing_ancestor(config.wal_dir.as_ref().unwrap_or(&config.data_dir));
         let file = dir.join(TEST_FILE);
         let _ = fs::remove_file(&file);
@@ -317,4 +420,23 @@ pub(crate) fn as_peer(context: &Context, config: &Config, url: &str) -> client::
     peer.security.info = config.peer_tls.clone();
     peer.security.info.insecure_skip_verify = config.peer_auto_tls && config.peer_tls.is_empty();
     peer
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_release_line_has_its_own_oldest_patch() {
+        let releases = [
+            "3.4.40", "3.5.35", "3.5.36", "3.6.13", "3.6.14", "3.7.0", "3.7.1", "3.8.0",
+        ];
+        let outdated = releases
+            .into_iter()
+            .filter(|release| is_outdated(release.parse().unwrap()));
+        assert_eq!(
+            outdated.collect::<Vec<_>>(),
+            ["3.4.40", "3.5.35", "3.6.13", "3.7.0"]
+        );
+    }
 }

@@ -10,6 +10,7 @@
 
 mod assets;
 mod cache;
+mod commands;
 mod context;
 mod error;
 mod events;

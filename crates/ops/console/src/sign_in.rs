@@ -15,6 +15,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
+use crate::commands::Ctl;
 use crate::context::{Context, cookie_name};
 use crate::error::{Error, Kind};
 use crate::sessions::{EDITING_MAX, Grant, SESSION_MAX};
@@ -201,6 +202,7 @@ fn describe(context: &Context<'_>, session: Option<&Grant>, editing: Option<&Gra
     };
     json!({
         "signed_in": signed_in,
+        "ctl": signed_in.then(|| Ctl::new(context, session).start()),
         "auth_enabled": context.auth.is_enabled(),
         "user": user.as_ref().map(|user| escape(user.as_bytes())),
         "via": user.map(|_| if session.is_some() { "password" } else { "certificate" }),

@@ -242,7 +242,7 @@ fn the_pages_work_for_a_user_who_may_read_one_prefix() {
         sign_in(&mut visit.tab, "dev", "open-sesame");
         for (view, text) in [
             ("", "Recent events"),
-            ("cluster", "Settings"),
+            ("cluster", "Recorded since"),
             ("keys?prefix=", "1 key that you may read"),
             ("key?k=/app/config", "Revision 2"),
             ("traffic", "Not permitted"),
@@ -253,7 +253,9 @@ fn the_pages_work_for_a_user_who_may_read_one_prefix() {
             visit.open(view);
             visit.tab.see("main", &[text]);
         }
-        assert!(!visit.tab.responses().contains("payroll"));
+        // Only root may see the settings of the members.
+        let responses = visit.tab.responses();
+        assert!(!responses.contains("payroll") && !responses.contains("max-txn-ops"));
     });
 }
 

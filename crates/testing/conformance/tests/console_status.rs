@@ -167,7 +167,9 @@ fn the_steps_for_a_full_store_make_it_writable() {
     ctl(
         &cluster,
         &steps
-            .filter_map(|step| text(&step["command"]).strip_prefix("etcdctl "))
+            .filter_map(|step| Some(text(&step["command"]).split_once("mainstay ctl ")?.1))
+            // This runs the etcdctl of etcd, which has no `top`.
+            .filter(|line| !line.starts_with("top "))
             .collect::<Vec<_>>(),
     );
     assert_eq!(put(), (true, "OK\n".to_owned()));

@@ -16,6 +16,7 @@ mod discovery;
 mod distributions;
 mod docs;
 mod doctor;
+mod doctor_commands;
 mod emulation;
 mod first_minutes;
 mod grpc_proxy;

@@ -88,7 +88,7 @@ fn watchers(context: &Context<'_>, key: &[u8]) -> Vec<Json> {
         .collect()
 }
 
-/// The command that reads a key. Any client can choose a name, so a name that a shell could interpret has none.
+/// The subcommand that reads a key. Any client can choose a name, so a name that a shell could interpret has none.
 fn command(key: &[u8], revision: Option<Revision>) -> Option<String> {
     let is_plain = !key.starts_with(b"-")
         && key
@@ -97,5 +97,5 @@ fn command(key: &[u8], revision: Option<Revision>) -> Option<String> {
     let flag = revision
         .map(|revision| format!(" --rev={revision}"))
         .unwrap_or_default();
-    is_plain.then(|| format!("etcdctl get {}{flag}", escape(key)))
+    is_plain.then(|| format!("get {}{flag}", escape(key)))
 }

@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
+use crate::commands::Ctl;
 use crate::context::Context;
 use crate::error::Error;
 use crate::events::EventKind;
@@ -57,11 +58,21 @@ fn surveyed(context: &Context<'_>, fields: &[&str]) -> Value {
 }
 
 pub(crate) fn health(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Error> {
-    Ok(surveyed(context, &["role", "finding", "consoles"]))
+    let mut page = surveyed(context, &["role", "finding", "consoles"]);
+    if !page["finding"].is_null() {
+        Ctl::new(context, context.session.as_ref()).complete(&mut page["finding"]);
+    }
+    Ok(page)
 }
 
 pub(crate) fn overview(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Error> {
-    let mut page = surveyed(context, &["findings", "passed", "endpoints", "space", "members"]);
+    let mut page = surveyed(context, &["findings", "passed", "space", "members"]);
+    let ctl = Ctl::new(context, context.session.as_ref());
+    page["findings"]
+        .as_array_mut()
+        .into_iter()
+        .flatten()
+        .for_each(|finding| ctl.complete(finding));
     if context.is_root() {
         add_growth(&mut page["findings"], &surveyed(context, &["growth"])["growth"]);
     }

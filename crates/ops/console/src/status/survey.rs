@@ -144,7 +144,6 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
         "passed": checked.passed,
         "members": members.collect::<Value>(),
         "consoles": consoles.collect::<Value>(),
-        "endpoints": info.members.iter().flat_map(|member| &member.client_urls).collect::<Vec<_>>(),
         "space": {
             "used_bytes": report.map(|report| report.used_bytes),
             "file_bytes": report.map(|report| report.file_bytes),

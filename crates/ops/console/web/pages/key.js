@@ -56,7 +56,7 @@ function Title({ entry, open }) {
   return html`
     <${Heading} title=${entry.title ?? name} text=${entry.title && name}>
       <button data-key="y" onClick=${() => copy(entry.key.text)}><${Icon} name="copy" />Copy name</button>
-      ${entry.command && html`<button onClick=${() => copy(entry.command)}>Copy command</button>`}
+      ${entry.command && html`<button onClick=${() => copy(`${app.session.ctl} ${entry.command}`)}>Copy command</button>`}
       ${
         app.editing &&
         entry.revision === entry.latest &&

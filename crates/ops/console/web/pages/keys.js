@@ -70,7 +70,7 @@ function NoKeys({ restricted, path }) {
   return html`
     <${Empty} icon="keys" title="No keys yet">
       <p>Write the first one from a terminal:</p>
-      <${Command} text="mainstay ctl put greeting hello" />
+      <${Command} text="${app.session.ctl} put greeting hello" />
     <//>`;
 }
 

@@ -3,6 +3,7 @@ import { LIVE_MS, useQuery } from "../lib/api.js";
 import * as format from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { choice, here, keyLink } from "../lib/route.js";
+import { app } from "../lib/state.js";
 import { Bar } from "../parts/charts.js";
 import { Card, Choices, Command, Empty, Heading, Link, Loaded, Notice, PauseButton, Table, Time } from "../parts/ui.js";
 import { KeyName } from "../parts/value.js";
@@ -58,7 +59,7 @@ function Locks({ rows, cut }) {
   const nothing = html`
     <${Empty} icon="lock" title="No client holds a lock">
       <p>Locks, elections, Kubernetes Leases and Patroni leaders appear here. To try it:</p>
-      <${Command} text="mainstay ctl lock demo" />
+      <${Command} text="${app.session.ctl} lock demo" />
     <//>`;
   return html`
     <${Card} foot=${cut && "The store has more locks than this list can show."}>

@@ -23,7 +23,7 @@ export function Overview() {
           <small>Checked at <${Time} ms=${data.checked_ms} /></small>
         </div>
         <${Findings} ...${data} />
-        ${data.is_empty && data.verdict.has_quorum && html`<${FirstSteps} endpoints=${data.endpoints} />`}
+        ${data.is_empty && data.verdict.has_quorum && html`<${FirstSteps} />`}
         ${data.figures && html`<${Figures} ...${data} />`}
         <${Card} title="Members"><${Members} members=${data.members} /><//>
         <${Card} title="Recent events" tools=${html`<a href="#/cluster">All events</a>`}><${Events} events=${data.events} /><//>`}
@@ -73,9 +73,9 @@ function Finding({ severity, text, growth, steps, page }) {
     </li>`;
 }
 
-const FirstSteps = ({ endpoints }) => html`
+const FirstSteps = () => html`
   <${Card} title="Write the first key" hint="Any etcd client can connect in the same way">
-    <div class="padded"><${Command} text="mainstay ctl --endpoints=${endpoints.join(",")} put greeting hello" /></div>
+    <div class="padded"><${Command} text="${app.session.ctl} put greeting hello" /></div>
   <//>`;
 
 function Figures({ figures: sampled, members, series, space }) {

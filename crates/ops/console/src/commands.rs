@@ -1,0 +1,94 @@
+//! Completes the commands that the console shows, so that they reach this cluster when they are pasted into a shell.
+//!
+//! The connection settings are given as variables, because `etcdctl` refuses a flag whose variable is already set. The
+//! endpoints always replace those of the shell, which may belong to another cluster. Credentials are only defaults, so
+//! an operator who has exported a certificate or a password keeps it.
+
+use doctor::quoted;
+use serde_json::Value;
+
+use crate::context::Context;
+use crate::sessions::Grant;
+
+/// The start of a command for the user of one request.
+pub(crate) struct Ctl {
+    endpoints: String,
+    credentials: String,
+}
+
+impl Ctl {
+    pub fn new(context: &Context<'_>, session: Option<&Grant>) -> Ctl {
+        let (config, user) = (context.member.config(), context.user_of(session));
+        let is_root = context
+            .auth
+            .check_root(&context.caller_of(user.as_deref()))
+            .is_ok();
+        let urls = &config.advertise_client_urls;
+        // A client uses the scheme of its first endpoint for all of them.
+        let scheme = urls.first().map(config::Url::scheme);
+        let urls: Vec<String> = urls
+            .iter()
+            .filter(|url| Some(url.scheme()) == scheme)
+            .map(ToString::to_string)
+            .collect();
+        let mut credentials = String::new();
+        let user = user.filter(|_| context.auth.is_enabled());
+        if scheme.is_some_and(config::Scheme::is_tls) {
+            // The member's own files work on its machine. Only root may see their paths.
+            let files = config.join.tls(&config.client_tls, &config.peer_tls);
+            let default = |name: &str, path: &str| {
+                let path = std::path::absolute(path).ok().filter(|_| is_root)?;
+                Some(format!(
+                    "{name}=${{{name}:-{}}} ",
+                    quoted(&path.to_string_lossy())
+                ))
+            };
+            credentials += &default("ETCDCTL_CACERT", &files.trusted_ca_file).unwrap_or_default();
+            if config.client_auto_tls && config.client_tls.is_empty() {
+                credentials += "ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true ";
+            }
+            // A user who is known by a certificate may have no password, and the member's certificate names somebody else.
+            let needs_own = user.is_some() && session.is_none();
+            for (name, path) in [
+                ("ETCDCTL_CERT", &files.cert_file),
+                ("ETCDCTL_KEY", &files.key_file),
+            ] {
+                if config.demands_client_certificates() {
+                    let own = || format!("{name}=${{{name}:?}} ");
+                    credentials += &default(name, path).filter(|_| !needs_own).unwrap_or_else(own);
+                }
+            }
+        }
+        if let Some(user) = user.filter(|_| session.is_some()) {
+            credentials += &format!("ETCDCTL_USER=${{ETCDCTL_USER:-{}}} ", quoted(&user));
+        }
+        Ctl {
+            endpoints: format!("ETCDCTL_ENDPOINTS={} ", quoted(&urls.join(","))),
+            credentials,
+        }
+    }
+
+    /// Everything up to the subcommand.
+    pub fn start(&self) -> String {
+        format!("{}{}mainstay ctl", self.endpoints, self.credentials)
+    }
+
+    /// Completes the commands in the steps of a finding.
+    pub fn complete(&self, finding: &mut Value) {
+        for step in finding
+            .get_mut("steps")
+            .and_then(Value::as_array_mut)
+            .into_iter()
+            .flatten()
+        {
+            if let Some((endpoints, rest)) = step["command"].as_str().and_then(doctor::split_ctl) {
+                let endpoints = if endpoints.is_empty() {
+                    &self.endpoints
+                } else {
+                    endpoints
+                };
+                step["command"] = format!("{endpoints}{}mainstay ctl {rest}", self.credentials).into();
+            }
+        }
+    }
+}

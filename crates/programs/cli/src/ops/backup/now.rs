@@ -1,5 +1,6 @@
 //! The command `backup now`. It uses only etcd's client API, so the members may run etcd.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -38,6 +39,10 @@ pub(crate) const NOW: Command = command(
 
 /// The wait for a hash, or for the next part of a snapshot, unless `--command-timeout` is longer.
 const RESPONSE_MAX: Duration = Duration::from_secs(120);
+/// How often a URL that leads to another member is tried, in case it is a load balancer.
+const URL_TRIES: usize = 8;
+/// The same once different members have responded at the URL.
+const SHARED_URL_TRIES: usize = 60;
 
 pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     let (location, encrypt_to) = (location(context)?, encrypt_to(context));
@@ -159,17 +164,25 @@ impl<'a> Remote<'a> {
     async fn connect(&self, voter: &Voter) -> Result<Client, Failure> {
         let mut first_failure = None;
         for url in &voter.urls {
-            let attempt = within(self.context.timeout(), async {
-                let client = Client::connect(&self.context.config(vec![url.clone()]), None).await?;
-                let header = status(self.context, &client).await?.header.unwrap_or_default();
-                match (header.cluster_id, header.member_id) == (self.cluster_id, voter.id.0) {
-                    true => Ok(client),
-                    false => Err(failed(format!("{url} leads to another member"))),
+            let mut responders = BTreeSet::new();
+            for tries in 1..=SHARED_URL_TRIES {
+                let attempt = within(self.context.timeout(), async {
+                    let client = Client::connect(&self.context.config(vec![url.clone()]), None).await?;
+                    let header = status(self.context, &client).await?.header.unwrap_or_default();
+                    Ok(((header.cluster_id, header.member_id), client))
+                });
+                match attempt.await {
+                    Ok((ids, client)) if ids == (self.cluster_id, voter.id.0) => return Ok(client),
+                    Ok((ids, _)) => responders.insert(ids),
+                    Err(failure) => {
+                        first_failure.get_or_insert(failure);
+                        break;
+                    }
+                };
+                first_failure.get_or_insert_with(|| failed(format!("{url} leads to another member")));
+                if tries >= URL_TRIES && responders.len() == 1 {
+                    break;
                 }
-            });
-            match attempt.await {
-                Ok(client) => return Ok(client),
-                Err(failure) => first_failure = first_failure.or(Some(failure)),
             }
         }
         Err(first_failure.unwrap_or_else(|| failed("it has no URL")))

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use api::auth::Secrets;
 use api::clock::Instant;
-use api::error::{Code, Status};
+use api::error::Status;
 use api::etcdserverpb::{AlarmMember, AlarmType};
 use api::version::{ReleaseLine, Version};
 use arc_swap::ArcSwap;
@@ -303,17 +303,10 @@ impl Shared {
         if self.is_ready() || !self.is_readable() || self.serves_before_ready.load(Ordering::SeqCst) {
             return None;
         }
-        let text = match self.raft_status.a_disk_is_full() {
-            true => {
-                "mainstay: this member cannot catch up because its disk is full, so its users and roles may be \
-                 outdated. Free some space, or restart it with --serve-before-ready to read its data anyway"
-            }
-            false => {
-                "mainstay: no leader has brought this member up to date since it started, so its users and roles may \
-                 be outdated. Use another member, or restart it with --serve-before-ready to read its data anyway"
-            }
-        };
-        Some(Status::new(Code::Unavailable, text))
+        Some(match self.raft_status.a_disk_is_full() {
+            true => api::error::TOO_FULL_TO_CATCH_UP,
+            false => api::error::NOT_CAUGHT_UP,
+        })
     }
 
     /// A front thread wants [`crate::ToFront::Published`] while it has watchers, or reads that wait for an index.

@@ -378,7 +378,9 @@ fn the_command_under_a_lock_is_stopped_when_the_lease_ends() {
     let server = member.start(&harness, Program::Mainstay("3.7"), &[]);
     let endpoints = format!("--endpoints={}", member.endpoint());
     let program = harness.mainstay.to_string_lossy();
-    let script = format!("{program} ctl {endpoints} lease revoke ${{ETCD_LOCK_KEY#t/}} && exec sleep 60");
+    // The work happens in a child of the command, as in any shell script.
+    let revoke = format!("{program} ctl {endpoints} lease revoke ${{ETCD_LOCK_KEY#t/}}");
+    let script = format!("({revoke} && sleep 25 && echo still working); true");
     let (done, text) = run(
         &harness.mainstay,
         &[
@@ -386,5 +388,6 @@ fn the_command_under_a_lock_is_stopped_when_the_lease_ends() {
         ],
     );
     assert!(!done && text.contains("session expired"), "{text}");
+    assert!(!text.contains("still working"), "{text}");
     server.stop(Stop::Term);
 }

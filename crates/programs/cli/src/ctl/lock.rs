@@ -7,14 +7,14 @@ use std::time::Duration;
 use api::etcdserverpb as pb;
 use prost::Message;
 use rustix::io::retry_on_intr;
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use tokio::sync::oneshot;
 use types::Revision;
 
-use super::Context;
 use super::connection::Connection;
 use super::queue::{self, QueueEntry, Session};
+use super::{Context, process_tree};
 use crate::flags::{Command, Kind, command, flag, switch};
 use crate::{EXIT_ERROR, Failure};
 
@@ -119,7 +119,7 @@ async fn leave(context: &Context, connection: &Connection<'_>, entry: &QueueEntr
 }
 
 /// Runs the command under the lock. If the lease is `lost` first, another client may get the lock, so this stops the
-/// command and returns `None`.
+/// command and its children, and returns `None`.
 async fn run(
     program: &str,
     args: &[String],
@@ -146,20 +146,19 @@ async fn run(
         Pid::from_child(&child),
         WaitIdOptions::EXITED | WaitIdOptions::NOWAIT,
     );
-    let mut exited =
+    let exited =
         tokio::task::spawn_blocking(move || retry_on_intr(|| waitid(WaitId::Pid(pid), options)).map(drop));
     tokio::select! {
         biased;
-        _ = &mut exited => return child.wait().map(Some).map_err(failure),
+        _ = exited => return child.wait().map(Some).map_err(failure),
         () = lost => {}
     }
     note!(
         "The lease of the lock has ended or cannot be renewed, so the command is stopped. A longer --ttl outlasts longer outages."
     );
-    let _ = kill_process(pid, Signal::TERM);
-    if tokio::time::timeout(STOP_MAX, exited).await.is_err() {
-        child.kill().map_err(failure)?;
-    }
+    process_tree::stop(pid, STOP_MAX).await;
+    // If the command belongs to another user, this reports that it could not be stopped.
+    child.kill().map_err(failure)?;
     child.wait().map(|_| None).map_err(failure)
 }
 

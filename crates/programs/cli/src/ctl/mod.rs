@@ -12,6 +12,7 @@ mod member;
 mod mirror;
 mod password;
 pub(crate) mod print;
+mod process_tree;
 mod queue;
 pub(crate) mod snapshot;
 mod txn;

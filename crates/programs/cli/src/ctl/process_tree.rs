@@ -1,0 +1,78 @@
+//! Stops a command together with the processes that it has started. A signal to a shell script alone would leave its
+//! children running.
+//!
+//! A process group would be simpler, but a command in a group of its own can't ask for a password at the terminal, and
+//! misses Ctrl-C. So we look for descendants in `/proc`. That doesn't find daemons, which have left their parent.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::{Instant, sleep};
+
+/// How often we check which processes are left. It is short so that we forget a process ID before it can be reused.
+const POLL_EVERY: Duration = Duration::from_millis(50);
+
+/// Sends SIGTERM to `root` and its descendants, and SIGKILL to those that still run after `grace`. The caller must not
+/// reap `root` before this returns.
+pub(super) async fn stop(root: Pid, grace: Duration) {
+    let deadline = Instant::now() + grace;
+    let mut tree = HashSet::from([root]);
+    signal_all(&mut tree, Signal::TERM);
+    while !tree.is_empty() && Instant::now() < deadline {
+        sleep(POLL_EVERY).await;
+        refresh(&mut tree);
+    }
+    signal_all(&mut tree, Signal::KILL);
+}
+
+/// Pauses the tree while it sends the signal, so that no process can start a child that we would miss.
+fn signal_all(tree: &mut HashSet<Pid>, signal: Signal) {
+    let send = |tree: &HashSet<Pid>, signal| {
+        for pid in tree {
+            // This fails if the process has ended or belongs to another user, and we can't change either.
+            let _ = kill_process(*pid, signal);
+        }
+    };
+    // The number of rounds is limited because a process of another user can't be paused, and may keep forking.
+    for _ in 0..32 {
+        send(tree, Signal::STOP);
+        if !refresh(tree) {
+            break;
+        }
+    }
+    send(tree, signal);
+    send(tree, Signal::CONT);
+}
+
+/// Removes the processes that have ended, and adds the children of the others. Returns whether it has added any.
+/// Without `/proc`, the tree stays as it is.
+fn refresh(tree: &mut HashSet<Pid>) -> bool {
+    let running = running_processes();
+    if running.is_empty() {
+        return false;
+    }
+    tree.retain(|pid| running.iter().any(|(other, _)| other == pid));
+    let known = tree.len();
+    for (pid, parent) in running {
+        if parent.is_some_and(|parent| tree.contains(&parent)) {
+            tree.insert(pid);
+        }
+    }
+    tree.len() > known
+}
+
+/// Lists all processes except zombies, each with its parent.
+fn running_processes() -> Vec<(Pid, Option<Pid>)> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let processes = entries.filter_map(|entry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let stat = std::fs::read(entry.path().join("stat")).ok()?;
+        // The line is `ID (NAME) STATE PARENT ...`, and the name can contain any bytes.
+        let stat = String::from_utf8_lossy(&stat);
+        let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+        let (state, parent) = (fields.next()?, fields.next()?.parse().ok()?);
+        (state != "Z").then(|| (pid, Pid::from_raw(parent)))
+    });
+    processes.collect()
+}

@@ -45,15 +45,16 @@ pub(super) const ALARM: Check = Check {
                 AlarmType::Corrupt => Finding::new(
                     Severity::Error,
                     &name,
-                    format!("{name} has raised the alarm CORRUPT: its data differs from that of the others. The cluster accepts no writes."),
+                    format!("{name} has the alarm CORRUPT, because the members' data differs. The cluster accepts no writes."),
                 )
                 .run("etcdctl endpoint hashkv --cluster", "shows which members differ. Disarm the alarm after the repair")
+                .advise("The alarm can name a healthy member: if the leader's data is damaged, the periodic check blames a follower.")
                 .advise(super::members::CHOOSE_DATA),
                 _ if member.is_none() && *id != MemberId::NONE && !cluster.may_lack_members => {
                     let text = format!("The former member {name} has left the alarm NOSPACE. The cluster accepts no writes.");
                     Finding::new(Severity::Error, &name, text).run("etcdctl alarm disarm", "writes continue if there is space")
                 }
-                _ => no_space(cluster, &name, member.and_then(used_share)),
+                _ => no_space(cluster, &name, member),
             };
             finding.alarm = Some(*alarm);
             if *id == MemberId::NONE {
@@ -65,16 +66,29 @@ pub(super) const ALARM: Check = Check {
     },
 };
 
-/// Members of etcd keep the alarm until it is disarmed, even if there is space again. `used_share` is that of the member that raised it.
-fn no_space(cluster: &Cluster, name: &str, used_share: Option<f64>) -> Finding {
+/// The alarm can outlast its cause: members of etcd keep it until it is disarmed, and a member that is down can't remove
+/// its own. `member` is the one that raised it.
+fn no_space(cluster: &Cluster, name: &str, member: Option<&Member>) -> Finding {
     let finding = |why: &str| {
         let text = format!("{name} has raised the alarm NOSPACE{why}. The cluster accepts no writes.");
         Finding::new(Severity::Error, name, text)
     };
-    if let Some(share) = used_share.filter(|share| *share < 0.9) {
-        let why = format!(", and now uses only {:.0} % of its quota", share * 100.0);
+    let share_of = |member: &Member| used_share(member).unwrap_or(0.0);
+    let (share, subject) = match member.filter(|member| member.status.is_some()) {
+        Some(member) => (Some(share_of(member)), "and now"),
+        None => {
+            let shares = cluster.running().map(|(member, _)| share_of(member));
+            (shares.max_by(f64::total_cmp), "but the fullest running member")
+        }
+    };
+    if let Some(share) = share.filter(|share| *share < 0.9) {
+        let why = format!(", {subject} uses only {:.0} % of its quota", share * 100.0);
         return with_contents(finding(&why), cluster)
-            .run("etcdctl alarm disarm", "writes continue")
+            .run("etcdctl alarm disarm", "writes continue if there is space")
+            .advise(
+                "If the alarm returns at once, look for a stalled snapshot download or large read, and stop that client. The old \
+                 pages that it holds count against the quota.",
+            )
             .advise(PREVENT);
     }
     let headers = cluster.running().filter_map(|(_, status)| status.header.as_ref());

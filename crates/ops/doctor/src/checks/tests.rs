@@ -460,6 +460,10 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("alarm", Severity::Error, "now uses only 24 % of its quota", |c| {
         c.alarms = Some(vec![(MemberId(2), AlarmType::Nospace)]);
     }),
+    ("alarm", Severity::Error, "running member uses only 24 %", |c| {
+        c.alarms = Some(vec![(MemberId(2), AlarmType::Nospace)]);
+        c.members[1].status = None;
+    }),
     ("alarm", Severity::Error, "The former member 63", |c| {
         c.alarms = Some(vec![(MemberId(0x63), AlarmType::Nospace)]);
     }),

@@ -284,6 +284,82 @@ fn a_stopped_survivor_of_an_emptied_cluster_is_not_offered_for_replacement() {
 }
 
 #[test]
+fn a_removed_member_is_reported_on_its_machine_until_it_can_join() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::start(
+        &harness,
+        "doctor-removed",
+        &[OURS; 3],
+        &["--strict-reconfig-check=false"],
+    );
+    let machine = Machine::of(&cluster);
+    let other = cluster.endpoint(1);
+    let ctl = format!("mainstay ctl --endpoints={other}");
+    cluster.stop(0, Stop::Term);
+    eventually("m0 is removed", || {
+        machine.run(&format!(
+            "{ctl} member remove $({ctl} member list | grep ' m0,' | cut -d, -f1)"
+        ));
+        let (code, list, _) = machine.run(&format!("{ctl} member list"));
+        (code == 0 && !list.contains(" m0,")).then_some(())
+    });
+    eventually("doctor misses m0", || {
+        let (code, report, _) = machine.run("mainstay doctor --window=0s");
+        (code != 0 && report.contains("m0, the member on this machine, was not checked")).then_some(())
+    });
+    eventually("doctor names the endpoint that it skips", || {
+        let (_, _, errors) = machine.run(&format!("{ctl},{} doctor --window=0s", cluster.endpoint(0)));
+        errors.contains("Skipping an endpoint").then_some(())
+    });
+
+    // `recover --join` leaves this marker, with which a member starts only if it is told to join.
+    let wal = cluster.members[0].data().join("member/wal");
+    fs::remove_dir_all(cluster.members[0].data()).expect("removed");
+    fs::create_dir_all(wal.join("fffffffffffffffe-0000000000000000.wal")).expect("created");
+    let preflight = format!(
+        "mainstay doctor --preflight -- --data-dir={}",
+        cluster.members[0].data().display()
+    );
+    let report = machine.run(&preflight).1;
+    assert!(
+        report.contains("ETCD_JOIN [files]") && !report.contains("v2"),
+        "{report}"
+    );
+    let report = machine.run(&format!("{preflight} --join={other}")).1;
+    assert!(
+        report.contains("checks found nothing") && !report.contains("[files]"),
+        "{report}"
+    );
+}
+
+#[test]
+fn the_command_to_start_a_crashing_static_pod_keeps_its_manifest() {
+    let harness = Harness::find();
+    let cluster = Cluster::new(&harness, "doctor-crashing-pod", &[OURS], &[]);
+    let machine = Machine::new(&harness, &cluster.members[0].dir, &[]);
+    fs::remove_dir_all(machine.root.join("etc/systemd")).expect("removed");
+    let manifest = machine.root.join("etc/kubernetes/manifests/etcd.yaml");
+    fs::create_dir_all(manifest.parent().expect("a directory")).expect("created");
+    let url = cluster.endpoint(0);
+    let container = json!({
+        "name": "etcd",
+        "command": ["etcd", "--data-dir=/data", format!("--listen-client-urls={url}"), format!("--advertise-client-urls={url}")],
+        "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+    });
+    let volume = json!({"name": "data", "hostPath": {"path": "/var/lib/etcd"}});
+    let pod = json!({"kind": "Pod", "spec": {"containers": [container], "volumes": [volume]}}).to_string();
+    fs::write(&manifest, &pod).expect("written");
+    fs::write(machine.root.join("etc/kubernetes/etcd.yaml"), "an outdated copy").expect("written");
+
+    let (_, _, errors) = machine.run("mainstay doctor");
+    let commands = errors
+        .lines()
+        .filter_map(|line| Some(line.split_once("On this machine: ")?.1));
+    machine.paste(commands, &["etcd.yaml"]);
+    assert_eq!(fs::read_to_string(&manifest).expect("read"), pod);
+}
+
+#[test]
 fn the_preflight_checks_the_installed_member_while_it_runs() {
     let harness = Harness::find();
     let cluster = Cluster::start(&harness, "preflight-installed", &[OURS], &["--pre-vote=false"]);

@@ -103,16 +103,19 @@ pub(crate) fn for_doctor(dir: &str, wal_dir: &str) -> Result<doctor::Files, Fail
 }
 
 /// Looks for data that etcd accepts and Mainstay refuses. It takes no lock, so the member may be running.
-pub(crate) fn for_preflight(data_dir: &Path, wal_dir: &Path) -> doctor::Files {
+pub(crate) fn for_preflight(data_dir: &Path, wal_dir: &Path, joins: bool) -> doctor::Files {
     let (disk, mut files) = (RealDisk::shared(), doctor::Files::default());
     if !matches!(wal::exists(&*disk, wal_dir), Ok(false)) {
         // A running member can change its WAL while we read it.
         let look = || v2_data(&*disk, &data_dir.join("member/snap"), wal_dir);
         let found = look().or_else(|_| look());
-        files.refusals.extend(found.unwrap_or_else(|error| {
-            Some(format!(
+        files.refusals.extend(found.unwrap_or_else(|error| match error {
+            // `recover` has left a marker in place of the WAL.
+            wal::Error::MustJoin(_) if joins => None,
+            wal::Error::MustJoin(_) | wal::Error::Exchanging(_) => Some(error.to_string()),
+            _ => Some(format!(
                 "the WAL cannot be searched for keys of the v2 API: {error}"
-            ))
+            )),
         }));
     }
     files

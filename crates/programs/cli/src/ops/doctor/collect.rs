@@ -13,6 +13,7 @@ use doctor::{Cluster, Hash, Listed, Member, Metrics, PageFacts, Window};
 use futures_util::StreamExt;
 use futures_util::future::{Either, join, join_all, select};
 use futures_util::stream::FuturesUnordered;
+use installation::Installation;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use types::{MemberId, Revision};
 
@@ -51,22 +52,26 @@ pub(super) async fn cluster(context: &Context) -> Result<(Context, Cluster), Fai
         false => PATIENCE,
     };
     let start = Instant::now();
-    let (context, sweep) = find_cluster(context, start, patience).await?;
+    let (context, sweep, silent) = find_cluster(context, start, patience).await?;
     let mut cluster = examine(&context, sweep, start, patience).await?;
+    if let Some(member) = silent {
+        installed::note_if_unlisted(&mut cluster, &member);
+    }
     installed::note_other_history(&mut cluster);
     Ok((context, cluster))
 }
 
-/// Contacts the given endpoints, or else the installed member. If that member is down, its peers take its place.
+/// Contacts the given endpoints, or else the installed member. If that member is down, its peers take its place,
+/// and it is returned too.
 async fn find_cluster(
     context: &Context,
     start: Instant,
     patience: Duration,
-) -> Result<(Context, Sweep), Failure> {
+) -> Result<(Context, Sweep, Option<Installation>), Failure> {
     let (context, member) = installed::connection(context);
     let own = Sweep::run(&context, start, patience);
     let Some(member) = member else {
-        return Ok((context.clone(), own.await));
+        return Ok((context.clone(), own.await, None));
     };
     let of_peers = async {
         sleep(HEAD_START).await;
@@ -74,25 +79,27 @@ async fn find_cluster(
         let others = timeout(patience / 2, installed::other_endpoints(&context, &member.config)).await;
         context.endpoints = others.unwrap_or_default();
         context.endpoints.extend(member.config.join.endpoints.clone());
+        context.endpoints.sort();
+        context.endpoints.dedup();
         let sweep = Sweep::run(&context, start, patience).await;
         (context, sweep)
     };
     let (mut own, of_peers) = match select(pin!(own), pin!(of_peers)).await {
-        Either::Left((own, _)) if !own.contacts.is_empty() => return Ok((context.clone(), own)),
+        Either::Left((own, _)) if !own.contacts.is_empty() => return Ok((context.clone(), own, None)),
         Either::Left((own, of_peers)) => (own, of_peers.await),
         Either::Right((of_peers, own)) => (own.await, of_peers),
     };
     if !own.contacts.is_empty() {
-        return Ok((context.clone(), own));
+        return Ok((context.clone(), own, None));
     }
     if !of_peers.1.contacts.is_empty() {
         note!("The member on this machine does not respond, so the other members are asked.");
-        return Ok(of_peers);
+        return Ok((of_peers.0, of_peers.1, Some(member.clone())));
     }
     own.failures.extend(of_peers.1.failures);
     let tip = match crate::utl::check::has_met_other_history(&member.config.data_dir) {
         true => "the member on this machine may have the only copy of the data: run 'mainstay recover --plan' here".to_owned(),
-        false => format!("first start the stopped members. On this machine: {}", member.kind.start()),
+        false => format!("first start the stopped members. On this machine: {}", member.start()),
     };
     Err(own.failure(&tip))
 }
@@ -147,6 +154,22 @@ async fn examine(
         .members
         .iter()
         .all(|member| member.status.is_some() || member.name.is_empty());
+    // While members are missing, a silent endpoint probably belongs to one of them, and the findings cover it.
+    for url in context.endpoints.iter().filter(|_| is_whole) {
+        let is_advertised = cluster
+            .members
+            .iter()
+            .any(|member| member.client_urls.contains(url));
+        if let Some(failure) = sweep.failures.get(url)
+            && !is_advertised
+            && !sweep.responders.contains_key(url)
+        {
+            note!(
+                "Skipping an endpoint that does not respond and that no member advertises: {}",
+                failure.text
+            );
+        }
+    }
     let window = match has_leader && is_whole && !has_alarm && !cluster.may_lack_members {
         true => context.parsed.duration("window"),
         false => SHORT_WINDOW,

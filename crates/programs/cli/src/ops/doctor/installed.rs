@@ -122,6 +122,26 @@ pub(super) async fn other_endpoints(context: &Context, config: &Config) -> Vec<S
     urls
 }
 
+/// Reports an installed member that doesn't respond and that its peers no longer list, as after a recovery or a removal.
+/// No check would miss it, because the checks go by the member list.
+pub(super) fn note_if_unlisted(cluster: &mut Cluster, installed: &Installation) {
+    let config = &installed.config;
+    let has_list = cluster.members.iter().any(|member| !member.peer_urls.is_empty());
+    if has_list && !cluster.members.iter().any(|member| is_installed(member, config)) {
+        cluster.obstacles.push(format!(
+            "{}, the member on this machine, was not checked: it does not respond, and the cluster does not list it. \
+             Unless it is joining right now, run 'mainstay recover --join' here to bring it back.",
+            config.name
+        ));
+    }
+}
+
+/// A member that has never started in this cluster has no name there, so its peer URLs count too.
+fn is_installed(member: &doctor::Member, config: &Config) -> bool {
+    let mut own = config.initial_advertise_peer_urls.iter();
+    member.name == config.name || own.any(|url| member.peer_urls.contains(&url.to_string()))
+}
+
 /// Marks the installed member if it has stopped because the others have lost their data. They can't know that themselves.
 pub(super) fn note_other_history(cluster: &mut Cluster) {
     let mut stopped = cluster
@@ -134,15 +154,8 @@ pub(super) fn note_other_history(cluster: &mut Cluster) {
             installation::find(&Search::new(&[], doctor_host::default_host))
         && crate::utl::check::has_met_other_history(&config.data_dir)
     {
-        // A member that has never started in the emptied cluster has no name there.
-        let own: Vec<String> = config
-            .initial_advertise_peer_urls
-            .iter()
-            .map(ToString::to_string)
-            .collect();
         for member in stopped {
-            member.has_met_other_history =
-                member.name == config.name || member.peer_urls.iter().any(|url| own.contains(url));
+            member.has_met_other_history = is_installed(member, &config);
         }
     }
 }

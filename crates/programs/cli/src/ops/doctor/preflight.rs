@@ -127,7 +127,11 @@ pub(super) async fn collect(context: &Context) -> Result<(Context, Cluster), Fai
         members,
         needs_login: (is_new && !found.joins).then_some(false),
         preflight: Some(found),
-        files: Some(crate::utl::check::for_preflight(&config.data_dir, &wal_dir)),
+        files: Some(crate::utl::check::for_preflight(
+            &config.data_dir,
+            &wal_dir,
+            config.join.is_asked_for(),
+        )),
         ..Cluster::default()
     };
     Ok((super::installed::reaching(context, &config), cluster))

@@ -88,7 +88,8 @@ const SECTOR_BYTES: u64 = 512;
 const COPY_BYTES: usize = 1 << 20;
 pub(super) const NOT_A_SNAPSHOT: &str =
     "if a backup tool has packed or encrypted the file, undo that first; otherwise use another backup";
-const USE_ANOTHER: &str = "the file is damaged or incomplete; use another backup";
+const USE_ANOTHER: &str = "the file is damaged or incomplete; use another backup. If there is none, \
+                           'snapshot restore --skip-hash-check' may still save its keys";
 
 pub(super) fn restore(parsed: &Parsed) -> Result<(), Failure> {
     let source = super::one_file(parsed, "snapshot restore")?;
@@ -335,10 +336,7 @@ pub(crate) fn copy_verified(source: &Path, target: &Path, skip_check: bool) -> R
                 "snapshot missing hash but --skip-hash-check=false: {source} is a copy of a data file, which has none"
             ))
             .with_tip("add --skip-hash-check to restore it"),
-            true => failed(format!(
-                "snapshot missing hash but --skip-hash-check=false: {source} is incomplete"
-            ))
-            .with_tip(USE_ANOTHER),
+            true => without_digest(&format!("snapshot missing hash but --skip-hash-check=false: {source}"), &file),
             false => failed(format!("{source} is not a snapshot")).with_tip(NOT_A_SNAPSHOT),
         });
     }
@@ -361,8 +359,28 @@ pub(super) fn verify(source: &Path, file: &SnapshotFile) -> Result<(), Failure> 
     match from.metadata().map_err(of_source)?.len() % SECTOR_BYTES {
         0 => Ok(()),
         DIGEST_BYTES => copy_content(source, &mut from, false, |_| Ok(())),
-        _ => Err(failed(format!("{} is incomplete: it does not end with its hash", source.display()))
-            .with_tip("copy the file again, or use another backup. If neither is possible, 'snapshot restore --skip-hash-check' accepts it")),
+        _ => Err(without_digest(&source.display().to_string(), file)),
+    }
+}
+
+/// The error for a snapshot that doesn't end with a digest. Its data is often whole, for example if a script has appended
+/// a message to the file.
+fn without_digest(subject: &str, file: &SnapshotFile) -> Failure {
+    let options = Options {
+        read_only: true,
+        ..Options::default()
+    };
+    match Db::open(&RealDisk::shared(), &file.path, options) {
+        Ok(_) => failed(format!(
+            "{subject} does not end with its hash, but none of its pages is missing"
+        ))
+        .with_tip(
+            "the hash was cut off, or other output follows it. Copy the file again, or restore it with \
+             'snapshot restore --skip-hash-check'",
+        ),
+        Err(_) => {
+            failed(format!("{subject} is incomplete")).with_tip("copy the file again, or use another backup")
+        }
     }
 }
 
@@ -492,6 +510,31 @@ mod tests {
         bump_revision(&db, &mut batch, mvcc::REVISION_MAX.0).unwrap();
         db.commit(&batch).unwrap();
         assert!(mvcc::Store::open(db, mvcc::StoreOptions::default()).is_ok());
+    }
+
+    #[test]
+    fn a_snapshot_with_all_its_pages_is_not_given_up() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, copy) = (dir.path().join("backup"), dir.path().join("copy"));
+        let open = |path: &Path| Db::open(&RealDisk::shared(), path, Options::default());
+        drop(open(&path).unwrap());
+        let pages = fs::read(&path).unwrap();
+        let whole = [&pages[..], &Sha256::digest(&pages)[..]].concat();
+        for (content, expected) in [
+            ([&whole[..], b"Snapshot saved\n"].concat(), "--skip-hash-check"),
+            (whole[..whole.len() - 5].to_vec(), "--skip-hash-check"),
+            ([&b"Welcome!\n"[..], &whole[..]].concat(), "tail -c +10"),
+            (whole[..5000].to_vec(), "use another backup"),
+        ] {
+            fs::write(&path, content).unwrap();
+            let tip = copy_verified(&path, &copy, false).unwrap_err().tip;
+            assert!(tip.contains(expected), "{expected}: {tip}");
+            if expected == "--skip-hash-check" {
+                copy_verified(&path, &copy, true).unwrap();
+                drop(open(&copy).unwrap());
+                fs::remove_file(&copy).unwrap();
+            }
+        }
     }
 
     #[test]

@@ -28,6 +28,8 @@ const FORMATS: [(usize, &[u8], &str, &str); 12] = [
     (0, b"AAAAAAAAAAAEAAAAAAAAAO3a", "encoded in base64", "decode it with 'base64 -d'"),
     (0, b"H4sI", "encoded in base64", "decode it with 'base64 -d'"),
 ];
+/// A page header and the magic number, which identify the first page of a data file.
+const META_START_BYTES: usize = 20;
 const GZIP: &[u8] = b"\x1f\x8b\x08";
 
 /// A regular, uncompressed file.
@@ -83,6 +85,16 @@ impl SnapshotFile {
             return Err(failed(format!("{name} is {format}"))
                 .with_tip(format!("{advice}, and run this command on the result")));
         }
+        // A snapshot that was piped through `ssh` or `kubectl exec` can begin with a banner or a log line.
+        if let Some(offset @ 1..) = start.windows(META_START_BYTES).position(bbolt::is_meta_page) {
+            return Err(failed(format!(
+                "{name} has {offset} bytes of other output before the snapshot"
+            ))
+            .with_tip(format!(
+                "remove them with 'tail -c +{}', and run this command on the result",
+                offset + 1
+            )));
+        }
         Ok(SnapshotFile {
             path: copy.as_ref().map_or(source, NamedTempFile::path).to_owned(),
             _copy: copy,
@@ -92,7 +104,7 @@ impl SnapshotFile {
 
 fn start_of(file: &mut File) -> io::Result<Vec<u8>> {
     let mut start = Vec::new();
-    file.take(512).read_to_end(&mut start)?;
+    file.take(4096).read_to_end(&mut start)?;
     Ok(start)
 }
 

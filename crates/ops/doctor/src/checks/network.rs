@@ -11,6 +11,9 @@ const ELECTION_MS: f64 = 1000.0;
 /// Fewer lost messages are normal, for example after a restart.
 const FAILURES_MIN: f64 = 10.0;
 
+/// How long two members may take to connect after one of them has started.
+const CONNECT_SECONDS: f64 = 10.0;
+
 pub(super) const ROUND_TRIP: Check = Check {
     name: "round-trip",
     about: "The time of a message to another member and back. A warning from a tenth of the election timeout on (99th percentile), by default 100 ms.",
@@ -42,9 +45,29 @@ pub(super) const ROUND_TRIP: Check = Check {
 
 pub(super) const UNSTEADY: Check = Check {
     name: "unsteady",
-    about: "Messages to other members that fail now, although both run.",
+    about: "Members that cannot reach each other's peer URLs, or whose messages fail now, although both run.",
     run: |cluster| {
         pairs(cluster, |from, metrics, to| {
+            if is_cut_off(metrics, to) {
+                let text = format!(
+                    "{} cannot reach {} at {}, although both run. The next election or snapshot may fail.",
+                    from.label(),
+                    to.label(),
+                    to.peer_urls.join(",")
+                );
+                let advice = format!(
+                    "Check the firewall, the peer certificates, and the --listen-peer-urls of {}.",
+                    to.label()
+                );
+                return Some(
+                    Finding::new(Severity::Warning, &from.name, text)
+                        .run(
+                            ping(to),
+                            format!("on the machine of {}, tests the network alone", from.label()),
+                        )
+                        .advise(advice),
+                );
+            }
             let failures = |metrics: &crate::Metrics| -> f64 {
                 let samples = metrics.samples("etcd_network_peer_sent_failures_total").iter();
                 let to_member =
@@ -66,6 +89,19 @@ pub(super) const UNSTEADY: Check = Check {
         })
     },
 };
+
+/// Whether the member with these metrics has no connection to a running peer in either reading. No message needs to fail
+/// for that: followers don't talk to each other, and a peer that can still dial out keeps receiving entries.
+fn is_cut_off(metrics: &Window, to: &Member) -> bool {
+    let has_settled = |metrics: &Window| super::usage::uptime(metrics).is_some_and(|up| up > CONNECT_SECONDS);
+    let lacks = |metrics: &crate::Metrics| {
+        metrics.known_peers().any(|id| id == to.id) && metrics.active_peers().all(|id| id != to.id)
+    };
+    has_settled(metrics)
+        && to.metrics.as_ref().is_some_and(has_settled)
+        && lacks(&metrics.before)
+        && lacks(&metrics.after)
+}
 
 /// Runs a check on the connections of each measured member to each other one.
 fn pairs(

@@ -530,6 +530,19 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("unsteady", Severity::Warning, "12 messages from m1 to m3", |c| {
         c.members[0].metrics = window("etcd_network_peer_sent_failures_total{To=\"3\"} 12");
     }),
+    (
+        "unsteady",
+        Severity::Warning,
+        "m1 cannot reach m3 at https://10.0.0.3:2380",
+        |c| {
+            let page = "etcd_network_known_peers{Remote=\"2\"} 1\netcd_network_active_peers{Remote=\"2\"} 1\n\
+                    etcd_network_known_peers{Remote=\"3\"} 1\netcd_network_active_peers{Remote=\"3\"} 0";
+            c.members[0].metrics = window(page).map(|Window { after, .. }| Window {
+                before: after.clone(),
+                after,
+            });
+        },
+    ),
     ("certificate", Severity::Warning, "m1 expires in 6 days", |c| {
         c.members[0].certificate = Some(Certificate { days: 6 })
     }),

@@ -77,6 +77,11 @@ pub(crate) fn compare(
                 .with("hash-2", u64::from(again.hash)),
         );
     }
+    // etcd always blames the follower. But if a quorum agrees on another hash, it is the leader that differs.
+    let comparable = hashes.values().flatten();
+    let comparable = comparable.filter(|peer| peer.compact_revision == first.compact_revision);
+    let quorum = hashes.len().div_ceil(2) + 1;
+    let has_quorum = |hash: u32| comparable.clone().filter(|peer| peer.hash == hash).count() >= quorum;
     let mut checked = 0;
     for (id, hash) in hashes {
         let (Some(peer), hex) = (hash, format!("{id:x}")) else {
@@ -106,7 +111,7 @@ pub(crate) fn compare(
         if peer.compact_revision == first.compact_revision && peer.hash != first.hash {
             alarm(
                 lines,
-                *id,
+                if has_quorum(peer.hash) { leader } else { *id },
                 LogLine::warn("same compact revision then hashes must match")
                     .with("leader-compact-revision", again.compact_revision)
                     .with("leader-hash", u64::from(first.hash))
@@ -249,7 +254,9 @@ mod tests {
         // The leader's own hash differs from its first one at the same revision.
         assert_eq!(alarms(KeyValueHash { hash: 9, ..OWN }, &[(2, good)]), [1]);
         // Only one alarm per round.
-        assert_eq!(alarms(OWN, &[(2, peer(8, 10, 20)), (3, peer(8, 10, 20))]), [2]);
+        assert_eq!(alarms(OWN, &[(2, peer(8, 10, 20)), (3, peer(9, 10, 20))]), [2]);
+        // The leader is outvoted.
+        assert_eq!(alarms(OWN, &[(2, peer(8, 10, 20)), (3, peer(8, 10, 20))]), [1]);
     }
 
     fn compaction(hashes: &[(u64, Option<PeerHash>)]) -> (Vec<u64>, bool) {

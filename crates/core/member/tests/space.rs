@@ -10,6 +10,7 @@ use member::Config;
 use member::frontend::ApplyRequest;
 
 use crate::driver::requests::{compaction, put, put_sized};
+use crate::driver::trio::{Trio, others};
 use crate::driver::{Driver, config};
 
 fn start(disk: &MemDisk, quota_backend_bytes: i64) -> Driver {
@@ -101,4 +102,29 @@ fn defragmentation_succeeds_only_once_the_compacted_value_is_gone() {
         .read_at(&mut content, 0)
         .unwrap();
     assert!(!content.windows(6).any(|bytes| bytes == b"secret"));
+}
+
+#[test]
+fn the_leader_removes_the_alarm_of_a_member_only_while_that_member_is_down() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    let [owner, _] = others(leader);
+    let alarm = Some(AlarmRequest {
+        action: AlarmAction::Activate as i32,
+        member_id: trio.id(owner).0,
+        alarm: AlarmType::Nospace as i32,
+    });
+    trio.paused.insert(owner);
+    let request = InternalRaftRequest {
+        alarm,
+        ..Default::default()
+    };
+    trio.call(leader, request);
+    let shared = trio.members[leader].member.shared.clone();
+    shared.set_active([(trio.id(owner), trio.now)].into());
+    trio.pass(Duration::from_secs(20));
+    assert_eq!(shared.cluster_info().alarms.len(), 1);
+    shared.set_active([].into());
+    trio.pass(Duration::from_secs(20));
+    assert_eq!(shared.cluster_info().alarms.len(), 0);
 }

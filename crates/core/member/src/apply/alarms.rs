@@ -123,7 +123,10 @@ impl ApplyStage {
             }
             AlarmType::Nospace if !alarms.any(AlarmType::Corrupt) => {
                 let has_lasted = self.now >= self.alarms.space_since? + SPACE_FOR;
-                let is_due = member_id == self.shared.member_id && has_lasted;
+                // A member that is down can't remove its alarm. If it still lacks space when it returns, it raises a new one.
+                let is_down = member_id != MemberId::NONE && self.shared.active_since(member_id).is_none();
+                let is_ours = member_id == self.shared.member_id || (is_down && self.is_leader());
+                let is_due = is_ours && has_lasted;
                 orphaned.or(is_due.then_some("there is space in the database again; removing the alarm"))
             }
             AlarmType::Nospace | AlarmType::None => None,

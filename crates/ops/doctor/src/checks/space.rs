@@ -48,7 +48,7 @@ pub(super) const ALARM: Check = Check {
                     format!("{name} has the alarm CORRUPT, because the members' data differs. The cluster accepts no writes."),
                 )
                 .run("etcdctl endpoint hashkv --cluster", "shows which members differ. Disarm the alarm after the repair")
-                .advise("The alarm can name a healthy member: if the leader's data is damaged, the periodic check blames a follower.")
+                .advise("The alarm can name a healthy member: unless a quorum agrees against the leader, the periodic check blames a follower.")
                 .advise(super::members::CHOOSE_DATA),
                 _ if member.is_none() && *id != MemberId::NONE && !cluster.may_lack_members => {
                     let text = format!("The former member {name} has left the alarm NOSPACE. The cluster accepts no writes.");
@@ -66,8 +66,8 @@ pub(super) const ALARM: Check = Check {
     },
 };
 
-/// The alarm can outlast its cause: members of etcd keep it until it is disarmed, and a member that is down can't remove
-/// its own. `member` is the one that raised it.
+/// The alarm can outlast its cause: members of etcd keep it until it is disarmed, even if the member that raised it is
+/// down. `member` is the one that raised it.
 fn no_space(cluster: &Cluster, name: &str, member: Option<&Member>) -> Finding {
     let finding = |why: &str| {
         let text = format!("{name} has raised the alarm NOSPACE{why}. The cluster accepts no writes.");

@@ -17,6 +17,11 @@ pub fn shown_value(flag: &str, value: &str) -> String {
     match value.split_once(':') {
         _ if hidden.iter().any(|name| flag.ends_with(name)) => HIDDEN.to_owned(),
         Some((name, _)) if flag.ends_with("user") => format!("{name}:{HIDDEN}"),
+        // An address needs no scheme, so its credentials can't be recognized by one.
+        _ if flag.ends_with("address") => match value.rfind('@') {
+            Some(end) => format!("{HIDDEN}{}", &value[end..]),
+            None => value.to_owned(),
+        },
         _ => without_credentials(value),
     }
 }
@@ -64,6 +69,10 @@ mod tests {
             (
                 "-discovery-password -x=y --pre-vote",
                 "-discovery-password * --pre-vote",
+            ),
+            (
+                "--distributed-tracing-address=u:p@a:1",
+                "--distributed-tracing-address=*@a:1",
             ),
             ("--discovery-user=u:p", "--discovery-user=u:*"),
             ("--backup-target s3://b?key=x", "--backup-target *"),

@@ -116,6 +116,7 @@ impl SpanProcessor for Queue {
 
 /// Gives the OTLP exporter the tokio runtime that it needs, and reports its failures in the server log.
 struct Collector {
+    /// For messages, without credentials.
     address: String,
     /// An invalid address or `OTEL_` variable makes each export fail, but does not keep the member from starting.
     exporter: Result<opentelemetry_otlp::SpanExporter, String>,
@@ -148,7 +149,7 @@ impl Collector {
             .with_retry_policy(RetryPolicy::disabled())
             .build();
         Ok(Collector {
-            address: address.to_owned(),
+            address: config::shown_value("address", address),
             exporter: exporter.map_err(|error| error.to_string()),
             runtime: handle.clone(),
             _running: running,

@@ -138,8 +138,8 @@ pub(super) const FILES: Check = Check {
         let problems = files.problems.iter().map(|text| {
             Finding::new(Severity::Error, "", text)
                 .run(
-                    "etcdctl member replace --help",
-                    "explains the repair from the other members",
+                    "mainstay recover --plan",
+                    "on the member's machine, shows what can be saved. It changes nothing",
                 )
                 .advise("Copy the directory before you repair it.")
         });

@@ -112,7 +112,7 @@ pub const MUTANTS: &[Mutant] = &[
         "print passwords (CVE-2021-28235)",
         "crates/base/logging/src/request.rs",
         "out.push_str(\"> \");",
-        "out.push_str(\"> \"); out.extend(request.authenticate.map(|login| login.password));",
+        "out.push_str(\"> \"); out.push_str(&String::from_utf8_lossy(data));",
         "logging/lib request",
     ),
     mutant(

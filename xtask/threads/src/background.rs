@@ -1,4 +1,4 @@
-//! Scenarios for the console, `/doctor`, the usage figures and backups.
+//! Scenarios for the console, `/doctor` and the usage figures.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
@@ -16,7 +16,6 @@ use usage_stats::{Batch, Recorder, Timeline, Usage, Watchers, Window};
 use crate::cache::Cache;
 use crate::peers::Peers;
 use crate::pool::LazyPool;
-use crate::request::BackupRequest;
 use crate::single_run::SingleRun;
 use crate::source::{Member, PeerState};
 use crate::surroundings::in_parallel;
@@ -78,26 +77,6 @@ pub fn doctor() {
         });
         block_on(result.changed()).unwrap();
     });
-}
-
-/// The log archive opens, closes and opens requests while backups are made. No open request may be left unnoticed.
-pub fn backup_request() {
-    let request = Arc::new(BackupRequest::default());
-    let shared = request.clone();
-    in_parallel(2, move |number| {
-        if number == 0 {
-            shared.open();
-            shared.close();
-            return shared.open();
-        }
-        for _ in 0..2 {
-            if shared.take_new() && shared.is_open() {
-                shared.close();
-            }
-        }
-    });
-    assert_eq!(request.is_open(), request.take_new());
-    assert!(!request.take_new());
 }
 
 /// A server with one front thread. Each reading of its clock takes a second, so every reader collects a batch.

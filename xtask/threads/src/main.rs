@@ -35,8 +35,6 @@ mod receive_budget;
 mod recent;
 #[path = "../../../crates/net/rafthttp/src/remotes.rs"]
 mod remotes;
-#[path = "../../../crates/programs/server/src/backups/request.rs"]
-mod request;
 #[path = "../../../crates/net/rafthttp/src/resolver.rs"]
 mod resolver;
 #[path = "../../../crates/net/rafthttp/src/send_queue.rs"]
@@ -66,7 +64,7 @@ use long_turns::LongTurns;
 use mvcc::{Rev, RevKey};
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, Runner};
-use surroundings::{Driver, clock, dial, error, headers, message, router, source};
+use surroundings::{Driver, clock, dial, headers, message, router, source};
 
 /// A schedule with priorities changes them fewer than this many times.
 const DEPTH: usize = 4;

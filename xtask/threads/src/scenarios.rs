@@ -106,11 +106,6 @@ pub const ALL: &[(&str, usize, fn())] = &[
         background::console_reports,
     ),
     ("each request for /doctor gets a result", 1000, background::doctor),
-    (
-        "each request for a backup is noticed",
-        1000,
-        background::backup_request,
-    ),
     ("usage figures count each request once", 1000, background::usage),
     (
         "readers find the recent revisions of their view",

@@ -22,20 +22,6 @@ pub mod headers {
     }
 }
 
-pub mod error {
-    pub struct Error;
-
-    pub enum Kind {
-        Busy,
-    }
-
-    impl Error {
-        pub fn new(_: Kind, _: &str) -> Error {
-            Error
-        }
-    }
-}
-
 pub mod message {
     pub struct CatchUpEntries {
         pub wanted: raft::CatchUpRead,

@@ -46,7 +46,11 @@ impl Disk for RealDisk {
             Open::CreateNew => options.write(true).create_new(true),
             Open::Truncate => options.write(true).create(true).truncate(true),
         };
-        Ok(Arc::new(RealFile(options.open(path)?)))
+        let file = options.open(path)?;
+        if open != Open::Read {
+            skip_access_times(&file);
+        }
+        Ok(Arc::new(RealFile(file)))
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Option<Metadata>> {
@@ -119,9 +123,16 @@ impl File for RealFile {
 
     fn is_at(&self, path: &Path) -> io::Result<bool> {
         use io::ErrorKind::{NotADirectory, NotFound};
-        let own = self.0.metadata()?;
-        match fs::metadata(path) {
-            Ok(found) => Ok((found.dev(), found.ino()) == (own.dev(), own.ino())),
+        let by_metadata = || {
+            let (own, found) = (self.0.metadata()?, fs::metadata(path)?);
+            Ok((found.dev(), found.ino()) == (own.dev(), own.ino()))
+        };
+        let is_same: io::Result<bool> = match is_same_inode(&self.0, path) {
+            Err(Errno::NOSYS) => by_metadata(),
+            result => result.map_err(io::Error::from),
+        };
+        match is_same {
+            Ok(is_same) => Ok(is_same),
             Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(false),
             Err(error) => Err(error),
         }
@@ -212,6 +223,31 @@ impl File for RealFile {
         }
     }
 }
+
+/// Compares the inodes without asking for their timestamps. Since Linux 6.13, reading a timestamp makes the next write
+/// update it, and that journal entry would be paid for with every sync of the WAL.
+#[cfg(target_os = "linux")]
+fn is_same_inode(file: &fs::File, path: &Path) -> Result<bool, Errno> {
+    use rustix::fs::{AtFlags, CWD, Statx, StatxFlags, statx};
+    let id = |found: Statx| (found.stx_dev_major, found.stx_dev_minor, found.stx_ino);
+    let own = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::INO)?;
+    Ok(id(own) == id(statx(CWD, path, AtFlags::empty(), StatxFlags::INO)?))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_same_inode(_file: &fs::File, _path: &Path) -> Result<bool, Errno> {
+    Err(Errno::NOSYS)
+}
+
+/// Even with `relatime`, the first read after each write would update the inode. Only a file's owner may turn that off,
+/// and it merely saves time, so a failure is ignored.
+#[cfg(target_os = "linux")]
+fn skip_access_times(file: &fs::File) {
+    let _ = rustix::fs::fcntl_setfl(file, rustix::fs::OFlags::NOATIME);
+}
+
+#[cfg(not(target_os = "linux"))]
+fn skip_access_times(_file: &fs::File) {}
 
 #[cfg(target_os = "linux")]
 fn seek_data(file: &fs::File, offset: u64) -> Result<u64, Errno> {

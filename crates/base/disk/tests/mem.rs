@@ -396,3 +396,20 @@ fn create_dir_synced_makes_all_parents_durable() {
             .is_some()
     );
 }
+
+#[test]
+fn a_file_knows_whether_its_path_still_leads_to_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let disks: [(&dyn Disk, &Path); 2] = [(&MemDisk::new(), Path::new("/d")), (&RealDisk, dir.path())];
+    for (disk, root) in disks {
+        disk.create_dir_all(root).unwrap();
+        let (path, moved) = (root.join("file"), root.join("moved"));
+        let file = disk.open(&path, Open::CreateNew).unwrap();
+        assert!(file.is_at(&path).unwrap());
+        disk.rename(&path, &moved).unwrap();
+        assert!(!file.is_at(&path).unwrap());
+        disk.open(&path, Open::CreateNew).unwrap();
+        assert!(!file.is_at(&path).unwrap());
+        assert!(file.is_at(&moved).unwrap());
+    }
+}

@@ -132,9 +132,8 @@ impl File for RealFile {
             result => result.map_err(io::Error::from),
         };
         match is_same {
-            Ok(is_same) => Ok(is_same),
             Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(false),
-            Err(error) => Err(error),
+            result => result,
         }
     }
 

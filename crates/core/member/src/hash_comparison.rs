@@ -33,6 +33,13 @@ pub struct PeerHashResponse {
 /// The hashes of all other members.
 pub(crate) type PeerHashes = BTreeMap<MemberId, Option<PeerHash>>;
 
+/// How many members must agree on a hash for it to be trusted. Learners count, as in etcd, because they hold the same
+/// data as voters.
+fn majority(hashes: &PeerHashes) -> usize {
+    let members = hashes.len() + 1;
+    members / 2 + 1
+}
+
 /// The result of a comparison.
 #[derive(Debug, Default)]
 pub(crate) struct Finding {
@@ -80,8 +87,8 @@ pub(crate) fn compare(
     // etcd always blames the follower. But if a quorum agrees on another hash, it is the leader that differs.
     let comparable = hashes.values().flatten();
     let comparable = comparable.filter(|peer| peer.compact_revision == first.compact_revision);
-    let quorum = hashes.len().div_ceil(2) + 1;
-    let has_quorum = |hash: u32| comparable.clone().filter(|peer| peer.hash == hash).count() >= quorum;
+    let has_quorum =
+        |hash: u32| comparable.clone().filter(|peer| peer.hash == hash).count() >= majority(hashes);
     let mut checked = 0;
     for (id, hash) in hashes {
         let (Some(peer), hex) = (hash, format!("{id:x}")) else {
@@ -173,10 +180,9 @@ pub(crate) fn compare_compaction(leader: MemberId, own: KeyValueHash, hashes: &P
         return finding;
     }
     finding.is_final = true;
-    let quorum = hashes.len().div_ceil(2) + 1;
     let healthy = groups
         .iter()
-        .find(|(_, ids)| ids.len() >= quorum)
+        .find(|(_, ids)| ids.len() >= majority(hashes))
         .map(|(hash, _)| *hash);
     let leaders = |line: LogLine| {
         line.with("leader-id", leader_id.clone())

@@ -29,6 +29,11 @@ const STARTS: u64 = 1 << 24;
 /// around after 35 years, so the IDs of 1970 seem to be newer than those of today.
 const AHEAD_MAX: u64 = 1 << 45;
 
+/// An ID that no request of `member` has, because its prefix differs from the one that [`IdSource`] gives them.
+pub(crate) fn unused_id(member: MemberId) -> u64 {
+    !(member.0 << NUMBER.count_ones())
+}
+
 /// The request IDs of one process, in etcd's form (pkg/idutil/id.go): the low 16 bits of the member ID, and below them
 /// a number of 48 bits that starts from the time in milliseconds and counts up.
 ///

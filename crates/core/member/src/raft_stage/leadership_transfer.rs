@@ -9,6 +9,7 @@ use gocompat::log::LogLine;
 use types::MemberId;
 
 use super::{RaftStage, StopState};
+use crate::ids::unused_id;
 use crate::router::Router;
 
 /// Minimum time between two attempts, in election timeouts. A failed attempt takes one election timeout, in which the
@@ -200,7 +201,8 @@ impl RaftStage {
                 let is_removed = !self.raft.conf_state().voters.contains(&status.id);
                 let mut chosen = asked;
                 if is_removed && removal != Removal::Confirmed {
-                    if removal == Removal::Unannounced && self.raft.read_index(self.removal_read_id()).is_ok()
+                    if removal == Removal::Unannounced
+                        && self.raft.read_index(unused_id(self.raft.id())).is_ok()
                     {
                         removal = Removal::Announced;
                     }
@@ -228,13 +230,8 @@ impl RaftStage {
         }
     }
 
-    /// No request has this ID, because all of those begin with the low bits of the member ID.
-    fn removal_read_id(&self) -> u64 {
-        !(self.raft.id().0 << 48)
-    }
-
     pub(super) fn note_confirmed_read(&mut self, id: u64) {
-        if id == self.removal_read_id()
+        if id == unused_id(self.raft.id())
             && let StopState::Transferring { removal, .. } = &mut self.stop_state
         {
             *removal = Removal::Confirmed;

@@ -1,10 +1,10 @@
-//! Checks docs/bug-history.md: each test that the page names must exist, and its name or its comment must have the
+//! Checks docs/contributing/bug-history.md: each test that the page names must exist, and its name or its comment must have the
 //! number of the defect.
 
 use std::fs;
 use std::path::Path;
 
-pub const PAGE: &str = "docs/bug-history.md";
+pub const PAGE: &str = "docs/contributing/bug-history.md";
 
 /// The mistakes in the page, one line each.
 pub fn violations(root: &Path) -> Result<Vec<String>, String> {

@@ -24,7 +24,7 @@ use judge::Judges;
 
 /// One defect.
 pub struct Mutant {
-    /// A short description, with the rows of docs/bug-history.md that the mutant repeats.
+    /// A short description, with the rows of docs/contributing/bug-history.md that the mutant repeats.
     name: &'static str,
     /// The path of the file in the repository.
     file: &'static str,
@@ -66,7 +66,7 @@ const GROUPS: &[(&str, &[Mutant])] = &[
     ("sim", sim::MUTANTS),
 ];
 
-/// The rows of docs/bug-history.md that no defect of this code can repeat.
+/// The rows of docs/contributing/bug-history.md that no defect of this code can repeat.
 const WITHOUT_MUTANT: [&str; 3] = [
     // These are faults of the disk. The simulation causes them.
     "14102",

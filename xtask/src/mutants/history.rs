@@ -1,4 +1,4 @@
-//! Defects that etcd once had, by their row in docs/bug-history.md. The group `sim` has more of them.
+//! Defects that etcd once had, by their row in docs/contributing/bug-history.md. The group `sim` has more of them.
 
 use super::{Mutant, mutant};
 

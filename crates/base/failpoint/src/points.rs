@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-/// The failpoints of etcd 3.7 and of its main branch, in ascending order. docs/testing.md lists those without effect.
+/// The failpoints of etcd 3.7 and of its main branch, in ascending order. docs/contributing/testing.md lists those without effect.
 pub(crate) const NAMES: [&str; 48] = [
     "afterCommit",
     "afterIsMemberExist",

@@ -1,5 +1,5 @@
 //! Defects of etcd between members, replayed step by step with three members: stalled leaders and disks, and leases
-//! after a leader change. Each test is named after its etcd issue. docs/bug-history.md lists all of them.
+//! after a leader change. Each test is named after its etcd issue. docs/contributing/bug-history.md lists all of them.
 
 use std::time::Duration;
 

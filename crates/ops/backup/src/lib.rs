@@ -14,7 +14,7 @@
 //! files, and `target` is the storage interface that `directory` and `bucket` implement.
 //!
 //! Calls that use a target block. The crate takes no lock in a target: each backup has a name of its own, so writers cannot disturb
-//! each other. Times are seconds since 1970 in UTC. docs/backup.md describes the files.
+//! each other. Times are seconds since 1970 in UTC. docs/guides/backups.md describes the files.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

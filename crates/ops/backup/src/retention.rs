@@ -133,7 +133,7 @@ mod tests {
         backups.retain(|_| !reasons.next().unwrap().is_empty());
     }
 
-    /// The times that must remain of all backups that were ever made, by the rules in docs/backup.md.
+    /// The times that must remain of all backups that were ever made, by the rules in docs/guides/backups.md.
     fn model(all: &[Candidate], retention: i64, counts: [usize; 5]) -> Vec<i64> {
         let times = |wanted: &dyn Fn(&Candidate) -> bool| -> Vec<i64> {
             all.iter()

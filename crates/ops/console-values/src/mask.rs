@@ -1,4 +1,4 @@
-//! Decides which parts of a value are secret. In doubt, a rule masks more. docs/console.md lists the rules.
+//! Decides which parts of a value are secret. In doubt, a rule masks more. docs/guides/console.md lists the rules.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 

@@ -41,7 +41,7 @@ impl Host {
         host
     }
 
-    /// A machine that was set up by docs/three-machines.md.
+    /// A machine that was set up by docs/tutorials/first-cluster.md.
     fn by_the_docs() -> Host {
         Host::with(&[
             ("etc/systemd/system/etcd.service", UNIT),

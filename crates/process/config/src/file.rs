@@ -158,7 +158,7 @@ fn apply_map(
             (_, "allowed-cn" | "allowed-hostname") if is_unset && value.as_vec().is_some() => {}
             (CLIENT_INFO | PEER_INFO, "servername" | "insecureskipverify" | "ciphersuites") => {
                 return Err(ConfigError::Invalid(format!(
-                    "{map}.{key} in the configuration file is not supported; see docs/differences.md"
+                    "{map}.{key} in the configuration file is not supported; see docs/reference/differences.md"
                 )));
             }
             // A name may contain a comma.

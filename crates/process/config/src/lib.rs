@@ -2,7 +2,7 @@
 //! crate does no I/O: the environment and the function that reads the file are arguments to [`load`].
 //!
 //! Start with `table`, which lists every flag with its default and help text, and from which `usage` and `page`
-//! generate `--help` and docs/flags.md. `flags`, `env` and `file` parse the three sources, and `resolve` fills in the
+//! generate `--help` and docs/reference/flags.md. `flags`, `env` and `file` parse the three sources, and `resolve` fills in the
 //! defaults and checks the settings against each other.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]

@@ -1,4 +1,4 @@
-//! Generates docs/flags.md from the table of flags, and checks that the file is up to date.
+//! Generates docs/reference/flags.md from the table of flags, and checks that the file is up to date.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -102,14 +102,14 @@ fn page() -> String {
 /// To update the page, run `MAINSTAY_WRITE_DOCS=1 cargo test -p config the_page_of_flags`.
 #[test]
 fn the_page_of_flags_is_up_to_date() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/flags.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/flags.md");
     if std::env::var_os("MAINSTAY_WRITE_DOCS").is_some() {
         std::fs::write(&path, page()).unwrap();
     }
     let found = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         found == page(),
-        "docs/flags.md is out of date. Run MAINSTAY_WRITE_DOCS=1 cargo test -p config the_page_of_flags"
+        "docs/reference/flags.md is out of date. Run MAINSTAY_WRITE_DOCS=1 cargo test -p config the_page_of_flags"
     );
     assert_eq!(variable("snapshot-count"), "ETCD_SNAPSHOT_COUNT");
 }

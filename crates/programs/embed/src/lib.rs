@@ -272,5 +272,5 @@ impl Port {
 
 /// Runs the example of the guide as a doctest.
 #[cfg(doctest)]
-#[doc = include_str!("../../../../docs/embedding.md")]
+#[doc = include_str!("../../../../docs/guides/embedding.md")]
 struct Guide;

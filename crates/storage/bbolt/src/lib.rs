@@ -23,7 +23,7 @@
 //! ```
 //!
 //! The files are compatible with bbolt in both directions; the implementation is independent. It never maps the
-//! file into memory, starts no thread and reads no clock. docs/files.md draws the format.
+//! file into memory, starts no thread and reads no clock. docs/reference/files.md draws the format.
 //!
 //! Start with `db`, which owns the file. Reads go through `snapshot` and `cursor`, and get their pages from `pager` and
 //! its `cache`. A commit builds new pages in `tree` and `node`, and allocates them from `space`. `shrink` makes the

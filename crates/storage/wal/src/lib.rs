@@ -40,7 +40,7 @@
 //!
 //! A length of zero ends the content of a segment, because preallocated space reads as zero. One running CRC-32C
 //! covers the `data` of all records since the WAL was created. Each segment begins with a record of type 4 that holds
-//! the checksum at the end of the previous segment. docs/files.md draws the whole format.
+//! the checksum at the end of the previous segment. docs/reference/files.md draws the whole format.
 //!
 //! # After a crash
 //!

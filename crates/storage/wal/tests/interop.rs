@@ -282,7 +282,7 @@ fn check_same_outcome(
                 assert!(same(last) && same(&broken), "seed {seed}");
             }
         }
-        // etcd drops or misreads such records: docs/differences.md.
+        // etcd drops or misreads such records: docs/reference/differences.md.
         Err(wal::Error::Undecodable {
             what: "the length of the record" | "the type of the record" | "the hard state",
             ..

@@ -325,7 +325,7 @@ impl<'a> Cluster<'a> {
         lists[0].as_array().map_or(0, Vec::len)
     }
 
-    /// Replaces a member that has lost its data, as docs/clustering.md describes: removes it, adds it again, deletes
+    /// Replaces a member that has lost its data, as docs/guides/membership.md describes: removes it, adds it again, deletes
     /// its data, and lets it join.
     pub fn replace(&mut self, at: usize, through: usize, program: Program, how: &[&str]) {
         let id = self.id(at);

@@ -1,4 +1,4 @@
-//! Compares what a test observes with docs/differences.md. The page must list every difference between etcd and
+//! Compares what a test observes with docs/reference/differences.md. The page must list every difference between etcd and
 //! Mainstay that a test finds, with a reason, and every listed difference must still exist.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,7 +47,7 @@ pub fn words(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// The differences of one kind that docs/differences.md lists.
+/// The differences of one kind that docs/reference/differences.md lists.
 pub struct Differences {
     kind: String,
     /// The names in the first column, without the kind. `*` matches any text.
@@ -57,7 +57,7 @@ pub struct Differences {
 impl Differences {
     /// Reads the rows whose first column is `` `KIND NAME` ``.
     pub fn of(kind: &str) -> Differences {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/differences.md");
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/differences.md");
         let text =
             std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         Differences {
@@ -69,7 +69,7 @@ impl Differences {
     /// Compares the differences that a test found with the page. `found` has the texts of etcd and Mainstay by name.
     pub fn check(&self, found: &BTreeMap<String, (String, String)>) {
         let text = self.violations(found);
-        assert!(text.is_empty(), "docs/differences.md is outdated:\n{text}");
+        assert!(text.is_empty(), "docs/reference/differences.md is outdated:\n{text}");
     }
 
     fn violations(&self, found: &BTreeMap<String, (String, String)>) -> String {
@@ -101,7 +101,7 @@ fn patterns(page: &str, kind: &str) -> Vec<String> {
             let (row_kind, pattern) = name.split_once(' ')?;
             (row_kind == kind).then(|| {
                 let reason = columns.last().unwrap_or_default().trim_end_matches('|').trim();
-                assert!(!reason.is_empty(), "docs/differences.md: `{name}` has no reason");
+                assert!(!reason.is_empty(), "docs/reference/differences.md: `{name}` has no reason");
                 pattern.to_string()
             })
         })

@@ -56,7 +56,7 @@ const NOT_FOR_3_5: &[&str] = &[
 ];
 
 /// A transaction that is refused because its range is compacted. Before 3.7, all members of Mainstay store its put, but the
-/// members of etcd differ from each other (etcd issue 18667, docs/differences.md).
+/// members of etcd differ from each other (etcd issue 18667, docs/reference/differences.md).
 const NOT_BELOW_3_7: &str =
     "success: { request_put: { key: 'a' } } success: { request_range: { key: 'a' revision: 4 } }";
 

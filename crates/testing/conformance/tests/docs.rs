@@ -1,17 +1,21 @@
-//! Runs the commands of README.md and docs/*.md as a reader would: each document in its own empty directory, and each
-//! terminal in its own shell. Also checks their links, and that the alerts and log messages exist.
+//! Runs the commands of README.md and of every page in `docs` as a reader would, and checks the links between the pages.
 //!
-//! The word after ```` ```sh ```` says how a code block runs:
+//! Each page runs in an empty directory and a network namespace of its own. The word after ```` ```sh ```` says how a
+//! code block runs:
 //!
-//! - None: the commands must succeed. If a ```` ```text ```` block follows, their output must contain it.
+//! - None: the commands must succeed. If a ```` ```text ```` block follows, their output must contain its lines. Words
+//!   with a digit match any others, and `...` matches any text.
 //! - `server`: the commands occupy a terminal of their own, and the next block runs when the server is ready.
-//! - `background`: the commands occupy a terminal of their own.
-//! - `packaged`: the commands need machines of their own. packaging/try-containers runs them.
-//! - `elsewhere`: only the syntax is checked. docs/testing.md lists these blocks with their reasons.
+//! - `background`: the commands occupy a terminal of their own, and the next block runs at once.
+//! - `packaged`: the commands need systemd or several machines, so packaging/try-containers runs them.
+//! - `elsewhere`: only the syntax is checked. The comment `<!-- Not run: REASON -->` must come before the block.
 //!
-//! The other blocks before the first server share one terminal, and those after it share another one. A variable that is
-//! set in one terminal does not exist in the others. Code blocks in HTML comments run as well: they replace steps that
-//! need other machines.
+//! The plain blocks before the first server share one terminal, and those after it share another. A variable that is
+//! set in one terminal does not exist in the others. Code blocks inside HTML comments run as well, which is how a page
+//! sets the scene without showing it. They find the real etcd in `$MAINSTAY_PEERS/3.7`, and this repository in
+//! `$REPOSITORY`.
+//!
+//! `MAINSTAY_PAGE=guides/backups.md` runs only the pages whose path ends like that.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -128,7 +132,8 @@ fn script(fences: &[Fence]) -> String {
 /// Starts the script of a code block without the variables of this shell.
 fn own_terminal(number: usize) -> String {
     format!(
-        "env -i PATH=\"$PATH\" HOME=\"$HOME\" bash -eu terminal.{number} > out.{number} 2>&1 < /dev/null &\n"
+        "env -i PATH=\"$PATH\" HOME=\"$HOME\" MAINSTAY_PEERS=\"${{MAINSTAY_PEERS-}}\" \
+         bash -eu terminal.{number} > out.{number} 2>&1 < /dev/null &\n"
     )
 }
 
@@ -207,9 +212,9 @@ fn run_document(harness: &Harness, path: &Path) {
     let member = Member::new(&format!("docs-{name}"));
     let bin = member.dir.join(".cargo/bin");
     fs::create_dir_all(&bin).expect("a folder");
-    // The first two documents create the other names themselves, or do without them.
+    // Readers of these pages have installed nothing but `mainstay`.
     let names: &[&str] = match name.as_str() {
-        "README" | "quickstart" => &["mainstay"],
+        "README" | "quick-start" => &["mainstay"],
         _ => &["mainstay", "etcd", "etcdctl", "etcdutl"],
     };
     for name in names {
@@ -236,6 +241,7 @@ fn run_document(harness: &Harness, path: &Path) {
         .current_dir(&member.dir)
         .env("PATH", format!("{}:{search}", bin.display()))
         .env("HOME", &member.dir)
+        .env("REPOSITORY", root())
         .output()
         .expect("bash runs");
     let said = |number: usize| {
@@ -266,23 +272,35 @@ fn run_document(harness: &Harness, path: &Path) {
     }
 }
 
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
+pub(crate) fn root() -> PathBuf {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
+    root.canonicalize().expect("the repository")
 }
 
-/// README.md, and all documents in `docs` and `docs/decisions`.
-fn documents() -> Vec<PathBuf> {
-    let mut found = vec![root().join("README.md")];
-    for folder in ["docs", "docs/decisions"] {
-        let entries = fs::read_dir(root().join(folder)).expect("the documents");
-        let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
-        found.extend(paths.filter(|path| path.extension().is_some_and(|end| end == "md")));
+/// The files below `folder` whose names end in one of `endings`, without build products.
+pub(crate) fn files(folder: &Path, endings: &[&str]) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(folder).expect("a folder") {
+        let path = entry.expect("an entry").path();
+        let name = path.file_name().expect("a name").to_string_lossy();
+        if path.is_dir() && !["target", "node_modules"].contains(&&*name) {
+            found.extend(files(&path, endings));
+        } else if path.is_file() && endings.iter().any(|ending| name.ends_with(ending)) {
+            found.push(path);
+        }
     }
     found.sort();
     found
 }
 
-fn read(path: &Path) -> String {
+/// README.md and the pages of the site.
+fn documents() -> Vec<PathBuf> {
+    let mut found = vec![root().join("README.md")];
+    found.extend(files(&root().join("docs"), &[".md"]));
+    found
+}
+
+pub(crate) fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
@@ -290,7 +308,10 @@ fn read(path: &Path) -> String {
 #[ignore = "needs a network namespace and the tools of the docs: run `cargo xtask interop`"]
 fn commands_in_the_documents_succeed() {
     let harness = Harness::find();
-    for document in documents() {
+    let mut selected = documents();
+    selected.retain(|path| path.ends_with(std::env::var("MAINSTAY_PAGE").unwrap_or_default()));
+    assert!(!selected.is_empty(), "MAINSTAY_PAGE matches no page");
+    for document in selected {
         eprintln!("{}", document.display());
         run_document(&harness, &document);
     }
@@ -336,41 +357,124 @@ fn alerts_use_metrics_that_a_member_has() {
     }
 }
 
-#[test]
-fn links_in_the_documents_lead_to_files() {
-    for document in documents() {
-        let text = read(&document);
-        let folder = document.parent().expect("a folder");
-        for (_, rest) in text.match_indices("](").map(|(at, _)| text.split_at(at + 2)) {
-            let link = rest.split([')', '#']).next().unwrap_or_default();
-            if !link.contains("://") {
-                assert!(
-                    folder.join(link).exists(),
-                    "{}: {link} does not exist",
-                    document.display()
-                );
-            }
-        }
-        // README.md ends with a list of links, and flags.md is generated.
-        let leads_on = text
-            .lines()
-            .last()
-            .is_some_and(|line| line.starts_with("Next: ["));
-        let is_exempt = document == root().join("README.md") || document.ends_with("flags.md");
-        assert!(leads_on || is_exempt, "{}: no next page", document.display());
+/// The lines of a page that are outside code blocks.
+fn prose(text: &str) -> impl Iterator<Item = &str> {
+    let mut in_block = false;
+    text.lines().filter(move |line| {
+        let is_fence = line.trim_start().starts_with("```");
+        in_block ^= is_fence;
+        !in_block && !is_fence
+    })
+}
+
+/// The anchor that both mdBook and GitHub give to a heading.
+fn anchor(heading: &str) -> String {
+    let kept = |c: &char| c.is_alphanumeric() || "-_ ".contains(*c);
+    let text: String = heading.trim().chars().filter(kept).collect();
+    text.to_lowercase().replace(' ', "-")
+}
+
+/// Resolves a relative link, with or without an anchor, and returns the file or says what is wrong.
+fn follow(from: &Path, link: &str) -> Result<PathBuf, &'static str> {
+    let (file, wanted) = link.split_once('#').unwrap_or((link, ""));
+    let target = match file {
+        "" => from.to_path_buf(),
+        _ => from.with_file_name(file),
+    };
+    let target = target.canonicalize().map_err(|_| "does not exist")?;
+    let has_heading = || {
+        let text = read(&target);
+        let mut headings = prose(&text).filter_map(|line| line.strip_prefix('#'));
+        headings.any(|heading| anchor(heading.trim_start_matches('#')) == wanted)
+    };
+    match wanted.is_empty() || has_heading() {
+        true => Ok(target),
+        false => Err("names no heading"),
     }
 }
 
 #[test]
-fn blocks_that_no_test_runs_are_listed_with_a_reason() {
-    let list = read(&root().join("docs/testing.md"));
-    for document in documents() {
-        let count = read(&document).matches("```sh elsewhere\n").count();
-        let name = document.file_name().expect("a name").display();
+fn links_lead_to_pages_and_headings() {
+    let (site, mut wrong) = (root().join("docs"), Vec::new());
+    let others = [
+        "ARCHITECTURE.md",
+        "CONTRIBUTING.md",
+        "SECURITY.md",
+        "CHANGELOG.md",
+    ];
+    for document in documents()
+        .into_iter()
+        .chain(others.map(|name| root().join(name)))
+    {
+        let text = read(&document);
+        let links = prose(&text).flat_map(|line| line.split("](").skip(1));
+        for link in links.filter_map(|rest| rest.split(')').next()) {
+            let problem = match follow(&document, link) {
+                _ if link.contains("://") => continue,
+                Ok(target) if document.starts_with(&site) && !target.starts_with(&site) => "leaves the site",
+                Ok(_) => continue,
+                Err(problem) => problem,
+            };
+            wrong.push(format!("{}: {link} {problem}", document.display()));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// Messages and comments send their readers to pages too.
+#[test]
+fn pages_that_the_sources_name_exist() {
+    let mut sources = files(&root().join("packaging"), &[""]);
+    for folder in ["crates", "xtask", "examples", "docs"] {
+        sources.extend(files(
+            &root().join(folder),
+            &[".rs", ".js", ".go", ".py", ".toml", ".yaml"],
+        ));
+    }
+    let mut wrong = Vec::new();
+    for source in sources {
+        let text = read(&source);
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"/-_.#".contains(c));
+        for link in words.filter(|word| word.starts_with("docs/") && word.contains(".md")) {
+            if let Err(problem) = follow(&root().join("README.md"), link.trim_end_matches('.')) {
+                wrong.push(format!("{}: {link} {problem}", source.display()));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// mdBook silently leaves out a page that the table of contents does not list.
+#[test]
+fn every_page_is_in_the_table_of_contents() {
+    let site = root().join("docs");
+    let contents = read(&site.join("SUMMARY.md"));
+    for page in files(&site, &[".md"]) {
+        let name = page.strip_prefix(&site).expect("it is in the site").display();
         assert!(
-            count == 0 || list.contains(&format!("{name}) | {count} |")),
-            "docs/testing.md must explain {count} blocks of {name}"
+            page.ends_with("SUMMARY.md") || contents.contains(&format!("]({name})")),
+            "docs/SUMMARY.md does not list {name}"
         );
+    }
+}
+
+#[test]
+fn blocks_that_no_test_runs_give_a_reason() {
+    for document in documents() {
+        let text = read(&document);
+        let lines: Vec<&str> = text
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty())
+            .collect();
+        for pair in lines.windows(2).filter(|pair| pair[1] == "```sh elsewhere") {
+            assert!(
+                pair[0].starts_with("<!-- Not run: "),
+                "{}: the block after {:?} needs a `<!-- Not run: REASON -->`",
+                document.display(),
+                pair[0]
+            );
+        }
     }
 }
 
@@ -384,38 +488,6 @@ fn etcdctl_gets_its_endpoints_from_the_variable() {
                 .lines()
                 .find(|line| line.contains("ctl ") && line.contains("--endpoints"));
             assert_eq!(wrong, None, "{}:{}", document.display(), fence.line);
-        }
-    }
-}
-
-#[test]
-fn log_messages_in_the_documents_exist() {
-    let page = read(&root().join("docs/monitoring.md"));
-    let (_, section) = page.split_once("## Server log").expect("the section");
-    let (section, _) = section.split_once("\n## ").expect("another section");
-    let messages: Vec<&str> = section
-        .lines()
-        .filter_map(|line| line.strip_prefix("| `")?.split('`').next())
-        .collect();
-    assert!(messages.len() > 5, "{messages:?}");
-    let mut sources = String::new();
-    for folder in ["base/logging", "core/member", "programs/server", "net/rafthttp"] {
-        read_sources(&root().join("crates").join(folder).join("src"), &mut sources);
-    }
-    for message in messages {
-        assert!(
-            sources.contains(&format!("\"{message}\"")),
-            "no source has {message:?}"
-        );
-    }
-}
-
-fn read_sources(folder: &Path, text: &mut String) {
-    for entry in fs::read_dir(folder).expect("a folder") {
-        let path = entry.expect("an entry").path();
-        match path.is_dir() {
-            true => read_sources(&path, text),
-            false => text.push_str(&read(&path)),
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Checks what each kind of client may do with each method. etcd 3.7 and Mainstay have the same users, roles and keys,
-//! and get the same requests. Code, message and response must be equal, unless docs/differences.md lists the
+//! and get the same requests. Code, message and response must be equal, unless docs/reference/differences.md lists the
 //! difference.
 
 use std::collections::BTreeSet;

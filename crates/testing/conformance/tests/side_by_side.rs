@@ -1,5 +1,5 @@
 //! Starts etcd 3.7 and Mainstay with empty directories and compares them: flags, invalid flags, metrics, HTTP
-//! endpoints, the JSON gateway and gRPC. docs/differences.md must list every difference with a reason.
+//! endpoints, the JSON gateway and gRPC. docs/reference/differences.md must list every difference with a reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,5 +1,5 @@
 //! Compares our etcdctl and etcdutl with those of etcd. Both get the same command lines, each with its own server, and
-//! must print the same and exit with the same code. docs/differences.md must list every difference with a reason.
+//! must print the same and exit with the same code. docs/reference/differences.md must list every difference with a reason.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};

@@ -1,5 +1,5 @@
 //! Runs the commands of etcdctl through every member of a Mainstay cluster. Members are killed, restart, lose their
-//! disks, and are replaced as docs/clustering.md describes.
+//! disks, and are replaced as docs/guides/membership.md describes.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -198,7 +198,7 @@ fn five_members_continue_without_two() {
     }
     let leader = cluster.leader();
     let through = (leader + 1) % 5;
-    // The new member joins as a learner, as docs/clustering.md recommends.
+    // The new member joins as a learner, as docs/guides/membership.md recommends.
     cluster.replace(leader, through, MAINSTAY, &["--learner"]);
     cluster.promote_learner(through);
     cluster.wait(leader);

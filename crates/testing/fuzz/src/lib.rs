@@ -1,5 +1,5 @@
 //! Tests with hostile input: the targets of `cargo xtask fuzz`, and a member in memory for them and for the test of
-//! damaged data directories. The server never links this crate. docs/reliability.md has the results.
+//! damaged data directories. The server never links this crate. docs/contributing/verification.md has the results.
 
 #![allow(clippy::unwrap_used)] // A panic is the way in which a target reports a finding.
 

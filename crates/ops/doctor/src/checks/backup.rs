@@ -49,7 +49,7 @@ pub(super) const STARTED_EMPTY: Check = Check {
             }
             Some(Finding::new(severity, &member.name, text)
                 .advise("Stop the clients and the members, and check that the volume of the data directory is mounted.")
-                .advise("If the data is gone, restore the last backup from before the loss: see docs/backup.md.")
+                .advise("If the data is gone, restore the last backup from before the loss: see docs/guides/backups.md.")
                 .run("mainstay ctl doctor --ignore=backup-ahead", "if you have discarded the data on purpose"))
         });
         let worst = findings.min_by_key(|finding| std::cmp::Reverse(finding.severity));

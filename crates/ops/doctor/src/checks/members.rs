@@ -200,7 +200,7 @@ pub(super) const DOWN: Check = Check {
                         member.id,
                         super::quoted(&member.peer_urls.join(","))
                     ),
-                    "if its data is lost. If it has files, first run 'mainstay recover --plan' there. See docs/operations.md",
+                    "if its data is lost. If it has files, first run 'mainstay recover --plan' there. See docs/runbooks/quorum-loss.md",
                 ),
                 false => finding,
             }
@@ -296,7 +296,7 @@ pub(super) const DATA_LOST: Check = Check {
                 )
                 .run(
                     "mainstay recover --plan",
-                    "on its machine. See \"Lose two members\" in docs/operations.md",
+                    "on its machine. See \"Lose two members\" in docs/runbooks/quorum-loss.md",
                 )
         });
         let findings: Vec<Finding> = findings.collect();
@@ -306,7 +306,7 @@ pub(super) const DATA_LOST: Check = Check {
 
 /// The advice for members with different data.
 pub(super) const CHOOSE_DATA: &str = "The majority can be wrong, as after a start with empty disks. Save a snapshot of each side, and check which one \
-    has your keys before you replace a member: see \"Members with different data\" in docs/operations.md.";
+    has your keys before you replace a member: see \"Members with different data\" in docs/runbooks/quorum-loss.md.";
 
 /// The name of the check that needs hashes of all keys. They are only collected on request, because members of etcd
 /// accept no writes while they compute them.
@@ -422,7 +422,7 @@ pub(super) const SINGLE: Check = Check {
             cluster,
             |voters| voters == 1,
             text,
-            "Start two more members with --join: see docs/operations.md.",
+            "Start two more members with --join: see docs/runbooks/quorum-loss.md.",
         )
     },
 };

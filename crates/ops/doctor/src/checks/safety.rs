@@ -21,7 +21,7 @@ pub(super) const CLIENT_ACCESS: Check = Check {
                 Finding::new(Severity::Warning, &member.name, text)
                     .control(Action::Settings, "on its machine, to find its settings")
                     .advise(
-                        "Use TLS with --client-cert-auth, or turn on authentication: see docs/security.md.",
+                        "Use TLS with --client-cert-auth, or turn on authentication: see docs/guides/security.md.",
                     ),
             )
         })
@@ -46,7 +46,7 @@ pub(super) const PEER_ACCESS: Check = Check {
             Some(
                 Finding::new(Severity::Warning, &member.name, text)
                     .control(Action::Settings, "on its machine, to find its settings")
-                    .advise("Use TLS with --peer-client-cert-auth: see docs/tls.md."),
+                    .advise("Use TLS with --peer-client-cert-auth: see docs/guides/tls.md."),
             )
         })
     },
@@ -92,7 +92,7 @@ pub(super) const BACKUP: Check = Check {
                 );
                 vec![Finding::new(Severity::Warning, "", text).run(
                     "etcdctl backup now --backup-target=file:///var/backups/etcd",
-                    "saves one. Members with ETCD_BACKUP_TARGET do it by themselves: see docs/backup.md",
+                    "saves one. Members with ETCD_BACKUP_TARGET do it by themselves: see docs/guides/backups.md",
                 )]
             }
             false => Vec::new(),

@@ -10,7 +10,7 @@ pub(super) const SETTINGS: Check = Check {
         let findings = cluster.preflight.as_ref()?.contradictions.iter().map(|text| {
             Finding::new(Severity::Error, "", text)
                 .run("mainstay --help", "lists the flags")
-                .advise("Correct the settings. docs/three-machines.md has an example.")
+                .advise("Correct the settings. docs/tutorials/first-cluster.md has an example.")
         });
         Some(findings.collect())
     },
@@ -99,7 +99,7 @@ pub(super) const RELEASE: Check = Check {
             let text = format!("The member runs etcd {release}, which applies some requests differently. The data of a mixed cluster could diverge.");
             Finding::new(Severity::Error, "", text)
                 .run("etcdctl endpoint status --cluster -w table", "shows the version of each member")
-                .advise("First upgrade all members to at least etcd 3.5.36, 3.6.14 or 3.7.1: see docs/replace-etcd.md.")
+                .advise("First upgrade all members to at least etcd 3.5.36, 3.6.14 or 3.7.1: see docs/tutorials/migrate-from-etcd.md.")
         });
         Some(findings.collect())
     },

@@ -1,4 +1,4 @@
-//! Security advisories of etcd that concern a whole member. docs/bug-history.md lists all advisories.
+//! Security advisories of etcd that concern a whole member. docs/contributing/bug-history.md lists all advisories.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,5 +1,5 @@
 //! etcd's schema of the data file: the buckets, and the format of their rows. The rows of the bucket `key` are in
-//! [`crate::RevKey`] and [`crate::Record`]. docs/files.md lists all of them.
+//! [`crate::RevKey`] and [`crate::Record`]. docs/reference/files.md lists all of them.
 //!
 //! Functions that read accept any [`Rows`]: the [`Backend`] of a store, or a snapshot of a data file that no member
 //! has open. A row that etcd cannot have written is an [`Error::Corrupt`].

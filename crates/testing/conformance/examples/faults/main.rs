@@ -1,5 +1,5 @@
 //! `cargo xtask faults`: injects faults into the leaders of clusters of Mainstay and of etcd, and prints the figures of
-//! docs/faults.md. Never asserts a duration.
+//! docs/concepts/failures.md. Never asserts a duration.
 
 #![allow(clippy::print_stdout)] // A command-line tool prints.
 

@@ -1,5 +1,5 @@
 //! Disk failures that once harmed etcd's users, reproduced by simulated clusters: each test runs seeds until enough of them
-//! contain the failure. docs/bug-history.md lists these defects.
+//! contain the failure. docs/contributing/bug-history.md lists these defects.
 
 use std::time::Duration;
 

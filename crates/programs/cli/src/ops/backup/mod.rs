@@ -248,7 +248,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         failed(&error).with_tip(match error {
             _ if error.cause() == "denied" => {
-                "check the credentials and their permissions: see docs/backup.md"
+                "check the credentials and their permissions: see docs/guides/backups.md"
             }
             Error::WorkDir { .. } | Error::Store(_) => "--backup-work-dir selects another directory",
             Error::Damaged { .. } => "'mainstay backup verify --all' shows which backups are intact",

@@ -197,7 +197,7 @@ async fn running_versions(context: &Context, config: &Config) -> Option<(Version
     None
 }
 
-/// Whether a release applies some requests differently from Mainstay. docs/replace-etcd.md has the reasons.
+/// Whether a release applies some requests differently from Mainstay. docs/tutorials/migrate-from-etcd.md has the reasons.
 fn is_outdated(release: Version) -> bool {
     let oldest = [
         Version::new(3, 5, 36),

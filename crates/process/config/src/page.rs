@@ -10,15 +10,18 @@ use super::value::{self, ALL_GATES};
 const HEAD: &str = "\
 # Flags
 
-Every flag of etcd 3.7 is accepted, with etcd's precedence and errors (see [running.md](running.md)). Each flag belongs to a class:
+Mainstay accepts every flag of etcd 3.7, so your existing settings keep working. You can also set a flag through the
+environment, such as `ETCD_SNAPSHOT_COUNT` for `--snapshot-count`, or in a YAML file, as described in
+[Configuring a member](../guides/configuration.md). If you repeat a flag, the last value wins, except that the values of
+`--feature-gates` are combined.
 
-- **works**: it has the same effect as in etcd, or the behaviour that it selects is always active.
-- **no effect**: it is accepted. If its value differs from the default, the server logs a warning.
-- **ignored**: etcd itself ignores it with a warning.
+The `class` column shows how each flag is supported:
 
-The environment variable of a flag is `ETCD_` and its name in capitals, with `_` for `-`: `ETCD_SNAPSHOT_COUNT` for
-`--snapshot-count`. If a flag is given several times, the last value is used, except that `--feature-gates` add up. This page is generated from the table of flags in the
-program, and a test checks that it is up to date.
+- **works**: the flag does what its description says.
+- **no effect**: the flag is accepted for compatibility, and the server logs a warning if you change its value.
+- **ignored**: the flag is obsolete, and both etcd and Mainstay ignore it with a warning.
+
+This page is generated from the source code.
 ";
 
 fn class(support: FlagSupport) -> &'static str {

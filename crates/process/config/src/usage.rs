@@ -21,8 +21,8 @@ pub const USAGE: &str = "Usage:
     Show this help.
 
   etcd --config-file
-    Run a server with the settings of a YAML file. Flags and environment variables are then ignored.
-    Durations may be written as on the command line, or as a number of nanoseconds.
+    Run a server with the settings in a YAML file. Other flags and environment variables are then ignored.
+    In the file, write durations as on the command line, or as a number of nanoseconds.
 ";
 
 /// All flags with their defaults.
@@ -54,7 +54,7 @@ pub fn command() -> clap::Command {
             .default_value(default)
     });
     clap::Command::new("server")
-        .about("Runs a member, with the flags and variables of etcd")
+        .about("Runs a member. Accepts etcd's flags and environment variables")
         .args(flags)
 }
 

@@ -9,7 +9,7 @@ use crate::{EXIT_ERROR, Failure};
 pub(crate) const COMPLETION: Command = command(
     &["completion"],
     "[bash|elvish|fish|powershell|zsh]",
-    "Generate completion script (for 'mainstay', use 'mainstay completion')",
+    "Prints a shell completion script for this tool (for 'mainstay' itself, run 'mainstay completion')",
 );
 
 /// Prints the script for a shell.

@@ -62,7 +62,7 @@ pub(crate) const WRITE_OUT: Flag = flag(
     "write-out",
     Kind::Text,
     "simple",
-    "set the output format (fields, json, protobuf, simple, table)",
+    "Output format: simple, table, json, fields or protobuf",
 )
 .short('w');
 
@@ -395,7 +395,7 @@ impl Tool {
             .args(command.flags.iter().map(|flag| flag.arg(is_page)))
             .arg(Arg::new(ARGS).num_args(0..).hide(true))
             .after_help(format!(
-                "{examples}'{program} --help' lists the options of all commands."
+                "{examples}'{program} --help' lists the options that all commands accept."
             ))
     }
 
@@ -627,7 +627,7 @@ mod tests {
              \x20 -h, --help          Print help\n\n\
              Examples:\n\
              \x20 my tool get a\n\n\
-             'my tool --help' lists the options of all commands.\n"
+             'my tool --help' lists the options that all commands accept.\n"
         );
     }
 

@@ -8,12 +8,14 @@ use crate::flags::{Flag, Parsed, text_flag};
 
 pub(crate) const AT: Flag = text_flag(
     "at",
-    "the state at this time: 2026-12-18T09:30:00Z, \"10m ago\" or latest",
+    "Use the data as it was at this time, such as 2026-12-18T09:30:00Z, \"10m ago\" or latest",
 );
-pub(crate) const REVISION: Flag = text_flag("revision", "the state at this revision");
-pub(crate) const BEFORE: Flag = text_flag("before", "the state before this revision");
-pub(crate) const BEFORE_CHANGE: Flag =
-    text_flag("before-change", "the state before the last change of this key");
+pub(crate) const REVISION: Flag = text_flag("revision", "Use the data as it was at this revision");
+pub(crate) const BEFORE: Flag = text_flag("before", "Use the data as it was just before this revision");
+pub(crate) const BEFORE_CHANGE: Flag = text_flag(
+    "before-change",
+    "Use the data as it was just before this key was last changed or deleted",
+);
 
 /// A time that is further in the future has a wrong date or zone.
 const FUTURE_SECONDS_MAX: i64 = 60;

@@ -32,12 +32,12 @@ pub fn end_with_parent() {
 /// The command line of this part.
 pub fn command() -> clap::Command {
     clap::Command::new("dev")
-        .about("Runs a cluster on this machine. Ctrl-C ends it and deletes its data")
+        .about("Runs a temporary cluster on this machine. Ctrl-C stops it and deletes its data")
         .arg(
             Arg::new("members")
                 .long("members")
                 .value_name("N")
-                .help("Number of members, 1 to 5")
+                .help("Number of members, from 1 to 5")
                 .default_value("3")
                 .value_parser(value_parser!(u16).range(1..=i64::from(MEMBERS_MAX))),
         )

@@ -15,20 +15,27 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Command};
 use signal_hook::consts::{SIGALRM, SIGUSR1, SIGUSR2, SIGXFSZ};
 
-const EXAMPLES: &str = "  mainstay                          Serve localhost:2379 from ./default.etcd
-  mainstay ctl put greeting hello   Store a key, in another terminal
-  mainstay ctl get greeting         Read it
-  mainstay dev                      Run three members until Ctrl-C, to try things
+const EXAMPLES: &str =
+    "  mainstay                          Run a member on localhost:2379, with data in ./default.etcd
+  mainstay ctl put greeting hello   Write a key (in another terminal)
+  mainstay ctl get greeting         Read it back
+  mainstay dev                      Run a temporary three-member cluster until Ctrl-C
 
-'mainstay server --help' lists the flags of the server. They also work without the word 'server'.
-Under the names etcd, etcdctl and etcdutl, as links, the program is the tool of that name.";
+'mainstay server --help' lists the server's flags, which also work without the word 'server'.
+When you run it through a link named etcd, etcdctl or etcdutl, the binary acts as that program.";
 
 /// The commands of `ctl` that also work without that word, with their descriptions.
 const SHORTCUTS: [(&str, &str); 4] = [
-    ("doctor", "Finds problems of a cluster, and says what to do"),
-    ("backup", "Makes, checks and reads backups"),
-    ("recover", "Makes a new cluster after the loss of the quorum"),
-    ("member", "Lists, adds and replaces members"),
+    (
+        "doctor",
+        "Checks a cluster for problems and explains how to fix them",
+    ),
+    ("backup", "Creates, verifies and reads backups"),
+    (
+        "recover",
+        "Recovers from quorum loss, restores a backup, or repairs this machine's member",
+    ),
+    ("member", "Lists, adds, removes and replaces members"),
 ];
 
 fn main() -> ExitCode {
@@ -93,14 +100,14 @@ fn parts() -> Command {
     let styles = Styles::styled();
     let heading = styles.get_header();
     Command::new("mainstay")
-        .about("An etcd-compatible store: the server, its client and its offline tool")
+        .about("An etcd-compatible key-value store, with its server and tools in one binary")
         .after_help(format!("{heading}Examples:{heading:#}\n{EXAMPLES}"))
         .subcommands([config::command(), ctl, utl])
         .subcommands(shortcuts)
         .subcommands([proxy::gateway::command(), proxy::grpc::command(), dev::command()])
         .subcommand(
             Command::new("completion")
-                .about("Prints a script by which a shell completes all this")
+                .about("Prints a shell completion script")
                 .arg(Arg::new("shell").required(true).value_parser([
                     "bash",
                     "elvish",

@@ -10,7 +10,7 @@ use clap::{Arg, Command, value_parser};
 /// The command line of this part.
 pub fn command() -> Command {
     Command::new("man")
-        .about("Writes a man page for each command to a directory")
+        .about("Writes the man pages for all commands to a directory")
         .arg(
             Arg::new("directory")
                 .required(true)

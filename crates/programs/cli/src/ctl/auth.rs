@@ -13,34 +13,41 @@ use crate::flags::{Command, Flag, Kind, command, flag, switch, text_flag};
 use crate::text::quote;
 use client::Client;
 
-pub(super) const ENABLE: Command = command(&["auth", "enable"], "", "Enables authentication");
-pub(super) const DISABLE: Command = command(&["auth", "disable"], "", "Disables authentication");
-pub(super) const STATUS: Command = command(&["auth", "status"], "", "Returns authentication status");
+pub(super) const ENABLE: Command = command(
+    &["auth", "enable"],
+    "",
+    "Turns on authentication. Create the root user first",
+);
+pub(super) const DISABLE: Command = command(&["auth", "disable"], "", "Turns off authentication");
+pub(super) const STATUS: Command = command(&["auth", "status"], "", "Shows whether authentication is on");
 pub(super) const USER_ADD: Command = command(
     &["user", "add"],
     "<user name or user:password> [options]",
-    "Adds a new user",
+    "Creates a user",
 )
 .flags(&[
     INTERACTIVE,
-    text_flag("new-user-password", "Supply password from the command line flag"),
+    text_flag(
+        "new-user-password",
+        "Password for the new user, instead of a prompt",
+    ),
     switch(
         "no-password",
-        "Create a user without password (CN based auth only)",
+        "Create a user without a password, who can log in only with a client certificate",
     ),
 ]);
 pub(super) const USER_DELETE: Command = command(&["user", "delete"], "<user name>", "Deletes a user");
 pub(super) const USER_GET: Command = command(
     &["user", "get"],
     "<user name> [options]",
-    "Gets detailed information of a user",
+    "Shows the roles of a user",
 )
-.flags(&[switch("detail", "Show permissions of roles granted to the user")]);
+.flags(&[switch("detail", "Also show the permissions of each role")]);
 pub(super) const USER_LIST: Command = command(&["user", "list"], "", "Lists all users");
 pub(super) const USER_PASSWD: Command = command(
     &["user", "passwd"],
     "<user name> [options]",
-    "Changes password of user",
+    "Changes a user's password",
 )
 .flags(&[INTERACTIVE]);
 pub(super) const USER_GRANT_ROLE: Command = command(
@@ -53,24 +60,21 @@ pub(super) const USER_REVOKE_ROLE: Command = command(
     "<user name> <role name>",
     "Revokes a role from a user",
 );
-pub(super) const ROLE_ADD: Command = command(&["role", "add"], "<role name>", "Adds a new role");
+pub(super) const ROLE_ADD: Command = command(&["role", "add"], "<role name>", "Creates a role");
 pub(super) const ROLE_DELETE: Command = command(&["role", "delete"], "<role name>", "Deletes a role");
-pub(super) const ROLE_GET: Command = command(
-    &["role", "get"],
-    "<role name>",
-    "Gets detailed information of a role",
-);
+pub(super) const ROLE_GET: Command =
+    command(&["role", "get"], "<role name>", "Shows the permissions of a role");
 pub(super) const ROLE_LIST: Command = command(&["role", "list"], "", "Lists all roles");
 pub(super) const ROLE_GRANT: Command = command(
     &["role", "grant-permission"],
     "[options] <role name> <permission type> <key> [endkey]",
-    "Grants a key to a role",
+    "Gives a role read, write or readwrite access to a key or a range of keys",
 )
 .flags(&[PREFIX, FROM_KEY]);
 pub(super) const ROLE_REVOKE: Command = command(
     &["role", "revoke-permission"],
     "<role name> <key> [endkey]",
-    "Revokes a key from a role",
+    "Takes away a role's access to a key or a range of keys",
 )
 .flags(&[PREFIX, FROM_KEY]);
 
@@ -78,13 +82,10 @@ const INTERACTIVE: Flag = flag(
     "interactive",
     Kind::Bool,
     "true",
-    "If true, ask for the password on the terminal; else read it from the standard input",
+    "Prompt for the password. With --interactive=false, it is read from standard input",
 );
-const PREFIX: Flag = switch("prefix", "a permission of a prefix");
-const FROM_KEY: Flag = switch(
-    "from-key",
-    "a permission of keys that are greater than or equal to the given key using byte compare",
-);
+const PREFIX: Flag = switch("prefix", "Cover all keys that begin with the given key");
+const FROM_KEY: Flag = switch("from-key", "Cover the given key and all keys that sort after it");
 
 /// The name of both the role with all permissions and the user that must have it.
 const ROOT: &str = "root";

@@ -24,7 +24,7 @@ use types::Revision;
 pub(super) const PERF: Command = command(
     &["check", "perf"],
     "[options]",
-    "Check the performance of the etcd cluster",
+    "Writes at a fixed rate for a minute, and reports whether the cluster keeps up",
 )
 .flags(&[
     LOAD,
@@ -32,7 +32,7 @@ pub(super) const PERF: Command = command(
         "prefix",
         Kind::Text,
         "/etcdctl-check-perf/",
-        "The prefix for writing the performance check's keys.",
+        "Prefix for the test keys, which are deleted afterwards",
     ),
     COMPACT,
     DEFRAG,
@@ -40,7 +40,7 @@ pub(super) const PERF: Command = command(
 pub(super) const DATASCALE: Command = command(
     &["check", "datascale"],
     "[options]",
-    "Check the memory usage of holding data for different workloads on a given server endpoint.",
+    "Writes many test keys, and reports how much memory the member needs for them",
 )
 .flags(&[
     LOAD,
@@ -48,7 +48,7 @@ pub(super) const DATASCALE: Command = command(
         "prefix",
         Kind::Text,
         "/etcdctl-check-datascale/",
-        "The prefix for writing the datascale check's keys.",
+        "Prefix for the test keys, which are deleted afterwards",
     ),
     COMPACT,
     DEFRAG,
@@ -58,14 +58,16 @@ const LOAD: Flag = flag(
     "load",
     Kind::Text,
     "s",
-    "The check's workload model. Accepted workloads: s(small), m(medium), l(large), xl(xLarge). They differ in the \
-     number of clients and in how much is written.",
+    "Size of the workload: s, m, l or xl. Larger workloads use more clients and write more",
 );
 const COMPACT: Flag = switch(
     "auto-compact",
-    "Compact storage with last revision after test is finished.",
+    "After the test, compact the history of all keys up to the latest revision",
 );
-const DEFRAG: Flag = switch("auto-defrag", "Defragment storage after test is finished.");
+const DEFRAG: Flag = switch(
+    "auto-defrag",
+    "After the test, defragment the members in --endpoints",
+);
 
 /// How much a check writes (etcd: etcdctl/ctlv3/command/check.go).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,36 +15,36 @@ use crate::text::{self, duration, quote};
 use crate::{EXIT_ERROR, Failure, json};
 use client::Client;
 
-pub(super) const ALARM_LIST: Command = command(&["alarm", "list"], "", "Lists all alarms");
-pub(super) const ALARM_DISARM: Command = command(&["alarm", "disarm"], "", "Disarms all alarms");
+pub(super) const ALARM_LIST: Command = command(&["alarm", "list"], "", "Lists the active alarms");
+pub(super) const ALARM_DISARM: Command = command(&["alarm", "disarm"], "", "Clears all alarms");
 pub(super) const DEFRAG: Command = command(
     &["defrag"],
     "",
-    "Defragments the storage of the etcd members with given endpoints",
+    "Returns the free space in each endpoint's data file to the file system",
 )
 .flags(&[
     CLUSTER,
     text_flag(
         "data-dir",
-        "Defragments the data directory of a stopped member, as etcdutl does",
+        "Defragment this data directory of a stopped member instead, as etcdutl does",
     ),
 ]);
 pub(super) const HEALTH: Command = command(
     &["endpoint", "health"],
     "",
-    "Checks the healthiness of endpoints specified in `--endpoints` flag",
+    "Checks that each endpoint can serve a linearizable read and has no alarm",
 )
 .flags(&[CLUSTER]);
 pub(super) const STATUS: Command = command(
     &["endpoint", "status"],
     "",
-    "Prints out the status of endpoints specified in `--endpoints` flag",
+    "Shows each endpoint's version, database size, role and raft position",
 )
 .flags(&[CLUSTER]);
 pub(super) const HASHKV: Command = command(
     &["endpoint", "hashkv"],
     "",
-    "Prints the KV history hash for each endpoint in --endpoints",
+    "Prints a hash of each endpoint's keys and their history, for comparing members",
 )
 .flags(&[
     CLUSTER,
@@ -52,31 +52,34 @@ pub(super) const HASHKV: Command = command(
         "rev",
         Kind::Int,
         "0",
-        "maximum revision to hash (default: latest revision)",
+        "Hash the history up to this revision (default: the latest)",
     ),
 ]);
 pub(super) const MOVE_LEADER: Command = command(
     &["move-leader"],
     "<transferee-member-id>",
-    "Transfers leadership to another etcd cluster member.",
+    "Makes another member the leader. The current leader must be in --endpoints",
 );
 pub(super) const DOWNGRADE_VALIDATE: Command = command(
     &["downgrade", "validate"],
     "<TARGET_VERSION>",
-    "Validate downgrade capability before starting downgrade",
+    "Checks whether the cluster can be downgraded to a version",
 );
 pub(super) const DOWNGRADE_ENABLE: Command = command(
     &["downgrade", "enable"],
     "<TARGET_VERSION>",
-    "Start a downgrade action to cluster",
+    "Starts downgrading the cluster to a version",
 );
 pub(super) const DOWNGRADE_CANCEL: Command = command(
     &["downgrade", "cancel"],
     "",
-    "Cancel the ongoing downgrade action to cluster",
+    "Cancels a downgrade that is in progress",
 );
 
-const CLUSTER: Flag = switch("cluster", "use all endpoints from the cluster member list");
+const CLUSTER: Flag = switch(
+    "cluster",
+    "Use all members of the cluster, instead of only those in --endpoints",
+);
 
 pub(super) async fn alarm_list(context: &Context) -> Result<(), Failure> {
     if !context.args().is_empty() {

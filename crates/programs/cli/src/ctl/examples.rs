@@ -8,27 +8,27 @@ pub(super) const EXAMPLES: &[(&str, &str)] = &[
   etcdctl get app/ --prefix -w json
   etcdctl --endpoints=https://10.0.0.1:2379 --cacert=ca.crt endpoint status -w table
 
-A variable can stand for each option above: ETCDCTL_ENDPOINTS for --endpoints, and so on.",
+You can also set each global option in the environment, such as ETCDCTL_ENDPOINTS for --endpoints.",
     ),
     (
         "get",
         "  etcdctl get greeting
   etcdctl get greeting --rev=4               # as it was at revision 4
   etcdctl get app/ --prefix --keys-only      # the names of all keys that begin with app/
-  etcdctl get a c                            # all keys from a up to c, without c",
+  etcdctl get a c                            # all keys from a up to but not including c",
     ),
     (
         "put",
         "  etcdctl put greeting hello
-  etcdctl put config < config.json           # the value is what the file holds
+  etcdctl put config < config.json           # reads the value from the file
   etcdctl put session alive --lease=694d8257f92a1c05
-  etcdctl put -- temperature -5              # after --, nothing is an option",
+  etcdctl put -- temperature -5              # after --, a value may begin with a dash",
     ),
     (
         "del",
         "  etcdctl del greeting
   etcdctl del app/ --prefix                  # all keys that begin with app/
-  etcdctl del a c --range                    # all keys from a up to c, without c",
+  etcdctl del a c --range                    # all keys from a up to but not including c",
     ),
     (
         "txn",
@@ -41,20 +41,21 @@ A variable can stand for each option above: ETCDCTL_ENDPOINTS for --endpoints, a
 
 END
 
-An empty line ends each of three parts: comparisons, requests if all of them hold, and requests if one does not.
-Comparisons are of value, version, create, mod or lease, by =, !=, < or >.",
+A transaction has three parts, each ended by an empty line: the comparisons, the requests to run if
+all comparisons are true, and the requests to run otherwise. You can compare a key's value, version,
+create, mod or lease, using =, !=, < or >.",
     ),
     (
         "watch",
         "  etcdctl watch app/ --prefix
-  etcdctl watch app/ --prefix --rev=4        # begins with what happened since revision 4
+  etcdctl watch app/ --prefix --rev=4        # first replays the changes from revision 4 on
   etcdctl watch greeting -- sh -c 'echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_VALUE'
 
-The variables have quotes around their values: \"PUT\" or \"DELETE\".",
+The values of these variables include double quotes, as in \"PUT\" or \"DELETE\".",
     ),
     (
         "lease grant",
-        "  etcdctl lease grant 60                     # prints the ID of a lease of 60 seconds
+        "  etcdctl lease grant 60                     # creates a 60-second lease and prints its ID
   etcdctl put session alive --lease=694d8257f92a1c05
   etcdctl lease keep-alive 694d8257f92a1c05",
     ),
@@ -72,11 +73,11 @@ The variables have quotes around their values: \"PUT\" or \"DELETE\".",
         "downgrade enable",
         "  etcdctl downgrade validate 3.6
   etcdctl downgrade enable 3.6
-  etcdctl endpoint status --cluster -w table # wait for the storage version 3.6.0",
+  etcdctl endpoint status --cluster -w table # repeat until the storage version is 3.6.0",
     ),
     (
         "member add",
-        "  etcdctl member add m4 --peer-urls=http://10.0.0.4:2380   # prints the settings of m4",
+        "  etcdctl member add m4 --peer-urls=http://10.0.0.4:2380   # prints the settings for m4",
     ),
     (
         "member replace",

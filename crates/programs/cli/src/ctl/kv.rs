@@ -14,80 +14,105 @@ use crate::{EXIT_BAD_FEATURE, EXIT_ERROR, Failure};
 pub(super) const GET: Command = command(
     &["get"],
     "[options] <key> [range_end]",
-    "Gets the key or a range of keys",
+    "Reads a key or a range of keys",
 )
 .flags(&[
     flag(
         "consistency",
         Kind::Text,
         "l",
-        "Linearizable(l) or Serializable(s)",
+        "Consistency of the read: l (linearizable), or s (serializable), which may return stale data",
     ),
-    text_flag("order", "Order of results; ASCEND or DESCEND (ASCEND by default)"),
-    text_flag("sort-by", "Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION"),
-    flag("limit", Kind::Int, "0", "Maximum number of results"),
-    switch("prefix", "Get keys with matching prefix"),
-    switch(
-        "from-key",
-        "Get keys that are greater than or equal to the given key",
+    text_flag("order", "Sort order: ASCEND (the default) or DESCEND"),
+    text_flag(
+        "sort-by",
+        "Field to sort by: KEY, VALUE, VERSION, CREATE or MODIFY",
     ),
-    flag("rev", Kind::Int, "0", "Specify the kv revision"),
-    switch("keys-only", "Get only the keys"),
-    switch("count-only", "Get only the count"),
+    flag("limit", Kind::Int, "0", "Return at most this many keys"),
+    switch("prefix", "Read all keys that begin with the given key"),
+    switch("from-key", "Read the given key and all keys that sort after it"),
+    flag(
+        "rev",
+        Kind::Int,
+        "0",
+        "Read the keys as they were at this revision",
+    ),
+    switch("keys-only", "Return the keys without their values"),
+    switch("count-only", "Only count the keys. Requires -w fields"),
     switch(
         "print-value-only",
-        "Only write values when using the \"simple\" output format",
+        "Print the values without their keys. Requires the simple output format",
     ),
-    flag("min-create-rev", Kind::Int, "0", "Minimum create revision"),
-    flag("max-create-rev", Kind::Int, "0", "Maximum create revision"),
-    flag("min-mod-rev", Kind::Int, "0", "Minimum modification revision"),
-    flag("max-mod-rev", Kind::Int, "0", "Maximum modification revision"),
-    switch("stream", "Use the RangeStream RPC"),
+    flag(
+        "min-create-rev",
+        Kind::Int,
+        "0",
+        "Return only keys that were created at this revision or later",
+    ),
+    flag(
+        "max-create-rev",
+        Kind::Int,
+        "0",
+        "Return only keys that were created at this revision or earlier",
+    ),
+    flag(
+        "min-mod-rev",
+        Kind::Int,
+        "0",
+        "Return only keys that were last changed at this revision or later",
+    ),
+    flag(
+        "max-mod-rev",
+        Kind::Int,
+        "0",
+        "Return only keys that were last changed at this revision or earlier",
+    ),
+    switch(
+        "stream",
+        "Receive the result in chunks, using the RangeStream RPC",
+    ),
 ]);
 
 pub(super) const PUT: Command = command(
     &["put"],
-    "[options] <key> <value> (<value> can also be given from stdin)",
-    "Puts the given key into the store",
+    "[options] <key> [value]",
+    "Writes a key. If you leave out the value, it is read from standard input",
 )
 .flags(&[
     flag(
         "lease",
         Kind::Text,
         "0",
-        "lease ID (in hexadecimal) to attach to the key",
+        "Attach the key to the lease with this hexadecimal ID",
     ),
-    switch(
-        "prev-kv",
-        "return the previous key-value pair before modification",
-    ),
-    switch("ignore-value", "updates the key using its current value"),
-    switch("ignore-lease", "updates the key using its current lease"),
+    switch("prev-kv", "Also print the key's previous value"),
+    switch("ignore-value", "Keep the key's current value"),
+    switch("ignore-lease", "Keep the key's current lease"),
 ]);
 
 pub(super) const DEL: Command = command(
     &["del"],
     "[options] <key> [range_end]",
-    "Removes the specified key or range of keys [key, range_end)",
+    "Deletes a key, or all keys from key up to but not including range_end",
 )
 .flags(&[
-    switch("prefix", "delete keys with matching prefix"),
-    switch("prev-kv", "return deleted key-value pairs"),
+    switch("prefix", "Delete all keys that begin with the given key"),
+    switch("prev-kv", "Also print the deleted keys and their values"),
+    switch("from-key", "Delete the given key and all keys that sort after it"),
     switch(
-        "from-key",
-        "delete keys that are greater than or equal to the given key",
+        "range",
+        "Confirm that you mean a range of keys, which skips the two-second warning",
     ),
-    switch("range", "delete range of keys"),
 ]);
 
 pub(super) const COMPACTION: Command = command(
     &["compaction"],
     "[options] <revision>",
-    "Compacts the event history in etcd",
+    "Discards the history before a revision",
 )
 .flags(&[switch(
     "physical",
-    "'true' to wait for compaction to physically remove all old revisions",
+    "Wait until the old revisions have been removed from the data file",
 )]);
 
 pub(super) async fn get(context: &Context) -> Result<(), Failure> {

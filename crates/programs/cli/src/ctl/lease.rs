@@ -17,24 +17,32 @@ use crate::{EXIT_BAD_CONNECTION, EXIT_ERROR, Failure, json};
 use client::{Client, Identity};
 use types::LeaseId;
 
-pub(super) const GRANT: Command = command(&["lease", "grant"], "<ttl>", "Creates leases");
-pub(super) const REVOKE: Command = command(&["lease", "revoke"], "<leaseID>", "Revokes leases");
+pub(super) const GRANT: Command = command(
+    &["lease", "grant"],
+    "<ttl>",
+    "Creates a lease with a time to live (TTL) in seconds, and prints its ID",
+);
+pub(super) const REVOKE: Command = command(
+    &["lease", "revoke"],
+    "<leaseID>",
+    "Ends a lease and deletes its keys",
+);
 pub(super) const TIME_TO_LIVE: Command = command(
     &["lease", "timetolive"],
     "<leaseID> [options]",
-    "Get lease information",
+    "Shows how much time a lease has left",
 )
-.flags(&[switch("keys", "Get keys attached to this lease")]);
-pub(super) const LIST: Command = command(&["lease", "list"], "", "List all active leases");
+.flags(&[switch(
+    "keys",
+    "Also list the keys that are attached to the lease",
+)]);
+pub(super) const LIST: Command = command(&["lease", "list"], "", "Lists all active leases");
 pub(super) const KEEP_ALIVE: Command = command(
     &["lease", "keep-alive"],
     "[options] <leaseID>",
-    "Keeps leases alive (renew)",
+    "Keeps renewing a lease until you stop the command",
 )
-.flags(&[switch(
-    "once",
-    "Resets the keep-alive time to its original value and exits immediately",
-)]);
+.flags(&[switch("once", "Renew the lease once and exit")]);
 
 fn id_of(text: &str) -> Result<LeaseId, Failure> {
     parse_id(text, "bad lease ID arg")

@@ -21,15 +21,20 @@ use crate::{EXIT_ERROR, Failure};
 pub(super) const LOCK: Command = command(
     &["lock"],
     "<lockname> [-- exec-command arg1 arg2 ...]",
-    "Acquires a named lock",
+    "Acquires a lock and holds it until Ctrl-C, or while a command runs",
 )
-.flags(&[flag("ttl", Kind::Int, "10", "timeout for session")]);
+.flags(&[flag(
+    "ttl",
+    Kind::Int,
+    "10",
+    "TTL of the lock's lease, in seconds. If this process dies, the lock is released when the lease expires",
+)]);
 pub(super) const ELECT: Command = command(
     &["elect"],
     "<election-name> [proposal]",
-    "Observes and participates in leader election",
+    "Takes part in a leader election, or follows its results",
 )
-.flags(&[switch("listen", "observation mode").short('l')]);
+.flags(&[switch("listen", "Print each new leader instead of standing for election").short('l')]);
 
 /// The TTL of a candidate's lease, and of a lock with `--ttl=0` (etcd: concurrency/session.go).
 const SESSION_SECONDS: i64 = 60;

@@ -12,21 +12,24 @@ use crate::text::quote;
 use crate::{EXIT_ERROR, Failure, json};
 
 pub(super) const LIST: Command =
-    command(&["member", "list"], "", "Lists all members in the cluster").flags(&[flag(
+    command(&["member", "list"], "", "Lists the members of the cluster").flags(&[flag(
         "consistency",
         Kind::Text,
         "l",
-        "Linearizable(l) or Serializable(s)",
+        "Consistency of the read: l (linearizable), or s (serializable), which works without a leader",
     )]);
 
 pub(super) const ADD: Command = command(
     &["member", "add"],
     "<memberName> [options]",
-    "Adds a member into the cluster",
+    "Adds a member to the cluster, and prints the settings to start it with",
 )
 .flags(&[
     PEER_URLS,
-    switch("learner", "indicates if the new member is raft learner"),
+    switch(
+        "learner",
+        "Add the member as a learner, which doesn't vote until it is promoted",
+    ),
 ]);
 pub(super) const REMOVE: Command = command(
     &["member", "remove"],
@@ -36,16 +39,16 @@ pub(super) const REMOVE: Command = command(
 pub(super) const UPDATE: Command = command(
     &["member", "update"],
     "<memberID> [options]",
-    "Updates a member in the cluster",
+    "Changes a member's peer URLs",
 )
 .flags(&[PEER_URLS]);
 pub(super) const PROMOTE: Command = command(
     &["member", "promote"],
     "<memberID>",
-    "Promotes a non-voting member in the cluster",
+    "Promotes a learner to a voting member",
 );
 
-const PEER_URLS: Flag = text_flag("peer-urls", "comma separated peer URLs of the member");
+const PEER_URLS: Flag = text_flag("peer-urls", "The member's peer URLs, separated by commas");
 
 pub(super) async fn add(context: &Context) -> Result<(), Failure> {
     let name = match context.args() {

@@ -25,53 +25,49 @@ use crate::{EXIT_ERROR, Failure};
 pub(super) const MAKE_MIRROR: Command = command(
     &["make-mirror"],
     "[options] <destination>",
-    "Makes a mirror at the destination etcd cluster",
+    "Copies keys to another cluster, and then keeps copying their changes",
 )
 .flags(&[
-    text_flag("prefix", "Key-value prefix to mirror"),
+    text_flag("prefix", "Copy only the keys that begin with this prefix"),
     flag(
         "rev",
         Kind::Int,
         "0",
-        "Specify the kv revision to start to mirror",
+        "Skip the initial copy, and copy the changes from this revision on",
     ),
     flag(
         "max-txn-ops",
         Kind::Int,
         "128",
-        "Maximum number of operations permitted in a transaction during syncing updates.",
+        "Maximum number of operations in each transaction sent to the destination",
     ),
     text_flag(
         "dest-prefix",
-        "destination prefix to mirror a prefix to a different prefix in the destination cluster",
+        "Replace --prefix with this prefix in the destination",
     ),
     switch(
         "no-dest-prefix",
-        "mirror key-values to the root of the destination cluster",
+        "Remove --prefix from the keys in the destination",
     ),
-    text_flag(
-        "dest-cert",
-        "Identify secure client using this TLS certificate file for the destination cluster",
-    ),
-    text_flag("dest-key", "Identify secure client using this TLS key file"),
+    text_flag("dest-cert", "Client certificate file for the destination"),
+    text_flag("dest-key", "Private key file for --dest-cert"),
     text_flag(
         "dest-cacert",
-        "Verify certificates of TLS enabled secure servers using this CA bundle",
+        "File with the CA certificates that verify the destination",
     ),
     flag(
         "dest-insecure-transport",
         Kind::Bool,
         "true",
-        "Disable transport security for client connections",
+        "Allow connecting to the destination without TLS",
     ),
     text_flag(
         "dest-user",
-        "Destination username[:password] for authentication (prompt if password is not supplied)",
+        "User for the destination, as name or name:password. Without a password, you are prompted for it",
     ),
     text_flag(
         "dest-password",
-        "Destination password for authentication (if this option is used, --user option shouldn't include \
-         password)",
+        "Password for --dest-user, which must then be only a name",
     ),
 ]);
 

@@ -44,7 +44,7 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) static TOOL: Tool = Tool {
     name: "etcdctl",
-    about: "Reads, writes and watches the keys of a cluster, and administers it",
+    about: "Reads, writes and watches keys, and administers a running cluster",
     examples: examples::EXAMPLES,
     synonyms: &[
         ("ls", "get \"\" --prefix --keys-only"),
@@ -66,77 +66,83 @@ pub(crate) static TOOL: Tool = Tool {
             "endpoints",
             Kind::List,
             "127.0.0.1:2379",
-            "gRPC endpoints, comma separated",
+            "Client URLs or addresses of the members, separated by commas",
         ),
         WRITE_OUT,
-        switch("hex", "print byte strings as hex encoded strings"),
+        switch("hex", "Print keys and values in hexadecimal"),
         flag(
             "dial-timeout",
             Kind::Duration,
             "2s",
-            "dial timeout for client connections",
+            "How long to wait for a connection",
         ),
         flag(
             "command-timeout",
             Kind::Duration,
             "5s",
-            "timeout for short running command (excluding dial timeout)",
+            "How long a short command may take, not counting the time to connect",
         ),
         flag(
             "keepalive-time",
             Kind::Duration,
             "2s",
-            "keepalive time for client connections",
+            "Time between keepalive pings",
         ),
         flag(
             "keepalive-timeout",
             Kind::Duration,
             "6s",
-            "keepalive timeout for client connections",
+            "How long to wait for the reply to a keepalive ping",
         ),
         flag(
             "max-request-bytes",
             Kind::Int,
             "0",
-            "client-side request send limit in bytes",
+            "Accepted for compatibility and has no effect. The server limits the size of requests",
         ),
         flag(
             "max-recv-bytes",
             Kind::Int,
             "0",
-            "client-side response receive limit in bytes",
+            "Maximum size of a response, in bytes (default: 2 GiB)",
         ),
-        switch("debug", "enable client-side debug logging"),
+        switch("debug", "Accepted for compatibility and has no effect"),
         flag(
             "insecure-transport",
             Kind::Bool,
             "true",
-            "disable transport security for client connections",
+            "Allow connecting without TLS to endpoints that have no scheme",
         ),
         flag(
             "insecure-discovery",
             Kind::Bool,
             "true",
-            "accept insecure SRV records describing cluster endpoints",
+            "Accept endpoints without TLS from --discovery-srv",
         ),
-        switch("insecure-skip-tls-verify", "skip server certificate verification"),
-        text_flag("cert", "identify secure client using this TLS certificate file"),
-        text_flag("key", "identify secure client using this TLS key file"),
+        switch(
+            "insecure-skip-tls-verify",
+            "Don't verify the server's certificate. Use this only for tests",
+        ),
+        text_flag("cert", "Client certificate file, for mTLS"),
+        text_flag("key", "Private key file for --cert"),
+        text_flag("cacert", "File with the CA certificates that verify the server"),
         text_flag(
-            "cacert",
-            "verify certificates of TLS-enabled secure servers using this CA bundle",
+            "auth-jwt-token",
+            "Authenticate with this JWT instead of a password",
         ),
-        text_flag("auth-jwt-token", "JWT token used for authentication"),
-        text_flag("user", "username[:password] for authentication"),
-        text_flag("password", "password for authentication"),
+        text_flag(
+            "user",
+            "User to log in as, given as name or name:password. Without a password, you are prompted for it",
+        ),
+        text_flag("password", "Password for --user, which must then be only a name"),
         text_flag(
             "discovery-srv",
-            "domain name to query for SRV records describing cluster endpoints",
+            "Look up the endpoints in the SRV records of this DNS domain",
         )
         .short('d'),
         text_flag(
             "discovery-srv-name",
-            "service name to query when using DNS discovery",
+            "Suffix of the SRV service name, for --discovery-srv",
         ),
     ],
     commands: &[
@@ -210,9 +216,13 @@ pub(crate) static TOOL: Tool = Tool {
     ],
 };
 
-const VERSION: Command = command(&["version"], "", "Prints the version of etcdctl");
+const VERSION: Command = command(
+    &["version"],
+    "",
+    "Prints the etcdctl version that this tool is compatible with",
+);
 
-const OPTIONS: Command = command(&["options"], "", "Prints the global command-line options");
+const OPTIONS: Command = command(&["options"], "", "Lists the options that all commands accept");
 
 /// Runs one command line.
 pub(crate) fn run(program: &str, args: &[String]) -> Result<(), Failure> {

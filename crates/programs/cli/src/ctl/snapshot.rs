@@ -20,7 +20,7 @@ use client::Client;
 pub(super) const SAVE: Command = command(
     &["snapshot", "save"],
     "<filename>",
-    "Stores an etcd node backend snapshot to a given file",
+    "Saves a snapshot of one member's data to a file",
 );
 
 /// How many symbolic links Linux follows.

@@ -12,9 +12,9 @@ use crate::{EXIT_INVALID_INPUT, Failure};
 pub(super) const TXN: Command = command(
     &["txn"],
     "[options]",
-    "Txn processes all the requests in one transaction",
+    "Runs a transaction that it reads from standard input",
 )
-.flags(&[switch("interactive", "Input transaction in interactive mode").short('i')]);
+.flags(&[switch("interactive", "Prompt for each part of the transaction").short('i')]);
 
 pub(super) async fn txn(context: &Context) -> Result<(), Failure> {
     if !context.args().is_empty() {

@@ -20,19 +20,28 @@ use types::Revision;
 pub(super) const WATCH: Command = command(
     &["watch"],
     "[options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
-    "Watches events stream on keys or prefixes",
+    "Prints changes to keys as they happen, and can run a command for each change",
 )
 .flags(&[
-    switch("interactive", "Interactive mode").short('i'),
-    switch("prefix", "Watch on a prefix if prefix is set"),
-    flag("rev", Kind::Int, "0", "Revision to start watching"),
+    switch(
+        "interactive",
+        "Read 'watch' and 'progress' commands from standard input",
+    )
+    .short('i'),
+    switch("prefix", "Watch all keys that begin with the given key"),
+    flag(
+        "rev",
+        Kind::Int,
+        "0",
+        "Start at this revision, including changes that have already happened",
+    ),
     switch(
         "prev-kv",
-        "get the previous key-value pair before the event happens",
+        "Also print the value that the key had before each change",
     ),
     switch(
         "progress-notify",
-        "get periodic watch progress notification from server",
+        "Ask the server to report its current revision periodically while nothing changes",
     ),
 ]);
 

@@ -31,13 +31,13 @@ use crate::{EXIT_ERROR, Failure};
 pub(crate) const CONSOLE: Command = command(
     &["console"],
     "[options]",
-    "Serves the web console of a member on this machine, with the certificate and user of this command",
+    "Makes a member's web console available on this machine, using your certificate or login",
 )
 .flags(&[flag(
     "port",
     Kind::Int,
     "0",
-    "port on 127.0.0.1; 0 for any free one",
+    "Port to listen on at 127.0.0.1 (default: any free port)",
 )]);
 
 const BODY_BYTES_MAX: usize = 64 << 20;

@@ -17,19 +17,20 @@ use crate::{EXIT_BAD_CONNECTION, EXIT_ERROR, Failure, json};
 pub(crate) const REPLACE: Command = command(
     &["member", "replace"],
     "<name or ID> --peer-urls=<URLs> [options]",
-    "Replaces a lost or running member by a new one, and keeps the quorum",
+    "Replaces a lost or running member with a new one, without losing the quorum",
 )
 .flags(&[
-    text_flag("peer-urls", "comma separated peer URLs of the new member"),
+    text_flag("peer-urls", "The new member's peer URLs, separated by commas"),
     flag(
         "wait",
         Kind::Duration,
         "10m",
-        "how long each step may take, such as the start of the new member",
+        "How long to wait for each step, such as the start of the new member",
     ),
     switch(
         "resume",
-        "confirm that the new member votes already, or that an earlier run has removed the old one",
+        "Continue an interrupted replacement in which the new member already votes, or the old member has \
+         already been removed",
     ),
 ]);
 

@@ -15,14 +15,38 @@ use crate::{EXIT_ERROR, Failure, json, table, text};
 pub(crate) const TOP: Command = command(
     &["top"],
     "[options] [prefixes|clients|slow|watchers|space]",
-    "Shows which prefixes and clients use the cluster most",
+    "Shows which key prefixes and clients put the most load on the cluster",
 )
 .flags(&[
-    flag("window", Kind::Text, "10s", "the period of the rates: 10s, 1m, 1h or 1d"),
-    text_flag("sort", "writes, reads, bytes_in, bytes_out or errors; for space: keys, bytes, old_bytes, growth_hour or growth_day"),
-    flag("by", Kind::Text, "prefix", "group space by prefix, or by kind or namespace of Kubernetes"),
-    flag("limit", Kind::Int, "20", "the number of rows in a table; 0 for all"),
-    flag("interval", Kind::Duration, "0s", "repeat after this time, until Ctrl-C"),
+    flag(
+        "window",
+        Kind::Text,
+        "10s",
+        "Period over which rates are averaged: 10s, 1m, 1h or 1d",
+    ),
+    text_flag(
+        "sort",
+        "Column to sort by: writes, reads, bytes_in, bytes_out or errors. For 'top space': keys, bytes, \
+         old_bytes, growth_hour or growth_day",
+    ),
+    flag(
+        "by",
+        Kind::Text,
+        "prefix",
+        "How 'top space' groups keys: by prefix, or by Kubernetes kind or namespace",
+    ),
+    flag(
+        "limit",
+        Kind::Int,
+        "20",
+        "Maximum number of rows to show, or 0 for all",
+    ),
+    flag(
+        "interval",
+        Kind::Duration,
+        "0s",
+        "Refresh the output at this interval until Ctrl-C",
+    ),
 ]);
 
 /// The pause between two requests while the member counts its keys.

@@ -22,14 +22,14 @@ use crate::{EXIT_ERROR, Failure, json};
 pub(super) const CHECK: Command = command(
     &["check"],
     "<data directory>",
-    "Checks all files of a stopped member, and says how to repair them",
+    "Checks a stopped member's files for damage, and explains how to repair them",
 )
 .flags(&[
-    text_flag("data-dir", "The data directory, if it is not an argument"),
     text_flag(
-        "wal-dir",
-        "Path to the WAL directory (use the data directory if none given)",
+        "data-dir",
+        "The data directory, as an alternative to the argument",
     ),
+    text_flag("wal-dir", "The member's WAL directory, if it has a separate one"),
 ]);
 
 pub(super) const REPAIR: &str =

@@ -22,17 +22,17 @@ use crate::{Failure, log};
 pub(super) const MIGRATE: Command = command(
     &["migrate"],
     "",
-    "Migrates schema of etcd data dir files to make them compatible with different etcd version",
+    "Converts a stopped member's data directory to the storage version of another etcd release",
 )
 .flags(&[
-    text_flag("data-dir", "Path to the etcd data dir"),
+    text_flag("data-dir", "The data directory to convert (required)"),
     text_flag(
         "target-version",
-        "Target etcd version to migrate contents of data dir. Minimal value 3.5. Format \"X.Y\" for example 3.6.",
+        "The etcd release to convert to, such as 3.6 (required). The oldest possible release is 3.5",
     ),
     switch(
         "force",
-        "Ignore migration failure and forcefully override storage version. Not recommended.",
+        "Set the storage version even if the data can't be converted. We don't recommend this",
     ),
 ]);
 

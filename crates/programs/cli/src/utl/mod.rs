@@ -25,7 +25,7 @@ use crate::{Cause, EXIT_BAD_FEATURE, EXIT_ERROR, Failure, ctl, json, log, table}
 
 pub(crate) static TOOL: Tool = Tool {
     name: "etcdutl",
-    about: "Works on snapshots, and on the data directory of a stopped member",
+    about: "Inspects and restores snapshots, and maintains the files of a stopped member",
     examples: &[
         (
             "",
@@ -45,7 +45,7 @@ pub(crate) static TOOL: Tool = Tool {
       --initial-advertise-peer-urls=http://10.0.0.1:2380 \\
       --initial-cluster=m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380,m3=http://10.0.0.3:2380
 
-  Clients that watch, such as Kubernetes, need revisions that they have not seen yet:
+  If clients watch keys, as Kubernetes does, raise the revision so that they notice the restore:
 
   etcdutl snapshot restore backup.db --data-dir=/var/lib/etcd \\
       --bump-revision=1000000000 --mark-compacted",
@@ -65,7 +65,7 @@ pub(crate) static TOOL: Tool = Tool {
             "timeout",
             Kind::Duration,
             "10s",
-            "time to wait to obtain a file lock on db file, 0 to block indefinitely",
+            "How long to wait if another process has locked the data file, or 0 to wait forever",
         ),
     ],
     commands: &[
@@ -103,29 +103,30 @@ pub(crate) static TOOL: Tool = Tool {
 pub(crate) const STATUS: Command = command(
     &["snapshot", "status"],
     "<filename>",
-    "Gets backend snapshot status of a given file",
+    "Verifies a snapshot file and prints its hash, revision, key count and size",
 );
 const HASHKV: Command = command(
     &["hashkv"],
     "<filename>",
-    "Prints the KV history hash of a given file",
+    "Prints a hash of the keys and their history in a snapshot or data file",
 )
 .flags(&[flag(
     "rev",
     Kind::Int,
     "0",
-    "maximum revision to hash (default: latest revision)",
+    "Hash the history up to this revision (default: the latest)",
 )]);
 const DEFRAG: Command = command(
     &["defrag"],
-    "--data-dir {directory}",
-    "Defragments the storage of the etcd",
+    "--data-dir <directory>",
+    "Rewrites a stopped member's data file without its free space",
 )
-.flags(&[text_flag(
-    "data-dir",
-    "Required. Defragments a data directory not in use by etcd.",
-)]);
-const VERSION: Command = command(&["version"], "", "Prints the version of etcdutl");
+.flags(&[text_flag("data-dir", "The member's data directory (required)")]);
+const VERSION: Command = command(
+    &["version"],
+    "",
+    "Prints the etcdutl version that this tool is compatible with",
+);
 
 /// Runs one command line.
 pub(crate) fn run(program: &str, args: &[String]) -> Result<(), Failure> {

@@ -27,59 +27,58 @@ use crate::{Failure, log};
 
 pub(crate) const RESTORE: Command = command(
     &["snapshot", "restore"],
-    "<filename> --data-dir {output dir} [options]",
-    "Restores an etcd member snapshot to an etcd directory",
+    "<filename> --data-dir <directory> [options]",
+    "Creates the data directory for a member of a new cluster from a snapshot",
 )
 .flags(&[
-    text_flag("data-dir", "Path to the output data directory"),
+    text_flag("data-dir", "The data directory to create, which must be empty if it exists (default: NAME.etcd)"),
     text_flag(
         "wal-dir",
-        "Path to the WAL directory (use --data-dir if none given)",
+        "A separate WAL directory to create (default: inside the data directory)",
     ),
     flag(
         "initial-cluster",
         Kind::Text,
         "default=http://localhost:2380",
-        "Initial cluster configuration for restore bootstrap",
+        "All members of the new cluster, as name=url,name=url",
     ),
     flag(
         "initial-cluster-token",
         Kind::Text,
         "etcd-cluster",
-        "Initial cluster token for the etcd cluster during restore bootstrap",
+        "Token from which the new cluster's ID is derived. Use a new token for each restore, the same on all members",
     ),
     flag(
         "initial-advertise-peer-urls",
         Kind::Text,
         "http://localhost:2380",
-        "List of this member's peer URLs to advertise to the rest of the cluster",
+        "This member's peer URLs, as listed in --initial-cluster",
     ),
     flag(
         "name",
         Kind::Text,
         "default",
-        "Human-readable name for this member",
+        "This member's name, as listed in --initial-cluster",
     ),
     switch(
         "skip-hash-check",
-        "Ignore snapshot integrity hash value (required if copied from data directory)",
+        "Don't check the snapshot's hash. Needed for a file copied from a data directory, which has no hash",
     ),
     flag(
         "initial-memory-map-size",
         Kind::Int,
         "0",
-        "Accepted for compatibility; files are not mapped",
+        "Accepted for compatibility and has no effect",
     ),
     flag(
         "bump-revision",
         Kind::Int,
         "0",
-        "How much to increase the latest revision after restore",
+        "Raise the revision by this amount, so that clients don't see it go backwards. Requires --mark-compacted",
     ),
     switch(
         "mark-compacted",
-        "Mark the latest revision after restore as the point of scheduled compaction (required if \
-         --bump-revision > 0, disallowed otherwise)",
+        "Mark all earlier revisions as compacted, so that watchers read their keys again. Requires --bump-revision",
     ),
 ]);
 

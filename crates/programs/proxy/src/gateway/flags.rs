@@ -6,7 +6,7 @@ use clap::ArgAction;
 use clap::builder::BoolishValueParser;
 use gocompat::{parse_duration, parse_duration_flag};
 
-/// Forwards TCP connections to members
+/// Runs a TCP proxy, which forwards each connection to one of the members
 #[derive(clap::Parser, Clone, Debug, PartialEq, Eq)]
 #[command(name = "gateway")]
 #[command(
@@ -21,7 +21,7 @@ pub struct Settings {
     /// Address to listen on
     #[arg(long, value_name = "address", default_value = "127.0.0.1:23790")]
     pub listen_addr: String,
-    /// Addresses of the members, comma separated
+    /// Addresses of the members, separated by commas
     #[arg(
         long,
         value_name = "list",
@@ -29,20 +29,20 @@ pub struct Settings {
         default_value = "127.0.0.1:2379"
     )]
     pub endpoints: Vec<String>,
-    /// Time after which a failed endpoint is tried again
+    /// How long to wait before trying a failed endpoint again
     #[arg(long, value_name = "duration", value_parser = delay, default_value = "1m")]
     pub retry_delay: Duration,
     /// DNS domain whose SRV records list the members
     #[arg(long, value_name = "domain", default_value = "", hide_default_value = true)]
     pub discovery_srv: String,
-    /// Suffix of the SRV service name
+    /// Suffix of the SRV service name, for --discovery-srv
     #[arg(long, value_name = "suffix", default_value = "", hide_default_value = true)]
     pub discovery_srv_name: String,
-    /// Accept SRV records of members without TLS
+    /// Accept members from --discovery-srv without checking their TLS certificates
     #[arg(long, value_name = "bool", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub insecure_discovery: bool,
-    /// CA certificates that verify the discovered members
+    /// CA certificates that verify the members found by --discovery-srv
     #[arg(long, value_name = "file", default_value = "", hide_default_value = true)]
     pub trusted_ca_file: String,
 }

@@ -7,7 +7,7 @@ use clap::builder::BoolishValueParser;
 use gocompat::{parse_duration_flag, quote};
 use tls::Version;
 
-/// Serves clients from few connections to the members
+/// Runs a gRPC proxy, which serves many clients over a few connections to the members
 #[derive(clap::Parser, Clone, Debug)]
 #[command(name = "grpc-proxy")]
 #[command(
@@ -23,10 +23,10 @@ pub struct Settings {
     /// Address to listen on
     #[arg(long, value_name = "address", default_value = "127.0.0.1:23790")]
     pub listen_addr: String,
-    /// Another address, as a URL, for metrics and health checks
+    /// Additional URL on which to serve metrics and health checks
     #[arg(long, value_name = "url", default_value = "", hide_default_value = true)]
     pub metrics_addr: String,
-    /// Addresses of the members, comma separated
+    /// Addresses of the members, separated by commas
     #[arg(
         long,
         value_name = "list",
@@ -34,70 +34,71 @@ pub struct Settings {
         default_value = "127.0.0.1:2379"
     )]
     pub endpoints: Vec<String>,
-    /// How often the addresses are read from the cluster; 0 turns this off
+    /// How often to refresh the endpoints from the cluster's member list. 0 turns this off
     #[arg(long, value_name = "duration", value_parser = parse_duration_flag, default_value = "0s")]
     pub endpoints_auto_sync_interval: Duration,
     /// DNS domain whose SRV records list the members
     #[arg(long, value_name = "domain", default_value = "", hide_default_value = true)]
     pub discovery_srv: String,
-    /// Suffix of the SRV service name
+    /// Suffix of the SRV service name, for --discovery-srv
     #[arg(long, value_name = "suffix", default_value = "", hide_default_value = true)]
     pub discovery_srv_name: String,
-    /// Accept SRV records of members without TLS
+    /// Accept members from --discovery-srv without checking their TLS certificates
     #[arg(long, value_name = "bool", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub insecure_discovery: bool,
 
-    /// Address of this proxy for clients, which the member list shows; if it is empty, that list shows the members
+    /// Address that clients use to reach this proxy, as shown in the member list. If empty, the list shows the real
+    /// members
     #[arg(long, value_name = "address", default_value = "127.0.0.1:23790")]
     pub advertise_client_url: String,
-    /// Key prefix under which all proxies of a cluster register, so that the member list shows each of them
+    /// Key prefix under which proxies register themselves, so that the member list shows all of them
     #[arg(long, value_name = "prefix", default_value = "", hide_default_value = true)]
     pub resolver_prefix: String,
-    /// Time in seconds after which the registration of a lost proxy ends
+    /// How many seconds a proxy stays registered after it is lost. Required with --resolver-prefix
     #[arg(long, value_name = "seconds", default_value = "0", allow_hyphen_values = true)]
     pub resolver_ttl: i64,
-    /// Prefix that is added to all keys of clients
+    /// Prefix to add to every key that clients use
     #[arg(long, value_name = "prefix", default_value = "", hide_default_value = true)]
     pub namespace: String,
 
-    /// Certificate for connections to members; it must have no common name
+    /// Client certificate to present to the members. It must not have a common name, which they would take for a user
     #[arg(long, value_name = "file", default_value = "", hide_default_value = true)]
     pub cert: String,
-    /// Key of that certificate
+    /// Private key for --cert
     #[arg(long, value_name = "file", default_value = "", hide_default_value = true)]
     pub key: String,
     /// CA certificates that verify the members
     #[arg(long, value_name = "file", default_value = "", hide_default_value = true)]
     pub cacert: String,
-    /// Accept any certificate of a member; only for tests
+    /// Don't verify the members' certificates. Use this only for tests
     #[arg(long, value_name = "bool", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub insecure_skip_tls_verify: bool,
 
-    /// Certificate for clients
+    /// TLS certificate to present to clients
     #[arg(long, value_name = "file", default_value = "", hide_default_value = true)]
     pub cert_file: String,
-    /// Key of that certificate
+    /// Private key for --cert-file
     #[arg(long, value_name = "file", default_value = "", hide_default_value = true)]
     pub key_file: String,
     /// CA certificates that verify clients
     #[arg(long, value_name = "file", default_value = "", hide_default_value = true)]
     pub trusted_ca_file: String,
-    /// Revocation list for the certificates of clients
+    /// Certificate revocation list (CRL) for client certificates
     #[arg(long, value_name = "file", default_value = "", hide_default_value = true)]
     pub client_crl_file: String,
-    /// Make a certificate for clients, unless one is given
+    /// Generate a self-signed certificate if --cert-file isn't set
     #[arg(long, value_name = "bool", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub auto_tls: bool,
-    /// Validity in years of that certificate
+    /// How many years the certificate from --auto-tls is valid
     #[arg(long, value_name = "years", default_value = "1")]
     pub self_signed_cert_validity: u64,
-    /// Directory for that certificate
+    /// Directory in which --auto-tls stores its certificate
     #[arg(long, value_name = "directory", default_value = "default.proxy")]
     pub data_dir: String,
-    /// Cipher suites for clients with TLS 1.2, comma separated; by default all that are secure
+    /// TLS 1.2 cipher suites to allow for clients, separated by commas (default: all secure suites)
     #[arg(
         long,
         value_name = "list",
@@ -106,14 +107,14 @@ pub struct Settings {
         hide_default_value = true
     )]
     pub listen_cipher_suites: Vec<String>,
-    /// Oldest version of TLS for clients: TLS1.2 or TLS1.3
+    /// Oldest TLS version to accept from clients: TLS1.2 or TLS1.3
     #[arg(long, value_name = "version", default_value = "TLS1.2")]
     pub tls_min_version: String,
-    /// Newest version of TLS for clients: TLS1.2 or TLS1.3
+    /// Newest TLS version to accept from clients: TLS1.2 or TLS1.3
     #[arg(long, value_name = "version", default_value = "", hide_default_value = true)]
     pub tls_max_version: String,
 
-    /// Longest request in bytes
+    /// Maximum size of a request, in bytes
     #[arg(
         long,
         value_name = "bytes",
@@ -121,7 +122,7 @@ pub struct Settings {
         allow_hyphen_values = true
     )]
     pub max_send_bytes: i64,
-    /// Longest response of a member in bytes
+    /// Maximum size of a response from a member, in bytes
     #[arg(
         long,
         value_name = "bytes",
@@ -129,45 +130,46 @@ pub struct Settings {
         allow_hyphen_values = true
     )]
     pub max_recv_bytes: i64,
-    /// Calls that a client may have open on one connection
+    /// Maximum number of streams that a client may have open on one connection
     #[arg(long, value_name = "count", default_value = "4294967295")]
     pub max_concurrent_streams: u32,
-    /// How often members are pinged; 0 turns this off
+    /// How often to ping the members. 0 turns this off
     #[arg(long, value_name = "duration", value_parser = parse_duration_flag, default_value = "0s")]
     pub dial_keepalive_time: Duration,
-    /// How long a member may take to respond to a ping
+    /// How long to wait for a member to answer a ping
     #[arg(long, value_name = "duration", value_parser = parse_duration_flag, default_value = "20s")]
     pub dial_keepalive_timeout: Duration,
-    /// Ping members even while there are no calls
+    /// Ping the members even when no requests are in progress
     #[arg(long, value_name = "bool", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub permit_without_stream: bool,
-    /// Least time between two pings of a client; 0 stands for five minutes
+    /// Minimum time that a client must leave between pings. 0 means five minutes
     #[arg(long, value_name = "duration", value_parser = parse_duration_flag, default_value = "5s")]
     pub grpc_keepalive_min_time: Duration,
-    /// How often idle clients are pinged; 0 turns this off
+    /// How often to ping idle clients. 0 turns this off
     #[arg(long, value_name = "duration", value_parser = parse_duration_flag, default_value = "2h")]
     pub grpc_keepalive_interval: Duration,
-    /// How long a client may take to respond to a ping
+    /// How long to wait for a client to answer a ping
     #[arg(long, value_name = "duration", value_parser = parse_duration_flag, default_value = "20s")]
     pub grpc_keepalive_timeout: Duration,
 
-    /// Serializable reads never show an older revision than an earlier read through this proxy
+    /// Ensure that a serializable read never returns an older revision than an earlier read through this proxy
     #[arg(long, value_name = "bool", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub experimental_serializable_ordering: bool,
-    /// Key prefix for leases on keys, by which proxies can serve linearizable reads from memory
+    /// Serve linearizable reads of single keys from memory, and record which proxy holds each key under this prefix.
+    /// All writes must then go through proxies with the same prefix
     #[arg(long, value_name = "prefix", default_value = "", hide_default_value = true)]
     pub experimental_leasing_prefix: String,
-    /// Log all calls, without values and passwords
+    /// Log every request, leaving out values and passwords
     #[arg(long, value_name = "bool", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub experimental_enable_grpc_logging: bool,
-    /// Log more
+    /// Log debug messages
     #[arg(long, value_name = "bool", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub debug: bool,
-    /// Accepted for compatibility. /debug/pprof exists only in Go programs.
+    /// Has no effect, because /debug/pprof exists only in Go programs
     #[arg(long, value_name = "bool", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub enable_pprof: bool,

@@ -22,20 +22,21 @@ use crate::text::bytes;
 pub(crate) const LIST: Command = command(
     &["backup", "list"],
     "[options]",
-    "Lists the backups and the time spans that can be restored",
+    "Lists the backups, and the periods that point-in-time recovery covers",
 )
 .flags(&[TARGET, CLUSTER_ID]);
 pub(crate) const VERIFY: Command = command(
     &["backup", "verify"],
     "[options] [backup]",
-    "Checks the latest backup and replays the log archive, or checks the given backup or moment",
+    "Checks that the latest backup and the log archive can be restored, or checks the backup or point in time \
+     that you name",
 )
 .flags(&[
     TARGET,
     CLUSTER_ID,
     IDENTITY,
     WORK_DIR,
-    switch("all", "check all backups and the whole log archive"),
+    switch("all", "Check all backups and the whole log archive"),
     AT,
     REVISION,
     BEFORE,
@@ -49,30 +50,33 @@ pub(crate) const PRUNE: Command = command(
 .flags(&[
     TARGET,
     CLUSTER_ID,
-    switch("dry-run", "only show which backups would be deleted"),
+    switch("dry-run", "Show what would be deleted, without deleting anything"),
     text_flag(
         "backup-retention",
-        "keep all backups of this time span, such as 7d (default: the setting of the members)",
+        "Keep all backups from this recent period, such as 7d (default: the members' setting)",
     ),
     text_flag(
         "backup-keep",
-        "older backups to keep, such as daily=14, or none (default: the setting of the members)",
+        "Which older backups to keep, such as daily=14 or none (default: the members' setting)",
     ),
 ]);
 pub(crate) const DELETE: Command = command(
     &["backup", "delete"],
     "[options] <backup>",
-    "Deletes one backup, by its ID or name",
+    "Deletes the backup with the given ID or name",
 )
 .flags(&[
     TARGET,
     CLUSTER_ID,
-    switch("yes", "delete it even if no other verified backup exists"),
+    switch(
+        "yes",
+        "Delete the backup even if no other verified backup exists, or if the log archive depends on it",
+    ),
 ]);
 pub(crate) const EXPORT: Command = command(
     &["backup", "export"],
     "[options] <filename>",
-    "Writes a backup or a past state to a new file, checked and decrypted, for 'snapshot restore'",
+    "Writes a backup or a past state to a verified, decrypted file for 'snapshot restore'",
 )
 .flags(&[
     TARGET,
@@ -88,7 +92,7 @@ pub(crate) const EXPORT: Command = command(
 pub(crate) const KEYGEN: Command = command(
     &["backup", "keygen"],
     "<filename>",
-    "Writes a private key to a new file, and prints its public key",
+    "Generates a key pair for encrypted backups. Writes the private key to a new file and prints the public key",
 );
 
 /// The state of a backup in one word, and the problem if it has one.

@@ -24,12 +24,13 @@ use crate::text::quote;
 /// The rows of `find` wait in memory, with about a kilobyte each.
 const CHANGES_MAX: usize = 500_000;
 
-const PREFIX: Flag = switch("prefix", "all keys that begin with the given one");
+const PREFIX: Flag = switch("prefix", "Select all keys that begin with the given key");
 
 pub(crate) const FIND: Command = command(
     &["backup", "find"],
     "[options] <key> [range_end]",
-    "Lists the changes of keys in the target, each with its time and the revision for 'mainstay backup get'",
+    "Searches the backups for changes to keys, and shows when each change happened and which revision to pass \
+     to 'backup get'",
 )
 .flags(&[
     TARGET,
@@ -37,18 +38,18 @@ pub(crate) const FIND: Command = command(
     IDENTITY,
     WORK_DIR,
     PREFIX,
-    switch("deleted", "list only deletions"),
+    switch("deleted", "List only deletions"),
     flag(
         "since",
         Kind::Text,
         "1d",
-        "list the changes of this time span, or since a time such as 2026-12-18T09:30:00Z",
+        "How far back to search: a period such as 1d, or a time such as 2026-12-18T09:30:00Z",
     ),
 ]);
 pub(crate) const GET: Command = command(
     &["backup", "get"],
     "[options] <key> [range_end]",
-    "Reads keys from a backup or a past state, and can write the missing ones to the cluster",
+    "Reads keys from a backup or a past state, and can restore deleted keys to the cluster",
 )
 .flags(&[
     TARGET,
@@ -65,11 +66,17 @@ pub(crate) const GET: Command = command(
         "rev",
         Kind::Int,
         "0",
-        "as --revision, and can be combined with --from",
+        "Like --revision, but can also be combined with --from",
     ),
-    switch("print-value-only", "print only the values"),
-    switch("put", "show which of the keys are missing in the cluster"),
-    switch("yes", "with --put: create the missing keys, without leases"),
+    switch("print-value-only", "Print the values without their keys"),
+    switch(
+        "put",
+        "Show which of these keys are missing from the cluster. Add --yes to restore them",
+    ),
+    switch(
+        "yes",
+        "With --put, create the missing keys, without their leases. Existing keys are never changed",
+    ),
 ]);
 
 pub(super) fn find(backups: &Backups<'_>, key: &str) -> Result<(), Failure> {

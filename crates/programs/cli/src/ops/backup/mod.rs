@@ -33,20 +33,24 @@ const CLOCK_SECONDS_MAX: i64 = 300;
 
 pub(crate) const TARGET: Flag = text_flag(
     "backup-target",
-    "URL of the directory or bucket (default: ETCD_BACKUP_TARGET)",
+    "URL of the directory or bucket that holds the backups (default: ETCD_BACKUP_TARGET, or the setting of \
+     this machine's member)",
 );
-pub(crate) const CLUSTER_ID: Flag =
-    text_flag("cluster-id", "the cluster, if the target has backups of several");
-pub(crate) const IDENTITY: Flag = text_flag("identity", "file with the private key of encrypted backups");
+pub(crate) const CLUSTER_ID: Flag = text_flag(
+    "cluster-id",
+    "ID of the cluster whose backups to use, if the target holds backups of several clusters",
+);
+pub(crate) const IDENTITY: Flag =
+    text_flag("identity", "File with the private key that decrypts the backups");
 const WORK_DIR: Flag = text_flag(
     "backup-work-dir",
-    "directory for a temporary copy of the data (default: ETCD_BACKUP_WORK_DIR, or TMPDIR)",
+    "Directory for a temporary copy of the data (default: ETCD_BACKUP_WORK_DIR, or else TMPDIR)",
 );
 const FROM: Flag = flag(
     "from",
     Kind::Text,
     "latest",
-    "read only the backup with this ID or name, without the log archive",
+    "Read the backup with this ID or name, and ignore later changes in the log archive",
 );
 
 pub(crate) fn run(context: &Context, runtime: &Runtime, command: &str) -> Result<(), Failure> {

@@ -22,17 +22,17 @@ use crate::text::bytes;
 pub(crate) const NOW: Command = command(
     &["backup", "now"],
     "[options]",
-    "Makes a backup of a running cluster, and verifies it",
+    "Backs up a running cluster and verifies the backup",
 )
 .flags(&[
     TARGET,
     text_flag(
         "name",
-        "a name for the backup, which is then kept until it is deleted",
+        "Give the backup a name. Named backups are kept until you delete them",
     ),
     text_flag(
         "backup-encrypt-to",
-        "public keys, a file of them, or none (default: ETCD_BACKUP_ENCRYPT_TO)",
+        "Public keys to encrypt the backup for, a file that lists them, or none (default: ETCD_BACKUP_ENCRYPT_TO)",
     ),
     WORK_DIR,
 ]);

@@ -22,40 +22,42 @@ use crate::{EXIT_ERROR, Failure, json, utl};
 pub(crate) const DOCTOR: Command = command(
     &["doctor"],
     "[options] [-- server flags]",
-    "Finds problems of a cluster, and says what to do",
+    "Checks a cluster for problems and explains how to fix them",
 )
 .flags(&[
     flag(
         "fail-on",
         Kind::Text,
         "error",
-        "exit with code 7 from this severity on: note, warning or error",
+        "Exit with code 7 if a finding has at least this severity: note, warning or error",
     ),
     switch(
         "compare-data",
-        "also compare a hash of all keys; members that run etcd accept no writes while they compute it",
+        "Also check that all members have the same data. Members that run etcd accept no writes during this check",
     ),
     text_flag(
         "explain",
-        "explain a check instead, or all of them: --explain=all",
+        "Describe the check with this name and exit. Use --explain=all to list all checks",
     ),
     flag(
         "window",
         Kind::Duration,
         "10s",
-        "how long to watch the load of a healthy cluster",
+        "How long to observe the load on a healthy cluster",
     ),
-    flag("ignore", Kind::List, "", "checks whose findings you accept"),
+    flag("ignore", Kind::List, "", "Ignore the findings of these checks, separated by commas"),
     text_flag(
         "bundle",
-        "also write findings, settings and metrics to this new file, without keys, values or credentials",
+        "Also write the findings, settings and metrics to this new file, for a bug report. The file contains \
+         no keys, values or credentials",
     ),
     switch(
         "preflight",
-        "check this machine before a member starts, with the ETCD_ variables and the server flags after --",
+        "Check that this machine is ready to start a member. Reads the installed member's settings, the ETCD_ \
+         variables, or server flags given after --",
     ),
-    text_flag("offline", "check this data directory of a stopped member"),
-    text_flag("wal-dir", "the --wal-dir of the member, for --offline"),
+    text_flag("offline", "Check this data directory of a stopped member, instead of a running cluster"),
+    text_flag("wal-dir", "With --offline, the member's WAL directory if it has a separate one"),
 ]);
 
 /// There are findings of the severity in `--fail-on`.

@@ -36,21 +36,47 @@ const NO_LEADER_TIP: &str = "give the client URL of a member that has a leader. 
 pub(crate) const RECOVER: Command = command(
     &["recover"],
     "[options] [-- server flags]",
-    "Makes a new cluster after the loss of the quorum, or repairs a member. Finds the settings of this machine's member by itself",
+    "Recovers from quorum loss, restores a backup, or repairs this machine's member",
 )
 .flags(&[
-    switch("plan", "only show what would be done"),
-    flag("gone", Kind::List, "", "all other members; you promise that their data is never started or recovered"),
-    text_flag("confirm", "the ID of the old cluster; with it, no question is asked"),
-    flag("join", Kind::OptionalText, "", "move damaged or old files aside, to join the running cluster with these client URLs (default: those of the other members)"),
+    switch("plan", "Show the plan without changing anything"),
+    flag(
+        "gone",
+        Kind::List,
+        "",
+        "For scripts: the names of all other members. You promise that their old data will never be started \
+         or recovered",
+    ),
+    text_flag(
+        "confirm",
+        "For scripts: the ID of the old cluster, which confirms the plan without a prompt",
+    ),
+    flag(
+        "join",
+        Kind::OptionalText,
+        "",
+        "Move this member's damaged or old files aside, so that it can join the running cluster at these \
+         client URLs (default: the other members' URLs)",
+    ),
     moment::AT,
     moment::REVISION,
     moment::BEFORE,
     moment::BEFORE_CHANGE,
-    text_flag("from", "use the backup with this ID or name, without later changes"),
-    text_flag("snapshot", "use this snapshot or data file"),
-    switch("no-backup", "do without the backup target, which may have newer data"),
-    flag("unrelated", Kind::List, "", "URLs of old members that now lead to another program, such as a load balancer"),
+    text_flag(
+        "from",
+        "Restore the backup with this ID or name, and ignore later changes in the log archive",
+    ),
+    text_flag("snapshot", "Restore this snapshot or data file"),
+    switch(
+        "no-backup",
+        "Ignore the backup target, even though it may have newer data",
+    ),
+    flag(
+        "unrelated",
+        Kind::List,
+        "",
+        "URLs of old members where another program, such as a load balancer, now answers",
+    ),
     TARGET,
     CLUSTER_ID,
     IDENTITY,

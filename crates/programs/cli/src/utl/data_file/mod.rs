@@ -20,19 +20,19 @@ const fn of_file(path: &'static [&'static str], help: &'static str) -> Command {
 
 pub(super) const CHECK: Command = of_file(
     &["bbolt", "check"],
-    "Checks all pages of a data file, and lists what is wrong",
+    "Checks every page of a data file, and lists any damage",
 )
 .flags(&[flag(
     "from-page",
     Kind::Int,
     "0",
-    "check only this page and the pages below it",
+    "Check only this page and the pages below it in the tree",
 )]);
 pub(super) const INFO: Command = of_file(&["bbolt", "info"], "Prints the page size");
 pub(super) const STATS: Command = command(
     &["bbolt", "stats"],
     "<bbolt-file> [prefix]",
-    "Counts the pages and bytes of all buckets whose names begin with a prefix",
+    "Prints page and size statistics for all buckets, or for those whose names begin with a prefix",
 );
 pub(super) const PAGES: Command = of_file(&["bbolt", "pages"], "Lists all pages");
 pub(super) const PAGE: Command = command(
@@ -41,17 +41,17 @@ pub(super) const PAGE: Command = command(
     "Prints the content of pages",
 )
 .flags(&[
-    switch("all", "print all pages"),
+    switch("all", "Print all pages"),
     flag("format-value", Kind::Text, "auto", VALUE_FORMATS),
 ]);
 pub(super) const PAGE_ITEM: Command = command(
     &["bbolt", "page-item"],
     "<bbolt-file> pageid itemid",
-    "Prints one key of a page and its value",
+    "Prints one key and its value from a leaf page",
 )
 .flags(&[
-    switch("key-only", "print only the key"),
-    switch("value-only", "print only the value"),
+    switch("key-only", "Print only the key"),
+    switch("value-only", "Print only the value"),
     flag("format", Kind::Text, "auto", VALUE_FORMATS),
 ]);
 pub(super) const DUMP: Command = command(
@@ -76,13 +76,13 @@ pub(super) const GET: Command = command(
         "parse-format",
         Kind::Text,
         "ascii-encoded",
-        "format of the key: ascii-encoded, hex",
+        "Format in which you give the key: ascii-encoded or hex",
     ),
     flag("format", Kind::Text, "auto", VALUE_FORMATS),
 ]);
 pub(super) const INSPECT: Command = of_file(
     &["bbolt", "inspect"],
-    "Prints the tree of buckets with their numbers of keys",
+    "Prints the tree of buckets, with the number of keys in each",
 );
 pub(super) const COMPACT: Command = command(
     &["bbolt", "compact"],
@@ -90,21 +90,21 @@ pub(super) const COMPACT: Command = command(
     "Copies a data file without its free pages",
 )
 .flags(&[
-    text_flag("output", "Required. The new file").short('o'),
+    text_flag("output", "The file to create (required)").short('o'),
     flag(
         "tx-max-size",
         Kind::Int,
         "65536",
-        "Accepted for compatibility; the size of a commit is fixed",
+        "Accepted for compatibility and has no effect",
     ),
-    switch("no-sync", "do not wait until the copy is on the disk"),
+    switch("no-sync", "Don't sync the copy to disk"),
 ]);
 pub(super) use surgery::{
     ABANDON_FREELIST, CLEAR_ELEMENTS, CLEAR_PAGE, COPY_PAGE, REBUILD_FREELIST, REVERT_META, UPDATE_META,
     VALIDATE_META,
 };
 
-const VALUE_FORMATS: &str = "output format: auto, ascii-encoded, hex, bytes, redacted";
+const VALUE_FORMATS: &str = "Output format: auto, ascii-encoded, hex, bytes or redacted";
 
 /// Runs a command. `words` are those after `bbolt`.
 pub(super) fn run(words: &[&str], parsed: &Parsed) -> Result<(), Failure> {

@@ -11,31 +11,49 @@ use super::{check_exists, exactly, failed, of_file, text_flag};
 use crate::Failure;
 use crate::flags::{Command, Flag, Kind, Parsed, flag};
 
-const OUTPUT: Flag = text_flag("output", "Required. The changed copy");
-const PAGE_ID: Flag = flag("pageId", Kind::Int, "0", "Required. The page number");
+const OUTPUT: Flag = text_flag(
+    "output",
+    "Where to write the modified copy (required). The original file is never changed",
+);
+const PAGE_ID: Flag = flag(
+    "pageId",
+    Kind::Int,
+    "0",
+    "Number of the page to change (required)",
+);
 
 pub(in super::super) const REVERT_META: Command = of_file(
     &["bbolt", "surgery", "revert-meta-page"],
-    "Goes back to the state before the last commit",
+    "Undoes the last commit by going back to the older meta page",
 )
 .flags(&[OUTPUT]);
 pub(in super::super) const COPY_PAGE: Command = of_file(
     &["bbolt", "surgery", "copy-page"],
-    "Replaces a page by a copy of another one",
+    "Overwrites a page with a copy of another page",
 )
 .flags(&[
     OUTPUT,
-    flag("from-page", Kind::Int, "0", "Required. The page to copy"),
-    flag("to-page", Kind::Int, "0", "Required. The page to replace"),
+    flag(
+        "from-page",
+        Kind::Int,
+        "0",
+        "Number of the page to copy (required)",
+    ),
+    flag(
+        "to-page",
+        Kind::Int,
+        "0",
+        "Number of the page to overwrite (required)",
+    ),
 ]);
 pub(in super::super) const CLEAR_PAGE: Command = of_file(
     &["bbolt", "surgery", "clear-page"],
-    "Removes all elements of a branch or leaf page",
+    "Removes all elements from a branch or leaf page",
 )
 .flags(&[OUTPUT, PAGE_ID]);
 pub(in super::super) const CLEAR_ELEMENTS: Command = of_file(
     &["bbolt", "surgery", "clear-page-elements"],
-    "Removes some elements of a branch or leaf page",
+    "Removes a range of elements from a branch or leaf page",
 )
 .flags(&[
     OUTPUT,
@@ -44,23 +62,23 @@ pub(in super::super) const CLEAR_ELEMENTS: Command = of_file(
         "from-index",
         Kind::Int,
         "0",
-        "Required. The first element to remove, from 0 on",
+        "Index of the first element to remove, counting from 0 (required)",
     ),
     flag(
         "to-index",
         Kind::Int,
         "0",
-        "Required. The first element after them that stays, or -1 to remove all others",
+        "Index just past the last element to remove, or -1 for the end of the page (required)",
     ),
 ]);
 pub(in super::super) const ABANDON_FREELIST: Command = of_file(
     &["bbolt", "surgery", "freelist", "abandon"],
-    "Removes the list of free pages. The next program that opens the file searches for them",
+    "Discards the freelist, so that the next program to open the file has to scan for free pages",
 )
 .flags(&[OUTPUT]);
 pub(in super::super) const REBUILD_FREELIST: Command = of_file(
     &["bbolt", "surgery", "freelist", "rebuild"],
-    "Searches for free pages and stores their list",
+    "Scans for free pages and writes a new freelist",
 )
 .flags(&[OUTPUT]);
 pub(in super::super) const VALIDATE_META: Command = of_file(
@@ -69,7 +87,7 @@ pub(in super::super) const VALIDATE_META: Command = of_file(
 );
 pub(in super::super) const UPDATE_META: Command = of_file(
     &["bbolt", "surgery", "meta", "update"],
-    "Changes fields of a meta page, and makes it valid",
+    "Changes fields of a meta page and recomputes its checksum",
 )
 .flags(&[
     OUTPUT,
@@ -77,9 +95,14 @@ pub(in super::super) const UPDATE_META: Command = of_file(
         "fields",
         Kind::List,
         "",
-        "new values of pageSize, root, freelist and pgid, such as root:16,freelist:8",
+        "New values for pageSize, root, freelist or pgid, such as root:16,freelist:8",
     ),
-    flag("meta-page", Kind::Int, "0", "the meta page to change: 0 or 1"),
+    flag(
+        "meta-page",
+        Kind::Int,
+        "0",
+        "The meta page to change: 0 (the default) or 1",
+    ),
 ]);
 
 pub(super) fn run(words: &[&str], parsed: &Parsed) -> Result<(), Failure> {

@@ -1,9 +1,12 @@
-//! The server's settings, read from the command line, the environment or a configuration file by etcd's rules. The
-//! crate does no I/O: the environment and the function that reads the file are arguments to [`load`].
+//! The server's settings, read from the command line, the environment or a configuration file.
 //!
-//! Start with `table`, which lists every flag with its default and help text, and from which `usage` and `page`
-//! generate `--help` and docs/reference/flags.md. `flags`, `env` and `file` parse the three sources, and `resolve` fills in the
-//! defaults and checks the settings against each other.
+//! A member has to start with the settings of the etcd that it replaces, so we follow etcd's syntax, precedence and
+//! error messages, and also accept the flags of 3.5 and 3.6. The crate does no I/O to read its sources: the environment
+//! and the function that reads the file are arguments to [`load`].
+//!
+//! Start with `table`, which lists every flag with its default and help text. From that table, `usage` generates
+//! `--help` and `page` generates docs/reference/flags.md. `flags`, `env` and `file` parse the three sources, and
+//! `resolve` fills in the defaults and checks the settings against each other.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,5 +1,7 @@
-//! Parses the command lines of both tools from tables of commands and flags. clap reads them as pflag, the parser of
-//! etcd's tools, would.
+//! Parses the command lines of both tools.
+//!
+//! Commands and flags are declared in constant tables, from which we build a clap parser. etcd's tools use Go's pflag,
+//! which accepts flags anywhere on the line, so we move the command's words to the front before clap sees them.
 
 use std::time::Duration;
 

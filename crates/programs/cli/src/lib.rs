@@ -1,9 +1,12 @@
 //! The command-line tools: `etcdctl`, which talks to a running cluster, and `etcdutl`, which works on a member's files.
 //!
-//! `ctl` and `utl` hold the commands that etcd also has, and each begins with its list of commands, so start there.
-//! `ops` holds the commands that Mainstay adds to `etcdctl`: `backup`, `recover`, `member replace`, `doctor`, `top` and
-//! `console`. Both tools parse their arguments with `flags`. `ctl::print` formats responses, and `ctl::connection`
-//! reconnects a long-running command when it loses its member.
+//! Existing scripts have to keep working when these tools replace etcd's, so their output, error messages and exit
+//! codes follow etcd, odd wording included. When we have advice to add, it goes into a separate tip on standard error.
+//!
+//! Start with `ctl` and `utl`, which hold the commands that etcd also has. Each begins with a table of its commands,
+//! from which `flags` builds the parser, the help and the shell completion. `ops` holds the commands that Mainstay
+//! adds: `backup`, `recover`, `member replace`, `doctor`, `top` and `console`. The remaining modules are shared
+//! helpers, mostly for formatting output.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,5 +1,11 @@
-//! Selects the server, etcdctl or etcdutl by the name of the program or by a sub-command. Under its own name, the
-//! program also lists these parts.
+//! The `mainstay` binary, which contains the server, `etcdctl`, `etcdutl` and the proxies.
+//!
+//! When it is called `etcd`, `etcdctl` or `etcdutl`, usually through a link, the binary acts as that program, which is
+//! what makes it a drop-in replacement. Under any other name, a subcommand selects the program, and the default is the
+//! server.
+//!
+//! Most of the work happens in other crates. Here, `dev` runs a temporary cluster, `man` writes man pages, and
+//! `allocator` and `name_service` configure the C library.
 
 mod allocator;
 mod dev;

@@ -1,4 +1,7 @@
-//! etcdctl: its commands, and their connection, timeout and printer.
+//! `etcdctl`: the table of commands and global flags, and the `Context` that every command runs with.
+//!
+//! The context holds the parsed flags, the credentials and the output format. It also picks the endpoint to connect to,
+//! preferring a voter that has a leader. The commands themselves are in the submodules and in `ops`.
 
 mod auth;
 mod check;

@@ -1,5 +1,8 @@
-//! The queue behind locks and elections: keys below a common name, each with the lease of its client (etcd:
-//! client/v3/concurrency). Clients wait with a watch and never poll.
+//! The queue behind locks and elections (etcd: client/v3/concurrency).
+//!
+//! Each client creates a key under a common prefix and attaches it to its own lease, so a client that dies leaves the
+//! queue when its lease expires. The oldest key holds the lock. Every other client watches the key just ahead of its
+//! own, so nobody has to poll.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,7 @@
-//! The commands `backup …`. They read and write the target themselves; only `now` and `get --put` need a cluster.
+//! The `backup` commands. They access the backup target directly, so only `now` and `get --put` need a running cluster.
 //!
-//! Calls of a target block, so these commands run outside of the runtime and enter it for each request to a member.
+//! Access to the target is blocking, so these commands run outside the async runtime and enter it only for requests to
+//! a member.
 
 mod files;
 mod keys;

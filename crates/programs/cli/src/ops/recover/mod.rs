@@ -1,7 +1,12 @@
-//! The command `recover`: observes the old cluster, asks the operator, and replaces the files of the member on this
-//! machine. The decision and the exchange of the files are in the crate `recovery`.
+//! The `recover` command, which checks what is left of the old cluster, asks the operator to confirm a plan, and
+//! replaces the files of the member on this machine.
 //!
-//! Calls of a target block, so the command runs outside of the runtime and enters it for requests to members.
+//! The `recovery` crate decides what is safe and swaps the files. This module supplies the facts and the dialogue:
+//! `probe` looks for running members, `sources` reads backups, `staging` writes the new files, `rebuild` repairs a
+//! single member, and `dialog` talks to the operator.
+//!
+//! Access to the backup target is blocking, so the command runs outside the async runtime and enters it only for
+//! requests to members.
 
 mod dialog;
 mod probe;

@@ -1,15 +1,19 @@
-//! The limits of the cgroups of this process, in versions 1 and 2 (Linux: Documentation/admin-guide/cgroup-v2.rst). `root` is the
-//! mount point, and `groups` is the text of `/proc/self/cgroup`.
+//! Reads the memory and CPU limits of this process from cgroup v1 or v2 (Linux:
+//! Documentation/admin-guide/cgroup-v2.rst).
+//!
+//! In all functions, `root` is the cgroup mount point and `groups` is the content of `/proc/self/cgroup`, so that tests
+//! can supply their own.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use doctor::Share;
 
-/// Version 1 shows the absence of a limit as a number above this.
+/// cgroup v1 reports "no limit" as a huge number, which is above this value.
 const LIMIT_BYTES_MAX: u64 = 1 << 62;
 
-/// The memory of the cgroup that is closest to its limit. Cached files do not count, because the kernel reclaims them.
+/// The memory use and limit of our cgroup or one of its ancestors, whichever is closest to its limit. Cached files
+/// don't count, because the kernel can reclaim them.
 pub(crate) fn memory_bytes(root: &Path, groups: &str) -> Option<Share> {
     largest(root, groups, "memory", |dir| {
         let total = own_memory_limit(dir)?;
@@ -34,10 +38,10 @@ fn own_memory_limit(dir: &Path) -> Option<u64> {
     limit.trim().parse().ok().filter(|limit| *limit < LIMIT_BYTES_MAX)
 }
 
-/// The periods of the cgroup that has reached its CPU limit most often.
+/// The throttled scheduling periods of our cgroup or one of its ancestors, whichever is throttled most often.
 pub(crate) fn throttled_periods(root: &Path, groups: &str) -> Option<Share> {
     largest(root, groups, "cpu", |dir| {
-        // The counters stay when the limit is removed. The limit is then `max` or -1.
+        // The counters survive the removal of a limit, so skip cgroups whose limit is now `max` or -1.
         let limit = read(dir, "cpu.max").or_else(|| read(dir, "cpu.cfs_quota_us"))?;
         limit.split_whitespace().next()?.parse::<u64>().ok()?;
         let stat = read(dir, "cpu.stat")?;
@@ -69,7 +73,7 @@ fn hierarchy(root: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The line of version 2 has an empty controller.
+/// The directory of our cgroup for one controller. Pass an empty controller for cgroup v2, whose line names none.
 fn directory(root: &Path, groups: &str, controller: &str) -> Option<PathBuf> {
     groups.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;

@@ -1,4 +1,4 @@
-//! File systems and permissions.
+//! Inspects the file systems and permissions of a member's directories.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

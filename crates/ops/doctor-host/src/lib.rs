@@ -1,5 +1,14 @@
-//! Collects the facts about this machine that the checks of `doctor` read. It judges nothing, and only [`note_backups`] writes. Its functions may
-//! wait for a disk, so a front thread never calls them.
+//! Collects the facts about this machine that the checks in the crate `doctor` need.
+//!
+//! The checks themselves do no I/O, so everything that reads `/proc`, cgroups, file permissions or certificate files
+//! lives here. A running member calls [`of_this_process`], `doctor --preflight` calls [`of_settings`], and `doctor
+//! --offline` calls [`of_directories`]. This crate only gathers facts and leaves their judgement to `doctor`. Only
+//! [`note_backups`] writes anything.
+//!
+//! These functions can block on a disk, so never call them on a front thread.
+//!
+//! `cgroup` reads resource limits, `files` inspects file systems and permissions, and `settings` covers flags and
+//! certificates.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -30,8 +39,8 @@ pub fn of_this_process(config: &Config) -> Host {
     }
 }
 
-/// The bytes that this process may use: the memory of the machine, or the limit of its cgroup if that is lower. It is
-/// 4 GiB if neither is known.
+/// The memory that this process may use, in bytes: the machine's RAM, or the cgroup limit if that is lower. Falls back
+/// to 4 GiB if neither is known.
 pub fn available_memory_bytes() -> usize {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let of_machine = read("/proc/meminfo").lines().find_map(|line| {

@@ -1,4 +1,4 @@
-//! The settings of a member, and the certificate files that they name.
+//! Reports a member's settings, and inspects the certificate files that they name.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,7 +10,8 @@ use tls::{Info, Inspected, Use};
 
 use crate::files::absolute;
 
-/// The settings that a client may read without a login. The list has no free text, so a new flag cannot publish a secret.
+/// The settings that are safe to publish. This is an explicit list without free-text values, so that adding a flag
+/// can't leak a secret by accident.
 pub(crate) fn published(config: &Config) -> BTreeMap<String, String> {
     let retention = match config.auto_compaction {
         AutoCompaction::Off => "0".to_owned(),
@@ -48,7 +49,8 @@ pub(crate) fn open_urls<'a>(urls: impl Iterator<Item = &'a Url>, demands_certifi
     open.map(Url::to_string).collect()
 }
 
-/// The files with the private keys for TLS and for tokens. A flag that is not set gives an empty path.
+/// The paths of the files that hold secrets: the private keys for TLS and tokens, and the credentials for `--join`. A
+/// flag that isn't set yields an empty path.
 pub(crate) fn private_keys(config: &Config) -> impl Iterator<Item = &str> {
     let of_tokens = config
         .auth_token
@@ -61,7 +63,8 @@ pub(crate) fn private_keys(config: &Config) -> impl Iterator<Item = &str> {
         .chain([config.join.key.as_str(), &config.join.password_file])
 }
 
-/// Runs our verifier on the member's certificates, as other members and our commands will if they have the same CA file.
+/// Says why Mainstay would reject one of the member's own certificates, if it would. We run the verifier that other
+/// members and our commands use, assuming that they have the same CA file.
 fn refusal(file: &Inspected, flag: &str, info: &Info) -> Option<String> {
     if let Some(feature) = file.unsupported() {
         return Some(format!("it has {feature}"));
@@ -73,7 +76,8 @@ fn refusal(file: &Inspected, flag: &str, info: &Info) -> Option<String> {
         "peer-cert-file" if info.client_cert_file.is_empty() => (of_peers, vec![server, client]),
         "peer-cert-file" => (of_peers, vec![server]),
         "peer-client-cert-file" => (of_peers, vec![client]),
-        // That CA file is for the clients' certificates, so the member's own one may rightly come from another CA.
+        // On the client port, the CA file verifies clients, so the member's own certificate may well come from another
+        // CA.
         _ if !file.claims_issuer_in(&info.trusted_ca_file) => return None,
         "cert-file" => (
             "Mainstay's etcdctl, proxies and --join, given the CAs of --trusted-ca-file,",
@@ -109,7 +113,8 @@ pub fn client_certificate(config: &Config, cert: &str, key: &str) -> Option<Cert
     })
 }
 
-/// A private key that we don't support looks like a damaged one, so this adds what its certificate reveals.
+/// Describes an error from loading a key pair. An unsupported private key looks just like a damaged key, so we add the
+/// unsupported feature if the certificate reveals one.
 fn explained(error: &tls::Error, cert: &str) -> String {
     match Inspected::authorities(cert)
         .ok()

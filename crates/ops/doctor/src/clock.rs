@@ -1,8 +1,9 @@
-//! The offset of another clock, as bounds. A slow network widens the bounds, and so never causes a finding.
+//! Clock offsets, kept as a lower and an upper bound. A slow network only widens the bounds, so it can never be
+//! mistaken for a wrong clock.
 
 use std::time::{Duration, SystemTime};
 
-/// How far the clock of a member is ahead of the clock of the process that collects the facts. Negative if it is behind.
+/// How far a member's clock is ahead of the clock of the process that collects the facts. Negative if it is behind.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct ClockOffset {
     /// The lower bound.
@@ -12,7 +13,8 @@ pub struct ClockOffset {
 }
 
 impl ClockOffset {
-    /// The member read its clock between `sent` and `received`, and rounded the time down by less than `resolution`.
+    /// Derives the bounds from one request. The member read the time `remote` at some point between the local times
+    /// `sent` and `received`, and rounded it down by less than `resolution`.
     pub fn measured(
         sent: SystemTime,
         remote: SystemTime,
@@ -29,7 +31,8 @@ impl ClockOffset {
         }
     }
 
-    /// The bounds that both measurements allow. `None` if they contradict each other, because a clock was set in between.
+    /// Narrows the bounds by combining two measurements. Returns `None` if they contradict each other, which means that
+    /// a clock was adjusted in between.
     pub fn intersect(self, other: ClockOffset) -> Option<ClockOffset> {
         let both = ClockOffset {
             seconds_min: self.seconds_min.max(other.seconds_min),

@@ -1,4 +1,7 @@
-//! The facts about a cluster that the checks read.
+//! The input of the checks: everything that the caller has found out about a cluster.
+//!
+//! Facts can be missing, because a member may be down, run etcd or demand a login. Most fields are therefore optional,
+//! and a check that lacks its facts is reported as skipped instead of passed.
 
 use std::collections::BTreeMap;
 
@@ -14,16 +17,17 @@ use crate::metrics::Window;
 /// A cluster, as its members describe it.
 #[derive(Debug, Clone, Default)]
 pub struct Cluster {
-    /// The members in the list of the cluster.
+    /// The cluster's member list.
     pub members: Vec<Member>,
-    /// Whether the list has only the members that run.
+    /// Whether `members` may be incomplete, because only the running members could be discovered.
     pub may_lack_members: bool,
-    /// The commit index of the leader after a linearizable read that began after all statuses were read. In Raft, no
-    /// status can then have a higher index. `None` if it is not known.
+    /// The leader's commit index, taken after a linearizable read that began once all statuses had been collected. Raft
+    /// guarantees that none of those statuses has a higher index, unless the leader has lost data. `None` if unknown.
     pub leader_commit: Option<LogIndex>,
-    /// Whether a majority of the voters is silent and a linearizable read fails. A survivor may still name a leader then.
+    /// Whether a majority of the voters doesn't respond and a linearizable read fails. The statuses alone can't show
+    /// this, because a surviving member may still name the old leader.
     pub has_lost_quorum: bool,
-    /// What kept the caller from checking the cluster as a whole, each as a sentence.
+    /// Reasons why the cluster as a whole could not be fully checked, each as a complete sentence.
     pub obstacles: Vec<String>,
     /// What fills the store. `None` if it has not been counted, or the caller may not see key names.
     pub space: Option<Space>,
@@ -33,15 +37,15 @@ pub struct Cluster {
     pub needs_login: Option<bool>,
     /// The number of leases. `None` if it is not known.
     pub leases: Option<usize>,
-    /// The checks whose findings the caller accepts, on all members.
+    /// The names of checks whose findings the caller wants to ignore on all members.
     pub ignored: Vec<String>,
-    /// `None` except for `--preflight`.
+    /// The results of `--preflight`, if it was given.
     pub preflight: Option<Preflight>,
-    /// `None` except for `--offline`.
+    /// The results of reading the member's files for `--offline` or `--preflight`.
     pub files: Option<Files>,
 }
 
-/// A member in the list of the cluster.
+/// An entry of the member list, with everything that is known about that member.
 #[derive(Debug, Clone, Default)]
 pub struct Member {
     /// The member ID.
@@ -52,15 +56,15 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     /// The URLs for clients.
     pub client_urls: Vec<String>,
-    /// Whether it has no vote yet.
+    /// Whether it is a learner, which has no vote.
     pub is_learner: bool,
     /// Its status. `None` if it did not respond.
     pub status: Option<StatusResponse>,
     /// Why it did not respond.
     pub error: String,
-    /// What kept the caller from checking a member that runs, as the end of a sentence.
+    /// Why this member could not be fully checked although it is running. The text follows the word "because".
     pub obstacle: Option<String>,
-    /// Why its advertised client URLs are of no use from here, although it has responded elsewhere.
+    /// Why its advertised client URLs don't work from here, if the member has responded at another address.
     pub client_url_error: Option<String>,
     /// Its metrics. `None` if they could not be read.
     pub metrics: Option<Window>,
@@ -68,25 +72,26 @@ pub struct Member {
     pub hash: Option<Hash>,
     /// The certificate that it shows to clients. `None` without TLS.
     pub certificate: Option<Certificate>,
-    /// Whether a peer is connected to it. This shows that it runs if it could not be asked for its status.
+    /// Whether a peer is connected to it, which proves that it is running even if we couldn't get its status.
     pub is_connected: bool,
     /// The offset of its clock. `None` if it is not known.
     pub clock: Option<ClockOffset>,
     /// Its machine and settings. `None` for a member of etcd.
     pub host: Option<Host>,
-    /// The switches on the command line of a member of etcd, by their names without dashes. Its variables and its
-    /// configuration file remain unknown.
+    /// For a member that runs etcd, the boolean flags on its command line, by name without leading dashes. Settings
+    /// from its environment or configuration file are not known.
     pub switches: BTreeMap<String, String>,
-    /// Whether it has stopped because the leader had another history. Only its own machine knows that.
+    /// Whether it has stopped because the leader's history differs from its own. This is only known on the member's own
+    /// machine.
     pub has_met_other_history: bool,
 }
 
 /// The hash of all keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hash {
-    /// Hashes of different revisions cannot be compared.
+    /// The revision that was hashed. Hashes of different revisions can't be compared.
     pub revision: Revision,
-    /// The same holds for different compact revisions.
+    /// The compact revision at the time. It must also be equal for two hashes to be comparable.
     pub compact_revision: Revision,
     /// The hash.
     pub hash: u32,
@@ -139,7 +144,8 @@ impl Cluster {
             .filter_map(|member| Some((member, member.host.as_ref()?)))
     }
 
-    /// A member that reports its `--doctor-ignore` decides on the findings about itself. Any member can accept the others.
+    /// Whether the operator has chosen to ignore a finding. A finding about a member follows that member's own
+    /// `--doctor-ignore`, if we know it. Any other finding is ignored as soon as one member lists its check.
     pub(crate) fn ignores(&self, finding: &Finding) -> bool {
         let has = |list: &[String]| list.iter().any(|check| check == finding.check);
         has(&self.ignored)
@@ -149,8 +155,8 @@ impl Cluster {
             }
     }
 
-    /// How the named member is installed. If it can't tell, it is assumed to be installed like the others, and like our
-    /// packages if none of them can tell either.
+    /// How the named member is installed. If it hasn't told us, we assume that it is installed like the other members,
+    /// or from our packages if no member has told us.
     pub(crate) fn kind_of(&self, name: &str) -> Kind {
         let mut kinds = self
             .hosts()
@@ -165,7 +171,7 @@ impl Cluster {
             Ok((_, kind)) | Err(Some((_, kind @ (Kind::Systemd { .. } | Kind::StaticPod { .. })))) => {
                 kind.clone()
             }
-            // The name of a pod or the ID of a container or process would select the wrong member.
+            // Another member's pod name, container ID or PID would make the command act on the wrong member.
             Err(Some(_)) => Kind::Process { pid: None },
             Err(None) => Kind::Systemd {
                 unit: "etcd".to_owned(),

@@ -1,19 +1,21 @@
-//! A problem, with what it costs and what to do.
+//! The output of the checks: a [`Finding`] says what is wrong and why it matters, and its [`Step`]s say what to do.
+//!
+//! A check doesn't know whether a member runs under systemd, in a container or in a static pod. It therefore describes
+//! steps such as "stop the member" as an [`Action`], which is turned into a real command afterwards.
 
 use api::etcdserverpb::AlarmType;
 use installation::Kind;
 use serde::Serialize;
 
-/// How much a finding matters. An error means that writes fail, or that one more failure is enough for that. A warning will become an error,
-/// or clients notice it. A note names an improvement.
+/// How urgent a finding is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// Something could be better.
     Note,
-    /// It will become an error, or clients notice it.
+    /// Clients are affected, or the problem will turn into an error if it is left alone.
     Warning,
-    /// Writes fail, or one more failure is enough for that.
+    /// Writes are failing, or will fail after one more failure.
     Error,
 }
 
@@ -35,7 +37,7 @@ impl Severity {
         Severity::ALL.into_iter().find(|severity| severity.name() == name)
     }
 
-    /// The severity of a value that is above the first, second or third limit. `None` if it is below all.
+    /// Rates a value against the thresholds for a note, a warning and an error. `None` if it exceeds none of them.
     pub(crate) fn above(value: f64, limits: [f64; 3]) -> Option<Severity> {
         let [note, warning, error] = limits;
         match value {
@@ -56,29 +58,32 @@ pub struct Finding {
     pub severity: Severity,
     /// The name of the member that has the problem. Empty if it concerns the cluster.
     pub member: String,
-    /// The problem with its evidence, and what it costs. One or two sentences.
+    /// What is wrong, with the evidence, and why it matters. Usually one or two sentences.
     pub text: String,
-    /// The next step: advice in words, or a command.
+    /// What the operator should do, in order.
     pub steps: Vec<Step>,
     /// The alarm that the finding reports, if any.
     #[serde(skip)]
     pub alarm: Option<AlarmType>,
 }
 
-/// The next step of the operator.
+/// One thing for the operator to do: a command to run, or advice in words.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Step {
     /// A command to type. Empty if there is none.
     pub command: String,
-    /// When or where to run the command, or advice without a command.
+    /// When, where or why to run the command, as a lower-case phrase. Without a command, advice in full sentences.
     pub text: String,
-    /// What to do to a member, until [`Step::resolve`] has turned it into a command.
+    /// An action that [`Step::resolve`] has yet to turn into a command.
     #[serde(skip)]
     pub(crate) action: Option<Action>,
 }
 
-/// Splits a command that connects to the cluster, so that the caller can add its connection settings. Returns the
-/// assignment of `ETCDCTL_ENDPOINTS` with its trailing space, if the command is meant for one member, and the arguments.
+/// Splits an `etcdctl` or `mainstay ctl` command so that the caller can insert its own connection settings. Returns
+/// `None` for other commands.
+///
+/// The first part is `ETCDCTL_ENDPOINTS=…` with its trailing space if the command is meant for one particular member,
+/// and empty otherwise. The second part holds the subcommand and its arguments.
 pub fn split_ctl(command: &str) -> Option<(&str, &str)> {
     // Commands that etcd's own etcdctl lacks are spelled with our name.
     match command.strip_prefix("mainstay ctl ") {
@@ -131,7 +136,8 @@ impl Step {
 }
 
 impl Finding {
-    /// Adds an action on a member's machine, and when or where to take it.
+    /// Adds an action on a member's machine. `text` says where and why, and must read well both as a comment on a
+    /// command and after a phrase such as "read the member's log", which replaces the command if there is none.
     pub(crate) fn control(mut self, action: Action, text: impl Into<String>) -> Finding {
         self.steps.push(Step {
             command: String::new(),
@@ -141,17 +147,18 @@ impl Finding {
         self
     }
 
-    /// Keeps only what `mainstay_doctor_findings` publishes, for a client that may not see addresses, paths or settings.
+    /// Strips the finding down to what the metric `mainstay_doctor_findings` already publishes, for a client that isn't
+    /// allowed to see addresses, paths or settings.
     pub fn withheld(&self) -> Finding {
         let text = format!(
-            "The check {} has found a problem. Only the role root may see the details.",
+            "The check {} has found a problem, but you need the root role to see the details.",
             self.check
         );
         Finding {
             check: self.check,
             ..Finding::new(self.severity, "", text)
         }
-        .advise("Run 'mainstay doctor' on a client URL, as root if authentication is on.")
+        .advise("Run 'mainstay doctor' against a client URL, as the root user if authentication is enabled.")
     }
 
     pub(crate) fn new(severity: Severity, member: &str, text: impl Into<String>) -> Finding {

@@ -1,5 +1,7 @@
-//! The facts that only a process on the machine of a member can collect. They end up in support bundles, so they never contain
-//! keys, values or credentials. Missing fields have defaults, because the page may come from another version.
+//! Facts that only a process on the member's own machine can collect. The crate `doctor-host` fills in most of them.
+//!
+//! These facts end up in support bundles, so they must never contain keys, values or credentials. Every field has a
+//! default, because the member that sends them may run a different version of Mainstay.
 
 use std::collections::BTreeMap;
 
@@ -9,21 +11,21 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Host {
-    /// The same for all processes of one running kernel. Empty if it is not known.
+    /// The kernel's boot ID, which shows whether two members share a machine. Empty if unknown.
     pub boot_id: String,
     /// The file systems of the data directory and of the WAL.
     pub file_systems: Vec<FileSystem>,
     /// Private keys and directories with data that every user of the machine can read.
     pub exposed_paths: Vec<String>,
-    /// The bytes that the kernel cannot reclaim, of the limit of the cgroup. `None` without a limit.
+    /// The memory that the kernel can't reclaim, as a share of the cgroup's limit. `None` if there is no limit.
     pub memory_bytes: Option<Share>,
-    /// The scheduling periods in which the cgroup has reached its CPU limit, of all periods. `None` without a limit.
+    /// The share of scheduling periods in which the cgroup was throttled. `None` if there is no CPU limit.
     pub throttled_periods: Option<Share>,
-    /// The lasting growth of the used part of the data file. `None` soon after the start, and with `--console=off`.
+    /// The sustained growth of the used part of the data file. `None` shortly after startup, and with `--console=off`.
     pub growth_bytes_per_second: Option<f64>,
-    /// Whether a write or sync of the WAL has not returned for longer than a request may take.
+    /// Whether a WAL write or sync has been hanging for longer than the request timeout.
     pub wal_is_stalled: bool,
-    /// The same for a commit of the data file.
+    /// Whether a commit of the data file has been hanging for that long.
     pub data_file_is_stalled: bool,
     /// The certificate files in the settings.
     pub certificates: Vec<CertificateFile>,
@@ -45,7 +47,7 @@ pub struct Host {
     pub backup_target: Option<(String, u64)>,
     /// The file system of a backup target that is a directory.
     pub backup_file_system: Option<FileSystem>,
-    /// The file that records that the member used to make backups. It is only set while the member makes none.
+    /// The path of the marker file that shows that the member used to make backups. Only set if it no longer does.
     pub backup_marker: Option<String>,
     /// What the backup target held when the member started. It is empty until the member has caught up and listed the target.
     pub earlier_data: Vec<EarlierData>,
@@ -55,17 +57,19 @@ pub struct Host {
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EarlierData {
-    /// Its revision.
+    /// The revision of that state.
     pub revision: i64,
     /// Whether the target also has a later backup of an empty store.
     pub was_emptied: bool,
-    /// Whether this process has founded the cluster as its only member, so that none of that data can be in the store.
+    /// Whether this process founded a new single-member cluster, in which case the store can't contain the earlier
+    /// data.
     pub is_refounded: bool,
-    /// The cluster whose data it is, if that is another one.
+    /// The cluster that the data belongs to, if its ID differs from ours.
     pub other_cluster: Option<OtherCluster>,
 }
 
-/// A cluster in the same backup target. It may be this cluster under the ID that it had with other peer URLs or another token.
+/// Another cluster that uses the same backup target. It may really be this cluster, because the cluster ID changes when
+/// a cluster is founded again with other peer URLs or another token.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OtherCluster {
@@ -101,13 +105,13 @@ pub struct FileSystem {
     pub magic: u32,
     /// Whether the directory is on an `emptyDir` volume of Kubernetes.
     pub is_empty_dir: bool,
-    /// The bytes that a user without privileges can still write, of the size.
+    /// The bytes that an unprivileged user can still write, as a share of the file system's size.
     pub free_bytes: Share,
     /// The size of the data file. It is 0 if the file is on another file system.
     pub data_file_bytes: u64,
 }
 
-/// A file with a certificate chain, or with authorities.
+/// A file that holds a certificate chain or CA certificates.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CertificateFile {
@@ -119,18 +123,19 @@ pub struct CertificateFile {
     pub expiry: Option<i64>,
     /// Why the file or its private key cannot be used.
     pub error: Option<String>,
-    /// Why Mainstay refuses certificates of a file that it can read.
+    /// Why Mainstay would reject a certificate in this file, although the file itself is readable.
     pub refusal: Option<String>,
     /// The advertised URLs whose host is not in the certificate.
     pub uncovered_urls: Vec<String>,
 }
 
-/// The results of trying out the settings of a member before its start. Each pair is a subject and its error.
+/// The results of trying out a member's settings before it starts. In each pair, the first string is the URL or path
+/// that was tried, and the second is the error.
 #[derive(Debug, Clone, Default)]
 pub struct Preflight {
     /// Settings that contradict each other or cannot work, each as a sentence.
     pub contradictions: Vec<String>,
-    /// The process that still runs this member, as it does before a swap.
+    /// The process that is still running this member, such as the etcd that is about to be replaced.
     pub predecessor: Option<String>,
     /// The release of that process, if it is an etcd that applies some requests differently from Mainstay.
     pub outdated_release: Option<String>,
@@ -151,11 +156,12 @@ pub struct Preflight {
 /// The result of reading all files of a stopped member. Each text is a sentence for the operator.
 #[derive(Debug, Clone, Default)]
 pub struct Files {
-    /// They keep the member from starting, or from serving the right data.
+    /// Damage that keeps the member from starting, or from serving correct data.
     pub problems: Vec<String>,
-    /// Intact files that must not be replaced or that Mainstay won't start with. Each text includes its advice.
+    /// Problems with intact files, which either must not be replaced or which Mainstay refuses to start with. Each text
+    /// includes its own advice.
     pub refusals: Vec<String>,
-    /// They need no repair.
+    /// Observations that need no repair.
     pub notes: Vec<String>,
 }
 

@@ -1,8 +1,16 @@
-//! Finds problems of a cluster that its operator should act on. The checks read only the facts that the caller has collected, so all
-//! programs that show findings use the same checks and the same words. They work with members of etcd as well.
+//! Diagnoses a cluster: finds the problems that an operator should act on, and says what to do about each.
 //!
-//! Start with [`examine`], which runs the checks on the [`Cluster`] facts and reports each problem as a [`Finding`].
-//! `checks` lists all checks and has a file for each subject, so that is the place to add one.
+//! This crate does no I/O. The caller collects facts into a [`Cluster`], and [`examine`] runs the checks on them and
+//! returns a [`Report`] of [`Finding`]s. That separation lets `mainstay doctor`, `GET /doctor` and the web console
+//! share the same checks and wording although they collect their facts differently, and it lets tests describe a sick
+//! cluster as plain data. Most checks read only statuses and etcd's standard metrics, so they work on members that run
+//! etcd too.
+//!
+//! - `checks` lists all checks and has one file per subject. Add new checks there.
+//! - `facts`, `host`, `metrics` and `clock` define the input. The crate `doctor-host` collects the part that needs
+//!   access to a member's machine.
+//! - `finding` defines the output.
+//! - `page` defines the format in which a member sends its facts to the command.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -27,13 +35,13 @@ pub use page::{Access, EXAMINE_METHOD, Listed, PageFacts};
 /// The result of all checks.
 #[derive(Debug, Default, serde::Serialize)]
 pub struct Report {
-    /// The most severe findings are first.
+    /// The findings, most severe first.
     pub findings: Vec<Finding>,
     /// The number of checks that found nothing.
     pub passed: usize,
-    /// The checks that lacked facts, such as metrics.
+    /// The checks that could not run because facts were missing, such as a member's metrics.
     pub skipped: Vec<&'static str>,
-    /// The findings that the operator has accepted.
+    /// The findings that the operator has chosen to ignore.
     pub ignored: Vec<Finding>,
 }
 
@@ -65,8 +73,8 @@ pub fn examine(cluster: &Cluster, scope: Scope) -> Report {
 }
 
 impl Report {
-    /// Whether a member, or a part of one, has gone unchecked. Of these gaps, the operator can accept only the one that
-    /// members of etcd always leave.
+    /// Whether any member was not checked, or only in part. Ignoring `runs-etcd` makes a report complete, because
+    /// members that run etcd can never be fully checked. Ignoring the other gaps does not.
     pub fn is_incomplete(&self) -> bool {
         let has = |findings: &[Finding], check: &str| findings.iter().any(|finding| finding.check == check);
         checks::GAPS.iter().any(|check| has(&self.findings, check.name)) || has(&self.ignored, "member-down")

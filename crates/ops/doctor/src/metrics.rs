@@ -1,4 +1,7 @@
-//! Metrics in the text format of Prometheus, read twice.
+//! Parses a member's Prometheus metrics and answers the checks' questions about them.
+//!
+//! Counters and histograms cover a member's whole lifetime, which would hide a problem that began a minute ago. The
+//! metrics are therefore read twice, and a [`Window`] looks at the difference between the two readings.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +15,17 @@ pub struct Metrics {
     samples: BTreeMap<String, Vec<(String, f64)>>,
 }
 
-/// A duration in seconds below which a share of all samples lies.
+/// A percentile of a latency histogram.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Quantile {
     pub(crate) seconds: f64,
-    /// Whether the samples are those of the window. Otherwise they are all since the member started.
+    /// Whether it covers only the window. Otherwise it covers everything since the member started.
     pub(crate) is_recent: bool,
 }
 
-/// The fewest samples from which a 99th percentile says something.
+/// The number of samples needed for a meaningful 99th percentile.
 const SAMPLES_MIN: f64 = 100.0;
-/// The same if their median is above `SLOW_SECONDS`.
+/// The lower minimum that applies if the median is above `SLOW_SECONDS`.
 const SLOW_SAMPLES_MIN: f64 = 10.0;
 const SLOW_SECONDS: f64 = 0.1;
 
@@ -36,11 +39,11 @@ impl Metrics {
                 None => line.split_once(' ').unwrap_or((line, "")),
             };
             let (name, labels) = series.split_once('{').unwrap_or((series, ""));
-            // Bundles and reports for other members must not name keys or users.
+            // These metrics end up in bundles and in reports to other members, which must not name keys or users.
             if name.starts_with("mainstay_usage_prefix_") || name.starts_with("mainstay_usage_user_") {
                 continue;
             }
-            // A time may follow the value.
+            // The value may be followed by a timestamp.
             let value = value
                 .split_whitespace()
                 .next()
@@ -67,8 +70,8 @@ impl Metrics {
         lines.collect()
     }
 
-    /// The status of the member, as far as the checks read it. A leader other than the member itself has the ID `u64::MAX`.
-    /// `None` if these are not the metrics of a member.
+    /// Reconstructs the parts of the member's status that the checks need. The metrics don't name the leader, so
+    /// `u64::MAX` stands for any leader other than the member itself. `None` if the metrics don't come from a member.
     pub fn status(&self) -> Option<StatusResponse> {
         let number = |name| self.sum(name).unwrap_or(0.0).max(0.0) as i64;
         let member_id = self.member_id()?.0;
@@ -157,7 +160,7 @@ impl Metrics {
         Some(samples.iter().map(|(_, value)| value).sum())
     }
 
-    /// The numbers of samples up to each limit of a histogram, for all series whose labels contain `label`.
+    /// The buckets of a histogram, summed over all series whose labels contain `label`.
     fn buckets(&self, name: &str, label: &str) -> Buckets {
         let mut buckets = Buckets::default();
         for (labels, count) in self.samples(&format!("{name}_bucket")) {
@@ -201,14 +204,16 @@ impl Window {
         })
     }
 
-    /// A quantile in seconds for display, from any number of samples. Without samples in the window, it covers all since the start.
+    /// A quantile in seconds, for display. It needs only one sample, and falls back to everything since the member
+    /// started if the window has none.
     pub fn quantile(&self, name: &str, label: &str, share: f64) -> Option<f64> {
         self.histogram(name, label, |buckets| buckets.count() > 0.0)?
             .0
             .quantile(share)
     }
 
-    /// The samples of the window and true if they suffice, or else all samples and false.
+    /// The histogram of the window if it has enough samples, or else the histogram since the member started. The flag
+    /// is true in the first case.
     fn histogram(&self, name: &str, label: &str, suffice: fn(&Buckets) -> bool) -> Option<(Buckets, bool)> {
         let all = self.after.buckets(name, label);
         let recent = all.since(&self.before.buckets(name, label));
@@ -218,7 +223,8 @@ impl Window {
     }
 }
 
-/// A histogram: ascending limits in seconds, each with the number of samples up to it.
+/// A cumulative histogram: upper bounds in seconds, in ascending order, each with the number of samples up to that
+/// bound.
 #[derive(Debug, Clone, Default)]
 pub struct Buckets(Vec<(f64, f64)>);
 
@@ -231,7 +237,7 @@ impl Buckets {
         }
     }
 
-    /// The samples that an earlier reading does not have.
+    /// The histogram of the samples that were added after the reading `before`.
     pub fn since(&self, before: &Buckets) -> Buckets {
         let old = |limit| {
             before
@@ -253,7 +259,8 @@ impl Buckets {
         self.0.last().map_or(0.0, |(_, count)| *count)
     }
 
-    /// A very slow disk cannot finish many syncs in a window. So fewer samples suffice if most of them are slow.
+    /// Whether there are enough samples for a 99th percentile. A very slow disk can't finish many syncs in one window,
+    /// so fewer samples are enough if most of them are slow.
     fn is_significant(&self) -> bool {
         self.count() >= SAMPLES_MIN
             || (self.count() >= SLOW_SAMPLES_MIN && self.quantile(0.5) > Some(SLOW_SECONDS))

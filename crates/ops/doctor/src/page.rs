@@ -7,9 +7,11 @@ use types::MemberId;
 use crate::facts::{Cluster, Member};
 use crate::host::{Host, Space};
 
-/// The call by which the command asks a member for its page and metrics. It travels on a gRPC connection, so it works
-/// on client URLs that serve no HTTP, and stays with one member behind a load balancer. The only response message is the
-/// page as JSON. A password is sent as HTTP basic authentication, because a normal login needs a quorum.
+/// The gRPC method with which `mainstay doctor` asks a member for its page and metrics. The single response message is
+/// the page as JSON.
+///
+/// Unlike `GET /doctor`, it works on client URLs that serve only gRPC, and it keeps talking to the same member behind a
+/// load balancer. Passwords are sent with HTTP basic authentication, because a normal login needs a quorum.
 pub const EXAMINE_METHOD: &str = "/mainstay.Doctor/Examine";
 
 /// How much a client may learn about a member. Everybody is root while authentication is off.
@@ -24,7 +26,7 @@ pub enum Access {
     Root,
 }
 
-/// The field `facts` of the page: all that the command needs from a member in addition to its metrics.
+/// The `facts` field of the page, which holds everything that the command needs from a member besides its metrics.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PageFacts {
@@ -36,7 +38,7 @@ pub struct PageFacts {
     pub needs_login: bool,
     /// The machine of the member that serves the page. Only root gets it.
     pub host: Option<Host>,
-    /// Only root gets it, and only from [`EXAMINE_METHOD`].
+    /// What fills the store. Only root gets it, and only from [`EXAMINE_METHOD`].
     pub space: Option<Space>,
 }
 

@@ -1,4 +1,5 @@
-//! Scheduled backups, by the metrics of the members that have `--backup-target`. Never reads the target.
+//! Checks for scheduled backups. They rely on what the members with `--backup-target` report, and never read the target
+//! themselves.
 
 use super::{Check, each, now};
 use crate::facts::Cluster;
@@ -10,8 +11,9 @@ const LAST: &str = "mainstay_backup_last_timestamp_seconds";
 
 pub(super) const STARTED_EMPTY: Check = Check {
     name: "backup-ahead",
-    about: "Whether the backup target has newer data than the cluster. An error if the cluster has started empty, as it does when a volume \
-            isn't mounted. Otherwise a warning, because an older backup may have been restored on purpose.",
+    about: "Checks whether the backup target holds newer data than the cluster. This is an error if the cluster \
+            started empty, which happens when a volume isn't mounted. Otherwise it is a warning, because you may have \
+            restored an older backup on purpose.",
     run: |cluster| {
         cluster.hosts().next()?;
         let candidates = cluster
@@ -27,7 +29,8 @@ pub(super) const STARTED_EMPTY: Check = Check {
                 false => (Severity::Warning, "has gone back to older data"),
             };
             let mut text = format!(
-                "The cluster {event}. It is at revision {revision}, and its backup target had reached revision {} before {} started.",
+                "The cluster {event}. It is at revision {revision}, but its backups had already reached revision {} \
+                 before {} started.",
                 earlier.revision,
                 member.label()
             );
@@ -39,8 +42,8 @@ pub(super) const STARTED_EMPTY: Check = Check {
                 Some(other) if severity == Severity::Error => {
                     severity = Severity::Warning;
                     text = format!(
-                        "The cluster has started empty, and its backup target holds revision {} of the cluster {:x}. If this cluster is \
-                         meant to continue that one, it lacks its data.",
+                        "The cluster has started empty, but its backup target holds revision {} of the cluster {:x}. \
+                         If this cluster is meant to be the same one, its data is missing.",
                         earlier.revision, other.id
                     );
                 }
@@ -48,9 +51,11 @@ pub(super) const STARTED_EMPTY: Check = Check {
                 None => {}
             }
             Some(Finding::new(severity, &member.name, text)
-                .advise("Stop the clients and the members, and check that the volume of the data directory is mounted.")
-                .advise("If the data is gone, restore the last backup from before the loss: see docs/guides/backups.md.")
-                .run("mainstay ctl doctor --ignore=backup-ahead", "if you have discarded the data on purpose"))
+                .advise("Stop the clients and the members, and check that the volume with the data directory is \
+                    mounted.")
+                .advise("If the data is gone, restore the last backup from before the loss. See \
+                    docs/guides/restore.md.")
+                .run("if you discarded the data on purpose", "if you have discarded the data on purpose"))
         });
         let worst = findings.min_by_key(|finding| std::cmp::Reverse(finding.severity));
         Some(worst.into_iter().collect())
@@ -59,8 +64,8 @@ pub(super) const STARTED_EMPTY: Check = Check {
 
 pub(super) const STOPPED: Check = Check {
     name: "backup-stopped",
-    about: "Members that used to make backups and have lost --backup-target, as when kubeadm rewrites a manifest. An error if no member is left \
-            that makes backups, otherwise a warning.",
+    about: "Finds members that used to make backups but no longer have --backup-target, which can happen when kubeadm \
+            rewrites a manifest. This is an error if no member makes backups any more, and a warning otherwise.",
     run: |cluster| {
         let is_last = !is_scheduled(cluster) && cluster.measured().count() == cluster.members.len();
         each(cluster.hosts(), |(member, host)| {
@@ -69,21 +74,38 @@ pub(super) const STOPPED: Check = Check {
                 "{} used to make backups, but was started without --backup-target.",
                 member.label()
             );
-            Some(Finding::new(if is_last { Severity::Error } else { Severity::Warning }, &member.name, text)
-                .advise("Put the backup settings back. With kubeadm, keep them in a patch, because an upgrade rewrites the manifest.")
-                .run(format!("rm {marker}"), "on its machine, if you have turned its backups off on purpose"))
+            Some(
+                Finding::new(
+                    if is_last {
+                        Severity::Error
+                    } else {
+                        Severity::Warning
+                    },
+                    &member.name,
+                    text,
+                )
+                .advise(
+                    "Restore the backup settings. With kubeadm, keep them in a patch, because every upgrade \
+                    rewrites the manifest.",
+                )
+                .run(
+                    format!("rm {marker}"),
+                    "on its machine, if you turned its backups off on purpose",
+                ),
+            )
         })
     },
 };
 
 pub(super) const VOLATILE: Check = Check {
     name: "backup-volatile",
-    about: "Backup directories in RAM, on an emptyDir volume or in a container's own layer. An error, or a warning if the data itself is on such a file system.",
+    about: "Reports an error if backups are written to RAM, an emptyDir volume or a container's writable layer. It is \
+            only a warning if the data directory is on the same kind of file system.",
     run: |cluster| {
         each(cluster.hosts(), |(member, host)| {
             let target = host.backup_file_system.as_ref()?;
             let place = super::machine::volatile(target)?;
-            // Such a member is a trial, and `disk-kind` reports it.
+            // If the data is just as volatile, someone is only trying Mainstay out, and `disk-kind` already reports it.
             let is_trial = host
                 .file_systems
                 .iter()
@@ -95,26 +117,26 @@ pub(super) const VOLATILE: Check = Check {
             );
             Some(Finding::new(if is_trial { Severity::Warning } else { Severity::Error }, &member.name, text)
                 .advise("Mount a volume at that directory (a hostPath for a static pod), or set --backup-target to a bucket.")
-                .run(format!("findmnt -T {}", super::quoted(&target.path)), "where the member runs, shows the file system"))
+                .run(format!("findmnt -T {}", super::quoted(&target.path)), "where the member runs, to see the file system"))
         })
     },
 };
 
 pub(super) const FAILING: Check = Check {
     name: "backup-failing",
-    about: "Whether the last attempt of a member to make or prune backups has failed.",
+    about: "Reports a warning if a member's last attempt to make or prune backups failed.",
     run: |cluster| {
         each(cluster.measured(), |(member, metrics)| {
             let (labels, _) = metrics.after.samples("mainstay_backup_failing").first()?;
             let cause = match value_of(labels, "cause")? {
-                "denied" => "the target refuses its credentials, or a permission is missing",
-                "read-back" => "the target does not return the bytes that it has received",
-                "work-dir" => "it cannot write its local copy; free some space, or set --backup-work-dir",
+                "denied" => "the target refuses its credentials, or they lack a permission",
+                "read-back" => "the target returns different bytes than were uploaded",
+                "work-dir" => "it cannot write its local copy. Free up some space, or set --backup-work-dir",
                 "settings" => "a setting is missing or malformed",
                 "data" => "its data file cannot be copied",
                 _ => "the target is unreachable, full or failing",
             };
-            let text = format!("The backups of {} fail: {cause}.", member.label());
+            let text = format!("Backups on {} are failing because {cause}.", member.label());
             Some(with_log_search(Finding::new(
                 Severity::Warning,
                 &member.name,
@@ -126,7 +148,8 @@ pub(super) const FAILING: Check = Check {
 
 pub(super) const OLD: Check = Check {
     name: "backup-old",
-    about: "The age of the newest backup. A warning after two intervals of --backup-interval, an error after four.",
+    about: "Checks the age of the newest backup. Reports a warning after twice the --backup-interval, and an error \
+            after four times the interval.",
     run: |cluster| {
         once(cluster, || {
             let (interval, last) = (highest(cluster, INTERVAL)?, highest(cluster, LAST)?);
@@ -141,13 +164,13 @@ pub(super) const OLD: Check = Check {
             };
             let severity = Severity::above(age / interval, [2.0, 2.0, 4.0])?;
             let text = format!(
-                "No backup was saved for {}, and one is due every {}.",
+                "No backup has been saved for {}, although one is due every {}. A restore could lose recent changes.",
                 span(age),
                 span(interval)
             );
             Some(with_log_search(Finding::new(severity, "", text)).run(
                 command(cluster, "now"),
-                "on a member's machine, with its other ETCD_BACKUP_ variables",
+                "to make one now. Run it on a member's machine, with that member's other ETCD_BACKUP_ variables",
             ))
         })
     },
@@ -155,17 +178,18 @@ pub(super) const OLD: Check = Check {
 
 pub(super) const UNVERIFIED: Check = Check {
     name: "backup-unverified",
-    about: "Whether a quorum has confirmed the hash of the newest backup.",
+    about: "Reports a warning if no quorum has confirmed the hash of the newest backup.",
     run: |cluster| {
         once(cluster, || {
             let verified = highest(cluster, "mainstay_backup_last_verified_timestamp_seconds")?;
-            let text = "The newest backup is not verified, so its data may differ from that of the cluster.";
+            let text =
+                "The newest backup is not verified, so its contents may differ from the cluster's data.";
             (verified < highest(cluster, LAST)?).then(|| {
                 Finding::new(Severity::Warning, "", text)
                     .run(command(cluster, "list"), "shows the reason")
                     .run(
                         "mainstay ctl doctor --compare-data",
-                        "finds a member with other data",
+                        "checks whether all members have the same data",
                     )
             })
         })
@@ -174,7 +198,8 @@ pub(super) const UNVERIFIED: Check = Check {
 
 pub(super) const DAMAGED: Check = Check {
     name: "backup-damaged",
-    about: "Whether a backup has an invalid manifest, or a snapshot that is missing or has another size.",
+    about: "Reports a warning if a backup has an invalid manifest, or if its snapshot is missing or has the wrong \
+            size.",
     run: |cluster| {
         once(cluster, || {
             let count = highest(cluster, "mainstay_backup_damaged").filter(|count| *count > 0.0)?;
@@ -182,11 +207,11 @@ pub(super) const DAMAGED: Check = Check {
                 Finding::new(
                     Severity::Warning,
                     "",
-                    format!("{count} of the backups cannot be restored."),
+                    format!("Damage was found in {count} of the backups, which cannot be restored."),
                 )
-                .run(command(cluster, "verify --all"), "names the damage")
+                .run(command(cluster, "verify --all"), "shows what is damaged")
                 .advise(
-                    "Remove each damaged backup with 'backup delete'. The members notice it within an hour.",
+                    "Remove each damaged backup with 'backup delete'. This finding will clear within an hour.",
                 ),
             )
         })
@@ -195,7 +220,7 @@ pub(super) const DAMAGED: Check = Check {
 
 pub(super) const PLAIN: Check = Check {
     name: "backup-plain",
-    about: "Whether backups are sent to a bucket without encryption.",
+    about: "Reports a note if backups are uploaded to a bucket without encryption.",
     run: |cluster| {
         once(cluster, || {
             let mut settings = cluster
@@ -204,10 +229,10 @@ pub(super) const PLAIN: Check = Check {
             settings.find(|(labels, _)| {
                 value_of(labels, "kind") == Some("bucket") && value_of(labels, "encrypted") == Some("false")
             })?;
-            let text = "Backups are not encrypted, so each reader of the bucket can read all keys.";
+            let text = "Backups are not encrypted, so anyone who can read the bucket can read all your data.";
             Some(Finding::new(Severity::Note, "", text).run(
                 "mainstay ctl backup keygen backup.key",
-                "then set ETCD_BACKUP_ENCRYPT_TO on all members",
+                "creates a key. Then set ETCD_BACKUP_ENCRYPT_TO on all members, as docs/guides/backups.md describes",
             ))
         })
     },
@@ -215,17 +240,17 @@ pub(super) const PLAIN: Check = Check {
 
 pub(super) const GAP: Check = Check {
     name: "backup-gap",
-    about: "Whether the log archive has a gap that has ended within the last day.",
+    about: "Reports a warning if the log archive has a gap that ended within the last day.",
     run: |cluster| {
         once(cluster, || {
             let age = now() - highest(cluster, "mainstay_backup_log_gap_timestamp_seconds")?;
             let text = format!(
-                "The log archive has a gap that ended {} ago. Its seconds cannot be restored.",
+                "The log archive has a gap that ended {} ago. You cannot restore to a point in time inside that gap.",
                 span(age.max(0.0))
             );
             (age < 86_400.0).then(|| {
                 Finding::new(Severity::Warning, "", text)
-                    .run(command(cluster, "list"), "shows its times and its cause")
+                    .run(command(cluster, "list"), "shows when the gap occurred, and why")
             })
         })
     },
@@ -233,17 +258,18 @@ pub(super) const GAP: Check = Check {
 
 pub(super) const LOG_LATE: Check = Check {
     name: "log-late",
-    about: "The age of the oldest change that is not in the log archive. A warning after three intervals of --backup-log-interval and five minutes.",
+    about: "Reports a warning if the oldest change that is missing from the log archive is older than three times the \
+            --backup-log-interval plus five minutes.",
     run: |cluster| {
         once(cluster, || {
             let limit = 3.0 * highest(cluster, "mainstay_backup_log_interval_seconds")? + 300.0;
-            // One member that reaches the target is enough.
+            // The archive is up to date as long as one member reaches the target, so the smallest lag counts.
             let lags = cluster
                 .measured()
                 .filter_map(|(_, metrics)| metrics.now("mainstay_backup_log_lag_seconds"));
             let lag = lags.reduce(f64::min).filter(|lag| *lag > limit)?;
             let text = format!(
-                "The changes of the last {} are not in the log archive, so a restore could lose them.",
+                "Changes from the last {} have not reached the log archive, so a restore could lose them.",
                 span(lag)
             );
             Some(
@@ -256,7 +282,8 @@ pub(super) const LOG_LATE: Check = Check {
 
 pub(super) const LOG_HELD: Check = Check {
     name: "log-held",
-    about: "The WAL segments that wait for the log archive. A warning from 40 % of --backup-log-hold.",
+    about: "Reports a warning if the WAL segments that are waiting to be archived take up more than 40 % of \
+            --backup-log-hold.",
     run: |cluster| {
         each(cluster.measured(), |(member, metrics)| {
             let held = metrics.now("mainstay_backup_log_held_bytes")?;
@@ -264,8 +291,8 @@ pub(super) const LOG_HELD: Check = Check {
                 .now("mainstay_backup_log_hold_limit_bytes")
                 .filter(|limit| held > 0.4 * limit)?;
             let text = format!(
-                "{} keeps {:.0} MB of its WAL for the log archive. Above {:.0} MB, the log archive gets a gap: repair the \
-                 target. These segments take space on the WAL disk, so raise --backup-log-hold only if it has room.",
+                "{} is holding {:.0} MB of WAL that it has not archived yet, and the log archive will get a gap at \
+                 {:.0} MB. Repair the backup target, or raise --backup-log-hold if the WAL disk has room.",
                 member.label(),
                 held / 1e6,
                 limit / 1e6
@@ -289,7 +316,8 @@ fn once(cluster: &Cluster, check: impl Fn() -> Option<Finding>) -> Option<Vec<Fi
     each(cluster.measured().take(1), |_| check())
 }
 
-/// The highest value among the members. Only the member that has made a backup knows of it at once.
+/// The highest value of a metric among the members. They can disagree, because only the member that made a backup knows
+/// about it right away.
 fn highest(cluster: &Cluster, metric: &str) -> Option<f64> {
     cluster
         .measured()
@@ -297,7 +325,7 @@ fn highest(cluster: &Cluster, metric: &str) -> Option<f64> {
         .reduce(f64::max)
 }
 
-/// A backup command with the members' target, which the operator's shell doesn't know.
+/// Builds a backup command that names the members' target, because the operator's shell doesn't have that setting.
 fn command(cluster: &Cluster, words: &str) -> String {
     let mut command = format!("mainstay ctl backup {words}");
     if let Some((target, id)) = cluster.hosts().find_map(|(_, host)| host.backup_target.as_ref()) {
@@ -313,7 +341,7 @@ fn command(cluster: &Cluster, words: &str) -> String {
 fn with_log_search(finding: Finding) -> Finding {
     finding.control(
         Action::Log("backup failed"),
-        "on the member's machine, shows the error",
+        "on the member's machine, to see the error",
     )
 }
 

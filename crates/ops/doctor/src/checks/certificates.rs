@@ -1,4 +1,4 @@
-//! Certificates: their expiry, their names and their files.
+//! Checks for certificates that expire soon, don't cover the advertised hosts or can't be loaded.
 
 use super::{Check, on_hosts, quoted};
 use crate::facts::Member;
@@ -8,8 +8,9 @@ const DAY: f64 = 24.0 * 3600.0;
 
 pub(super) const EXPIRY: Check = Check {
     name: "certificate",
-    about: "When the certificates for clients and peers expire, and the last authority in each file of authorities. A note 30 days before, a \
-            warning 7 days before, an error on the last day. Members of etcd show only their certificate for clients.",
+    about: "Checks when the client and peer certificates expire, and when the last CA in each CA file expires. \
+            Reports a note 30 days ahead, a warning 7 days ahead and an error on the last day. For members that run \
+            etcd, only the certificate shown to clients is checked.",
     run: |cluster| {
         let uses_tls = |member: &Member| member.client_urls.iter().any(|url| url.starts_with("https"));
         let is_known = |member: &Member| member.certificate.is_some() || member.host.is_some();
@@ -50,15 +51,18 @@ fn expiring(member: &Member) -> Vec<Finding> {
             true => ("Peers", "etcd-peer"),
             false => ("Clients", "etcd-server"),
         };
-        let text = format!("{subject} of {} {when}. {users} cannot connect without a valid one.", member.label());
+        let text = format!("{subject} of {} {when}. {users} cannot connect without a valid certificate.", member.label());
         let finding = Finding::new(severity, &member.name, text);
         Some(match flag.ends_with("ca-file") {
             true => finding
-                .control(Action::Settings, format!("on its machine, to find the file of --{flag}"))
-                .advise("Add a new authority to this file on all members and clients. Then replace the certificates that the old one has signed."),
+                .control(Action::Settings, format!("on its machine, to find the file that --{flag} names"))
+                .advise("Add a new CA to this file on all members and clients, and then replace the certificates that \
+                    the old CA signed. See docs/guides/tls.md."),
             false => finding
-                .run(format!("kubeadm certs renew {kubeadm}"), "on its machine, if kubeadm made the certificate. Then restart the pod")
-                .advise(format!("Otherwise replace the file of --{flag} and its key. The member reads them without a restart.")),
+                .run(format!("kubeadm certs renew {kubeadm}"), "on its machine if kubeadm issued the certificate, and \
+                    then restart the pod")
+                .advise(format!("Otherwise, replace the file that --{flag} names, along with its key. The member \
+                    reloads both without a restart.")),
         })
     });
     findings.collect()
@@ -66,7 +70,7 @@ fn expiring(member: &Member) -> Vec<Finding> {
 
 pub(super) const NAME: Check = Check {
     name: "certificate-name",
-    about: "Advertised URLs whose host is not in the certificate. A warning.",
+    about: "Reports a warning if a certificate doesn't cover the host of an advertised URL.",
     run: |cluster| {
         on_hosts(cluster, |member, host| {
             let wrong = host
@@ -76,7 +80,8 @@ pub(super) const NAME: Check = Check {
             wrong.map(|file| {
                 let urls = file.uncovered_urls.join(", ");
                 let text = format!(
-                    "The certificate {} of {} is not valid for {urls}. Connections that check the name fail.",
+                    "The certificate {} of {} is not valid for {urls}, so connections that verify the host name will \
+                     fail.",
                     file.path,
                     member.label()
                 );
@@ -85,7 +90,7 @@ pub(super) const NAME: Check = Check {
                         "openssl x509 -noout -ext subjectAltName -in {}",
                         quoted(&file.path)
                     ),
-                    "lists its names. Advertise one of them, or issue a new certificate",
+                    "lists the names that it covers. Advertise one of those names, or issue a new certificate",
                 )
             })
         })
@@ -94,8 +99,8 @@ pub(super) const NAME: Check = Check {
 
 pub(super) const FILE: Check = Check {
     name: "certificate-file",
-    about: "Certificate files that are missing, are damaged or do not match their private key. An error: a running member keeps the old \
-            certificate, but its next start fails.",
+    about: "Reports an error if a certificate file is missing, is damaged or doesn't match its private key. A running \
+            member keeps using its old certificate, but will fail to restart.",
     run: |cluster| {
         on_hosts(cluster, |member, host| {
             host.certificates.iter().filter_map(|file| {
@@ -103,14 +108,16 @@ pub(super) const FILE: Check = Check {
                     let text = format!("{} has a problem with --{}={}: {refusal}.", member.label(), file.flag, file.path);
                     return Some(Finding::new(Severity::Warning, &member.name, text).run(
                         format!("openssl x509 -noout -text -in {}", quoted(&file.path)),
-                        "shows its issuer, key and key usage. Replace it before you replace etcd, which accepts a few more kinds of certificates",
+                        "shows its issuer, key and key usage. Mainstay is slightly stricter than etcd, so replace the \
+                         certificate before you migrate",
                     ));
                 }
                 let error = file.error.as_ref()?;
-                let text = format!("{} cannot use --{}={}: {error}. Its next start may fail.", member.label(), file.flag, file.path);
+                let text = format!("{} cannot use --{}={}: {error}. The member may fail to start next time.", member.label(), file.flag, file.path);
                 Some(Finding::new(Severity::Error, &member.name, text).run(
                     format!("openssl x509 -noout -text -in {}", quoted(&file.path)),
-                    "on its machine, as the user of the member. Always replace a certificate together with its key",
+                    "on its machine, as the same user as the member. Always replace a certificate and its key \
+                     together",
                 ))
             })
         })

@@ -1,4 +1,4 @@
-//! Disks and file descriptors.
+//! Checks for slow, stalled and full disks, and for a shortage of file descriptors.
 
 use super::{Check, each, milliseconds};
 use crate::facts::{Cluster, Member};
@@ -6,8 +6,8 @@ use crate::finding::{Finding, Severity};
 
 pub(super) const SYNC: Check = Check {
     name: "disk-sync",
-    about: "The time of a WAL sync, which each write waits for. A note from 10 ms on (99th percentile), a warning from 100 ms, an error from \
-            500 ms.",
+    about: "Measures how long it takes to sync the WAL, which every write has to wait for. Reports a note above 10 ms \
+            (99th percentile), a warning above 100 ms and an error above 500 ms.",
     run: |cluster| {
         let tested = cluster
             .preflight
@@ -23,7 +23,8 @@ pub(super) const SYNC: Check = Check {
             [0.01, 0.1, 0.5],
             |member, took, when| {
                 format!(
-                    "{member} takes {took} to sync its WAL (99th percentile {when}). Below 10 ms is good, and each write waits for it."
+                    "{member} takes {took} to sync its WAL (99th percentile {when}). Every write waits for this sync, \
+                     so it should take less than 10 ms."
                 )
             },
         )
@@ -32,7 +33,8 @@ pub(super) const SYNC: Check = Check {
 
 pub(super) const COMMIT: Check = Check {
     name: "disk-commit",
-    about: "The time of a write to the data file. A note from 25 ms on (99th percentile), a warning from 250 ms.",
+    about: "Measures how long it takes to commit changes to the data file. Reports a note above 25 ms (99th \
+            percentile) and a warning above 250 ms.",
     run: |cluster| {
         let limits = [0.025, 0.25, f64::INFINITY];
         slow(
@@ -40,21 +42,26 @@ pub(super) const COMMIT: Check = Check {
             limits,
             |member, took, when| {
                 format!(
-                    "{member} takes {took} to write to its data file (99th percentile {when}). Below 25 ms is good."
+                    "{member} takes {took} to commit changes to its data file (99th percentile {when}). A healthy \
+                     disk needs less than 25 ms."
                 )
             },
         )
     },
 };
 
-/// For each member, the 99th percentile of a histogram in seconds and the time that it covers.
+/// For each member, the 99th percentile of a histogram in seconds, and a phrase for the period that it covers.
 fn percentiles<'a>(cluster: &'a Cluster, histogram: &str) -> impl Iterator<Item = Timed<'a>> {
     cluster.measured().map(move |(member, metrics)| {
         let found = metrics.p99(histogram, "")?;
         Some((
             member,
             found.seconds,
-            if found.is_recent { "now" } else { "since its start" },
+            if found.is_recent {
+                "right now"
+            } else {
+                "since startup"
+            },
         ))
     })
 }
@@ -73,30 +80,31 @@ fn slow<'a>(
         let text = text(&member.label(), &milliseconds(seconds), when);
         Some(
             Finding::new(severity, &member.name, text)
-                .run("iostat -x 1 10", "on its machine. It shows how busy the disk is")
-                .advise("Give the member a local SSD, or the WAL a disk of its own (--wal-dir)."),
+                .run("iostat -x 1 10", "on its machine, to see how busy the disk is")
+                .advise("Move the member to a local SSD, or give the WAL its own disk with --wal-dir."),
         )
     })
 }
 
 pub(super) const STALLED: Check = Check {
     name: "disk-stalled",
-    about: "Whether a write to the WAL or the data file does not return. An error. Only members that run Mainstay report it.",
+    about: "Reports an error if a write to the WAL or the data file is hanging. Only works for members that run \
+            Mainstay.",
     run: |cluster| {
         each(cluster.hosts(), |(member, host)| {
             let (disk, effect) = match host.wal_is_stalled {
-                true => ("WAL", "confirms no writes"),
-                false => ("data", "keeps new changes in memory"),
+                true => ("WAL", "can't confirm any writes"),
+                false => ("data", "has to keep new changes in memory"),
             };
             let text = format!(
-                "The {disk} disk of {} does not respond. The member {effect}.",
+                "The {disk} disk of {} is not responding, so the member {effect}.",
                 member.label()
             );
             let finding = Finding::new(Severity::Error, &member.name, text);
             (host.wal_is_stalled || host.data_file_is_stalled).then(|| {
                 finding.run(
                     "dmesg --level=err,warn",
-                    "on its machine, shows errors of the disk",
+                    "on its machine, to look for disk errors",
                 )
             })
         })
@@ -105,11 +113,14 @@ pub(super) const STALLED: Check = Check {
 
 pub(super) const FULL: Check = Check {
     name: "disk-full",
-    about: "Whether the disk of a member is full. Only members that run Mainstay report it.",
+    about: "Reports an error if a member's disk is full. Only works for members that run Mainstay.",
     run: |cluster| {
         each(cluster.measured(), |(member, metrics)| {
             (metrics.now("mainstay_disk_full")? > 0.0).then(|| {
-                let text = format!("The disk of {} is full. It accepts no writes.", member.label());
+                let text = format!(
+                    "The disk of {} is full, so the member is refusing writes.",
+                    member.label()
+                );
                 Finding::new(Severity::Error, &member.name, text).run(
                     member
                         .host
@@ -118,7 +129,7 @@ pub(super) const FULL: Check = Check {
                         .fold("df -h".to_owned(), |command, system| {
                             format!("{command} {}", super::quoted(&system.path))
                         }),
-                    "on its machine. Free space there; writes continue by themselves",
+                    "on its machine. Free up some space there, and writes will resume automatically",
                 )
             })
         })
@@ -127,7 +138,7 @@ pub(super) const FULL: Check = Check {
 
 pub(super) const OPEN_FILES: Check = Check {
     name: "open-files",
-    about: "The share of the file descriptors that a member uses. A warning from 80 % on.",
+    about: "Reports a warning if a member is using more than 80 % of its file descriptors.",
     run: |cluster| {
         let known = cluster.measured().filter_map(|(member, metrics)| {
             let used = metrics
@@ -141,12 +152,13 @@ pub(super) const OPEN_FILES: Check = Check {
         each(known, |(member, used, limit)| {
             (used > limit * 0.8).then(|| {
                 let text = format!(
-                    "{} uses {used} of {limit} file descriptors. It refuses new clients when it has none left.",
+                    "{} is using {used} of {limit} file descriptors, and will refuse new clients when they run out.",
                     member.label()
                 );
                 Finding::new(Severity::Warning, &member.name, text)
                 .run(super::list_clients(member), "on its machine, to see its clients")
-                .advise("Raise LimitNOFILE in its systemd unit, and look for clients that open a connection for each request.")
+                .advise("Raise LimitNOFILE in its systemd unit, and look for clients that open a new connection for \
+                    every request.")
             })
         })
     },

@@ -1,4 +1,4 @@
-//! The machine of a member: file systems, limits and the clock.
+//! Checks of a member's machine: its file systems, resource limits and clock.
 
 use super::{Check, each, megabytes, on_hosts, quoted};
 use crate::facts::Member;
@@ -8,16 +8,17 @@ use crate::host::FileSystem;
 /// A member needs space for two WAL segments.
 const FREE_BYTES_MIN: u64 = 128 << 20;
 
-/// The shares of free space refer to at most this size, because 2 % of a large disk is still enough.
+/// Larger disks are treated as if they had this size, because 2 % of a huge disk is still plenty of free space.
 const DISK_BYTES_MAX: u64 = 100 << 30;
 
-/// A minute of scheduling periods. The start of a member alone must not cause a finding.
+/// One minute's worth of scheduling periods. With fewer, the burst of work at startup could cause a finding.
 const PERIODS_MIN: u64 = 600;
 
 pub(super) const FREE: Check = Check {
     name: "disk-free",
-    about: "The free space for the data file and the WAL. A warning below 10 % of the disk or below the size of the data file, which a snapshot \
-            from the leader needs. An error below 2 % or 128 MiB. A disk counts as 100 GiB at most.",
+    about: "Checks the free space for the data file and the WAL. Reports a warning below 10 % of the disk, or if a \
+            snapshot from the leader (the size of the data file) wouldn't fit, and an error below 2 % or 128 MiB. \
+            Disks larger than 100 GiB count as 100 GiB.",
     run: |cluster| {
         on_hosts(cluster, |member, host| {
             let sized = host
@@ -38,7 +39,7 @@ pub(super) const FREE: Check = Check {
                 };
                 (free < wanted).then(|| {
                     let text = format!(
-                        "{} has {} free in {}. It refuses writes when the disk is full.",
+                        "{} has only {} free in {}, and will refuse writes when the disk is full.",
                         member.label(),
                         megabytes(free as f64),
                         system.path
@@ -47,7 +48,8 @@ pub(super) const FREE: Check = Check {
                     let held = member.metrics.as_ref().and_then(|metrics| metrics.now("mainstay_backup_log_held_bytes"));
                     let finding = match held.filter(|bytes| *bytes > 0.0) {
                         Some(bytes) => finding.advise(format!(
-                            "{} of WAL segments wait for the log archive. Repair the backup target, or lower --backup-log-hold, to free them.",
+                            "{} of WAL segments are waiting to be archived. To free that space, repair the backup \
+                             target or lower --backup-log-hold.",
                             megabytes(bytes)
                         )),
                         None => finding,
@@ -55,7 +57,7 @@ pub(super) const FREE: Check = Check {
                     finding.run(
                         format!("df -h {}", quoted(&system.path)),
                         format!(
-                            "on its machine. Free {} outside the data directory",
+                            "on its machine. Free up {} by deleting files outside the data directory",
                             megabytes((wanted - free) as f64)
                         ),
                     )
@@ -67,7 +69,8 @@ pub(super) const FREE: Check = Check {
 
 pub(super) const KIND: Check = Check {
     name: "disk-kind",
-    about: "Data on a file system that may lose synced writes: NFS, SMB, 9p, FUSE, overlay, emptyDir or RAM. A warning.",
+    about: "Reports a warning if data is stored on a file system that may lose synced writes: NFS, SMB, 9p, FUSE, \
+            overlay, emptyDir or RAM.",
     run: |cluster| {
         on_hosts(cluster, |member, host| {
             host.file_systems.iter().filter_map(|system| {
@@ -80,7 +83,7 @@ pub(super) const KIND: Check = Check {
                 let text = format!("The directory {} of {} is {place}.", system.path, member.label());
                 Some(Finding::new(Severity::Warning, &member.name, text).run(
                     format!("findmnt -T {}", quoted(&system.path)),
-                    "on its machine. Move the directory to ext4 or XFS on a block device while the member is stopped",
+                    "on its machine. Stop the member, and move the directory to ext4 or XFS on a block device",
                 ))
             })
         })
@@ -90,23 +93,25 @@ pub(super) const KIND: Check = Check {
 /// Describes a file system that doesn't outlive its container or a reboot.
 pub(super) fn volatile(system: &FileSystem) -> Option<&'static str> {
     match system.magic {
-        _ if system.is_empty_dir => Some("on an emptyDir volume. It is deleted together with the pod"),
-        0x0102_1994 | 0x8584_58f6 => Some("in RAM. A reboot deletes it"),
-        0x794c_7630 => Some("on an overlay file system. It is deleted together with the container"),
+        _ if system.is_empty_dir => Some("on an emptyDir volume, so it will be deleted along with the pod"),
+        0x0102_1994 | 0x8584_58f6 => Some("in RAM, so it will not survive a reboot"),
+        0x794c_7630 => Some("on an overlay file system, so it will be deleted along with the container"),
         _ => None,
     }
 }
 
 pub(super) const MEMORY: Check = Check {
     name: "memory-limit",
-    about: "The memory of the member's cgroup, without cached files. A warning from 80 % of its limit on, an error from 95 %.",
+    about: "Compares the memory use of the member's cgroup, not counting cached files, with its limit. Reports a \
+            warning above 80 % and an error above 95 %.",
     run: |cluster| {
         each(cluster.hosts(), |(member, host)| {
             let memory = host.memory_bytes?;
             let severity = Severity::above(memory.percent()?, [80.0, 80.0, 95.0])?;
             let (used, limit) = (memory.part as f64, memory.total as f64);
             let text = format!(
-                "The cgroup of {} uses {} of its memory limit of {}. At the limit, the kernel kills the member.",
+                "{}'s cgroup is using {} of its {} memory limit. The kernel will kill the member if it reaches the \
+                 limit.",
                 member.label(),
                 megabytes(used),
                 megabytes(limit)
@@ -121,7 +126,8 @@ pub(super) const MEMORY: Check = Check {
 
 pub(super) const CPU: Check = Check {
     name: "cpu-throttled",
-    about: "How often the member's cgroup has reached its CPU limit since it was created. A warning from 5 % of the scheduling periods on.",
+    about: "Reports a warning if the member's cgroup has been throttled in more than 5 % of the scheduling periods \
+            since it was created.",
     run: |cluster| {
         each(cluster.hosts(), |(member, host)| {
             let periods = host
@@ -129,7 +135,8 @@ pub(super) const CPU: Check = Check {
                 .filter(|periods| periods.total >= PERIODS_MIN)?;
             let percent = periods.percent().filter(|percent| *percent > 5.0)?;
             let text = format!(
-                "The CPU limit has paused {} in {percent:.0} % of the scheduling periods. Requests and heartbeats are late.",
+                "The CPU limit has throttled {} in {percent:.0} % of the scheduling periods, which delays requests \
+                 and heartbeats.",
                 member.label()
             );
             Some(Finding::new(Severity::Warning, &member.name, text).control(
@@ -142,14 +149,14 @@ pub(super) const CPU: Check = Check {
 
 pub(super) const RIGHTS: Check = Check {
     name: "file-rights",
-    about: "Private keys and data that every user of the machine can read. A warning.",
+    about: "Reports a warning if every user on the machine can read a private key or the member's data.",
     run: |cluster| {
         on_hosts(cluster, |member, host| {
             host.exposed_paths.iter().map(|path| {
-                let text = format!("Every user on the machine of {} can read {path}.", member.label());
+                let text = format!("Every user on {}'s machine can read {path}.", member.label());
                 Finding::new(Severity::Warning, &member.name, text).run(
                     format!("chmod o-rwx {}", quoted(path)),
-                    "on its machine. The user or the group of the member must own it",
+                    "on its machine, after making sure that the member's user or group owns it",
                 )
             })
         })
@@ -158,7 +165,8 @@ pub(super) const RIGHTS: Check = Check {
 
 pub(super) const SAME_HOST: Check = Check {
     name: "same-host",
-    about: "Voters that run on the same kernel, also in different containers. A warning, except for a cluster on loopback addresses.",
+    about: "Reports a warning if several voters run on the same machine, even in different containers. Members on \
+            loopback addresses are exempt.",
     run: |cluster| {
         cluster.hosts().next()?;
         let counts =
@@ -172,7 +180,7 @@ pub(super) const SAME_HOST: Check = Check {
         let findings = machines.filter(|voters| voters.len() > 1).map(|voters| {
             let names: Vec<String> = voters.iter().map(|(member, _)| member.label()).collect();
             let text = format!(
-                "{} run on the same machine, so they fail together.",
+                "{} run on the same machine, so a single failure would take them down together.",
                 names.join(" and ")
             );
             Finding::new(Severity::Warning, "", text)
@@ -185,7 +193,8 @@ pub(super) const SAME_HOST: Check = Check {
 
 pub(super) const CLOCK: Check = Check {
     name: "clock",
-    about: "The largest difference between the clocks of two members. A note from 0.5 s on, a warning from 1 s.",
+    about: "Compares the members' clocks. Reports a note if two of them differ by more than 0.5 s, and a warning \
+            above 1 s.",
     run: |cluster| {
         let clocks = || {
             cluster
@@ -201,9 +210,16 @@ pub(super) const CLOCK: Check = Check {
         let seconds = latest.seconds_min - earliest.seconds_max;
         let finding = Severity::above(seconds, [0.5, 1.0, f64::INFINITY]).map(|severity| {
             let text = format!(
-                "The clock of {} is at least {seconds:.1} s ahead of the clock of {}. They disagree on when tokens and certificates are valid.",
-                ahead.label(), behind.label());
-            Finding::new(severity, "", text).run("timedatectl", "on both machines. It shows whether the clock is synchronized")
+                "{}'s clock is at least {seconds:.1} s ahead of {}'s, so they disagree about when tokens and \
+                 certificates are valid.",
+                ahead.label(),
+                behind.label()
+            );
+            Finding::new(severity, "", text).run(
+                "timedatectl",
+                "on both machines, to see whether their clocks are \
+                synchronized",
+            )
         });
         Some(finding.into_iter().collect())
     },

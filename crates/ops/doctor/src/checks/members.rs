@@ -1,4 +1,4 @@
-//! The members: who is there, who leads, and whether they agree.
+//! Checks of the membership: whether all members are up, have a leader and agree on the data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,15 +8,16 @@ use super::{Check, each};
 use crate::facts::{Cluster, Member};
 use crate::finding::{Action, Finding, Severity};
 
-/// A member that is further behind than this needs a while to catch up.
+/// A member that lags by more entries than this will need a noticeable time to catch up.
 const BEHIND_MAX: u64 = 5000;
 
-/// etcd promotes a learner that has nine tenths of the leader's entries. This limit applies in addition.
+/// We call a learner ready if it lags by fewer entries than this, and also meets etcd's condition for a promotion,
+/// which is to have nine tenths of the leader's entries.
 const READY_MAX: u64 = 1000;
 
 pub(super) const NO_LEADER: Check = Check {
     name: "no-leader",
-    about: "Whether there is a leader. Without one, writes and linearizable reads fail.",
+    about: "Reports an error if the cluster has no leader, because writes and linearizable reads need one.",
     run: |cluster| {
         // A learner never campaigns, so it still names a leader that has died.
         let mut running = cluster
@@ -35,18 +36,20 @@ pub(super) const NO_LEADER: Check = Check {
         let finding = Finding::new(
             Severity::Error,
             "",
-            "There is no leader. Writes and linearizable reads fail.",
+            "There is no leader, so writes and linearizable reads are failing.",
         );
         let finding = match stopped.is_empty() {
             true => finding,
             false => finding.advise(format!(
-                "First start the stopped members: {}. The cluster continues by itself once a majority runs.",
+                "First start the stopped members: {}. The cluster will recover by itself once a majority is running.",
                 stopped.join(", ")
             )),
         };
         Some(vec![finding
-            .advise("More than half of the voters must run and reach each other on their peer URLs. Each member's server log names those that it cannot reach.")
-            .run("mainstay recover --plan", "only if a majority cannot be started again, on a surviving member's machine. It changes nothing")])
+            .advise("More than half of the voters must be running and able to reach each other's peer URLs. Each \
+                member's log says which peers it cannot reach.")
+            .run("mainstay recover --plan", "on a surviving member's machine, only if you can't bring a majority \
+                back. It changes nothing. See docs/runbooks/quorum-loss.md")])
     },
 };
 
@@ -55,7 +58,8 @@ pub const UNCHECKED_NAME: &str = "unchecked";
 
 pub(super) const UNCHECKED: Check = Check {
     name: UNCHECKED_NAME,
-    about: "What kept the command from making its checks, such as a missing login. The exit code is then never 0, even with --ignore.",
+    about: "Reports anything that kept doctor from running its checks, such as a missing login. In that case the exit \
+            code is never 0, even with --ignore.",
     run: |cluster| {
         let of_members = cluster.members.iter().filter_map(|member| {
             let text = format!(
@@ -75,8 +79,8 @@ pub(super) const UNCHECKED: Check = Check {
 
 pub(super) const RUNS_ETCD: Check = Check {
     name: "runs-etcd",
-    about: "Members that run etcd, which reports neither its machine nor most of its settings. A note, but the exit code is 1 unless you \
-            accept the gap with --ignore=runs-etcd.",
+    about: "Lists the members that run etcd, which doesn't report on its machine or most of its settings. This is \
+            only a note, but the exit code is 1 unless you accept the incomplete check with --ignore=runs-etcd.",
     run: |cluster| {
         let members = cluster
             .members
@@ -84,12 +88,13 @@ pub(super) const RUNS_ETCD: Check = Check {
             .filter(|member| member.host.is_none() && member.is_mainstay() == Some(false));
         let findings = members.map(|member| {
             let text = format!(
-                "{} runs etcd, so its free disk space, file systems, resource limits, certificate files and most of its settings were not \
-                 checked. Its status and metrics were.",
+                "{} runs etcd, so only its status and metrics were checked. Its free disk space, file systems, \
+                 resource limits, certificate files and most settings are unknown.",
                 member.label()
             );
             Finding::new(Severity::Note, &member.name, text)
-                .run("mainstay doctor --preflight", "on its machine, checks its disks, certificates and settings while etcd runs")
+                .run("mainstay doctor --preflight", "on its machine, to check its disks, certificates and settings \
+                    while etcd is running")
                 .advise("Add --ignore=runs-etcd to accept this until all members run Mainstay.")
         });
         Some(findings.collect())
@@ -98,7 +103,8 @@ pub(super) const RUNS_ETCD: Check = Check {
 
 pub(super) const PEER_URL: Check = Check {
     name: "peer-url",
-    about: "Members whose peer URLs in the member list differ from their settings, as after a change of address. A warning.",
+    about: "Reports a warning if a member's peer URLs in the member list differ from its own settings, for example \
+            after its address has changed.",
     run: |cluster| {
         each(cluster.hosts(), |(member, host)| {
             let (listed, advertised) = (&member.peer_urls, &host.advertised_peer_urls);
@@ -110,7 +116,8 @@ pub(super) const PEER_URL: Check = Check {
             }
             let (listed, advertised) = (listed.join(","), advertised.join(","));
             let text = format!(
-                "{} advertises the peer URL {advertised}, but the member list has {listed}. Other members, and members that join later, dial the listed URL.",
+                "{} advertises the peer URL {advertised}, but the member list has {listed}, which is the address that \
+                 other members will dial.",
                 member.label()
             );
             let update = format!(
@@ -129,17 +136,23 @@ pub(super) const PEER_URL: Check = Check {
 
 pub(super) const CLIENT_URL: Check = Check {
     name: "client-url",
-    about: "Members that respond, but not at their advertised client URLs. A note, because this is normal from outside a container network.",
+    about: "Finds members that respond, but not at their advertised client URLs. This is only a note, because it is \
+            normal when you connect from outside a container network.",
     run: |cluster| {
         let findings = cluster.members.iter().filter_map(|member| {
             let text = format!(
-                "{} runs, but its advertised client URL doesn't lead to it from here: {}.",
+                "{} is running, but can't be reached at its advertised client URL from here: {}.",
                 member.label(),
                 member.client_url_error.as_ref()?
             );
-            Some(Finding::new(Severity::Note, &member.name, text)
-                .run("etcdctl member list", "shows the advertised URLs")
-                .advise("If clients use --cluster or sync their endpoints from this network, correct --advertise-client-urls."))
+            Some(
+                Finding::new(Severity::Note, &member.name, text)
+                    .run("etcdctl member list", "shows the advertised URLs")
+                    .advise(
+                        "If clients on this network use --cluster or sync their endpoints, correct \
+                    --advertise-client-urls.",
+                    ),
+            )
         });
         Some(findings.collect())
     },
@@ -147,7 +160,8 @@ pub(super) const CLIENT_URL: Check = Check {
 
 pub(super) const DOWN: Check = Check {
     name: "member-down",
-    about: "Members that do not respond. An error if one more failure would stop all writes.",
+    about: "Finds members that don't respond. This is an error if the cluster has lost its quorum or one more failure \
+            would stop all writes, and a warning otherwise.",
     run: |cluster| {
         if cluster.may_lack_members {
             return None;
@@ -162,10 +176,10 @@ pub(super) const DOWN: Check = Check {
         let cost = match up {
             0 => "No member can be reached from here.",
             _ if up < quorum && has_leader => {
-                "The others have a leader, so it may only be unreachable from here."
+                "The other members have a leader, so it may only be unreachable from here."
             }
-            _ if up < quorum => "The cluster accepts no writes.",
-            _ if up == quorum => "If one more member fails, the cluster accepts no writes.",
+            _ if up < quorum => "Without a quorum, the cluster cannot accept writes.",
+            _ if up == quorum => "If one more member fails, the cluster will stop accepting writes.",
             _ => "The cluster continues without it.",
         };
         let severity = if up > quorum {
@@ -179,20 +193,20 @@ pub(super) const DOWN: Check = Check {
             .filter(|member| member.has_started() && !member.is_up());
         let findings = down.map(|member| {
             let (severity, cost) = match member.is_learner {
-                true => (Severity::Warning, "It has no vote, so the cluster continues."),
+                true => (Severity::Warning, "It is a learner, so the quorum is not affected."),
                 false => (severity, cost),
             };
             let text = format!("{} does not respond: {}. {cost}", member.label(), member.error);
             let finding = Finding::new(severity, &member.name, text).control(Action::Status,
-                "on its machine. The server log has the reason",
+                "on its machine. Its log should say what went wrong",
             );
-            // Without a leader, the members cannot be changed.
+            // Membership changes need a leader, so we only suggest them if there is one.
             match has_leader {
-                // `data-lost` has the advice for this member, which must not be replaced.
+                // This member may have the only good copy and must not be replaced. `data-lost` gives the advice.
                 _ if member.has_met_other_history => finding,
                 true if member.is_learner => finding.run(
                     format!("etcdctl member remove {:x}", member.id),
-                    "if it is not needed",
+                    "if you no longer need it",
                 ),
                 true => finding.run(
                     format!(
@@ -200,7 +214,8 @@ pub(super) const DOWN: Check = Check {
                         member.id,
                         super::quoted(&member.peer_urls.join(","))
                     ),
-                    "if its data is lost. If it has files, first run 'mainstay recover --plan' there. See docs/runbooks/quorum-loss.md",
+                    "if its data is lost. If it still has files, run 'mainstay recover --plan' there first. See \
+                     docs/runbooks/lost-member.md",
                 ),
                 false => finding,
             }
@@ -211,19 +226,20 @@ pub(super) const DOWN: Check = Check {
 
 pub(super) const UNSTARTED: Check = Check {
     name: "member-unstarted",
-    about: "Members that were added and have never started. The cluster refuses further changes of its members, and a voter counts for the quorum.",
+    about: "Finds members that were added but have never started. They block further membership changes, and an \
+            unstarted voter already counts towards the quorum size.",
     run: |cluster| {
         let unstarted = cluster.members.iter().filter(|member| !member.has_started());
         let findings = unstarted.map(|member| {
             let text = format!(
-                "The member with the URL {} was added, and has never started.",
+                "The member at {} was added but has never started, which can block further membership changes.",
                 member.peer_urls.join(",")
             );
             Finding::new(Severity::Warning, "", text)
                 .advise("Start it with an empty data directory and --initial-cluster-state=existing.")
                 .run(
                     format!("etcdctl member remove {:x}", member.id),
-                    "if it is not needed",
+                    "if you no longer need it",
                 )
         });
         Some(findings.collect())
@@ -232,16 +248,19 @@ pub(super) const UNSTARTED: Check = Check {
 
 pub(super) const BEHIND: Check = Check {
     name: "member-behind",
-    about: "Members that have applied 5,000 entries less than another one. Serializable reads return old data there, and watches are late.",
+    about: "Reports a warning if a member has applied over 5,000 fewer entries than another, because its serializable \
+            reads are stale and its watch events are late.",
     run: |cluster| {
         let newest = cluster.newest_applied()?;
         each(cluster.running(), |(member, status)| {
             let behind = newest - LogIndex(status.raft_applied_index);
             (behind > BEHIND_MAX).then(|| {
-                let text = format!("{} is {behind} entries behind. Serializable reads return old data there, and watches are late.", member.label());
+                let text = format!("{} is {behind} entries behind, so its serializable reads return stale data and \
+                    its watch events arrive late.", member.label());
                 Finding::new(Severity::Warning, &member.name, text)
-                .run("etcdctl endpoint status --cluster -w table", "shows whether it catches up")
-                .advise("If it does not catch up, its disk, processor or network is too slow. Compare the findings about them.")
+                .run("shows whether it is catching up", "shows whether it catches up")
+                .advise("If it isn't catching up, its disk, CPU or network is too slow. Look for other findings about \
+                    this member.")
             })
         })
     },
@@ -249,7 +268,8 @@ pub(super) const BEHIND: Check = Check {
 
 pub(super) const LEARNER_READY: Check = Check {
     name: "learner-ready",
-    about: "Learners that have caught up. They do not vote until they are promoted.",
+    about: "Reports a warning if a learner has caught up but hasn't been promoted, because it adds no fault tolerance \
+            until it can vote.",
     run: |cluster| {
         let newest = cluster.newest_applied()?;
         let learners = cluster.running().filter(|(member, _)| member.is_learner);
@@ -259,12 +279,12 @@ pub(super) const LEARNER_READY: Check = Check {
         });
         let findings = ready.map(|(member, _)| {
             let text = format!(
-                "{} has caught up, but has no vote, and does not help if a member fails.",
+                "{} has caught up but is still a learner, so it won't help to keep the quorum if a member fails.",
                 member.label()
             );
             Finding::new(Severity::Warning, &member.name, text).run(
                 format!("etcdctl member promote {:x}", member.id),
-                "gives it a vote",
+                "makes it a voter",
             )
         });
         Some(findings.collect())
@@ -273,18 +293,28 @@ pub(super) const LEARNER_READY: Check = Check {
 
 pub(super) const DATA_LOST: Check = Check {
     name: "data-lost",
-    about: "Members that have applied more entries than the leader has committed, or that have stopped on this machine because of its history. A quorum has then started without its data, or with older data.",
+    about: "Reports an error if a member has applied more entries than the leader has committed, or if the member on \
+            this machine has stopped because the leader's history differs. Both mean that a majority of the members \
+            started with no data or with older data.",
     run: |cluster| {
-        let stopped = cluster.members.iter().filter(|member| member.has_met_other_history).map(|member| {
-            let name = member.label();
-            let text = format!("The leader has lost data: {name} has stopped because its history differs. {name} may have the only copy.");
-            (member, text)
-        });
+        let stopped = cluster
+            .members
+            .iter()
+            .filter(|member| member.has_met_other_history)
+            .map(|member| {
+                let name = member.label();
+                let text = format!(
+                    "The leader has lost data, and {name} has stopped because their histories differ. \
+                {name} may have the only copy."
+                );
+                (member, text)
+            });
         let ahead = cluster.running().filter_map(|(member, status)| {
             let (name, applied) = (member.label(), LogIndex(status.raft_applied_index));
             let commit = cluster.leader_commit.filter(|commit| applied > *commit)?;
             let text = format!(
-                "The leader has lost data: it is at entry {commit}, and {name} has applied entry {applied}. {name} may have the only copy."
+                "The leader has lost data: it has only reached entry {commit}, but {name} has already applied entry \
+                 {applied}. {name} may have the only copy."
             );
             Some((member, text))
         });
@@ -292,11 +322,11 @@ pub(super) const DATA_LOST: Check = Check {
             Finding::new(Severity::Error, &member.name, text)
                 .control(
                     Action::Stop,
-                    "on all machines, and first on that of this member. Do not replace it",
+                    "on every machine, starting with this member's. Do not replace this member",
                 )
                 .run(
                     "mainstay recover --plan",
-                    "on its machine. See \"Lose two members\" in docs/runbooks/quorum-loss.md",
+                    "on this member's machine. See docs/runbooks/quorum-loss.md",
                 )
         });
         let findings: Vec<Finding> = findings.collect();
@@ -305,8 +335,9 @@ pub(super) const DATA_LOST: Check = Check {
 };
 
 /// The advice for members with different data.
-pub(super) const CHOOSE_DATA: &str = "The majority can be wrong, as after a start with empty disks. Save a snapshot of each side, and check which one \
-    has your keys before you replace a member: see \"Members with different data\" in docs/runbooks/quorum-loss.md.";
+pub(super) const CHOOSE_DATA: &str = "The majority can be wrong, for example if it started with empty disks. Before \
+    you replace a member, save a snapshot from each side and check which has your keys. See \
+    docs/runbooks/corruption.md.";
 
 /// The name of the check that needs hashes of all keys. They are only collected on request, because members of etcd
 /// accept no writes while they compute them.
@@ -314,7 +345,8 @@ pub const DATA_DIFFERS_NAME: &str = "data-differs";
 
 pub(super) const DATA_DIFFERS: Check = Check {
     name: DATA_DIFFERS_NAME,
-    about: "Whether all members have the same keys, by a hash at one revision. Only with --compare-data.",
+    about: "Compares a hash of all keys at the same revision across the members, and reports an error if they differ. \
+            Only runs with --compare-data.",
     run: |cluster| {
         let hashed = || {
             cluster
@@ -325,7 +357,7 @@ pub(super) const DATA_DIFFERS: Check = Check {
         if hashed().count() < 2 {
             return None;
         }
-        // Members that have compacted another revision in the meantime cannot be compared.
+        // Hashes are only comparable at the same compact revision, and a compaction may have run between two requests.
         let mut groups: BTreeMap<(Revision, Revision), BTreeMap<u32, Vec<String>>> = BTreeMap::new();
         for (member, hash) in hashed() {
             let hashes = groups.entry((hash.revision, hash.compact_revision)).or_default();
@@ -335,13 +367,13 @@ pub(super) const DATA_DIFFERS: Check = Check {
         let findings = differing.map(|hashes| {
             let sides: Vec<String> = hashes.values().map(|members| members.join(" and ")).collect();
             let text = format!(
-                "The data of {} differs. Clients get other answers from other members.",
-                sides.join(", and of ")
+                "The members have different data ({}), so a client's answer depends on which member it asks.",
+                sides.join(" versus ")
             );
             Finding::new(Severity::Error, "", text)
                 .run(
                     "etcdctl endpoint hashkv --cluster",
-                    "confirms it. Don't restart any member before that",
+                    "to confirm the difference before you restart any member",
                 )
                 .advise(CHOOSE_DATA)
         });
@@ -351,7 +383,8 @@ pub(super) const DATA_DIFFERS: Check = Check {
 
 pub(super) const ELECTIONS: Check = Check {
     name: "elections",
-    about: "How often the leader changes. A warning from one change an hour on, if there were at least four. Clients wait about a second each time.",
+    about: "Reports a warning if the leader has changed at least four times, and more than once an hour on average. \
+            Each election stalls clients for about a second.",
     run: |cluster| {
         let known = cluster.measured().filter_map(|(member, metrics)| {
             let changes = metrics.now("etcd_server_leader_changes_seen_total")?;
@@ -360,11 +393,12 @@ pub(super) const ELECTIONS: Check = Check {
         let mut findings = each(known, |(member, changes, uptime)| {
             let hours = uptime / 3600.0;
             (changes >= 4.0 && changes / hours > 1.0).then(|| {
-                let text = format!("The leader has changed {changes:.0} times in {hours:.1} hours. Writes wait about a second each time.");
+                let text = format!("The leader has changed {changes:.0} times in {hours:.1} hours, and each election \
+                    stalls writes for about a second.");
                 Finding::new(Severity::Warning, &member.name, text)
-                .control(Action::Log("leader|slow"), "on its machine, to see the times of the elections")
+                .control(Action::Log("leader|slow"), "on its machine, to see when the elections happened")
                 .advise(
-                    "The usual reasons are slow disks, members without enough processor time, and a network that loses packets. If members are far \
+                    "The usual causes are slow disks, too little CPU time and packet loss. If the members are far \
                      apart, raise --heartbeat-interval and --election-timeout on all of them.",
                 )
             })
@@ -377,7 +411,7 @@ pub(super) const ELECTIONS: Check = Check {
 
 pub(super) const VERSIONS: Check = Check {
     name: "versions",
-    about: "Members of different releases, as during an upgrade.",
+    about: "Reports a note if the members run different minor releases, as they do during a rolling upgrade.",
     run: |cluster| {
         let minor = |version: &str| version.split('.').take(2).collect::<Vec<_>>().join(".");
         let versions: BTreeSet<String> = cluster
@@ -397,7 +431,8 @@ pub(super) const VERSIONS: Check = Check {
             _ => {
                 let list: Vec<String> = list().collect();
                 let text = format!(
-                    "The members run different releases: {}. Features of the newer one are off.",
+                    "The members run different releases ({}), so the features of the newer release are not available \
+                     yet.",
                     list.join(", ")
                 );
                 vec![
@@ -406,7 +441,7 @@ pub(super) const VERSIONS: Check = Check {
                             "etcdctl endpoint status --cluster -w table",
                             "shows the version of each member",
                         )
-                        .advise("Finish the upgrade, or the downgrade."),
+                        .advise("Finish the upgrade or downgrade. See docs/guides/upgrades.md."),
                 ]
             }
         })
@@ -415,42 +450,44 @@ pub(super) const VERSIONS: Check = Check {
 
 pub(super) const SINGLE: Check = Check {
     name: "member-single",
-    about: "Clusters of one voter.",
+    about: "Reports a note if the cluster has only one voter, and therefore no fault tolerance.",
     run: |cluster| {
-        let text = "The cluster has one voter. If its machine fails, everything stops.";
+        let text = "The cluster has only one voter, so it will be unavailable if that machine fails.";
         size(
             cluster,
             |voters| voters == 1,
             text,
-            "Start two more members with --join: see docs/runbooks/quorum-loss.md.",
+            "For high availability, start two more members with --join. See docs/guides/membership.md.",
         )
     },
 };
 
 pub(super) const EVEN: Check = Check {
     name: "member-even",
-    about: "Clusters with an even number of voters.",
+    about: "Reports a note if the cluster has an even number of voters, because the last one adds no fault tolerance.",
     run: |cluster| {
-        let text = "An even number of voters survives no more failures than one voter less.";
+        let text = "The cluster has an even number of voters, so it tolerates no more failures than it would with one \
+            fewer.";
         size(
             cluster,
             |voters| voters.is_multiple_of(2),
             text,
-            "Remove a member, or add one.",
+            "Add or remove a member. See docs/guides/membership.md.",
         )
     },
 };
 
 pub(super) const MANY: Check = Check {
     name: "member-many",
-    about: "Clusters with more than seven voters.",
+    about: "Reports a note if the cluster has more than seven voters, because large quorums slow down writes.",
     run: |cluster| {
-        let text = "The cluster has more than seven voters. More than half of them must store each write.";
+        let text = "The cluster has more than seven voters, which slows down writes because a majority must store \
+            each one.";
         size(
             cluster,
             |voters| voters > 7,
             text,
-            "Five voters survive two failures. For more reads, use learners or 'etcd grpc-proxy'.",
+            "Five voters are enough to survive two failures. To serve more reads, use learners or 'etcd grpc-proxy'.",
         )
     },
 };

@@ -1,4 +1,11 @@
-//! The checks. Each returns its findings, or `None` if it lacks facts.
+//! The list of all checks, and which of them run in each [`Scope`].
+//!
+//! A check is a function from the facts to a list of findings. It returns an empty list if all is well, and `None` if
+//! it lacks the facts to decide. To add a check, define it in the file for its subject, list it in [`CHECKS`], and add
+//! a case to `PROBLEMS` in the tests.
+//!
+//! Start the text of a finding with the member's name where that reads well, so that equal findings about several
+//! members can be merged.
 
 mod backup;
 mod certificates;
@@ -24,12 +31,12 @@ use crate::host::Host;
 pub use members::{DATA_DIFFERS_NAME, UNCHECKED_NAME};
 pub use space::seconds_until_full;
 
-/// A question about the cluster.
+/// One check that `doctor` can run.
 #[derive(Debug, Clone, Copy)]
 pub struct Check {
     /// The name in the output, which stays the same between releases.
     pub name: &'static str,
-    /// The question, and the limits of its answers.
+    /// What the check looks for, and its thresholds. `doctor --explain` prints this text.
     pub about: &'static str,
     /// Returns `None` if it lacks facts.
     pub(crate) run: fn(&Cluster) -> Option<Vec<Finding>>,
@@ -107,7 +114,7 @@ pub const CHECKS: &[Check] = &[
     members::MANY,
 ];
 
-/// The checks that compare members, or need requests to them.
+/// The checks that compare members or send requests to them, which a single member can't run for `GET /doctor`.
 const ONLY_CLUSTER: &[Check] = &[
     members::UNCHECKED,
     members::RUNS_ETCD,
@@ -141,7 +148,7 @@ const OF_FILES: &[Check] = &[stopped::FILES];
 /// The checks that need only the directories of a member.
 const OF_DIRECTORIES: &[Check] = &[machine::FREE, machine::KIND, machine::RIGHTS];
 
-/// The other checks of a running member that also work before its start.
+/// The checks of a running member that `--preflight` can also run before the member starts.
 const ALSO_PREFLIGHT: &[Check] = &[
     backup::VOLATILE,
     settings::FORCE_NEW,
@@ -220,7 +227,7 @@ fn now() -> f64 {
     now.unwrap_or(Duration::ZERO).as_secs_f64()
 }
 
-/// A duration in milliseconds, such as `38 ms`, with a digit after the point if it is short.
+/// Formats a duration in milliseconds, such as `38 ms`, with one decimal place below 10 ms.
 fn milliseconds(seconds: f64) -> String {
     let milliseconds = seconds * 1000.0;
     match milliseconds < 10.0 {
@@ -233,7 +240,7 @@ fn megabytes(bytes: f64) -> String {
     format!("{:.0} MiB", bytes / f64::from(1 << 20))
 }
 
-/// A text as one word of a shell command.
+/// Quotes a text, if necessary, so that a shell treats it as a single word.
 pub fn quoted(text: &str) -> String {
     match text
         .chars()

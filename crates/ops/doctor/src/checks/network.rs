@@ -1,4 +1,4 @@
-//! The connections between members.
+//! Checks for slow and broken connections between members.
 
 use super::{Check, milliseconds, quoted};
 use crate::facts::{Cluster, Member};
@@ -8,7 +8,7 @@ use crate::metrics::{Window, value_of};
 /// The default of `--election-timeout`, for members that do not report it.
 const ELECTION_MS: f64 = 1000.0;
 
-/// Fewer lost messages are normal, for example after a restart.
+/// A few failed messages are normal, for example after a restart, so we only report this many or more.
 const FAILURES_MIN: f64 = 10.0;
 
 /// How long two members may take to connect after one of them has started.
@@ -16,7 +16,8 @@ const CONNECT_SECONDS: f64 = 10.0;
 
 pub(super) const ROUND_TRIP: Check = Check {
     name: "round-trip",
-    about: "The time of a message to another member and back. A warning from a tenth of the election timeout on (99th percentile), by default 100 ms.",
+    about: "Measures the round-trip time between members. Reports a warning if the 99th percentile exceeds a tenth of \
+            the election timeout, which is 100 ms by default.",
     run: |cluster| {
         pairs(cluster, |from, metrics, to| {
             let label = format!("To=\"{:x}\"", to.id);
@@ -26,15 +27,17 @@ pub(super) const ROUND_TRIP: Check = Check {
             let election_ms = from.setting("election-timeout").and_then(|ms| ms.parse().ok());
             (took * 1000.0 > election_ms.unwrap_or(ELECTION_MS) / 10.0).then(|| {
                 let text = format!(
-                    "A message from {} to {} and back takes {} (99th percentile). Each write takes longer, and elections become likelier.",
+                    "A round trip from {} to {} takes {} (99th percentile), which slows down writes and makes \
+                     elections more likely.",
                     from.label(),
                     to.label(),
                     milliseconds(took)
                 );
                 Finding::new(Severity::Warning, &from.name, text)
-                .run(ping(to), format!("on the machine of {}, measures the network alone", from.label()))
+                .run(ping(to), format!("on {}'s machine, to measure the network alone", from.label()))
                 .advise(format!(
-                    "If the distance is the reason, set --heartbeat-interval={:.0} and --election-timeout={:.0} on all members.",
+                    "If the members are simply far apart, set --heartbeat-interval={:.0} and --election-timeout={:.0} \
+                     on all of them.",
                     took * 1000.0,
                     took * 10_000.0
                 ))
@@ -45,12 +48,14 @@ pub(super) const ROUND_TRIP: Check = Check {
 
 pub(super) const UNSTEADY: Check = Check {
     name: "unsteady",
-    about: "Members that cannot reach each other's peer URLs, or whose messages fail now, although both run.",
+    about: "Reports a warning if two running members can't reach each other's peer URLs, or if messages between them \
+            are failing.",
     run: |cluster| {
         pairs(cluster, |from, metrics, to| {
             if is_cut_off(metrics, to) {
                 let text = format!(
-                    "{} cannot reach {} at {}, although both run. The next election or snapshot may fail.",
+                    "{} cannot reach {} at {}, although both are running. The next election or snapshot transfer may \
+                     fail.",
                     from.label(),
                     to.label(),
                     to.peer_urls.join(",")
@@ -63,7 +68,7 @@ pub(super) const UNSTEADY: Check = Check {
                     Finding::new(Severity::Warning, &from.name, text)
                         .run(
                             ping(to),
-                            format!("on the machine of {}, tests the network alone", from.label()),
+                            format!("on {}'s machine, to test the network alone", from.label()),
                         )
                         .advise(advice),
                 );
@@ -77,21 +82,23 @@ pub(super) const UNSTEADY: Check = Check {
             let failed = failures(&metrics.after) - failures(&metrics.before);
             (failed >= FAILURES_MIN && to.is_up()).then(|| {
                 let text = format!(
-                    "{failed:.0} messages from {} to {} have just failed, although both run.",
+                    "{failed:.0} messages from {} to {} have just failed, although both members are running. The \
+                     network may be unreliable.",
                     from.label(),
                     to.label()
                 );
                 Finding::new(Severity::Warning, &from.name, text).run(
                     ping(to),
-                    format!("on the machine of {}, shows lost packets", from.label()),
+                    format!("on {}'s machine, to look for packet loss", from.label()),
                 )
             })
         })
     },
 };
 
-/// Whether the member with these metrics has no connection to a running peer in either reading. No message needs to fail
-/// for that: followers don't talk to each other, and a peer that can still dial out keeps receiving entries.
+/// Whether the member with these metrics had no connection to the running peer `to` in both readings. Counting failed
+/// messages would miss this, because followers don't talk to each other, and a peer that can still dial out keeps
+/// receiving entries.
 fn is_cut_off(metrics: &Window, to: &Member) -> bool {
     let has_settled = |metrics: &Window| super::usage::uptime(metrics).is_some_and(|up| up > CONNECT_SECONDS);
     let lacks = |metrics: &crate::Metrics| {
@@ -103,7 +110,7 @@ fn is_cut_off(metrics: &Window, to: &Member) -> bool {
         && lacks(&metrics.after)
 }
 
-/// Runs a check on the connections of each measured member to each other one.
+/// Runs a check on every ordered pair of members, provided that we have the metrics of the first.
 fn pairs(
     cluster: &Cluster,
     check: impl Fn(&Member, &Window, &Member) -> Option<Finding>,
@@ -119,7 +126,8 @@ fn pairs(
     Some(findings.collect())
 }
 
-/// A request to the peer URL would need the peer certificate and its private key.
+/// A command that pings a member's host. We don't suggest a request to the peer URL, because that would need the peer
+/// certificate and its private key.
 fn ping(member: &Member) -> String {
     let urls = api::url::parse_list(&member.peer_urls.join(",")).unwrap_or_default();
     let host = urls.first().map_or("", |url| url.host().trim_matches(['[', ']']));

@@ -1,4 +1,4 @@
-//! Access and backups.
+//! Checks for ports that are open to anyone, and for clusters that nobody backs up.
 
 use super::{Check, each, is_remote};
 use crate::finding::{Action, Finding, Severity};
@@ -7,21 +7,22 @@ const DAY: f64 = 24.0 * 3600.0;
 
 pub(super) const CLIENT_ACCESS: Check = Check {
     name: "client-access",
-    about: "Whether other machines can read and change all keys without a certificate and without a password.",
+    about: "Reports a warning if other machines can read and change all keys without a certificate or a password.",
     run: |cluster| {
         let is_open = !cluster.needs_login?;
         each(cluster.members.iter(), |member| {
             let listening = member.host.as_ref().map(|host| &host.open_client_urls[..]);
             let url = open_url(listening, &member.client_urls).filter(|_| is_open)?;
             let text = format!(
-                "Every machine that reaches {} at {url} can read and delete all keys.",
+                "Anyone who can reach {} at {url} can read and delete all keys.",
                 member.label()
             );
             Some(
                 Finding::new(Severity::Warning, &member.name, text)
                     .control(Action::Settings, "on its machine, to find its settings")
                     .advise(
-                        "Use TLS with --client-cert-auth, or turn on authentication: see docs/guides/security.md.",
+                        "Require client certificates with TLS and --client-cert-auth, or enable authentication. See \
+                         docs/guides/security.md.",
                     ),
             )
         })
@@ -30,7 +31,7 @@ pub(super) const CLIENT_ACCESS: Check = Check {
 
 pub(super) const PEER_ACCESS: Check = Check {
     name: "peer-access",
-    about: "Whether other machines can take part in the cluster without a certificate.",
+    about: "Reports a warning if other machines can act as a cluster member without a certificate.",
     run: |cluster| {
         let known = cluster
             .members
@@ -40,20 +41,20 @@ pub(super) const PEER_ACCESS: Check = Check {
             let listening = member.host.as_ref().map(|host| &host.open_peer_urls[..]);
             let url = open_url(listening, &member.peer_urls)?;
             let text = format!(
-                "Every machine that reaches {} at {url} can act as a member, and change all data.",
+                "Anyone who can reach {} at {url} can pose as a member and change any data.",
                 member.label()
             );
             Some(
                 Finding::new(Severity::Warning, &member.name, text)
                     .control(Action::Settings, "on its machine, to find its settings")
-                    .advise("Use TLS with --peer-client-cert-auth: see docs/guides/tls.md."),
+                    .advise("Require peer certificates with TLS and --peer-client-cert-auth. See docs/guides/tls.md."),
             )
         })
     },
 };
 
-/// A URL that other machines can use without a certificate. If the member does not report its listeners, only an advertised URL
-/// without TLS is known to be one.
+/// Finds a URL that other machines can use without a certificate. If the member doesn't report its listeners, we can
+/// only be sure about advertised URLs that don't use TLS.
 fn open_url<'a>(listening: Option<&'a [String]>, advertised: &'a [String]) -> Option<&'a String> {
     match listening {
         Some(urls) => urls.iter().find(|url| is_remote(url)),
@@ -65,7 +66,8 @@ fn open_url<'a>(listening: Option<&'a [String]>, advertised: &'a [String]) -> Op
 
 pub(super) const BACKUP: Check = Check {
     name: "backup",
-    about: "Whether a snapshot was saved since the members started. A warning if they have run for more than a day.",
+    about: "Reports a warning if the members have been running for more than a day without scheduled backups, and \
+            nobody has saved a snapshot in that time.",
     run: |cluster| {
         if super::backup::is_scheduled(cluster) {
             return Some(Vec::new());
@@ -73,7 +75,7 @@ pub(super) const BACKUP: Check = Check {
         if cluster.measured().count() < cluster.members.len() {
             return None;
         }
-        // A member that restarts forgets the number of its snapshots.
+        // A restart resets a member's snapshot counter, so we can only judge the time since the latest restart.
         let mut youngest = f64::INFINITY;
         let mut saved = 0.0;
         for (_, metrics) in cluster.measured() {
@@ -87,12 +89,14 @@ pub(super) const BACKUP: Check = Check {
         Some(match youngest.is_finite() && youngest > DAY && saved == 0.0 {
             true => {
                 let text = format!(
-                    "No snapshot was saved in the {:.0} days since the members started.",
+                    "No snapshot has been saved in the {:.0} days since the members started, so you may have no \
+                     recent backup.",
                     (youngest / DAY).floor()
                 );
                 vec![Finding::new(Severity::Warning, "", text).run(
                     "etcdctl backup now --backup-target=file:///var/backups/etcd",
-                    "saves one. Members with ETCD_BACKUP_TARGET do it by themselves: see docs/guides/backups.md",
+                    "makes a backup now. To schedule backups, set ETCD_BACKUP_TARGET on the members. See \
+                     docs/guides/backups.md",
                 )]
             }
             false => Vec::new(),

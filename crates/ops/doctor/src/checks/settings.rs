@@ -1,19 +1,19 @@
-//! Settings that are unsafe, or that differ between members.
+//! Checks for settings that are unsafe, or that differ between members.
 
 use super::Check;
 use crate::facts::{Cluster, Member};
 use crate::finding::{Action, Finding, Severity};
 
 const QUOTA: &str = "quota-backend-bytes";
-const TIMING: &str = "Members with different timeouts cause needless elections.";
-const LIMIT: &str = "One member refuses requests that another one accepts.";
-const HISTORY: &str = "The length of the history depends on which member leads.";
+const TIMING: &str = "Mismatched timeouts cause unnecessary elections.";
+const LIMIT: &str = "A request that one member accepts may be refused by another.";
+const HISTORY: &str = "How much history is kept depends on which member is the leader.";
 
-/// The flags that must be equal on all members, and the cost of a difference.
+/// The flags that should be equal on all members, each with the consequence of a mismatch.
 const SHARED: [(&str, &str); 8] = [
     (
         QUOTA,
-        "The member with the smallest quota stops the writes of all.",
+        "The member with the smallest quota will stop writes for the whole cluster.",
     ),
     ("heartbeat-interval", TIMING),
     ("election-timeout", TIMING),
@@ -23,14 +23,14 @@ const SHARED: [(&str, &str); 8] = [
     ("auto-compaction-guard", HISTORY),
     (
         "feature-gates",
-        "The behaviour of the cluster depends on which member leads or responds.",
+        "The cluster's behaviour depends on which member leads or responds.",
     ),
 ];
 
 pub(super) const DIFFER: Check = Check {
     name: "settings-differ",
-    about: "Whether all members have the same quota, timeouts, request limits, automatic compaction and feature gates. A warning. Members of \
-            etcd report only their quota.",
+    about: "Reports a warning if the members have different quotas, timeouts, request limits, automatic compaction or \
+            feature gates. For members that run etcd, only the quota is compared.",
     run: |cluster| {
         cluster.measured().next()?;
         let findings = SHARED.iter().filter_map(|(flag, cost)| {
@@ -50,7 +50,7 @@ pub(super) const DIFFER: Check = Check {
                     format!("--{flag} differs: {}. {cost}", list.join(", ")),
                 )
                 .control(Action::Settings, "on each machine, to find the setting")
-                .advise("Set the same value on all members, and restart one after the other.")
+                .advise("Set the same value on all members, and restart them one at a time.")
             })
         });
         Some(findings.collect())
@@ -74,43 +74,44 @@ fn value(member: &Member, flag: &str) -> Option<String> {
 
 pub(super) const NO_FSYNC: Check = Check {
     name: "unsafe-no-fsync",
-    about: "Members that never sync their files. An error.",
+    about: "Reports an error if a member runs with --unsafe-no-fsync, and so never syncs its files to disk.",
     run: |cluster| {
-        let cost = "A power failure loses acknowledged writes, and may damage its files.";
+        let cost = "A power failure can lose acknowledged writes and damage its files.";
         harmful(cluster, Severity::Error, &[("unsafe-no-fsync", "true", cost)])
     },
 };
 
 pub(super) const FORCE_NEW: Check = Check {
     name: "force-new-cluster",
-    about: "Members that were started with --force-new-cluster. An error, because the flag acts again at each start.",
+    about: "Reports an error if a member was started with --force-new-cluster, because the flag takes effect again at \
+            every restart.",
     run: |cluster| {
-        let cost = "Each start with this flag removes all other members, and so splits the cluster.";
+        let cost = "Every restart with this flag removes all other members, which splits the cluster.";
         harmful(cluster, Severity::Error, &[("force-new-cluster", "true", cost)])
     },
 };
 
 pub(super) const CHECKS_OFF: Check = Check {
     name: "checks-off",
-    about: "Members without --strict-reconfig-check or --pre-vote. A note.",
+    about: "Reports a note if a member has --strict-reconfig-check or --pre-vote turned off.",
     run: |cluster| {
         let flags = [
             (
                 "strict-reconfig-check",
                 "false",
-                "It accepts membership changes that leave no quorum.",
+                "It will accept membership changes that cost the cluster its quorum.",
             ),
             (
                 "pre-vote",
                 "false",
-                "It causes an election whenever it returns from a network failure.",
+                "It will force an election whenever it reconnects after a network failure.",
             ),
         ];
         harmful(cluster, Severity::Note, &flags)
     },
 };
 
-/// Finds members with one of these settings: a flag, its value, and the cost.
+/// Finds members with a harmful setting. Each entry of `settings` is a flag, its harmful value and the consequence.
 fn harmful(cluster: &Cluster, severity: Severity, settings: &[(&str, &str, &str)]) -> Option<Vec<Finding>> {
     let findings = cluster.members.iter().flat_map(|member| {
         let set = settings
@@ -120,11 +121,12 @@ fn harmful(cluster: &Cluster, severity: Severity, settings: &[(&str, &str, &str)
             let text = format!("{} has --{flag}={value}. {cost}", member.label());
             Finding::new(severity, &member.name, text).control(
                 Action::Settings,
-                "on its machine, to find the setting. Remove it, and then restart the member",
+                "on its machine, to find the setting. Remove it and restart the member",
             )
         })
     });
-    // A harmless command line proves nothing about a member of etcd, because it has other sources of settings.
+    // For a member that runs etcd, we only see the command line. Finding nothing there proves nothing, so the check
+    // counts as skipped unless some member has reported its full settings.
     let findings: Vec<Finding> = findings.collect();
     (!findings.is_empty() || cluster.hosts().next().is_some()).then_some(findings)
 }

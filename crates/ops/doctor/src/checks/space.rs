@@ -1,4 +1,4 @@
-//! The size of the data file.
+//! Checks of the data file's size: alarms, the quota, fragmentation and missing compactions.
 
 use api::etcdserverpb::{AlarmType, StatusResponse};
 use types::MemberId;
@@ -7,17 +7,18 @@ use super::{Check, each, megabytes};
 use crate::facts::{Cluster, Member};
 use crate::finding::{Action, Finding, Severity};
 
-/// etcd's quota if the member does not report it.
+/// etcd's default quota, which we assume for a member that doesn't report its own.
 const QUOTA_DEFAULT: f64 = 2.0 * 1024.0 * 1024.0 * 1024.0;
 
-/// A smaller file is not worth a defragmentation.
+/// Files below this size in bytes aren't worth defragmenting.
 const FRAGMENTED_MIN: i64 = 100 << 20;
 
 pub(super) const ALARM: Check = Check {
     name: "alarm",
-    about: "The alarms, which stop all writes.",
+    about: "Reports an error if a NOSPACE or CORRUPT alarm is active, because either alarm stops all writes.",
     run: |cluster| {
-        // Each member that refuses a write raises NOSPACE for the same full store, so the fullest one speaks for all.
+        // Every member that refuses a write raises its own NOSPACE alarm. They all have the same cause, so we report
+        // only the fullest member.
         let share_of = |id: MemberId| {
             cluster
                 .members
@@ -45,14 +46,18 @@ pub(super) const ALARM: Check = Check {
                 AlarmType::Corrupt => Finding::new(
                     Severity::Error,
                     &name,
-                    format!("{name} has the alarm CORRUPT, because the members' data differs. The cluster accepts no writes."),
+                    format!("{name} has a CORRUPT alarm because the members' data differs. The cluster is refusing \
+                        writes."),
                 )
-                .run("etcdctl endpoint hashkv --cluster", "shows which members differ. Disarm the alarm after the repair")
-                .advise("The alarm can name a healthy member: unless a quorum agrees against the leader, the periodic check blames a follower.")
+                .run("etcdctl endpoint hashkv --cluster", "shows which members differ. Disarm the alarm only after \
+                    the repair")
+                .advise("The alarm may name a healthy member, because the periodic check blames a follower unless a \
+                    quorum disagrees with the leader.")
                 .advise(super::members::CHOOSE_DATA),
                 _ if member.is_none() && *id != MemberId::NONE && !cluster.may_lack_members => {
-                    let text = format!("The former member {name} has left the alarm NOSPACE. The cluster accepts no writes.");
-                    Finding::new(Severity::Error, &name, text).run("etcdctl alarm disarm", "writes continue if there is space")
+                    let text = format!("The former member {name} left a NOSPACE alarm behind, so the cluster is \
+                        refusing writes.");
+                    Finding::new(Severity::Error, &name, text).run("etcdctl alarm disarm", "lets writes resume if there is enough space")
                 }
                 _ => no_space(cluster, &name, member),
             };
@@ -66,16 +71,16 @@ pub(super) const ALARM: Check = Check {
     },
 };
 
-/// The alarm can outlast its cause: members of etcd keep it until it is disarmed, even if the member that raised it is
-/// down. `member` is the one that raised it.
+/// The finding for a NOSPACE alarm that `member` has raised. The store may no longer be full, because etcd keeps the
+/// alarm until someone disarms it, even if the member that raised it is down.
 fn no_space(cluster: &Cluster, name: &str, member: Option<&Member>) -> Finding {
     let finding = |why: &str| {
-        let text = format!("{name} has raised the alarm NOSPACE{why}. The cluster accepts no writes.");
+        let text = format!("{name} has raised a NOSPACE alarm{why}. The cluster is refusing writes.");
         Finding::new(Severity::Error, name, text)
     };
     let share_of = |member: &Member| used_share(member).unwrap_or(0.0);
     let (share, subject) = match member.filter(|member| member.status.is_some()) {
-        Some(member) => (Some(share_of(member)), "and now"),
+        Some(member) => (Some(share_of(member)), "but now"),
         None => {
             let shares = cluster.running().map(|(member, _)| share_of(member));
             (shares.max_by(f64::total_cmp), "but the fullest running member")
@@ -84,25 +89,28 @@ fn no_space(cluster: &Cluster, name: &str, member: Option<&Member>) -> Finding {
     if let Some(share) = share.filter(|share| *share < 0.9) {
         let why = format!(", {subject} uses only {:.0} % of its quota", share * 100.0);
         return with_contents(finding(&why), cluster)
-            .run("etcdctl alarm disarm", "writes continue if there is space")
+            .run("etcdctl alarm disarm", "lets writes resume if there is enough space")
             .advise(
-                "If the alarm returns at once, look for a stalled snapshot download or large read, and stop that client. The old \
-                 pages that it holds count against the quota.",
+                "If the alarm comes straight back, look for a stalled snapshot download or large read and stop that \
+                 client, because the old pages that it holds count against the quota.",
             )
             .advise(PREVENT);
     }
     let headers = cluster.running().filter_map(|(_, status)| status.header.as_ref());
     let revision = headers.map(|header| header.revision).max().unwrap_or_default();
-    let full = with_contents(finding(": its quota is used up"), cluster);
+    let full = with_contents(finding(" because its quota is used up"), cluster);
     let is_compacted = |(_, metrics): (_, &crate::Window)| {
         metrics.now("etcd_debugging_mvcc_compact_revision") == Some(revision as f64)
     };
     // A second compaction at the same revision would fail.
     let compacted = match cluster.measured().any(is_compacted) {
-        true => full.advise("No old revisions are left. Delete keys, and run 'doctor' again."),
+        true => full.advise(
+            "There are no old revisions left to compact. Delete some keys, and then run 'doctor' \
+            again.",
+        ),
         false => full.run(
             format!("etcdctl compaction --physical {revision}"),
-            "deletes old revisions. If that frees too little, delete keys, and run 'doctor' again",
+            "discards old revisions. If that doesn't free enough, delete some keys and run 'doctor' again",
         ),
     };
     let runs_etcd = cluster
@@ -110,18 +118,19 @@ fn no_space(cluster: &Cluster, name: &str, member: Option<&Member>) -> Finding {
         .iter()
         .any(|member| member.is_mainstay() != Some(true));
     let defragmented = match runs_etcd {
-        true => compacted.run("etcdctl defrag --cluster", "gives the space back"),
+        true => compacted.run("shrinks the data files", "gives the space back"),
         false => compacted,
     };
     defragmented
-        .run("etcdctl alarm disarm", "after that")
+        .run("once there is space again", "after that")
         .advise(PREVENT)
 }
 
-const PREVENT: &str = "To prevent a repeat, set --auto-compaction-retention=1h on all members so that old revisions are removed, or raise \
-    --quota-backend-bytes if the current keys need the space (at most 8 GiB are usual).";
+const PREVENT: &str = "To keep the database from filling up, set --auto-compaction-retention=1h on all members. If \
+    your current keys need the space, raise --quota-backend-bytes (up to 8 GiB is common). See \
+    docs/runbooks/full-database.md.";
 
-/// Adds what fills the store.
+/// Adds a step that names the largest prefixes, or a command that shows them if we don't know them.
 fn with_contents(finding: Finding, cluster: &Cluster) -> Finding {
     let size = |bytes: u64| match bytes {
         ..0x10_0000 => format!("{} KiB", bytes.div_ceil(1024)),
@@ -135,7 +144,7 @@ fn with_contents(finding: Finding, cluster: &Cluster) -> Finding {
         {
             true => finding.run(
                 "mainstay ctl top space",
-                "shows the prefixes with the most bytes, and what a compaction frees",
+                "shows the largest prefixes, and how much a compaction would free",
             ),
             false => finding,
         };
@@ -182,9 +191,11 @@ fn used_share(member: &Member) -> Option<f64> {
 
 pub(super) const QUOTA: Check = Check {
     name: "quota",
-    about: "The share of --quota-backend-bytes that is used. A note from 65 % on, a warning from 75 %, an error from 85 %. Writes end at 100 %.",
+    about: "Checks how much of --quota-backend-bytes is in use. Reports a note above 65 %, a warning above 75 % and \
+            an error above 85 %. At 100 %, the cluster refuses writes.",
     run: |cluster| {
-        // The fullest member stops the writes of all, and `alarm` already explains a store that is full.
+        // Only the fullest member matters, because it stops writes for everyone. Once that has happened, the `alarm`
+        // check takes over.
         let share_of = |member: &Member| used_share(member).unwrap_or(0.0);
         let fullest = cluster
             .running()
@@ -198,7 +209,7 @@ pub(super) const QUOTA: Check = Check {
             let share = used_share(member).filter(|_| !has_alarm)?;
             let severity = Severity::above(share, [0.65, 0.75, 0.85])?;
             let text = format!(
-                "{} uses {:.0} % of its quota of {}. At 100 %, the cluster accepts no more writes.",
+                "{} uses {:.0} % of its {} quota. At 100 %, the cluster will refuse writes.",
                 member.label(),
                 share * 100.0,
                 megabytes(quota(member, status)?),
@@ -208,13 +219,13 @@ pub(super) const QUOTA: Check = Check {
                 match status.db_size_in_use < status.db_size / 2 && member.is_mainstay() != Some(true) {
                     true => finding.run(
                         defragment(member),
-                        "frees more than half. The member does not respond during that",
+                        "frees more than half of the file, but the member won't respond while it runs",
                     ),
                     false => finding,
                 };
             Some(
                 with_contents(finding, cluster)
-                    .run("etcdctl endpoint status -w table", "shows the sizes")
+                    .run("shows the database sizes", "shows the sizes")
                     .advise(PREVENT),
             )
         })
@@ -233,11 +244,12 @@ pub fn seconds_until_full(member: &Member) -> Option<f64> {
 
 pub(super) const FORECAST: Check = Check {
     name: "quota-forecast",
-    about: "When the quota will be used up, by the growth in the last 18 minutes. A warning within 4 hours, an error within 1 hour. Only members \
-            that run Mainstay with its console report their growth.",
+    about: "Predicts when the quota will be used up, based on the growth in the last 18 minutes. Reports a warning if \
+            that is less than 4 hours away, and an error below 1 hour. Only works for members that run Mainstay with \
+            the console enabled.",
     run: |cluster| {
         cluster.hosts().next()?;
-        // All members grow alike, and the first full one stops the writes of all.
+        // All members grow at the same rate, and the first to fill up stops writes for everyone.
         let forecasts = cluster
             .members
             .iter()
@@ -245,16 +257,20 @@ pub(super) const FORECAST: Check = Check {
         let first = forecasts.min_by(|one, other| one.1.total_cmp(&other.1));
         let finding = first.filter(|(_, minutes)| *minutes < 240.0).map(|(member, minutes)| {
             let severity = if minutes < 60.0 { Severity::Error } else { Severity::Warning };
-            let text = format!("At its current growth, {} reaches its quota in about {:.0} min. Then the cluster accepts no more writes.", member.label(), minutes.ceil());
+            let text = format!("At its current growth rate, {} will reach its quota in about {:.0} min, and the \
+                cluster will then refuse writes.", member.label(), minutes.ceil());
             Finding::new(severity, &member.name, text)
-                .run("etcdctl console", "the pages Space and Traffic show the prefix that grows, and its writer")
-                .advise("Stop the writer, delete keys that you do not need and compact, or raise --quota-backend-bytes.")
+                .run("etcdctl console", "opens the console, whose Space and Traffic pages show which prefix is \
+                    growing and who writes to it")
+                .advise("Stop that client, delete unneeded keys and compact, or raise --quota-backend-bytes. See \
+                    docs/runbooks/full-database.md.")
         });
         Some(finding.into_iter().collect())
     },
 };
 
-/// A variable works whether or not it is already set. `etcdctl` refuses a flag whose variable is set.
+/// The command that defragments one member. It passes the endpoint as a variable, because `etcdctl` would refuse
+/// `--endpoints` if the operator's shell already has `ETCDCTL_ENDPOINTS` set.
 fn defragment(member: &Member) -> String {
     format!(
         "ETCDCTL_ENDPOINTS={} etcdctl defrag",
@@ -264,22 +280,22 @@ fn defragment(member: &Member) -> String {
 
 pub(super) const FRAGMENTED: Check = Check {
     name: "fragmented",
-    about: "Free space within the data file. A note if it is more than 45 % of a file of more than 100 MiB. Members that run Mainstay give it back \
-            by themselves.",
+    about: "Reports a note if more than 45 % of a data file larger than 100 MiB is unused. Only applies to members \
+            that run etcd, because Mainstay shrinks its file automatically.",
     run: |cluster| {
         each(cluster.running(), |(member, status)| {
             let free = status.db_size - status.db_size_in_use;
             let is_large = status.db_size > FRAGMENTED_MIN && free as f64 > status.db_size as f64 * 0.45;
             (is_large && member.is_mainstay() != Some(true)).then(|| {
                 let text = format!(
-                    "{} of the {} in the data file of {} are free.",
+                    "{} of the {} in {}'s data file are unused, and a defragmentation would free them.",
                     megabytes(free as f64),
                     megabytes(status.db_size as f64),
                     member.label()
                 );
                 Finding::new(Severity::Note, &member.name, text).run(
                     defragment(member),
-                    "at a quiet time, the leader last: the member does not respond during that",
+                    "at a quiet time, because the member won't respond while it runs. Do the leader last",
                 )
             })
         })
@@ -288,7 +304,8 @@ pub(super) const FRAGMENTED: Check = Check {
 
 pub(super) const COMPACTION: Check = Check {
     name: "compaction",
-    about: "Old revisions. A warning if most of the data file are revisions that newer ones have replaced, and there was no compaction for an hour.",
+    about: "Reports a warning if the data file consists mostly of outdated revisions and there has been no compaction \
+            for an hour.",
     run: |cluster| {
         let now = super::now();
         let known = cluster.measured().filter_map(|(member, metrics)| {
@@ -302,12 +319,13 @@ pub(super) const COMPACTION: Check = Check {
         });
         let mut findings = each(known, |(member, kept, keys, age)| {
             (kept > 100_000.0 && kept > 2.0 * keys && age > 3600.0).then(|| {
-                let text = format!("There are {kept:.0} revisions of {keys:.0} keys, and no compaction for an hour. They fill the data file.");
+                let text = format!("The data file is filling up with history: it holds {kept:.0} revisions of \
+                    {keys:.0} keys, and nothing has been compacted for an hour.");
                 Finding::new(Severity::Warning, &member.name, text)
                 .control(Action::Settings, "on its machine, to find its settings")
                 .advise(
-                    "Set --auto-compaction-retention=1h on all members. In a Kubernetes cluster, the API server compacts every 5 minutes; check its \
-                     --etcd-compaction-interval.",
+                    "Set --auto-compaction-retention=1h on all members. In Kubernetes, the API server should compact \
+                     every 5 minutes, so check its --etcd-compaction-interval.",
                 )
             })
         })?;

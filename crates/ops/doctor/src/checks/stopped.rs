@@ -1,16 +1,17 @@
-//! A member that does not run: before its first start, or after it has stopped.
+//! Checks for a member that isn't running: `--preflight` before it starts, and `--offline` after it has stopped.
 
 use super::{Check, quoted};
 use crate::finding::{Action, Finding, Severity};
 
 pub(super) const SETTINGS: Check = Check {
     name: "start-settings",
-    about: "Whether --initial-cluster has this member with its peer URLs, each listener with TLS has a certificate, and the backup target can be used. An error.",
+    about: "Reports an error if --initial-cluster doesn't list this member with its peer URLs, if a TLS listener has \
+            no certificate, or if the backup target can't be used.",
     run: |cluster| {
         let findings = cluster.preflight.as_ref()?.contradictions.iter().map(|text| {
             Finding::new(Severity::Error, "", text)
                 .run("mainstay --help", "lists the flags")
-                .advise("Correct the settings. docs/tutorials/first-cluster.md has an example.")
+                .advise("Correct the settings. You can find a working example in docs/tutorials/first-cluster.md.")
         });
         Some(findings.collect())
     },
@@ -18,7 +19,7 @@ pub(super) const SETTINGS: Check = Check {
 
 pub(super) const PORTS: Check = Check {
     name: "ports",
-    about: "Whether the member can listen on its TCP addresses. An error.",
+    about: "Reports an error if the member can't listen on one of its TCP addresses.",
     run: |cluster| {
         let findings = cluster
             .preflight
@@ -31,7 +32,7 @@ pub(super) const PORTS: Check = Check {
                     "",
                     format!("The member cannot listen on {url}: {error}."),
                 )
-                .run("ss -ltnp", "shows the processes that use ports")
+                .run("ss -ltnp", "shows which process is using each port")
                 .run("ip -brief address", "shows the addresses of this machine")
             });
         Some(findings.collect())
@@ -40,7 +41,7 @@ pub(super) const PORTS: Check = Check {
 
 pub(super) const NAMES: Check = Check {
     name: "names",
-    about: "Whether the host names in the advertised URLs and in --initial-cluster have addresses. An error.",
+    about: "Reports an error if a host name in the advertised URLs or in --initial-cluster doesn't resolve.",
     run: |cluster| {
         let findings = cluster
             .preflight
@@ -51,7 +52,7 @@ pub(super) const NAMES: Check = Check {
                 Finding::new(
                     Severity::Error,
                     "",
-                    format!("The host of {url} has no address: {error}."),
+                    format!("The host name in {url} does not resolve: {error}."),
                 )
                 .run(
                     "cat /etc/hosts /etc/resolv.conf",
@@ -65,7 +66,8 @@ pub(super) const NAMES: Check = Check {
 
 pub(super) const DIRECTORY: Check = Check {
     name: "data-dir",
-    about: "Whether the current user can write to the directories of the member, and no other process uses them. An error.",
+    about: "Reports an error if the current user can't write to the member's directories, or if another process is \
+            using them.",
     run: |cluster| {
         let findings = cluster
             .preflight
@@ -80,11 +82,13 @@ pub(super) const DIRECTORY: Check = Check {
                 )
                 .run(
                     format!("namei -l {}", quoted(path)),
-                    "shows owners and permissions. Run the preflight as the user of the member",
+                    "shows owners and permissions. Make sure to run the preflight as the same user as the member",
                 )
             });
         let running = cluster.preflight.as_ref()?.predecessor.iter().map(|process| {
-            let text = format!("The member is still running ({process}), so its ports and the speed of its disk were not tested.");
+            let text = format!(
+                "The member is still running ({process}), so its ports and disk speed were not tested."
+            );
             Finding::new(Severity::Note, "", text).advise("Stop it before you start Mainstay.")
         });
         Some(findings.chain(running).collect())
@@ -93,22 +97,36 @@ pub(super) const DIRECTORY: Check = Check {
 
 pub(super) const RELEASE: Check = Check {
     name: "etcd-release",
-    about: "Whether the etcd that runs this member is recent enough to share a cluster with Mainstay. An error.",
+    about: "Reports an error if the etcd that runs this member is too old to share a cluster with Mainstay.",
     run: |cluster| {
-        let findings = cluster.preflight.as_ref()?.outdated_release.iter().map(|release| {
-            let text = format!("The member runs etcd {release}, which applies some requests differently. The data of a mixed cluster could diverge.");
-            Finding::new(Severity::Error, "", text)
-                .run("etcdctl endpoint status --cluster -w table", "shows the version of each member")
-                .advise("First upgrade all members to at least etcd 3.5.36, 3.6.14 or 3.7.1: see docs/tutorials/migrate-from-etcd.md.")
-        });
+        let findings = cluster
+            .preflight
+            .as_ref()?
+            .outdated_release
+            .iter()
+            .map(|release| {
+                let text = format!(
+                    "The member runs etcd {release}, which applies some requests differently from \
+                Mainstay, so the data in a mixed cluster could diverge."
+                );
+                Finding::new(Severity::Error, "", text)
+                    .run(
+                        "etcdctl endpoint status --cluster -w table",
+                        "shows the version of each member",
+                    )
+                    .advise(
+                        "Upgrade all members to at least etcd 3.5.36, 3.6.14 or 3.7.1 first. See \
+                    docs/tutorials/migrate-from-etcd.md.",
+                    )
+            });
         Some(findings.collect())
     },
 };
 
 pub(super) const PEERS: Check = Check {
     name: "peers",
-    about: "Whether the other members of --initial-cluster respond, with the peer certificate of this one. A note for a new cluster, a warning \
-            for an existing one.",
+    about: "Connects to the other members in --initial-cluster, using this member's peer certificate. An unreachable \
+            peer is a note for a new cluster, and a warning when joining an existing cluster.",
     run: |cluster| {
         let preflight = cluster.preflight.as_ref()?;
         let severity = if preflight.joins {
@@ -118,8 +136,10 @@ pub(super) const PEERS: Check = Check {
         };
         let findings = preflight.unreachable_peers.iter().map(|(url, error)| {
             Finding::new(severity, "", format!("The peer {url} does not respond: {error}."))
-                .control(Action::Status, "on the machine of that member")
-                .advise("If that member runs, check the firewall and the peer certificates of both members.")
+                .control(Action::Status, "on that peer's machine")
+                .advise(
+                    "If the peer is running, check the firewall and the peer certificates of both members.",
+                )
         });
         Some(findings.collect())
     },
@@ -127,8 +147,9 @@ pub(super) const PEERS: Check = Check {
 
 pub(super) const FILES: Check = Check {
     name: "files",
-    about: "Whether the WAL, the snapshot files and the data file are undamaged and belong together, as in 'etcdutl check'. Damage is an error. \
-            --preflight looks only for data that Mainstay refuses to start with, such as keys of the v2 API.",
+    about: "Verifies that the WAL, the snapshot files and the data file are intact and belong together, like 'etcdutl \
+            check', and reports damage as an error. With --preflight, it only looks for data that Mainstay refuses to \
+            start with, such as keys of the v2 API.",
     run: |cluster| {
         let files = cluster.files.as_ref()?;
         let refusals = files
@@ -139,14 +160,14 @@ pub(super) const FILES: Check = Check {
             Finding::new(Severity::Error, "", text)
                 .run(
                     "mainstay recover --plan",
-                    "on the member's machine, shows what can be saved. It changes nothing",
+                    "on the member's machine, to see what can be saved without changing anything",
                 )
-                .advise("Copy the directory before you repair it.")
+                .advise("Make a copy of the directory before you repair it. See docs/runbooks/corruption.md.")
         });
         let notes = files
             .notes
             .iter()
-            .map(|text| Finding::new(Severity::Note, "", text).advise("The files need no repair for this."));
+            .map(|text| Finding::new(Severity::Note, "", text).advise("This does not need to be repaired."));
         Some(refusals.chain(problems).chain(notes).collect())
     },
 };

@@ -15,7 +15,8 @@ fn examine(cluster: &Cluster) -> Report {
     crate::examine(cluster, Scope::Cluster)
 }
 
-/// The metrics of a member of etcd that has run for two days, with `more` in the second reading. A later line replaces an earlier one.
+/// The metrics of an etcd member that has been running for two days. The lines in `more` are added to the second
+/// reading, where they replace any series of the same name.
 fn window(more: &str) -> Option<Window> {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
@@ -98,7 +99,7 @@ fn status(cluster: &mut Cluster, at: usize) -> &mut StatusResponse {
     cluster.members[at].status.as_mut().unwrap()
 }
 
-/// Its numbers are just on the healthy side of each limit.
+/// A machine whose numbers are only just on the healthy side of each threshold.
 fn healthy_host(id: u64) -> Host {
     let settings = [
         ("election-timeout", "1000"),
@@ -166,7 +167,7 @@ fn preflight(cluster: &mut Cluster) -> &mut Preflight {
     cluster.preflight.as_mut().unwrap()
 }
 
-/// Gives m2 hourly backups. The newest one and the newest verified one have these ages in hours.
+/// Gives m2 hourly backups. `ages` holds the age in hours of the newest backup and of the newest verified backup.
 fn with_backups(cluster: &mut Cluster, ages: [f64; 2], more: &str) {
     let [last, verified] = ages.map(|hours| (super::now().floor() - hours * 3600.0).max(0.0));
     cluster.members[1].metrics = window(&format!(
@@ -287,7 +288,7 @@ fn commands_fit_the_installation_and_never_name_another_members_container() {
 
 type Change = fn(&mut Cluster);
 
-/// For each check a problem, the severity, and words of the text.
+/// Each case names a check, the expected severity, a phrase from the finding, and the change that causes it.
 const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("no-leader", Severity::Error, "There is no leader", |c| {
         c.has_lost_quorum = true
@@ -383,7 +384,7 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("data-lost", Severity::Error, "m3 may have the only copy", |c| {
         status(c, 2).raft_applied_index += 1
     }),
-    ("data-differs", Severity::Error, "m3, and of m1 and m2", |c| {
+    ("data-differs", Severity::Error, "m3 versus m1 and m2", |c| {
         c.members[2].hash.as_mut().unwrap().hash = 1
     }),
     ("elections", Severity::Warning, "changed 60 times", |c| {
@@ -421,7 +422,7 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
             "mainstay_backup_log_interval_seconds 60\nmainstay_backup_log_lag_seconds 600",
         )
     }),
-    ("log-held", Severity::Warning, "keeps 640 MB", |c| {
+    ("log-held", Severity::Warning, "holding 640 MB", |c| {
         with_backups(
             c,
             [0.0; 2],
@@ -453,7 +454,7 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("member-many", Severity::Note, "more than seven", |c| {
         c.members = (1..=9).map(member).collect()
     }),
-    ("alarm", Severity::Error, "NOSPACE: its quota is used up", |c| {
+    ("alarm", Severity::Error, "because its quota is used up", |c| {
         c.alarms = Some(vec![(MemberId(2), AlarmType::Nospace)]);
         status(c, 1).db_size_quota = 500 << 20;
     }),
@@ -476,7 +477,7 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     (
         "quota-forecast",
         Severity::Error,
-        "m2 reaches its quota in about 28 min",
+        "m2 will reach its quota in about 28 min",
         |c| {
             c.members[0].host.as_mut().unwrap().growth_bytes_per_second = Some(-1.0);
             c.members[1].host.as_mut().unwrap().growth_bytes_per_second = Some(f64::from(1 << 20));
@@ -516,17 +517,12 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("open-files", Severity::Warning, "900 of 1000", |c| {
         c.members[0].metrics = window("process_open_fds 900")
     }),
-    (
-        "round-trip",
-        Severity::Warning,
-        "from m1 to m2 and back takes 1",
-        |c| {
-            c.members[0].metrics = window(
-                "etcd_network_peer_round_trip_time_seconds_bucket{To=\"2\",le=\"0.2\"} 3000\n\
+    ("round-trip", Severity::Warning, "from m1 to m2 takes 1", |c| {
+        c.members[0].metrics = window(
+            "etcd_network_peer_round_trip_time_seconds_bucket{To=\"2\",le=\"0.2\"} 3000\n\
              etcd_network_peer_round_trip_time_seconds_bucket{To=\"2\",le=\"+Inf\"} 3000",
-            );
-        },
-    ),
+        );
+    }),
     ("unsteady", Severity::Warning, "12 messages from m1 to m3", |c| {
         c.members[0].metrics = window("etcd_network_peer_sent_failures_total{To=\"3\"} 12");
     }),
@@ -606,15 +602,15 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("same-host", Severity::Warning, "m1 and m3", |c| {
         host(c).boot_id = "3".into()
     }),
-    ("clock", Severity::Note, "m2 is at least 0.6 s ahead", |c| {
-        c.members[1].clock = clock(0.7, 0.9)
-    }),
     (
         "clock",
-        Severity::Warning,
-        "1.9 s ahead of the clock of m2",
-        |c| c.members[1].clock = clock(-3.0, -2.0),
+        Severity::Note,
+        "m2's clock is at least 0.6 s ahead",
+        |c| c.members[1].clock = clock(0.7, 0.9),
     ),
+    ("clock", Severity::Warning, "1.9 s ahead of m2's", |c| {
+        c.members[1].clock = clock(-3.0, -2.0)
+    }),
     (
         "settings-differ",
         Severity::Warning,
@@ -663,7 +659,7 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("ports", Severity::Error, "on a: b", |c| {
         preflight(c).unusable_urls.push(pair("a", "b"))
     }),
-    ("names", Severity::Error, "no address: b", |c| {
+    ("names", Severity::Error, "does not resolve: b", |c| {
         preflight(c).unresolved_urls.push(pair("a", "b"))
     }),
     ("data-dir", Severity::Error, "use a: b", |c| {

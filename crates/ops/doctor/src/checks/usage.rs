@@ -1,10 +1,10 @@
-//! How clients use the cluster.
+//! Checks of the load that clients put on the cluster, and of the service that they get.
 
 use super::{Check, each, milliseconds};
 use crate::finding::{Action, Finding, Severity};
 use crate::metrics::{Metrics, Window, value_of};
 
-/// Fewer calls say nothing about a share.
+/// With fewer calls than this, a percentage would be meaningless.
 const CALLS_MIN: f64 = 100.0;
 
 /// Seconds since the member started.
@@ -12,7 +12,7 @@ pub(super) fn uptime(metrics: &Window) -> Option<f64> {
     Some(super::now() - metrics.now("process_start_time_seconds")?)
 }
 
-/// The number of calls with one of these status codes, or of all calls.
+/// The number of finished calls with one of these status codes, or of all calls if `codes` is `None`.
 fn calls(metrics: &Metrics, codes: Option<&[&str]>) -> f64 {
     let samples = metrics.samples("grpc_server_handled_total").iter();
     let counted = samples.filter(|(labels, _)| {
@@ -24,10 +24,11 @@ fn calls(metrics: &Metrics, codes: Option<&[&str]>) -> f64 {
 
 pub(super) const FAILED_CALLS: Check = Check {
     name: "failed-calls",
-    about: "Calls that fail now because of the server. A warning from 1 % on, an error from 5 % on.",
+    about: "Measures how many calls are currently failing with a server-side error. Reports a warning above 1 % and \
+            an error above 5 %.",
     run: |cluster| {
         each(cluster.measured(), |(member, metrics)| {
-            // The other codes tell of wrong or canceled requests.
+            // All other codes mean that the client sent a bad request or cancelled it.
             let codes = [
                 "Unknown",
                 "DeadlineExceeded",
@@ -40,14 +41,14 @@ pub(super) const FAILED_CALLS: Check = Check {
             let (all, failed) = (grown(None), grown(Some(&codes)));
             let severity = Severity::above(failed / all, [0.01, 0.01, 0.05]).filter(|_| all >= CALLS_MIN)?;
             let text = format!(
-                "{:.0} % of the calls to {} fail because of the server.",
+                "{:.0} % of the calls to {} are failing with server-side errors.",
                 failed / all * 100.0,
                 member.label()
             );
             Some(
                 Finding::new(severity, &member.name, text)
-                    .control(Action::Log("warn|error"), "on its machine")
-                    .advise("The server log has the reasons. Another finding may explain them."),
+                    .control(Action::Log("warn|error"), "on its machine, to see the errors")
+                    .advise("If there are other findings, start with those, because they may be the cause."),
             )
         })
     },
@@ -55,7 +56,8 @@ pub(super) const FAILED_CALLS: Check = Check {
 
 pub(super) const SLOW_CALLS: Check = Check {
     name: "slow-calls",
-    about: "The time of puts, transactions and range reads now. A warning from 150 ms on (99th percentile). Older releases of etcd do not report it.",
+    about: "Measures the current latency of puts, transactions and range reads, and reports a warning above 150 ms \
+            (99th percentile). Older etcd releases don't provide this metric.",
     run: |cluster| {
         const HISTOGRAM: &str = "etcd_server_request_duration_seconds";
         let known = cluster
@@ -68,12 +70,13 @@ pub(super) const SLOW_CALLS: Check = Check {
             });
             let (kind, seconds) = times.max_by(|a, b| a.1.total_cmp(&b.1))?;
             let text = format!(
-                "{kind} requests to {} take {} (99th percentile).",
+                "{kind} requests to {} take {} (99th percentile), which is unusually slow.",
                 member.label(),
                 milliseconds(seconds)
             );
-            Some(Finding::new(Severity::Warning, &member.name, text).control(Action::Log("took too long"),
-                "on its machine, to see the slow requests. A finding about disks or the network may explain them",
+            Some(Finding::new(Severity::Warning, &member.name, text).control(
+                Action::Log("took too long"),
+                "on its machine, to see the slow requests. Also look for findings about disks or the network",
             ))
         })
     },
@@ -81,21 +84,22 @@ pub(super) const SLOW_CALLS: Check = Check {
 
 pub(super) const LEASES: Check = Check {
     name: "leases",
-    about: "The number of leases. A warning from 100,000 on.",
+    about: "Reports a warning if there are more than 100,000 leases.",
     run: |cluster| {
         let leases = cluster.leases?;
         Some(match leases > 100_000 {
             true => {
                 let text = format!(
-                    "There are {leases} leases. A new leader needs long for them, and many may expire together."
+                    "There are {leases} leases. A new leader takes a long time to take over that many, and a lot of \
+                     them may expire at once."
                 );
                 vec![
                     Finding::new(Severity::Warning, "", text)
                         .run(
                             "etcdctl lease list",
-                            "lists them. 'lease timetolive --keys' shows the keys of one",
+                            "lists them. Use 'lease timetolive --keys' to see the keys attached to a lease",
                         )
-                        .advise("Clients should use one lease for many keys."),
+                        .advise("Change your clients so that many keys share one lease."),
                 ]
             }
             false => Vec::new(),
@@ -105,7 +109,7 @@ pub(super) const LEASES: Check = Check {
 
 pub(super) const WATCHERS: Check = Check {
     name: "watchers",
-    about: "The number of watches at one member. A note from 10,000 on.",
+    about: "Reports a note if a member serves more than 10,000 watches.",
     run: |cluster| {
         let known = cluster.measured().filter_map(|(member, metrics)| {
             Some((member, metrics.now("etcd_debugging_mvcc_watcher_total")?))
@@ -113,13 +117,13 @@ pub(super) const WATCHERS: Check = Check {
         each(known, |(member, watchers)| {
             (watchers > 10_000.0).then(|| {
                 let text = format!(
-                    "{} serves {watchers:.0} watches. Each write may have to reach all of them.",
+                    "{} is serving {watchers:.0} watches, and a single write may have to notify all of them.",
                     member.label()
                 );
                 Finding::new(Severity::Note, &member.name, text)
                 .run(super::list_clients(member), "on its machine, to see its clients")
                 .advise(
-                    "Spread the clients over all members, or let them share watches by 'etcd grpc-proxy'.",
+                    "Spread the clients across all members, or let them share watches through 'etcd grpc-proxy'.",
                 )
             })
         })
@@ -128,7 +132,7 @@ pub(super) const WATCHERS: Check = Check {
 
 pub(super) const ONE_SIDED: Check = Check {
     name: "one-sided",
-    about: "Whether one member serves more than 80 % of the calls. A note.",
+    about: "Reports a note if one member serves more than 80 % of all calls.",
     run: |cluster| {
         let known = cluster.measured().map(|(member, metrics)| {
             let grown = calls(&metrics.after, None) - calls(&metrics.before, None);
@@ -144,13 +148,13 @@ pub(super) const ONE_SIDED: Check = Check {
             .filter(|(_, calls)| shares.len() > 1 && all >= 10.0 * CALLS_MIN && *calls > all * 0.8);
         let findings = busy.map(|(member, calls)| {
             let text = format!(
-                "{} serves {:.0} % of all calls.",
+                "{} serves {:.0} % of all calls, so the load is unevenly spread.",
                 member.label(),
                 calls / all * 100.0
             );
             Finding::new(Severity::Note, &member.name, text)
                 .run("etcdctl member list", "shows the client URLs")
-                .advise("Give clients the URLs of all members, in different orders.")
+                .advise("Give every client the URLs of all members, and vary their order between clients.")
         });
         Some(findings.collect())
     },

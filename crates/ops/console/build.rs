@@ -1,4 +1,4 @@
-//! Compresses the files in `web`, and writes the table that `src/assets.rs` includes.
+//! Compresses the files in `web`, and generates the table of files that `src/assets.rs` includes.
 
 use std::error::Error;
 use std::hash::{DefaultHasher, Hasher};

@@ -1,4 +1,4 @@
-//! The files for the browser. `build.rs` embeds them.
+//! Serves the console's HTML, scripts and styles, which `build.rs` embeds in the binary.
 
 use std::io::Read;
 use std::path::Path;
@@ -12,7 +12,7 @@ use http::{HeaderMap, Response, StatusCode};
 
 use crate::guard::header;
 
-/// The path below `web`, the ETag, and the content in the gzip format.
+/// For each file, its path below `web`, its ETag and its gzipped content.
 const FILES: &[(&str, &str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/assets.rs"));
 
 /// The file at a path below `/console/`.

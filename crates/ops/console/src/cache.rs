@@ -1,4 +1,4 @@
-//! Recent responses, so that many consoles cause no more work than one.
+//! Caches recent responses, so that many open consoles cause no more work than one.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -27,7 +27,8 @@ impl Serialize for Cached {
 }
 
 impl Cache {
-    /// The response to a request. A caller includes the auth revision, so a change of permissions counts at once.
+    /// Returns the cached response to a request, or makes a new one. The cache key includes the auth revision, so a
+    /// change of permissions takes effect immediately.
     pub(crate) fn get(&self, caller: &Caller, request: &dyn Debug, make: impl FnOnce() -> Value) -> Cached {
         let name = format!("{:?} {} {request:?}", caller.user, caller.revision);
         let mut responses = lock(&self.0);

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::context::Context;
 use crate::sessions::Grant;
 
-/// The start of a command for the user of one request.
+/// The connection settings that go in front of a command, for the user who made the request.
 pub(crate) struct Ctl {
     endpoints: String,
     credentials: String,
@@ -47,7 +47,8 @@ impl Ctl {
             if config.client_auto_tls && config.client_tls.is_empty() {
                 credentials += "ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true ";
             }
-            // A user who is known by a certificate may have no password, and the member's certificate names somebody else.
+            // A user who signed in with a certificate may have no password, and the member's certificate would identify
+            // someone else, so that user has to supply their own.
             let needs_own = user.is_some() && session.is_none();
             for (name, path) in [
                 ("ETCDCTL_CERT", &files.cert_file),

@@ -1,4 +1,7 @@
-//! The user of a request, and the ways in which a handler reaches the member.
+//! Identifies the user behind a request and checks their permissions.
+//!
+//! Every handler receives a [`Context`], which is its only way to reach the member. The only way to get a context is
+//! [`Context::authorize`], so a handler can't forget the check that its route requires.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -25,13 +28,15 @@ use crate::source::{Connection, Member};
 use crate::state::State;
 use crate::wire::escape;
 
-/// The header with the token for editing. Unlike a cookie, it belongs to one tab.
+/// The header that carries the editing token. Unlike a cookie, which all tabs share, it enables editing in only one
+/// tab.
 pub(crate) const EDITING_HEADER: &str = "x-mainstay-editing";
 
-/// The requirement of a route. While authentication is off, each client is signed in and is root, as in gRPC.
+/// What a route requires of the client. While authentication is off, every client counts as a signed-in root user, just
+/// as in gRPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Right {
-    /// None, because the client needs the route to sign in.
+    /// Nothing, because the client needs this route in order to sign in.
     Nothing,
     /// Any user. The handler checks the permissions on keys.
     SignedIn,
@@ -41,7 +46,7 @@ pub(crate) enum Right {
     Editing,
 }
 
-/// The circumstances of one request.
+/// Everything that a handler needs to serve one request.
 pub(crate) struct Context<'a> {
     pub member: &'a dyn Member,
     pub settings: &'a ConsoleSettings,
@@ -55,7 +60,7 @@ pub(crate) struct Context<'a> {
     pub session: Option<Grant>,
     /// Empty without a session.
     pub session_token: &'a str,
-    /// As the client has sent it.
+    /// The editing token as the client sent it. It has not been validated.
     pub editing_token: &'a str,
     /// The `Set-Cookie` header of the response.
     pub new_cookie: OnceLock<String>,
@@ -63,7 +68,7 @@ pub(crate) struct Context<'a> {
 }
 
 impl<'a> Context<'a> {
-    /// Identifies the user, and fails unless it has the right. This is the only way to make a context.
+    /// Identifies the user, and fails unless the user has `right`. This is the only way to create a context.
     pub fn authorize(
         state: &'a State,
         member: &'a dyn Member,
@@ -73,13 +78,20 @@ impl<'a> Context<'a> {
     ) -> Result<Context<'a>, Error> {
         let view = member.view();
         let auth = ::state_machine::Shared::of(&view).map(|shared| shared.auth.clone());
-        let auth = auth.ok_or_else(|| Error::new(Kind::Unavailable, "The member is starting. Try again."))?;
+        let auth = auth.ok_or_else(|| {
+            Error::new(
+                Kind::Unavailable,
+                "The member is still starting. Try again in a \
+            moment.",
+            )
+        })?;
         let session_token = cookie(headers, &cookie_name(member, connection)).unwrap_or_default();
         let extends = !headers.contains_key("x-mainstay-idle");
         let session = lock(&state.sessions)
             .signed_in
             .find(session_token, extends, Instant::now());
-        // Each hash has a new salt, so this also ends the session of a user that was deleted and added again.
+        // A session ends when the user's password hash changes. Every hash has a fresh salt, so this also catches a
+        // user who was deleted and added again with the same password.
         let session = session.filter(|session| {
             let user = session.user.as_deref().unwrap_or_default();
             auth.password_hash(user.as_bytes())
@@ -109,7 +121,8 @@ impl<'a> Context<'a> {
         if let Some(refusal) = self.member.shared().withholds_data()
             && self.right != Right::Nothing
         {
-            let text = "This member has not caught up since its start, so it cannot check permissions. Use another member, or run 'mainstay doctor'.";
+            let text = "This member has not caught up since it started, so it cannot check permissions yet. Use \
+                another member, or run 'mainstay doctor'.";
             return Err(Error::new(Kind::Unavailable, text).with_detail(refusal.message));
         }
         match self.right {
@@ -119,13 +132,13 @@ impl<'a> Context<'a> {
             }
             Right::SignedIn => Ok(()),
             Right::Root if self.is_root() => Ok(()),
-            Right::Root => Err(self.denied("does not have the role root")),
+            Right::Root => Err(self.denied("does not have the root role")),
             Right::Editing => {
                 self.check_writable()?;
                 let off = || {
                     Error::new(
                         Kind::ReadOnly,
-                        "Editing is off in this tab. Switch it on, and try again.",
+                        "Editing is off in this tab. Turn it on and try again.",
                     )
                 };
                 self.editing().map(drop).ok_or_else(off)
@@ -138,13 +151,13 @@ impl<'a> Context<'a> {
         if self.settings.mode != ConsoleMode::ReadWrite {
             return Err(Error::new(
                 Kind::ReadOnly,
-                "The console is read-only. To edit, start the member with --console=read-write.",
+                "The console is read-only. To allow editing, start the member with --console=read-write.",
             ));
         }
         if self.member.shared().raft_status.leader() == MemberId::NONE {
             return Err(Error::new(
                 Kind::Unavailable,
-                "The console is read-only until this member has a leader. See Overview.",
+                "The console is read-only until this member has a leader again. See the Overview page for details.",
             ));
         }
         Ok(())
@@ -190,7 +203,8 @@ impl<'a> Context<'a> {
 
     /// Checks that the user may read a range, given as in a range request.
     pub fn check_read(&self, key: &Bytes, range_end: &Bytes) -> Result<(), Error> {
-        // gRPC refuses an empty key before this check, which would take it for the greatest key.
+        // gRPC rejects an empty key before it gets to this check, which would treat the key as the greatest possible
+        // one. We mean the smallest.
         let key = if key.is_empty() {
             &Bytes::from_static(&[0])
         } else {
@@ -198,12 +212,13 @@ impl<'a> Context<'a> {
         };
         let checked = self.auth.check_read(&self.caller, key, range_end);
         checked.map_err(|status| {
-            self.denied("has no permission to read this")
+            self.denied("does not have permission to read this")
                 .with_detail(status.message)
         })
     }
 
-    /// The ranges that the user may read, sorted and disjoint. Each excludes its end; `None` stands for no end.
+    /// The key ranges that the user may read, sorted and disjoint. The end of a range is exclusive, and `None` means
+    /// that the range is unbounded.
     pub fn readable(&self) -> Vec<(Bytes, Option<Bytes>)> {
         if self.is_root() {
             return vec![(Bytes::new(), None)];
@@ -219,7 +234,7 @@ impl<'a> Context<'a> {
                     Ok(Type::Read | Type::Readwrite)
                 )
             })
-            // Old releases of etcd have stored permissions with an empty key, which permit nothing.
+            // Old etcd releases could store permissions with an empty key. They grant nothing.
             .filter(|permission| !permission.key.is_empty())
             .map(|permission| {
                 let end = match &permission.range_end[..] {
@@ -241,7 +256,7 @@ impl<'a> Context<'a> {
         if !only_reads && self.right != Right::Editing {
             return Err(Error::new(
                 Kind::ReadOnly,
-                "This request must not change anything.",
+                "This request is not allowed to change anything.",
             ));
         }
         let response = self
@@ -258,7 +273,8 @@ impl<'a> Context<'a> {
             .map_or("a unix socket".to_owned(), |address| address.to_string())
     }
 
-    /// Adds an action such as "saved" to the server log and to the events. `subject` must not contain a value.
+    /// Records a user's action, such as "saved", in the server log and the event timeline. `subject` must never contain
+    /// a stored value.
     pub fn record(&self, action: &str, subject: &str, revision: Revision) {
         let (user, address) = (escape(&self.caller.user), self.address());
         let line = LogLine::info("console action")
@@ -275,13 +291,14 @@ impl<'a> Context<'a> {
         lock(&self.state.events).add(self.now_ms, EventKind::Console, Severity::Note, &text, &cause);
     }
 
-    /// The report with this name from each other member.
+    /// Fetches the named report from every other member.
     pub fn ask_peers<R: DeserializeOwned>(&self, name: &'static str) -> Vec<PeerReport<R>> {
         self.state.peers.ask(self.member, name)
     }
 }
 
-/// The name has the member ID, because all ports of a host share their cookies.
+/// The name of the session cookie. It includes the member ID because browsers share cookies between all ports of a
+/// host.
 pub(crate) fn cookie_name(member: &dyn Member, connection: &Connection) -> String {
     let prefix = if connection.tls { "__Host-" } else { "" };
     format!("{prefix}mainstay-{:x}", member.shared().member_id)

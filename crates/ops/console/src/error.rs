@@ -1,4 +1,4 @@
-//! The errors of the API. They never contain a value of the store.
+//! The errors that the console's API returns. They never contain a stored value.
 
 use api::error::{self, Code, Status};
 use http::StatusCode;
@@ -9,7 +9,7 @@ use serde::Serialize;
 pub struct Error {
     /// Selects the HTTP status and the reaction of the page.
     pub kind: Kind,
-    /// The problem and the next step, in sentences.
+    /// What went wrong and what to do, in sentences for the user.
     pub message: String,
     /// The exact text of the underlying error. May be empty.
     pub detail: String,
@@ -27,9 +27,9 @@ pub enum Kind {
     Denied,
     /// Editing is off.
     ReadOnly,
-    /// The subject does not exist.
+    /// The key, lease, member or path in the request does not exist.
     NotFound,
-    /// The subject has changed since the client read it.
+    /// The key has changed since the client read it.
     Conflict,
     /// The revision is compacted.
     Compacted,
@@ -37,7 +37,7 @@ pub enum Kind {
     TooLarge,
     /// The client should try again later.
     Busy,
-    /// The member has failed.
+    /// An internal error occurred on the member.
     Internal,
     /// The cluster did not respond.
     Unavailable,
@@ -80,7 +80,7 @@ impl Kind {
     }
 }
 
-const COMPACTED: &str = "A compaction has removed this revision. Choose a newer one.";
+const COMPACTED: &str = "This revision has been removed by a compaction. Choose a newer revision.";
 
 impl From<Status> for Error {
     fn from(status: Status) -> Error {
@@ -91,17 +91,18 @@ impl From<Status> for Error {
             }
             _ if status == error::NO_SPACE => (
                 Kind::Unavailable,
-                "The cluster has no space for writes. See Overview.",
+                "The cluster is out of space and is refusing writes. See the Overview page for what to do.",
             ),
-            Code::PermissionDenied => (Kind::Denied, "The roles of this user do not permit the request."),
-            Code::NotFound => (Kind::NotFound, "The subject of the request no longer exists."),
+            Code::PermissionDenied => (Kind::Denied, "Your roles do not permit this request."),
+            Code::NotFound => (Kind::NotFound, "What you asked for no longer exists."),
             Code::ResourceExhausted => (Kind::Busy, "The member is overloaded. Try again later."),
             Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => {
                 (Kind::Invalid, "The member refused the request.")
             }
             _ => (
                 Kind::Unavailable,
-                "The cluster did not confirm the request. A change may still take effect. See Overview.",
+                "The cluster did not confirm the request. If it was a change, it may still take effect. Check the \
+                 cluster's health on the Overview page.",
             ),
         };
         Error::new(kind, message).with_detail(status.message)
@@ -112,7 +113,7 @@ impl From<mvcc::Error> for Error {
     fn from(error: mvcc::Error) -> Error {
         let (kind, message) = match error {
             mvcc::Error::Compacted => (Kind::Compacted, COMPACTED),
-            mvcc::Error::FutureRevision => (Kind::Invalid, "This member does not have this revision yet."),
+            mvcc::Error::FutureRevision => (Kind::Invalid, "This member has not reached that revision yet."),
             _ => (Kind::Internal, "The member cannot read its data file."),
         };
         Error::new(kind, message).with_detail(error)

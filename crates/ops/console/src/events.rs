@@ -20,7 +20,7 @@ pub(crate) enum EventKind {
     Compaction,
     Snapshot,
     Version,
-    /// An action of a user. It may name a key, so only root sees it.
+    /// Something that a user did in the console. It may name a key, so only root sees it.
     Console,
 }
 

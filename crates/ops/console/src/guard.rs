@@ -1,4 +1,7 @@
-//! Protection against other websites: forged requests, DNS rebinding, frames and injected scripts.
+//! Protects the console from other websites that the operator has open in the same browser.
+//!
+//! [`check_host`] stops DNS rebinding, [`check_origin`] stops cross-site request forgery, and the headers that
+//! [`protect`] adds forbid framing and injected scripts.
 
 use std::net::IpAddr;
 
@@ -11,7 +14,8 @@ use http::{HeaderMap, HeaderValue, Method, Response};
 use crate::error::{Error, Kind};
 use crate::source::Member;
 
-/// The headers of each response. HSTS is missing on purpose: it would apply to all ports of the host.
+/// The security headers of every response. HSTS is left out on purpose, because it would apply to all ports of the
+/// host.
 const HEADERS: [(&str, &str); 7] = [
     (
         "content-security-policy",
@@ -78,7 +82,8 @@ fn authority(request: &Parts) -> &str {
         .unwrap_or_default()
 }
 
-/// Refuses a host name whose DNS records an attacker may control. The default of `--host-whitelist`, `*`, does not count.
+/// Prevents DNS rebinding by accepting only IP addresses and the host names that this member is known by. The `*` that
+/// `--host-whitelist` has by default does not count.
 pub(crate) fn check_host(member: &dyn Member, request: &Parts) -> Result<(), Error> {
     let authority = authority(request).parse::<Authority>();
     let host = authority
@@ -109,19 +114,20 @@ pub(crate) fn check_host(member: &dyn Member, request: &Parts) -> Result<(), Err
     {
         return Ok(());
     }
-    let message =
-        "The member does not know this host name. Use its IP address, or add the name to --host-whitelist.";
+    let message = "This member does not recognize the host name in the address. Use its IP address, or add the name to \
+         --host-whitelist.";
     Err(Error::new(Kind::Denied, message))
 }
 
 /// Checks that a call of the API comes from the console's own page, or from a program that is not a browser.
 ///
 /// # Errors
-/// If another website could have sent the request. A browser adds cookies and certificates to such requests, too.
+/// If another website could have sent the request. Credentials prove nothing here, because a browser attaches cookies
+/// and client certificates to cross-site requests too.
 pub fn check_origin(request: &Parts, tls: bool) -> Result<(), Error> {
     let headers = &request.headers;
     let is_own = |origin: &str| {
-        // A proxy in front of a plain listener may have ended TLS.
+        // A proxy in front of a plain listener may have terminated TLS, so an HTTPS origin is fine there too.
         let host = origin
             .strip_prefix("https://")
             .or(origin.strip_prefix("http://").filter(|_| !tls));
@@ -130,7 +136,8 @@ pub fn check_origin(request: &Parts, tls: bool) -> Result<(), Error> {
     if !header(headers, ORIGIN).is_none_or(is_own)
         || header(headers, "sec-fetch-site").is_some_and(|site| site != "same-origin")
     {
-        let message = "The request comes from another website. A proxy in front of the console must keep the Host header.";
+        let message = "The request appears to come from another website. If the console is behind a proxy, make sure \
+            that the proxy preserves the Host header.";
         return Err(Error::new(Kind::Denied, message));
     }
     let media_type = header(headers, CONTENT_TYPE).and_then(|value| value.split(';').next());

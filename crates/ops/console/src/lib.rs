@@ -1,10 +1,20 @@
-//! The web console of a member: its static files, its API and its access rules. It opens no sockets, and reaches the
-//! member only through [`Member`].
+//! The web console that every member serves under `/console/`: its static files, its JSON API and its access rules.
 //!
-//! Start with `routes`, which lists every API call with the permission it needs, and `serve`, which takes a request
-//! through the host and origin checks in `guard` to its handler. The handlers are in `status` for cluster health and
-//! events, `figures` for space and traffic, and `keys` for browsing and editing. They may read keys only through
-//! `keys::store`, which checks permissions and masks secrets. The browser code is in this crate's web folder.
+//! Operators need the console most when the cluster is in trouble, so it answers from the member's local state wherever
+//! it can, and even signing in works without a quorum. Everything that it remembers is bounded and kept in memory. The
+//! crate opens no sockets: the server hands it requests through [`Console`], and it reaches the member only through the
+//! [`Member`] trait. docs/decisions/console.md explains the design.
+//!
+//! Start reading with `routes`, which lists every API call with the permission it needs, and `serve`, which takes a
+//! request through the checks in `guard` and `context` to its handler. The handlers are in:
+//!
+//! - `status`, for cluster health and events.
+//! - `figures`, for space and traffic.
+//! - `keys`, for browsing and editing. Handlers may read keys only through `keys::store`, which checks permissions and
+//!   masks secrets.
+//! - `sign_in`, for sessions.
+//!
+//! The browser code is in this crate's `web` folder.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

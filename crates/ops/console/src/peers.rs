@@ -1,4 +1,7 @@
-//! The figures of other members, which come over their peer URLs. The browser never contacts another member.
+//! Fetches reports from the other members over their peer URLs.
+//!
+//! The browser only ever talks to one member, which gathers the figures of the others on its behalf. Results are cached
+//! briefly, and the last report of an unreachable member is kept so that the console can still show it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -13,7 +16,7 @@ use types::MemberId;
 
 use crate::source::{Member, PeerState};
 
-/// All consoles share a result for this long, so their number does not change the load.
+/// How long a result is shared among all open consoles, so that opening more of them adds no load.
 pub(crate) const CACHE_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The last known figures of another member.
@@ -26,7 +29,7 @@ pub(crate) struct PeerReport<R> {
     pub state: PeerState,
 }
 
-/// The last round of requests for each name of a report.
+/// The latest round of requests for each report name.
 #[derive(Default)]
 pub(crate) struct Peers(Mutex<BTreeMap<&'static str, Arc<Mutex<Round>>>>);
 
@@ -55,7 +58,7 @@ impl Peers {
                 name: report.name.clone(),
                 at_ms: report.at_ms.filter(|_| value.is_some()),
                 state: match report.state {
-                    // Another release may have another format.
+                    // We couldn't parse the report, probably because that member runs another release.
                     PeerState::Reported if value.is_none() => PeerState::NotReported,
                     state => state,
                 },

@@ -1,4 +1,5 @@
-//! All calls of the API, `POST /console/api/NAME`, and all reports for other members.
+//! The routing tables: every API call (`POST /console/api/NAME`) with the right it requires, and every report that
+//! other members can request.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -55,7 +56,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("traffic", Right::Root, traffic::traffic),
 ];
 
-/// The reports for other members. The member that asks checks the rights of its user.
+/// The reports that other members can request. The requesting member is responsible for checking its user's rights.
 pub(crate) const PEER_ROUTES: &[(&str, PeerHandler)] = &[
     (status::REPORT, status::report),
     ("traffic-10s", |_, member| {
@@ -83,7 +84,8 @@ pub(crate) struct Route {
     pub run: fn(&Context<'_>, &[u8]) -> Result<Vec<u8>, Error>,
 }
 
-/// A class of requests with its own threads, so that neither searches nor guessed passwords delay Overview.
+/// A class of requests. Each class has its own threads, so that heavy searches or password guessing can't delay the
+/// Overview page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// Files, sessions and reports for other members. They never wait for another member.

@@ -1,4 +1,4 @@
-//! The figures of this member over time, in less than 1 MiB.
+//! The time series behind the charts. They are kept in memory at three resolutions, and need less than 1 MiB in total.
 
 use std::collections::VecDeque;
 
@@ -10,10 +10,11 @@ use crate::source::Reading;
 /// The time between two points of the finest resolution.
 pub(crate) const STEP_MS: u64 = 10_000;
 
-/// For each [`Period`]: the steps in one point, and the number of points.
+/// For each [`Period`], the number of steps that one point covers and the number of points to keep.
 const RESOLUTIONS: [(usize, usize); 3] = [(1, 360), (6, 1440), (60, 2016)];
 
-/// The first [`RATES`] are per second, and are averaged in a longer point. The others keep their maximum.
+/// The names of the series. When points are combined, the first [`RATES`] series (rates per second) are averaged, and
+/// the others keep their maximum.
 const NAMES: [&str; 7] = [
     "writes",
     "reads",
@@ -26,7 +27,8 @@ const NAMES: [&str; 7] = [
 const RATES: usize = 2;
 const USED_BYTES: usize = 2;
 
-/// Six minutes. Kubernetes compacts every five, so each such span has one peak of the size.
+/// The span over which growth is measured: six minutes. Kubernetes compacts every five minutes, so each span includes a
+/// peak of the size, and the peaks can be compared.
 const GROWTH_STEPS: usize = 36;
 
 #[derive(Clone, Copy, Default, Deserialize)]
@@ -101,7 +103,8 @@ impl Series {
         })
     }
 
-    /// The smaller of two consecutive increases of the size, so that a single import gives no forecast.
+    /// The growth rate of the used size. We take the smaller of two consecutive increases, so that a one-off import
+    /// doesn't look like sustained growth.
     pub fn growth_bytes_per_second(&self) -> Option<f64> {
         let [new, middle, old] =
             [0, 1, 2].map(|span| self.summary(span * GROWTH_STEPS, GROWTH_STEPS)[USED_BYTES]);

@@ -1,4 +1,5 @@
-//! The path of a request: the checks of host, origin and user, and then a file or a handler.
+//! The console's entry points. A request passes the host, origin and user checks here, and then goes to a static file
+//! or a handler.
 
 use std::time::Instant;
 
@@ -40,7 +41,8 @@ impl Console {
         route(request).map_or(Lane::Quick, |route| route.lane)
     }
 
-    /// The largest body of a request. Only a client that is editing may send a large value. Does not block.
+    /// The size limit for a request's body, in bytes. Only a client with editing turned on may send a large value. This
+    /// function does not block.
     pub fn body_bytes_max(&self, config: &config::Config, request: &Parts) -> usize {
         let token = guard::header(&request.headers, EDITING_HEADER);
         match token.and_then(|token| {
@@ -66,19 +68,20 @@ impl Console {
     ) -> Response<Bytes> {
         let result = guard::check_host(member, request).and_then(|()| {
             let Some(route) = route(request) else {
-                return file(request)
-                    .ok_or_else(|| Error::new(Kind::NotFound, "The console has nothing at this address."));
+                return file(request).ok_or_else(|| {
+                    Error::new(Kind::NotFound, "This address does not exist in the console.")
+                });
             };
             guard::check_origin(request, connection.tls)?;
             let context = Context::authorize(&self.state, member, connection, &request.headers, route.right)?;
             if context.user().is_some() {
                 connection.memory.log_in();
             }
-            // Overview has to work under any load, and so does a change.
+            // Only data reads are shed when memory is short. Status pages and edits must work under any load.
             if route.lane == Lane::Data && route.right != Right::Editing && !connection.memory.has_room() {
                 return Err(Error::new(
                     Kind::Busy,
-                    "The member is short of memory for large responses. Try again later.",
+                    "The member is short of memory for large responses right now. Try again later.",
                 ));
             }
             let mut response = guard::json((route.run)(&context, body)?);
@@ -90,7 +93,8 @@ impl Console {
         result.map_or_else(|error| guard::refusal(&error), guard::protect)
     }
 
-    /// What a client may learn from the call of `doctor`. It needs no quorum, and may take as long as a password hash.
+    /// Authenticates a client of `mainstay doctor` and returns how much it may see. This needs no quorum, but may take
+    /// as long as hashing a password.
     ///
     /// # Errors
     /// If the password is wrong, or too many attempts have failed.
@@ -110,7 +114,7 @@ impl Console {
         observer.observe(&self.state, member);
     }
 
-    /// The lasting growth of the used part of the data file. `None` in the first 18 minutes.
+    /// The sustained growth of the used part of the data file. `None` during the first 18 minutes.
     pub fn growth_bytes_per_second(&self) -> Option<f64> {
         lock(&self.state.series).growth_bytes_per_second()
     }
@@ -127,7 +131,7 @@ impl Console {
         }
         let mut report = handler(&self.state, member);
         if !may_send_names(member) && report["examined"].is_object() {
-            // Paths and settings are for root. The other member still learns of a stalled disk.
+            // Paths and settings are only for root, so send nothing but the flags for a stalled disk.
             let host = report["examined"]["host"].as_object_mut();
             host.into_iter()
                 .for_each(|host| host.retain(|field, _| field.ends_with("_is_stalled")));
@@ -136,7 +140,8 @@ impl Console {
     }
 }
 
-/// Whether the peer URLs may carry names of keys and users: either peers need a certificate, or clients need no credentials.
+/// Whether it is safe to send key and user names over the peer URLs. It is if peers must present a certificate, or if
+/// clients can read those names without credentials anyway.
 fn may_send_names(member: &dyn Member) -> bool {
     let config = member.config();
     let has_tls = config

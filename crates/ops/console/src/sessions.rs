@@ -1,4 +1,6 @@
-//! Sessions, the tokens for editing, and the limits on sign-in attempts. No other part of the server accepts these tokens.
+//! Keeps track of session tokens and editing tokens, and rate-limits sign-in attempts.
+//!
+//! These tokens live only in this member's memory, and no other part of the server accepts them.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -14,11 +16,11 @@ const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 pub(crate) const SESSION_MAX: Duration = Duration::from_secs(8 * 60 * 60);
 pub(crate) const EDITING_MAX: Duration = Duration::from_secs(15 * 60);
 const TOKENS_MAX: usize = 4096;
-/// One user cannot displace the tokens of the others.
+/// A limit per user keeps one user from evicting everyone else's tokens.
 const TOKENS_PER_USER_MAX: usize = 64;
 
 const ATTEMPT_WINDOW: Duration = Duration::from_secs(60);
-/// Counted for each address, so that an attacker cannot lock a user out from elsewhere.
+/// This limit applies per client address, so that an attacker on another machine can't lock a user out.
 const ATTEMPTS_PER_USER_MAX: usize = 5;
 const ATTEMPTS_PER_ADDRESS_MAX: usize = 30;
 const ATTEMPTS_MAX: usize = 4096;
@@ -30,12 +32,13 @@ pub(crate) struct Sessions {
     pub attempts: Attempts,
 }
 
-/// The meaning of a token.
+/// What a token stands for.
 #[derive(Clone)]
 pub(crate) struct Grant {
     /// `None` while authentication is off.
     pub user: Option<Arc<str>>,
-    /// The token is valid only while this stays the same: the password hash for a session, and the session for editing.
+    /// What the token depends on, so that it becomes invalid when that changes: the password hash for a session token,
+    /// and the session token for an editing token.
     pub basis: Bytes,
     used: Instant,
     ends: Instant,
@@ -52,7 +55,7 @@ impl Grant {
 pub(crate) struct Tokens(HashMap<String, Grant>);
 
 impl Tokens {
-    /// Returns a new token. At a limit, it replaces the least recently used one.
+    /// Issues a new token. If a limit has been reached, the least recently used token is revoked to make room.
     pub fn grant(
         &mut self,
         user: Option<Arc<str>>,

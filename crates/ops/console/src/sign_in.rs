@@ -47,7 +47,8 @@ pub(crate) fn sign_in(context: &Context<'_>, request: SignIn) -> Result<Value, E
     if !is_password_allowed(context) {
         return Err(Error::new(
             Kind::Denied,
-            "This connection is not encrypted. Use HTTPS or an SSH tunnel, or start the member with --console-insecure-sign-in.",
+            "This connection is not encrypted, so it is not safe for a password. Use HTTPS or an SSH tunnel, or start \
+             the member with --console-insecure-sign-in.",
         ));
     }
     let (hash, sessions) = (check_password(context, &request)?, &context.state.sessions);
@@ -65,7 +66,8 @@ pub(crate) fn sign_in(context: &Context<'_>, request: SignIn) -> Result<Value, E
     ))
 }
 
-/// What the client may learn from the call of `doctor`. `authorization` has a password or a signed token, or is empty.
+/// How much a client of `mainstay doctor` may see. `authorization` is the HTTP header, which holds a password or a
+/// signed token, or is empty.
 pub(crate) fn access(context: &Context<'_>, authorization: &str) -> Result<Access, Error> {
     let mut caller = context.caller.clone();
     if context.auth.is_enabled() {
@@ -104,10 +106,10 @@ fn check_password(context: &Context<'_>, request: &SignIn) -> Result<Bytes, Erro
     {
         return Err(Error::new(
             Kind::Busy,
-            "Too many attempts have failed. Try again in a minute.",
+            "Too many failed sign-in attempts. Try again in a minute.",
         ));
     }
-    // An unknown name stays out of the server log: it may be a password in the wrong field.
+    // Don't log an unknown user name, because it may be a password that was typed into the wrong field.
     let name = context
         .auth
         .roles_of(request.user.as_bytes())
@@ -119,10 +121,7 @@ fn check_password(context: &Context<'_>, request: &SignIn) -> Result<Bytes, Erro
     };
     let Some(hash) = verify(context, request) else {
         log(LogLine::warn("console sign-in failed"));
-        return Err(Error::new(
-            Kind::SignIn,
-            "The user name or the password is wrong.",
-        ));
+        return Err(Error::new(Kind::SignIn, "Incorrect user name or password."));
     };
     log(LogLine::info("console sign-in"));
     lock(sessions).attempts.succeeded(address, name);
@@ -133,11 +132,11 @@ fn check_password(context: &Context<'_>, request: &SignIn) -> Result<Bytes, Erro
 fn verify(context: &Context<'_>, request: &SignIn) -> Option<Bytes> {
     let secrets = context.member.shared().secrets();
     let Ok(hash) = context.auth.password_hash(request.user.as_bytes()) else {
-        // This takes as long as a comparison, so the time does not reveal which users exist.
+        // Take as long as a real comparison would, so that the response time doesn't reveal which users exist.
         let _ = secrets.hash_password("");
         return None;
     };
-    // A member whose `--auth-token` cannot make tokens accepts no passwords.
+    // Like `Authenticate`, refuse every password if this member's `--auth-token` can't issue tokens.
     let claims = Claims {
         user: request.user.clone(),
         revision: context.auth.revision(),
@@ -174,7 +173,8 @@ fn is_password_allowed(context: &Context<'_>) -> bool {
 /// An empty token deletes the cookie.
 fn set_cookie(context: &Context<'_>, token: &str) {
     let name = cookie_name(context.member, context.connection);
-    // The prefix `__Host-` demands this path. Without a path, the browser sends the cookie only to the API.
+    // The `__Host-` prefix requires `Path=/`. Over plain HTTP we omit the path, so that the browser sends the cookie
+    // only to the console's API.
     let scope = if context.connection.tls {
         "; Secure; Path=/"
     } else {

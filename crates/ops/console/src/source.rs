@@ -1,4 +1,4 @@
-//! The interface between the console and the server.
+//! The interface through which the console reaches the server, so that this crate doesn't depend on the server.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub trait Member: Sync {
     /// IDs, the state of raft, the member list and counters.
     fn shared(&self) -> &member::Shared;
 
-    /// The newest local view. It needs no quorum, so it may be old.
+    /// The newest local view of the store. Reading it needs no quorum, so it may be stale.
     fn view(&self) -> Arc<mvcc::View>;
 
     /// The figures by prefix and client.
@@ -31,7 +31,7 @@ pub trait Member: Sync {
     /// Writes to the server log.
     fn log(&self, line: LogLine);
 
-    /// The facts from the last run of this member's own checks. `None` if that was long ago.
+    /// The facts from the last run of this member's own `doctor` checks. `None` if they are too old.
     fn examined(&self) -> Option<Examined>;
 
     /// The offset of a member's clock from that of this member.
@@ -40,16 +40,16 @@ pub trait Member: Sync {
     /// The current values for the time series.
     fn reading(&self) -> Reading;
 
-    /// The copies of the store that this member knows of.
+    /// What this member knows about saved snapshots and backups.
     fn snapshots(&self) -> Snapshots;
 
     /// Whether the certificate for clients is valid for a host name.
     fn has_certificate_for(&self, host: &str) -> bool;
 
-    /// Runs a unary call with the checks of gRPC, for a user that the console has authenticated.
+    /// Runs a unary gRPC call, with the usual permission checks, as a user that the console has authenticated.
     ///
     /// # Errors
-    /// Those of the call. It fails at once without a leader.
+    /// Any error of the call. Without a leader, it fails immediately.
     fn call(&self, user: Option<Arc<str>>, method: Method, request: Bytes) -> Result<Bytes, Status>;
 
     /// Asks another member for the result of its [`crate::Console::report`].
@@ -68,12 +68,12 @@ pub struct Examined {
     pub metrics: doctor::Window,
 }
 
-/// Counters since the start of the member, and current amounts.
+/// One sample for the time series: counters since the member started, and current values.
 #[derive(Clone, Debug, Default)]
 pub struct Reading {
     /// The durations of the puts, deletes and writing transactions of its clients.
     pub writes: doctor::Buckets,
-    /// The number of their ranges and read-only transactions.
+    /// The number of range reads and read-only transactions by its clients.
     pub reads: u64,
     /// The durations of WAL syncs.
     pub wal_syncs: doctor::Buckets,
@@ -125,7 +125,7 @@ pub enum PeerState {
     Reported,
     /// It runs etcd, or its console is off.
     NotReported,
-    /// It keeps names of keys and users from peer URLs that need no certificate.
+    /// It withholds key and user names, because its peer URLs don't require a certificate.
     Refused,
     /// It did not respond.
     Unreachable,

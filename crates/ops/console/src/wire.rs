@@ -7,12 +7,12 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use types::LeaseId;
 
-/// A key or a prefix. A response has `text` for display and `b64` with the exact bytes. A request has one of them, or a
-/// plain string. Its text is literal.
+/// A key or a prefix in JSON. A response has both `text`, which is escaped for display, and `b64`, which holds the
+/// exact bytes. A request may give either field or a plain string, and its text is taken literally, without unescaping.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key(pub Bytes);
 
-/// An ID in hexadecimal, because the numbers of JavaScript have only 53 bits.
+/// An ID that is sent as a hexadecimal string, because JavaScript numbers hold only 53 bits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Id(pub u64);
 
@@ -64,7 +64,8 @@ impl<'de> Deserialize<'de> for Id {
     }
 }
 
-/// Text for display. Invalid UTF-8, invisible characters and changes of direction become visible escapes.
+/// Converts bytes to text for display. Invalid UTF-8, invisible characters and text-direction controls become visible
+/// escapes, so that one key can't pose as another.
 pub fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {

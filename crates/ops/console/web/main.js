@@ -1,4 +1,6 @@
-/** @file The entry point. It follows the session, and draws the page whenever the address or the shared state changes. */
+/**
+ * @file The entry point. Keeps the session up to date, and redraws whenever the address or the shared state changes.
+ */
 import { Frame } from "./frame/frame.js";
 import { SignIn } from "./frame/sign-in.js";
 import { call, poll } from "./lib/api.js";
@@ -24,7 +26,7 @@ async function checkSession(request) {
   if (app.editing?.until_ms < now()) update({ editing: null });
   try {
     const session = await call("session", {}, request);
-    // A sign-in or a sign-out during the call is newer than this response.
+    // If the user signed in or out during the call, this response is already out of date.
     if (app.session === before) setSession(session);
   } catch (error) {
     failure = error;

@@ -454,7 +454,7 @@ fn watch_shows_each_event_once_after_a_lost_connection_and_a_pause() {
         visit.put("/app/1", "v");
         visit.tab.see("tr", &["/app/1"]);
         visit.tab.set_offline(true);
-        visit.tab.see("[role=alert]", &["does not answer"]);
+        visit.tab.see("[role=alert]", &["is not responding"]);
         for key in ["/app/2", "/other", "/app/3"] {
             visit.put(key, "v");
         }

@@ -125,10 +125,10 @@ fn traffic_adds_up_the_clients_of_all_members() {
     cluster.stop(2, Stop::Kill);
     let (is_ok, text) = top(&cluster, 0, &[ROOT, "--window=1d"]);
     assert!(
-        is_ok && text.contains("/app/orders/") && text.contains("does not respond"),
+        is_ok && text.contains("/app/orders/") && text.contains("is not responding"),
         "{text}"
     );
-    for (flag, expected) in [("--user=alice:pw", "role root"), ("--limit=1", "give --user")] {
+    for (flag, expected) in [("--user=alice:pw", "root role"), ("--limit=1", "give --user")] {
         let (is_ok, text) = top(&cluster, 0, &[flag]);
         assert!(!is_ok && text.contains(expected), "{text}");
     }

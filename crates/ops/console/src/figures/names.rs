@@ -1,4 +1,4 @@
-//! Keys, ranges and clients for display: escaped, and without key names that are secrets.
+//! Formats keys, ranges and clients for display. Text is escaped, and key names that are themselves secrets are masked.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 

@@ -1,4 +1,5 @@
-//! The call `space`. A row counts only if the user may read its whole prefix, and totals need the right to read all keys.
+//! The API call behind the Space page. A user sees a prefix only if they may read all of it, and sees the totals only
+//! if they may read all keys.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ use crate::context::Context;
 use crate::error::{Error, Kind};
 
 const ROWS_MAX: usize = 200;
-/// Less than this is not worth an advice.
+/// We don't suggest freeing less space than this.
 const ADVICE_BYTES_MIN: u64 = 1 << 20;
 
 #[derive(Debug, Deserialize)]
@@ -50,7 +51,7 @@ enum Sort {
 struct Row<'a> {
     name: String,
     prefix: Option<&'a [u8]>,
-    /// Set if the row has parts.
+    /// The group to open for a breakdown of this row, if it has one.
     open: Option<&'a [u8]>,
     tally: Tally,
 }
@@ -61,8 +62,13 @@ pub(crate) fn space(context: &Context<'_>, request: SpaceRequest) -> Result<Cach
         .as_ref()
         .map(|open| URL_SAFE_NO_PAD.decode(open))
         .transpose();
-    let open =
-        open.map_err(|error| Error::new(Kind::Invalid, "The row to open is malformed.").with_detail(error))?;
+    let open = open.map_err(|error| {
+        Error::new(
+            Kind::Invalid,
+            "The address names an invalid row. Open the Space page again.",
+        )
+        .with_detail(error)
+    })?;
     let make = || respond(context, &request, open.as_deref());
     Ok(context.state.figures.get(&context.caller, &request, make))
 }
@@ -123,7 +129,8 @@ fn may_read(context: &Context<'_>, key: &[u8], is_prefix: bool) -> bool {
         .is_ok()
 }
 
-/// The group of a prefix. Names in parentheses are not valid in Kubernetes.
+/// The group that a prefix belongs to. The catch-all groups are in parentheses, so they can't clash with a Kubernetes
+/// name.
 fn group_of<'a>(prefix: &'a [u8], tally: &Tally, by: By) -> &'a [u8] {
     match (by, prefix::kubernetes(prefix)) {
         (By::Prefix, _) => prefix::two_segments(prefix),
@@ -215,10 +222,10 @@ fn ranked(context: &Context<'_>, keys: &[RankedKey], measure: &str) -> Value {
     rows.collect()
 }
 
-/// The parts of the data file, and what would make it smaller.
+/// A breakdown of the data file, and advice on making it smaller.
 fn file(context: &Context<'_>, census: &Census) -> (Value, Vec<String>) {
     let (db, total) = (&context.view.db, census.total());
-    // The file and the census have different ages.
+    // The census is older than the file sizes, so clamp its numbers to make the parts add up.
     let live = total.bytes.min(db.size_in_use());
     let old = total.old_bytes.min(db.size_in_use() - live);
     let free = db.size().saturating_sub(db.size_in_use());
@@ -227,13 +234,13 @@ fn file(context: &Context<'_>, census: &Census) -> (Value, Vec<String>) {
     let mut advice = Vec::new();
     if is_worth(old) {
         advice.push(format!(
-            "A compaction frees about {:.1} MiB for new data.",
+            "A compaction would free about {:.1} MiB for new data.",
             mebibytes(old)
         ));
     }
     if is_worth(free) {
         advice.push(format!(
-            "A defragmentation returns about {:.1} MiB to the file system.",
+            "A defragmentation would return about {:.1} MiB to the file system.",
             mebibytes(free)
         ));
     }

@@ -1,4 +1,5 @@
-//! The call `traffic`. Each member counts the requests of its own clients, and this module adds up their reports.
+//! The API call behind the Traffic page. Each member counts the requests of its own clients, and this module adds up
+//! the members' reports.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -49,7 +50,8 @@ enum Sort {
     Errors,
 }
 
-/// The periods of the members differ, so their rates are added separately.
+/// Request counts and rates. Each member may have measured over a different period, so we add up the rates instead of
+/// deriving them from the summed counts.
 #[derive(Clone, Copy, Default, Serialize)]
 struct Load {
     count: Counts,
@@ -186,8 +188,9 @@ fn respond(context: &Context<'_>, request: &TrafficRequest) -> Value {
     })
 }
 
-/// The reports of the selected members with their names. Adds all members to `members`, with the reason if a report is
-/// missing. The last report of an unreachable member is left out, because it would pass for present traffic.
+/// Returns the reports of the selected members, each with the member's name. Also adds every member to `members`, with
+/// the reason if its report is missing. An unreachable member's last report is left out, because it would be mistaken
+/// for current traffic.
 fn gather<R: DeserializeOwned>(
     context: &Context<'_>,
     request: &TrafficRequest,
@@ -198,10 +201,10 @@ fn gather<R: DeserializeOwned>(
     let peers = context.ask_peers(name).into_iter().map(|peer| {
         let report = match (peer.state, peer.value) {
             (PeerState::Reported, Some(report)) => Ok(report),
-            (PeerState::Unreachable, _) => Err("It does not respond."),
-            (PeerState::Refused, _) => {
-                Err("Its peer URLs need no certificate, so only its own console shows its traffic.")
-            }
+            (PeerState::Unreachable, _) => Err("It is not responding."),
+            (PeerState::Refused, _) => Err(
+                "Its peer URLs don't require a certificate, so it shows its traffic only in its own console.",
+            ),
             _ => Err("It runs etcd, or its console is off."),
         };
         (peer.name, peer.id, report)
@@ -257,7 +260,7 @@ impl<'a> Sums<'a> {
             let found = self.clients.iter().find(|(client, _)| is_selected(client));
             found.map_or_else(Load::default, |(_, load)| *load)
         });
-        // A sample has the writes of all clients and members, so it does not explain a selection.
+        // The sample of writers covers all clients and members, so it would mislead in a filtered view.
         let is_whole = request.client.is_none() && request.member.is_none();
         let writes = self
             .prefixes
@@ -276,7 +279,7 @@ impl<'a> Sums<'a> {
             request.sort,
             row,
         );
-        let note = "Others are watches, requests without a key, and prefixes with little traffic.";
+        let note = "The Others row covers watches, requests without a key, and prefixes with little traffic.";
         table.note = table.others.map(|_| note.to_owned());
         table
     }
@@ -299,8 +302,9 @@ impl<'a> Sums<'a> {
         )
     }
 
-    /// The rows of `all`, each with its busiest partner in `pairs`. If a partner is selected, `selected` is its whole
-    /// load, and its pairs are the rows.
+    /// Builds a table with one row for each entry of `all`. Rows are prefixes and their partners in `pairs` are
+    /// clients, or the other way round, and each row names its busiest partner. If the user has selected one partner,
+    /// `selected` is that partner's total load and the rows come from `pairs` instead.
     fn table<K: Copy + Eq, P: Copy>(
         &self,
         all: &BTreeMap<K, Load>,
@@ -402,8 +406,9 @@ fn watchers(reports: &[(String, Watchers)]) -> Table {
     Table {
         rows: rows.collect(),
         others: None,
-        note: (listed < total)
-            .then(|| format!("The list has {listed} of {total} watchers. Those that are behind come first.")),
+        note: (listed < total).then(|| {
+            format!("Showing {listed} of {total} watchers, starting with those that are furthest behind.")
+        }),
     }
 }
 

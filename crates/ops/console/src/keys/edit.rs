@@ -1,4 +1,5 @@
-//! Changes one key, and only if it still has the mod revision that the user has seen (`expected`; 0 for no key).
+//! Saves, deletes and restores single keys. Every request carries the mod revision that the user last saw (`expected`,
+//! or 0 for a new key), and nothing is written if the key has changed since.
 
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
@@ -52,7 +53,7 @@ pub(crate) fn delete(context: &Context<'_>, request: DeleteRequest) -> Result<Js
     if request.expected <= Revision::ZERO {
         return Err(Error::new(
             Kind::Invalid,
-            "A deletion needs the revision of the key. Open the key again.",
+            "The key's revision is missing, so it can't be deleted safely. Open the key again.",
         ));
     }
     run(
@@ -64,7 +65,7 @@ pub(crate) fn delete(context: &Context<'_>, request: DeleteRequest) -> Result<Js
     )
 }
 
-/// Writes the bytes of an older revision. They stay in the member, so this works for masked values too.
+/// Restores the value of an older revision. The bytes never leave the member, so this works for masked values too.
 pub(crate) fn put_back(context: &Context<'_>, request: PutBackRequest) -> Result<Json, Error> {
     let store = Store::new(context);
     let old = store
@@ -73,7 +74,7 @@ pub(crate) fn put_back(context: &Context<'_>, request: PutBackRequest) -> Result
     let old = old.ok_or_else(|| {
         Error::new(
             Kind::NotFound,
-            "The key has no value at this revision. Choose another one.",
+            "The key has no value at this revision. Choose another revision.",
         )
     })?;
     let current = original(&store, &request.key, request.expected)?;
@@ -84,7 +85,8 @@ pub(crate) fn put_back(context: &Context<'_>, request: PutBackRequest) -> Result
     }) {
         return Err(Error::new(
             Kind::Invalid,
-            "The console puts back a Kubernetes object only if it is deleted. Change this one with kubectl.",
+            "The console can only put back Kubernetes objects that have been deleted. Use kubectl to change this \
+             object.",
         ));
     }
     run(
@@ -95,18 +97,18 @@ pub(crate) fn put_back(context: &Context<'_>, request: PutBackRequest) -> Result
         Write::Again(&old),
     )
     .map_err(|error| match error.kind {
-        // Without its lease, the key of a lock would block all other clients forever.
+        // We don't silently drop the lease, because a lock key without its lease would block other clients forever.
         Kind::NotFound => Error {
-            message:
-                "The lease of this key has ended. To store the value without a lease, save it as a new key."
-                    .to_owned(),
+            message: "This key's lease has ended. To store the value without a lease, save it as a new key."
+                .to_owned(),
             ..error
         },
         _ => error,
     })
 }
 
-/// The put that the user has seen. If there is none at a revision above 0, the transaction cannot succeed.
+/// The put that the user saw. If `expected` is above 0 and there is no such put, the transaction will report a
+/// conflict.
 fn original(store: &Store<'_>, key: &Key, expected: Revision) -> Result<Option<Change>, Error> {
     match store.change(&key.0, Some(expected)) {
         Err(error) if error.kind == Kind::Compacted => Ok(None),

@@ -1,4 +1,5 @@
-//! The changes of one key or of a prefix. The page polls by revision, so the member keeps no state for it.
+//! The history of a key, comparisons between revisions, and the Watch page. Watching works by polling from a revision,
+//! so the member keeps no state for it.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +15,12 @@ use crate::error::{Error, Kind};
 use crate::wire::{Key, escape};
 
 const HISTORY_ROWS_MAX: usize = 50;
-/// The most events in one response, and the most bytes of their keys. Further events are only counted.
+/// Limits on the number of events in one response and on the total size of their keys. Further events are only counted.
 const EVENTS_MAX: usize = 2000;
 const EVENT_KEY_BYTES_MAX: usize = 256 << 10;
-/// The most events of one response that get a summary.
+/// How many events in one response get a summary of the change.
 const SUMMARIES_MAX: usize = 100;
-/// The most prefixes by which events are counted, and the length of the longest one.
+/// Omitted events are counted by prefix. These limit the number of prefixes and their length.
 const COUNTED_PREFIXES_MAX: usize = 50;
 const COUNTED_PREFIX_BYTES_MAX: usize = 512;
 
@@ -35,7 +36,7 @@ pub(crate) struct CompareRequest {
     key: Key,
     from: Revision,
     to: Option<Revision>,
-    /// An edited text in place of the value at `to`.
+    /// Edited text to compare with, instead of the value at `to`.
     text: Option<String>,
 }
 
@@ -73,7 +74,7 @@ pub(crate) fn compare(context: &Context<'_>, request: CompareRequest) -> Result<
     let old = value_at(Some(request.from))?;
     let mut warnings = Vec::new();
     let new = if let Some(text) = &request.text {
-        // A comparison with a masked value would say whether a guess is right.
+        // Only compare text with an editable value. Otherwise a user could test guesses against a masked secret.
         let source = old.editable().map_err(|why| Error::new(Kind::Invalid, why))?;
         if old.format() == Format::Json
             && let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text)
@@ -90,7 +91,7 @@ pub(crate) fn compare(context: &Context<'_>, request: CompareRequest) -> Result<
         }
         let new = store.decode(key, text.as_bytes());
         if old.format() == Format::Yaml && new.format() != Format::Yaml {
-            warnings.push("The console no longer recognizes the text as YAML.".to_owned());
+            warnings.push("The edited text no longer looks like YAML.".to_owned());
         }
         warnings.extend(new.editable().err().map(str::to_owned));
         new
@@ -102,7 +103,8 @@ pub(crate) fn compare(context: &Context<'_>, request: CompareRequest) -> Result<
     Ok(response)
 }
 
-/// The changes from a revision on, oldest first. Each one is listed, counted in `omitted`, or inside `gap`.
+/// The changes since a revision, oldest first. Every change is either listed, counted in `omitted`, or covered by `gap`
+/// because it was compacted.
 pub(crate) fn watch(context: &Context<'_>, request: WatchRequest) -> Result<Json, Error> {
     let store = Store::new(context);
     request.key.iter().try_for_each(|key| store.check_key(&key.0))?;

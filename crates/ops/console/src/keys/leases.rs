@@ -1,7 +1,7 @@
 //! Leases, and the locks and elections that their keys form.
 //!
-//! The keys come from the local store. A request for the keys of a lease would have no size limit, and would run in
-//! the apply stage of the leader.
+//! We find a lease's keys by scanning the local store. Asking the leader for them would produce a response of unlimited
+//! size, and would hold up its apply stage.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ use crate::wire::{Id, Key, escape};
 const ROWS_MAX: usize = 100;
 const LEASE_KEYS_MAX: usize = 5;
 const WAITERS_MAX: usize = 20;
-/// One call sends at most this many requests to the leader, and none after this time.
+/// One API call sends at most this many requests to the leader, and stops sending after this long.
 const LIFETIME_REQUESTS_MAX: usize = 300;
 const LIFETIME_DURATION_MAX: Duration = Duration::from_secs(1);
 
@@ -33,7 +33,7 @@ pub(crate) struct LeasesRequest {
     cursor: Option<Id>,
 }
 
-/// Asks the leader how long leases last.
+/// Asks the leader for the remaining time of leases.
 pub(super) struct Lifetimes<'a> {
     context: &'a Context<'a>,
     started: Option<Instant>,
@@ -41,7 +41,7 @@ pub(super) struct Lifetimes<'a> {
     has_failed: bool,
 }
 
-/// The times of a lease in seconds, if the leader has reported them.
+/// A lease's granted and remaining time in seconds, if the leader has reported them.
 #[derive(Serialize)]
 pub(super) struct Lifetime {
     id: Id,
@@ -88,7 +88,8 @@ pub(crate) fn leases(context: &Context<'_>, request: LeasesRequest) -> Result<Js
     let store = Store::new(context);
     let mut lifetimes = Lifetimes::new(context);
     let first = request.cursor.unwrap_or_default();
-    // Has the count and the first keys of each lease of this page, and of the first lease after it.
+    // For each lease on this page, the number of its keys and the first few of them. One extra lease provides the
+    // cursor.
     let mut page: BTreeMap<Id, (usize, Vec<Key>)> = BTreeMap::new();
     let mut add = |lease: LeaseId, key: Option<&[u8]>| {
         if Id::from(lease) >= first {
@@ -135,7 +136,7 @@ pub(crate) fn leases(context: &Context<'_>, request: LeasesRequest) -> Result<Js
 /// The keys of one lock or election.
 #[derive(Default)]
 struct Queue {
-    /// The first parties by their create revisions. The first one holds the lock.
+    /// The first few parties, ordered by create revision. The earliest one holds the lock.
     parties: Vec<Party>,
     length: usize,
 }
@@ -144,7 +145,7 @@ struct Party {
     key: Key,
     created: Revision,
     lease: LeaseId,
-    /// The start of the masked value. The key of a lock has none.
+    /// The start of the key's masked value, which names a candidate in an election. Lock keys have an empty value.
     name: Option<String>,
 }
 
@@ -237,7 +238,7 @@ fn queues(
         Ok(queues.len() <= ROWS_MAX)
     })?;
     *is_cut |= unread.is_some();
-    // A part of a queue could show a waiter as the holder.
+    // Drop queues that we have only seen in part, because they could show a waiter as the holder.
     queues.retain(|prefix, _| {
         let is_readable = || {
             context

@@ -1,4 +1,4 @@
-//! Lists and searches keys. Each call returns a part, and a cursor for the rest.
+//! Lists and searches keys. Each call returns one page, and a cursor for the next.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,7 @@ pub(crate) struct ListRequest {
 
 #[derive(Deserialize)]
 pub(crate) struct SearchRequest {
-    /// A part of the name or the value. `*` stands for any text, and the case of ASCII letters does not count.
+    /// Text to find in the name or the value. `*` matches anything, and ASCII letters match in either case.
     query: String,
     prefix: Option<Key>,
     values: Option<bool>,
@@ -75,7 +75,7 @@ impl Row {
     }
 }
 
-/// One level of the tree. The index has the counts, so the keys below a row are not read.
+/// Lists one level of the key tree. Counts come from the index, so the keys inside a folder are not read.
 pub(crate) fn list(context: &Context<'_>, request: ListRequest) -> Result<Json, Error> {
     let store = Store::new(context);
     let at = store.resolve(request.revision)?;
@@ -156,7 +156,7 @@ pub(crate) fn search(context: &Context<'_>, request: SearchRequest) -> Result<Js
     }))
 }
 
-/// The offset of the first piece, if the text has all pieces in their order.
+/// If the text contains all pieces in order, returns the offset of the first.
 fn find(text: &str, pieces: &[&str]) -> Option<usize> {
     let text = text.to_ascii_lowercase();
     let (mut first, mut end) = (None, 0);
@@ -190,7 +190,7 @@ fn check_length(name: &str, bytes: usize, bytes_max: usize) -> Result<(), Error>
         true => Ok(()),
         false => Err(Error::new(
             Kind::Invalid,
-            format!("The {name} may have at most {bytes_max} bytes."),
+            format!("The {name} can be at most {bytes_max} bytes long."),
         )),
     }
 }

@@ -1,4 +1,4 @@
-//! One key at one revision.
+//! The API calls that show a single key, at its current revision or an older one.
 
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
@@ -12,8 +12,8 @@ use crate::error::{Error, Kind};
 use crate::wire::{Key, escape};
 
 const WATCHERS_MAX: usize = 20;
-const KUBERNETES_WARNING: &str = "This change bypasses the Kubernetes API server: it runs no validation and no \
-    finalizers. Use kubectl if it still works.";
+const KUBERNETES_WARNING: &str = "This change bypasses the Kubernetes API server, so no validation or finalizers will \
+    run. Use kubectl instead if it still works.";
 
 #[derive(Deserialize)]
 pub(crate) struct KeyRequest {
@@ -88,7 +88,8 @@ fn watchers(context: &Context<'_>, key: &[u8]) -> Vec<Json> {
         .collect()
 }
 
-/// The subcommand that reads a key. Any client can choose a name, so a name that a shell could interpret has none.
+/// The `ctl` subcommand that reads a key. Any client can choose key names, so we offer no command if a shell could
+/// interpret the name.
 fn command(key: &[u8], revision: Option<Revision>) -> Option<String> {
     let is_plain = !key.starts_with(b"-")
         && key

@@ -1,4 +1,4 @@
-//! JSON that the responses of several calls contain.
+//! Pieces of JSON that several responses share.
 
 use console_values::Value;
 use serde_json::{Value as Json, json};
@@ -8,12 +8,13 @@ use super::store::{Change, Store};
 use crate::context::Context;
 use crate::wire::{Key, escape};
 
-/// The text of a value ends here, unless the user asks for all of it.
+/// A value's text is truncated to this length, unless the user asks for all of it.
 pub(super) const SHOWN_BYTES_MAX: usize = 64 << 10;
-/// The text of a value always ends here.
+/// Even then, it is truncated to this length.
 const WHOLE_BYTES_MAX: usize = 4 << 20;
-const CUT_NOTE: &str = "The console shows only the first 4 MiB of the text. Use etcdctl get.";
-/// The most prefixes in a path, and the length of the longest one.
+const CUT_NOTE: &str =
+    "The console shows only the first 4 MiB of a value. Use 'etcdctl get' to see all of it.";
+/// Limits on the number of folders in a key's path, and on the length of their prefixes.
 const PATH_STEPS_MAX: usize = 32;
 const PATH_BYTES_MAX: usize = 4096;
 
@@ -21,7 +22,7 @@ pub(super) fn key(bytes: &[u8]) -> Key {
     Key(bytes.to_vec().into())
 }
 
-/// A value of `bytes` stored bytes.
+/// The JSON form of a value. `bytes` is its stored size.
 pub(super) fn value(value: &Value, bytes: Option<usize>, is_whole: bool) -> Json {
     let mut text = value.text();
     let bytes_max = if is_whole {

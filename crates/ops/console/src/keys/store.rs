@@ -1,5 +1,8 @@
-//! The keys that one user may read, and the budget of one call. The bytes of a value never leave this file unmasked,
-//! except through [`Store::reveal`].
+//! The handlers' only access to keys.
+//!
+//! [`Store`] wraps the local store for one request. It hides the keys that the user may not read, masks secrets in
+//! values, and charges all work to a budget, so that no single call can tie up the member. A value never leaves this
+//! file unmasked, except through [`Store::reveal`].
 
 use std::cell::Cell;
 
@@ -14,11 +17,12 @@ use crate::context::Context;
 use crate::error::{Error, Kind};
 use crate::wire::escape;
 
-/// The work of one call. One unit is a step in the key index, or the decoding of one byte: some tens of nanoseconds.
+/// How much work one call may do. A unit is one step in the key index or one decoded byte, which takes some tens of
+/// nanoseconds.
 const BUDGET: usize = 3_000_000;
-/// The cost of one byte of a key in a response. It keeps a response near 1 MiB.
+/// The units charged for each byte of a key that goes into a response. This keeps responses to about 1 MiB.
 pub(super) const SENT_BYTE_COST: usize = 12;
-/// The part of the history that one call reads.
+/// How much history one call may read.
 const HISTORY_LIMITS: HistoryLimits = HistoryLimits {
     bytes_max: 4 << 20,
     rows_max: 50_000,
@@ -56,13 +60,14 @@ pub(super) enum Write<'a> {
 /// The result of [`Store::write`].
 pub(super) enum Written {
     At(Revision),
-    /// Nothing was written. Has the last change of the key, if it is known.
+    /// Nothing was written. Holds the key's last change, if it is known.
     Conflict(Option<Change>),
 }
 
 impl<'a> Store<'a> {
     pub fn new(context: &'a Context<'a>) -> Store<'a> {
-        // Secret names are left out, not masked: prefixes, cursors and counts would let a user guess them.
+        // Keys whose names are secrets are hidden entirely. If we only masked them, a user could guess the names from
+        // prefixes, cursors and counts.
         let mut public = Vec::new();
         let mut start = Vec::new();
         for prefix in SECRET_NAME_PREFIXES {
@@ -94,7 +99,7 @@ impl<'a> Store<'a> {
         self.spent.set(self.spent.get().saturating_add(units));
     }
 
-    /// Whether the call has to stop. A handler checks this between its steps, so each call makes progress.
+    /// Whether the budget is used up. Handlers check this only between steps, so every call makes some progress.
     pub fn is_exhausted(&self) -> bool {
         self.spent.get() >= BUDGET
     }
@@ -122,7 +127,9 @@ impl<'a> Store<'a> {
         let oldest = self.compact_revision();
         Error::new(
             Kind::Compacted,
-            format!("A compaction has removed this revision. The oldest one is {oldest}."),
+            format!(
+                "This revision has been removed by a compaction. The oldest remaining revision is {oldest}."
+            ),
         )
     }
 
@@ -135,7 +142,7 @@ impl<'a> Store<'a> {
 
     pub fn check_key(&self, key: &[u8]) -> Result<(), Error> {
         if key.is_empty() {
-            return Err(Error::new(Kind::Invalid, "The key is empty. Enter its name."));
+            return Err(Error::new(Kind::Invalid, "Enter a name for the key."));
         }
         if self.may_read(key) {
             return Ok(());
@@ -144,7 +151,7 @@ impl<'a> Store<'a> {
             .check_read(&Bytes::copy_from_slice(key), &Bytes::new())?;
         Err(Error::new(
             Kind::Denied,
-            "The console does not show keys whose names are tokens.",
+            "The console does not show this key, because its name is a secret token.",
         ))
     }
 
@@ -164,8 +171,9 @@ impl<'a> Store<'a> {
         counts.sum()
     }
 
-    /// Calls `found` with each readable key at revision `at`, until it returns `false` or the budget is spent. Returns
-    /// the start of the keys that `found` did not get. It is as short as possible, because a request has to carry it.
+    /// Calls `found` for each readable key at revision `at`, until it returns `false` or the budget is used up. If keys
+    /// remain, returns the position at which to continue. That position is as short as possible, because the next
+    /// request has to carry it as a cursor.
     pub fn visit(
         &self,
         span: &Span,
@@ -199,8 +207,8 @@ impl<'a> Store<'a> {
         wants_more.map(|_| next)
     }
 
-    /// The last change of a key up to a revision, where `None` and 0 mean the current one. A put that a compaction
-    /// has kept is found by its own revision too.
+    /// The last change of a key at or before a revision, where `None` and 0 mean the current revision. A put that has
+    /// survived a compaction can still be found by its own revision, although that revision is compacted.
     pub fn change(&self, key: &[u8], revision: Option<Revision>) -> Result<Option<Change>, Error> {
         self.check_key(key)?;
         let wanted = revision
@@ -233,13 +241,13 @@ impl<'a> Store<'a> {
         Change::decode(&record)
     }
 
-    /// The revision of the stored change of the same key before this one.
+    /// The revision of the key's previous change, if it is still stored.
     pub fn older(&self, change: &Change) -> Option<Revision> {
         let before = Some(change.revision - 1).filter(|before| *before >= self.compact_revision())?;
         Some(self.reader.last_change(&change.key, before)?.rev.main)
     }
 
-    /// The revision of the change of the same key after this one.
+    /// The revision of the key's next change.
     pub fn newer(&self, change: &Change) -> Option<Revision> {
         let up_to = |at| {
             Some(self.reader.last_change(&change.key, at)?.rev.main).filter(|main| *main > change.revision)
@@ -274,7 +282,7 @@ impl<'a> Store<'a> {
         Ok((changes.collect::<Result<_, _>>()?, history.next))
     }
 
-    /// The masked value. That of a deletion is empty.
+    /// The masked value of a change. It is empty for a deletion.
     pub fn value(&self, change: &Change) -> Value {
         self.decode(&change.key, &change.value)
     }
@@ -291,7 +299,7 @@ impl<'a> Store<'a> {
         if !self.context.settings.reveal {
             return Err(Error::new(
                 Kind::Denied,
-                "This member reveals no secrets. To allow it, start it with --console-reveal.",
+                "Revealing secrets is disabled on this member. To allow it, start the member with --console-reveal.",
             ));
         }
         self.context
@@ -383,7 +391,7 @@ impl Change {
         let damaged = || {
             Error::new(
                 Kind::Internal,
-                "A row of the data file is damaged. Replace this member.",
+                "A record in the data file is damaged. Replace this member, as docs/runbooks/corruption.md describes.",
             )
         };
         let record = Record::decode(encoded).ok_or_else(damaged)?;
@@ -421,7 +429,7 @@ impl Entry<'_> {
     }
 }
 
-/// The keys from `start` up to, but without, `end`.
+/// A range of keys that includes `start` and excludes `end`.
 pub(super) struct Span {
     pub start: Vec<u8>,
     /// `None` if there is no end.
@@ -445,7 +453,7 @@ impl Span {
         }
     }
 
-    /// The end as a range request has it.
+    /// The end in the form that a range request uses, where a zero byte means no end.
     pub fn range_end(&self) -> &[u8] {
         self.end.as_deref().unwrap_or(&[0])
     }

@@ -1,4 +1,5 @@
-//! The programs behind the writes of Kubernetes. The client is always an API server, but the objects name their writer.
+//! Finds out which programs are behind Kubernetes' writes. Our client is always the API server, so we sample recently
+//! written objects, which name their real writer.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,12 +11,13 @@ use super::store::Store;
 use crate::context::Context;
 
 const PREFIXES_MAX: usize = 5;
-/// The history is read backwards in steps. A step takes only a few changes of each prefix, which spreads the sample.
+/// The history is read backwards in steps. Each step takes only a few changes per prefix, to spread the sample over
+/// time.
 const STEPS_MAX: usize = 10;
 const STEP_REVISIONS: i64 = 100;
 const STEP_CHANGES_MAX: usize = 5;
 
-/// The most frequent writer of a prefix. It has made `writes` of the `sampled` puts.
+/// The most frequent writer of a prefix, which made `writes` of the `sampled` puts.
 #[derive(Serialize)]
 pub(crate) struct Writer {
     name: String,
@@ -59,7 +61,8 @@ pub(crate) fn of_busiest<'a>(
     writers.collect()
 }
 
-/// The writers of some recent puts, for each prefix. A read error ends the sample, as Traffic must work without a disk.
+/// For each prefix, the writers of some recent puts. A read error just ends the sample, because the Traffic page must
+/// keep working when the disk fails.
 fn sample(store: &Store<'_>, prefixes: &[&[u8]]) -> Vec<Vec<Option<String>>> {
     let index_of = |key: &[u8]| {
         let prefix = usage_stats::prefix::of(key);

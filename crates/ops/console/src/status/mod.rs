@@ -1,5 +1,10 @@
-//! Overview, Cluster and the events. Any user may see them, as any user may list the members. The names of keys and users,
-//! the settings, and the details of findings about machines need root.
+//! The API calls behind the Overview and Cluster pages.
+//!
+//! `survey` gathers the state of all members and runs `doctor`'s checks on it, `verdict` sums up the result, and
+//! `observer` records events and time series in the background.
+//!
+//! Any signed-in user may see these pages, just as any user may list the members. Only root sees key and user names,
+//! settings, and the details of findings about machines.
 
 mod observer;
 mod survey;
@@ -39,7 +44,7 @@ pub(crate) struct EventsRequest {
     limit: Option<usize>,
 }
 
-/// The named fields of the survey that all consoles share.
+/// Picks the named fields from the cached survey, which all open consoles share, and refreshes it if it is too old.
 fn surveyed(context: &Context<'_>, fields: &[&str]) -> Value {
     let mut cached = lock(&context.state.survey);
     cached.take_if(|(ended, _)| ended.elapsed() >= CACHE_AGE_MAX);
@@ -84,7 +89,7 @@ pub(crate) fn overview(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Er
     (page["figures"], page["series"]) = (figures, series);
     let events = lock(&context.state.events);
     let mut newest = events.visible(context.is_root());
-    // With Kubernetes, compactions would soon be the only events here.
+    // Show only the latest compaction. Kubernetes compacts so often that nothing else would be left in the list.
     let compaction = newest
         .iter()
         .find(|event| event.kind == EventKind::Compaction)
@@ -95,7 +100,7 @@ pub(crate) fn overview(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Er
     Ok(page)
 }
 
-/// Adds the growth to the worst finding about space.
+/// Adds the fastest-growing prefix to the most severe finding about space.
 fn add_growth(findings: &mut Value, growth: &Value) -> Option<()> {
     let finding = findings
         .as_array_mut()?

@@ -1,5 +1,5 @@
-//! Derives events and time series from the state that the member publishes anyway, so that they add nothing to the path of a
-//! request. A state that begins and ends between two observations leaves no event.
+//! Records events and time series by polling state that the member publishes anyway, which keeps the console out of the
+//! request path. The price is that a condition that begins and ends between two polls leaves no event.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::series::STEP_MS;
 use crate::source::{Member, Reading, Snapshots};
 use crate::state::State;
 
-/// The memory of [`crate::Console::observe`] between two calls.
+/// The state that [`crate::Console::observe`] keeps between calls.
 #[derive(Default)]
 pub struct Observer {
     last: Option<Observation>,
@@ -32,7 +32,7 @@ struct Observation {
     leader: MemberId,
     transfer_term: Term,
     info: Arc<ClusterInfo>,
-    /// The connected members, each with the start of its connection.
+    /// The connected members, each with the time at which it connected.
     connected: BTreeMap<MemberId, api::clock::Instant>,
     compact_revision: Revision,
     snapshots: Snapshots,
@@ -60,7 +60,8 @@ impl Observer {
             now.clone()
         });
         now.connections(&before, &mut lock(&state.down_since_ms), now_ms, add);
-        // A starting member applies old entries again, and does not know the names of new members yet.
+        // Wait until the member has started up. Until then it is replaying old entries, and doesn't know the names of
+        // new members.
         if member.shared().is_ready() || member.shared().is_readable() {
             if self.led.is_some() {
                 now.membership(&before, add);
@@ -146,13 +147,14 @@ impl Observation {
         named.map_or_else(|| format!("Member {id:x}"), |member| member.name.clone())
     }
 
-    /// Why the leader of `led` has lost its leadership, as far as this member can know.
+    /// Why the member that was the leader in the observation `led` no longer is, as far as this member can tell.
     fn cause(&self, led: &Observation) -> String {
         let old = led.name(led.leader);
         let connection = self.connected.get(&led.leader);
         if self.transfer_term.since(led.term) == 1 {
             format!(
-                "{old} transferred its leadership. A leader does this when it stops, on move-leader, or if its disk fails."
+                "{old} transferred its leadership, which a leader does when it shuts down, when its disk fails, or on \
+                 a move-leader request."
             )
         } else if self.find(led.leader).is_none() {
             format!("The previous leader {old} was removed from the cluster.")
@@ -165,7 +167,8 @@ impl Observation {
             String::new()
         } else {
             format!(
-                "The heartbeats of the previous leader {old} stopped, although its connection was open. Check its machine and its network."
+                "The previous leader {old} stopped sending heartbeats, although it was still connected. Check its \
+                 machine and its network."
             )
         }
     }
@@ -284,8 +287,8 @@ impl Observation {
             add(
                 EventKind::Snapshot,
                 Warning,
-                "This member installed a snapshot of the leader.",
-                "The leader no longer had the entries that it was missing.",
+                "This member installed a snapshot from the leader.",
+                "It had fallen so far behind that the leader no longer had the missing entries.",
             );
         }
         if self.snapshots.sent > before.snapshots.sent {
@@ -296,14 +299,14 @@ impl Observation {
                 "",
             );
         }
-        // The first listing of the target finds old backups.
+        // The first listing of the target only discovers existing backups, which aren't events.
         if before.snapshots.last_backup_ms.is_some()
             && self.snapshots.last_backup_ms > before.snapshots.last_backup_ms
         {
             add(
                 EventKind::Snapshot,
                 Note,
-                "The backup target has a new backup.",
+                "A new backup was saved to the backup target.",
                 "",
             );
         }

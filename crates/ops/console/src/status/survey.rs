@@ -1,4 +1,5 @@
-//! Collects the reports of all members, and runs the checks of `doctor` on them. All users share the result.
+//! Collects a report from every member and runs `doctor`'s checks on them. The result is cached and shared by all
+//! users, so it includes a separate, restricted version for users without the root role.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +48,7 @@ struct Stage {
 struct Row<'a> {
     info: &'a MemberInfo,
     report: PeerReport<Report>,
-    /// The committed entries that it has not applied.
+    /// How many committed entries it has not applied yet.
     behind: Option<u64>,
 }
 
@@ -116,7 +117,8 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
         .iter()
         .filter_map(doctor::seconds_until_full)
         .reduce(f64::min);
-    // A user without the role root sees only the findings that come about without facts of the machines.
+    // To find out what a user without the root role may see, run the checks again without the facts about machines. A
+    // finding that doesn't appear in that run has its details withheld.
     let mut hostless = cluster.clone();
     hostless.members.iter_mut().for_each(|member| member.host = None);
     let public = doctor::examine(&hostless, Scope::Cluster).findings;
@@ -156,10 +158,11 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
     })
 }
 
-/// Also returns the highest index that is known to be committed.
+/// Gathers one row per member. Also returns the highest index that is known to be committed.
 fn collect<'a>(state: &State, member: &dyn Member, members: &'a [MemberInfo]) -> (Vec<Row<'a>>, LogIndex) {
     let shared = member.shared();
-    // Each member is compared with an index from before its report. Otherwise the delay of a request would count as its lag.
+    // Compare each member with an index that was read before its report was made. Otherwise the time that the request
+    // takes would look like lag.
     let before = shared.raft_status.committed();
     let mut reports: Vec<PeerReport<Report>> = state.peers.ask(member, REPORT);
     let newest = reports
@@ -325,7 +328,8 @@ fn page(finding: &Finding) -> &'static str {
     }
 }
 
-/// The prefix that grew most and the step that stops it, if a finding is about space. Only root may see this.
+/// If there is a finding about space, returns the prefix that grew most and advice on stopping it. Only root may see
+/// this.
 fn growth(member: &dyn Member, findings: &[Finding]) -> Option<Value> {
     findings.iter().find(|finding| page(finding) == "space")?;
     let growth = member
@@ -338,7 +342,7 @@ fn growth(member: &dyn Member, findings: &[Finding]) -> Option<Value> {
             escape(client.to_string().as_bytes())
         )
     });
-    // A deletion that bypasses the API server skips finalizers.
+    // Deleting Kubernetes objects behind the API server's back would skip their finalizers.
     let tool = if usage_stats::prefix::kubernetes(&growth.prefix).is_some() {
         " with kubectl"
     } else {
@@ -353,7 +357,8 @@ fn growth(member: &dyn Member, findings: &[Finding]) -> Option<Value> {
     }))
 }
 
-/// The worst finding about a disk or the network. Without one, the longest stage of the slowest member.
+/// Explains write latency, with the worst finding about a disk or the network if there is one, and otherwise with the
+/// longest stage on the slowest member.
 fn latency_verdict(rows: &[Row<'_>], findings: &[Finding]) -> Option<String> {
     let is_cause = |finding: &&Finding| {
         finding.severity > Severity::Note && matches!(finding.check, "disk-sync" | "round-trip")
@@ -380,7 +385,13 @@ fn latency_verdict(rows: &[Row<'_>], findings: &[Finding]) -> Option<String> {
     });
     let (ms, name, stage) = timed.max_by(|one, other| one.0.total_cmp(&other.0))?;
     let percent = stage.ms / ms * 100.0;
-    (ms > 0.0).then(|| format!("A write through {name} takes {ms:.1} ms on average. Its longest stage is \"{}\", with {percent:.0} %.", stage.name))
+    (ms > 0.0).then(|| {
+        format!(
+            "A write through {name} takes {ms:.1} ms on average, and spends {percent:.0} % of that \
+        time in the stage \"{}\".",
+            stage.name
+        )
+    })
 }
 
 fn settings(rows: &[Row<'_>]) -> Value {
@@ -394,7 +405,7 @@ fn settings(rows: &[Row<'_>]) -> Value {
             .iter()
             .flat_map(|examined| &examined.host.settings);
         let mut own: BTreeMap<&str, &String> = flags.map(|(name, value)| (name.as_str(), value)).collect();
-        // The flag may be 0 for the default.
+        // Show the effective quota, because the flag may be 0, which means the default.
         let quota = report
             .quota_bytes
             .map_or("none".to_owned(), |bytes| bytes.to_string());

@@ -1,15 +1,16 @@
-//! The state of the cluster in one sentence.
+//! Sums up the state of the cluster in one sentence.
 
 use doctor::{Cluster, Finding, Member, Severity};
 use serde_json::{Value, json};
 use types::MemberId;
 
-/// The verdict of the member `own`. `leader` is 0 if it knows none.
+/// The verdict from the point of view of the member `own`. `leader` is 0 if that member knows of no leader.
 pub(super) fn verdict(cluster: &Cluster, own: MemberId, leader: MemberId, findings: &[Finding]) -> Value {
     let (up, down): (Vec<&Member>, Vec<&Member>) = cluster.voters().partition(|member| member.is_up());
     let voters = up.len() + down.len();
     let spare = up.len().checked_sub(voters / 2 + 1);
-    // A leader without a quorum steps down, so it may reach members that this one does not.
+    // A leader steps down when it loses its quorum. So if we can reach a leader, there is a quorum, even if it includes
+    // members that we can't reach.
     let has_quorum = spare.is_some() || (leader != own && up.iter().any(|member| member.id == leader));
     let missing = down
         .iter()
@@ -32,21 +33,25 @@ pub(super) fn verdict(cluster: &Cluster, own: MemberId, leader: MemberId, findin
         (
             "critical",
             "No leader",
-            "This member has no leader, although it reaches a quorum.".to_owned(),
+            "This member has no leader, although it can reach a quorum.".to_owned(),
         )
     } else if cluster.alarms.as_ref().is_some_and(|alarms| !alarms.is_empty()) {
         (
             "critical",
             "Writes stopped",
-            "An alarm has stopped the writes of the cluster.".to_owned(),
+            "An alarm has stopped all writes to the cluster.".to_owned(),
         )
     } else if !down.is_empty() {
-        (level, "Degraded", format!("The cluster runs without {missing}."))
+        (
+            level,
+            "Degraded",
+            format!("The cluster is running without {missing}."),
+        )
     } else if worst > Some(Severity::Note) {
         (
             level,
             "Degraded",
-            "The cluster runs, but needs attention.".to_owned(),
+            "The cluster is running, but needs attention.".to_owned(),
         )
     } else {
         ("ok", "Healthy", "The cluster is healthy.".to_owned())
@@ -58,11 +63,11 @@ pub(super) fn verdict(cluster: &Cluster, own: MemberId, leader: MemberId, findin
     );
     let detail = match spare {
         _ if !has_quorum || leader == MemberId::NONE => {
-            format!("{count}. Writes fail here, and the keys in the console may be out of date.")
+            format!("{count}. Writes to this member fail, and the keys shown here may be out of date.")
         }
-        _ if voters == 1 => "It has one voter, and so no fault tolerance.".to_owned(),
-        None | Some(0) => format!("{count}; one more failure may stop all writes."),
-        Some(spare) => format!("{count}; {spare} may fail."),
+        _ if voters == 1 => "It has only one voter, so it has no fault tolerance.".to_owned(),
+        None | Some(0) => format!("{count}, and one more failure could stop all writes."),
+        Some(spare) => format!("{count}, and the cluster can afford to lose {spare}."),
     };
     json!({
         "state": state, "word": word, "text": text, "detail": detail,

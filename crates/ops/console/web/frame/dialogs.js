@@ -1,4 +1,4 @@
-/** @file The dialogs of the frame. */
+/** @file The dialogs that are available on every page. */
 import { call, useAction, useQuery } from "../lib/api.js";
 import * as format from "../lib/format.js";
 import { html, useEffect, useState } from "../lib/html.js";
@@ -16,7 +16,7 @@ const TYPING_PAUSE_MS = 200;
 const result = (href, icon, text) => html`<li key=${href}><a href=${href}><${Icon} name=${icon} />${text}</a></li>`;
 const pageResult = (page) => result(page.href, page.name, page.title);
 
-/** The first matches of one slice of a search. The Keys page searches everything, and shows errors. */
+/** The first few matches from a single search request. A full search, with errors, is left to the Keys page. */
 function Suggestions({ query }) {
   const rows = useQuery("search", { query }).data?.rows ?? [];
   return rows.slice(0, SUGGESTIONS_MAX).map(({ key }) => result(keyLink(key), "file", html`<code>${key.text}</code>`));
@@ -38,7 +38,7 @@ function Search({ onClose }) {
   return html`
     <${Dialog} title="Search" look="palette" onClose=${onClose}>
       <${Form} onSubmit=${submit}>
-        <input aria-label="Key or page" placeholder="Part of a key name, or a page" autofocus autocomplete="off"
+        <input aria-label="Key or page" placeholder="Search for a key or a page" autofocus autocomplete="off"
           autocapitalize="off" spellcheck=${false} onInput=${(event) => setText(event.target.value)} />
       <//>
       <ul class="results" onClick=${onClose}>
@@ -49,7 +49,7 @@ function Search({ onClose }) {
     <//>`;
 }
 
-/** Ends the session. A certificate has no session to end. */
+/** The sign-out button. It is hidden for users who are identified by a certificate, as they have no session. */
 export function SignOut() {
   const signOut = () => call("sign-out").then(setSession, (error) => notify(error.message));
   return app.session.via === "password" && html`<button class="quiet" onClick=${signOut}>Sign out</button>`;
@@ -86,13 +86,13 @@ function Mode({ onClose }) {
   if (app.session.mode !== "read-write") {
     return html`
       <${Dialog} title="This console is read-only" onClose=${onClose}>
-        <p>The member refuses all changes from the console. To allow editing, start it with this flag:</p>
+        <p>To allow editing in the console, start the member with this flag:</p>
         <${Command} text="--console=read-write" />
       <//>`;
   }
   return html`
     <${Dialog} title="Turn on editing?" onClose=${onClose}>
-      <p>For 15 minutes, this tab can change the keys that you may write. The member records each change.</p>
+      <p>For the next 15 minutes, you can use this tab to change any key that you may write. Every change is logged.</p>
       ${error && html`<${Problem} error=${error} />`}
       <div class="row">
         <button class="end" onClick=${onClose}>Cancel</button>

@@ -49,7 +49,7 @@ export function Frame() {
 function Page({ View, ...props }) {
   const [crash] = useErrorBoundary((error) => console.error(error));
   if (crash)
-    return html`<${Problem} error=${{ message: "This page failed. Reload it to try again.", detail: `${crash}` }} />`;
+    return html`<${Problem} error=${{ message: "Something went wrong. Reload the page to try again.", detail: `${crash}` }} />`;
   if (!View) return html`<${Heading} title="This page does not exist" text="Choose a page from the menu." />`;
   return html`<${View} ...${props} />`;
 }
@@ -125,7 +125,7 @@ function SessionBars() {
       app.paused &&
       html`
       <${Notice}>
-        <p>Live data are paused.</p>
+        <p>Live updates are paused.</p>
         <button class="link" onClick=${() => update({ paused: false })}>Resume</button>
       <//>`
     }`;

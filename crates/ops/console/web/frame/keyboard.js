@@ -4,7 +4,7 @@ import { go } from "../lib/route.js";
 import { app, refresh, update } from "../lib/state.js";
 import { MENU } from "./menu.js";
 
-/** The list for the user. Lower-case words of several letters stand between keys. */
+/** The shortcuts as shown to the user. Lower-case words such as "or" and "then" are shown as text, the rest as keys. */
 export const SHORTCUTS = {
   Search: "/ or Ctrl K",
   "Go to a page": "g then o c k s t w l",
@@ -12,7 +12,7 @@ export const SHORTCUTS = {
   "Older or newer revision": "[ ]",
   "Copy the key name": "y",
   "Edit the key": "e",
-  "Pause or resume live data": "p",
+  "Pause or resume live updates": "p",
   Refresh: ".",
   "Show this list": "?",
 };

@@ -1,4 +1,4 @@
-/** @file The pages of the menu, in its order. `g` and the first letter of a title open the page. */
+/** @file The pages in menu order. Pressing `g` and then the first letter of a title opens that page. */
 import { Cluster } from "../pages/cluster.js";
 import { Keys } from "../pages/keys.js";
 import { Leases } from "../pages/leases.js";

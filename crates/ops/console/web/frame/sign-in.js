@@ -1,4 +1,4 @@
-/** @file The sign-in form. The address stays as it is, so a shared link opens its view afterwards. */
+/** @file The sign-in form. It leaves the address unchanged, so a shared link opens the right view after signing in. */
 import { call, useAction } from "../lib/api.js";
 import { html, useLayoutEffect } from "../lib/html.js";
 import { app, setSession } from "../lib/state.js";
@@ -18,7 +18,7 @@ export function SignIn() {
       <button class="primary">Sign in</button>
     <//>`;
   const refusal = html`
-    <${Notice} tone="warning">This connection is not encrypted, so the member accepts no password on it.<//>
+    <${Notice} tone="warning">This connection is not encrypted, so you can't sign in with a password.<//>
     <p>Use an HTTPS address, or open the console from your terminal:</p>
     <${Command} text="mainstay ctl console --endpoints=${location.origin}" />`;
   return html`
@@ -27,6 +27,6 @@ export function SignIn() {
       <h1>Sign in to Mainstay</h1>
       <p class="row muted">${label && html`<span class="label ${color}">${label}</span>`}${member && `Member ${member.name}`}</p>
       <div class="card padded stack">${password_allowed ? form : refusal}</div>
-      <small>The console has the same users as etcdctl.</small>
+      <small>Use the same user name and password as with etcdctl.</small>
     </main>`;
 }

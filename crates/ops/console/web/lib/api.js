@@ -1,4 +1,4 @@
-/** @file Calls of the member's API, and hooks that keep their results fresh. A hidden tab does not poll. */
+/** @file Calls to the member's API, and hooks that keep their results fresh. Hidden tabs don't poll. */
 import { useLayoutEffect, useRef, useState } from "./html.js";
 import { app, now, signals, update } from "./state.js";
 
@@ -28,11 +28,11 @@ export async function call(name, body = {}, { signal, idle } = {}) {
     response = await fetch(`api/${name}`, { method: "POST", headers, body: JSON.stringify(body), signal });
     result = await response.json();
   } catch {
-    // The failure below covers a lost connection and the error page of a proxy.
+    // Fall through. The code below handles both a lost connection and a proxy's error page.
   }
   if (result && response.ok) return result;
   const detail = response ? `HTTP status ${response.status}` : "";
-  const failure = result?.error ?? { kind: "offline", message: "The member does not answer.", detail };
+  const failure = result?.error ?? { kind: "offline", message: "The member is not responding.", detail };
   if (failure.kind === "read-only" && editing) update({ editing: null });
   if (failure.kind === "sign-in" && session?.signed_in) {
     update({ session: { ...session, signed_in: false }, editing: null, toast: null });
@@ -41,7 +41,7 @@ export async function call(name, body = {}, { signal, idle } = {}) {
 }
 
 /**
- * Runs a task now, at each refresh, and `everyMs` after each run. A new run aborts the one in flight.
+ * Runs a task now, on every refresh, and `everyMs` after each run. Starting a new run aborts the previous one.
  * @param {(options: {signal: AbortSignal, idle: boolean}) => Promise<void>} task It must not throw.
  * @param {{everyMs?: number, pausable?: boolean}} options
  * @returns {() => void} Stops it.
@@ -73,9 +73,9 @@ export function poll(task, { everyMs = 0, pausable = true } = {}) {
 }
 
 /**
- * The result of a call. With `keep`, the data of the previous body stay until those of a new body arrive.
+ * Calls the API and returns the result. With `keep`, the old data stays visible while a changed `body` is loading.
  * @param {{everyMs?: number, pausable?: boolean, keep?: boolean}} options
- * @returns {Query & {body?: object}} `body` is the request that the data answer.
+ * @returns {Query & {body?: object}} `body` is the request that produced the data.
  */
 export function useQuery(name, body = {}, options = {}) {
   const id = name + JSON.stringify(body);
@@ -94,7 +94,7 @@ export function useQuery(name, body = {}, options = {}) {
 }
 
 /**
- * The result of a call whose `rows` come in pages. Each step follows the cursor until it has `rowsMin` new rows.
+ * Calls an API whose `rows` come in pages. Each load follows the cursor until it has at least `rowsMin` new rows.
  * @param {{cursorField?: string, rowsMin?: number}} options
  * @returns {Query & {busy?: boolean, more?: () => void}}
  */

@@ -7,13 +7,13 @@ export async function copy(text) {
     await navigator.clipboard.writeText(text);
     notify("Copied.");
   } catch {
-    // Over plain HTTP, browsers have only the older interface.
+    // Over plain HTTP, browsers offer only the older clipboard API.
     const fill = (event) => {
       event.clipboardData.setData("text/plain", text);
       event.preventDefault();
     };
     document.addEventListener("copy", fill);
-    notify(document.execCommand("copy") ? "Copied." : "The browser refused to copy. Select the text instead.");
+    notify(document.execCommand("copy") ? "Copied." : "The browser blocked copying. Select the text yourself.");
     document.removeEventListener("copy", fill);
   }
 }

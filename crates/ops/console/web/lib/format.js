@@ -1,4 +1,4 @@
-/** @file Numbers and times as text. A figure that is not known becomes a dash. */
+/** @file Formats numbers and times. Unknown values are shown as a dash. */
 import { now } from "./state.js";
 
 export const UNKNOWN = "–";

@@ -1,4 +1,7 @@
-/** @file Addresses. The view stands after the `#`, so that key names never reach the log of a server or a proxy. */
+/**
+ * @file Builds and parses addresses. The view is stored after the `#`, so that key names never end up in the log of a
+ * server or a proxy.
+ */
 
 /** @typedef {{text?: string, b64?: string}} Key In a response, `text` has escapes and `b64` is exact. */
 
@@ -21,7 +24,7 @@ export const here = (params) => link(route().path, { ...route().params, ...param
 /** Opens an address. */
 export const go = (address) => location.assign(address);
 
-/** The parameter for a key: `name` if its text is exact, and otherwise `name64`. */
+/** The URL parameter for a key: `name` if the key's display text is exact, or else `name64` with the key in base64. */
 export function keyParam(name, key) {
   if (!key.b64) return { [name]: key.text };
   const bytes = atob(key.b64.replaceAll("-", "+").replaceAll("_", "/"));
@@ -38,7 +41,7 @@ export function keyFrom(params, name) {
 /** A parameter that holds a revision or another positive integer, or else undefined. */
 export const numberFrom = (text) => (/^[1-9]\d{0,14}$/.test(text) ? Number(text) : undefined);
 
-/** A parameter that names a field of `options`. The first field is the default. */
+/** Validates a parameter that must be one of the keys of `options`. The first key is the default. */
 export const choice = (text, options) => (Object.hasOwn(options, text) ? text : Object.keys(options)[0]);
 
 /** The address of a key. */
@@ -47,5 +50,5 @@ export const keyLink = (key, params) => link("key", { ...keyParam("k", key), ...
 /** The address of the keys with a prefix, or null if the prefix is null. */
 export const prefixLink = (prefix, params) => prefix && link("keys", { ...keyParam("prefix", prefix), ...params });
 
-/** A URL that a member has advertised, or null if it is not one of the web. */
+/** A URL that a member has advertised, or null unless it uses HTTP or HTTPS. */
 export const webLink = (url) => (/^https?:\/\//.test(url) ? url : null);

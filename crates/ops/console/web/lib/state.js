@@ -1,4 +1,4 @@
-/** @file The state that all pages share. Only the preferences are stored in the browser: never a key or a value. */
+/** @file The state that all pages share. Only preferences are saved in the browser's storage, never keys or values. */
 
 export const app = {
   /** The last response of `session`. */
@@ -47,7 +47,7 @@ export function prefer(fields) {
   try {
     localStorage.setItem("mainstay", JSON.stringify(app.preferences));
   } catch {
-    // The browser blocks storage. The choice lasts until the tab closes.
+    // The browser blocks storage, so the preference lasts only until the tab is closed.
   }
 }
 

@@ -35,7 +35,7 @@ export function Cluster({ item, params }) {
   }
   const backup = (ms) => (ms ? `Last backup ${format.age(ms)} ago` : "No backup recorded");
   return html`
-    <${Heading} title="Cluster" text="The state of each member, and the events that led to it." />
+    <${Heading} title="Cluster" text="The state of each member, with recent load and events." />
     <${Loaded} query=${query}>
       ${(data) => html`
         <${Card} title="Members" hint=${data.verdict.detail}
@@ -68,7 +68,7 @@ function Charts({ series, period, markMs }) {
     })),
   ];
   const waiting = html`
-    <${Empty} title="Too early for charts"><p>The member adds a point every ${format.seconds(series.step_ms / 1000)}.</p><//>`;
+    <${Empty} title="Not enough data for charts yet"><p>The member adds a point every ${format.seconds(series.step_ms / 1000)}.</p><//>`;
   return html`
     <${Card} title="Load on ${app.session.member.name}"
       tools=${html`<${Choices} label="Period" name="period" value=${period} options=${PERIODS} />`}>
@@ -117,7 +117,7 @@ function Settings({ settings }) {
   return html`
     <${Card} title="Settings">
       ${differing.length > 0 && html`<${Table} columns=${columns} rows=${differing} />`}
-      <${Fold} summary="${format.plural(equal.length, "setting")} without differences">
+      <${Fold} summary="${format.plural(equal.length, "setting")} shared by all members">
         <${Table} columns=${columns} rows=${equal} />
       <//>
     <//>`;

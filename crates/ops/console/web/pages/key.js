@@ -33,7 +33,7 @@ export function Key({ params }) {
   const revision = numberFrom(params.rev);
   const tab = choice(params.tab, TABS);
   const query = useQuery("key", { key: keyFrom(params, "k"), revision }, { everyMs: LIVE_MS, keep: true });
-  // A dialog keeps the entry that it was opened with. Polling must not move the revision that its write expects.
+  // A dialog keeps the entry that it was opened with, so that polling can't change the revision its write expects.
   const [dialog, setDialog] = useState(null);
   const open = (View, revision) => setDialog({ View, revision, entry: query.data });
   return html`
@@ -73,7 +73,7 @@ function Revision({ entry, isPinned, open }) {
   if (!revision) {
     return html`
       <${Empty} icon="keys" title=${isPinned ? "This key did not exist at that revision" : "This key does not exist"}>
-        <p>It was not written yet, or a compaction has removed its history.</p>
+        <p>Either it had not been written yet, or a compaction has removed its history.</p>
       <//>`;
   }
   const deleted = html`
@@ -195,9 +195,9 @@ function History({ entry: { key, latest }, open }) {
 const before = (rows, revision) => rows.find((row) => row.revision < revision)?.revision;
 
 function reach(compacted) {
-  if (!compacted) return "The history is complete: the store was never compacted.";
+  if (!compacted) return "This is the complete history, because the store has never been compacted.";
   const span = compacted.time ? format.age(compacted.time) : `to revision ${compacted.revision}`;
-  return `The history reaches back ${span}. A compaction has removed older revisions.`;
+  return `The history goes back ${span}. Older revisions have been removed by a compaction.`;
 }
 
 function Compare({ entry: { key }, params }) {

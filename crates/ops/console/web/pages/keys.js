@@ -41,7 +41,7 @@ export function Keys({ params }) {
 }
 
 function Folder({ prefix, revision, params: { sep, rev } }) {
-  // Without a prefix in the address, the page skips folders that contain only one other folder.
+  // If the address has no prefix, skip down through folders that contain nothing but one other folder.
   const [skipped, setSkipped] = useState([]);
   const pages = usePages("keys", { prefix: prefix ?? skipped.at(-1), separator: sep, revision });
   const rows = pages.data?.rows;
@@ -65,11 +65,11 @@ function Folder({ prefix, revision, params: { sep, rev } }) {
 }
 
 function NoKeys({ restricted, path }) {
-  if (restricted) return html`<${Empty} icon="lock" title="No keys here that you may read" />`;
+  if (restricted) return html`<${Empty} icon="lock" title="There are no keys here that you may read" />`;
   if (path.length) return html`<${Empty} icon="folder" title="No key has this prefix" />`;
   return html`
     <${Empty} icon="keys" title="No keys yet">
-      <p>Write the first one from a terminal:</p>
+      <p>Write your first key from a terminal:</p>
       <${Command} text="${app.session.ctl} put greeting hello" />
     <//>`;
 }
@@ -84,7 +84,7 @@ function Matches({ prefix, revision, params }) {
     Searched ${format.count(searched)} of ${format.plural(count, "key")}<${More} pages=${pages} text="Search further" />`;
   const nothing = html`
     <${Empty} icon="search" title=${pages.busy ? "Searching…" : "Nothing found"}>
-      <p>${request.values ? "The search never looks into masked values." : "Try a shorter part of the name, or search in values."}</p>
+      <p>${request.values ? "Masked values are never searched." : "Try a shorter part of the name, or search in values."}</p>
     <//>`;
   return html`
     <${Loaded} query=${pages}>

@@ -16,11 +16,11 @@ export function Leases({ params }) {
   const view = choice(params.view, VIEWS);
   const query = useQuery(view === "all" ? "leases" : "locks", { cursor: params.cursor }, { everyMs: LIVE_MS });
   return html`
-    <${Heading} title="Leases" text="A lease deletes its keys when its client stops renewing it."><${PauseButton} /><//>
+    <${Heading} title="Leases" text="When a client stops renewing a lease, the keys attached to it are deleted."><${PauseButton} /><//>
     <${Choices} look="tabs" label="Views" name="view" value=${view} options=${VIEWS} reset=${{ cursor: null }} />
     <${Loaded} query=${query}>
       ${(data) => html`
-        ${data.uncertain && html`<${Notice} tone="warning">The remaining times are unknown, as the member cannot reach a leader.<//>`}
+        ${data.uncertain && html`<${Notice} tone="warning">The remaining times are unknown because this member cannot reach a leader.<//>`}
         <${view === "all" ? All : Locks} ...${data} isFirstPage=${!params.cursor} />`}
     <//>`;
 }
@@ -58,7 +58,7 @@ function Locks({ rows, cut }) {
   ];
   const nothing = html`
     <${Empty} icon="lock" title="No client holds a lock">
-      <p>Locks, elections, Kubernetes Leases and Patroni leaders appear here. To try it:</p>
+      <p>Locks, elections, Kubernetes Leases and Patroni leaders appear here. To try it out, take a lock:</p>
       <${Command} text="${app.session.ctl} lock demo" />
     <//>`;
   return html`

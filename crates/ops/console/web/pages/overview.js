@@ -31,7 +31,7 @@ export function Overview() {
 }
 
 function Findings({ findings, passed }) {
-  // A problem that all members share must not push the other problems out of sight.
+  // List only the first finding of each check up front, so that a problem on every member doesn't hide the others.
   const firsts = findings.filter((finding) => finding === findings.find(({ check }) => check === finding.check));
   const urgent = firsts.filter(({ severity }) => severity !== "note").slice(0, FINDINGS_MAX);
   const rest = findings.filter((finding) => !urgent.includes(finding));
@@ -74,12 +74,12 @@ function Finding({ severity, text, growth, steps, page }) {
 }
 
 const FirstSteps = () => html`
-  <${Card} title="Write the first key" hint="Any etcd client can connect in the same way">
+  <${Card} title="Write your first key" hint="Any etcd client can connect in the same way">
     <div class="padded"><${Command} text="${app.session.ctl} put greeting hello" /></div>
   <//>`;
 
 function Figures({ figures: sampled, members, series, space }) {
-  // The sample is older than the table of members below, and the two sizes should agree.
+  // Take the size from the member table, which is newer than the sample, so that the page shows only one number.
   const figures = { ...sampled, used_bytes: members.find((member) => member.is_self)?.used_bytes };
   const share = space?.quota_bytes ? `${format.percent(space.used_bytes / space.quota_bytes)} of quota` : null;
   const forecast = space?.full_in_ms ? `full in ${format.seconds(space.full_in_ms / 1000)}` : null;

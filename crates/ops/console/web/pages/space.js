@@ -30,7 +30,7 @@ export function Space({ params }) {
         column=${numeric("Revisions", "revisions", format.count)} />
     </div>`;
   return html`
-    <${Heading} title="Space" text="The contents of the data file of ${app.session.member.name}."><${PauseButton} /><//>
+    <${Heading} title="Space" text="What is taking up space in the data file on ${app.session.member.name}."><${PauseButton} /><//>
     <${Loaded} query=${query}>${(data) => (data.counted_at ? counted(data) : counting(data))}<//>`;
 }
 
@@ -86,7 +86,7 @@ function Groups({ data, by, open, sort }) {
     ${open && html`<a class="button" data-key="Escape" href=${here({ open: null })}><${Icon} name="left" />Top level</a>`}
     ${data.kubernetes && html`<${Choices} label="Group by" name="by" value=${by} options=${GROUPS} reset=${{ open: null }} />`}
     <button onClick=${save}><${Icon} name="download" />Export</button>`;
-  const growth = data.day_since ? ` Growth is known since ${format.clock(data.day_since)}.` : "";
+  const growth = data.day_since ? ` Growth has been tracked since ${format.clock(data.day_since)}.` : "";
   return html`
     <${Card} title="By ${by}" tools=${tools} foot=${html`Counted at ${format.clock(data.counted_at)}.${growth}${unfold}`}>
       <${Table} columns=${columns} rows=${rows} sort=${sort} id=${(row) => row.name}

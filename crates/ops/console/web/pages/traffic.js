@@ -40,18 +40,18 @@ export function Traffic({ params }) {
   const period = choice(params.window, WINDOWS);
   const request = { view, window: period, member, sort, client, prefix: keyFrom(params, "prefix") };
   const query = useQuery("traffic", request, { everyMs: LIVE_MS, keep: true });
-  // The name changes with the rows, which may be older than the address.
+  // Update the name only together with the rows, which lag behind the address while a new request is loading.
   const name = useMemo(() => params.name ?? params.prefix ?? "one prefix", [query.body]);
   const members = [["", "All members"], ...(query.data?.members ?? []).map(({ id, name }) => [id, name])];
   return html`
-    <${Heading} title="Traffic" text="The clients of the cluster, and the time that their requests take.">
+    <${Heading} title="Traffic" text="Who is using the cluster, and how long their requests take.">
       <${Choices} label="Period" name="window" value=${period} options=${WINDOWS} />
       <${Select} label="Member" value=${member ?? ""} options=${members} onChange=${(id) => go(here({ member: id || null }))} />
       <${PauseButton} />
     <//>
     <${Loaded} query=${query}>
       ${(data) => html`
-        ${data.members.map(({ name, error }) => error && html`<${Notice}>The figures of ${name} are missing. ${error}<//>`)}
+        ${data.members.map(({ name, error }) => error && html`<${Notice}>These figures don't include ${name}. ${error}<//>`)}
         <div class="card tiles">
           ${RATES.map(
             ({ field, title, show }) => html`
@@ -138,10 +138,12 @@ const COLUMNS = {
   ],
 };
 
-/** The rows of a response. Their fields depend on the view of its request, which may be older than the address. */
+/**
+ * The table for a response. Its columns follow the request that produced the data, which may lag behind the address.
+ */
 function Rows({ data, request: { view, sort, client, prefix }, name }) {
   const rows = data.others ? [...data.rows, { name: "Others", ...data.others }] : data.rows;
-  const period = !NOTHING[view] && `Rates are means since ${format.clock(data.since)}.`;
+  const period = !NOTHING[view] && `Rates are averages since ${format.clock(data.since)}.`;
   const nothing = html`<${Empty} icon="traffic" title=${NOTHING[view] ?? "No requests in this period"} />`;
   return html`
     <${Card} title=${(client && `Prefixes of ${name}`) || (prefix && `Clients of ${name}`)}

@@ -48,7 +48,7 @@ function extend(feed, { events, omitted, gap }) {
   };
 }
 
-/** Follows a range for as long as the component exists, also while live data are paused. */
+/** Follows a range for as long as the component exists, even while live updates are paused. */
 function useFeed(range, start) {
   const [query, setQuery] = useState({});
   useLayoutEffect(() => {
@@ -119,11 +119,11 @@ export function Feed({ range, start, params: { filter = "", kind = "" } }) {
     const begin = start ? `revision ${start}` : format.clock(since);
     const foot =
       rows.length > SHOWN_EVENTS_MAX &&
-      `These are the newest ${SHOWN_EVENTS_MAX} events. The export has ${format.count(rows.length)}.`;
+      `Showing the newest ${SHOWN_EVENTS_MAX} events. The export contains ${format.count(rows.length)}.`;
     const nothing = html`
       <${Empty} icon="watch" title=${total ? "No event matches the filter" : "No changes yet"}><p>Watching since ${begin}.</p><//>`;
     return html`
-      ${gap && html`<${Notice} tone="warning">Revisions ${gap.from} to ${gap.to} are missing: a compaction has removed them.<//>`}
+      ${gap && html`<${Notice} tone="warning">Revisions ${gap.from} to ${gap.to} are missing because a compaction has removed them.<//>`}
       ${
         omitted.length > 0 &&
         html`

@@ -1,4 +1,6 @@
-/** @file Charts. A chart has one line, and the parts of a bar differ in pattern, so neither depends on colour. */
+/**
+ * @file Charts. None of them relies on colour: each chart has a single line, and the parts of a bar differ in pattern.
+ */
 import * as format from "../lib/format.js";
 import { html, useState } from "../lib/html.js";
 
@@ -20,10 +22,12 @@ function ceiling(values) {
   return Math.ceil(most / unit) * unit;
 }
 
-/** The place of a moment among `times`, from 0 to 100. */
+/** The horizontal position of a moment within `times`, from 0 to 100. */
 const place = (times, ms) => (100 * (ms - times[0])) / (times.at(-1) - times[0] || 1);
 
-/** A line above zero, with gaps at unknown values. `markMs` draws a vertical rule. */
+/**
+ * A line chart whose axis starts at zero, with gaps for unknown values. `markMs` draws a vertical rule at that time.
+ */
 export function Line({ times, values, markMs }) {
   const top = ceiling(values);
   const runs = [[]];
@@ -64,7 +68,7 @@ export function Chart({ series, name, markMs }) {
     </figure>`;
 }
 
-/** Values side by side, as shares of `total`. The numbers must also stand in the text. */
+/** A stacked bar that shows values as shares of `total`. Screen readers skip it, so also give the numbers as text. */
 export const Bar = ({ values, total, look = "" }) => html`
   <div class="bar ${look}" aria-hidden="true">
     ${values.map((value, at) => value > 0 && html`<i class="part-${at % 5}" style=${{ width: `${(100 * value) / total}%` }} />`)}
@@ -80,7 +84,7 @@ export const Breakdown = ({ parts, total, show, look }) => html`
   </div>`;
 
 /**
- * The stages of requests, on one scale.
+ * Bars that break request latency down by stage, all drawn to the same scale.
  * @param {{rows: {name: string, parts: [string, number][]}[]}} props The values are milliseconds.
  */
 export function Stages({ rows }) {

@@ -21,7 +21,7 @@ async function write(name, request) {
     return await call(name, request);
   } catch (error) {
     if (error.kind !== "offline") throw error;
-    throw { ...error, message: "The member did not answer. Check the history to see whether the change was made." };
+    throw { ...error, message: "The member did not respond. Check the key's history to see if the change was made." };
   }
 }
 
@@ -59,7 +59,7 @@ function useWrite(name, latest, onClose) {
 function Conflict({ conflict }) {
   const by = author(conflict.origin);
   const alert = useRef();
-  // The focus leaves the button, so that a second Enter cannot overwrite the other change.
+  // Move the focus off the button, so that pressing Enter twice can't overwrite the other client's change.
   useLayoutEffect(() => alert.current.focus(), [conflict]);
   const version = (title, value, absent) => html`
     <${Card} title=${title}>
@@ -78,10 +78,12 @@ function Conflict({ conflict }) {
     </div>`;
 }
 
-/** The end of each dialog. If editing has timed out, the user can turn it on here without losing the text. */
+/**
+ * The buttons at the bottom of a dialog. If editing has timed out, the user can turn it back on without losing text.
+ */
 function Buttons({ change, verb, danger, disabled, onClose, children }) {
   const resume = () => change.run(() => setEditing(true));
-  // The text of the button changes with each step. A double click must not take two steps.
+  // The same button performs the next step too, so ignore the second click of a double click.
   const once = (event) => event.detail > 1 && event.preventDefault();
   return html`
     ${change.error && html`<${Problem} error=${change.error} />`}
@@ -95,15 +97,15 @@ function Buttons({ change, verb, danger, disabled, onClose, children }) {
     </div>`;
 }
 
-/** Unsaved texts by user and key. They stay in memory if the Back button or the end of a session closes the dialog. */
+/** Unsaved edits by user and key. They survive if the Back button or an expired session closes the dialog. */
 const drafts = new Map();
 addEventListener("beforeunload", (event) => drafts.size > 0 && event.preventDefault());
 
-/** Edits `entry`, a response of `key`. Without one, it creates a key whose name starts as `prefix`. */
+/** Edits `entry`, which is a response of the `key` call. Without an entry, creates a key, with `prefix` prefilled. */
 export function EditDialog({ entry: current, prefix = "", onClose: close }) {
   const id = JSON.stringify([app.session.user, current?.key.b64, prefix]);
   const [draft] = useState(drafts.get(id));
-  // A draft keeps its own entry, so that a change since then is a conflict.
+  // A draft remembers the entry that it started from, so that any change since then shows up as a conflict.
   const entry = draft?.entry ?? current;
   const original = entry?.source ?? "";
   const [name, setName] = useState(draft?.name ?? prefix);
@@ -151,7 +153,7 @@ export function EditDialog({ entry: current, prefix = "", onClose: close }) {
             <textarea rows="14" autofocus spellcheck=${false} value=${text} onInput=${(e) => setText(e.target.value)} />
           </label>`
         }
-        ${draft && !result && html`<${Notice}>This is the text that you did not save earlier. Cancel discards it.<//>`}
+        ${draft && !result && html`<${Notice}>Your unsaved edit has been restored. Choose Cancel to discard it.<//>`}
         ${entry?.lease && html`<p class="muted">The key keeps its lease.</p>`}
         <${Buttons} change=${change} verb=${needsReview ? "Review changes" : "Save"} disabled=${entry && text === original}
           onClose=${onClose}>
@@ -161,7 +163,7 @@ export function EditDialog({ entry: current, prefix = "", onClose: close }) {
     <//>`;
 }
 
-/** Asks before a write that needs no text. The children describe the write. */
+/** Asks the user to confirm a deletion or a put-back. The children describe what will happen. */
 function Confirmation({ name, entry, revision, onClose, children, ...buttons }) {
   const change = useWrite(name, entry.latest, onClose);
   return html`
@@ -191,6 +193,6 @@ export function DeleteDialog({ entry, onClose }) {
 /** Writes the value that the key of `entry` had at `revision`. */
 export const PutBackDialog = ({ entry, revision, onClose }) => html`
   <${Confirmation} name="put-back" verb="Put back revision ${revision}" entry=${entry} revision=${revision} onClose=${onClose}>
-    <p>The member writes the old value of <code>${entry.key.text}</code> as a new revision, byte for byte.</p>
+    <p>This saves an exact copy of the old value of <code>${entry.key.text}</code> as a new revision.</p>
     <${Comparison} request=${{ key: entry.key, from: entry.latest || entry.store_revision, to: revision }} />
   <//>`;

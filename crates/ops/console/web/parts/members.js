@@ -13,7 +13,7 @@ export function MemberState({ member: { state, down_since_ms: since } }) {
 
 /** Says why the figures of a member are old or missing. Null if they are current. */
 export function reportNote({ report, reported_ms }) {
-  if (report === "not-reported") return "Reports no figures: etcd, or console off";
+  if (report === "not-reported") return "No figures (runs etcd, or its console is off)";
   return report === "unreachable" && reported_ms ? `Figures from ${format.age(reported_ms)} ago` : null;
 }
 
@@ -43,10 +43,10 @@ const COLUMNS = [
 export const Members = ({ members }) =>
   html`<${Table} columns=${COLUMNS} rows=${members} id=${(member) => member.id} />`;
 
-/** A list of events. `href` may give the address behind the time of an event. */
+/** A list of events. If `href` is given, it returns the address that an event's time links to. */
 export function Events({ events, href }) {
   if (!events.length)
-    return html`<${Empty} title="No events"><p>The member has recorded none since it started.</p><//>`;
+    return html`<${Empty} title="No events"><p>Nothing has been recorded since the member started.</p><//>`;
   return html`
     <ol class="events">
       ${events.map(

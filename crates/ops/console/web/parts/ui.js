@@ -13,7 +13,7 @@ export const Heading = ({ title, text, children }) => html`
     ${children && html`<div class="row">${children}</div>`}
   </div>`;
 
-/** A panel. `hint` stands next to the title, `tools` opposite it, and `foot` below the children. */
+/** A panel. `hint` appears next to the title, `tools` at the other end of the header, and `foot` below the children. */
 export const Card = ({ title, hint, tools, foot, children }) => html`
   <section class="card">
     ${
@@ -31,14 +31,14 @@ export const Card = ({ title, hint, tools, foot, children }) => html`
 
 const TONES = { ok: "Good", warning: "Warning", critical: "Critical", error: "Critical", note: "Note" };
 
-/** The shape and the colour of a state, for places where no word names it. */
+/** A state shown only by shape and colour, with a label for screen readers. */
 export const Mark = ({ tone }) => html`<span class="mark ${tone}" role="img" aria-label=${TONES[tone] ?? "Note"} />`;
 
 /** A state with its shape, colour and word. */
 export const Status = ({ tone, children }) =>
   html`<span class="status"><span class="mark ${tone}" />${children}</span>`;
 
-/** A sentence on a tinted ground. */
+/** A message on a tinted background. */
 export const Notice = ({ tone = "note", children }) => html`
   <div class="notice ${tone}"><${Mark} tone=${tone} /><div>${children}</div></div>`;
 
@@ -74,7 +74,7 @@ export const Facts = ({ facts }) => html`
     ${Object.entries(facts).map(([name, value]) => (value ? html`<div><dt>${name}</dt><dd>${value}</dd></div>` : null))}
   </dl>`;
 
-/** Links that set the parameter `name` of the address, and the parameters in `reset`. `look` may be `tabs`. */
+/** A row of links that each set the URL parameter `name`, plus any parameters in `reset`. `look` may be `tabs`. */
 export const Choices = ({ label, name, value, options, reset, look = "segments" }) => html`
   <nav class=${look} aria-label=${label}>
     ${Object.entries(options).map(
@@ -141,25 +141,25 @@ export const PauseButton = () => html`
     <${Icon} name=${app.paused ? "play" : "pause"} />${app.paused ? "Resume" : "Pause"}
   </button>`;
 
-/** A failed call: the sentence, and the exact message of the server. */
+/** A failed call, with our explanation and the server's exact error message. */
 export const Problem = ({ error, children }) => html`
   <div class="problem" role="alert">
     <${Notice} tone="warning"><p>${error.message}</p>${error.detail && html`<code>${error.detail}</code>`}${children}<//>
   </div>`;
 
 /**
- * Shows the state of a query. After an error, the last good data stay visible, grey and dated.
+ * Shows the state of a query. After an error, the last good data stays visible, greyed out and with its time.
  * @param {{query: import("../lib/api.js").Query, children: (data: any) => any}} props
  */
 export function Loaded({ query: { data, error, at }, children }) {
   if (error?.kind === "denied") return html`<${Empty} icon="lock" title="Not permitted"><p>${error.message}</p><//>`;
-  if (!data && !error) return html`<div class="loading"><i /><i /><i /><p>Waiting for the member to answer…</p></div>`;
+  if (!data && !error) return html`<div class="loading"><i /><i /><i /><p>Waiting for the member to respond…</p></div>`;
   return html`
     ${
       error &&
       html`
       <${Problem} error=${error}>
-        ${data && html`<p>The data below are from <${Time} ms=${at} />.</p>`}
+        ${data && html`<p>The data below was last updated at <${Time} ms=${at} />.</p>`}
         <button type="button" onClick=${refresh}>Try again</button>
       <//>`
     }

@@ -1,4 +1,4 @@
-/** @file Values, differences and names of keys. The member has decoded, masked and compared them already. */
+/** @file Displays values, diffs and key names. The member has already decoded, masked and compared them. */
 import { useQuery } from "../lib/api.js";
 import * as format from "../lib/format.js";
 import { html, useMemo, useState } from "../lib/html.js";
@@ -97,7 +97,7 @@ export const Change = ({ kind }) => html`<span class="badge ${kind}">${CHANGES[k
 /** The writer or the cause of a revision, as far as the member knows it. */
 export const author = (origin) => [origin?.cause, origin?.by].filter(Boolean).join(", ");
 
-/** The folders above a key. Escape opens the one at the index `up`, which counts from the end. */
+/** Breadcrumbs for the folders above a key. Escape opens the folder at index `up`, which counts from the end. */
 export function Path({ path, params, up }) {
   const folders = [
     { name: "All keys", href: link("keys", { prefix: "", ...params }) },

@@ -1,9 +1,10 @@
-//! Why no single member was found.
+//! The errors of the search for a member, with advice for the operator.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Why no single member was found. The text is the cause, and [`Error::advice`] says what to do.
+/// Why the search didn't end with exactly one member. The error text gives the cause, and [`Error::advice`] says what
+/// to do.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Nothing on this machine describes a member.
@@ -17,7 +18,7 @@ pub enum Error {
     /// A file that may hold settings could not be read.
     #[error("cannot read the member's settings in {}: {}", .0.display(), gocompat::of_system(.1))]
     Unreadable(PathBuf, io::Error),
-    /// The member is started in a way that only running it would reveal, for example by a script.
+    /// The member is started in a way that we can't analyse without running it, for example by a script.
     #[error("cannot work out the member's settings from {origin}: {reason}")]
     Unsupported {
         /// The unit or the manifest.

@@ -36,8 +36,8 @@ pub(crate) fn generated(machine: Machine<'_>) -> Vec<Result<Launch, Error>> {
     found.into_iter().filter_map(Result::transpose).collect()
 }
 
-/// Files that nothing we know of refers to. Their member's working directory is unknown, so they count only if they name
-/// a data directory.
+/// Settings files that no known unit or manifest refers to. We don't know their member's working directory, so we only
+/// use files that name a data directory or a configuration file.
 pub(crate) fn loose(machine: Machine<'_>) -> Vec<Result<Launch, Error>> {
     let configs = CONFIG_FILES.map(|path| config_file(machine, path, Kind::Process { pid: None }));
     let variables = ENV_FILES.map(|path| {

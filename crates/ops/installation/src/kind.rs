@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::words::quote;
 
-/// What starts and stops a member. It holds no settings, so a member may publish it.
+/// What starts and stops a member. It contains no settings, so it is safe for a member to publish.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 pub enum Kind {
@@ -69,7 +69,8 @@ impl Kind {
         }
     }
 
-    /// Stops the member so that nothing starts it again. A static pod takes up to a minute longer than the command.
+    /// Stops the member so that nothing restarts it. A static pod can keep running for up to a minute after the command
+    /// returns.
     pub fn stop(&self) -> Step {
         match self {
             // Stopping RKE2's unit leaves its pods running.

@@ -76,14 +76,14 @@ pub(crate) struct Mount {
     pub outside: Option<PathBuf>,
 }
 
-/// Where the operator changes a setting, unless the member has a configuration file of its own.
+/// Where the operator should change a setting. Not used if the member has a hand-written configuration file.
 #[derive(Clone, Debug)]
 pub(crate) enum Place {
     Unknown,
     EnvFile(PathBuf),
     /// A manifest that has one flag on each line.
     Manifest(PathBuf),
-    /// The file of k3s or RKE2, from which they generate the member's configuration file.
+    /// The k3s or RKE2 configuration file, from which they generate the member's own.
     Rancher(PathBuf),
 }
 
@@ -117,7 +117,7 @@ impl Launch {
         }
     }
 
-    /// Our path for one of the member's paths, or `None` if we cannot reach that file.
+    /// Translates one of the member's paths into a path that works for us, or `None` if we can't reach that file.
     fn locate(&self, machine: Machine<'_>, path: &Path) -> Option<PathBuf> {
         let absolute = self.dir.join(path);
         let mounted = |mounts: &[Mount]| {
@@ -138,7 +138,8 @@ impl Launch {
             View::Host => Some(machine.path(&absolute)),
             View::Pod(mounts) => mounted(mounts).map(|path| machine.path(path)),
             View::Process { root, mounts } => {
-                // The path through /proc always works, but only until the process ends.
+                // The path through /proc always works, but only until the process ends, so prefer a lasting path to the
+                // same file.
                 let through_proc = root.join(absolute.strip_prefix("/").ok()?);
                 let lasting = [Some(absolute.clone()), mounted(mounts)].into_iter().flatten();
                 let mut lasting =
@@ -319,7 +320,8 @@ impl Installation {
         }
     }
 
-    /// Our program with the member's own flags. A running process also passes on its variables and working directory.
+    /// A command that runs `mainstay` with the member's own flags. For a running process, it also reproduces the
+    /// variables and the working directory.
     fn relaunch(&self, words: &str) -> String {
         let mut parts = Vec::new();
         if let View::Process { .. } = self.launch.view {

@@ -14,7 +14,7 @@ pub(crate) struct Machine<'a> {
 }
 
 impl Machine<'_> {
-    /// Where a path of the machine is for this process. Mapping a path twice changes nothing.
+    /// Maps one of the machine's paths to its location below `root`. Mapping a path twice changes nothing.
     pub fn path(&self, path: impl AsRef<Path>) -> PathBuf {
         let path = path.as_ref();
         match path.starts_with(self.root) {

@@ -13,7 +13,7 @@ use crate::words;
 
 const MANIFESTS: &str = "/etc/kubernetes/manifests";
 const KUBERNETES: &str = "/etc/kubernetes";
-/// Where else people put a manifest, apart from the directories in `/etc/kubernetes`.
+/// Other places where people move a manifest to stop its pod, besides the directories in `/etc/kubernetes`.
 const PARKING: [&str; 3] = ["/root", "/tmp", "/var/tmp"];
 
 /// The pods that the kubelet runs.
@@ -24,8 +24,8 @@ pub(crate) fn launches(machine: Machine<'_>) -> Result<Vec<Result<Launch, Error>
     Ok(found.filter_map(Result::transpose).collect())
 }
 
-/// The manifests of stopped pods. The place to which we tell operators to move a manifest hides all other places, which
-/// are more likely to hold outdated copies.
+/// The manifests of stopped pods. If there is one in the place that we tell operators to use, we ignore all other
+/// places, because they are more likely to hold outdated copies.
 pub(crate) fn parked(machine: Machine<'_>) -> Vec<Result<Launch, Error>> {
     let list = |dir: &Path| machine.list(dir).unwrap_or_default();
     let beside = list(Path::new(KUBERNETES));

@@ -60,8 +60,9 @@ impl Kind {
     }
 }
 
-/// Only the main process of a unit or a container counts as run by it. A server that somebody starts from a shell is
-/// also inside some unit or container, but stopping that would be bad advice.
+/// Works out what supervises a process. Only the main process of a unit or container counts as supervised by it. A
+/// server started from a shell is also inside some unit or container, but advising the operator to stop that would be
+/// wrong.
 fn kind_of(dir: &Path, pid: u32) -> Kind {
     let text = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
     let (status, env) = (text("status"), environment(dir).unwrap_or_default());
@@ -86,7 +87,8 @@ fn kind_of(dir: &Path, pid: u32) -> Kind {
     container.flatten().unwrap_or(Kind::Process { pid: Some(pid) })
 }
 
-/// Every runtime mounts `/etc/hosts` from a directory that is named after the pod or the container.
+/// Identifies the container or pod of a process. This works because every runtime mounts `/etc/hosts` from a directory
+/// that is named after the pod or the container.
 fn container_of(dir: &Path, env: &Env) -> Option<Kind> {
     let mounts = mount_table(dir);
     let source = &mounts

@@ -12,7 +12,8 @@ use crate::{files, pod, process, systemd, words};
 /// side from finding each other's members, and also serves for a disk that is mounted on a rescue system.
 pub const ROOT_VARIABLE: &str = "MAINSTAY_ROOT";
 
-/// An operator who gives one of these is describing a whole member, rather than choosing or amending an installed one.
+/// If the operator gives one of these flags, they are describing a whole member, rather than choosing or amending an
+/// installed one.
 const DESCRIBING_FLAGS: [&str; 6] = [
     "config-file",
     "initial-advertise-peer-urls",
@@ -84,9 +85,12 @@ impl Search {
 
 /// Finds the member on this machine.
 ///
-/// What the operator gives always wins. URLs or a configuration file describe a whole member, so nothing is taken from
-/// the installation except the way to start and stop it. `--data-dir` or `--name` chooses among the installed members,
-/// and describes a member if it matches none. Any other setting replaces that setting of the member found.
+/// Settings from the operator always take precedence:
+///
+/// - URLs or a configuration file describe a whole member, so we take nothing from the installation except how to start
+///   and stop it.
+/// - `--data-dir` or `--name` chooses among the installed members. If none matches, it describes a member of its own.
+/// - Any other setting overrides that setting of the member that was found.
 ///
 /// # Errors
 /// If there is no member, if there are several, or if the settings of a possible member cannot be read. The server's
@@ -187,15 +191,15 @@ impl Found {
     fn choose(self) -> Result<Installation, Error> {
         let (mut members, blank): (Vec<_>, Vec<_>) = self.installed.into_iter().partition(is_configured);
         match self.installed_error {
-            // A script hides the settings only while its server is stopped.
+            // If a script that we can't analyse starts the member, its running process still reveals the settings.
             Some(Error::Unsupported { .. }) if members.is_empty() && !self.running.is_empty() => {}
             Some(error) => return Err(error),
             None => {}
         }
         let mut running = self.running;
         if !members.is_empty() {
-            // Other servers, such as those of tests or of workloads, are not this machine's member. But one that claims
-            // to be it shows that the files are not the whole truth.
+            // Ignore unrelated servers, such as those of tests or workloads. A server with the same peer URLs or data
+            // directory as an installed member stays a candidate, because it shows that the files may not be accurate.
             running.retain(|process| members.iter().any(|member| overlaps(member, process)));
         } else if let Some(error) = self.running_error {
             return Err(error);
@@ -222,7 +226,8 @@ fn amend(machine: Machine<'_>, mut member: Installation, asked: &Launch) -> Resu
     let mut args = asked.args.iter();
     while let Some(arg) = args.next() {
         match flag_name(arg) {
-            // It has chosen this member, whose own name for the directory may be another one.
+            // `--data-dir` has only served to choose this member. Don't pass it on, because the member may see that
+            // directory under another path.
             Some("data-dir") if arg.contains('=') => {}
             Some("data-dir") => drop(args.next()),
             name => {
@@ -268,7 +273,7 @@ fn amend(machine: Machine<'_>, mut member: Installation, asked: &Launch) -> Resu
     }
 }
 
-/// False for a unit that a package has installed and nobody has used.
+/// Whether a member is really in use, as opposed to a unit that a package has installed and nobody has set up.
 fn is_configured(member: &Installation) -> bool {
     let data = member.config.data_dir.join("member").try_exists();
     member.pid.is_some()

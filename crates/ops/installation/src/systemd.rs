@@ -184,7 +184,8 @@ pub(crate) fn read_variables(text: &str, env: &mut Env) {
     }
 }
 
-/// Replaces specifiers such as `%H`. One that we don't know becomes a variable, which `launch` refuses where it matters.
+/// Expands specifiers such as `%H`. An unknown specifier is turned into an unresolved variable, which `launch` rejects
+/// if it ends up in an important setting.
 fn specifiers(machine: Machine<'_>, unit: &str, text: &str) -> String {
     let (mut done, mut chars) = (String::new(), text.chars());
     while let Some(c) = chars.next() {

@@ -1,4 +1,4 @@
-//! Splits, expands and quotes command lines, as far as the syntax of systemd and that of a shell have in common.
+//! Splits, expands and quotes command lines, using the syntax that systemd and shells have in common.
 
 /// Environment variables, in the order in which they were set.
 pub(crate) type Env = Vec<(String, String)>;
@@ -42,7 +42,7 @@ pub(crate) fn split(line: &str) -> Vec<String> {
     words
 }
 
-/// The lines that are not comments, with those that end in a backslash joined to the next.
+/// Splits text into lines, dropping comments and joining each line that ends in a backslash with the next.
 pub(crate) fn lines(text: &str) -> Vec<String> {
     let (mut all, mut current) = (Vec::new(), String::new());
     for line in text
@@ -115,8 +115,8 @@ pub(crate) fn unwrap_server(words: &[String], env: &mut Env) -> Result<Vec<Strin
     Err(format!("it runs {}", program.unwrap_or("nothing")))
 }
 
-/// Follows a script's assignments up to the line that starts the server. What only a shell could compute keeps its
-/// dollar sign, and `launch` refuses such a value in the settings that matter.
+/// Follows a script's assignments up to the line that starts the server. A value that only a shell could compute keeps
+/// its dollar sign, so that `launch` can reject it if it ends up in an important setting.
 fn run_script(script: &str, env: &mut Env) -> Result<Vec<String>, String> {
     for line in lines(script) {
         let value = |name: &str| get(env, name).map(str::to_owned);
@@ -142,7 +142,7 @@ fn run_script(script: &str, env: &mut Env) -> Result<Vec<String>, String> {
                     set(env, name, value);
                 }
             }
-            // The recursion ends, because a nested script is not followed.
+            // Nested scripts are not followed, which also guarantees that the recursion ends.
             [word, ..] if word.ends_with("sh") => {}
             _ => {
                 if let Ok(args) = unwrap_server(&words, env) {

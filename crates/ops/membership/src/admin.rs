@@ -1,4 +1,7 @@
-//! Observes a cluster and sends changes to its leader. Never decides on a change, and never repeats one.
+//! The networking side of a membership change: observes the cluster and sends changes to its leader.
+//!
+//! [`Admin`] never decides on a change, and never retries one. After a failure, the caller observes the cluster again
+//! and lets `plan` choose the next step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -17,10 +20,10 @@ use crate::plan::Change;
 /// The time between two observations.
 pub const PAUSE: Duration = Duration::from_millis(250);
 
-/// The most client URLs that are taken from a member list.
+/// At most this many client URLs are taken from a member list.
 const URLS_MAX: usize = 256;
 
-/// Why there is no observation, or why a change was not confirmed.
+/// Why an observation failed, or why a change was not confirmed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Another attempt may succeed. A change may have been applied nevertheless.
@@ -40,8 +43,8 @@ pub struct Admin {
     request_timeout: Duration,
     /// All connections share one token, because a learner refuses logins.
     token: Option<Identity>,
-    /// Whether the next observation begins with a login. The token stays until then: a member that has received a
-    /// snapshot refuses older tokens, but the leader still accepts them.
+    /// Whether the next observation must begin with a login. We keep the old token until then, because the leader still
+    /// accepts it even if a member that has just received a snapshot doesn't.
     must_log_in: bool,
     /// The cluster of the first observation.
     cluster_id: Option<u64>,
@@ -71,8 +74,8 @@ impl Admin {
         }
     }
 
-    /// Reads the status of all members, and then the member list of the leader. A member passes its `own` status, because
-    /// it may be unable to reach its advertised URLs.
+    /// Reads the status of all members, and then the leader's member list. If the caller is itself a member, it passes
+    /// its `own` status, because it may be unable to reach its own advertised URLs.
     ///
     /// # Errors
     /// If no leader with a quorum responds, or the endpoints belong to several clusters.
@@ -173,8 +176,8 @@ impl Admin {
         tokio::time::timeout(limit, connect).await.unwrap_or(false)
     }
 
-    /// Sends a change to the leader of the last observation. A follower would not do: some releases of etcd forward a
-    /// promotion without its user (etcd issue 20757).
+    /// Sends a change to the leader from the last observation. We can't go through a follower, because some etcd
+    /// releases forward a promotion without the user's identity (etcd issue 20757).
     ///
     /// # Errors
     /// If the leader has not confirmed the change.
@@ -380,8 +383,8 @@ enum CallError {
 }
 
 impl CallError {
-    /// Compares texts without their prefix, because the membership calls of etcd return errors of its package `auth`
-    /// unchanged.
+    /// Whether this is one of the `known` errors. The prefix of the message is ignored, because etcd's membership calls
+    /// pass on errors from its `auth` package, which have a different prefix.
     fn is_one_of(&self, known: &[Status]) -> bool {
         let CallError::Request(status) = self else {
             return false;
@@ -445,8 +448,9 @@ fn best_voter(probes: &Probes, cluster_id: u64) -> Result<(String, pb::StatusRes
         .ok_or_else(|| Error::Temporary(format!("no voter of the cluster {cluster_id:x} responds")))
 }
 
-/// Why the client URLs did not lead to a member, or its health if that follows already. A server that refuses the
-/// certificate or the request may be this member.
+/// For a member without a status, returns the reason why its client URLs didn't lead to it. Returns its health as `Err`
+/// instead if we already know that it mustn't count as down: a server that refuses our certificate or request may well
+/// be that member.
 fn why_silent(member: &pb::Member, probes: &Probes) -> Result<String, Health> {
     let mut reason = None;
     for url in &member.client_ur_ls {

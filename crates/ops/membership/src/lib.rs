@@ -1,12 +1,17 @@
-//! Joins, replacements and promotions of members, as a client of their cluster. `--join`, `--auto-promote` and
-//! `etcdctl member replace` run the same loop:
+//! Adds, replaces and promotes members safely, acting as a client of their cluster.
+//!
+//! Done by hand, a membership change takes several commands, and a mistake in their order or timing can cost the
+//! quorum. `--join`, `--auto-promote` and `etcdctl member replace` automate it with the same loop:
 //!
 //! 1. [`Admin::observe`] reads the member list and the health of each member.
-//! 2. A function of [`plan`] chooses one step from this observation.
+//! 2. A function in [`plan`] chooses one step, based only on that observation.
 //! 3. [`Admin::apply`] sends the step to the leader.
 //!
-//! Nothing is stored. The member list shows which steps are done, so a process that was killed continues at its next
-//! start. All requests are part of the API of etcd 3.5.
+//! No progress is stored, because the member list itself shows which steps are done. A process that was killed simply
+//! continues when it is started again. All requests are part of etcd 3.5's API, so the other members may run etcd.
+//!
+//! `admin` does all the I/O. `observation` rates each member's health, `evidence` decides whether a silent member is
+//! lost, and `plan` holds the safety rules.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod admin;

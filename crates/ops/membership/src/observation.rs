@@ -7,12 +7,12 @@ use std::time::Duration;
 use api::etcdserverpb as pb;
 use types::{LogIndex, MemberId};
 
-/// How long a member must keep its health before a step relies on it. etcd expects the same of connections before a
-/// membership change (server.go, HealthInterval).
+/// How long a member's health must stay the same before a step relies on it. etcd requires connections to be this old
+/// before a membership change (server.go, `HealthInterval`).
 const STEADY_AFTER: Duration = Duration::from_secs(5);
 
-/// A member that lacks at most this many entries has caught up. etcd accepts 90 % of the leader's index, which can be
-/// millions of entries less.
+/// A member that is at most this many entries behind has caught up. etcd settles for 90 % of the leader's index, which
+/// can be millions of entries behind.
 const BEHIND_ENTRIES_MAX: u64 = 1000;
 
 /// Under heavy load, a member has also caught up if it has the entries that the leader had this long ago.
@@ -58,7 +58,7 @@ pub struct Member {
     pub is_learner: bool,
     /// Its health, as seen from this process.
     pub health: Health,
-    /// Whether all observations of the last five seconds found the same kind of health.
+    /// Whether its health has been of the same kind in all observations of the last five seconds.
     pub is_steady: bool,
 }
 
@@ -95,7 +95,7 @@ impl Member {
             && peer_urls.iter().all(|url| self.peer_urls.contains(url))
     }
 
-    /// The member and its health, as a clause.
+    /// Describes the member and its health as a clause for a message, such as "m1 (1a) is healthy".
     pub fn condition(&self) -> String {
         match &self.health {
             _ if !self.has_started() => format!("{self} has not started"),
@@ -122,7 +122,7 @@ impl fmt::Display for Member {
     }
 }
 
-/// The health of a member. Only a healthy one counts for a quorum, and only one that is down counts as lost.
+/// The health of a member. Only a `Healthy` member counts towards a quorum, and only a `Down` member counts as lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Health {
     /// It follows the leader, and has caught up.
@@ -140,7 +140,7 @@ pub enum Health {
     Down(String),
 }
 
-/// The parts of earlier observations that the next one needs. Times count from any fixed moment.
+/// What the next observation needs to remember from earlier ones. Times are measured from an arbitrary fixed moment.
 #[derive(Default)]
 pub(crate) struct History {
     /// The health of each member, and since when it has been of this kind.
@@ -150,7 +150,8 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Rates the members. Each comes with its status, or with the health that follows from the lack of one.
+    /// Rates the health of each member. A member comes either with its status or, if it didn't report one, with the
+    /// health that the caller has already concluded.
     pub(crate) fn rate(
         &mut self,
         leader: &pb::StatusResponse,

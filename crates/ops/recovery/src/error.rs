@@ -1,4 +1,4 @@
-//! The errors of the files in a recovery.
+//! The errors that can occur while a recovery reads or replaces files.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 /// Why files could not be read, written or exchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The system has refused an operation on this path.
+    /// An operation on this path has failed.
     #[error("{}: {}", .0.display(), gocompat::of_system(.1))]
     Io(PathBuf, io::Error),
     /// Another process has locked this data file.
     #[error("a member uses {}; stop it, and run the command again", .0.display())]
     InUse(PathBuf),
-    /// The content of the files is wrong, as the text says.
+    /// The files are damaged or don't belong together. The text says how.
     #[error("{0}")]
     Damaged(String),
     /// An error of the WAL.
@@ -27,7 +27,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether this user may not read a file, which says nothing about the file's content.
+    /// Whether we lack permission to read a file, which must not be mistaken for damage.
     pub(crate) fn is_denied(&self) -> bool {
         matches!(
             self,
@@ -38,7 +38,7 @@ impl Error {
         )
     }
 
-    /// Adds a path to an error of the system.
+    /// Returns a function for `map_err` that attaches a path to an I/O error.
     pub fn at(path: &Path) -> impl Fn(io::Error) -> Error {
         move |error| Error::Io(path.to_owned(), error)
     }

@@ -1,10 +1,19 @@
-//! Makes a new cluster from the remains of one that has lost its quorum. docs/decisions/recovery.md has the reasons.
+//! The logic behind `mainstay recover`: building a new cluster from what is left of one that has lost its quorum, and
+//! repairing the files of a single member.
 //!
-//! [`Local::read`] examines the files on this machine. [`Situation::plan`] decides whether a recovery is safe, and from
-//! which data. [`new_cluster`] gives a copy of that data a new identity, and [`Directories`] exchanges the old files
-//! for the new ones.
+//! The greatest danger in a recovery is a split brain, in which the old and the new cluster both accept writes. A
+//! recovery is therefore refused while any old member may be running, and the operator has to confirm every other
+//! member by name. docs/decisions/recovery.md explains why. A recovery has four steps:
 //!
-//! The crate has no sockets, clock or randomness: the command `recover` collects the observations.
+//! 1. [`Local::read`] examines the files on this machine. If the WAL is damaged, [`Remains`] holds what can be saved.
+//! 2. [`Situation::plan`] decides whether a recovery is safe, and whether to use the local data or a backup.
+//! 3. [`new_cluster`] gives a copy of that data a new cluster identity.
+//! 4. [`Directories`] swaps the old files for the new ones, in a way that survives a crash at any point.
+//!
+//! The module `rebuild` handles the simpler case of a damaged data file with an intact WAL.
+//!
+//! The crate uses no sockets, clock or randomness. The `recover` command collects the observations, which lets the
+//! tests simulate thousands of disasters.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

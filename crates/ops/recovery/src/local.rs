@@ -1,4 +1,5 @@
-//! Examines the files of the member on this machine. Changes nothing.
+//! Examines the files of the member on this machine without changing them, to find out whether they are intact and
+//! which entries they hold.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use crate::exchange::Directories;
 use crate::members::Members;
 use crate::remains::Remains;
 
-/// The file that a member leaves when it stops because its leader has another history.
+/// The marker file that a member writes when it stops because the leader's history differs from its own.
 const OTHER_HISTORY: &str = "member/other-history";
 
 /// The member on this machine, as far as its files can be read.
@@ -27,13 +28,14 @@ pub struct Local {
     pub cluster_id: Option<u64>,
     /// The member ID in the WAL.
     pub member_id: Option<MemberId>,
-    /// The ID of a cluster that an interrupted recovery has staged and not committed. It has never run.
+    /// The ID of a cluster that an interrupted recovery staged but never committed, so that cluster has never run.
     pub abandoned_id: Option<u64>,
-    /// The data file. No member can start while it is open.
+    /// The open data file. No member can start while we hold it open.
     pub db: Option<Db>,
     /// Whether the data file itself is missing or damaged, as opposed to the WAL or the way the two fit together.
     pub has_damaged_data_file: bool,
-    /// If only the WAL is damaged: the data file with the entries that could be saved, and what is known of the others.
+    /// If only the WAL is damaged: the data file together with the entries that could be saved, and what we know about
+    /// the lost ones.
     pub salvage: Option<(Survivor, Remains)>,
 }
 
@@ -45,7 +47,7 @@ pub enum Files {
     Empty,
     /// A process has locked the data file.
     InUse,
-    /// A member could not start with them, for this reason.
+    /// The files are damaged for this reason, so a member could not start with them.
     Damaged(String),
     /// The data file and the WAL are valid, and belong together.
     Intact(Survivor),
@@ -60,11 +62,11 @@ pub struct Survivor {
     pub applied: (LogIndex, Term),
     /// The highest index that is known to be committed.
     pub commit: LogIndex,
-    /// All later entries than those of the data file. Those after `commit` may have been acknowledged, too.
+    /// All WAL entries that come after the data file. Even those after `commit` may have been acknowledged to a client.
     pub entries: Vec<Entry>,
     /// The ID of the last committed request in the WAL.
     pub last_request_id: Option<u64>,
-    /// Whether the member has stopped because the leader had another history. It leaves a marker file then.
+    /// Whether the member stopped because the leader's history differed from its own, as its marker file shows.
     pub met_other_history: bool,
 }
 
@@ -76,11 +78,12 @@ impl Survivor {
             .map_or(self.applied, |entry| (entry.index, entry.term))
     }
 
-    /// Whether the last committed request comes from a process that has started after this Unix time, in seconds. Bits 8 to
-    /// 47 of a request ID begin at the time of that start, in milliseconds (etcd: pkg/idutil/id.go).
+    /// Whether the last committed request came from a process that started after this Unix time, in seconds. We can
+    /// tell because bits 8 to 47 of a request ID start out as the process's start time in milliseconds (etcd:
+    /// pkg/idutil/id.go).
     pub(crate) fn has_request_after(&self, seconds: i64) -> bool {
         let time = (seconds as u64).wrapping_mul(1000) << 8;
-        // The shift drops the member's bits, and lets the difference wrap around as the IDs do.
+        // The shift drops the bits of the member ID, and lets the difference wrap around as the IDs do.
         self.last_request_id
             .is_some_and(|id| (id.wrapping_sub(time) << 16) as i64 > 0)
     }
@@ -96,8 +99,8 @@ impl Survivor {
 }
 
 impl Local {
-    /// Checks all pages of the data file and all records of the WAL, and adds the members that they name to `members`.
-    /// `progress` receives the number of bytes of each step.
+    /// Checks every page of the data file and every record of the WAL, and adds the members that they mention to
+    /// `members`. `progress` is called with the number of bytes checked in each step.
     ///
     /// # Errors
     /// If this user may not read the files. Damage is not an error.
@@ -153,8 +156,8 @@ impl Local {
         end.map_or(LogIndex::ZERO, |(index, _)| index)
     }
 
-    /// Whether the member may have changes of keys after the state with this index and revision. A write that is only in
-    /// the WAL counts, although it may change nothing.
+    /// Whether the member may have changed keys after the given index and revision. A write that is only in the WAL
+    /// counts, even though applying it might change nothing.
     pub fn has_writes_after(&self, index: LogIndex, revision: Revision) -> bool {
         let is_write = |request: InternalRaftRequest| {
             request.put.is_some()
@@ -177,7 +180,8 @@ impl Local {
                 .is_some_and(|survivor| survivor.entries.iter().any(is_later_write))
     }
 
-    /// Takes the data file on its own, and adds the entries of the WAL that provably continue it.
+    /// For a member with a damaged WAL: starts from the data file alone, and adds the WAL entries that provably
+    /// continue it.
     fn salvage(
         &self,
         dirs: &Directories,
@@ -217,7 +221,8 @@ impl Local {
         progress: &mut dyn FnMut(u64),
     ) -> Result<Files, Error> {
         let (disk, wal_dir, mut path) = (&*dirs.disk, dirs.wal_dir(), dirs.data_file());
-        // The marker in the default directory means that `--join` has moved the data file of this WAL away.
+        // A join marker in the default WAL directory means that `--join` has moved away the data file that belonged to
+        // this WAL, so a missing data file is not damage.
         let has_wal = wal::exists(disk, &wal_dir)? && !dirs.exists(&wal_dir.join(wal::JOIN_MARKER))?;
         let is_member = has_wal && !wal::awaits_join(disk, &dirs.data.join("member/wal"));
         let mut applied = open(dirs, &path)
@@ -275,7 +280,7 @@ impl Local {
         });
         let later = entries.split_off(entries.partition_point(|entry| entry.index <= applied.0));
         members.add_entries(&later, commit);
-        // Data files of etcd 3.5 may lack members, or have a voter as a learner.
+        // A data file from etcd 3.5 may lack members or list a voter as a learner, so add the WAL's voters too.
         for id in start.conf_state.iter().flat_map(|state| &state.voters) {
             members.add(state_machine::Member {
                 id: MemberId(*id),
@@ -356,7 +361,8 @@ fn identity(dirs: &Directories, wal_dir: &Path) -> Option<Metadata> {
     }
 }
 
-/// Each segment repeats the IDs, so they survive the loss of the first one.
+/// Finds the cluster and member IDs in a damaged WAL. Every segment repeats them, so they survive the loss of the first
+/// segment.
 fn salvaged_identity(dirs: &Directories) -> Option<Metadata> {
     let mut metadata = None;
     let mut note = |found| {

@@ -1,5 +1,5 @@
-//! The members that the old cluster may have. Each source can be stale, so a member counts if any source names it, until
-//! a source proves its removal.
+//! Works out which members the old cluster may have. Any source can be stale, and overlooking a member could lead to a
+//! split brain, so a member counts if any source names it, unless some source proves that it was removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,8 +54,8 @@ impl Members {
         Ok(())
     }
 
-    /// Adds the membership changes and the client URLs among `entries`. The outcome of those after the index `commit` is
-    /// unknown, so their additions count and their removals do not.
+    /// Adds the membership changes and client URLs found in `entries`. We don't know whether entries after `commit`
+    /// took effect, so to be safe, we count their additions and ignore their removals.
     pub fn add_entries(&mut self, entries: &[Entry], commit: LogIndex) {
         for entry in entries {
             if entry.kind != EntryKind::ConfChange {
@@ -92,7 +92,8 @@ impl Members {
     }
 }
 
-/// The word for a member in questions and answers: its name, or its ID if it has no name that can be typed in a list.
+/// What to call a member when talking to the operator: its name, or its ID if the name is empty or can't be typed in a
+/// comma-separated list.
 pub fn label(member: &Member) -> String {
     match member.name.is_empty() || member.name.contains([',', ' ']) {
         true => format!("{:x}", member.id),

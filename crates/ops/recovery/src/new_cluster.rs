@@ -19,21 +19,24 @@ use crate::exchange::Directories;
 
 const TERM: Term = Term(1);
 
-/// The step that etcd's guide to disaster recovery recommends for Kubernetes.
+/// The revision bump that etcd's disaster recovery guide recommends for Kubernetes.
 const REVISION_STEP: i64 = 1_000_000_000;
-/// No cluster is expected to exceed this rate on average since 2026-01-01, which is given in seconds since 1970.
+/// We assume that no cluster has averaged more than this many revisions per second since `REVISION_EPOCH`, which is
+/// 2026-01-01 as a Unix time.
 const REVISIONS_PER_SECOND: i64 = 10_000;
 const REVISION_EPOCH: i64 = 1_767_225_600;
 
-/// A revision above all that clients of the old cluster have seen. `known` is the highest revision in the remaining
-/// data, whose age is often unknown. `now` is in seconds since 1970.
+/// Chooses a revision higher than any that clients of the old cluster can have seen. `known` is the highest revision in
+/// the surviving data. That data may be very old, so we also derive a lower bound from `now`, which is in seconds since
+/// 1970.
 pub fn first_revision(known: Revision, now: i64) -> Revision {
     known.saturating_add(REVISION_STEP).max(Revision(
         (now - REVISION_EPOCH).saturating_mul(REVISIONS_PER_SECOND),
     ))
 }
 
-/// The revision of a data file. A compaction may have deleted the rows of the last revisions.
+/// The current revision of a data file. It takes compactions into account, because they may have deleted the rows of
+/// the last revisions.
 pub fn revision_of(rows: &bbolt::Snapshot) -> Result<Revision, Error> {
     let last = rows.cursor(schema::KEY.as_bytes(), Wait::Block)?.last()?;
     let last = last.map(|(row, _)| mvcc::RevKey::decode(&row)).transpose()?;
@@ -45,8 +48,9 @@ pub fn revision_of(rows: &bbolt::Snapshot) -> Result<Revision, Error> {
         .unwrap_or(Revision::ZERO))
 }
 
-/// Makes `member` the only member in the staged data file `db`, and stages its WAL. The cluster begins at `revision`,
-/// without alarms: these belong to members that no longer exist. Keys, leases, users and the cluster version stay.
+/// Makes `member` the only member in the staged data file `db`, and stages a matching WAL. The new cluster starts at
+/// `revision`. Alarms are cleared, because they belong to members that no longer exist, while keys, leases, users and
+/// the cluster version are kept.
 pub fn stage(dirs: &Directories, db: &Db, member: &Member, revision: Revision) -> Result<(), Error> {
     let membership = Membership {
         members: [(member.id, member.clone())].into(),
@@ -97,8 +101,8 @@ pub fn clear(db: &Db, buckets: &[&'static str]) -> Result<(), Error> {
     Ok(())
 }
 
-/// Raises the revision of the store, and marks all earlier revisions as compacted. Clients never see the same revision
-/// twice, and their watches end with an error.
+/// Raises the store's revision and marks all earlier revisions as compacted. That way clients never see a revision
+/// number reused, and their old watches fail instead of silently missing changes.
 pub fn raise_revision(batch: &mut Batch, revision: Revision) {
     let row = Bytes::from([&revision.0.to_be_bytes()[..], b"_", &[0; 8]].concat());
     batch.put(schema::KEY.as_bytes(), row.clone(), Bytes::new());

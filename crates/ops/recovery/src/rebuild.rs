@@ -16,8 +16,8 @@ use crate::exchange::Directories;
 use crate::members::Members;
 
 impl Directories {
-    /// Whether the WAL has every entry after the one with this index and term, and has that history itself. Index zero
-    /// stands for the empty store.
+    /// Whether the WAL contains the entry with this index and term, or a snapshot record for it, and therefore
+    /// everything after it. Index zero stands for the empty store.
     pub fn wal_continues(&self, (index, term): (LogIndex, Term)) -> Result<bool, Error> {
         let (disk, dir) = (&*self.disk, self.wal_dir());
         let Some(start) = wal::snapshot_record_before(disk, &dir, index)? else {
@@ -28,8 +28,8 @@ impl Directories {
         Ok((start.index, start.term) == (index, term) || known.any(|found| found == (index, term)))
     }
 
-    /// The entries that the member once had but won't find in its WAL, because damage looks like the end of the WAL.
-    /// `applied` is the last entry of its data file.
+    /// The entries that the member once had but won't find in its WAL, because it would mistake the damage for the end
+    /// of the WAL. `applied` is the last entry in its data file.
     pub fn hidden_entries(&self, applied: LogIndex) -> Result<Option<RangeInclusive<LogIndex>>, Error> {
         let (disk, dir, mut end) = (&*self.disk, self.wal_dir(), LogIndex::ZERO);
         let summary = wal::check(disk, &dir)?;
@@ -44,7 +44,7 @@ impl Directories {
         Ok((end > readable).then(|| readable + 1..=end))
     }
 
-    /// Adds the members that any readable record of the WAL names, for a member whose data file can't tell.
+    /// Adds the members that any readable WAL record mentions. Use this when the data file can't be read.
     pub fn add_members_in_wal(&self, members: &mut Members) -> Result<(), Error> {
         let (mut changes, mut commit) = (Vec::new(), LogIndex::ZERO);
         wal::salvage(&*self.disk, &self.wal_dir(), &mut |found| match found {
@@ -99,7 +99,7 @@ impl Directories {
         Ok(None)
     }
 
-    /// The last entry of a data file whose pages are all valid.
+    /// The index and term of the last entry in a data file, or `None` if the file has any damaged page.
     pub fn end_if_intact(&self, path: &Path) -> Option<(LogIndex, Term)> {
         let options = bbolt::Options {
             read_only: true,
@@ -110,8 +110,9 @@ impl Directories {
         db.check().is_empty().then_some(end)
     }
 
-    /// Moves the data file into a new directory with the name `old`, and `base` into its place. Returns where the old
-    /// file is, unless it was missing. An interruption leaves the data file missing, and the rebuild can be repeated.
+    /// Moves the data file into a new directory named `old`, and moves `base` into its place. Returns the new path of
+    /// the old file, or `None` if there was none. If this is interrupted, the data file is simply missing, and the
+    /// rebuild can be repeated.
     pub fn replace_data_file(&self, base: Option<&Path>, old: &str) -> Result<Option<PathBuf>, Error> {
         let (file, mut kept) = (self.data_file(), None);
         if self.exists(&file)? {

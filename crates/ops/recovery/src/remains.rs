@@ -1,4 +1,9 @@
-//! Finds the entries in a damaged WAL that continue an intact copy of the data, such as the data file or a backup.
+//! Salvages a damaged WAL by finding the entries that continue an intact copy of the data, such as the data file or a
+//! backup.
+//!
+//! Readable entries are not enough, because Raft lets a new leader overwrite uncommitted entries, and the damage may
+//! hide exactly that. An entry is therefore kept only if we can prove that it follows the previous one. In this module,
+//! the "base" is the last entry that the copy includes.
 
 use types::{LogIndex, Term};
 use wal::{Entry, EntryKind, Record, Salvaged};
@@ -11,13 +16,14 @@ use crate::exchange::Directories;
 pub struct Remains {
     /// The entries that follow the copy, without a gap.
     pub entries: Vec<Entry>,
-    /// The index of the last of these entries, or else of the copy.
+    /// The index of the last of these entries, or of the copy's last entry if there are none.
     pub reached: LogIndex,
     /// The highest index that the WAL is known to have had. The entries after `reached` are lost.
     pub end: LogIndex,
     /// Whether the WAL has the last entry of the copy, or provably continues it.
     pub is_linked: bool,
-    /// Whether the WAL has damage after its last readable entry or ends before the copy, so that it may have had entries after `end`.
+    /// Whether the WAL may have had entries after `end`, because it is damaged after its last readable entry or ends
+    /// before the copy does.
     pub is_cut: bool,
     /// The highest commit index in the WAL.
     pub(crate) commit: LogIndex,
@@ -26,7 +32,8 @@ pub struct Remains {
 }
 
 impl Directories {
-    /// The remains of the WAL after the entry with this index and term. `None` if the WAL has another history.
+    /// Salvages the WAL entries after the one with this index and term. `None` if the WAL belongs to a different
+    /// history.
     pub fn remains_after(&self, base: (LogIndex, Term)) -> Result<Option<Remains>, Error> {
         let (mut reader, dir) = (Reader::new(base), self.wal_dir());
         if wal::exists(&*self.disk, &dir)? {
@@ -44,7 +51,7 @@ struct Reader {
     term_at_base: Option<Term>,
     /// Whether the previous entry in the WAL is the base or the last of `remains.entries`, with no gap since.
     is_chained: bool,
-    /// The index of the snapshot record with which a restore has begun this WAL.
+    /// If a restore created this WAL, the index of its first snapshot record.
     restored_at: Option<LogIndex>,
     newest_snapshot: LogIndex,
 }
@@ -83,8 +90,8 @@ impl Reader {
         }
     }
 
-    /// If damage is followed by a record of a later term, it may hide the entries with which the new leader has replaced
-    /// the uncommitted ones.
+    /// Drops the uncommitted entries if damage is followed by a record from a later term, because the damage may hide
+    /// the entries with which the new leader replaced them.
     fn drop_replaceable(&mut self, term: Term) {
         let remains = &mut self.remains;
         if remains.is_cut && remains.entries.last().is_some_and(|last| last.term < term) {
@@ -106,11 +113,12 @@ impl Reader {
             }
             return;
         }
-        // The entry of a new leader replaces all entries from its index on.
+        // An entry from a new leader replaces all entries from its index on.
         let position = usize::try_from(entry.index - self.base.0 - 1).unwrap_or(usize::MAX);
         remains.entries.truncate(position);
-        // The gap may hide such a replacement, unless one leader has written the entries on both sides of it, or the
-        // earlier one was committed. The base is committed, but only its term shows that it is of the same history.
+        // A damaged stretch may hide such a replacement. We can rule that out if the same leader wrote the entries on
+        // both sides of the damage, or if the earlier entry was committed. The base is always committed, but we still
+        // need its term to show that this WAL belongs to the same history.
         let follows = match remains.entries.last() {
             Some(previous) => {
                 previous.term == entry.term || previous.index <= remains.commit && self.term_at_base.is_some()
@@ -126,8 +134,8 @@ impl Reader {
     fn finish(self) -> Option<Remains> {
         let (mut remains, (index, term)) = (self.remains, self.base);
         let has_other_term = term != Term::ZERO && self.term_at_base.is_some_and(|found| found != term);
-        // A restore starts again at term 1 with data that is in no entry, and may keep all IDs. So the indexes and terms
-        // of the files from before and after it can match by chance.
+        // A restore restarts at term 1 with data that isn't in any entry, and may keep all IDs. Files from before and
+        // after a restore can therefore have matching indexes and terms by pure chance.
         let may_span_restore = match self.restored_at {
             Some(at) => index < self.newest_snapshot || (term == Term(1)) != (index == at),
             None => term == Term(1) && self.term_at_base.is_some(),

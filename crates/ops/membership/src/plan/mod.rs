@@ -1,10 +1,10 @@
 //! Chooses the next step of a join, a replacement or a promotion from one observation. All functions are pure.
 //!
-//! The rules do not rely on `--strict-reconfig-check`:
+//! The steps follow three safety rules, which hold even without `--strict-reconfig-check`:
 //!
 //! - A new member is a learner until it has caught up.
 //! - The healthy voters are a quorum before and after each change.
-//! - A member that may be running is removed only after its successor votes.
+//! - A member that may be running is removed only after its successor has become a voter.
 
 use types::MemberId;
 
@@ -23,7 +23,7 @@ pub enum Step {
     Done(MemberId),
 }
 
-/// A request to the leader. A repetition is harmless, because IDs are never reused and peer URLs are unique.
+/// A request to the leader. Sending one twice is harmless, because IDs are never reused and peer URLs are unique.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Adds a learner with these peer URLs.
@@ -37,7 +37,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The change in the past tense. `cluster` is the observation before it.
+    /// Describes the change in the past tense. `cluster` is the observation from before the change.
     pub fn describe(&self, cluster: &Observation) -> String {
         let label = |id: &MemberId| {
             cluster
@@ -73,7 +73,8 @@ pub struct Joiner<'a> {
     pub name: &'a str,
     /// `--initial-advertise-peer-urls`.
     pub peer_urls: &'a [String],
-    /// The peer URLs at which the server has reached itself. A member with such a URL ran on this machine.
+    /// The peer URLs at which this server has managed to reach itself. A listed member with such a URL must have run on
+    /// this machine.
     pub verified_urls: &'a [String],
     /// `--join-replaces`: the name or ID of a lost member, or empty.
     pub replaces: &'a str,
@@ -146,7 +147,8 @@ impl Joiner<'_> {
             return refusal;
         }
         if listed.has_any_of(self.verified_urls) {
-            // The predecessor cannot return while this process has its port.
+            // The old member can't come back while this process holds its port, so we needn't wait to be sure that it
+            // is lost.
             return wait_for_quorum(cluster).unwrap_or(Step::Change(Change::Remove(listed.id)));
         }
         if listed.is_called(self.replaces) {
@@ -159,8 +161,8 @@ impl Joiner<'_> {
         ))
     }
 
-    /// Refuses the name of another member. The name may come from copied settings, so it does not prove that the other
-    /// member is a predecessor.
+    /// Refuses to join if another member already has this server's name. The settings may have been copied from that
+    /// member, so an equal name doesn't prove that this server is meant to replace it.
     fn refuse_name(&self, cluster: &Observation, leaving: Option<&Member>) -> Option<Step> {
         let stays = |member: &&Member| leaving.is_none_or(|leaving| leaving.id != member.id);
         let other = cluster
@@ -179,7 +181,8 @@ impl Joiner<'_> {
 /// The replacement of one voter by a new member.
 #[derive(Clone, Debug)]
 pub struct Replacement {
-    /// The ID of the old member, or `None` if it was removed before. Its name could come to mean its successor.
+    /// The ID of the old member, or `None` if it has already been removed. We don't keep its name, because the
+    /// successor may use the same name.
     pub old: Option<MemberId>,
     /// The peer URLs of the new member.
     pub peer_urls: Vec<String>,
@@ -188,9 +191,10 @@ pub struct Replacement {
 impl Replacement {
     /// Finds the old member by its name or ID, in the first observation.
     ///
-    /// Two states of an interrupted replacement look like typing errors. If both members vote, the next step removes a
-    /// voter, so the operator has to confirm by `resumes`. The same holds if no member has the name and the next step
-    /// would add or promote a member, because a mistyped name must never change the membership.
+    /// An interrupted replacement can look just like a typo, so in two cases the operator has to confirm with
+    /// `resumes`. The first is that both members are already voters, because the next step would remove one. The second
+    /// is that no member has the given name and the next step would add or promote a member, because a mistyped name
+    /// must never change the membership.
     ///
     /// # Errors
     /// The reason for a refusal, with the operator's next step.
@@ -239,7 +243,7 @@ impl Replacement {
             .filter(|member| Some(member.id) != self.old)
     }
 
-    /// The next step. [`Step::Done`] has the ID of the old member if that is healthy at the new peer URLs.
+    /// The next step. If the old member is healthy and already has the new peer URLs, [`Step::Done`] carries its ID.
     pub fn next(&self, cluster: &Observation) -> Step {
         let urls = &self.peer_urls;
         if let Some(other) = self
@@ -284,14 +288,14 @@ impl Replacement {
         if cluster.leader != old.id {
             return Step::Change(Change::Remove(old.id));
         }
-        // The new member leads only if there is no other voter, because its caches are cold.
+        // Prefer another voter as the leader, because the new member's caches are still cold.
         let other = cluster
             .voters()
             .find(|voter| ![old.id, new.id].contains(&voter.id));
         Step::Change(Change::TransferLeadership(other.unwrap_or(new).id))
     }
 
-    /// A running member is moved only while all other voters are healthy.
+    /// Waits until all other voters are healthy, which we require before moving a running member.
     fn wait_for_others(&self, cluster: &Observation) -> Option<Step> {
         let other = self
             .others(cluster)
@@ -302,8 +306,8 @@ impl Replacement {
         )))
     }
 
-    /// The last change of a replacement whose time is over: a learner that has never started is removed. One that has
-    /// started stays, because it may be receiving a large snapshot, or may promote itself at this moment.
+    /// The clean-up after a replacement has timed out, which is to remove a learner that never started. A learner that
+    /// has started is left alone, because it may be receiving a large snapshot or be about to promote itself.
     pub fn undo(&self, cluster: &Observation) -> Option<Change> {
         let new = self.successor(cluster)?;
         (new.is_learner && !new.has_started() && new.is_down()).then_some(Change::Remove(new.id))
@@ -340,7 +344,8 @@ fn wait_until_caught_up(member: &Member) -> Option<Step> {
     }
 }
 
-/// Waits unless the healthy voters are a quorum. They remain one if a voter that is down leaves, or a healthy one is added.
+/// Waits unless the healthy voters form a quorum. If they do, they still will after we remove a voter that is down or
+/// add a healthy one.
 fn wait_for_quorum(cluster: &Observation) -> Option<Step> {
     let (healthy, others): (Vec<_>, Vec<_>) = cluster.voters().partition(|voter| voter.is_healthy());
     (healthy.len() <= others.len()).then(|| {

@@ -1,4 +1,5 @@
-//! Tables of observations with their steps, and a search through all small clusters for an unsafe step.
+//! Tests the planner with tables of observations and expected steps, and by searching all small clusters for an unsafe
+//! step.
 
 use types::MemberId;
 
@@ -42,7 +43,7 @@ fn cluster(text: &str) -> Observation {
     }
 }
 
-/// `expected` is the kind of the step, and a part of its text after a space.
+/// Checks a step against `expected`, which is the kind of step, optionally followed by a space and a part of its text.
 #[track_caller]
 fn check(members: &str, step: &Step, expected: &str) {
     let (kind, part) = expected.split_once(' ').unwrap_or((expected, ""));
@@ -221,7 +222,7 @@ fn only_a_learner_that_never_started_is_removed_after_the_timeout() {
     }
 }
 
-/// Replaces `old`, with a new run of the command for each step. Returns whether the replacement was completed.
+/// Replaces `old`, restarting the command before every step. Returns whether the replacement was completed.
 fn replace_safely(members: &str, old: &str) -> bool {
     let mut now = cluster(members);
     let voters = now.voters().count();

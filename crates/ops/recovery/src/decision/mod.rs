@@ -1,4 +1,8 @@
-//! Decides whether a recovery is safe, and from which data. Does no I/O.
+//! Decides whether a recovery is safe, and which data it should use.
+//!
+//! The decision has two stages. [`Situation::plan`] refuses if anything that we can observe speaks against a recovery,
+//! and no answer from the operator can overrule that. [`Plan::accept`] then requires the operator to vouch for what we
+//! can't observe: that the other members will never come back. The module does no I/O.
 
 #[cfg(test)]
 mod tests;
@@ -25,7 +29,7 @@ pub struct Situation {
     pub probes: Vec<Probe>,
     /// The commit index of the leader among [`Situation::urls_with_leader`], after a linearizable read.
     pub leader_commit: Option<LogIndex>,
-    /// URLs of which the operator says that another program has them now.
+    /// URLs that, according to the operator, now belong to some other program.
     pub unrelated_urls: Vec<String>,
     /// The index and the term of the last entry in the restored backup.
     pub backup: Option<(LogIndex, Term)>,
@@ -37,7 +41,7 @@ pub struct Situation {
     pub backup_is_selected: bool,
     /// The IDs of the clusters that earlier recoveries have made from the old one.
     pub successors: Vec<u64>,
-    /// Whether the plan is only shown, so that a minority without a leader may still be running.
+    /// Whether the plan will only be shown. In that case, it is fine if a leaderless minority is still running.
     pub is_preview: bool,
 }
 
@@ -61,9 +65,9 @@ pub enum Response {
     Unclear(String),
     /// A member has responded.
     Member {
-        /// Only a peer URL reports it.
+        /// The cluster ID, which only a peer URL reports.
         cluster_id: Option<u64>,
-        /// Only a client URL reports it.
+        /// The member ID, which only a client URL reports.
         member_id: Option<MemberId>,
         /// Whether the member has a leader.
         has_leader: bool,
@@ -99,16 +103,16 @@ pub struct Plan {
     pub successors: BTreeSet<String>,
 }
 
-/// The statements of the operator.
+/// What the operator has confirmed.
 #[derive(Debug, Default)]
 pub struct Answers {
-    /// All other members and all successors. Their data will neither be started nor recovered again.
+    /// The members and successor clusters whose data, the operator promises, will never be started or recovered again.
     pub gone: BTreeSet<String>,
     /// The ID of the cluster that the statement is about.
     pub cluster_id: Option<u64>,
 }
 
-/// Why nothing may be changed.
+/// Why the recovery is refused. Nothing has been changed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)] // The texts describe the cases.
 pub enum Refusal {
@@ -199,8 +203,8 @@ impl Situation {
         }
     }
 
-    /// The client URLs of the old members that have a leader. A restore can keep the ID of a member and change that of
-    /// the cluster, so a member does not count if its peer URL reports another cluster than the local files.
+    /// The client URLs of the old members that have a leader. A restore can keep a member's ID while changing the
+    /// cluster ID, so we skip a member whose peer URL reports a different cluster than our local files.
     pub fn urls_with_leader(&self) -> impl Iterator<Item = &str> {
         let is_foreign = |member: &str| {
             self.local.cluster_id.is_some() && self.probes.iter().any(|probe| {
@@ -254,8 +258,8 @@ impl Situation {
             (Some(survivor), backup) if backup.is_none_or(|(index, term)| survivor.has(index, term)) => {
                 Source::Survivor
             }
-            // A restore begins the indexes again, so the history from before it can be longer. Within one history, terms
-            // never go down.
+            // The backup is longer, but it may still be older, because a restore resets the indexes. A later request or
+            // a higher term on this member gives that away, since terms never decrease within one history.
             (Some(survivor), Some((_, term)))
                 if survivor.has_request_after(self.backup_time)
                     || (term > Term::ZERO && survivor.applied.1 > term) =>
@@ -282,7 +286,8 @@ impl Situation {
             Some(member.id) != self.local.member_id
                 && !member.peer_urls.iter().any(|url| self.peer_urls.contains(url))
         });
-        // A snapshot file has no cluster ID. This is the right one unless the members have changed.
+        // A snapshot file has no cluster ID, so derive it from the member IDs. That gives the right ID unless the
+        // membership has changed since the cluster was founded.
         let derived = || state_machine::cluster_id(self.members.iter().map(|member| member.id));
         Ok(Plan {
             cluster_id: self.cluster_id.unwrap_or_else(derived),
@@ -294,8 +299,9 @@ impl Situation {
 }
 
 impl Plan {
-    /// Checks that the answers cover every copy of the data from which a second cluster could arise. An unknown name is
-    /// refused, too: it may be this member, so that the same command line would also succeed on another machine.
+    /// Checks that the answers cover every copy of the data from which a second cluster could arise. Extra names are
+    /// refused too. An extra name could be this member's own, and then the same command line would also succeed on
+    /// another machine and create a second cluster.
     pub fn accept(&self, answers: &Answers) -> Result<(), Refusal> {
         if let Some(successor) = self.successors.difference(&answers.gone).next() {
             return Err(Refusal::Recovered(successor.clone()));

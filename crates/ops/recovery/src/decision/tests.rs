@@ -283,7 +283,7 @@ fn true_answers_never_lead_to_two_clusters() {
 #[test]
 fn wrong_answers_overrule_no_observation() {
     let forks = (0..DISASTERS).filter(|seed| World::new(*seed, Operator::Careless).forks());
-    // The assertions are in `recover`. This one shows that the model can fork.
+    // The real assertions are in `recover`. This one only shows that the model is able to fork.
     assert!(forks.count() > 0);
 }
 
@@ -354,7 +354,8 @@ fn a_confirmation_must_name_the_id_of_the_cluster() {
     }
 }
 
-/// The local member has committed 5 of its 8 entries. Its peer has the ID 2. These IDs respond at the URLs of that peer.
+/// A situation in which the local member has committed 5 of its 8 entries and has one peer with the ID 2. The server at
+/// that peer's URLs responds with the given IDs.
 fn with_running_peer(cluster_id: u64, member_id: MemberId) -> Situation {
     let (mut seen, mut entries) = (Situation::default(), Vec::new());
     (0..8).for_each(|_| append(&mut entries, 2, None));

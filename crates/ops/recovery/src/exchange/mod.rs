@@ -1,11 +1,11 @@
-//! Exchanges the files of a member for new ones. Never deletes old data, and never renames the data directory, which may
-//! be a mount point.
+//! Swaps a member's files for new ones. It never deletes old data, and never renames the data directory, which may be a
+//! mount point.
 //!
 //! No single rename replaces both the data file and a WAL on another disk. A member that starts between two renames would
 //! mix old and new files, or begin an empty cluster. So the exchange has three steps:
 //!
 //! 1. The caller writes the new files to the staging directories. A member still starts with the old files.
-//! 2. [`Directories::commit`] renames [`wal::EXCHANGE_MARKER`] into the WAL directory. No member starts from now on.
+//! 2. [`Directories::commit`] renames [`wal::EXCHANGE_MARKER`] into the WAL directory. No member can start after that.
 //! 3. [`Directories::finish`] moves the files, and then removes the marker. It can be repeated after an interruption.
 
 #[cfg(test)]
@@ -88,15 +88,16 @@ impl Directories {
     /// Begins the exchange. The staged files must be durable. The old files will be in a directory with the name `old`.
     ///
     /// # Errors
-    /// Also if the WAL directory is a mount point. Nothing has changed in that case.
+    /// On any I/O error, and if the WAL directory is a mount point. In the latter case, nothing has changed.
     pub fn commit(&self, old: &str) -> Result<(), Error> {
         let marker = self.wal_staging().join(EXCHANGE_MARKER);
-        // The only entry of the marker has the name for the old files.
+        // The marker is a directory, and the name of its only entry records where the old files will go.
         self.create(&marker.join(self.unused_name(&self.data, old)?))?;
         self.rename(&marker, &self.wal_dir().join(EXCHANGE_MARKER))
     }
 
-    /// Finishes a committed exchange, and returns the directories with the old files. The first one is a data directory.
+    /// Finishes a committed exchange, and returns the directories that hold the old files. The first is laid out as a
+    /// data directory.
     ///
     /// # Errors
     /// The exchange stays committed after an error, and this function can be called again.
@@ -117,7 +118,8 @@ impl Directories {
         if self.exists(&self.staged_snap_dir())? {
             self.check_unused(&self.data_file())?;
             self.move_content(&wal_dir, old_wal.as_ref().unwrap_or(&old_member.join("wal")))?;
-            // Each refused start of a member creates this directory again.
+            // A member that tries to start in between recreates this directory, so it may have to be moved more than
+            // once.
             if self.exists(&snap_dir)? {
                 self.create(&old_member)?;
                 self.rename(
@@ -140,7 +142,8 @@ impl Directories {
         Ok(all.filter(|dir| self.exists(dir).unwrap_or(true)).collect())
     }
 
-    /// A sibling of `--wal-dir`. etcd deletes the content of that directory when it creates a WAL.
+    /// A path next to `--wal-dir`, if that flag is set. We can't keep files inside that directory, because etcd empties
+    /// it when it creates a WAL.
     fn next_to_wal(&self, suffix: &str) -> Option<PathBuf> {
         let wal = self.wal.as_ref()?;
         Some(wal.with_file_name(format!("{}.{suffix}", wal.file_name()?.display())))

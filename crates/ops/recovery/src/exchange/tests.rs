@@ -1,4 +1,4 @@
-//! A recovery on a disk in memory that stops at each of its steps.
+//! Crashes a recovery at each of its steps, on an in-memory disk, and checks what a member would start with.
 
 use bbolt::Db;
 use disk::mem::{CrashMode, MemDisk};
@@ -28,7 +28,8 @@ fn directories(disk: &MemDisk, wal: Option<&str>) -> Directories {
     }
 }
 
-/// Does the steps of the command. The revision of each member is its ID.
+/// Performs the same steps as the command. Each member gets its ID as its revision, so we can tell whose data file we
+/// see.
 fn recover(dirs: &Directories, aim: Start) -> Result<Vec<PathBuf>, Error> {
     if !dirs.is_committed()? {
         dirs.prepare()?;

@@ -31,6 +31,7 @@ mod observe;
 mod peer_tls;
 mod permissions;
 mod recovery;
+mod reference;
 mod refusals;
 mod replacement;
 mod resume;

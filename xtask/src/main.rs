@@ -3,6 +3,7 @@
 #![allow(clippy::print_stdout)] // A command-line tool prints.
 
 mod bench;
+mod chart;
 mod clients;
 mod console;
 mod fuzz;
@@ -87,6 +88,8 @@ enum Task {
     },
     /// Compare CPU per operation, memory and restart time with etcd 3.7
     Bench(bench::Options),
+    /// Draw the README's chart from the results in docs/concepts/performance.md
+    Chart,
     /// Run a member under mixed load, and print its memory, file size, descriptors and latencies every minute
     Soak {
         #[arg(long, default_value_t = 60)]
@@ -118,6 +121,7 @@ fn main() -> ExitCode {
         Task::Sim(options) => sim::run_all(&options),
         Task::Threads { args } => threads(&args),
         Task::Bench(options) => bench::run_all(&options),
+        Task::Chart => chart::write(),
         Task::Soak { minutes, against } => soak::run_all(minutes, against),
     };
     match result {

@@ -11,6 +11,8 @@ mod allocator;
 mod dev;
 mod man;
 mod name_service;
+#[cfg(test)]
+mod page;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

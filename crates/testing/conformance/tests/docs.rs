@@ -478,6 +478,39 @@ fn blocks_that_no_test_runs_give_a_reason() {
     }
 }
 
+/// Returns the page with a fresh copy of the file in each code block that follows a `<!-- File: PATH -->`.
+fn with_current_files(page: &str) -> String {
+    let (mut text, mut lines) = (String::new(), page.split_inclusive('\n'));
+    let mut file = None;
+    while let Some(line) = lines.next() {
+        text.push_str(line);
+        if let Some(path) = line.strip_prefix("<!-- File: ") {
+            file = Some(root().join(path.trim_end().trim_end_matches(" -->")));
+        } else if let Some(path) = file.take_if(|_| line.starts_with("```")) {
+            text.push_str(&read(&path));
+            text.extend(lines.find(|line| line.starts_with("```")));
+        }
+    }
+    text
+}
+
+/// The pages contain copies, because mdBook's includes would leave a gap for those who read the plain Markdown.
+#[test]
+fn copies_of_the_examples_are_up_to_date() {
+    for document in documents() {
+        let text = read(&document);
+        let current = with_current_files(&text);
+        if text != current && std::env::var_os("MAINSTAY_WRITE_DOCS").is_some() {
+            fs::write(&document, &current).expect("the page is writable");
+        }
+        assert!(
+            read(&document) == current,
+            "{} is out of date. Run MAINSTAY_WRITE_DOCS=1 cargo test copies_of_the_examples",
+            document.display()
+        );
+    }
+}
+
 /// etcdctl refuses `--endpoints` if `ETCDCTL_ENDPOINTS` is set. The documents therefore use only the variable.
 #[test]
 fn etcdctl_gets_its_endpoints_from_the_variable() {

@@ -1,4 +1,5 @@
-//! The backend stage: writes batches to the data file, each in one transaction with one sync. Never looks into them.
+//! The backend stage, which writes each batch of applied changes to the data file in one transaction with one sync. It
+//! is a separate stage so that the apply stage never has to wait for that sync.
 
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ impl BackendStage {
                 "the consistent index must never go back, but a commit at {index} follows one at {}",
                 self.last_index
             );
-            // Otherwise the member could not start after a crash.
+            // A data file that is ahead of the WAL would keep the member from starting after a crash.
             invariant!(
                 index <= self.shared.durable(),
                 "the WAL must be durable up to entry {index} before that entry is committed to the data file"
@@ -35,7 +36,7 @@ impl BackendStage {
             self.last_index = index;
             router.measure(Measure::Begins(Work::Commit));
             let done = job.run();
-            // The apply stage may be busy for a long time before it sees the report.
+            // Mark the commit as ended here, because a busy apply stage may not see the report for a long time.
             self.shared.inflight_commit.ended();
             router.measure(Measure::Ends(Work::Commit));
             router.to_apply(ToApply::FileCommitted(done));

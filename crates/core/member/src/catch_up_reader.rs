@@ -1,5 +1,8 @@
-//! Reads old entries from the WAL for followers that need entries which are no longer in memory. Never writes, and
-//! reads only entries that were synced before the read was requested.
+//! Reads old entries back from the WAL for followers that have fallen behind the in-memory log, which spares them a
+//! full snapshot.
+//!
+//! Reads run as background jobs and cover only entries that were synced before the read was requested. The reader
+//! remembers where each follower's last read ended, so that the next read need not scan the segment again.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,8 +18,7 @@ use crate::convert::raft_entry;
 use crate::message::{CatchUpEntries, ToRaft};
 use crate::router::{Job, JobKind, Router};
 
-/// The number of followers whose position is kept. For any other follower, each read starts at the beginning of a
-/// segment.
+/// How many followers have their read position cached. Reads for any others start at the beginning of a segment.
 const POSITIONS_MAX: usize = 4;
 
 /// Reads the WAL for followers that catch up.
@@ -26,14 +28,14 @@ pub(crate) struct CatchUpReader {
     positions: Arc<Mutex<Positions>>,
 }
 
-/// Where the last read for each follower ended. The next one usually continues there. `None` during a read.
+/// Where each follower's last read ended, which is usually where its next read begins. `None` while a read is running.
 type Positions = BTreeMap<MemberId, Option<Position>>;
 
 /// A position in the WAL. It keeps the following segments open, even if they are purged.
 struct Position {
     records: Records,
     term: Term,
-    /// The last entry of that term before the position.
+    /// The index of the last entry of `term` before this position.
     index: LogIndex,
 }
 
@@ -57,7 +59,7 @@ impl CatchUpReader {
             kept
         });
         if !released.is_empty() {
-            // Closing the last handle of a removed file frees its blocks, which may take long.
+            // Drop them in a job, because closing the last handle of a deleted file frees its blocks and can be slow.
             router.job(Job::new(JobKind::CatchUpRead, move |_: &dyn Router| {
                 drop(released)
             }));
@@ -77,7 +79,7 @@ impl CatchUpReader {
             let last = last.filter(|last| last.term == wanted.term && last.index == wanted.previous);
             let mut found = last.and_then(|last| read(last, wanted));
             if found.is_none() {
-                // The position does not cover segments that were created after it was opened. Open the files again.
+                // Reopen the WAL: either no position was cached, or it predates the segments that we need.
                 let first = Records::open_from(&*disk, &dir, wanted.previous).ok();
                 found = first.and_then(|records| {
                     let (term, index) = (wanted.term, wanted.previous);
@@ -99,8 +101,8 @@ impl CatchUpReader {
     }
 }
 
-/// Returns at least one of the wanted entries, and the position after the last one. `None` if the WAL does not have
-/// them. A term has only one version of each entry.
+/// Reads at least one of the wanted entries and returns them with the position after the last, or `None` if the WAL
+/// does not have them. Filtering by term skips overwritten entries, because each index is written only once per term.
 fn read(mut position: Position, wanted: CatchUpRead) -> Option<(Position, Vec<raft::Entry>)> {
     let mut entries = Vec::new();
     let mut bytes = 0;
@@ -142,7 +144,7 @@ mod tests {
     use crate::message::{ToApply, ToBackend, ToFront, ToPeer, ToRaft, ToWal};
     use crate::router::{Job, Router};
 
-    /// Keeps jobs until they are run, and the entries that they have read.
+    /// A router that queues jobs until the test runs them, and collects the entries they read.
     #[derive(Default)]
     struct Pool {
         jobs: RefCell<Vec<Job>>,
@@ -225,7 +227,7 @@ mod tests {
         let pool = Pool::default();
         assert_eq!(fetch(&reader, &pool, 2, 1), [2, 3]);
         assert_eq!(fetch(&reader, &pool, 3, 4), [5, 6]);
-        // Without the files, no read could start from the beginning.
+        // With the files deleted, only a cached position can still serve a read.
         remove_all(&disk);
         assert_eq!(fetch(&reader, &pool, 2, 3), [4, 5]);
         assert_eq!(fetch(&reader, &pool, 3, 6), [7, 8]);
@@ -292,7 +294,7 @@ mod tests {
             .collect()
     }
 
-    /// `expected`: the entries of term 2 after `previous`, up to entry 10 and to `bytes_max`.
+    /// Checks that reading term 2 after `previous`, limited to entry 10 and `bytes_max`, returns `expected`.
     fn check(previous: u64, bytes_max: u64, expected: Option<std::ops::RangeInclusive<u64>>) {
         let disk = MemDisk::new().shared();
         let dir = Path::new("/wal");

@@ -1,5 +1,9 @@
-//! Decides when a store without automatic compaction must lose history, because it would refuse all writes otherwise. Never
-//! proposes, and never reads a clock.
+//! The compaction guard, a last resort for clusters that nobody compacts. Without it, history would grow until the
+//! store reached its quota and refused all writes.
+//!
+//! When the quota is nearly used up and no client has compacted for an hour, the guard asks for a compaction that keeps
+//! an hour of history, or ten minutes if that does not free enough. It only decides: `apply::retention` supplies the
+//! time and makes the proposal.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,28 +11,28 @@ use std::time::Duration;
 use api::clock::Instant;
 use types::Revision;
 
-/// The guard acts from this part of the quota on.
+/// The guard acts once this percentage of the quota is in use.
 const USED_PERCENT_MIN: u64 = 90;
-/// The guard leaves the history to a client that has compacted within this time.
+/// The guard stays out of the way for this long after anyone else has compacted.
 const IDLE_MIN: Duration = Duration::from_secs(60 * 60);
 /// The history that the first compaction keeps.
 const KEPT_FIRST: Duration = Duration::from_secs(60 * 60);
-/// The history that always stays.
+/// The guard always keeps at least this much history.
 const KEPT_MIN: Duration = Duration::from_secs(10 * 60);
-/// A compaction has freed too little if the store is almost full again within this time. If it has kept only [`KEPT_MIN`], the
-/// next one waits this long, because each compaction reads the whole data file.
+/// If the store is nearly full again this soon after a compaction, that compaction freed too little. If it already kept
+/// only [`KEPT_MIN`], the next compaction waits this long, because each one reads the whole data file.
 const PAUSE: Duration = Duration::from_secs(5 * 60);
 
 /// The compaction guard of a member.
 #[derive(Debug)]
 pub(crate) struct CompactionGuard {
-    /// The revisions of the last hour and one older one, each with the first check that saw it.
+    /// The revisions seen during the last hour, plus one older revision, each with the time it was first seen.
     revisions: VecDeque<(Instant, Revision)>,
     compact_revision: Revision,
-    /// The last compaction that this guard has not proposed.
+    /// When we last saw a compaction that this guard did not propose.
     foreign_at: Option<Instant>,
     proposed: Option<Compaction>,
-    /// The end of the last compaction of this guard, and the history that it has kept.
+    /// When the guard's last compaction finished, and how much history it kept.
     finished: Option<(Instant, Duration)>,
     was_compacting: bool,
 }
@@ -39,7 +43,7 @@ pub(crate) struct Usage {
     pub(crate) revision: Revision,
     pub(crate) compact_revision: Revision,
     pub(crate) is_compacting: bool,
-    /// The part of the quota that is in use.
+    /// The percentage of the quota that is in use.
     pub(crate) used_percent: u64,
 }
 
@@ -55,7 +59,8 @@ impl CompactionGuard {
     pub(crate) fn new() -> CompactionGuard {
         CompactionGuard {
             revisions: VecDeque::new(),
-            // No file has the time of a compaction. One from before the start therefore counts from the first check.
+            // Compaction times are not stored on disk, so a compaction from before the start is dated to the first
+            // check.
             compact_revision: Revision::ZERO,
             foreign_at: None,
             proposed: None,
@@ -97,7 +102,8 @@ impl CompactionGuard {
         }
     }
 
-    /// Returns whether no compaction has run since the last check. Only then does the size in use show its whole effect.
+    /// Tracks compactions, and returns true if none has run since the last check. Only then does the size in use
+    /// reflect their full effect.
     fn record_compaction(&mut self, usage: Usage, now: Instant) -> bool {
         let was_compacting = std::mem::replace(&mut self.was_compacting, usage.is_compacting);
         if usage.compact_revision <= self.compact_revision && !was_compacting && !usage.is_compacting {
@@ -111,7 +117,7 @@ impl CompactionGuard {
         false
     }
 
-    /// `None` if no history is known to be older than `kept`.
+    /// Returns a compaction that keeps `kept` of history, or `None` if no history is known to be older than that.
     fn keeping(&self, kept: Duration, now: Instant) -> Option<Compaction> {
         let &(_, revision) = self.revisions.iter().rfind(|(at, _)| now - *at >= kept)?;
         // Revision 1 is the empty store.

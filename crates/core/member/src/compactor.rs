@@ -1,5 +1,9 @@
-//! Automatic compaction by time or by number of revisions: when to propose which revision (etcd:
-//! etcdserver/api/v3compactor). Never proposes, and never reads a clock. On a follower, it only records revisions.
+//! Automatic compaction, which keeps either a period of history or a number of revisions.
+//!
+//! The compactor only decides when to compact and to which revision. The apply stage supplies the time and makes the
+//! proposal. On a follower the compactor is paused but keeps sampling revisions, so that it is ready to take over.
+//!
+//! etcd: `etcdserver/api/v3compactor`.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -31,7 +35,7 @@ pub struct Compactor {
 enum Mode {
     Periodic {
         period: Duration,
-        /// The revisions at the last steps. Once the period is over, the first one is as old as the period.
+        /// The revision sampled at each recent step. After a full period, the first sample is one period old.
         revisions: VecDeque<Revision>,
         last_success: Instant,
         /// The next compaction is due this long after the last success.
@@ -43,7 +47,7 @@ enum Mode {
 }
 
 impl Compactor {
-    /// Keeps the history of a period. `revision` is the current one of the store.
+    /// Creates a compactor that keeps `period` of history. `revision` is the store's current revision.
     pub fn periodic(period: Duration, revision: Revision, now: Instant) -> Compactor {
         let mode = Mode::Periodic {
             period,
@@ -71,12 +75,13 @@ impl Compactor {
         compactor
     }
 
-    /// This member does not lead. Nothing is proposed until [`Compactor::resume`]. A new compactor is paused.
+    /// Stops proposing compactions until [`Compactor::resume`], for when this member does not lead. A new compactor
+    /// starts out paused.
     pub fn pause(&mut self) {
         self.is_paused = true;
     }
 
-    /// This member leads.
+    /// Allows compactions again, for when this member has become the leader.
     pub fn resume(&mut self) {
         self.is_paused = false;
     }
@@ -86,8 +91,8 @@ impl Compactor {
         self.proposed.is_none().then_some(self.next)
     }
 
-    /// The revision of the compaction to propose now, if any. `revision` is the current one of the store. Report the
-    /// outcome by [`Compactor::finished`], even if the proposal timed out.
+    /// Returns the revision to compact to now, if any, given the store's current `revision`. The caller must report the
+    /// outcome with [`Compactor::finished`], even if the proposal times out.
     pub fn poll(&mut self, revision: Revision, now: Instant) -> Option<Revision> {
         if self.proposed.is_some() || now < self.next {
             return None;
@@ -104,8 +109,8 @@ impl Compactor {
         due
     }
 
-    /// A proposed compaction was applied or refused. `is_ok` is also true if the revision had been compacted before.
-    /// `revision` is the current one of the store.
+    /// Reports the outcome of a proposed compaction. Pass true for `is_ok` also if the target had already been
+    /// compacted. `revision` is the store's current revision.
     pub fn finished(&mut self, is_ok: bool, revision: Revision, now: Instant) {
         let Some(target) = self.proposed.take() else {
             return;
@@ -148,7 +153,7 @@ impl Compactor {
             Mode::Periodic {
                 period, revisions, ..
             } => {
-                // A step of no length would be an endless loop.
+                // A step of zero would cause a busy loop.
                 let step = ((*period).min(PERIOD_MAX) / STEPS).max(Duration::from_millis(1));
                 let kept = period.as_nanos() / step.as_nanos() + 1;
                 revisions.push_back(revision);
@@ -168,8 +173,8 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    /// Runs a compactor until minute `end`, while the revision is the number of the minute plus one. Proposals succeed
-    /// unless `fails` returns true. Returns the minute and the revision of each.
+    /// Runs a compactor until minute `end`, with the revision always one more than the minute. Proposals succeed unless
+    /// `fails` returns true. Returns the minute and target revision of each proposal.
     fn run(mut compactor: Compactor, end: u64, fails: impl Fn(u64) -> bool) -> Vec<(u64, i64)> {
         let mut seen = Vec::new();
         while let Some(now) = compactor.next_wake() {

@@ -1,4 +1,4 @@
-//! The settings of a member. Never reads a flag or a file.
+//! A member's settings as plain data. Parsing flags and configuration files is left to the caller.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub struct InitialMember {
     pub peer_urls: Vec<String>,
 }
 
-/// The answer of a running cluster to a member that joins it.
+/// What a running cluster tells a member that is joining it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Join {
     /// The cluster ID.
@@ -37,7 +37,7 @@ pub enum AutoCompaction {
     Revision(i64),
 }
 
-/// The settings of one member. `Default` is etcd's default for each.
+/// The settings of one member. `Default` gives etcd's defaults.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// `--name`.
@@ -86,8 +86,8 @@ pub struct Config {
     pub request_bytes_max: usize,
     /// `--max-txn-ops`.
     pub txn_ops_max: usize,
-    /// Whether the advertised peer URLs and those in `--initial-cluster` lead to the same addresses, although their
-    /// texts may differ.
+    /// Whether the advertised peer URLs resolve to the same addresses as those in `--initial-cluster`, even if they are
+    /// spelled differently.
     pub advertised_urls_match: bool,
     /// `--initial-cluster-state=existing`: the answer of the running cluster. Ignored if there is a WAL.
     pub join: Option<Join>,
@@ -130,9 +130,9 @@ pub struct Config {
     pub unsafe_no_fsync: bool,
     /// The bytes of data file pages that are kept in memory.
     pub page_cache_bytes_max: usize,
-    /// `--client-memory-limit`: the bytes that clients together may make the member hold.
+    /// `--client-memory-limit`: the total memory, in bytes, that the member may hold on behalf of clients.
     pub client_memory_bytes: usize,
-    /// The size at which a WAL segment ends. Only tests and the simulator differ from etcd's.
+    /// The WAL segment size in bytes. Only tests and the simulator use a value other than etcd's.
     pub segment_bytes: u64,
     /// The number of front threads.
     pub fronts: usize,

@@ -1,5 +1,7 @@
-//! Removes alarms whose cause is gone. In etcd, an operator has to do that. We remove them through the same log entry
-//! that `alarm disarm` proposes, so every member of a mixed cluster applies the removal in the same way.
+//! Disarms alarms automatically once their cause is gone, which in etcd is left to the operator.
+//!
+//! The member proposes the same log entry as `etcdctl alarm disarm`, so etcd members in a mixed cluster apply the
+//! removal in the same way.
 
 use std::time::Duration;
 
@@ -18,25 +20,25 @@ use crate::router::Router;
 /// The time between two checks while an alarm is raised.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// How long there must be space before this member's own alarm is removed, so that it does not come and go.
+/// How long space must stay available before a NOSPACE alarm is removed. The delay keeps the alarm from flapping.
 const SPACE_FOR: Duration = Duration::from_secs(10);
 
-/// There is space as long as less than this part of the quota is occupied.
+/// The database counts as having space while it occupies less than this percentage of the quota.
 const USED_PERCENT_MAX: u64 = 90;
 
-/// The schedule of the checks. Other members may have less space, so each one removes its own NOSPACE alarm.
+/// Schedules the alarm checks. Members can differ in free space, so each normally removes only its own NOSPACE alarm.
 pub(super) struct AlarmChecks {
     /// The next check. `None` without an alarm.
     check_at: Option<Instant>,
-    /// Since when all checks have found space.
+    /// When the current unbroken run of checks that found space began.
     space_since: Option<Instant>,
-    /// The alarms that came with a restored snapshot. They were about the old cluster, even if the IDs are the same.
+    /// Alarms that came with a restored snapshot. They describe the old cluster, even if the member IDs are the same.
     inherited: Vec<AlarmMember>,
 }
 
 impl AlarmChecks {
     pub(super) fn new(machine: &mut Machine) -> AlarmChecks {
-        // No leader has term 1, so an alarm at that point cannot have been raised in this cluster.
+        // No leader is ever elected in term 1, so an alarm in a store at that term must come from a restored snapshot.
         let is_restored = machine.store().consistent().1 == Term(1);
         AlarmChecks {
             check_at: None,
@@ -106,7 +108,7 @@ impl ApplyStage {
         }
     }
 
-    /// Why an alarm can go, as a line for the server log. `None` if it must stay.
+    /// Returns the log message that explains why `alarm` can be removed, or `None` if it must stay.
     fn reason_to_remove(&self, alarm: &AlarmMember) -> Option<&'static str> {
         let (alarms, membership) = (self.replica.machine.alarms(), self.replica.machine.membership());
         let member_id = MemberId(alarm.member_id);
@@ -114,7 +116,8 @@ impl ApplyStage {
         let is_of_nobody = member_id != MemberId::NONE && !membership.members.contains_key(&member_id);
         let is_orphan = is_of_nobody || self.alarms.inherited.contains(alarm);
         let orphaned = is_orphan.then_some("the member that the alarm is about is gone; removing the alarm");
-        // etcd 3.5 applies writes again after the removal of either kind, while we would still refuse them for the other.
+        // Take care when both kinds of alarm are raised. etcd 3.5 resumes applying writes as soon as either is removed,
+        // while we would still refuse them because of the other, so the members would diverge.
         match alarm.alarm() {
             AlarmType::Corrupt => {
                 let is_safe = !alarms.any(AlarmType::Nospace)
@@ -123,7 +126,8 @@ impl ApplyStage {
             }
             AlarmType::Nospace if !alarms.any(AlarmType::Corrupt) => {
                 let has_lasted = self.now >= self.alarms.space_since? + SPACE_FOR;
-                // A member that is down can't remove its alarm. If it still lacks space when it returns, it raises a new one.
+                // A member that is down can't remove its own alarm, so the leader does it. If the member still lacks
+                // space when it returns, it raises a new alarm.
                 let is_down = member_id != MemberId::NONE && self.shared.active_since(member_id).is_none();
                 let is_ours = member_id == self.shared.member_id || (is_down && self.is_leader());
                 let is_due = is_ours && has_lasted;

@@ -1,4 +1,5 @@
-//! Reports the authors of new revisions, once per batch. Never changes what the stage does.
+//! Records which user caused each new revision, and reports that once per batch of entries. This is purely for
+//! observers and never affects what the apply stage does.
 
 use bytes::Bytes;
 use state_machine::OpKind;
@@ -9,7 +10,7 @@ use crate::measure::{AppliedBatch, Author, Cause, Measure};
 use crate::router::Router;
 
 impl ApplyStage {
-    /// The request with this ID has created `revision`.
+    /// Records that request `id`, sent by `user`, created `revision`.
     pub(super) fn note_author(&mut self, revision: Revision, op: Option<OpKind>, id: u64, user: Bytes) {
         let cause = match op {
             Some(OpKind::LeaseRevoke) => self.cause_of_revocation(id, &user),
@@ -26,7 +27,8 @@ impl ApplyStage {
         }
     }
 
-    /// The entry of an expiry looks like a revocation by root. Only the member that has proposed it knows more.
+    /// Tells a lease expiry from an explicit revocation. In the log an expiry looks like a revocation by root, so only
+    /// the member that proposed the entry can be sure which it was.
     fn cause_of_revocation(&self, id: u64, user: &[u8]) -> Cause {
         match (self.shared.is_own(id), self.shared.fronts_of(id).is_empty()) {
             (true, true) => Cause::LeaseExpired,

@@ -1,5 +1,8 @@
-//! Decides when to commit to the data file and when to take a snapshot, and knows what waits for either. The apply
-//! stage takes the commits and sends them.
+//! Decides when to commit applied changes to the data file and when to write a snapshot file.
+//!
+//! Entries are already durable in the WAL, so changes are batched in memory and committed after an interval, when the
+//! batch grows large, or when something needs an up-to-date file (see `Waiting`). This module only makes the decisions,
+//! which keeps it easy to test. The `data_file` module carries them out.
 
 use std::time::Duration;
 
@@ -10,15 +13,14 @@ use types::{LogIndex, Revision};
 use crate::config::Config;
 use crate::message::SnapshotFile;
 
-/// A batch of this many bytes is committed before the batch interval ends: bytes that are not in the file are held in
-/// memory.
+/// A batch that reaches this many bytes is committed early, because uncommitted changes are held in memory.
 const COMMIT_BYTES: usize = 32 << 20;
 
-/// While more bytes than this wait for the data file, proposals are refused.
+/// Backpressure limit: proposals are refused while more than this many bytes are waiting to be committed.
 const PENDING_BYTES_MAX: usize = 512 << 20;
 
-/// A snapshot is taken after this many bytes of entries, even if they are few. The next start reads all entries after the
-/// snapshot into memory.
+/// Take a snapshot after this many bytes of entries, however few entries that is. This bounds memory at the next start,
+/// which loads every entry after the snapshot.
 const SNAPSHOT_BYTES: u64 = 64 << 20;
 
 /// How long to wait before the next attempt on a full disk.
@@ -26,17 +28,17 @@ const FULL_RETRY: Duration = Duration::from_secs(1);
 
 pub(super) struct CommitSchedule {
     limits: Limits,
-    /// No snapshot is taken before this moment, because the last one could not be written.
+    /// The earliest time for the next snapshot. It is pushed back after a failed attempt.
     snapshot_at: Instant,
-    /// The deadline of the pending changes.
+    /// When the pending changes must be committed.
     due: Option<Instant>,
-    /// Wait for the next commit.
+    /// Work that is waiting for the next commit.
     waiting: Vec<Waiting>,
-    /// Wait for the commit that is under way.
+    /// Work that is waiting for the commit in progress.
     in_flight: Vec<Waiting>,
     /// No commit may begin while the file is copied or replaced.
     frozen: bool,
-    /// A commit that waits until the WAL of this member holds all its entries, up to this index.
+    /// A commit that is held back until the local WAL is durable up to the given index.
     gated: Option<(LogIndex, CommitJob)>,
     /// Whether the last commit found the disk full.
     full: bool,
@@ -60,11 +62,11 @@ struct Limits {
 #[derive(Debug)]
 enum SnapshotState {
     Idle,
-    /// Taken with the next commit.
+    /// A snapshot will be taken with the next commit.
     Wanted,
     /// Waits for the commit that brings the data file to the same index.
     Committing(Box<SnapshotFile>),
-    /// The WAL stage writes it.
+    /// The WAL stage is writing the snapshot file.
     Saving,
 }
 
@@ -90,19 +92,19 @@ pub(super) struct Due {
     pub(super) with_snapshot: bool,
 }
 
-/// The work that can continue after a commit.
+/// The work that is unblocked when a commit ends.
 pub(super) struct Ended {
     /// The snapshot file that can be written now.
     pub(super) snapshot: Option<SnapshotFile>,
     /// Everything that waited for this commit.
     pub(super) waiting: Vec<Waiting>,
-    /// Whether the orderly stop can end.
+    /// Whether a graceful shutdown was waiting and can now finish.
     pub(super) can_stop: bool,
 }
 
 impl CommitSchedule {
-    /// `snapshot_index` is the index of the newest snapshot file. `applied_bytes` is the size of the applied entries after
-    /// it.
+    /// `snapshot_index` is the index of the newest snapshot file, and `applied_bytes` is the total size of the entries
+    /// applied since that snapshot.
     pub(super) fn new(config: &Config, snapshot_index: LogIndex, applied_bytes: u64) -> CommitSchedule {
         let default = Config::default();
         let limits = Limits {
@@ -155,7 +157,7 @@ impl CommitSchedule {
         }
     }
 
-    /// An entry of this size was applied.
+    /// Counts the size of an applied entry towards the next snapshot.
     pub(super) fn entry_applied(&mut self, bytes: usize) {
         self.applied_bytes += bytes as u64;
     }
@@ -171,7 +173,8 @@ impl CommitSchedule {
         self.due
     }
 
-    /// Whether proposals must be refused from now on, or may be accepted again. `None` if nothing has changed.
+    /// Returns `Some(true)` when the member becomes overloaded and must refuse proposals, `Some(false)` when it
+    /// recovers, and `None` if nothing has changed.
     pub(super) fn overload_change(&mut self, pending: Pending) -> Option<bool> {
         let overloaded = pending.bytes > PENDING_BYTES_MAX;
         (std::mem::replace(&mut self.overloaded, overloaded) != overloaded).then_some(overloaded)
@@ -197,8 +200,8 @@ impl CommitSchedule {
             self.due = Some(now + self.limits.interval);
         }
         let wanted = matches!(self.snapshot, SnapshotState::Wanted);
-        // On a full disk, a client request or a defragmentation is tried at once, so that it fails at once. The replies
-        // to a compaction wait for the next attempt.
+        // On a full disk, client requests and defragmentations still trigger a commit immediately, so that they fail
+        // fast. Replies to a compaction can wait for the next scheduled retry.
         let urgent = |waiting: &Waiting| !self.full || !matches!(waiting, Waiting::Compacted(_));
         let asked = wanted || self.waiting.iter().any(urgent);
         let due = self.due.is_some_and(|due| due <= now);
@@ -206,8 +209,8 @@ impl CommitSchedule {
         if !(asked || due || (large && !self.full)) {
             return None;
         }
-        // On a full disk, a commit is needed even without new data: the one that failed may have contained only an
-        // index.
+        // After a full disk, commit even if no data is pending, because the failed commit may have carried nothing but
+        // a new consistent index.
         let force = wanted || !self.waiting.is_empty() || self.full;
         self.due = None;
         let with_snapshot = wanted && applied > self.snapshot_index;
@@ -218,7 +221,7 @@ impl CommitSchedule {
         Some(Due { force, with_snapshot })
     }
 
-    /// A snapshot file was taken for the commit that [`Self::poll`] returned.
+    /// Stores the snapshot taken for the commit that [`Self::poll`] just returned, until that commit ends.
     pub(super) fn snapshot_taken(&mut self, file: SnapshotFile) {
         self.covered_bytes = self.applied_bytes;
         self.snapshot = SnapshotState::Committing(Box::new(file));
@@ -232,8 +235,8 @@ impl CommitSchedule {
         })
     }
 
-    /// Keeps a commit back until the WAL is durable up to `index`. A client request that reads the file gets a copy of
-    /// it even if the disk is full.
+    /// Holds a commit back until the WAL is durable up to `index`. If a client is waiting to read the file, the job is
+    /// told to provide a copy even if the disk turns out to be full.
     pub(super) fn gate(&mut self, index: LogIndex, job: CommitJob) {
         let is_pin = |waiting: &Waiting| matches!(waiting, Waiting::Pin(_));
         let job = match self.in_flight.iter().any(is_pin) {
@@ -256,12 +259,12 @@ impl CommitSchedule {
         self.full
     }
 
-    /// The last commit found space on the disk. Returns whether the one before it had not.
+    /// Records that the disk has space, and returns whether it was considered full until now.
     pub(super) fn has_space(&mut self) -> bool {
         std::mem::take(&mut self.full)
     }
 
-    /// The file holds everything that was applied when the last commit began.
+    /// Records a successful commit: the file now holds everything that was applied when the commit began.
     pub(super) fn committed(&mut self) -> Ended {
         let snapshot = match std::mem::replace(&mut self.snapshot, SnapshotState::Saving) {
             SnapshotState::Committing(file) => Some(*file),
@@ -283,8 +286,8 @@ impl CommitSchedule {
         }
     }
 
-    /// The disk was full: nothing is lost, because the changes are pending again. Replies to compactions wait for the
-    /// next attempt.
+    /// Records that a commit failed on a full disk, and schedules a retry. Nothing is lost, because the changes are
+    /// pending again. Replies to compactions keep waiting for the retry.
     pub(super) fn refused(&mut self, now: Instant) -> Ended {
         self.full = true;
         self.due = Some(now + FULL_RETRY);
@@ -298,14 +301,14 @@ impl CommitSchedule {
         self.waiting.extend(compacted);
         Ended {
             snapshot: None,
-            // The WAL has everything: the next start applies it again.
+            // Stopping without a commit is safe, because the next start replays the missing entries from the WAL.
             can_stop: take_stop(&mut waiting),
             waiting,
         }
     }
 
-    /// The WAL stage has written the snapshot file, or has not. Returns when to look at the versions again, and whether
-    /// the orderly stop can end.
+    /// Records whether the WAL stage managed to write the snapshot file. Returns when to check the versions again, and
+    /// whether a graceful shutdown can now finish.
     pub(super) fn snapshot_saved(&mut self, index: LogIndex, saved: bool, now: Instant) -> (Instant, bool) {
         self.snapshot = SnapshotState::Idle;
         let next = if saved {
@@ -319,8 +322,8 @@ impl CommitSchedule {
         (next, take_stop(&mut self.in_flight))
     }
 
-    /// The data file of a snapshot at `index` has replaced this one. Everything that waits continues to wait, now for
-    /// the new file. Returns whether the disk was full.
+    /// Resets the schedule after the leader's snapshot at `index` has replaced the data file. Waiting work carries over
+    /// to the new file. Returns whether the disk was considered full.
     pub(super) fn replaced(&mut self, index: LogIndex) -> bool {
         let new = CommitSchedule::with_limits(self.limits, index);
         let before = std::mem::replace(self, new);

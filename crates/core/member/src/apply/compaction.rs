@@ -1,4 +1,5 @@
-//! Runs the compactions of the store in small steps, with etcd's pauses between them.
+//! Runs MVCC compactions in small steps so that applying entries is never held up for long. Rows are scanned in a
+//! background job, with the same pause between batches as in etcd.
 
 use api::clock::Instant;
 use gocompat::human_bytes;
@@ -13,15 +14,15 @@ use crate::router::{Job, JobKind, Router};
 
 /// The progress of the current compaction.
 pub(super) struct Compaction {
-    /// The next step. `None` while a scan or a commit is awaited, or if there is no compaction.
+    /// When the next step is due. `None` while waiting for a scan or a commit, or if no compaction is running.
     next: Option<Instant>,
-    /// Whether a job scans rows.
+    /// Whether a background job is scanning rows.
     scanning: bool,
     started: Instant,
 }
 
 impl Compaction {
-    /// Continues a compaction that an earlier process has not finished.
+    /// Schedules a step immediately, to resume any compaction that was interrupted by a restart.
     pub(super) fn new(now: Instant) -> Compaction {
         Compaction {
             next: Some(now),
@@ -44,7 +45,7 @@ impl Compaction {
         self.started = now;
     }
 
-    /// The compaction may have waited for this commit.
+    /// Wakes the compaction after a commit, in case it was waiting for that commit.
     pub(super) fn file_committed(&mut self, now: Instant) {
         if !self.scanning && self.next.is_none() {
             self.next = Some(now);
@@ -60,7 +61,7 @@ impl ApplyStage {
         }
         router.measure(Measure::Begins(Work::CompactIndex));
         let next = self.replica.machine.store().compaction_next();
-        // Otherwise the time would include the scan or the wait.
+        // Only report pure index work. In the other cases the measured time would include a scan or a wait.
         if matches!(next, mvcc::CompactionNext::Again) {
             router.measure(Measure::Ends(Work::CompactIndex));
         }
@@ -94,7 +95,7 @@ impl ApplyStage {
             self.shared.counters.compacted_rows.add(done.deleted);
             let db = self.replica.machine.store().db();
             let (size, size_in_use) = (db.size(), db.size_in_use());
-            // Scripts find the fields of this line by their position.
+            // Keep the field order, because scripts parse this line by position.
             router.log(
                 LogLine::info("finished scheduled compaction")
                     .with("compact-revision", done.revision)

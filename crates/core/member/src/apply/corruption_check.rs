@@ -1,6 +1,11 @@
-//! Compares the stores of all members at intervals, on the leader, and raises an alarm if they differ.
+//! Detects corruption by comparing store hashes across members, and raises a CORRUPT alarm if they differ.
 //!
-//! etcd: server/etcdserver/corrupt.go; server.go, monitorKVHash and monitorCompactHash.
+//! The leader runs two kinds of check on timers. The full check hashes the local store, collects the peers' hashes at
+//! the same revision, catches up through a read index, and hashes again. The cheaper compaction check compares the
+//! hashes that every member computed during its recent compactions. This module drives the steps, and `hash_comparison`
+//! judges the results.
+//!
+//! etcd: `server/etcdserver/corrupt.go`; `server.go`, `monitorKVHash` and `monitorCompactHash`.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +33,7 @@ pub(super) struct CorruptionCheck {
     /// The newest compaction for which all members have the same hash.
     agreed: Revision,
     step: Step,
-    /// The number of the comparison. Results of an abandoned one are ignored.
+    /// Identifies the current comparison, so that late results from an abandoned comparison can be ignored.
     round: u64,
 }
 
@@ -36,10 +41,10 @@ enum Step {
     Idle,
     /// This member computes its own hash.
     Hashing,
-    /// The other members compute theirs.
+    /// Waiting for the other members to send their hashes.
     Requesting(Box<HashRequests>),
-    /// All members have responded. This member confirms that it leads, and applies all entries that they may have
-    /// applied.
+    /// The peers' hashes are in. This member is confirming its leadership and catching up with every entry that the
+    /// peers may have applied.
     Confirming {
         first: KeyValueHash,
         hashes: PeerHashes,
@@ -61,8 +66,8 @@ struct HashRequests {
     missing: BTreeSet<MemberId>,
     hashes: PeerHashes,
     until: Instant,
-    /// If a compaction is checked: older ones, newest first. They are checked if this one cannot be compared on all
-    /// members.
+    /// Set only in a compaction check: the hashes of older compactions, newest first. They are the fallback if the
+    /// current compaction cannot be compared on all members.
     older: Option<Vec<KeyValueHash>>,
     /// The number of compactions that were checked.
     checked: u64,
@@ -139,7 +144,8 @@ impl ApplyStage {
         }
     }
 
-    /// Starts with the newest compaction. Ends at the newest one for which all members had the same hash.
+    /// Starts a compaction check. It works backwards from the newest compaction, and skips those on which all members
+    /// have already agreed.
     fn check_compactions(&mut self, router: &dyn Router) {
         router.log(
             LogLine::info("starting compact hash check")
@@ -252,7 +258,8 @@ impl ApplyStage {
         }
     }
 
-    /// This member leads. It has to apply the entries up to `confirmed` before it computes its hash again.
+    /// Handles the read index that confirms our leadership. Entries up to `confirmed` must be applied before the store
+    /// is hashed again.
     pub(super) fn read_confirmed(&mut self, id: u64, confirmed: LogIndex) {
         if let Step::Confirming { read, index, .. } = &mut self.corruption.step
             && *read == id
@@ -275,7 +282,7 @@ impl ApplyStage {
         self.corruption.abandon();
     }
 
-    /// A job has hashed some rows.
+    /// Handles the result of a hashing job, either by starting the next job or by using the finished hash.
     pub(super) fn own_hashed(&mut self, hashed: Hashed, router: &dyn Router) {
         let Hashed { hash, result, round } = hashed;
         if round != self.corruption.round || self.stopping {

@@ -1,6 +1,8 @@
-//! Commits to the data file: taken here, written by the backend stage. [`CommitSchedule`] decides when.
+//! The apply stage's side of committing to the data file.
 //!
-//! [`CommitSchedule`]: super::commit_schedule::CommitSchedule
+//! When `CommitSchedule` says that a commit is due, this module takes the pending batch from the store, waits until the
+//! WAL is durable up to the batch's index, and hands it to the backend stage to write. Afterwards it resumes whatever
+//! was waiting for the commit. A full disk is not fatal: the changes stay pending and the commit is retried.
 
 use api::error;
 use bytes::Bytes;
@@ -18,8 +20,8 @@ use crate::router::Router;
 use crate::wal_stage::PLACE_CHECK_EVERY;
 
 impl ApplyStage {
-    /// Regularly notices what no commit would: that the file of an idle member is gone, or that a long reader has ended
-    /// and its pages no longer count against the quota.
+    /// Periodically checks for two things that an idle member would otherwise miss: the data file has been removed, or
+    /// a long-running reader has finished and its pages no longer count against the quota.
     pub(super) fn watch_data_file(&mut self) -> Result<(), ApplyError> {
         if self.now < self.file_check_at {
             return Ok(());
@@ -55,9 +57,9 @@ impl ApplyStage {
         let Some(due) = self.commits.poll(applied, pending, is_committing, self.now) else {
             return Ok(());
         };
-        // Check first, because the commit would damage a file that was copied over this one.
+        // Check first: if someone has copied another file over the data file, the commit would damage it.
         self.check_data_file()?;
-        // The machine moves on while the commit is under way: take the snapshots of exactly this index now.
+        // Capture snapshots now, at exactly this index, because the state machine moves on during the commit.
         if due.with_snapshot {
             let membership = self.replica.machine.membership();
             router.measure(Measure::Begins(Work::MarshalSnapshot));
@@ -160,7 +162,7 @@ impl ApplyStage {
         self.publish(router);
     }
 
-    /// The file holds everything that was applied when the last commit began.
+    /// Resumes the work that waited for a commit, now that the file holds everything applied before the commit began.
     fn file_is_up_to_date(&mut self, router: &dyn Router) {
         let Ended {
             snapshot,
@@ -209,7 +211,7 @@ impl ApplyStage {
     }
 }
 
-/// The data file has space again after a commit had found the disk full.
+/// Logs that the disk has space again after a failed commit, and tells the raft stage.
 pub(super) fn log_space(router: &dyn Router) {
     router.log(LogLine::info("there is space for the data file again"));
     router.to_raft(ToRaft::DiskFull(FullDisk::DataFile, false));

@@ -1,7 +1,8 @@
-//! Defragmentation: makes the data file smaller in many short steps. Requests and commits continue between two steps.
+//! Online defragmentation. The data file is shrunk in many short steps, so that requests and commits can continue in
+//! between.
 //!
-//! A client can ask for it. It also begins on its own when more than half of the file is free, with a pause after each
-//! step.
+//! A defragmentation that a client requests runs at full speed. The member also starts a throttled background
+//! defragmentation by itself when more than half of the file is free.
 
 use std::time::Duration;
 
@@ -23,18 +24,19 @@ use crate::measure::{Measure, Work};
 use crate::message::{FrontendEvent, JobDone, JobResult, ToApply};
 use crate::router::{Job, JobKind, Router};
 
-/// The pages that one step writes: 512 KiB with pages of 4 KiB. A sync of the WAL may have to wait for them.
+/// Pages written per step (512 KiB with 4 KiB pages). Kept small because a WAL sync may have to wait for these writes.
 const STEP_PAGES: u64 = 128;
-/// The pause between two steps in the background, for at most 8 MiB in a second.
+/// The pause between background steps, which limits their writes to about 8 MiB per second.
 const BACKGROUND_PAUSE: Duration = Duration::from_millis(63);
-/// A smaller file is not worth the work.
+/// Background shrinking is only worthwhile if at least this many bytes are free.
 const BACKGROUND_FREE_BYTES_MIN: u64 = 64 << 20;
-/// The least time between two beginnings in the background. A reader can keep a file from becoming smaller.
+/// The minimum interval between background runs. Without it, a reader that keeps the file from shrinking would cause
+/// constant retries.
 const BACKGROUND_EVERY: Duration = Duration::from_secs(600);
 
 /// How long a step waits for readers of the data file before the defragmentation fails.
 const READER_PATIENCE: Duration = Duration::from_secs(60);
-/// The pause between two looks at those readers.
+/// How often a blocked step checks whether the readers have finished.
 const READER_PAUSE: Duration = Duration::from_millis(10);
 
 const READER_REMAINS: Status = Status::new(
@@ -51,16 +53,16 @@ pub(super) struct Defrag {
     stepping: bool,
     /// Whether the work began without a request.
     in_background: bool,
-    /// The work between two steps: in the background, or while it waits for readers.
+    /// Paused work and when to resume it. Work pauses between background steps and while waiting for readers.
     paused: Option<(Instant, Box<Shrink>)>,
     /// Since when the next step has been waiting for readers.
     blocked_since: Option<Instant>,
-    /// A request waits for the compactions up to this revision, since it should free their space as well.
+    /// A requested defragmentation first waits for compactions up to this revision, so that it frees their space too.
     after_compaction: Option<Revision>,
     /// The next time at which work in the background may begin.
     background_at: Instant,
     started: Instant,
-    /// The size of the file and the size in use at the beginning.
+    /// The file size and the size in use when the defragmentation began, in bytes.
     before: (u64, u64),
 }
 
@@ -69,7 +71,7 @@ impl Defrag {
         self.stepping
     }
 
-    /// Ends the work in the background. It must not be within a step.
+    /// Ends background or paused work. Must not be called while a step is running.
     fn end_background(&mut self) {
         self.in_background = false;
         self.paused = None;
@@ -97,7 +99,8 @@ impl ApplyStage {
         }
     }
 
-    /// Drops the work so far, and begins again if a client waits. No step may be under way.
+    /// Discards the progress so far, and starts over if a client is waiting. Must not be called while a step is
+    /// running.
     fn restart_defragment(&mut self) {
         self.defrag.end_background();
         if !self.defrag.ids.is_empty() {
@@ -137,7 +140,7 @@ impl ApplyStage {
     pub(super) fn step_defragment(&mut self, router: &dyn Router) {
         if let Some(awaited) = self.defrag.after_compaction {
             let unfinished = self.replica.machine.store().compactions();
-            // A compaction cannot end on a full disk. The commit reports that to the client.
+            // On a full disk the compaction would never finish, so go ahead and let the commit fail the request.
             if unfinished.front().is_none_or(|oldest| *oldest > awaited) || self.commits.is_full() {
                 self.defrag.after_compaction = None;
                 self.commits.wait(Waiting::Defragment);
@@ -165,7 +168,8 @@ impl ApplyStage {
     }
 
     fn start_step(&mut self, mut shrink: Box<Shrink>, router: &dyn Router) {
-        // Without the pages of old readers, the work would end with the same file size and the same deleted values.
+        // Wait for old readers to release their pages. Otherwise the file would end up no smaller, and would still
+        // contain the deleted values.
         if shrink.is_blocked() {
             self.release_old_pages(router);
         }
@@ -222,7 +226,7 @@ impl ApplyStage {
     }
 
     fn release_old_pages(&mut self, router: &dyn Router) {
-        // The old view of the file keeps the pages that the step has replaced.
+        // Renew the store's view of the file, because the old view pins the pages that the last step replaced.
         self.replica.machine.store().renew_snapshot();
         self.replica.unpublished += 1;
         self.publish(router);
@@ -236,8 +240,8 @@ impl ApplyStage {
         }
         let is_asked = !self.defrag.ids.is_empty();
         if !matches!(self.installing, Installing::Idle) || (self.defrag.in_background && is_asked) {
-            // The data file of a snapshot is about to replace this one, or a client wants the work done now. Both need
-            // a new beginning.
+            // Start over, either because a snapshot is about to replace the data file or because a client has asked for
+            // a defragmentation while the slow background run was in progress.
             self.restart_defragment();
             return None;
         }
@@ -264,7 +268,7 @@ impl ApplyStage {
     }
 }
 
-/// Takes one step. etcd's defragmentation, from which the names of the failpoints come, has only one.
+/// Runs one step. The failpoint names come from etcd, which defragments in a single pass.
 fn step(shrink: &mut Shrink) -> Result<(), bbolt::Error> {
     failpoint!("defragOpenFileError", |text: &str| bbolt::Error::Io {
         file: "db.tmp".into(),
@@ -319,7 +323,7 @@ pub(crate) fn at_start(config: &Config, db: &bbolt::Db, log: &dyn Log) -> Result
     Ok(())
 }
 
-/// The server log line about the end. The arguments are the sizes before.
+/// Builds the log line for a finished defragmentation. `size` and `size_in_use` are the values from before it began.
 fn finished(size: u64, size_in_use: u64, db: &bbolt::Db, config: &Config) -> LogLine {
     LogLine::info("finished defragmenting directory")
         .with("path", config.db_path().display().to_string())

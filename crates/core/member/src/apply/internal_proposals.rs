@@ -1,5 +1,5 @@
-//! Proposals that a member makes for itself, such as the revocation of an expired lease: which are under way, and for
-//! how long. Never proposes; the apply stage passes the requests on.
+//! Tracks the proposals that a member makes on its own behalf, such as revoking an expired lease, together with their
+//! deadlines. This is only the bookkeeping: the `proposals` module sends them and acts on their outcome.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,8 +60,8 @@ impl InternalProposal {
         }
     }
 
-    /// Whether only a leader can know that this is right. Such a proposal must not be applied after its term: another
-    /// leader may have renewed the lease since (etcd issue 15247).
+    /// Whether the proposal is only valid in the term of the leader that made it. For example, a lease revocation must
+    /// not reach the log under a later leader, which may have renewed the lease (etcd issue 15247).
     fn needs_leadership(&self) -> bool {
         match self {
             InternalProposal::RevokeLease(_)
@@ -102,7 +102,7 @@ impl InternalProposals {
         }
     }
 
-    /// A request ID that belongs to the member itself, not to a front thread.
+    /// Returns a new request ID from the member's own range, which is separate from those of the front threads.
     pub(super) fn next_id(&mut self) -> u64 {
         self.ids.next_id()
     }
@@ -126,7 +126,7 @@ impl InternalProposals {
         self.pending.values().map(|&(_, until)| until).min()
     }
 
-    /// The request for the raft stage. `term` is the current one.
+    /// Registers a proposal and returns the request to send to the raft stage. `term` is the current term.
     #[must_use]
     pub(super) fn propose(
         &mut self,
@@ -146,7 +146,7 @@ impl InternalProposals {
         }
     }
 
-    /// `None` if the ID belongs to a client request, or if the proposal was given up before.
+    /// Removes a finished proposal. Returns `None` if `id` is a client request or the proposal was already abandoned.
     pub(super) fn finish(&mut self, id: u64, now: Instant) -> Option<Finished> {
         let (proposal, until) = self.pending.remove(&id)?;
         let began = until.since_start().saturating_sub(self.timeout);
@@ -157,7 +157,7 @@ impl InternalProposals {
         })
     }
 
-    /// A proposal whose time is over.
+    /// Returns the ID of a proposal that has timed out, if there is one.
     pub(super) fn expired(&self, now: Instant) -> Option<u64> {
         let mut ids = self.pending.iter().filter(|(_, (_, until))| *until <= now);
         ids.next().map(|(id, _)| *id)

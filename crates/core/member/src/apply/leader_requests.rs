@@ -1,7 +1,13 @@
-//! Requests that only the leader can answer and that do not go through the raft log: lease renewals, remaining times of
-//! leases, and promotions. They are answered here, forwarded to the leader, or wait until there is one.
+//! Handles the requests that only the leader can answer but that bypass the raft log: lease renewals, lease TTL queries
+//! and the forwarding of learner promotions.
 //!
-//! etcd: server/etcdserver/v3_server.go, LeaseRenew and leaseTimeToLive; server.go, PromoteMember and ensureLeadership.
+//! A follower forwards such a request to the leader, or holds it until a leader is known. The leader answers a lease
+//! request once it has applied everything that was committed when the request arrived, and a quorum has confirmed that
+//! it still leads. Without that confirmation, a deposed leader could renew a lease that its successor is about to
+//! revoke.
+//!
+//! etcd: `server/etcdserver/v3_server.go`, `LeaseRenew` and `leaseTimeToLive`; `server.go`, `PromoteMember` and
+//! `ensureLeadership`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -50,29 +56,28 @@ impl PendingRequest {
     }
 }
 
-/// Pending requests by the condition that they wait for.
+/// Pending requests, grouped by what they are waiting for.
 #[derive(Default)]
 pub(super) struct PendingRequests {
-    /// Wait for a leader, or for the first entry of this member's own term.
+    /// Requests waiting for a leader or, on a new leader, for the first entry of its term to be applied.
     leader: Vec<PendingRequest>,
-    /// Wait for an index to be applied. An entry that was committed when the request arrived may have granted its
-    /// lease.
+    /// Requests waiting for an index to be applied, because a committed but unapplied entry may grant their lease.
     applied: BTreeMap<LogIndex, Vec<PendingRequest>>,
     /// The read index request that shows whether this member still leads.
     confirming: Option<Confirming>,
-    /// Wait for `confirming`.
+    /// Requests waiting for the result of `confirming`.
     unconfirmed: Vec<PendingRequest>,
-    /// Arrived after `confirming` began, so its result says nothing about them. They wait for the next one.
+    /// Requests that arrived after `confirming` began. Its result is too old for them, so they wait for the next round.
     unconfirmed_next: Vec<PendingRequest>,
-    /// Wait for the response of a leader, which stands next to each.
+    /// Forwarded requests by ID, each with the leader it was sent to.
     forwarded: BTreeMap<u64, (PendingRequest, MemberId)>,
-    /// Wait for the end of a pause.
+    /// Requests to route again at the given time.
     pausing: VecDeque<(Instant, PendingRequest)>,
 }
 
-/// A read index request. It may be lost, so it is repeated. The result of any attempt counts, because all of them began
-/// after the requests in `unconfirmed` had arrived; a quorum may always need longer than the pause between two
-/// attempts.
+/// A round of leadership confirmation by read index. The request can be lost, so it is retried. An answer to any
+/// attempt counts, since every attempt began after the requests in `unconfirmed` arrived. If only the latest attempt
+/// counted, a quorum slower than the retry interval could never confirm anything.
 struct Confirming {
     /// The IDs of all attempts; `until` limits their number.
     attempts: Vec<u64>,
@@ -114,7 +119,7 @@ impl ApplyStage {
         self.route(pending, router);
     }
 
-    /// Also counts the requests that wait for a revocation or for an internal proposal.
+    /// Counts all pending requests, including those waiting for a lease revocation or an internal proposal.
     fn pending_requests(&self) -> usize {
         self.leader_requests.len() + self.replica.lessor.waiting() + self.proposals.len()
     }
@@ -146,7 +151,8 @@ impl ApplyStage {
         self.serve_when_confirmed(pending, router);
     }
 
-    /// All entries that were committed when the request arrived must be applied.
+    /// Serves a request once leadership is confirmed. The caller must have applied every entry that was committed when
+    /// the request arrived.
     fn serve_when_confirmed(&mut self, pending: PendingRequest, router: &dyn Router) {
         if self.leads_alone() {
             return self.serve_request(pending, router);
@@ -155,15 +161,17 @@ impl ApplyStage {
         self.confirm_leadership(router);
     }
 
-    /// Whether no other member can lead, because this one is the only voter. In a larger cluster another member may
-    /// lead already without this one's knowledge, even if a quorum has just answered: the answers may be old. etcd asks
-    /// the quorum only if its clock stood still, and so renews leases that another leader revokes.
+    /// Whether this member is the only voter, and so can skip confirming its leadership.
+    ///
+    /// In a larger cluster, another member may already lead without our knowledge, and even answers just received from
+    /// a quorum may be stale. etcd only asks the quorum if its clock has stalled, so it can renew leases that another
+    /// leader then revokes.
     fn leads_alone(&self) -> bool {
         self.is_leader() && self.replica.lessor.is_primary() && self.shared.raft_status.read_index().is_some()
     }
 
-    /// The user of a client that renews a lease must be allowed to write all its keys. The clients of other members
-    /// were checked there.
+    /// Checks that the user who renews a lease may write all of its keys. Forwarded renewals are skipped, because the
+    /// member that received them has already checked.
     fn check_renewal(&self, pending: &PendingRequest) -> Result<(), Status> {
         let (LeaderRequest::Renew { lease }, Origin::Client) = (pending.request, pending.origin) else {
             return Ok(());
@@ -188,7 +196,7 @@ impl ApplyStage {
 
     fn forward(&mut self, pending: PendingRequest, router: &dyn Router) {
         if pending.origin == Origin::Peer {
-            // The other member looks for the leader itself.
+            // Never forward a request twice. The member that sent it will look for the leader itself.
             return self.refuse(&pending, error::NOT_LEADER);
         }
         if let Err(status) = self.check_renewal(&pending) {
@@ -239,7 +247,7 @@ impl ApplyStage {
         router.to_raft(ToRaft::Requests(vec![RaftRequest::ReadIndex { id }]));
     }
 
-    /// No read index will arrive any more: the requests are forwarded to the next leader.
+    /// Reroutes the unconfirmed requests to the next leader, because the read index they wait for will never arrive.
     pub(super) fn leadership_lost(&mut self, router: &dyn Router) {
         self.leader_requests.confirming = None;
         let mut waiting = std::mem::take(&mut self.leader_requests.unconfirmed);
@@ -249,7 +257,7 @@ impl ApplyStage {
         }
     }
 
-    /// A quorum has accepted this member as the leader after the requests in `unconfirmed` had arrived.
+    /// Serves the requests in `unconfirmed`, if read index `id` belongs to the current round of confirmation.
     pub(super) fn leadership_confirmed(&mut self, id: u64, router: &dyn Router) {
         let confirming = self.leader_requests.confirming.as_ref();
         if !confirming.is_some_and(|confirming| confirming.attempts.contains(&id)) {
@@ -291,8 +299,8 @@ impl ApplyStage {
         self.replies.push(id, event);
     }
 
-    /// Routes the waiting requests again. A leader is known, another member leads, or this member has applied the first
-    /// entry of its own term.
+    /// Routes the waiting requests again. Called when a leader becomes known or changes, and when this member has
+    /// applied the first entry of its own term.
     pub(super) fn leader_known(&mut self, router: &dyn Router) {
         let mut waiting = std::mem::take(&mut self.leader_requests.leader);
         // A former leader may never respond.
@@ -307,7 +315,8 @@ impl ApplyStage {
         }
     }
 
-    /// Takes up the requests whose index is applied or whose pause is over.
+    /// Resumes the requests whose index has been applied or whose pause is over, and retries or times out the
+    /// leadership confirmation.
     pub(super) fn step_leader_requests(&mut self, router: &dyn Router) {
         let applied = self.replica.machine.store().consistent().0;
         while let Some(entry) = self.leader_requests.applied.first_entry() {
@@ -315,8 +324,8 @@ impl ApplyStage {
                 break;
             }
             for pending in entry.remove() {
-                // Not routed on the leader: the request would wait for the entries committed since, and under load
-                // forever.
+                // On the leader, bypass `route`. It would make the request wait for the entries committed in the
+                // meantime, and under constant load that would never end.
                 match self.is_leader() && self.replica.lessor.is_primary() {
                     true => self.serve_when_confirmed(pending, router),
                     false => self.route(pending, router),

@@ -56,7 +56,7 @@ impl ApplyStage {
         self.replies.push(id, FrontendEvent::Lease(id, Ok(found)));
     }
 
-    /// The user must be allowed to read the keys of all leases.
+    /// Lists all leases, provided that the user may read every key attached to them.
     pub(super) fn list_leases(&mut self, id: u64, caller: &Caller) {
         let keys = self
             .replica
@@ -80,7 +80,8 @@ impl ApplyStage {
         }
     }
 
-    /// This member leads, and has applied all entries that earlier leaders have committed.
+    /// Takes over lease expiry and automatic compaction. Called once this member leads and has applied every entry that
+    /// earlier leaders committed.
     pub(super) fn promote(&mut self, router: &dyn Router) {
         self.replica
             .lessor

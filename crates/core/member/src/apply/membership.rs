@@ -9,7 +9,7 @@ use crate::message::ToRaft;
 use crate::router::Router;
 
 impl ApplyStage {
-    /// A membership change was applied. If it was refused, `change` has no member.
+    /// Reports an applied membership change to raft. A rejected change has the node ID `MemberId::NONE`.
     pub(super) fn conf_change_applied(&mut self, index: LogIndex, change: &ConfChange, router: &dyn Router) {
         let node_id = MemberId(change.node_id());
         if node_id != MemberId::NONE {
@@ -33,7 +33,7 @@ impl ApplyStage {
         });
     }
 
-    /// The texts of etcd's membership/cluster.go.
+    /// Logs a membership change with the same messages as etcd's `membership/cluster.go`.
     fn log_change(&self, change: &ConfChange, router: &dyn Router) {
         let id = MemberId(change.node_id());
         let line = |msg: &'static str| {
@@ -43,7 +43,7 @@ impl ApplyStage {
         };
         let kind = change.r#type();
         let now = self.replica.machine.membership().members.get(&id);
-        // The cluster information is not published yet, so it is from before this batch of entries.
+        // The shared cluster info has not been republished yet, so it still shows the members before this batch.
         let info = self.shared.cluster_info();
         let before = info.members.iter().find(|member| member.id == id);
         let hex = format!("{id:x}");

@@ -1,6 +1,12 @@
-//! The apply stage: applies committed entries to the replicated state machine, publishes the result, and replies to
-//! clients. It also drives everything that depends on time: leases, automatic compaction, versions, snapshots and hash
-//! checks. It may wait for a page of the data file, but never for a sync.
+//! The apply stage, which applies committed entries to the replicated state machine, publishes the new state to
+//! readers, and then replies to clients. Publishing first ensures that a client can read its own write.
+//!
+//! The stage is the only owner of the state machine, so it also drives the timed work that depends on that state: lease
+//! expiry, automatic compaction, version changes, snapshots and corruption checks. Each of these has a submodule that
+//! extends `ApplyStage`.
+//!
+//! The stage may block to read a page of the data file, but never waits for a sync. Commits go to the backend stage,
+//! and slow work such as scans and hashing runs in background jobs.
 
 mod alarms;
 mod authors;
@@ -66,7 +72,8 @@ const PUBLISH_EVERY: usize = 1024;
 
 /// The time between two searches for files that are no longer needed (etcd: purgeFileInterval).
 const PURGE_EVERY: Duration = Duration::from_secs(30);
-/// If two turns of the leader are further apart, renewals of leases may have waited for too long.
+/// A gap longer than this between two calls of `handle` counts as a stall, during which lease renewals may have been
+/// stuck in the queue.
 const LEASE_DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// The apply stage.
@@ -113,7 +120,7 @@ pub(crate) struct Parts {
     pub(crate) storage_version: Option<Version>,
     /// The index of the newest snapshot file.
     pub(crate) snapshot_index: LogIndex,
-    /// The size of the applied entries after it.
+    /// The total size of the entries applied since that snapshot.
     pub(crate) applied_bytes: u64,
     pub(crate) is_restored: bool,
 }
@@ -160,7 +167,7 @@ impl ApplyStage {
             defrag: Defrag::default(),
             alarms,
             installing: Installing::Idle,
-            // At once: a member that is restarted often would otherwise never purge.
+            // Purge right away, or a member that restarts frequently would never get to it.
             purge_at: now,
             file_check_at: now,
             stopping: false,
@@ -171,8 +178,8 @@ impl ApplyStage {
         }
     }
 
-    /// Takes a batch of messages, and sends what follows from them. `inputs` is drained. It may be empty if only time
-    /// has passed.
+    /// Drains and processes `inputs`, runs the timers that are due, and sends the resulting messages through `router`.
+    /// `inputs` may be empty if only time has passed.
     pub fn handle(&mut self, inputs: &mut Vec<ToApply>, now: Instant, router: &dyn Router) {
         if now > self.now + LEASE_DELAY_MIN {
             self.replica
@@ -199,7 +206,7 @@ impl ApplyStage {
         self.publish(router);
         self.watch_data_file()?;
         self.run_timers(router);
-        // A member that becomes ready must already show the versions that a timer has set.
+        // Publish again, so that a member that is about to become ready shows any versions the timers just set.
         self.publish(router);
         self.check_readiness();
         if !self.stopping {
@@ -235,7 +242,7 @@ impl ApplyStage {
             Some(self.versions.next_wake()),
             self.proposals.next_wake(),
             self.commits.next_wake(),
-            // Not while a snapshot is installed: the new store has its own compaction.
+            // Compaction is suspended during a snapshot install, because the store is about to be replaced.
             self.replica
                 .compaction
                 .next_wake()
@@ -243,7 +250,7 @@ impl ApplyStage {
             self.corruption.next_wake(),
             self.leader_requests.next_wake(),
             self.replica.lessor.next_wake(),
-            // A leader with leases runs regularly, so a longer pause means that the stage was blocked.
+            // A leader with leases wakes up regularly, so that `handle` can tell a stall from an idle period.
             (self.replica.lessor.is_primary() && !self.replica.lessor.is_empty())
                 .then(|| self.now + LEASE_DELAY_MIN / 2),
             self.readiness.next_wake(),
@@ -304,7 +311,7 @@ impl ApplyStage {
     fn apply_entry(&mut self, entry: raft::Entry, router: &dyn Router) -> Result<(), ApplyError> {
         failpoint!("beforeApplyOneEntryNormal" if entry.kind == raft::EntryKind::Normal);
         failpoint!("beforeApplyOneConfChange" if entry.kind != raft::EntryKind::Normal);
-        // The state machine notices a gap, but would take a repeated entry for a replay after a restart.
+        // The state machine detects gaps itself, but would mistake a repeated entry for a replay after a restart.
         invariant!(
             entry.index == self.next_index,
             "entries must be applied once and in order, but entry {} came instead of {}",
@@ -413,7 +420,7 @@ impl ApplyStage {
                 let was_enabled = std::mem::replace(&mut self.replica.auth_enabled, is_enabled);
                 self.log_auth_change(was_enabled, router);
             }
-            // A login from before the start of this process may be of any age, and its token may have expired long ago.
+            // Ignore logins replayed from before this process started, because their tokens may have expired long ago.
             Effect::TokenGranted { .. } if !self.readiness.has_caught_up => {}
             Effect::TokenGranted { user, token } => self.shared.tokens.grant(user, token, self.now),
             Effect::TokensRevoked { user } => self.shared.tokens.revoke(user.as_ref()),
@@ -429,7 +436,8 @@ impl ApplyStage {
         }
     }
 
-    /// Logs once that the quota of this member is used up. A front thread that refuses a request for it cannot log.
+    /// Reacts to a change of alarms. A new NOSPACE alarm for this member is logged here, because the front thread that
+    /// refuses the request cannot log.
     fn alarms_changed(&mut self, router: &dyn Router) {
         self.replica.cluster_info_changed = true;
         self.alarms.changed(&self.replica.machine);
@@ -469,7 +477,8 @@ impl ApplyStage {
         self.leadership.leader == self.shared.member_id
     }
 
-    /// The first entry of a term is applied, so all entries that earlier leaders have committed are applied too.
+    /// Called when the first entry of a term is applied, which implies that every entry committed by earlier leaders
+    /// has been applied too.
     fn term_started(&mut self, term: Term, router: &dyn Router) {
         self.replies.push_all(&FrontendEvent::FirstCommitInTerm);
         if self.is_leader() && self.leadership.term == term {
@@ -526,7 +535,8 @@ impl ApplyStage {
             failpoint!("afterWritebackBuf" if replica.machine.store().pending().ops > 0);
             self.shared.counters.note_store(replica.machine.store().counts());
             let index = published.view.applied_index;
-            // A lone voter serves linearizable reads at the commit index, so they would miss these entries.
+            // A sole voter serves linearizable reads at the shared commit index. If that index lagged, reads would miss
+            // these entries.
             invariant!(
                 index <= self.shared.raft_status.committed(),
                 "the shared commit index must reach entry {index} before its reply is sent"
@@ -587,7 +597,8 @@ impl ApplyStage {
                         router.log(LogLine::info("purged").with("path", path.display().to_string()));
                     }
                 }
-                // A failed sync is final, even here: it may have dropped the name of a new segment or snapshot file.
+                // A failed sync is fatal even during a purge, because the directory entry of a new segment or snapshot
+                // file may have been lost with it.
                 Err(error @ wal::Error::Poisoned { .. }) => {
                     fail(&shared, router, Fatal::new("purge", &error))
                 }
@@ -614,7 +625,7 @@ impl ApplyStage {
         }));
     }
 
-    /// The last entry is applied: write everything to disk.
+    /// Begins a graceful shutdown with a final commit. No more entries will arrive.
     fn stop(&mut self) {
         self.stopping = true;
         self.commits.wait(Waiting::Stop);

@@ -1,6 +1,5 @@
-//! Proposes for the member itself, and acts on the outcome. [`InternalProposals`] knows which proposals are under way.
-//!
-//! [`InternalProposals`]: super::internal_proposals::InternalProposals
+//! Sends the proposals that a member makes on its own behalf (versions, alarms, lease revocations and compactions), and
+//! acts on their outcome. The `internal_proposals` module tracks which of them are in flight.
 
 use api::error::{self, Status};
 use api::etcdserverpb::alarm_request::AlarmAction;
@@ -175,7 +174,7 @@ impl ApplyStage {
         }
     }
 
-    /// Gives up the proposals whose time is over.
+    /// Fails the proposals that have timed out.
     pub(super) fn expire_proposals(&mut self, router: &dyn Router) {
         while let Some(id) = self.proposals.expired(self.now) {
             self.proposal_done(id, Err(error::TIMEOUT), router);

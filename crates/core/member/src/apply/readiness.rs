@@ -1,5 +1,10 @@
-//! When this member begins to serve clients: it publishes its name and client URLs first (etcd:
-//! server/etcdserver/server.go, publishV3).
+//! Decides when a member that has just started begins to serve clients.
+//!
+//! As in etcd, the member first publishes its name and client URLs through raft, and applying that entry proves that it
+//! has caught up. If it cannot get that far, for example without a quorum, it accepts connections anyway after a while
+//! so that operators can query its status.
+//!
+//! etcd: `server/etcdserver/server.go`, `publishV3`.
 
 use std::time::Duration;
 
@@ -20,21 +25,23 @@ use crate::router::Router;
 /// How long to wait after a failed attempt to publish the attributes.
 const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 
-/// How long the first leader of a cluster waits for the versions before it serves without them.
+/// How long a cluster's first leader waits for the cluster and storage versions to be set before it serves anyway.
 const VERSIONS_PATIENCE: Duration = Duration::from_secs(1);
 
-/// If a member has no leader or no disk space after this time, it accepts clients, so that they can ask for its status.
+/// A member that still has no leader or no disk space after this long accepts clients, so that they can query its
+/// status.
 const READABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// A member that has a leader and applies no entry for this long does not catch up. The leader may have a full disk.
+/// A member that has a leader but applies nothing for this long is considered stuck, for example because the leader's
+/// disk is full.
 const STUCK_AFTER: Duration = Duration::from_secs(20);
 
 pub(super) struct Readiness {
-    /// Whether an entry that this process has proposed is applied, so that all further entries are newer than its start.
+    /// Whether an entry proposed by this process has been applied. All later entries are then newer than the process.
     pub(super) has_caught_up: bool,
     /// The next attempt to publish the attributes.
     publish_at: Option<Instant>,
-    /// Set once the attributes are published: the member is ready when the versions are set, or at this moment.
+    /// Set once the attributes are published. The member becomes ready when the versions are set, or at this deadline.
     ready_by: Option<Instant>,
     readable_at: Option<Instant>,
     /// The applied index, and when it was first seen.
@@ -42,7 +49,7 @@ pub(super) struct Readiness {
 }
 
 impl Readiness {
-    /// A new member (`has_served` is false) has no data that clients could read.
+    /// `has_served` is false for a new member, which has no data to offer and so never accepts clients early.
     pub(super) fn new(has_served: bool, now: Instant) -> Readiness {
         Readiness {
             has_caught_up: false,
@@ -60,8 +67,8 @@ impl Readiness {
 }
 
 impl ApplyStage {
-    /// Proposes the attributes. An earlier proposal may be lost with its leader, so it is not waited for. If both are
-    /// applied, the second changes nothing.
+    /// Proposes this member's name and client URLs. Any earlier proposal is abandoned, because it may have been lost
+    /// with its leader. Applying both is harmless.
     pub(super) fn publish_attributes(&mut self, router: &dyn Router) {
         failpoint!("beforePublishing");
         self.proposals.forget(&InternalProposal::Attributes);
@@ -114,13 +121,13 @@ impl ApplyStage {
         }
     }
 
-    /// Lets clients in. The first leader of a cluster sets the cluster version and the storage version before that:
-    /// otherwise a client that asks at once would find none.
+    /// Starts accepting clients when the member is ready. A cluster's first leader waits until the cluster and storage
+    /// versions are set, so that even the earliest client sees them.
     pub(super) fn check_readiness(&mut self) {
         if self.shared.is_ready() {
             self.readiness.readable_at = None;
         } else if self.readiness.readable_at.take_if(|at| *at <= self.now).is_some() {
-            // Clients with several endpoints skip a member that catches up, as long as it accepts no connection.
+            // Stay closed while catching up, so that clients with several endpoints use another member.
             let (status, progress) = (&self.shared.raft_status, &mut self.readiness.progress);
             if progress.0 != self.shared.applied() {
                 *progress = (self.shared.applied(), self.now);

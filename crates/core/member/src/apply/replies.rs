@@ -1,5 +1,5 @@
-//! Replies and notifications for the front threads. They leave after the entries that caused them are published, so
-//! that a client can read its own write.
+//! Queues replies and notifications for the front threads. They are sent only after the entries that caused them have
+//! been published, so that a client can read its own write.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ pub(super) struct Replies {
     held: Vec<Held>,
 }
 
-/// A reply that waits for more than the publication of its entry.
+/// A reply that is held back until a compaction has finished or the NOSPACE alarm has been raised.
 pub(super) struct Held {
     pub(super) after: ReplyAfter,
     pub(super) id: u64,
@@ -33,7 +33,7 @@ impl Replies {
         }
     }
 
-    /// Queues an event for the front thread that made this request ID. Nothing happens for IDs of other processes.
+    /// Queues an event for the front thread that issued request `id`. IDs issued by other processes are ignored.
     pub(super) fn push(&mut self, id: u64, event: FrontendEvent) {
         let mut fronts = self.shared.fronts_of(id);
         let Some(last) = fronts.next_back() else { return };

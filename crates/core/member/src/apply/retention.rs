@@ -1,5 +1,8 @@
-//! The two rules about history that etcd does not have: the compaction guard, and automatic compaction that yields to
-//! Kubernetes. Neither has a timer of its own.
+//! Two history retention rules that etcd does not have.
+//!
+//! The compaction guard compacts a store that is about to hit its quota and has no automatic compaction configured. The
+//! second rule pauses automatic compaction while a Kubernetes API server is compacting the store itself. Both run from
+//! the apply stage's existing timers.
 
 use std::time::Duration;
 
@@ -18,11 +21,11 @@ use crate::router::Router;
 /// The API server of Kubernetes writes this key before each compaction (k8s.io/apiserver: pkg/storage/etcd3/compact.go).
 const KUBERNETES_KEY: &[u8] = b"compact_rev_key";
 
-/// Three of the API server's default intervals.
+/// Kubernetes counts as inactive after this long without a compaction, which is three of its default intervals.
 const KUBERNETES_IDLE: Duration = Duration::from_secs(15 * 60);
 
-/// From this part of the quota on, automatic compaction does not yield. The operator may have chosen a short retention because
-/// the history that Kubernetes keeps does not fit.
+/// Once this percentage of the quota is used, automatic compaction no longer yields to Kubernetes. The operator may
+/// have chosen a short retention precisely because the history that Kubernetes keeps does not fit.
 const YIELD_PERCENT_MAX: u64 = 50;
 
 /// The state of both rules.
@@ -90,7 +93,8 @@ impl ApplyStage {
         self.propose(proposal, request, router);
     }
 
-    /// Whether to leave out an automatic compaction that is due. It would end lists and watches of the API server early.
+    /// Whether to skip a due automatic compaction because Kubernetes manages the history. Compacting sooner than the
+    /// API server expects would break its lists and watches.
     pub(super) fn yields_to_kubernetes(&mut self, router: &dyn Router) -> bool {
         self.observe_kubernetes();
         let is_active = self
@@ -118,7 +122,7 @@ impl ApplyStage {
         }
     }
 
-    /// The part of the quota that is in use. It is 0 without a quota, and until the free pages of a file are known.
+    /// The percentage of the quota in use. Returns 0 if there is no quota or the file's free pages are not known yet.
     fn used_percent(&mut self) -> u64 {
         let db = self.replica.machine.store().db();
         let in_use = db.size_occupied().map_or(0, |_| db.size_in_use());

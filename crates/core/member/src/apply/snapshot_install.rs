@@ -1,5 +1,8 @@
-//! Snapshots between members: sent by a leader to a follower that lacks compacted entries, and installed by that
-//! follower. Never touches a socket.
+//! Sends and installs the snapshots that a follower needs when the leader no longer has the entries it is missing.
+//!
+//! A snapshot is a copy of the data file. The leader commits first, so that the file matches the snapshot's index, and
+//! hands the file to the peer transport. The follower waits for all work on its current file to end, moves the received
+//! file into place in a background job, and then replaces its whole `Replica`.
 
 use std::sync::Arc;
 
@@ -30,10 +33,10 @@ pub(super) enum Installing {
     Idle,
     /// Waits for the jobs that use the present data file.
     Waiting(Box<raft::Snapshot>),
-    /// A job reads the new store.
+    /// A background job is opening the received store.
     Opening {
         snapshot: Box<raft::Snapshot>,
-        /// A newer snapshot that has arrived since. It is installed instead, when the job has ended.
+        /// A newer snapshot that arrived in the meantime. It is installed instead once the job ends.
         next: Option<Box<raft::Snapshot>>,
     },
 }
@@ -49,7 +52,7 @@ impl ApplyStage {
         self.commits.wait(Waiting::SendSnapshot(message));
     }
 
-    /// The data file is at the index that the message names.
+    /// Hands a snapshot to the transport. The data file must be committed at exactly the index in `message`.
     pub(super) fn send_filled_snapshot(&mut self, message: raft::Message, router: &dyn Router) {
         let index = message
             .snapshot
@@ -68,7 +71,7 @@ impl ApplyStage {
     }
 
     pub(super) fn install(&mut self, snapshot: Box<raft::Snapshot>, router: &dyn Router) {
-        // The next start finds the snapshot record and the received data file, and installs them.
+        // Skipping is safe: the next start finds the snapshot record and the received file, and installs them.
         if self.stopping {
             return;
         }
@@ -83,7 +86,7 @@ impl ApplyStage {
         );
         self.shared.counters.snapshots_applied_now.set(1);
         self.installing = match std::mem::replace(&mut self.installing, Installing::Idle) {
-            // One at a time. Two jobs could put their files in place in the wrong order.
+            // Install one snapshot at a time, because two jobs could rename their files in the wrong order.
             Installing::Opening { snapshot: older, .. } => Installing::Opening {
                 snapshot: older,
                 next: Some(snapshot),
@@ -106,14 +109,15 @@ impl ApplyStage {
         if self.is_file_in_use() || !matches!(self.installing, Installing::Waiting(_)) {
             return;
         }
-        // It would keep the old file open.
+        // A paused defragmentation would keep the old file open.
         self.interrupt_defragment();
         if let Installing::Waiting(snapshot) = std::mem::replace(&mut self.installing, Installing::Idle) {
             self.open_received(snapshot, None, router);
         }
     }
 
-    /// `overtaken` is the store of an older snapshot, which will not be used.
+    /// Starts the job that moves the received file into place and opens it. `overtaken` is the store of an older
+    /// snapshot that this snapshot supersedes.
     fn open_received(
         &mut self,
         snapshot: Box<raft::Snapshot>,
@@ -171,7 +175,7 @@ impl ApplyStage {
             index > applied,
             "the published view must never go back, but a snapshot at {index} would replace the store at {applied}"
         );
-        // The result of that work would be applied to the new store.
+        // Otherwise a job that is still running on the old file would deliver its result to the new store.
         invariant!(
             !self.is_file_in_use(),
             "all work on a data file must end before a snapshot replaces it"
@@ -190,14 +194,15 @@ impl ApplyStage {
         if self.commits.replaced(snapshot.index) {
             log_space(router);
         }
-        // The new file contains what these replies wait for, unless the leader had not finished the compaction either.
+        // Release the held replies, since the new file has what they were waiting for. Replies to a compaction keep
+        // waiting if the leader had not finished compacting either.
         let is_compacting = self.replica.machine.store().is_compacting();
         self.release_held(
             |after| !(is_compacting && matches!(after, ReplyAfter::Compaction(_))),
             router,
         );
         self.log_auth_change(auth_was_enabled, router);
-        // Their users may have been deleted, or may have other passwords.
+        // Revoke all tokens, because the snapshot may have deleted their users or changed their passwords.
         self.shared.tokens.revoke(None);
         self.publish_replaced(&snapshot, router);
         self.versions.check_at(self.now);
@@ -229,8 +234,8 @@ impl ApplyStage {
     }
 }
 
-/// Moves the received data file to the name of the present one, and reads it. The old file lives on as long as a reader
-/// has it open.
+/// Renames the received file over the current data file, and loads its store. Readers that have the old file open can
+/// keep using it.
 fn replace_data_file(
     disk: &Arc<dyn Disk>,
     config: &Config,
@@ -243,12 +248,12 @@ fn replace_data_file(
     let path = config.db_path();
     let damaged = |error: &dyn std::fmt::Display| Error::damaged(&received, error);
     failpoint!("applyBeforeOpenSnapshot");
-    // Open and lock it before it is moved: otherwise another process could lock the directory in between.
+    // Open and lock the file before renaming it, or another process could claim the data directory in between.
     let db = bbolt::Db::open(disk, &received, db_options(config)).map_err(|error| damaged(&error))?;
     disk.rename(&received, &path)
         .and_then(|()| disk::sync_parent(&**disk, &path))
         .map_err(|error| Error::io(&path, error))?;
-    // Its lock has protected the directory until here. Free its memory before the next store is read.
+    // The superseded store had to stay open until now for its file lock. Free its memory before loading the next store.
     drop(overtaken);
     let store = Store::open_replacement(db, store_options(config), views).map_err(|error| damaged(&error))?;
     Machine::restore(store, options).map_err(|error| damaged(&error))

@@ -40,8 +40,9 @@ impl ApplyStage {
             ));
         }
         if target < from && self.commits.snapshot_index() < replica.window.version_set_at {
-            // An older etcd applies the entries after the snapshot again, and would exit at the higher cluster version. A
-            // full disk or a crash can prevent the snapshot that follows a lower one.
+            // Take a snapshot first. An older etcd replays the entries after the last snapshot, and would exit on
+            // meeting the higher cluster version there. Lowering the version normally triggers a snapshot, but a full
+            // disk or a crash can prevent it.
             return self.commits.want_snapshot();
         }
         if let Err(error) = mvcc::schema::migrate(replica.machine.store().backend(), from, target, line) {

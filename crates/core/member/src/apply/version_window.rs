@@ -1,5 +1,5 @@
-//! The oldest release that can read the entries in the WAL after the newest snapshot. It decides whether the data file
-//! may be migrated to an older version.
+//! Tracks the oldest etcd release that can read the WAL entries after the newest snapshot. A downgrade may only migrate
+//! the data file once the target release can replay all of those entries.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,8 @@ use prost::Message;
 use state_machine::EntryKind;
 use types::LogIndex;
 
-/// The first byte of an entry that begins with its header. Only requests about authentication and the cluster do so,
-/// and only they may need a newer release.
+/// The first byte of an entry whose encoding begins with the request header. Only auth and cluster requests are encoded
+/// that way, and only they can need a newer release, so all other entries can be skipped without decoding.
 const HEADER_FIRST: u8 = 0xa2;
 
 /// The entries that keep an older release from starting.
@@ -24,7 +24,7 @@ pub(crate) struct VersionWindow {
 }
 
 impl VersionWindow {
-    /// Records what an entry needs.
+    /// Records which release is needed to read an entry.
     pub(crate) fn observe(&mut self, index: LogIndex, kind: EntryKind, data: &Bytes) {
         if data.first() != Some(&HEADER_FIRST) {
             return;

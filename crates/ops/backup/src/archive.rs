@@ -1,5 +1,7 @@
-//! Writes, lists, reads and deletes the backups of one cluster, in `<cluster ID>/full/` of a target. Never touches a
-//! file with another name, and never overwrites a file.
+//! Writes, lists, reads and deletes a cluster's full backups, which live in `<cluster ID>/full/` in the target.
+//!
+//! The manifest is uploaded only after the snapshot has been read back, so an interrupted upload can't be mistaken for
+//! a backup. Files are never overwritten, and files whose names don't follow our pattern are left alone.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
@@ -40,7 +42,8 @@ impl Archive {
     /// Uploads a snapshot and then its manifest, and reads each of them back.
     ///
     /// # Errors
-    /// If the target fails or returns other bytes. The files are then deleted, as far as the target allows it.
+    /// Fails if the target fails, or if the bytes read back differ from the upload. A failed upload is deleted on a
+    /// best-effort basis.
     pub fn store(
         &self,
         draft: &Draft,
@@ -103,7 +106,8 @@ impl Archive {
         progress: OnProgress<'_>,
     ) -> Result<(), Error> {
         let path = self.path(&manifest.file());
-        // This key decrypts the read-back. It is dropped afterwards, so the process cannot read its older backups.
+        // The member has no private key, so we also encrypt to a throwaway key in order to check the upload. That key
+        // is dropped afterwards, which leaves the process unable to read its older backups.
         let mut identities = Vec::new();
         let mut upload = || {
             let mut stream: Box<dyn Read> = Box::new(snapshot.reader()?);
@@ -154,7 +158,7 @@ impl Archive {
             let file = format!("{id}{MANIFEST}");
             let state = match sizes.contains_key(&file).then(|| self.read_manifest(&file)) {
                 None if !saved.contains(&id) => State::Unfinished,
-                // Another process is deleting it.
+                // The receipt has just disappeared too, so another process is deleting this backup.
                 None if !self.receipts().backups()?.contains(&id) => continue,
                 None if sizes.is_empty() => {
                     State::Damaged("the snapshot and the manifest are missing".to_owned())
@@ -165,7 +169,7 @@ impl Archive {
                     .map_or_else(State::Damaged, State::Complete),
                 // Another process has pruned it since the listing.
                 Some(Err(error)) if error.kind() == ErrorKind::NotFound => continue,
-                // One such file must not stop new backups.
+                // Report the backup as damaged, because failing the whole listing would block new backups.
                 Some(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
                     State::Damaged(format!("the manifest cannot be read: {error}"))
                 }
@@ -222,7 +226,8 @@ impl Archive {
     /// Downloads a backup to a file in `work_dir`, decrypts and checks it, and compares it with its manifest.
     ///
     /// # Errors
-    /// [`Error::Damaged`] names the damage. After [`Error::NoKey`], the encrypted file is known to match its checksum.
+    /// Returns [`Error::Damaged`] if a check fails. [`Error::NoKey`] is only returned if the encrypted file matches its
+    /// checksum.
     pub fn fetch(
         &self,
         entry: &Entry,
@@ -253,7 +258,8 @@ impl Archive {
         }
     }
 
-    /// Copies the decrypted snapshot to a file in a directory. Checks the stored bytes and the decrypted ones.
+    /// Downloads and decrypts a snapshot into `to`, verifying the checksums of both the stored and the decrypted bytes.
+    /// `dir` is only used in error messages.
     fn download(
         &self,
         manifest: &Manifest,
@@ -280,7 +286,7 @@ impl Archive {
             Err(error) if error.kind() == ErrorKind::InvalidData => Err(self.damaged(&file, error)),
             Err(error) => return Err(Error::work_dir(dir)(error)),
         };
-        // Damage in the header looks like a wrong key, so the checksum decides first.
+        // A damaged encryption header looks like a wrong key, so verify the checksum before reporting `outcome`.
         copy(&mut stored, &mut io::sink()).map_err(unreadable)?;
         match stored.sha256() == manifest.stored_sha256 {
             true => outcome,
@@ -306,7 +312,7 @@ impl Archive {
         }
     }
 
-    /// The URL of a file of a backup.
+    /// The URL of one of a backup's files.
     pub fn url(&self, file: &str) -> String {
         format!("{}/{}", self.location.url, self.path(file))
     }

@@ -1,4 +1,4 @@
-//! A bucket of a cloud as a target.
+//! Implements [`Target`] for the cloud buckets of the `backup-cloud` crate.
 
 use std::io::{self, Read};
 

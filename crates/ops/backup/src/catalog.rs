@@ -1,4 +1,5 @@
-//! The list of a cluster's backups, as it was read from the target. Does no I/O.
+//! The list of a cluster's full backups, as read from the target. Selects the backup that a command refers to and plans
+//! which backups to keep, without doing any I/O.
 
 use crate::error::Error;
 use crate::manifest::Manifest;
@@ -7,9 +8,9 @@ use crate::point::Point;
 use crate::retention::{Candidate, Policy, Reason};
 use crate::schedule::DAY;
 
-/// After this time, a snapshot without a manifest is no longer taken for a running upload.
+/// A snapshot that still has no manifest after this long is considered an abandoned upload.
 const UNFINISHED_SECONDS_MAX: i64 = DAY;
-/// Of two backups within this time, the later one may come from a member that is a little behind.
+/// If two backups are at most this far apart, the later one may have older data simply because its member was lagging.
 pub(crate) const OVERLAP_SECONDS_MAX: i64 = 300;
 
 /// The backups of one cluster.
@@ -19,7 +20,7 @@ pub struct Catalog {
     pub entries: Vec<Entry>,
 }
 
-/// The files with one backup ID.
+/// The files that share a backup ID. They may or may not make up a complete backup.
 #[derive(Debug)]
 pub struct Entry {
     /// The ID in the file names.
@@ -29,7 +30,7 @@ pub struct Entry {
     pub(crate) files: Vec<String>,
 }
 
-/// Whether the files of an entry are a backup.
+/// Whether an entry's files make up a usable backup.
 #[derive(Debug)]
 pub enum State {
     /// The manifest is valid, and the snapshot has the right size.
@@ -49,7 +50,7 @@ impl Entry {
         }
     }
 
-    /// The state according to the file names.
+    /// The backup's position in the Raft log according to its file name, which doesn't include the fingerprint.
     pub(crate) fn point(&self) -> Point {
         let BackupId {
             index,
@@ -65,7 +66,7 @@ impl Entry {
         }
     }
 
-    /// A sentence for the user of a backup that is not verified.
+    /// A warning to show when this backup is used, or `None` unless the backup is unverified.
     pub fn warning(&self) -> Option<String> {
         let comparison = &self.manifest()?.comparison;
         (!comparison.verified).then(|| {
@@ -91,15 +92,15 @@ impl Catalog {
             .filter_map(|entry| Some((entry, entry.manifest()?)))
     }
 
-    /// The settings of the member that has made the newest scheduled backup.
+    /// The retention policy recorded in the newest scheduled backup.
     pub fn policy(&self) -> Option<&Policy> {
         self.complete()
             .rev()
             .find_map(|(_, manifest)| manifest.policy.as_ref())
     }
 
-    /// The backups after which the revision went back. A cluster that loses all its data and starts again keeps its ID,
-    /// so its empty backups follow the good ones.
+    /// The last backup before each reset, which is a point where the revision went backwards. A cluster that restarts
+    /// without its data keeps its ID, so its empty backups end up in the same folder as the good ones.
     pub(crate) fn before_resets(&self) -> impl Iterator<Item = BackupId> {
         let ids = || self.complete().map(|(entry, _)| entry.id);
         ids().zip(ids().skip(1)).filter_map(|(before, after)| {
@@ -118,11 +119,12 @@ impl Catalog {
         )
     }
 
-    /// Finds a backup by its name, by its ID in the short or the long form, or as `latest`. The latest backup may be a
-    /// damaged one: a command must not fall back to older data without the operator's knowledge.
+    /// Finds a backup by name, by short or long ID, or as `latest`. Note that `latest` may select a damaged backup,
+    /// because a command must not silently fall back to older data.
     ///
     /// # Errors
-    /// Unless exactly one backup matches. `latest` is also refused if the revision went back between two backups.
+    /// Fails unless exactly one backup matches. `latest` is also refused if the revision went backwards between two
+    /// backups.
     pub fn select(&self, wanted: &str) -> Result<&Entry, Error> {
         if let ("latest", Some(before)) = (wanted, self.before_resets().last()) {
             return Err(Error::Settings(format!(
@@ -148,13 +150,13 @@ impl Catalog {
         }
     }
 
-    /// The beginning of the retention, which counts back from the newest backup.
+    /// The start of the retention period, which counts back from the newest backup.
     pub(crate) fn retention_start(&self, policy: &Policy, now: i64) -> Option<i64> {
         let (newest, _) = self.complete().rfind(|(entry, _)| entry.id.time <= now)?;
         Some(newest.id.time - i64::from(policy.retention_seconds))
     }
 
-    /// The last verified, scheduled backup before a time. The replay of the seconds after that time begins there.
+    /// The last verified scheduled backup at or before `time`, which is where a replay to that time would start.
     pub(crate) fn log_base(&self, time: i64) -> Option<&Entry> {
         let (entry, _) = self.complete().rfind(|(entry, manifest)| {
             manifest.point.unwrap_or(entry.point()).time <= time
@@ -164,7 +166,7 @@ impl Catalog {
         Some(entry)
     }
 
-    /// Each entry with the reasons to keep it. An entry without a reason can be deleted.
+    /// Pairs each entry with the reasons to keep it. An entry with no reasons can be deleted.
     pub fn plan(&self, policy: &Policy, now: i64) -> Vec<(&Entry, Vec<Reason>)> {
         let candidate = |(entry, manifest): (&Entry, &Manifest)| Candidate {
             time: entry.id.time,
@@ -196,15 +198,16 @@ impl Catalog {
                 Vec::new()
             }
             State::Unfinished => vec!["unfinished"],
-            // It may have a name or a newer format, so only an operator deletes it.
+            // The backup might be a named one, or just have a newer format, so leave its deletion to an operator.
             State::Damaged(_) => vec!["damaged"],
         });
         self.entries.iter().zip(reasons).collect()
     }
 }
 
-/// Refuses a file without encryption after an encrypted one, unless `--backup-encrypt-to` is `none`. The keys in a
-/// manifest cannot be used, because an attacker with access to the target could put a key there.
+/// Refuses to store an unencrypted file after an encrypted one, unless `--backup-encrypt-to` is explicitly `none`. We
+/// can't just reuse the keys from the last manifest, because an attacker with access to the target could have put their
+/// own key there.
 pub fn check_encryption(follows_encrypted: bool, encrypt_to: &str) -> Result<(), Error> {
     if follows_encrypted && encrypt_to.is_empty() {
         let text = "the latest backup in this target is encrypted, and this one would not be; \

@@ -1,4 +1,5 @@
-//! SHA-256 of streams. A snapshot is a data file that is followed by its SHA-256 (etcd: v3rpc/maintenance.go).
+//! Computes SHA-256 checksums while streaming. In etcd's format, a snapshot is a data file followed by its SHA-256
+//! (etcd: v3rpc/maintenance.go).
 
 use std::io::{self, BufReader, Read, Write};
 
@@ -8,7 +9,8 @@ use gocompat::hex;
 pub(crate) const CHECKSUM_BYTES: u64 = 32;
 const COPY_BYTES: usize = 128 << 10;
 
-/// Receives the name of a step, the bytes that it has handled since the last call, and its total bytes.
+/// A progress callback. Its arguments are the step's name, the bytes processed since the last call, and the step's
+/// total bytes.
 pub type OnProgress<'a> = &'a dyn Fn(&'static str, u64, u64);
 
 /// Counts and hashes the bytes of a reader.
@@ -17,7 +19,8 @@ pub(crate) struct Hashing<'a, R> {
     context: Context,
     on_bytes: &'a dyn Fn(u64),
     pub(crate) bytes: u64,
-    /// Whether an error has come from `inner`, and not from a later step.
+    /// Whether the last read from `inner` failed. Callers use this to tell its errors from those of the code that
+    /// consumes the bytes.
     pub(crate) has_failed: bool,
 }
 
@@ -57,7 +60,7 @@ pub(crate) fn copy(from: &mut dyn Read, to: &mut dyn Write) -> io::Result<u64> {
     io::copy(&mut BufReader::with_capacity(COPY_BYTES, from), to)
 }
 
-/// Writes a data file as a snapshot. An error of the data file has the kind [`io::ErrorKind::Other`].
+/// Writes a data file followed by its checksum. Errors in reading the data file have the kind [`io::ErrorKind::Other`].
 pub fn write_snapshot(mut stream: bbolt::Stream, to: &mut dyn Write) -> io::Result<()> {
     let mut context = Context::new(&SHA256);
     while let Some(chunk) = stream.next_chunk().map_err(io::Error::other)? {
@@ -67,7 +70,8 @@ pub fn write_snapshot(mut stream: bbolt::Stream, to: &mut dyn Write) -> io::Resu
     to.write_all(context.finish().as_ref())
 }
 
-/// Copies a snapshot of this size. A wrong size or checksum is [`io::ErrorKind::InvalidData`].
+/// Copies a snapshot that should be `bytes` long, and fails with [`io::ErrorKind::InvalidData`] if its size or checksum
+/// is wrong.
 pub(crate) fn copy_snapshot(from: &mut dyn Read, bytes: u64, to: &mut dyn Write) -> io::Result<()> {
     let mut data = Hashing::new((&mut *from).take(bytes.saturating_sub(CHECKSUM_BYTES)), &|_| {});
     copy(&mut data, to)?;

@@ -1,4 +1,5 @@
-//! A directory as a target. Files have mode 0600, and new directories 0700.
+//! Implements [`Target`] for a directory. Each file is written under a temporary name, synced, and then renamed. Files
+//! get mode 0600, and new directories 0700.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read};
@@ -28,7 +29,7 @@ impl Target for Directory {
             let _ = fs::remove_file(&part);
             return Err(error);
         }
-        // The read-back must come from the device, and not from the page cache.
+        // Evict the file from the page cache, so that reading it back checks what is on the device.
         let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
         File::open(dir)?.sync_all()
     }
@@ -50,7 +51,7 @@ impl Target for Directory {
                 Ok(found) if found.is_dir() => listing.folders.push(name),
                 Ok(found) if found.is_file() => listing.files.push((name, found.len())),
                 Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                // It is a pipe or a device, or another process has deleted it.
+                // Skip pipes, devices, and files that another process has just deleted.
                 _ => {}
             }
         }
@@ -82,8 +83,8 @@ fn create_dir(dir: &Path) -> io::Result<()> {
     File::open(parent)?.sync_all()
 }
 
-/// The owner for new files in a directory. A member could not read the files of `sudo mainstay backup now` if they
-/// belonged to root. Other users cannot change the owner, and keep their files.
+/// The directory's owner, to whom we hand new files. Otherwise `sudo mainstay backup now` would leave files that belong
+/// to root, which the member couldn't read. Only root can change a file's owner, so callers ignore failures.
 fn owner(dir: &Path) -> Option<u32> {
     fs::metadata(dir).ok().map(|found| found.uid())
 }

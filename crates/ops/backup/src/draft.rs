@@ -1,6 +1,8 @@
-//! The first half of a backup: a local copy of a member's data, checked and compared with the running members. Never
-//! uses the target, so a slow upload cannot hold pages of the data file, and a compaction during the upload cannot
-//! prevent the comparison.
+//! The first half of taking a backup: copies a member's data to a local file, checks the copy, and compares its hash
+//! with the voters' hashes.
+//!
+//! All of this happens before the upload begins. A slow target therefore can't pin pages of the live data file, and a
+//! compaction during the upload can't prevent the comparison.
 
 use std::io::{self, ErrorKind, Seek, Write};
 use std::path::Path;
@@ -15,30 +17,30 @@ use crate::paced_file::PacedFile;
 use crate::point::Point;
 use crate::snapshot::Snapshot;
 
-/// A compaction between the copy and the comparison makes another copy necessary.
+/// How many copies to try. A compaction between the copy and the comparison forces us to start over.
 const COPIES_MAX: usize = 3;
-/// How often a member that is behind the snapshot is asked, and the pause in between.
+/// How many times to ask a member that lags behind the snapshot for its hash, and the pause between requests.
 const REQUESTS_MAX: usize = 20;
 const REQUEST_PAUSE: Duration = Duration::from_millis(250);
-/// The longest error of a member in a manifest.
+/// A member's error message is cut to this length in the manifest.
 const REASON_CHARS_MAX: usize = 300;
 
-/// Parts of etcd's errors, which are the same for clients and for peers (etcd: mvcc/kvstore.go).
+/// Substrings of etcd's error messages, which are the same for clients and peers (etcd: mvcc/kvstore.go).
 const COMPACTED: &str = "has been compacted";
 const FUTURE: &str = "is a future revision";
 
 /// A running cluster, as a member or a client sees it.
 pub trait Cluster {
-    /// Writes a snapshot of one member. An error of the member must have the kind [`ErrorKind::Other`].
+    /// Writes a snapshot of one member. Errors that come from the member must have the kind [`ErrorKind::Other`].
     fn copy(&self, to: &mut dyn Write) -> io::Result<()>;
 
     /// All voters, with the leader last. They are asked in this order until a quorum agrees.
     fn voters(&self) -> Vec<Voter>;
 
-    /// Calls `HashKV` on a voter. Revision 0 means its newest one. The error has the text of the member.
+    /// Calls `HashKV` on a voter, where revision 0 means the newest. On failure, returns the voter's error message.
     fn hash(&self, voter: &Voter, revision: Revision) -> Result<MemberHash, String>;
 
-    /// The [`crate::fingerprint`] of a committed entry. Only a member can know it.
+    /// The [`crate::fingerprint`] of a committed entry. Clients can't read the Raft log, so the default is `None`.
     fn fingerprint(&self, _index: LogIndex, _term: Term) -> Option<u64> {
         None
     }
@@ -49,7 +51,7 @@ pub trait Cluster {
     }
 }
 
-/// A member whose hash counts.
+/// A voting member, whose hash counts towards the quorum that verifies a backup.
 #[derive(Clone, Debug)]
 pub struct Voter {
     /// The member ID.
@@ -61,7 +63,7 @@ pub struct Voter {
 }
 
 impl Voter {
-    /// A member that has never started has no name, and gets its ID as one.
+    /// Creates a voter. A member that has never started has no name yet, so its ID is used instead.
     pub fn new(id: MemberId, name: &str, urls: &[String]) -> Voter {
         let name = if name.is_empty() {
             format!("{id:x}")
@@ -103,7 +105,8 @@ impl Draft {
     /// Copies the data to a file in `work_dir`, checks it, and compares it with the voters.
     ///
     /// # Errors
-    /// If the copy fails or is invalid. A failed comparison is no error: a cluster without a quorum needs a backup most.
+    /// Fails if the copy can't be made or is invalid. A failed comparison isn't an error, because a cluster without a
+    /// quorum is the one that most needs a backup.
     pub fn take(cluster: &dyn Cluster, work_dir: &Path, progress: OnProgress<'_>) -> Result<Draft, Error> {
         let mut copies = 0;
         loop {
@@ -151,7 +154,8 @@ fn copy(cluster: &dyn Cluster, work_dir: &Path, progress: OnProgress<'_>) -> io:
     Ok((Snapshot::open(file).map_err(io::Error::other)?, copied_at))
 }
 
-/// Also returns whether a voter has compacted the snapshot's revision, in which case a new copy may do better.
+/// Compares the snapshot's hash with the voters' hashes. The returned flag is set if a voter has already compacted the
+/// snapshot's revision, in which case a fresh copy may succeed.
 fn compare(cluster: &dyn Cluster, content: &Content) -> (Comparison, bool) {
     let mut is_outdated = false;
     let voters = cluster.voters();
@@ -181,11 +185,11 @@ struct NoHash {
     is_compacted: bool,
 }
 
-/// The hash of a voter over the same revisions as that of the snapshot.
+/// Asks a voter for a hash that covers the same revisions as the snapshot's hash.
 fn comparable_hash(cluster: &dyn Cluster, voter: &Voter, content: &Content) -> Result<u32, NoHash> {
     let no_hash = |reason, is_compacted| Err(NoHash { reason, is_compacted });
-    // For the revision of a compaction, a member returns the hash from before that compaction. An idle cluster stays
-    // at this revision, and only a request for the newest revision makes it compute the hash again.
+    // When asked for the revision at which it compacted, a member returns the hash from before that compaction. An idle
+    // cluster stays at this revision, so ask for the newest revision (0), which forces a fresh hash.
     let is_at_compaction = content.revision == content.compact_revision;
     let revision = if is_at_compaction {
         Revision::ZERO

@@ -1,4 +1,4 @@
-//! The errors of backups.
+//! The crate's error type.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ pub enum Error {
     /// The target has failed, or has refused a request.
     #[error("cannot {action} {path}: {}", gocompat::of_system(.source))]
     Target {
-        /// `list`, `read`, `write` or `delete`. After a refusal, this is the missing permission.
+        /// The operation: `list`, `read`, `write` or `delete`. If access was denied, this is the missing permission.
         action: &'static str,
         /// The URL of the file or folder.
         path: String,
@@ -26,7 +26,7 @@ pub enum Error {
     Damaged {
         /// The URL of the file.
         path: String,
-        /// The difference.
+        /// What is wrong with the file.
         reason: String,
     },
     /// A local file could not be written or read.
@@ -34,30 +34,30 @@ pub enum Error {
     WorkDir {
         /// The directory of the file.
         dir: PathBuf,
-        /// The error of the system.
+        /// The operating system's error.
         source: io::Error,
     },
     /// The member did not deliver a valid snapshot.
     #[error("cannot copy the data of the member: {0}")]
     Source(String),
-    /// None of the given private keys decrypts the backup. The field has the public keys from the manifest.
+    /// None of the given private keys can decrypt the backup. Contains the public keys listed in the manifest.
     #[error("the backup is encrypted; give --identity a file with the private key of {}", .0.join(" or "))]
     NoKey(Vec<String>),
     /// A log file does not continue the backup or the log file before it.
     #[error("the history has forked: the log file {file} follows another entry {index}")]
     Fork {
-        /// The index with two different entries.
+        /// The index at which the two histories have different entries.
         index: LogIndex,
         /// The name of the file.
         file: String,
     },
-    /// An entry is invalid, or has another result than it had in the cluster.
+    /// An entry is invalid, or replaying it gave a different result than it had in the cluster.
     #[error("cannot replay the raft log: {0}")]
     Replay(String),
-    /// The local data file of a replay has failed.
+    /// The local data file used for a replay couldn't be read or written.
     #[error("cannot use the local copy of the data: {0}")]
     Store(String),
-    /// The target does not have a moment. The text names the closest one.
+    /// The requested moment can't be restored from the target. The message names the closest moment that can.
     #[error("{0}")]
     Unreachable(String),
 }
@@ -78,7 +78,7 @@ impl From<state_machine::Error> for Error {
 }
 
 impl Error {
-    /// Whether the content of the target is the cause, so that another attempt would fail too.
+    /// Whether the error is caused by the target's contents, in which case a retry would fail too.
     pub fn is_damage(&self) -> bool {
         matches!(
             self,
@@ -86,7 +86,7 @@ impl Error {
         )
     }
 
-    /// One word for the cause, without names of files or hosts. Metrics have it as a label.
+    /// A one-word cause for use as a metric label. It never includes file or host names.
     pub fn cause(&self) -> &'static str {
         match self {
             Error::Target { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => "denied",

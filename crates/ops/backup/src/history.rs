@@ -1,5 +1,5 @@
-//! Finds the changes of a key range in a series of snapshots. A compaction removes deleted keys without a trace, so a
-//! key also counts as deleted if one snapshot has it and the next one does not.
+//! Reconstructs the changes to a key range from a series of snapshots and replayed events. Compaction removes deleted
+//! keys without a trace, so a key also counts as deleted if it is in one snapshot but not in the next.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use types::Revision;
 
 use crate::snapshot::{KeyRange, Snapshot};
 
-/// The state of a search after the snapshots so far.
+/// The state of a search: the last revision seen, and the keys that existed at that revision.
 #[derive(Default)]
 pub struct History {
     revision: Revision,
@@ -37,7 +37,7 @@ pub enum ChangeKind {
 }
 
 impl History {
-    /// Takes the next event of a replay. Returns it as a change if it is in the range.
+    /// Records the next event of a replay, and returns it as a change if its key is in the range.
     pub(crate) fn record(&mut self, event: &mvcc::Event, range: KeyRange<'_>) -> Option<Change> {
         self.revision = event.rev.main;
         let key = Some(event.key())
@@ -61,10 +61,10 @@ impl History {
         })
     }
 
-    /// The changes since the previous snapshot.
+    /// Moves on to the next snapshot, and returns the changes since the previous one.
     pub fn advance(&mut self, snapshot: &Snapshot, range: KeyRange<'_>) -> Result<Vec<Change>, mvcc::Error> {
         if snapshot.content.revision < self.revision {
-            // The cluster was restored with the same ID, so its revisions stand for other changes now.
+            // The cluster was restored under the same ID and is reusing revision numbers, so start over.
             *self = History::default();
         }
         let oldest = snapshot.content.compact_revision;

@@ -1,4 +1,9 @@
-//! The time spans that a target can restore, by its listings and manifests. Downloads no snapshot and no log file.
+//! Works out which time spans a target can restore, where the gaps are, and which files have expired.
+//!
+//! A [`Span`] is an unbroken run of log files, together with the backups from which it can be replayed. Spans are
+//! computed from file names and manifests alone, so nothing large is downloaded and no private key is needed. A target
+//! may hold several histories of one cluster, for example after it was started without its data. Their indexes and
+//! revisions aren't comparable, and retention must never let a newer history displace an older one.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,7 +25,7 @@ pub struct Inventory {
     pub catalog: Catalog,
     /// Ascending by chain, and then by first index.
     pub(crate) files: Vec<LogFile>,
-    /// The files that have a receipt, but are missing or cut.
+    /// The files that have a receipt but are missing or truncated.
     lost: Vec<LogFile>,
 }
 
@@ -29,16 +34,16 @@ pub struct Inventory {
 pub struct Span<'a> {
     /// The oldest state that can be restored.
     pub from: Point,
-    /// The newest one.
+    /// The newest state that can be restored.
     pub to: Point,
     /// The files, ascending by their first index.
     pub files: Vec<&'a LogFile>,
     pub(crate) chain: Chain,
-    /// Ascending, and not empty.
+    /// The backups from which a replay can start, in ascending order. Never empty.
     pub(crate) bases: Vec<(Point, &'a Entry)>,
 }
 
-/// A time span of which only the backups can be restored.
+/// A period that the log archive doesn't cover, so only full backups taken within it can be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
     /// The last state before it.
@@ -72,10 +77,11 @@ impl Archive {
         for file in &files {
             missing.remove(&as_receipt(file));
         }
-        // A missing file is treated like one that was cut to nothing.
+        // Treat a missing file as if it had been truncated to zero bytes.
         files.extend(missing);
         files.sort_by_key(|file| (file.folder.chain, file.from.index, file.to.index));
-        // A chain is younger than its first backup, so this order lists no chain without it.
+        // List the backups after the log files. A chain is created after its root backup, so in this order we never see
+        // a chain without its root.
         Ok(Inventory {
             catalog: self.catalog()?,
             files,
@@ -83,8 +89,8 @@ impl Archive {
         })
     }
 
-    /// Deletes log files of an inventory in the given order, and the folders that become empty. The file that becomes the
-    /// first of its chain gets a receipt.
+    /// Deletes log files in the given order, along with any folders that become empty. If a chain loses files, its
+    /// first remaining file gets a receipt.
     pub fn delete_log(&self, inventory: &Inventory, files: &[&LogFile]) -> Result<(), Error> {
         if files.is_empty() {
             return Ok(());
@@ -130,7 +136,7 @@ impl Inventory {
             .collect()
     }
 
-    /// The series of files without a gap, each with its end.
+    /// Groups the complete log files into unbroken runs, and returns each run with its end point.
     fn runs(&self) -> Vec<(Point, Vec<&LogFile>)> {
         let mut runs: Vec<(Point, Vec<&LogFile>)> = Vec::new();
         for file in self.files.iter().filter(|file| file.is_complete()) {
@@ -149,7 +155,8 @@ impl Inventory {
 
     fn span<'a>(&'a self, to: Point, files: Vec<&'a LogFile>) -> Option<Span<'a>> {
         let (chain, backups) = (files[0].folder.chain, || self.catalog.complete());
-        // The backups of other histories may have the same indexes. They are before the chain, or after the next fork.
+        // Backups from other histories may have the same indexes, so only consider those from this chain's root up to
+        // the next fork.
         let root = |chain: Chain| {
             backups()
                 .map(|(entry, _)| entry.id)
@@ -196,7 +203,7 @@ impl Inventory {
         newest.is_some_and(|span| span.bases.iter().all(|(_, base)| base.id == backup.id))
     }
 
-    /// The gaps, oldest first. Without a span, all log files are a gap.
+    /// The gaps, oldest first. If no span can be restored, all the log files together count as one gap.
     pub fn gaps(&self) -> Vec<Gap> {
         let (spans, mut gaps) = (self.spans(), Vec::new());
         let Some(mut before) = spans.first() else {
@@ -213,7 +220,7 @@ impl Inventory {
             let cause = match after.chain == before.chain {
                 true => Some("lost-file"),
                 false if after.chain.is_fork && after.chain.number > before.chain.number => Some("fork"),
-                // Two members may begin a chain at the same time.
+                // Two members may start a chain at the same time, so a new chain doesn't always mean a gap.
                 false => (after.from.index > before.to.index).then_some("not-archived"),
             };
             gaps.extend(cause.map(|cause| Gap {
@@ -232,8 +239,9 @@ impl Inventory {
         gaps
     }
 
-    /// The gap before a span if its chain has lost its first files, or if the target has lost a whole chain after
-    /// `previous`, the chain of the span before it. Retention deletes the first files too, but moves their receipt.
+    /// Returns the gap before `span` if its chain has lost its first files, or if a whole chain is missing between it
+    /// and `previous`, the preceding span's chain. Files deleted by retention don't count as lost, because retention
+    /// also moves the receipt.
     fn lost_beginning(&self, previous: Option<Chain>, span: &Span<'_>) -> Option<Gap> {
         let is_before = |from: &Point, chain: Chain| match chain == span.chain {
             true => from.index < span.from.index,
@@ -254,10 +262,11 @@ impl Inventory {
         })
     }
 
-    /// The end of the newest log files, if they are cut or missing, or if no backup leads to them. The cluster then needs a new backup.
+    /// Returns the end point of the newest log files if they can't be replayed, because they are truncated or missing
+    /// or because no backup leads to them. In that case the cluster needs a new backup.
     pub fn stranded(&self) -> Option<Point> {
         let last = self.runs().pop();
-        // A failed upload does not count once another file has its entries.
+        // Ignore a failed upload if other files already cover its entries.
         let is_later = |file: &LogFile| match &last {
             Some((end, run)) => {
                 let (own, chain) = (file.folder.chain, run[0].folder.chain);
@@ -281,7 +290,7 @@ impl Inventory {
         self.backup_after(end, i64::MAX).map(Entry::point).or(end)
     }
 
-    /// The newest backup up to a time, if it has a later state than `point`.
+    /// The newest backup taken at or before `time`, provided that its state is later than `point`.
     pub(crate) fn backup_after(&self, point: Option<Point>, time: i64) -> Option<&Entry> {
         let (entry, _) = self
             .catalog
@@ -296,15 +305,15 @@ impl Inventory {
         point.is_none_or(is_later).then_some(entry)
     }
 
-    /// Whether a fork has followed a backup, so that its index cannot be compared with later ones.
+    /// Whether the history forked after this backup, in which case its index can't be compared with later indexes.
     fn is_before_fork(&self, entry: &Entry) -> bool {
         self.gaps()
             .iter()
             .any(|gap| gap.cause == "fork" && entry.id.time < gap.to.time)
     }
 
-    /// The first backup of the present history, if the target also has backups of an earlier one. That happens when a
-    /// cluster starts again without its data, or with old data, because it keeps its ID.
+    /// The first backup of the current history, if the target also has backups from an earlier history. This happens
+    /// when a cluster restarts with no data or old data, because it keeps its ID.
     fn first_after_reset(&self) -> Option<BackupId> {
         let ids = || self.catalog.complete().map(|(entry, _)| entry.id);
         let last_before = self.catalog.before_resets().last();
@@ -312,7 +321,8 @@ impl Inventory {
             let mut chains = self.files.iter().map(|file| file.folder.chain);
             chains.any(|chain| chain.is_fork && chain.root == id.nonce)
         };
-        // The lost changes may be in log files only, and the new chain may not exist yet.
+        // Also detect a backup that is behind an earlier log file, because the lost changes may exist only in log
+        // files, and the fork's chain may not have been started yet.
         let falls_behind_log = |before: BackupId, id: BackupId| {
             let mut ends = self.files.iter().map(|file| file.to);
             ends.any(|end| {
@@ -328,16 +338,17 @@ impl Inventory {
         resets.last().map(|(_, id)| id)
     }
 
-    /// Each backup with the reasons to keep it. One without a reason can be deleted. Backups of an earlier history may
-    /// be the only copy of lost data, so they stay until an operator deletes them.
+    /// Pairs each backup with the reasons to keep it. A backup with no reasons can be deleted. Backups from an earlier
+    /// history may be the only copy of lost data, so they are kept until an operator deletes them.
     pub fn plan(&self, policy: &Policy, now: i64) -> Vec<(&Entry, Vec<Reason>)> {
         let (mut plan, first) = (self.catalog.plan(policy, now), self.first_after_reset());
-        // The times of backups may be wrong, so they do not prove that a later one leads to the end of the log archive.
+        // Always keep the backup that leads to the end of the log archive. A backup with a later time may not replace
+        // it, because that time could be wrong.
         let last_base = self.spans().last().and_then(|span| Some(span.bases.last()?.1.id));
         for (entry, reasons) in plan.iter_mut().filter(|(_, reasons)| reasons.is_empty()) {
             match first {
                 Some(first) if entry.id < first && entry.manifest().is_some() => reasons.push("before-reset"),
-                // Without it, nothing would show the reset once the new history has passed the old revision.
+                // Once the new history passes the old revision, this backup is the only evidence of the reset.
                 Some(first) if entry.id == first => reasons.push("after-reset"),
                 _ if Some(entry.id) == last_base => reasons.push("log-base"),
                 _ => {}
@@ -346,7 +357,7 @@ impl Inventory {
         plan
     }
 
-    /// The log files that no second of the retention needs, oldest first.
+    /// The log files that aren't needed to restore any time in the retention period, oldest first.
     pub fn expired_log(&self, policy: &Policy, now: i64) -> Vec<&LogFile> {
         let Some(start) = self.catalog.retention_start(policy, now) else {
             return Vec::new();
@@ -364,7 +375,7 @@ impl Inventory {
                 .last()
                 .and_then(|span| Some((span.chain, span.bases.last()?.0.index))),
         );
-        // The file that ends at a backup stays too, because the members of an idle cluster continue from it.
+        // Also keep the file that ends exactly at a backup, because an idle cluster continues the chain from it.
         let is_needed = |file: &LogFile| {
             needed
                 .iter()
@@ -387,7 +398,7 @@ impl Inventory {
                 continue;
             }
             if Some(chain) == fork {
-                // The name of its folder is the record of the fork.
+                // Keep the chain's last file, because its folder name is what records the fork.
                 files = &files[..files.len() - 1];
             }
             expired.extend(
@@ -400,7 +411,8 @@ impl Inventory {
     }
 }
 
-/// Whether the name of a file fits a state. Only the replay can compare the fingerprints in the middle of a file.
+/// Whether `point` could lie within the file, judging by the file's name. Only a replay can check the fingerprint of an
+/// entry in the middle of a file.
 fn may_contain(file: &LogFile, point: &Point) -> bool {
     let (from, to) = (&file.from, &file.to);
     match [from, to].into_iter().find(|end| end.index == point.index) {

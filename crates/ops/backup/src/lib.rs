@@ -1,20 +1,26 @@
-//! Backups of a cluster: snapshots in etcd's format, each with a manifest, in a directory or a bucket.
+//! Full backups, a continuous log archive, and point-in-time recovery.
 //!
-//! [`Draft::take`] copies the data of a member to a local file, checks it, and compares its hash with those of the
-//! members. [`Archive::store`] uploads it, reads it back, and writes the manifest last. [`Archive::catalog`] lists the
-//! backups, and [`Catalog::plan`] says which of them a [`Policy`] keeps.
+//! Everything is stored in a *target*, which is a directory or a cloud bucket. A *full backup* is a snapshot in etcd's
+//! format together with a JSON manifest. The *log archive* holds the committed Raft entries between the backups, so
+//! replaying it on top of a backup can reproduce any second. docs/concepts/backups.md describes the files and the
+//! retention rules.
 //!
-//! [`Archive::store_log`] adds the committed entries between the backups. [`Archive::inventory`] lists both, and a
-//! [`Restorer`] replays the entries up to a [`Moment`].
+//! Members coordinate only through the target, and take no lock in it. Every file gets a unique name and is never
+//! overwritten, so the worst outcome of two members working at once is a duplicate.
 //!
-//! The [`Archiver`] is the state machine that decides when a member does each of these, and a [`Worker`] does them.
+//! # Guide to the modules
 //!
-//! The modules follow the same order: `draft`, `archive`, `catalog` and `retention` for full backups, then `log`,
-//! `inventory` and `restore` for point-in-time recovery. `schedule` decides when a backup is due, `age` encrypts the
-//! files, and `target` is the storage interface that `directory` and `bucket` implement.
+//! - `draft` copies a member's data to a local file, checks it, and compares its hash with the voters' hashes
+//!   ([`Draft::take`]). `archive` then uploads the copy, reads it back, and writes the manifest ([`Archive::store`]).
+//! - `catalog` lists the backups, and `retention` decides which of them a [`Policy`] keeps ([`Catalog::plan`]).
+//! - `log` reads and writes the log archive ([`Archive::store_log`]), and `inventory` works out which time spans can be
+//!   restored ([`Archive::inventory`]).
+//! - `restore` rebuilds the state at a given [`Moment`] ([`Restorer`]), using `replayer` to apply the entries.
+//! - `archiver` has the state machine that decides when a member does its share of the work ([`Archiver`]), and the
+//!   [`Worker`] that does it. `schedule` defines when a backup is due.
+//! - `target` is the storage interface, which `directory` and `bucket` implement, and `age` encrypts the files.
 //!
-//! Calls that use a target block. The crate takes no lock in a target: each backup has a name of its own, so writers cannot disturb
-//! each other. Times are seconds since 1970 in UTC. docs/guides/backups.md describes the files.
+//! All calls that use a target are blocking. Unless stated otherwise, times are Unix timestamps in seconds.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

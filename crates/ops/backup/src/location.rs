@@ -1,4 +1,5 @@
-//! The URL of a target. Errors never repeat the URL, because a wrong one may contain a password.
+//! Parses a target's URL and opens the matching backend. Parse errors never quote the URL, because a malformed URL may
+//! contain a password.
 
 use std::sync::Arc;
 
@@ -14,12 +15,12 @@ const FORMS: &str =
 pub struct Location {
     /// The URL without its options, for messages.
     pub url: String,
-    /// The files.
+    /// The storage backend.
     pub target: Arc<dyn Target>,
 }
 
 impl Location {
-    /// Checks a URL or an absolute path. Sends no request, so the target need not be reachable.
+    /// Opens a target given as a URL or an absolute path. This sends no request, so the target need not be reachable.
     ///
     /// # Errors
     /// [`Error::Settings`] for an unknown scheme or option, and for credentials in the URL.

@@ -1,5 +1,5 @@
-//! The JSON file that describes a backup. A snapshot counts as a backup only when its manifest exists. A manifest is
-//! never changed or encrypted, and has no keys or values.
+//! The manifest is the JSON file that describes a backup, and a snapshot only counts as a backup once its manifest
+//! exists. Manifests are never modified. They aren't encrypted either, so they must not contain keys or values.
 
 use serde::{Deserialize, Serialize};
 use types::{LogIndex, Revision, Term};
@@ -9,11 +9,11 @@ use crate::name::{ENCRYPTED, PLAIN};
 use crate::point::Point;
 use crate::retention::Policy;
 
-/// A reader refuses other formats. It ignores fields that it does not know.
+/// The manifest format version. Readers reject other versions, but ignore unknown fields.
 pub(crate) const FORMAT: u64 = 1;
 pub(crate) const MANIFEST_BYTES_MAX: u64 = 64 << 10;
 
-/// Begins the last field, which has the SHA-256 of all bytes before this text.
+/// The start of the manifest's last field, which holds the SHA-256 of everything before this text.
 const CHECKSUM_FIELD: &str = ",\n  \"manifest_sha256\": ";
 
 /// The description of a backup.
@@ -39,16 +39,16 @@ pub struct Manifest {
     pub content: Content,
     /// The comparison with the running members.
     pub comparison: Comparison,
-    /// The retention settings of the member. `None` if a command has made the backup.
+    /// The member's retention settings, or `None` for a manual backup.
     pub policy: Option<Policy>,
-    /// The place of the snapshot in the raft log. A replay can begin only at a backup that has it.
+    /// The snapshot's position in the Raft log. A backup without it can't be the starting point of a replay.
     pub point: Option<Point>,
 }
 
 /// The facts about a snapshot. All are read from the snapshot itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
-    /// The size without encryption, with the checksum at its end.
+    /// The unencrypted size in bytes, including the trailing checksum.
     pub bytes: u64,
     /// The consistent index.
     pub index: LogIndex,
@@ -71,9 +71,10 @@ pub struct Comparison {
     pub verified: bool,
     /// The names of the voters with the same hash.
     pub same: Vec<String>,
-    /// The names of the voters with another hash. Their data or that of the snapshot is corrupt.
+    /// The names of the voters that reported a different hash, which means that either their data or the snapshot is
+    /// corrupt.
     pub different: Vec<String>,
-    /// The voters that were asked without a result, each as `name: reason`.
+    /// The voters that were asked but gave no comparable hash, each as `name: reason`.
     pub unknown: Vec<String>,
 }
 
@@ -109,7 +110,7 @@ impl Manifest {
         )
     }
 
-    /// The content of the manifest's file.
+    /// Serializes the manifest as JSON, with its checksum as the last field.
     pub fn encode(&self) -> String {
         let json = serde_json::to_string_pretty(self).expect("a manifest has only texts and numbers");
         with_checksum(

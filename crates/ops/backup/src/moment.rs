@@ -1,4 +1,4 @@
-//! The ways to name a state in the past.
+//! The ways in which a user can specify the point in time to restore.
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -14,7 +14,8 @@ pub enum Moment {
     Latest,
     /// The state at the beginning of this second.
     Time(i64),
-    /// A state with this revision. Leases, users and members can change without a new revision.
+    /// A state with this revision. There may be several, because leases, users and members can change without a new
+    /// revision.
     Revision(Revision),
     /// The state right before the entry that has created this revision.
     Before(Revision),
@@ -35,7 +36,7 @@ impl Moment {
 /// Parses `2026-12-18T09:30:00Z`, `2026-12-18 10:30:00+01:00`, `10m ago` or `10m`.
 ///
 /// # Errors
-/// A time without a zone is refused, because the zone of a server is often not that of its operator.
+/// Fails for a time without a zone, because the server and its operator are often in different time zones.
 pub fn parse_time(text: &str, now: i64) -> Result<i64, Error> {
     let age = parse_seconds(&text.trim_end_matches("ago").replace("min", "m").replace(' ', ""));
     let absolute = OffsetDateTime::parse(&text.replacen(' ', "T", 1).replace(' ', ""), &Rfc3339);

@@ -12,13 +12,13 @@ use crate::error::Error;
 pub(crate) const MANIFEST: &str = ".json";
 pub(crate) const PLAIN: &str = ".db";
 pub(crate) const ENCRYPTED: &str = ".db.age";
-/// Follows one of the other endings while a file is written to a directory.
+/// The suffix added to a file's name while it is being written to a directory target.
 pub(crate) const PART: &str = ".part";
 
 const NAME_BYTES_MAX: usize = 64;
 
-/// The part that the file names of one backup share: `20261218T060003Z.i<index>.r<revision>.<nonce>`. IDs and their
-/// texts are ordered by time.
+/// The stem that a backup's file names share: `20261218T060003Z.i<index>.r<revision>.<nonce>`. IDs sort by time, both
+/// as values and as text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackupId {
     /// When the copy began.
@@ -27,7 +27,7 @@ pub struct BackupId {
     pub index: LogIndex,
     /// The revision of the snapshot.
     pub revision: Revision,
-    /// A random number. Two members may copy the same state in the same second, and their files differ.
+    /// A random number that keeps file names unique, even if two members copy the same state in the same second.
     pub nonce: u32,
 }
 
@@ -37,7 +37,7 @@ impl BackupId {
         format!("{:08x}", self.nonce)
     }
 
-    /// The backup that a file belongs to. `None` for every name that this crate does not write.
+    /// Extracts the backup ID from a file name. Returns `None` unless the name is exactly as this crate would write it.
     pub(crate) fn of_file(name: &str) -> Option<BackupId> {
         let mut parts = name.split('.');
         let id = BackupId {
@@ -65,7 +65,7 @@ impl fmt::Display for BackupId {
     }
 }
 
-/// The time of this machine.
+/// The current Unix time in seconds.
 pub fn now() -> i64 {
     UtcDateTime::now().unix_timestamp()
 }
@@ -74,7 +74,7 @@ pub(crate) fn calendar(time: i64) -> UtcDateTime {
     UtcDateTime::from_unix_timestamp(time).unwrap_or(UtcDateTime::UNIX_EPOCH)
 }
 
-/// A time by RFC 3339: `2026-12-18T06:00:03Z`.
+/// Formats a time as in RFC 3339: `2026-12-18T06:00:03Z`.
 pub fn format_time(time: i64) -> String {
     let time = calendar(time);
     let (hour, minute, second) = time.as_hms();

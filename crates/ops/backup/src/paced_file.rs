@@ -1,11 +1,12 @@
-//! Writes a large file to a disk that a member may use at the same time, and leaves a reserve of free space.
+//! Writes a large file without disturbing a member that uses the same disk. The file is synced in small steps, and
+//! writes fail before they can fill the disk.
 
 use std::fs::File;
 use std::io::{self, Write};
 
-/// A sync of the WAL may have to wait for the unsynced bytes of other files, so there are at most this many.
+/// Sync after this many bytes, because a WAL sync may have to wait for other files' unsynced data.
 const UNSYNCED_BYTES_MAX: usize = 2 << 20;
-/// The space that stays free for the WAL and the data file. On a small disk, it is a tenth of the disk.
+/// The disk space left free for the WAL and the data file. The reserve is capped at a tenth of the disk.
 pub(crate) const RESERVE_BYTES: u64 = 512 << 20;
 
 pub(crate) struct PacedFile<'a> {

@@ -1,4 +1,4 @@
-//! A place in the raft log. Backups and log files are connected where they have the same one.
+//! A position in the Raft log. Matching points are what links a log file to the backup or log file before it.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! Applies entries to a data file that no member uses. It runs the state machine of the apply stage, and has no clock:
-//! a lease ends only by the entry that has ended it in the cluster.
+//! Applies Raft entries to an offline data file, using the same state machine as a running member. A replay has no
+//! clock, so a lease only expires when the replay reaches the entry that revoked it in the cluster.
 
 use std::fs::File;
 use std::path::Path;
@@ -15,11 +15,12 @@ use wal::{Entry, EntryKind};
 
 use crate::error::Error;
 
-/// The changes in memory that cause a commit.
+/// The replayer commits when its uncommitted changes exceed either of these limits.
 const PENDING_BYTES_MAX: usize = 16 << 20;
 const PENDING_OPS_MAX: usize = 20_000;
 
-/// The settings of a member that decide what an entry does. [`state_machine::Options`] explains them.
+/// The member settings that affect an entry's result, which a replay must therefore reproduce. See
+/// [`state_machine::Options`] for the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
 pub struct Rules {
@@ -39,8 +40,8 @@ impl Default for Rules {
     }
 }
 
-/// A data file that takes further entries. Its memory is the key index, and a bounded amount of pages and changes.
-/// After an error or a crash, the file must be discarded.
+/// A data file opened for applying more entries. Memory use is the key index plus a bounded amount of pages and
+/// changes. After an error or a crash, the file must be discarded.
 pub struct Replayer {
     machine: Machine,
     file: File,
@@ -56,11 +57,11 @@ impl Replayer {
         };
         let db = bbolt::Db::open(&RealDisk::shared(), data_file, options).map_err(mvcc::Error::Backend)?;
         let options = state_machine::Options {
-            // The cluster version in the data decides where the release lines differ.
+            // Any release line will do, because the cluster version in the data decides wherever they differ.
             line: ReleaseLine::default(),
             cluster_id: 0,
             member_id: MemberId::NONE,
-            // The quota changes only responses. Its alarm is an entry.
+            // No quota is needed, because it only affects responses and its alarm is a log entry of its own.
             quota: state_machine::Quota::from_config(-1),
             min_ttl: rules.min_ttl,
             checkpoint_persist: rules.checkpoint_persist,
@@ -158,7 +159,8 @@ impl Replayer {
 
     /// Writes all changes without a sync, and returns the content of the file.
     pub(crate) fn flush(&mut self) -> Result<bbolt::Snapshot, Error> {
-        // A member lowers the storage version without an entry, and an older etcd refuses a file with a higher one.
+        // Members lower the storage version in a downgrade without writing a log entry, so we have to do the same here.
+        // An older etcd would refuse a file with a higher version.
         let stored = schema::stored_version(&self.machine.store().db().snapshot())?;
         if let (Some(from), Some(to)) = (stored, self.machine.membership().version)
             && MIN_CLUSTER_VERSION < to
@@ -177,7 +179,7 @@ impl Replayer {
         loop {
             if let Some(job) = store.take_commit(true) {
                 store.committed(job.run())?;
-                // The previous view holds the replaced pages.
+                // Publish a new view, because the previous view pins the pages that this commit replaced.
                 store.publish();
             }
             if !store.is_compacting() {

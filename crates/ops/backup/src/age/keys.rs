@@ -1,4 +1,5 @@
-//! Key files and the `--backup-encrypt-to` setting. Errors never repeat a key, because it may be a private one.
+//! Parses key files and the `--backup-encrypt-to` setting. Error messages never quote a key, because the user may have
+//! passed a private key by mistake.
 
 #![expect(
     deprecated,
@@ -26,11 +27,11 @@ pub struct Recipient(pub(super) x25519::Recipient);
 pub struct Identity(pub(super) x25519::Identity);
 
 impl Recipient {
-    /// Parses `--backup-encrypt-to`: public keys with commas between them, or the path of a file with one on each line.
-    /// The texts `""` and `none` mean no encryption.
+    /// Parses `--backup-encrypt-to`, which is either a comma-separated list of public keys or the path of a file with
+    /// one key per line. The values `""` and `none` turn encryption off.
     ///
     /// # Errors
-    /// For an invalid key, and for a file without keys.
+    /// Fails if a key is invalid, or if the file is unreadable or contains no keys.
     pub fn parse_list(setting: &str) -> Result<Vec<Recipient>, Error> {
         let text = match setting {
             "" | "none" => return Ok(Vec::new()),
@@ -60,12 +61,12 @@ impl fmt::Display for Recipient {
 }
 
 impl Identity {
-    /// A new key from the random numbers of the system.
+    /// Generates a key from the operating system's random number generator.
     pub fn generate() -> Identity {
         Identity(x25519::Identity::generate())
     }
 
-    /// Reads a file of `backup keygen` or `age-keygen`.
+    /// Reads a key file written by `backup keygen` or `age-keygen`.
     pub fn read_file(path: &str) -> Result<Vec<Identity>, Error> {
         let parse = |line: &str| {
             Zeroizing::new(line.to_ascii_uppercase())
@@ -81,7 +82,7 @@ impl Identity {
         })
     }
 
-    /// The content of a file with this key.
+    /// Formats this key as the contents of a key file.
     pub fn to_file(&self) -> Zeroizing<String> {
         let key = self.0.to_string();
         Zeroizing::new(format!(

@@ -24,7 +24,7 @@ const HEADER_LINES_MAX: usize = 512;
 const MAC_LINE_BYTES: usize = 48;
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The encrypted form of a stream. The private key of any recipient decrypts it.
+/// Returns a reader that encrypts `plain`. Any recipient's private key can decrypt the result.
 pub fn encrypt<R: Read>(plain: R, recipients: &[Recipient]) -> io::Result<impl Read + use<R>> {
     let encryptor = Encryptor::with_recipients(recipients.iter().map(|key| &key.0 as _));
     let output = Pipe::default();
@@ -35,7 +35,7 @@ pub fn encrypt<R: Read>(plain: R, recipients: &[Recipient]) -> io::Result<impl R
     })
 }
 
-/// The decrypted form of a stream, or `None` if no identity fits.
+/// Returns a reader that decrypts the stream, or `None` if it wasn't encrypted for any of the identities.
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`], here or from the reader, if the stream was changed or cut off.
@@ -59,7 +59,7 @@ fn read_header(input: &mut dyn BufRead) -> io::Result<Vec<u8>> {
     for _ in 0..HEADER_LINES_MAX {
         let start = header.len();
         input.read_until(b'\n', &mut header)?;
-        // After a shorter MAC line, the parser would go on reading.
+        // Require the full length, because `age` would keep reading past a MAC line that is too short.
         let line = &header[start..];
         if line.len() == MAC_LINE_BYTES && line.starts_with(b"--- ") && line.ends_with(b"\n") {
             return Ok(header);

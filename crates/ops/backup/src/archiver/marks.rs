@@ -1,5 +1,8 @@
-//! The time marks of the entries that are not in the log archive yet. They come from samples of the published view, so
-//! the write path does nothing for them.
+//! Records when entries were applied, until they have been uploaded to the log archive.
+//!
+//! Raft entries have no timestamps, but a restore by time needs them. The archiver therefore samples the member's
+//! applied index on every tick and keeps one [`Mark`] for each second in which it changed. Sampling adds no work to the
+//! write path.
 
 use std::collections::VecDeque;
 
@@ -10,15 +13,16 @@ use super::protocol::{Observation, Time};
 use crate::log::format::{FILE_MARKS_MAX, Mark};
 use crate::point::Point;
 
-/// Three days of seconds with changes, in 16 MB. Later changes share the last mark.
+/// Enough for three days of continuous changes, in 16 MB. Beyond this limit, new changes are merged into the last mark.
 const MARKS_MAX: usize = 1 << 18;
-/// A member that was paused or without a leader for longer may apply old entries, for about as long.
+/// A member that was paused or leaderless for longer than this may be catching up on old entries, so its marks are
+/// flagged as late for about this many seconds afterwards.
 const ABSENT_SECONDS_MAX: i64 = 3;
 
 #[derive(Default)]
 pub(super) struct Marks {
     waiting: VecDeque<Waiting>,
-    /// The marks up to this index were dropped.
+    /// The last index in the log archive. Marks up to this index have been dropped.
     archived: LogIndex,
     /// [`Observation::applied_bytes`] at the last mark that was dropped.
     archived_bytes: u64,
@@ -36,7 +40,7 @@ pub(super) struct Waiting {
 }
 
 impl Marks {
-    /// Takes a sample. The last one of each second stays.
+    /// Samples the member's progress. Within one second, each sample replaces the previous one.
     pub(super) fn observe(&mut self, seen: &Observation, now: Time) {
         let time = now.unix_seconds + 1;
         if self.connected_at.is_some_and(|at| time - at > ABSENT_SECONDS_MAX) {
@@ -73,7 +77,7 @@ impl Marks {
         self.waiting.front().copied()
     }
 
-    /// The size of the entries that are waiting.
+    /// The total size of the entries that are waiting to be uploaded.
     pub(super) fn backlog_bytes(&self) -> u64 {
         let newest = self.waiting.back().map_or(0, |last| last.applied_bytes);
         newest.saturating_sub(self.archived_bytes)
@@ -94,13 +98,15 @@ impl Marks {
             self.archived_bytes = last.applied_bytes;
         }
         if let Some(first) = self.waiting.front_mut() {
-            // The target has lost a file whose marks were dropped.
+            // If the end of the archive moved back, the target has lost a file. We have already dropped the marks of
+            // its entries, so they are now covered by this later mark.
             first.mark.is_late |= index < self.archived;
         }
         self.archived = index;
     }
 
-    /// The marks of the file that follows `from`. Their times never go back, whatever the clocks of the members do.
+    /// Returns the marks for the log file that starts at `from`. Times are raised where necessary so that they never
+    /// decrease, even if the members' clocks disagree.
     pub(super) fn of_next_file(&self, from: &Point, durable: LogIndex) -> Vec<Mark> {
         let mut time = from.time;
         let marks = self

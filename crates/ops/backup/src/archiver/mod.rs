@@ -1,9 +1,10 @@
 //! Decides when a member takes backups and uploads log files. It has no threads, no clock and no I/O, so the server and
 //! the simulator run the same code.
 //!
-//! The members exchange no messages for this: each one looks at the target when its turn comes, and does whatever is
-//! still missing. `uploader` extends the log archive, `scheduler` takes backups and prunes them, and `worker` carries out
-//! the actions of both. `protocol` has the types that pass between them.
+//! Members don't exchange messages about backups. Instead, each member checks the target when its turn comes, and does
+//! whatever is still missing. `uploader` extends the log archive, `scheduler` takes and prunes full backups, and
+//! `worker` performs the I/O for both. `marks` records when entries were applied, and `protocol` defines the shared
+//! types.
 
 mod marks;
 mod protocol;
@@ -22,7 +23,7 @@ use scheduler::Scheduler;
 use uploader::Uploader;
 pub use worker::Worker;
 
-/// The backup protocol of one member process.
+/// The state machine that drives a member's backups and log uploads.
 ///
 /// Call [`Archiver::handle`] with [`Input::Tick`] about ten times a second, and carry out the outputs. Pass each
 /// [`Output::Run`] to a [`Worker`], and its result back as [`Input::Done`]. Each [`Lane`] has at most one action at a
@@ -31,7 +32,7 @@ pub use worker::Worker;
 pub struct Archiver {
     options: ArchiverOptions,
     marks: Marks,
-    /// `None` without a log archive.
+    /// `None` if the log archive is turned off.
     uploader: Option<Uploader>,
     scheduler: Scheduler,
 }
@@ -47,7 +48,8 @@ impl Archiver {
         }
     }
 
-    /// Takes one input. Read the clock *after* the observation, so that no time mark includes a later change.
+    /// Processes one input. Read the clock *after* taking the observation, or a time mark could include a change that
+    /// happened after its time.
     pub fn handle(&mut self, input: Input, seen: &Observation, now: Time) -> Vec<Output> {
         if self.uploader.is_some() {
             self.marks.observe(seen, now);

@@ -19,20 +19,20 @@ use crate::settings::Settings;
 
 /// The pause after a first failure. It doubles with each further one.
 pub(super) const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
-/// A backup or log file that is dated further ahead comes from a wrong clock.
+/// A backup or log file dated more than this far into the future is assumed to come from a wrong clock.
 pub(super) const FUTURE_SECONDS_MAX: i64 = 3600;
 
 /// The settings that the decisions depend on.
 #[derive(Clone, Debug)]
 pub struct ArchiverOptions {
-    /// Shifts the backup periods.
+    /// The cluster ID, which determines the offset of the backup periods.
     pub cluster_id: u64,
-    /// The backup periods.
+    /// The schedule for full backups.
     pub schedule: Schedule,
-    /// `None` without a log archive.
+    /// The schedule for log uploads, or `None` if the log archive is turned off.
     pub log_schedule: Option<Schedule>,
-    /// An upload begins early once this many bytes of entries are waiting, or up to twice as many on the member whose
-    /// turn is last.
+    /// The backlog of entries, in bytes, that triggers an early upload. The threshold rises with a member's place in
+    /// the turn order, up to twice this value for the last member.
     pub backlog_bytes: u64,
     /// The member name.
     pub member: String,
@@ -51,7 +51,7 @@ impl ArchiverOptions {
             cluster_id,
             schedule: settings.schedule,
             log_schedule: settings.log_schedule,
-            // Even the last member begins while half of the held WAL is still free.
+            // A quarter, so that even the last member, whose threshold is double, starts at half of the WAL hold limit.
             backlog_bytes: settings.log_hold_bytes.max(wal::SEGMENT_BYTES) / 4,
             member: settings.options.member.clone(),
             recipients: settings
@@ -66,19 +66,20 @@ impl ArchiverOptions {
     }
 }
 
-/// A reading of both clocks.
+/// A reading of the monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Time {
-    /// Measures all waits.
+    /// Monotonic time, used for all delays and timeouts.
     pub monotonic: Instant,
-    /// Dates backups and changes. It may step in either direction, and may differ between members.
+    /// Wall-clock time, used to date backups and changes. It may jump in either direction, and may differ between
+    /// members.
     pub unix_seconds: i64,
 }
 
 /// The state of the member.
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
-    /// The last applied entry. It comes from the same view as `applied_term` and `revision`.
+    /// The index of the last applied entry. It must be read from the same store view as `applied_term` and `revision`.
     pub applied: LogIndex,
     /// The term of that entry.
     pub applied_term: Term,
@@ -94,15 +95,15 @@ pub struct Observation {
     pub data_file_bytes: u64,
     /// Whether the member has applied everything that was committed before it started.
     pub is_ready: bool,
-    /// Whether it serves reads although it is not ready, because it has had no leader for a while.
+    /// Whether the member serves reads despite not being ready, which it does after a while without a leader.
     pub is_readable: bool,
-    /// Whether it has stopped applying entries.
+    /// Whether the member has stopped applying entries.
     pub is_stopped: bool,
-    /// Its own ID.
+    /// This member's ID.
     pub own: MemberId,
     /// The leader, or [`MemberId::NONE`].
     pub leader: MemberId,
-    /// The other members that it is connected to.
+    /// The other members that this member is connected to.
     pub running: Vec<MemberId>,
     /// Whether the cluster has other members, running or not.
     pub has_peers: bool,
@@ -124,12 +125,12 @@ pub enum Lane {
     Backup,
 }
 
-/// Something that has happened.
+/// An event for the archiver to handle.
 #[derive(Debug)]
 pub enum Input {
     /// Time has passed.
     Tick,
-    /// The action of a lane has ended. An action that failed or timed out may still take effect later.
+    /// A lane's action has finished. An action that failed or timed out may still take effect later.
     Done(Lane, Result<Outcome, Error>),
     /// The member has stopped, and its last changes should be uploaded. [`Output::Stopped`] follows.
     Stop,
@@ -140,7 +141,7 @@ pub enum Input {
 pub enum Output {
     /// Run an action.
     Run(Lane, Action),
-    /// From now on, keep only the WAL entries from this index on.
+    /// The WAL must keep the entries from this index on. The archiver no longer needs earlier entries.
     HoldWal(LogIndex),
     /// The log archive is known to be intact up to here.
     Archived(Point),
@@ -154,18 +155,21 @@ pub enum Output {
     Failed(Lane, Error, Duration),
     /// An attempt has ended without an error.
     Succeeded(Lane),
-    /// The last upload has ended. The error says why changes may be missing.
+    /// The final upload after [`Input::Stop`] has finished. An error explains why changes may be missing from the
+    /// archive.
     Stopped(Result<(), String>),
 }
 
 /// Work that reads the WAL or uses the target.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Finds the last intact log file, without checking the given one again. Yields [`Outcome::End`].
+    /// Finds the last intact log file. The given file is already known to be intact, so it isn't downloaded again.
+    /// Yields [`Outcome::End`].
     FindEnd(Option<LogFile>),
-    /// Reads the entry at an index, as one of those that lead to a mark. Yields [`Outcome::Entry`].
+    /// Reads the WAL entry at an index. The mark identifies a committed entry at or after that index, which the WAL
+    /// reader needs in order to skip overwritten entries. Yields [`Outcome::Entry`].
     ReadEntry(LogIndex, Mark),
-    /// Yields [`Outcome::Catalog`].
+    /// Lists the full backups. Yields [`Outcome::Catalog`].
     ListBackups,
     /// Uploads the entries after `from` up to the last mark. Yields [`Outcome::Uploaded`] or [`Outcome::EntriesMissing`].
     #[allow(missing_docs)]
@@ -174,7 +178,7 @@ pub enum Action {
         from: Point,
         marks: Vec<Mark>,
     },
-    /// Yields [`Outcome::Inventory`].
+    /// Lists the full backups and the log files. Yields [`Outcome::Inventory`].
     ListAll,
     /// Takes a backup. Yields [`Outcome::BackedUp`].
     BackUp,
@@ -185,7 +189,7 @@ pub enum Action {
 /// The result of an [`Action`].
 #[derive(Debug)]
 pub enum Outcome {
-    /// The last intact log file and the folder for the next one, if there is any.
+    /// The last intact log file and the folder for the next file, or `None` if there is no intact log file.
     End(Option<(LogFile, Folder)>),
     /// The entry, if the WAL still has it.
     Entry(Option<wal::Entry>),
@@ -211,11 +215,11 @@ pub enum Outcome {
 /// The uploader's request for a backup outside the schedule.
 pub(super) struct Request {
     pub(super) since: Instant,
-    /// The backups that were of no use. Any other scheduled backup answers the request.
+    /// The existing backups, none of which can start a new chain. Any other scheduled backup satisfies the request.
     pub(super) known: Vec<BackupId>,
 }
 
-/// What both halves of the archiver need during one step.
+/// The inputs and outputs that the uploader and the scheduler share during one step.
 pub(super) struct Context<'a> {
     pub(super) options: &'a ArchiverOptions,
     pub(super) seen: &'a Observation,
@@ -228,7 +232,7 @@ impl Context<'_> {
         self.now.monotonic.saturating_since(since) >= wait
     }
 
-    /// How long this member leaves the work of a period to the others. `None` if it must not do that work at all.
+    /// How long this member waits for its turn, or `None` if it must skip its turn because its data may be stale.
     pub(super) fn delay(&self, schedule: &Schedule) -> Option<Duration> {
         let seen = self.seen;
         seen.is_connected()

@@ -1,4 +1,8 @@
-//! Takes the backup of each period if no other member has, and then deletes what has expired.
+//! Decides when this member takes a full backup and prunes expired files.
+//!
+//! In each backup period, the member waits for its turn, lists the target, and takes a backup unless another member
+//! already has. Turns are shorter when the need is urgent, for example when there is no recent backup or the uploader
+//! needs one to start a new chain.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,8 +16,9 @@ use crate::inventory::Inventory;
 /// How often the target is listed between backups, to find lost files.
 const LIST_INTERVAL: Duration = Duration::from_secs(3600);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(900);
-/// While changes are unprotected, a turn is only as long as a backup should take: this time, and a second for each
-/// [`URGENT_BYTES_PER_SECOND`] of data. Members without a target then cost little time, at the risk of a duplicate.
+/// When a backup is urgent, each member's turn lasts only as long as a backup should take: this minimum, plus one
+/// second per [`URGENT_BYTES_PER_SECOND`] of data. Short turns risk a duplicate backup, but waste little time on
+/// members that have no target.
 const URGENT_TURN_MIN: Duration = Duration::from_secs(5);
 const URGENT_BYTES_PER_SECOND: u64 = 10 << 20;
 
@@ -22,11 +27,13 @@ pub(super) struct Scheduler {
     /// In seconds since 1970.
     started_at: i64,
     period: Range<i64>,
-    /// The turns count from here, so they also keep their order when all members start within a period.
+    /// When this member first saw the current period. Turns count from here, so they stay in order even if all members
+    /// start in the middle of a period.
     period_seen_at: Instant,
     /// Whether the period may still lack its backup.
     is_due: bool,
-    /// Since when the target is known to have no recent backup, or none that leads to the newest log files.
+    /// When we found that the target has no recent backup, or no backup from which the newest log files can be
+    /// replayed.
     urgent_since: Option<Instant>,
     list_at: Instant,
     attempt_began_at: Instant,
@@ -149,7 +156,9 @@ impl Scheduler {
                 .filter(|(_, manifest)| manifest.policy.is_some())
         };
         request.take_if(|request| scheduled().any(|(entry, _)| !request.known.contains(&entry.id)));
-        // The log archive needs a backup for a new key. Members with different keys take one for each start.
+        // After a key change, the log archive needs a backup under the new key, so backups for other keys don't count.
+        // Those taken since this member started do count, so a member whose keys differ from the others' takes only one
+        // extra backup per start.
         let started_at = self.started_at;
         let usable = || {
             scheduled().filter(|(entry, manifest)| {
@@ -178,7 +187,8 @@ impl Scheduler {
         }
         catalog.check_encryption(&options.encrypt_to)?;
         if request.is_some() {
-            // The next chain begins at this backup. Older WAL segments would only take the space for its copy.
+            // The next chain will start at this backup, so release the older WAL segments to make room for the local
+            // copy.
             cx.outputs.push(Output::HoldWal(cx.seen.applied));
         }
         Ok(run(Action::BackUp, State::BackingUp, cx))
@@ -196,7 +206,7 @@ impl Scheduler {
     }
 
     fn fail(&mut self, error: Error, cx: &mut Context<'_>) -> State {
-        // A large store must not be copied all the time while its upload fails.
+        // Pause for as long as the attempt took, so that a large store isn't copied nonstop while uploads fail.
         let took = cx.now.monotonic.saturating_since(self.attempt_began_at);
         let pause = took.min(RETRY_PAUSE_MAX).max(self.retry_pause);
         self.retry_pause = (pause * 2)

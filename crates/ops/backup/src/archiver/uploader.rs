@@ -1,6 +1,8 @@
-//! Extends the log archive. An attempt finds the last log file, checks that it has this member's history, and uploads
-//! the entries after it. If the member cannot continue from that file, and nobody else does, it begins a new chain at
-//! a backup.
+//! Decides when this member extends the log archive, and where.
+//!
+//! Each attempt finds the last log file in the target, checks that it belongs to the same history as this member's WAL,
+//! and uploads the entries that follow it. If this member can't continue from that file and no other member does so in
+//! time, it starts a new chain of log files at a full backup, called the chain's *root*.
 //!
 //! ```text
 //! Idle ─▶ FindingEnd ─▶ CheckingEnd ─▶ Uploading
@@ -28,14 +30,15 @@ use crate::name::BackupId;
 use crate::point::Point;
 use crate::schedule::Schedule;
 
-/// A member that has to wait looks again after half an interval, or after this time if that is shorter.
+/// A member that can't make progress checks the target again after half a log interval, but at most after this long.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Other members get three intervals and this time to continue a chain that this member cannot continue.
+/// When this member can't continue a chain, it gives the others three log intervals plus this long to do so.
 const PATIENCE_MIN: Duration = Duration::from_secs(10);
 /// If a requested backup does not lead to a new chain, the pause before the next request doubles between these limits.
 const REQUEST_PAUSE_MIN: Duration = Duration::from_secs(10);
 const REQUEST_PAUSE_MAX: Duration = Duration::from_secs(1800);
-/// How many backups are tried as the root of a chain. A wrong clock can make an unusable one look like the newest.
+/// How many of the newest backups are tried as a chain's root. Trying only the newest isn't enough, because a wrong
+/// clock can make an unusable backup look like the newest.
 const ROOTS_MAX: usize = 8;
 
 pub(super) struct Uploader {
@@ -43,13 +46,13 @@ pub(super) struct Uploader {
     state: State,
     /// In seconds since 1970.
     started_at: i64,
-    /// The last log file that is known to be intact, and to have the history of this member.
+    /// The last log file that is known to be intact and to match this member's history.
     end: Option<LogFile>,
     blocked: Option<Blocked>,
     pub(super) request: Option<Request>,
     failed_at: Option<Instant>,
     retry_pause: Duration,
-    /// The marks of one file, while the work directory has no space for a longer one.
+    /// A temporary limit on the marks per file, set when a larger file didn't fit into the work directory.
     marks_max: Option<usize>,
     stopping: Option<Stopping>,
 }
@@ -84,11 +87,12 @@ enum State {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Obstacle {
     NoLogFiles,
-    /// The WAL lacks the entries after this end.
+    /// The WAL no longer has the entries that follow the end of the archive.
     EntriesMissing(Chain, Point),
-    /// This end belongs to another history.
+    /// The end of the archive belongs to a different history than this member's WAL.
     Fork(Chain, Point),
-    /// A wrong clock has dated this end far ahead. Marks never go back, so only a new chain can have the right times.
+    /// A wrong clock has dated the end of the archive far into the future. Times never decrease within a chain, so it
+    /// takes a new chain to get correct times again.
     InTheFuture(Chain, Point),
 }
 
@@ -113,7 +117,7 @@ enum Stopping {
     LastTry,
 }
 
-/// How a state in the target relates to the raft log of this member.
+/// How a point in the target relates to this member's Raft log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Relation {
     Same,
@@ -142,13 +146,13 @@ impl Uploader {
         }
     }
 
-    /// Whether the newest chain is known to have the history of this member. Until then, the target may show no sign
-    /// that the member has started without its data, so nothing may be pruned.
+    /// Whether the newest chain is known to match this member's history. Nothing may be pruned until it is, because the
+    /// member might have started without its data, and the target wouldn't show that yet.
     pub(super) fn is_following(&self) -> bool {
         self.end.is_some() && self.blocked.is_none()
     }
 
-    /// Ends a wait for a backup, because there may be a new one.
+    /// Cuts the current pause short, because the backup that we are waiting for may have appeared.
     pub(super) fn wake(&mut self) {
         if let State::Idle { not_before } = &mut self.state
             && self.failed_at.is_none()
@@ -157,7 +161,8 @@ impl Uploader {
         }
     }
 
-    /// From now on, uploads wait for no turn, because the other members may be stopping as well.
+    /// Begins the shutdown. The last upload doesn't wait for this member's turn, because the others may be stopping
+    /// too.
     pub(super) fn stop(&mut self) {
         self.stopping = Some(Stopping::FirstTry);
         if let State::Idle { not_before } = &mut self.state {
@@ -179,7 +184,8 @@ impl Uploader {
         }
     }
 
-    /// Whether it is the turn of this member. All turns are in the last quarter of the interval of the oldest change.
+    /// Whether this member should upload now. Normally, all members' turns fall into the last quarter of the log
+    /// interval that began with the oldest unarchived change.
     fn is_due(&self, marks: &Marks, cx: &Context<'_>) -> bool {
         let (seen, interval) = (cx.seen, self.schedule.interval());
         let Some(oldest) = marks.oldest() else {
@@ -203,7 +209,8 @@ impl Uploader {
                     && self.failed_at.is_none_or(|at| cx.has_waited(at, interval))
             }
             Some(delay) if !oldest.mark.is_late => cx.has_waited(oldest.since, interval * 3 / 4 + delay / 3),
-            // Without a leader, the cluster may be lost soon.
+            // Upload at once if there is no leader, because the cluster may be about to be lost. A sole member with
+            // late marks has nobody to wait for either.
             _ => true,
         }
     }
@@ -225,7 +232,8 @@ impl Uploader {
                 Ok(Outcome::Entry(entry)),
             ) => {
                 match relation_by_entry(&point, &mark, entry.as_ref()) {
-                    // The first entry of a term has no request ID, so another history can have the same one.
+                    // The empty entry that starts a term has no request ID, so its fingerprint could also match in
+                    // another history. Compare the start of the file as well.
                     Relation::Same
                         if point.index > end.from.index
                             && entry.is_some_and(|entry| entry.data.is_empty()) =>
@@ -240,7 +248,7 @@ impl Uploader {
                 }
             }
             (State::Uploading { .. }, Ok(Outcome::Uploaded(file))) => {
-                // The space may be back, so the next file may be longer.
+                // Disk space may have been freed, so allow a larger file next time.
                 self.marks_max = self.marks_max.map(|max| 2 * max);
                 self.set_end(file, marks, cx);
                 Ok(self.rest(Duration::ZERO, cx))
@@ -248,7 +256,7 @@ impl Uploader {
             (State::Uploading { end, .. }, Ok(Outcome::EntriesMissing)) => {
                 self.on_obstacle(Obstacle::EntriesMissing(end.folder.chain, end.to), cx)
             }
-            // A shorter file may fit into memory, or into the free space.
+            // The file didn't fit into the work directory, so retry with a quarter of the marks.
             (
                 State::Uploading {
                     end,
@@ -321,7 +329,8 @@ impl Uploader {
     ) -> Result<State, Error> {
         let (seen, chain, point) = (cx.seen, end.folder.chain, end.to);
         let leads = seen.leader == seen.own;
-        // A ready member has applied all entries from before its start, and a leader has all committed entries.
+        // A ready member has applied everything from before its start, and a leader has every committed entry. If such
+        // a member lacks the archive's last entry, the history has forked.
         let must_have_it = seen.is_ready && (leads || point.time <= self.started_at);
         let obstacle = match relation {
             Relation::Same if leads && point.time > cx.now.unix_seconds + FUTURE_SECONDS_MAX => {
@@ -334,7 +343,7 @@ impl Uploader {
                 return self.continue_chain(end, folder, marks, cx);
             }
             Relation::Missing => Obstacle::EntriesMissing(chain, point),
-            // The other members have continued without this one.
+            // The other members have already archived more than this member has applied.
             Relation::Ahead if self.stopping.is_some() && seen.has_peers && point.index > seen.applied => {
                 return Ok(stopped(Ok(()), cx));
             }
@@ -357,14 +366,14 @@ impl Uploader {
         check_encryption(end.is_encrypted, &cx.options.encrypt_to)?;
         let mut marks = marks.of_next_file(&end.to, cx.seen.durable);
         let Some(first) = marks.first() else {
-            // The WAL of this member is not synced that far yet.
+            // This member's WAL isn't synced up to the first mark yet.
             return Ok(self.rest(RETRY_PAUSE_MIN, cx));
         };
         assert!(
             first.index > end.to.index,
             "all marks of a new log file come after the end of the archive"
         );
-        // A file that has all waiting marks ends the backlog.
+        // Lift the limit once the whole backlog fits into one file.
         self.marks_max = self.marks_max.filter(|max| marks.len() > *max);
         marks.truncate(self.marks_max.unwrap_or(usize::MAX));
         let from = end.to;
@@ -393,7 +402,7 @@ impl Uploader {
         if self.stopping.is_some() || !cx.seen.is_connected() || is_patient {
             return Ok(self.wait(cx));
         }
-        // `--at` selects a history by the second, so the new one must not begin in the last second of the old one.
+        // `--at` selects a history by the second, so the new history must not start in the old history's last second.
         if matches!(obstacle, Obstacle::Fork(_, end) if (0..=1).contains(&(end.time - cx.now.unix_seconds))) {
             return Ok(self.rest(RETRY_PAUSE_MIN, cx));
         }
@@ -410,7 +419,7 @@ impl Uploader {
             Obstacle::NoLogFiles => true,
             Obstacle::EntriesMissing(_, end) => point.index > end.index,
             Obstacle::InTheFuture(_, end) => point.index >= end.index,
-            // The indexes of two histories cannot be compared.
+            // Indexes from different histories aren't comparable, so go by time.
             Obstacle::Fork(_, end) => point.time > end.time.min(blocked_at),
         };
         let time_max = cx.now.unix_seconds + FUTURE_SECONDS_MAX;
@@ -445,14 +454,14 @@ impl Uploader {
             .complete()
             .filter(|(_, manifest)| manifest.policy.is_some());
         let known: Vec<BackupId> = scheduled.map(|(entry, _)| entry.id).collect();
-        // The scheduler takes the first backup of a target by itself.
+        // There is no need to request a target's first backup, because the scheduler takes it anyway.
         let is_first = known.is_empty() && search.obstacle == Obstacle::NoLogFiles && self.end.is_none();
         if let Some(blocked) = self
             .blocked
             .as_mut()
             .filter(|_| !is_first && self.request.is_none())
         {
-            // Without a new entry, another backup would be no better than the last one.
+            // Ask again only if an entry has been applied since, or the new backup would be no better than the last.
             let is_worthwhile =
                 |(at, applied)| cx.has_waited(at, blocked.request_pause) && applied != cx.seen.applied;
             if blocked.requested.is_none_or(is_worthwhile) {
@@ -510,7 +519,7 @@ impl Uploader {
         };
         self.retry_pause = self.pause_max().min(pause * 2);
         self.failed_at = Some(cx.now.monotonic);
-        // The target may have failed for the other members too, so their time begins again.
+        // The target may have been down for the other members too, so restart the time that we give them to continue.
         if let Some(blocked) = &mut self.blocked {
             blocked.since.monotonic = cx.now.monotonic;
         }
@@ -570,13 +579,15 @@ fn start_chain(
     Ok(run(action, State::StartingChain(search.obstacle), cx))
 }
 
-/// The mark up to which the WAL has to be read to find the entry of a point, or the relation if that is clear already.
+/// Finds the mark needed to read the WAL entry at `point`. Returns `Err` if the relation is already clear without
+/// reading the entry.
 fn mark_for(point: &Point, marks: &Marks, cx: &Context<'_>) -> Result<Mark, Relation> {
     let mark = marks
         .first_from(point.index)
         .filter(|mark| mark.index <= cx.seen.durable);
     let mark = mark.ok_or(Relation::Ahead)?;
-    // An entry creates at most one revision. This reveals a start without the data even if the WAL no longer has the entry.
+    // An entry creates at most one revision, so revisions that go back or outpace the indexes prove a fork. This
+    // detects a member that started without its data, even if the WAL no longer has the entry.
     let revisions = u64::try_from(mark.revision.0.saturating_sub(point.revision.0));
     match revisions.is_ok_and(|revisions| revisions <= mark.index.since(point.index)) {
         true => Ok(mark),
@@ -588,7 +599,7 @@ fn relation_by_entry(point: &Point, mark: &Mark, entry: Option<&wal::Entry>) -> 
     match entry {
         Some(entry) if fingerprint(entry) == point.fingerprint => Relation::Same,
         Some(_) => Relation::Forked,
-        // This member has received exactly that state as a snapshot.
+        // The WAL lacks the entry because this member received exactly that state as a snapshot.
         None if (mark.index, mark.revision) == (point.index, point.revision) => Relation::Same,
         None => Relation::Missing,
     }

@@ -27,11 +27,12 @@ pub struct Worker<'a> {
     pub wal: &'a mut CommittedReader,
     /// The settings that a replay has to follow.
     pub rules: Rules,
-    /// Lists the entries that have changed nothing, in ascending order. They are uploaded without their content.
+    /// Returns the index ranges of entries that had no effect, such as refused writes, in ascending order. These
+    /// entries are uploaded without their content.
     pub void_entries: &'a dyn Fn() -> Vec<Range<LogIndex>>,
     /// Receives the progress of a backup.
     pub progress: OnProgress<'a>,
-    /// Sees the local copy of the data before it is uploaded.
+    /// Called with the local copy of the data before it is uploaded.
     pub on_draft: &'a dyn Fn(&Draft),
 }
 
@@ -87,7 +88,7 @@ impl Worker<'_> {
             .archive
             .store_log(folder, header, entries, &options.recipients, work_dir)?;
         if *prunes {
-            // A leftover receipt does no harm, and expires with its file.
+            // Ignore errors, because a leftover receipt is harmless and is deleted when its file expires.
             let _ = self.archive.delete_receipts_before(&file);
         }
         Ok(Outcome::Uploaded(file))

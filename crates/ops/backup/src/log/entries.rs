@@ -1,4 +1,5 @@
-//! Reads the entries of overlapping log files in order, each once. Never joins the entries of two histories.
+//! Reads the entries of possibly overlapping log files in order, yielding each entry once. Fingerprints are compared at
+//! every change of file, so entries from different histories are never joined.
 
 use types::LogIndex;
 use wal::Entry;
@@ -18,11 +19,11 @@ pub(crate) struct Archived {
     pub(crate) rules: Rules,
 }
 
-/// A position in log files of one chain.
+/// A cursor over the log files of one chain.
 pub(crate) struct Entries<'a, Open> {
     archive: &'a Archive,
     open: Open,
-    /// The files that were not opened yet, descending by their first index.
+    /// The files not yet opened, in descending order of their first index.
     files: Vec<&'a LogFile>,
     current: Option<(&'a LogFile, Decoder)>,
     index: LogIndex,
@@ -31,7 +32,7 @@ pub(crate) struct Entries<'a, Open> {
 }
 
 impl<'a, Open: Fn(&LogFile) -> Result<Decoder, Error>> Entries<'a, Open> {
-    /// Begins after `start`. The files are ascending by their first index, and have no gap.
+    /// Creates a cursor positioned after `start`. The files must be sorted by first index, with no gaps between them.
     pub(crate) fn new(archive: &'a Archive, files: &[&'a LogFile], start: Point, open: Open) -> Self {
         let files = files.iter().rev().copied().collect();
         Entries {
@@ -71,7 +72,8 @@ impl<'a, Open: Fn(&LogFile) -> Result<Decoder, Error>> Entries<'a, Open> {
         }))
     }
 
-    /// Opens the file that has the next entry and reaches furthest. An overlapping file can replace a damaged one.
+    /// Of the files that contain the next entry, opens the one that reaches furthest. If it is damaged, tries the
+    /// others.
     fn next_file(&mut self) -> Result<Option<(&'a LogFile, Decoder)>, Error> {
         let later = self.files.partition_point(|file| file.from.index > self.index);
         let mut candidates = self.files.split_off(later);
@@ -84,7 +86,7 @@ impl<'a, Open: Fn(&LogFile) -> Result<Decoder, Error>> Entries<'a, Open> {
                 Err(error) if error.is_damage() => outcome = outcome.and(Err(error)),
                 Err(error) => return Err(error),
             }
-            // If no other file has its entries, a later call reports the damage.
+            // Put the damaged file back, so that a later call reports it if no other file covers its remaining entries.
             self.files.push(file);
         }
         outcome

@@ -1,4 +1,5 @@
-//! The content of a log file. It is compressed with gzip, and then encrypted. Numbers are big-endian.
+//! The format of a log file. The contents below are compressed with gzip, and then encrypted if the member has public
+//! keys. Numbers are big-endian.
 //!
 //! ```text
 //! "MSTYLOG1"
@@ -21,15 +22,16 @@ use crate::replayer::Rules;
 
 const MAGIC: &[u8; 8] = b"MSTYLOG1";
 const HEADER_BYTES_MAX: u32 = 1 << 20;
-/// Members accept no larger raft message from each other.
+/// No entry can be larger, because this is the limit for Raft messages between members.
 const ENTRY_BYTES_MAX: u32 = 512 << 20;
-/// The number of time marks in one file. It keeps the header small, and divides a backlog into several files.
+/// The maximum number of time marks in one file. The limit keeps the header small, and splits a backlog into several
+/// files.
 pub const FILE_MARKS_MAX: usize = 600;
 
-/// A time mark: the last entry that a member had applied before a second began.
+/// A time mark, which records the last entry that a member had applied before a given second began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
-    /// The second.
+    /// The second, as a Unix timestamp.
     pub time: i64,
     /// The index of the entry.
     pub index: LogIndex,
@@ -37,7 +39,8 @@ pub struct Mark {
     pub term: Term,
     /// The revision after the entry.
     pub revision: Revision,
-    /// Whether the entries since the previous mark may be much older, for example because the member was down.
+    /// Whether the entries since the previous mark may be much older than `time`, for example because the member was
+    /// down.
     pub is_late: bool,
 }
 
@@ -53,7 +56,7 @@ pub struct Header {
 }
 
 impl Header {
-    /// The state after the last entry, which has this fingerprint.
+    /// The state after the file's last entry, given that entry's fingerprint.
     pub(crate) fn end(&self, fingerprint: u64) -> Point {
         self.marks.last().map_or(self.from, |mark| Point {
             index: mark.index,
@@ -69,8 +72,8 @@ impl Header {
     }
 }
 
-/// A number of 48 bits that distinguishes the entries of two histories with the same index. File names contain it, so
-/// it covers the request ID and no key or value.
+/// A 48-bit hash that tells apart entries with the same index from different histories. Fingerprints appear in file
+/// names, so they hash the request ID and never a key or value.
 pub fn fingerprint(entry: &Entry) -> u64 {
     let mut context = Context::new(&SHA256);
     context.update(&entry.index.0.to_be_bytes());
@@ -86,8 +89,8 @@ pub fn fingerprint(entry: &Entry) -> u64 {
         .fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// A stand-in for an entry that has changed nothing, such as a refused write. It keeps the [`fingerprint`], and is a login
-/// without a user, which changes nothing in a replay either.
+/// Replaces an entry that had no effect, such as a refused write, with a placeholder that has the same [`fingerprint`].
+/// The placeholder is a login without a user name, which has no effect in a replay either.
 pub(crate) fn without_content(entry: Entry) -> Entry {
     let Some(id) = state_machine::request_id(&entry.data).filter(|_| entry.kind == EntryKind::Normal) else {
         return entry;
@@ -107,7 +110,7 @@ pub(crate) fn without_content(entry: Entry) -> Entry {
 }
 
 pub(crate) fn write_entry(entry: &Entry, to: &mut impl Write) -> io::Result<()> {
-    // A reader of the target could use the token of a login on the running cluster.
+    // Strip login tokens, which anyone who can read the target could otherwise use on the running cluster.
     let redacted = state_machine::without_token(&entry.data).filter(|_| entry.kind == EntryKind::Normal);
     let data = redacted.as_deref().unwrap_or(&entry.data);
     if data.len() > ENTRY_BYTES_MAX as usize {

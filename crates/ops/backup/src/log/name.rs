@@ -1,27 +1,29 @@
-//! The names of log files. A name has everything that listings and retention need, so these work without a private key.
+//! The names of log files and their folders. A name carries everything that listing and retention need, so both work
+//! without downloading or decrypting the file.
 
 use std::fmt;
 
 use crate::name::PART;
 use crate::point::Point;
 
-/// The identity of a chain. Members continue the highest one.
+/// Identifies a chain of log files. Members always continue the chain that sorts last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Chain {
-    /// One more than the number of the chain before it.
+    /// The chain's sequence number, which is one more than the previous chain's.
     pub number: u32,
-    /// The short ID of the backup at which it begins.
+    /// The short ID of the backup at which the chain starts.
     pub root: u32,
-    /// Whether the chain before it has entries that do not belong to this history.
+    /// Whether the previous chain has entries that aren't part of this chain's history.
     pub is_fork: bool,
 }
 
-/// The folder of a log file. A chain has many, so that a member finds its end with two short listings.
+/// A folder of log files. Chains are split across many folders, so that a member can find the end of the archive with
+/// two short listings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Folder {
     /// The chain of all files in it.
     pub chain: Chain,
-    /// Counts the folders of the chain from 0.
+    /// The folder's number within the chain, starting at 0.
     pub part: u32,
 }
 
@@ -36,7 +38,7 @@ pub struct LogFile {
     pub from: Point,
     /// The size that was uploaded.
     pub bytes: u64,
-    /// Whether the content needs a private key.
+    /// Whether the file is encrypted.
     pub is_encrypted: bool,
     /// The first [`CHECKSUM_DIGITS`] of the SHA-256 of the stored bytes.
     pub(crate) checksum: String,
@@ -47,7 +49,7 @@ pub struct LogFile {
 pub(crate) const CHECKSUM_DIGITS: usize = 32;
 
 impl LogFile {
-    /// `None` for every name that this crate does not write.
+    /// Parses a file name. Returns `None` unless the name is exactly as this crate would write it.
     pub(crate) fn parse(folder: Folder, name: &str, listed_bytes: u64) -> Option<LogFile> {
         let mut parts = name.split('_');
         let file = LogFile {

@@ -1,4 +1,5 @@
-//! Writes, lists, reads and deletes log files. Never touches a file with another name, and never overwrites a file.
+//! Writes, lists and reads log files. Every upload is read back and checked against the checksum in its name. Files are
+//! never overwritten, and files whose names don't follow our pattern are left alone.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Cursor, ErrorKind, Read, Seek};
@@ -15,11 +16,12 @@ use crate::checksum::{Hashing, copy};
 use crate::error::Error;
 use crate::paced_file::{PacedFile, RESERVE_BYTES};
 
-/// A full folder still fits into one page of a listing.
+/// Chosen so that a full folder fits into one page of a bucket listing.
 const FOLDER_FILES_MAX: usize = 500;
-/// The rest of a larger log file waits in the work directory.
+/// How much of a log file is buffered in memory. The rest spills to the work directory.
 const MEMORY_BYTES_MAX: u64 = 8 << 20;
-/// The space that a file of one second leaves free. It cannot be divided, and only its upload releases the held WAL segments.
+/// The smaller disk reserve for a log file that covers a single second. Such a file can't be split any further, and
+/// uploading it is the only way to release the WAL segments that fill the disk.
 const SECOND_RESERVE_BYTES: u64 = 8 << 20;
 const ENCODE_BYTES: usize = 64 << 10;
 
@@ -27,7 +29,7 @@ impl Archive {
     /// Uploads the entries after `header.from` up to the last mark as one log file, and reads it back.
     ///
     /// # Errors
-    /// If the WAL or the target fails, or if the target returns other bytes.
+    /// Fails if the WAL or the target fails, or if the bytes read back differ from the upload.
     pub fn store_log(
         &self,
         folder: Folder,
@@ -47,9 +49,9 @@ impl Archive {
             SECOND_RESERVE_BYTES
         };
         let mut encode = || {
-            // The random bytes give each upload a checksum, and so a name, of its own.
+            // A random gzip comment gives each upload a unique checksum, and therefore a unique name.
             let gzip = GzBuilder::new().comment(fastrand::u64(..).to_string());
-            // Level 1 does not adapt its codes to the data.
+            // Use level 2, because level 1 has fixed Huffman codes that don't adapt to the data.
             let mut stream: Box<dyn Read> = Box::new(gzip.read(&mut encoder, Compression::new(2)));
             if !recipients.is_empty() {
                 stream = Box::new(age::encrypt(stream, recipients)?);
@@ -79,7 +81,8 @@ impl Archive {
         let written = self.location.target.write(&path, &mut content);
         written.map_err(self.location.failed("write", &path))?;
         let checked = self.check_log(&file);
-        // After any other error the file stays, because another member may have read it and continued from it.
+        // Delete the file only if it seems damaged and also fails a second check. Otherwise it has to stay, because
+        // another member may already have continued the chain from it.
         if matches!(checked, Err(Error::Damaged { .. })) && self.check_log(&file).is_err() {
             let _ = self.location.target.delete(&path);
         }
@@ -88,9 +91,8 @@ impl Archive {
         Ok(file)
     }
 
-    /// Deletes the receipts that the receipt of `file`, which was just stored, has made unnecessary. The receipt of a
-    /// later file stays, because it may be the only sign that the target has lost that file. So does the first receipt
-    /// of each chain.
+    /// Deletes the receipts made redundant by the newly stored `file`. We keep each chain's first receipt, and the
+    /// receipts of later files, which may be the only evidence that the target has lost those files.
     pub(crate) fn delete_receipts_before(&self, file: &LogFile) -> Result<(), Error> {
         let place = |file: &LogFile| (file.folder.chain, file.to.index);
         let begins_chain = file.from == file.to;
@@ -106,8 +108,8 @@ impl Archive {
         Ok(())
     }
 
-    /// The last intact file of the newest chain, and the folder for the next file. The file is downloaded and checked,
-    /// unless it is `known`: its writer may have died before the read-back.
+    /// Returns the last intact file of the newest chain, and the folder for the next file. Unless the file is `known`,
+    /// it is downloaded and checked, because its writer may have died before reading it back.
     pub fn log_end(&self, known: Option<&LogFile>) -> Result<Option<(LogFile, Folder)>, Error> {
         for mut folder in self.log_folders()?.into_iter().rev() {
             let files = self.log_files_in(folder)?;
@@ -150,7 +152,8 @@ impl Archive {
         })
     }
 
-    /// Downloads and checks a whole file, so that no entry of a damaged one is applied.
+    /// Opens a log file for decoding. The whole file is downloaded and checked first, so that no entry from a damaged
+    /// file is ever applied.
     pub(crate) fn open_log(
         &self,
         file: &LogFile,

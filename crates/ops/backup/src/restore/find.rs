@@ -1,5 +1,5 @@
-//! Finds the changes of keys. A replay yields each change with its second. Where the target has no log files, the
-//! changes come from the backups, with the time of the first backup that has them.
+//! Searches a target for the changes to a key range. Where there are log files, a replay dates each change to the
+//! second. Elsewhere the changes are inferred from the backups, and dated by the first backup that contains them.
 
 use types::{LogIndex, Revision};
 
@@ -12,8 +12,8 @@ use crate::inventory::Span;
 use crate::snapshot::KeyRange;
 
 impl Restorer<'_> {
-    /// Passes the changes since a time to `found`, oldest first, each with a time before which it happened. Returns a
-    /// sentence for each damaged file: the search continues after it.
+    /// Calls `found` for each change since the time `since`, oldest first, along with a time before which the change
+    /// happened. Damaged files are skipped, and a warning is returned for each of them.
     pub fn find(
         &self,
         range: KeyRange<'_>,
@@ -27,7 +27,8 @@ impl Restorer<'_> {
                 found(time, change);
             }
         };
-        // A backup without a fingerprint would hide the times of the log files that follow it.
+        // Don't start at a manual backup inside a span. It can't be replayed from, so we would miss the exact times in
+        // the log files that follow it.
         let is_start = |entry: &Entry| match base_of(&spans, entry) {
             Some((_, point)) => point.time < since,
             None => {
@@ -67,7 +68,7 @@ impl Restorer<'_> {
         Ok(notes)
     }
 
-    /// The time and the revision of the last change of a key. The search doubles the number of backups in each round.
+    /// Finds the time and revision of a key's last change. The search goes back twice as many backups in each round.
     pub(super) fn last_change(&self, key: &[u8]) -> Result<(i64, Revision), Error> {
         let entries = self.inventory.catalog.entries.iter().rev().zip(1usize..);
         let starts = entries.filter(|(_, number)| number.is_power_of_two());

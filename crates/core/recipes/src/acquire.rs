@@ -1,15 +1,18 @@
-//! `Lock` and `Campaign`: join the queue, wait until the older keys are gone, and leave it again if the call fails.
+//! Implements `Lock` and `Campaign`. A call joins the queue by writing its key, waits until all older keys are gone,
+//! and deletes its key again if it fails or is cancelled.
 //!
-//! A client that gets no response repeats its call with the same lease, often at another member. All those calls share
-//! one key, their requests may be applied in any order, and each call tries to delete the key when it is cancelled.
-//! Three rules keep such a deletion away from a key with which another call has won:
+//! Retries make this difficult. A client that gets no response repeats its call with the same lease, often at another
+//! member. All of these calls share one key, their requests may be applied in any order, and each tries to delete the
+//! key when it is cancelled. Three rules stop such a deletion from releasing a lock that another call has won:
 //!
-//! 1. A call deletes the key only on the condition that the last write is its own.
-//! 2. A call wins only if the key is the oldest and the last write is its own. If necessary, it writes the key again.
-//! 3. A call never deletes a key that already was the oldest when the call wrote it, unless that write created it.
+//! 1. A call's deletion only succeeds if that call was the last to write the key.
+//! 2. A call only wins if the key is the oldest and that call was the last to write it. If necessary, it writes the key
+//!    again.
+//! 3. A call never deletes a key that was already the oldest when the call wrote it, unless that write created the key.
 //!
-//! By the first two rules, no deletion that was prepared before a win can succeed. By the third, none is prepared
-//! after it. The price is that a key stays until its lease ends whenever we cannot tell whether somebody holds it.
+//! The first two rules ensure that a deletion prepared before a win can't succeed, and the third ensures that none is
+//! prepared afterwards. The price is that whenever we can't tell whether somebody holds a key, it stays until its lease
+//! ends.
 
 use std::time::Duration;
 
@@ -47,11 +50,11 @@ pub(crate) struct Acquire {
     /// The value of a campaign, or `None` for a lock.
     value: Option<Bytes>,
     state: State,
-    /// The last write of this call, unless the key has been deleted since.
+    /// The key's place in the queue as of this call's last write, or `None` if the key has been deleted since.
     place: Option<Place>,
-    /// Whether a write has failed in such a way that it may have been applied.
+    /// Whether a write has failed with an unknown outcome, such as a timeout.
     is_unsure: bool,
-    /// Whether the caller has left or has got an error, so that only the key remains to be deleted.
+    /// Whether the caller has left or received an error, so that all that remains is to clean up the key.
     has_ended: bool,
     /// Whether the call has been in the queue, which proves that its lease once existed.
     has_joined: bool,
@@ -61,11 +64,11 @@ pub(crate) struct Acquire {
 struct Place {
     created: Revision,
     written: Revision,
-    /// See the third rule.
+    /// Whether the third rule in the module documentation allows this call to delete the key.
     may_delete: bool,
     /// The newest revision at which the key is known to have existed.
     seen: Revision,
-    /// Whether somebody else had written the key by then.
+    /// Whether another call had overwritten the key as of revision `seen`.
     is_shared: bool,
 }
 
@@ -76,9 +79,9 @@ enum State {
     Writing,
     /// A read of the key and its predecessor.
     Checking,
-    /// A change of either key.
+    /// A change to the call's own key or to its predecessor.
     Waiting,
-    /// The first change of a key that has vanished.
+    /// The watch event that shows what happened to the key, which has disappeared.
     Investigating,
     /// A read that shows whether a write with an unknown outcome has left a key.
     Surveying,
@@ -86,11 +89,11 @@ enum State {
     Leaving,
 }
 
-/// The queue at one revision.
+/// What one transaction saw of the queue.
 struct Sight {
     header: ResponseHeader,
     own: Option<KeyValue>,
-    /// A key that is older than the own one.
+    /// A key that is ahead of this call's key in the queue, if there is one.
     ahead: Option<KeyValue>,
 }
 
@@ -120,7 +123,7 @@ impl Recipe for Acquire {
             Input::Cancelled => {
                 self.has_ended = true;
                 match self.state {
-                    // Only the response can tell which revision the deletion has to depend on.
+                    // Wait for the write's response, because the deletion has to be conditional on its revision.
                     State::Writing => Next::KeepWaiting.into(),
                     _ => self.leave(cluster),
                 }
@@ -164,7 +167,8 @@ impl Acquire {
         self.write(Revision::ZERO, Some(self.value.clone().unwrap_or_default()))
     }
 
-    /// Writes the key if it is still at the revision `seen`. Without a `value`, only its revision changes.
+    /// Writes the key, provided that its last write is still at revision `seen`. If `value` is `None`, the key keeps
+    /// its value and only gets a new revision.
     fn write(&mut self, seen: Revision, value: Option<Bytes>) -> Step {
         self.state = State::Writing;
         let put = Op::RequestPut(PutRequest {
@@ -180,7 +184,7 @@ impl Acquire {
         Step::request(Method::Txn, &txn(Some(unchanged), success, reads))
     }
 
-    /// The ranges from which a [`Sight`] is made.
+    /// The two reads that make up a [`Sight`]: this call's key, and `other`.
     fn reads(&self, other: RangeRequest) -> Vec<Op> {
         let other = RangeRequest {
             keys_only: true,
@@ -214,13 +218,14 @@ impl Acquire {
         }
     }
 
-    /// Continues after a survey, or after a write that did not find the key as expected.
+    /// Continues after a conditional write found the key changed, or after the read in [`State::Surveying`].
     fn write_again(&mut self, sight: Sight, cluster: Cluster) -> Step {
         let seen = sight.own.map(|own| Revision(own.mod_revision));
         let is_oldest = sight.ahead.is_none();
         if !self.has_ended {
-            // While the key waits, a new value takes a second write. A single one could be applied after this call was
-            // cancelled and another has won, and would then replace the leader's value.
+            // Unless the key is the oldest, keep its value for now and set ours in a second write. A single write could
+            // be applied after this call was cancelled and another has won, and would then overwrite the leader's
+            // value.
             let value = self.value.clone().filter(|_| is_oldest);
             return match seen {
                 Some(seen) => self.write(seen, value),
@@ -229,7 +234,8 @@ impl Acquire {
         }
         let is_own = self.place.is_some_and(|place| Some(place.written) == seen);
         match seen {
-            // The last write may be ours or that of a waiting call. After another one, we know its revision.
+            // We can't tell whether the last write was ours or that of another waiting call. Write the key again to get
+            // a revision that we know is ours.
             Some(seen) if self.is_unsure && !is_own && !is_oldest => self.write(seen, None),
             _ => {
                 self.is_unsure = false;
@@ -253,7 +259,8 @@ impl Acquire {
             .own
             .filter(|own| Revision(own.create_revision) == place.created)
         else {
-            // If another call had written the key, it has probably deleted it, and this one still wants its turn.
+            // Another call had written the key and has probably deleted it on cancellation. This call still wants its
+            // turn, so it joins the queue again.
             if place.is_shared {
                 return self.join();
             }
@@ -336,11 +343,11 @@ impl Acquire {
         }
     }
 
-    /// Deletes the key, as far as that is safe.
+    /// Removes the call's key from the queue, if that is safe.
     fn leave(&mut self, cluster: Cluster) -> Step {
         self.state = State::Leaving;
         if self.owns_lease {
-            // This also stops a write that is still on its way.
+            // Revoking the lease deletes the key, and also makes any write that is still in flight fail.
             return Step::request(Method::LeaseRevoke, &LeaseRevokeRequest { id: self.lease.0 });
         }
         if self.is_unsure {
@@ -355,7 +362,8 @@ impl Acquire {
         };
         let mut deletion = delete(&self.key);
         if cluster == Cluster::Mixed {
-            // etcd ignores the second rule, so a client may hold the oldest key without having written it.
+            // etcd members don't follow the second rule, so a client may hold the oldest key without having rewritten
+            // it. Only delete the key if it isn't the oldest.
             let is_oldest = none_older(&self.prefix, place.created);
             deletion = Op::RequestTxn(txn(Some(is_oldest), Vec::new(), vec![deletion]));
         }
@@ -364,7 +372,8 @@ impl Acquire {
     }
 }
 
-/// A write that exceeds the quota is applied although it fails.
+/// Whether a write may have been applied despite this error. That includes a write that exceeds the quota, which is
+/// applied even though it reports an error.
 fn may_have_been_applied(status: &Status) -> bool {
     let is_timeout = matches!(status.code, Code::Unavailable | Code::DeadlineExceeded);
     is_timeout && !is_turned_away(status) || *status == error::NO_SPACE

@@ -1,5 +1,5 @@
-//! `Proclaim`, `Leader` and `Observe`. The leader has the oldest key below the election's name, and the value of that key
-//! is its proclamation (etcd: client/v3/concurrency/election.go).
+//! Implements `Proclaim`, `Leader` and `Observe`. The leader of an election is whoever owns the oldest key under the
+//! election's name, and that key holds the value the leader has proclaimed (etcd: client/v3/concurrency/election.go).
 
 use api::error::Status;
 use api::etcdserverpb::request_op::Request as Op;
@@ -120,7 +120,7 @@ impl Observe {
         if !self.has_leader {
             let put = response.events.into_iter().find(|event| !is_delete(event));
             return match put.and_then(|event| event.kv) {
-                // The response may cover later revisions, too.
+                // Follow the key from its own revision, because the response header may already be at a later one.
                 Some(kv) => self.follow(
                     ResponseHeader {
                         revision: kv.mod_revision,

@@ -1,10 +1,16 @@
-//! The lock and election services, as state machines without I/O or a clock.
+//! The lock and election services (etcd's `v3lock` and `v3election`), as state machines that do no I/O and read no
+//! clock.
 //!
-//! Both services keep a queue of keys below a name, one key for each lease, and the oldest key wins. The keys are those
-//! of etcd (client/v3/concurrency), because clients that run the recipe themselves share the queue. A [`Call`] uses
-//! nothing but ordinary requests and watches, which its driver carries out one at a time.
+//! Both services keep a queue of keys under a name, with one key for each lease, and the oldest key wins. The keys have
+//! the same layout as in etcd's client/v3/concurrency package, because clients that run the recipe themselves must
+//! share the queue with clients that call the services.
 //!
-//! Start with `acquire`, which explains why a cancelled call cannot release a lock that its repetition holds.
+//! A [`Call`] needs nothing but ordinary requests and watches. Its *driver*, the code that embeds it, carries these out
+//! one at a time and passes the results back in. Tests can therefore control the order in which everything happens.
+//!
+//! Start with `acquire`, which implements `Lock` and `Campaign` and explains why a cancelled call can't release a lock
+//! that its retry holds. `release` implements `Unlock` and `Resign`, and `leader` the other election methods. `step`
+//! defines the interface to the driver, and `requests` builds the keys and requests.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -32,8 +38,9 @@ const SESSION_SECONDS: i64 = 60;
 
 const MISSING_LEADER_KEY: Status = unknown("\"leader\" field must be provided");
 
-/// One call of the lock or election service. Pass it [`Input::Start`], and then the outcome of each [`Next`], until
-/// that is [`Next::Done`]. A call may go on after its caller has got a result or has left, in order to delete its key.
+/// One call to the lock or election service. Pass it [`Input::Start`], and then the outcome of each [`Next`] action,
+/// until it returns [`Next::Done`]. Keep driving it even after the client has received a result or has left, because it
+/// may still have to delete its key.
 pub struct Call {
     recipe: Box<dyn Recipe>,
     needs_lease: bool,
@@ -90,7 +97,7 @@ impl Call {
         Call::new(Leader::new(&request.name), false)
     }
 
-    /// Reports the leader, each of its values and its successors, until the caller leaves.
+    /// Streams the current leader's value, and every later change of value or leader, until the caller leaves.
     pub fn observe(request: &LeaderRequest) -> Call {
         Call::new(Observe::new(&request.name), false)
     }
@@ -114,7 +121,8 @@ impl Call {
                 }
                 Err(status) => Step::failure(status),
             },
-            // If the lease is granted nevertheless, it has no keys and expires.
+            // The call was cancelled during the lease grant. If the lease is granted anyway, it has no keys and simply
+            // expires.
             (_, true) => Next::Done.into(),
         }
     }

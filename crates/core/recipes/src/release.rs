@@ -1,7 +1,8 @@
-//! `Unlock` and `Resign`.
+//! Implements `Unlock` and `Resign`.
 //!
-//! A client whose release has timed out may acquire the same key again while the deletion is still on its way. So we
-//! read the key first, and delete it only if it has not been written since. Every winner writes its key.
+//! A client whose release has timed out may acquire the same key again while the deletion is still in flight. To keep
+//! that late deletion from releasing the new lock, we read the key first and delete it only if it hasn't been written
+//! since. This works because every call that wins also writes its key.
 
 use api::error;
 use api::etcdserverpb::request_op::Request as Op;
@@ -18,7 +19,8 @@ use crate::step::{Cluster, Input, Next, Recipe, Step, decode};
 pub(crate) struct Release {
     key: Bytes,
     is_lock: bool,
-    /// The creation of the key that is to be deleted. `Unlock` does not name it, and takes the one that it finds.
+    /// The create revision of the key to delete. An `Unlock` request doesn't include it, so we use the revision found
+    /// by the first read.
     created: Option<Revision>,
     is_deleting: bool,
 }
@@ -78,7 +80,8 @@ impl Recipe for Release {
         };
         let response: TxnResponse = match decode(response) {
             Ok(response) => response,
-            // In etcd, the permission to write is enough for `Unlock`.
+            // etcd's `Unlock` only needs write permission, so if the caller may not read the key, delete it
+            // unconditionally.
             Err(status) if status == error::PERMISSION_DENIED && self.is_lock && !self.is_deleting => {
                 return self.delete(None);
             }

@@ -1,4 +1,4 @@
-//! The keys of a queue, and the requests for them.
+//! Builds the keys of a lock or election queue, and the requests and comparisons that operate on them.
 
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -109,7 +109,7 @@ pub(crate) fn txn(compare: Option<Compare>, success: Vec<Op>, failure: Vec<Op>) 
     }
 }
 
-/// The first key that each range of a transaction has found.
+/// For each range in a transaction's response, the first key-value pair that it found.
 pub(crate) fn found(response: &TxnResponse) -> impl Iterator<Item = Option<KeyValue>> {
     response.responses.iter().filter_map(|op| match &op.response {
         Some(Response::ResponseRange(range)) => Some(range.kvs.first().cloned()),

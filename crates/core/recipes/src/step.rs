@@ -1,4 +1,5 @@
-//! What a call and its driver say to each other.
+//! The interface between a call and its driver. The driver passes in an [`Input`], and gets back a [`Step`] that says
+//! what to do next.
 
 use std::time::Duration;
 
@@ -44,7 +45,8 @@ pub struct Step {
     pub next: Next,
 }
 
-/// What a call waits for. Except for `KeepWaiting`, it replaces the previous request, watch or pause.
+/// The action that a call needs from its driver. Every action except `KeepWaiting` replaces the previous request, watch
+/// or pause.
 #[derive(Debug)]
 pub enum Next {
     /// Send a request to the member.
@@ -92,8 +94,9 @@ impl Step {
         }
     }
 
-    /// The code becomes `Unknown`, as in etcd, whose services call through a client library that drops the codes. A
-    /// member that turns the call away keeps its code, so that the client tries another member.
+    /// Ends the call with an error. The status code becomes `Unknown`, as in etcd, whose services use a client library
+    /// that drops the codes. If the member turned the call away, we keep the code so that the client tries another
+    /// member.
     pub(crate) fn failure(status: Status) -> Step {
         let code = if is_turned_away(&status) {
             status.code
@@ -109,14 +112,14 @@ impl Step {
 
 /// The logic of one method.
 pub(crate) trait Recipe {
-    /// `granted` is the new lease of a caller that has brought none.
+    /// Returns the first step. `granted` is the lease that was created for the call, if the caller didn't provide one.
     fn start(&mut self, granted: Option<LeaseId>) -> Step;
 
     fn step(&mut self, input: Input, cluster: Cluster) -> Step;
 }
 
-/// Whether the member serves no such requests at present: it has no leader, is a learner, or has not caught up since
-/// its start. A request with such an error was not proposed.
+/// Whether the error means that this member can't serve the request at the moment, because it has no leader, is a
+/// learner, or hasn't caught up since it started. Such a request was never proposed.
 pub(crate) fn is_turned_away(status: &Status) -> bool {
     [error::NO_LEADER, error::NOT_CAUGHT_UP, error::TOO_FULL_TO_CATCH_UP].contains(status)
         // The code of this error depends on the release line.

@@ -1,8 +1,9 @@
-//! The Auth service. Users and roles are in the replicated state. The frontend hashes and checks passwords before a
-//! request is proposed.
+//! Handles calls to the Auth service, which manages users and roles and issues tokens.
 //!
-//! Both are slow on purpose, so they run in jobs: one at a time per front thread. See [`password_queue`](super::password_queue)
-//! for their order.
+//! Users and roles are part of the replicated state, so most calls simply become proposals. The frontend hashes or
+//! checks any password first, which keeps it out of the raft log. Password hashing is deliberately slow, so it runs in
+//! jobs on a pool thread, one job at a time for each front thread. [`password_queue`](super::password_queue) decides
+//! their order.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -52,8 +53,8 @@ mod field {
 pub(super) enum Secret {
     /// Hashes a password.
     Hash { password: String },
-    /// Compares a password with a hash. Without a user there is no hash. An empty password is hashed then, which takes as
-    /// long, so that the time does not reveal which users exist.
+    /// Compares a password with its hash. If the user doesn't exist, `hash` is `None` and the job hashes an empty
+    /// password instead. That takes just as long, so response times don't reveal which users exist.
     Check { password: String, hash: Option<Bytes> },
     /// Signs a token.
     Sign(Claims),
@@ -61,11 +62,12 @@ pub(super) enum Secret {
 
 /// The result of a [`Secret`].
 enum SecretResult {
-    /// The hash.
+    /// The new password hash.
     Hashed(Result<String, Status>),
-    /// If the password is right: the first part of a simple token, which is empty if tokens are signed.
+    /// `None` if the password is wrong. Otherwise the prefix for a simple token, which is empty if the member issues
+    /// signed tokens.
     Checked(Option<String>),
-    /// The token.
+    /// The signed token.
     Signed(Result<String, Status>),
 }
 
@@ -77,7 +79,8 @@ impl Secret {
                 let is_right = match hash {
                     Some(hash) => secrets.is_password(&password, &hash),
                     None => {
-                        // A long password would be refused at once.
+                        // Hash an empty password, because an overlong one would be rejected immediately and give the
+                        // timing away.
                         let _ = secrets.hash_password("");
                         false
                     }
@@ -89,7 +92,7 @@ impl Secret {
     }
 }
 
-/// A request that waits for a job with a password or a token.
+/// A request that is waiting for a job to hash a password, check a password or sign a token.
 #[derive(Debug)]
 pub(super) enum PasswordRequest {
     /// UserAdd.
@@ -98,11 +101,11 @@ pub(super) enum PasswordRequest {
     Change(pb::AuthUserChangePasswordRequest, Caller),
     /// Authenticate: checks the password.
     Check(LoginAttempt),
-    /// Authenticate: signs the token. The response lacks it.
+    /// Authenticate: signs the token. Holds the response, which is complete except for the token.
     Sign(pb::AuthenticateResponse),
 }
 
-/// The user that a client claims to be, and the hash of the password when it was checked.
+/// A login in progress: the user name that the client gave, and the stored hash that its password is checked against.
 #[derive(Clone, Debug)]
 pub(super) struct LoginAttempt {
     name: String,
@@ -111,7 +114,7 @@ pub(super) struct LoginAttempt {
 }
 
 impl Frontend {
-    /// Takes a call of the Auth service.
+    /// Handles a call to the Auth service.
     pub(super) fn auth_call(
         &mut self,
         token: Token,
@@ -172,7 +175,8 @@ impl Frontend {
         }
     }
 
-    /// Hashes a password. The caller must be allowed to change users; the entry is checked again when it is applied.
+    /// Queues a job to hash a new password, provided that the caller may manage users. The permission is checked again
+    /// when the entry is applied.
     fn hash(&mut self, token: Token, password: String, login: PasswordRequest, context: &Context) -> Answer {
         auth_of(&self.views.peek())?.check_root(&context.caller)?;
         let user = String::from_utf8_lossy(&context.caller.user).into_owned();
@@ -190,7 +194,8 @@ impl Frontend {
         self.next_password();
     }
 
-    /// Checks the password of a pending request. The view contains all users that existed when the request arrived.
+    /// Queues the password check for a pending `Authenticate` call. The call has waited like a linearizable read, so
+    /// the view contains every user that existed when it arrived.
     pub(super) fn check_password(
         &mut self,
         id: u64,
@@ -203,7 +208,8 @@ impl Frontend {
         if found == Err(error::AUTH_NOT_ENABLED) {
             return Err(error::AUTH_NOT_ENABLED);
         }
-        // Authentication needs this user, so the error reveals no name. etcdctl uses it to warn of a lockout.
+        // Root always exists while authentication is on, so this specific error doesn't leak a user name. etcdctl
+        // relies on it to warn about a lockout.
         if request.name == "root" && auth.lacks_password(b"root") {
             return Err(error::NO_PASSWORD_USER);
         }
@@ -221,13 +227,13 @@ impl Frontend {
         if let Some(waiting) = self.waiting.get_mut(&id) {
             waiting.what = WaitFor::PasswordRequest(Box::new(PasswordRequest::Check(attempt)));
         }
-        // The queue keeps the password also after its call has ended.
+        // Truncate the password to bound memory use, because it stays in the queue even after its call has ended.
         let password = request.password.chars().take(PASSWORD_CHARS_MAX).collect();
         self.queue_password(&source, id, Secret::Check { password, hash });
         Ok(())
     }
 
-    /// Starts the next job, unless one runs. Skips the requests whose clients have gone.
+    /// Starts the next password job unless one is already running, skipping requests whose clients have gone.
     fn next_password(&mut self) {
         while self.passwords.running.is_none()
             && let Some((id, secret)) = self.passwords.pop()
@@ -247,7 +253,7 @@ impl Frontend {
         });
     }
 
-    /// A job with a password or a token has ended.
+    /// Continues a request after its password or token job has finished.
     fn secret_done(&mut self, id: u64, done: SecretResult) {
         if self.passwords.running == Some(id) {
             self.passwords.running = None;
@@ -290,12 +296,13 @@ impl Frontend {
         }
     }
 
-    /// The entry that grants a token is applied. If tokens are signed, the response still lacks the token.
+    /// Continues a login after its `Authenticate` entry has been applied. A simple token is already in the response,
+    /// whereas a signed token needs another job.
     pub(super) fn token_granted(&mut self, id: u64, attempt: &LoginAttempt, result: Result<Bytes, Status>) {
         let result = result.and_then(|answer| {
             let view = self.views.load();
             let auth = auth_of(&view)?;
-            // The password was changed after it had been checked.
+            // Reject the login if the password has changed since we checked it.
             if auth.password_hash(attempt.name.as_bytes())? != attempt.hash {
                 return Err(error::AUTH_FAILED);
             }

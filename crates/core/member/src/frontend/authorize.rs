@@ -1,7 +1,8 @@
-//! Which methods need which user. Each method has a rule here; a new method without one does not compile.
+//! Decides who may call each method while authentication is on. The match in [`Rule::of`] is exhaustive, so a new
+//! method won't compile until it has a rule.
 //!
-//! Permissions on keys are checked elsewhere. For a write, each member checks them when it applies the entry. For a
-//! read, the frontend checks them by the view that it reads.
+//! Permissions on individual keys are checked elsewhere. For a write, every member checks them when it applies the
+//! entry. For a read, the frontend checks them against the view that it reads from.
 
 use api::error::{self, Status};
 use api::etcdserverpb::AlarmRequest;
@@ -18,10 +19,10 @@ use super::identity::auth_of;
 /// keeps the order of etcd's errors, and costs little more space than the entry's own header.
 const ANONYMOUS_BYTES_MAX: usize = 256;
 
-/// The requirement of a method while authentication is on.
+/// What a method requires of its caller while authentication is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
-    /// None, because a client needs the method to authenticate.
+    /// No login is required, because clients need the method in order to log in.
     Nothing,
     /// Permissions on the keys in the request, or a role. They are checked when the view is read or the entry is
     /// applied.
@@ -84,7 +85,8 @@ impl Rule {
         }
     }
 
-    /// Whether a method with this rule neither proposes an entry nor shows keys of another member.
+    /// Whether the method is safe to serve with possibly outdated users and roles, because it neither proposes an entry
+    /// nor reveals keys held by another member.
     fn is_harmless(self, method: Method) -> bool {
         match method {
             Method::Alarm => self == Rule::User,
@@ -96,13 +98,15 @@ impl Rule {
 }
 
 impl Frontend {
-    /// Whether this member serves clients although it has not caught up since its start.
+    /// Whether this member is serving clients before it has caught up after a restart, so that its users and roles may
+    /// be outdated.
     pub(super) fn may_have_old_users(&self) -> bool {
         self.shared.is_readable() && !self.shared.is_ready()
     }
 
-    /// Whether a request is refused without being proposed, so that clients without a login cannot fill the WAL and the
-    /// log archive. It has to wait for current users first, because authentication may just have been disabled.
+    /// Whether this is a large request without a login. We refuse those instead of proposing them, so that anonymous
+    /// clients can't fill the WAL and the log archive. The request must first wait for up-to-date auth state, because
+    /// authentication may have just been disabled.
     pub(super) fn is_large_and_anonymous(&self, method: Method, message: &Bytes, caller: &Caller) -> bool {
         message.len() > ANONYMOUS_BYTES_MAX
             && caller.revision == 0
@@ -111,9 +115,11 @@ impl Frontend {
             && !self.stopped
     }
 
-    /// Whether a request has to wait for [`Frontend::confirm_users`]. When these entries are applied, nobody checks their
-    /// user, or only its name and role. A member that is cut off would accept them from a revoked user, and hand them
-    /// to the leader as soon as it is back.
+    /// Whether a request has to wait for up-to-date users and roles (see [`Frontend::confirm_users`]).
+    ///
+    /// This matters for privileged requests, because applying their entries checks at most the user's name and role.
+    /// Without the wait, a partitioned member would accept such a request from a revoked user, and forward it to the
+    /// leader as soon as it reconnects.
     pub(super) fn needs_current_users(&self, method: Method, message: &Bytes, caller: &Caller) -> bool {
         let is_privileged = match method {
             Method::Alarm => Rule::of(method, message) == Rule::Root,
@@ -149,7 +155,7 @@ impl Frontend {
         let rule = Rule::of(method, message);
         match rule {
             Rule::Nothing | Rule::Permissions => Ok(()),
-            // No other member checks these rules.
+            // Only this member checks these rules, so it must not decide on the basis of outdated users.
             _ if self.may_have_old_users() && !rule.is_harmless(method) => {
                 match self.shared.raft_status.a_disk_is_full() {
                     true => Err(error::NO_SPACE),

@@ -1,4 +1,7 @@
-//! Unary calls: checks in etcd's order, and then a read, a proposal, or a request to a stage.
+//! Handles unary calls from clients.
+//!
+//! Each call is checked in the same order as in etcd, so that a request with several faults gets the same error. It
+//! then becomes a read, a raft proposal, or a request to the raft or apply stage.
 
 use api::authpb::permission::Type;
 use api::clock::Instant;
@@ -30,7 +33,8 @@ use super::{
 /// maxGapBetweenApplyAndCommitIndex).
 const APPLY_LAG_MAX: u64 = 5_000;
 
-/// A longer request is not decoded if its user is refused. A client without a login must not cause much work.
+/// The largest request, in bytes, that we still decode and validate after refusing its caller. This limits the work
+/// that a client without a login can cause.
 const FIRST_ERROR_BYTES_MAX: usize = 64 << 10;
 
 /// Field numbers in an `InternalRaftRequest`.
@@ -48,7 +52,7 @@ mod field {
 pub(super) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
     M::decode(message).map_err(|error| {
         let text = error.to_string();
-        // Only transactions nest this deeply. One that exceeds the limit of the decoder has too many operations.
+        // Only transactions can nest deeply enough to hit the decoder's limit, so report too many operations.
         if text.contains("recursion limit") {
             return error::TOO_MANY_OPS;
         }
@@ -63,7 +67,8 @@ fn done(message: &impl Message) -> Answer {
 }
 
 impl Frontend {
-    /// Takes a unary call. `message` is the encoded request. The token must not be in use.
+    /// Starts a unary call, where `message` is the encoded request. The token must not belong to another open call or
+    /// stream.
     pub fn call(
         &mut self,
         token: Token,
@@ -85,7 +90,7 @@ impl Frontend {
         waited: Waited,
     ) -> Outcome {
         if method == Method::Authenticate {
-            // A client asks for a new token on a connection that still sends the old one.
+            // Ignore the credentials, because clients keep sending their old token while they ask for a new one.
             context.credentials = None;
         }
         self.last_user.clear();
@@ -124,7 +129,8 @@ impl Frontend {
         answer.unwrap_or_else(|status| Outcome::Done(Err(status)))
     }
 
-    /// The errors that etcd finds before it looks at the user (etcd: v3rpc/{key,member}.go).
+    /// Runs the validation that etcd does before it checks the user. If it finds an error, that error takes precedence
+    /// over an authentication error (etcd: v3rpc/{key,member}.go).
     pub(super) fn first_error(&self, method: Method, message: &Bytes) -> Option<Status> {
         if message.len() > FIRST_ERROR_BYTES_MAX {
             return None;
@@ -159,7 +165,8 @@ impl Frontend {
         }
     }
 
-    /// An error whose code was `Unavailable` until 3.5. Clients of that release try another endpoint only with this code.
+    /// Gives a precondition error the status code of the emulated release. etcd 3.5 uses `Unavailable`, and its clients
+    /// only fail over to another endpoint when they see that code.
     pub(super) fn unmet_precondition(&self, status: Status) -> Status {
         match self.config.line {
             ReleaseLine::V3_5 => Status::with(error::Code::Unavailable, status.message),
@@ -208,7 +215,8 @@ impl Frontend {
             Method::MemberPromote => self.member_promote(token, raw, context),
             Method::Alarm => {
                 let request: AlarmRequest = decode(raw)?;
-                // etcd proposes this request, too. As a read, it also works on a full disk.
+                // etcd sends even this query through raft. We serve it as a linearizable read, so that it still works
+                // when the disk is full.
                 if request.action == AlarmAction::Get as i32 {
                     return Ok(self.read_linearizable(token, Read::Alarms(request.alarm), context));
                 }
@@ -272,7 +280,7 @@ impl Frontend {
             return self.write(token, field::TXN, &request, operations_of(&request), context);
         }
         let serializable = validate::is_serializable(&request);
-        // An operation of a few bytes needs far more memory once it is decoded.
+        // Charge for the decoded operations, which take far more memory than their few bytes on the wire.
         let operations = request.compare.len() + request.success.len() + request.failure.len();
         let decoded = context
             .memory
@@ -296,8 +304,8 @@ impl Frontend {
         self.propose_for(token, field::COMPACTION, &request, what, context)
     }
 
-    /// The entry of a physical compaction is applied. The reply follows when the last batch is committed, however long
-    /// that takes (etcd: v3_server.go, Compact).
+    /// Called once the entry of a physical compaction has been applied. The reply is sent when the last batch is
+    /// committed, so from here on only the client's deadline applies (etcd: v3_server.go, Compact).
     pub(super) fn compacting(&mut self, id: u64) {
         let Some(waiting) = self.waiting.get_mut(&id) else {
             return;
@@ -346,7 +354,8 @@ impl Frontend {
     pub(super) fn lease_known(&mut self, id: u64, result: Result<Option<LeaseInfo>, Status>) {
         let lease = match self.waiting.get(&id).map(|waiting| &waiting.what) {
             Some(WaitFor::Lease { lease, keys_for }) => {
-                // The leader's keys may differ from those that this member knew when the request arrived.
+                // Check permissions on the keys that the leader returned, which may differ from the keys this member
+                // knew about when the request arrived.
                 let permitted = result
                     .as_ref()
                     .map_or(Ok(()), |info| self.check_keys_of(info, keys_for));
@@ -407,7 +416,7 @@ impl Frontend {
     /// Proposes the NOSPACE alarm of this member each time a request is refused for lack of space (etcd:
     /// v3rpc/quota.go).
     fn raise_no_space(&mut self, token: Token, context: &Context) -> Answer {
-        // A client without a login must not stop the writes of the cluster.
+        // The alarm blocks writes across the cluster, so a client without a login must not be able to raise it.
         auth_of(&self.views.peek())?.check_user(&context.caller)?;
         if self.may_have_old_users() {
             return Err(error::NO_SPACE);
@@ -476,7 +485,8 @@ impl Frontend {
         Ok(Outcome::Pending)
     }
 
-    /// Proposes on behalf of a request that is already pending. From now on, it has the deadline of a proposal.
+    /// Proposes an entry for a request that is already pending, and shortens its deadline to the proposal timeout if
+    /// necessary.
     pub(super) fn propose_waiting(
         &mut self,
         id: u64,
@@ -498,8 +508,8 @@ impl Frontend {
         Ok(())
     }
 
-    /// Encodes an entry, unless too many entries wait to be applied or it is too large (etcd: v3_server.go,
-    /// processInternalRaftRequestOnce).
+    /// Encodes a request as a raft entry. Fails if the member has stopped, the apply stage is too far behind, or the
+    /// entry is too large (etcd: v3_server.go, processInternalRaftRequestOnce).
     pub(super) fn proposal(
         &self,
         field: u32,
@@ -521,7 +531,7 @@ impl Frontend {
     }
 }
 
-/// Whether a learner answers this request. It only answers from its own store, without consensus.
+/// Whether a learner may answer this request. Learners only serve requests that need no consensus.
 fn serves_as_learner(method: Method, message: &Bytes) -> bool {
     match method {
         Method::Status => true,
@@ -542,7 +552,8 @@ pub(super) fn not_implemented(method: Method) -> Status {
 mod tests {
     use super::*;
 
-    /// A transaction with `depth` nested ones, as bytes. Encoding it from values would recurse as deeply.
+    /// Builds an encoded transaction that is nested `depth` levels deep. We write the bytes directly, because prost's
+    /// encoder would recurse once for each level.
     fn nested(depth: usize) -> Bytes {
         let mut inner = Vec::new();
         for _ in 0..depth {

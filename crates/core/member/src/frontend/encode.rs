@@ -1,5 +1,8 @@
-//! Encodes responses and raft entries by hand. Stored bytes are embedded as they are, so they are copied only once,
-//! from the page or the shared event to the message.
+//! Hand-written protobuf encoding for responses and raft entries.
+//!
+//! Key-value pairs and watch events are already encoded when they reach the frontend. Embedding those bytes directly
+//! avoids decoding them, and means that they are copied only once, from the database page or the shared event into the
+//! message.
 
 use std::borrow::Cow;
 
@@ -13,8 +16,8 @@ use types::{MemberId, Revision, Term};
 
 use super::Frame;
 
-/// Shorter parts of a frame are joined, because an allocation and a copy are cheaper than another element on the way to
-/// the socket.
+/// Events shorter than this many bytes are copied into the frame's buffer, which is cheaper than passing them to the
+/// socket as separate parts.
 const JOIN_BYTES_MAX: usize = 16 * 1024;
 
 /// A response header.
@@ -158,7 +161,8 @@ pub(super) fn put_range_op_prefix(out: &mut Vec<u8>, len: usize) {
     put_prefix(out, RESPONSE_RANGE, len);
 }
 
-/// A `TxnResponse` of ranges. As in etcd, their own headers only contain the revision.
+/// Encodes the `TxnResponse` of a read-only transaction. As in etcd, the header of each nested range response contains
+/// only the revision.
 pub(super) fn read_txn_response(header: Header, succeeded: bool, results: &[RangeResult]) -> Bytes {
     let parts: Vec<(RangeTail, usize)> = results
         .iter()
@@ -241,7 +245,7 @@ pub(super) fn event_field_len(event: &Bytes) -> usize {
     message_len(EVENTS, event.len())
 }
 
-/// A `WatchResponse`. Each long event is a part of its own, which all streams share.
+/// Encodes a `WatchResponse`. Large events become separate parts of the frame, so that all streams share one copy.
 pub(super) fn watch_response(head: &WatchHead, events: &[Bytes]) -> Frame {
     let mut parts = SmallVec::new();
     let total = head.len() + events.iter().map(event_field_len).sum::<usize>();

@@ -1,6 +1,8 @@
-//! Identifies the user of a request by its token or by the certificate of its connection.
+//! Works out which user sent a request, from its auth token or from the client certificate of its connection.
 //!
-//! A token may have been granted by an entry that this member has not applied yet. The request waits for that entry.
+//! A client may log in at one member and use the token at another, which may not have applied the login's entry yet.
+//! Instead of rejecting such a token straight away, we postpone the request until the entry has been applied or an
+//! election timeout has passed. Privileged requests use the same mechanism to wait for up-to-date users and roles.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -29,7 +31,8 @@ pub struct Credentials {
 /// At most this many verified tokens are remembered.
 const SIGNED_MAX: usize = 1024;
 
-/// The signed tokens that were verified within one second. They are not verified again in that second.
+/// A cache of verified signed tokens, so that each signature is checked about once per second. It is also cleared when
+/// the auth revision changes.
 #[derive(Debug, Default)]
 pub(super) struct VerifiedTokens {
     second: u64,
@@ -45,8 +48,8 @@ struct Verified {
     is_foreign: bool,
 }
 
-/// What ties a signed token to its cluster and to the password that was given for it. The hash contains a random salt,
-/// so the result does not help to guess the password.
+/// Computes the claim that ties a signed token to this cluster and to the user's current password. The password hash
+/// contains a random salt, so the claim doesn't help anyone guess the password.
 pub(super) fn binding(cluster_id: u64, password_hash: &[u8]) -> String {
     let digest = Sha256::new()
         .chain_update(cluster_id.to_be_bytes())
@@ -69,7 +72,7 @@ pub(super) enum Waited {
     ForUsers,
 }
 
-/// A request that waits for the entry that grants its token, or for current users.
+/// A request that is waiting either for the entry that grants its token, or for up-to-date users and roles.
 #[derive(Debug)]
 pub(super) struct Postponed {
     /// `None` for a message of a stream.
@@ -95,7 +98,7 @@ impl Frontend {
         self.identify_in(&view, context, waited)
     }
 
-    /// As `identify`, with the users in `view`.
+    /// Like `identify`, but uses the users and roles in `view`.
     pub(super) fn identify_in(
         &mut self,
         view: &View,
@@ -112,7 +115,7 @@ impl Frontend {
         let revision = auth.revision();
         let Some(token) = &credentials.token else {
             let user = match &credentials.common_name {
-                // The name may be empty. No user has an empty name.
+                // An empty common name is harmless, because no user can have an empty name.
                 Some(name) => Bytes::copy_from_slice(name.as_bytes()),
                 None => return Ok(Identity::Known(Caller::default())),
             };
@@ -122,7 +125,7 @@ impl Frontend {
             return self.identify_signed(token, view, waited);
         }
         if let Some(user) = self.shared.tokens.use_token(token, self.now) {
-            // Members of 3.7 cannot decode an entry with such a name, and exit.
+            // Refuse user names that aren't UTF-8. etcd 3.7 members can't decode an entry containing one, and exit.
             if std::str::from_utf8(&user).is_err() {
                 return Err(self.refuse_token(token));
             }
@@ -137,8 +140,9 @@ impl Frontend {
         }
     }
 
-    /// Lets the budget of an anonymous connection log in if the credentials are valid, or if clients need none. Call it
-    /// when the headers of a call have arrived, so that a user's request does not count as anonymous while it is read.
+    /// Marks the connection's memory budget as logged in if the credentials are valid or authentication is off. Call
+    /// this as soon as the request headers arrive, so that a user's request body isn't read under the limits for
+    /// anonymous clients.
     pub fn note_login(&self, context: &Context, now: Instant) {
         if !context.memory.is_anonymous() {
             return;
@@ -158,13 +162,16 @@ impl Frontend {
         error::INVALID_AUTH_TOKEN
     }
 
-    /// Entries must be applied as in etcd, which accepts any token that is not too old. So a token from a discarded
-    /// history or from another cluster has to be refused here, before anything is proposed.
+    /// Identifies the user of a signed token.
+    ///
+    /// A token from another cluster, or from history that a restore has discarded, has to be refused here, before
+    /// anything is proposed. The apply stage can't do it, because it must match etcd, which accepts any token that
+    /// isn't too old.
     fn identify_signed(&mut self, token: &str, view: &View, waited: bool) -> Result<Identity, Status> {
         let auth = auth_of(view)?;
         let Verified { caller, is_foreign } = self.verify(token, auth)?;
         match (caller.revision.cmp(&auth.revision()), is_foreign) {
-            // The token may also come from a member that is ahead of this one.
+            // The token's auth revision is newer than ours, so it may come from a member that is ahead of us.
             (Ordering::Greater, _) if !waited => {
                 Ok(Identity::GrantedAt(view.applied_index.saturating_add(1)))
             }
@@ -209,8 +216,8 @@ impl Frontend {
         }
     }
 
-    /// Lets a call wait until this member has applied all that was committed when the call arrived. The call is then
-    /// checked again, by users and roles that are known to be current.
+    /// Postpones a call until this member has applied everything that was committed when the call arrived. The call is
+    /// then authorized again, against users and roles that are known to be up to date.
     pub(super) fn confirm_users(
         &mut self,
         token: Token,
@@ -230,7 +237,7 @@ impl Frontend {
         Outcome::Pending
     }
 
-    /// Lets a call wait for the entry at `index`, which may grant its token.
+    /// Postpones a call until the entry at `index`, which may grant its token, has been applied.
     pub(super) fn postpone_call(
         &mut self,
         token: Token,
@@ -244,7 +251,8 @@ impl Frontend {
         Outcome::Pending
     }
 
-    /// Lets a message of a stream wait. The stream accepts no other message before that.
+    /// Postpones a stream message until the entry at `index` has been applied. The stream accepts no other messages in
+    /// the meantime.
     pub(super) fn postpone_message(&mut self, token: Token, message: Bytes, index: LogIndex) {
         let call = None;
         self.postpone(token, Postponed { call, message }, index);
@@ -256,12 +264,12 @@ impl Frontend {
         let id = self.wait(token, WaitFor::Grant(Box::new(postponed)), Some(until));
         self.wait_for_grant(id, index);
         self.resume();
-        // The resumed requests may be those of other clients.
+        // `resume` may have handled other clients' requests, so don't attribute their user to this one.
         self.last_user.clear();
     }
 
-    /// The next entry that a postponed request has to wait for, while it has time left. A signed token does not name the
-    /// entry that it depends on, so it is checked again whenever a view is published.
+    /// Returns the next index that a postponed request should wait for, or `None` if it should continue now. A signed
+    /// token doesn't say which entry it depends on, so we check it again after each new view until its deadline.
     fn still_waits_for(&mut self, id: u64) -> Option<LogIndex> {
         let waiting = self.waiting.get(&id).filter(|_| self.shared.signs_tokens)?;
         waiting.deadline.as_ref().filter(|(at, _)| *at > self.now)?;
@@ -278,7 +286,7 @@ impl Frontend {
         }
     }
 
-    /// Continues the requests whose entry is applied, or whose time is over.
+    /// Continues the postponed requests whose entry has been applied or whose wait has timed out.
     pub(super) fn resume(&mut self) {
         while let Some(id) = self.granted.pop() {
             if let Some(index) = self.still_waits_for(id) {

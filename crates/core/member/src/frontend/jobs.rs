@@ -1,5 +1,6 @@
-//! The jobs of the front threads: large reads, reads that need the disk, hashes, parts of snapshots, and scans for
-//! watchers. Each job is short; long work consists of many jobs.
+//! Jobs are how a front thread hands slow work to a pool thread: large reads, reads that need the disk, hashes,
+//! snapshot chunks, password checks and history scans for watchers. Each job is kept short, and long work is split into
+//! many jobs.
 
 use super::{Frontend, Token};
 use crate::router::JobKind;
@@ -7,7 +8,7 @@ use crate::router::JobKind;
 /// A job for a pool thread.
 pub struct FrontendJob {
     kind: JobKind,
-    /// The call whose keys the job reads.
+    /// The call that this job reads keys for, if any.
     pub reads_for: Option<Token>,
     work: Box<dyn FnOnce() -> FrontendJobDone + Send>,
 }

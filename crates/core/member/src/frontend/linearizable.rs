@@ -1,8 +1,13 @@
-//! Linearizable reads: which index they wait for, and when it is applied.
+//! Serves reads, and makes linearizable reads wait until this member has applied everything that was committed when
+//! they arrived.
 //!
-//! If this member is the only voter, it knows the commit index, and most reads are served at once. Otherwise, the reads
-//! that arrive while a read index request is in flight share the next one. Each request has a new ID, so that a late
-//! reply to an earlier one cannot be mistaken for its own (etcd issue 20418).
+//! If this member is the only voter, it already knows the commit index, and most reads are served immediately.
+//! Otherwise it asks raft for a read index. Only one such request is in flight at a time, and all reads that arrive
+//! meanwhile share the next one. Every request gets a new ID, so that a late reply to an earlier request can't be
+//! mistaken for the current one (etcd issue 20418).
+//!
+//! Once its index is applied, a small read whose pages are in memory runs directly on the front thread. Other reads
+//! become jobs, and large ones may first have to wait for a permit in `read_queue`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -40,17 +45,18 @@ const INLINE_KEYS_MAX: usize = 2_000;
 #[derive(Debug)]
 pub(super) enum Read {
     Range(Box<RangeRequest>),
-    /// A transaction, and the memory of its decoded operations.
+    /// A read-only transaction, with the memory reservation for its decoded operations.
     Txn(Box<TxnRequest>, #[allow(dead_code)] Reservation),
     Members,
-    /// The alarms of a kind, or all.
+    /// Lists the alarms of one type, or all alarms for `NONE`.
     Alarms(i32),
     Downgrade(DowngradeRequest),
-    /// The first chunk of a range stream. The stream knows the rest.
+    /// The start of a range stream. The request itself is stored with the stream.
     RangeStream,
-    /// A request of another member: whether a downgrade is under way.
+    /// Another member is asking whether a downgrade is under way.
     DowngradeForPeer,
-    /// Authenticate, and the client's address. The user must be known before its password is checked.
+    /// A login and the client's address. It waits like a read, so that the password is checked against up-to-date
+    /// users.
     Authenticate(Box<AuthenticateRequest>, Option<IpAddr>),
 }
 
@@ -78,18 +84,18 @@ impl Read {
             Read::Txn(txn, _) => auth.check_read_txn(caller, txn),
             Read::Members | Read::Alarms(_) => auth.check_user(caller),
             Read::Downgrade(_) => auth.check_root(caller),
-            // Each chunk of a stream is checked by itself, and other members need no user.
+            // Range streams are checked chunk by chunk, and neither peer requests nor logins need a user.
             Read::RangeStream | Read::DowngradeForPeer | Read::Authenticate(..) => Ok(()),
         }
     }
 }
 
 type ReadResult = Result<Response, Failure>;
-/// A response, or its outline and its pieces.
+/// Either a complete response, or an outline for statistics together with the response to stream.
 type JobResult = Result<(Bytes, Option<Box<StreamedResponse>>), Failure>;
 
-/// A range or transaction that waits for a permit or a pool thread. The job has only a weak reference, so the end of the
-/// call frees the request and the view.
+/// A range or transaction that is waiting for a permit or a pool thread. The job holds only a weak reference to it, so
+/// the request and the view are freed as soon as the call ends.
 pub(super) struct QueuedRead {
     read: Read,
     view: Arc<View>,
@@ -98,7 +104,8 @@ pub(super) struct QueuedRead {
 }
 
 impl QueuedRead {
-    /// Returns the response if the member has memory for it, and otherwise its outline and its pieces.
+    /// Runs the read. Returns the complete response if the member has enough memory to buffer it, and otherwise an
+    /// outline and a streamed response.
     fn run(&self) -> JobResult {
         let (memory, bytes_max) = (&self.recipient.memory, self.recipient.whole_bytes_max());
         let response = self.read.run(&self.view, self.header, Wait::Block, bytes_max);
@@ -121,7 +128,7 @@ impl std::fmt::Debug for QueuedRead {
 /// The result of an attempt to serve a read.
 enum Served {
     Done(Result<Bytes, Status>),
-    /// A job reads, or a proposal is in flight.
+    /// The response comes later, from a job or a proposal.
     Later,
 }
 
@@ -131,15 +138,15 @@ enum Inline {
     NeedsJob(JobKind),
 }
 
-/// The pending reads by the condition that they wait for.
+/// The pending reads, grouped by what they are waiting for.
 #[derive(Debug, Default)]
 pub(super) struct PendingReads {
-    /// Wait for the next read index request.
+    /// Reads that will share the next read index request.
     gathering: BTreeSet<u64>,
     in_flight: Option<ReadIndexRequest>,
-    /// The requests that wait until an index is applied: index and request ID.
+    /// Requests that are waiting for an index to be applied, as (index, request ID).
     unapplied: BTreeSet<(LogIndex, u64)>,
-    /// The index for each of those requests.
+    /// The index that each request in `unapplied` is waiting for.
     index_of: IdMap<u64, LogIndex>,
 }
 
@@ -172,12 +179,12 @@ impl PendingReads {
 }
 
 impl Frontend {
-    /// Serves a read from the present view.
+    /// Serves a read from the current view, without waiting for a read index.
     pub(super) fn read_now(&mut self, token: Token, read: Read, context: &Context) -> Outcome {
         self.read_applied(token, read, context, LogIndex::ZERO)
     }
 
-    /// Serves a read from the present view, after the caller has seen `index` applied in this view or an earlier one.
+    /// Serves a read from the current view. The caller must already have seen that `index` is applied.
     fn read_applied(&mut self, token: Token, read: Read, context: &Context, index: LogIndex) -> Outcome {
         let view = self.views.load();
         assert!(
@@ -220,7 +227,7 @@ impl Frontend {
         Outcome::Pending
     }
 
-    /// Lets a request wait until everything that is committed by now has been applied.
+    /// Makes a pending request wait until everything committed so far has been applied.
     pub(super) fn wait_for_commits(&mut self, id: u64) {
         match self.shared.raft_status.read_index() {
             Some(index) => self.wait_for_index(BTreeSet::from([id]), index),
@@ -231,8 +238,8 @@ impl Frontend {
         }
     }
 
-    /// Whether the caller may still receive the result of a long read: no user or role has changed since it was checked
-    /// (etcd: v3_server.go, doSerialize).
+    /// Fails if users or roles have changed during a long read, because the caller may no longer be allowed to see the
+    /// result (etcd: v3_server.go, doSerialize).
     fn check_unchanged(&self, id: u64) -> Result<(), Status> {
         let checked_at = match self.waiting.get(&id).map(|waiting| &waiting.what) {
             Some(WaitFor::Read(_, caller, ..)) if caller.revision != 0 => caller.revision,
@@ -264,7 +271,7 @@ impl Frontend {
         Inline::Done(self.client_result(result))
     }
 
-    /// Counts as etcd does: each comparison of a transaction is a range.
+    /// Updates the read metrics. As in etcd, each comparison in a transaction counts as a range.
     fn count_read(&self, read: &Read) {
         let counters = self.counters();
         let ranges = match read {
@@ -331,7 +338,7 @@ impl Frontend {
             return Served::Done(Err(status));
         }
         let read = match read {
-            // The pending request keeps this value, because it says that another member has sent it.
+            // Leave this variant in the pending request, where it marks the request as coming from a peer.
             Read::DowngradeForPeer => Read::DowngradeForPeer,
             read => std::mem::replace(read, Read::Members),
         };
@@ -389,11 +396,12 @@ impl Frontend {
         Served::Later
     }
 
-    /// Starts the large reads that get a permit.
+    /// Starts as many queued large reads as there are free permits.
     pub(super) fn start_large_reads(&mut self) {
         while let Some((id, permit)) = self.large_reads.pop() {
             if let Some(&WaitFor::Read(.., deadline)) = self.waiting.get(&id).map(|waiting| &waiting.what) {
-                // The member's timeout covers only the read index (etcd: v3_server.go, Range).
+                // From here on only the client's deadline applies. As in etcd, the member's own timeout covers just the
+                // wait for the read index (v3_server.go, Range).
                 self.set_deadline(id, deadline.map(|at| (at, GIVEN_UP)));
                 self.start_read_job(id, JobKind::LargeRead, Some(permit));
             }
@@ -413,7 +421,7 @@ impl Frontend {
         self.outputs.push_back(Output::Job(job));
     }
 
-    /// There is no `result` if the call has ended before the job began.
+    /// Delivers the result of a read job. `result` is `None` if the call ended before the job started.
     fn read_job_done(&mut self, id: u64, result: Option<JobResult>, permit: Option<Permit>) {
         let Some(result) = result else { return };
         let result = self.client_result(result);
@@ -462,7 +470,8 @@ impl Frontend {
         self.to_raft.push(RaftRequest::ReadIndex { id });
     }
 
-    /// Repeats the present request with a new ID. If this member has become the only voter, it knows the index itself.
+    /// Retries the in-flight read index request under a new ID. If this member has become the only voter, it uses its
+    /// own commit index instead.
     pub(super) fn repeat_read_index(&mut self) {
         if let Some(index) = self.shared.raft_status.read_index() {
             let mut reads = std::mem::take(&mut self.reads.gathering);
@@ -498,7 +507,7 @@ impl Frontend {
     }
 
     pub(super) fn read_index_known(&mut self, id: u64, index: LogIndex) {
-        // The index of an earlier request is too old for reads that arrived after it.
+        // Ignore replies to earlier requests, whose index may be too old for the reads that are waiting now.
         if !self
             .reads
             .in_flight
@@ -514,7 +523,7 @@ impl Frontend {
     }
 }
 
-/// Whether a read would delay other requests for long.
+/// Whether a read visits too many keys to run on the front thread without delaying other requests.
 fn is_large(view: &View, read: &Read) -> bool {
     let mut left = INLINE_KEYS_MAX + 1;
     match read {
@@ -523,7 +532,7 @@ fn is_large(view: &View, read: &Read) -> bool {
             for compare in &request.compare {
                 left -= view.reader().visit_cost(&compare.key, &compare.range_end, left);
             }
-            // The comparisons decide later which branch runs.
+            // Count both branches, because we don't know yet which one will run.
             for range in read::ranges(&request.success).chain(read::ranges(&request.failure)) {
                 left -= range_cost(view, range, left);
             }

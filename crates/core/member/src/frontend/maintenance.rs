@@ -162,7 +162,8 @@ impl Frontend {
         }
     }
 
-    /// The data file contains everything that was applied when the request arrived.
+    /// Continues a hash or snapshot request once the apply stage has pinned the data file. The pinned file contains
+    /// everything that was applied when the request arrived.
     pub(super) fn pinned(&mut self, id: u64, result: Result<bbolt::Stream, Status>) {
         let Some(PendingRequest { what, caller, .. }) = self.waiting.get_mut(&id) else {
             return;
@@ -242,7 +243,8 @@ impl Frontend {
         Ok(self.read_linearizable(token, Read::Downgrade(request), context))
     }
 
-    /// The request to propose; `None` if there is nothing to do.
+    /// Validates a downgrade request against the cluster's state. Returns the request to propose, or `None` if there is
+    /// nothing to change.
     pub(super) fn downgrade_checked(
         &self,
         request: &DowngradeRequest,
@@ -267,7 +269,7 @@ impl Frontend {
             .minor
             .checked_sub(1)
             .map(|minor| Version::new(cluster.major, minor, 0));
-        // No member could start again, because Mainstay cannot serve as an older release.
+        // Mainstay can't emulate releases before 3.5, so no member could restart after such a downgrade.
         if Some(target) != allowed || target < ReleaseLine::V3_5.version() {
             return Err(error::INVALID_DOWNGRADE_TARGET_VERSION);
         }
@@ -286,7 +288,7 @@ impl Frontend {
         match self.proposal(DOWNGRADE_INFO_SET, request, id, &Caller::default()) {
             Ok(data) => {
                 if let Some(waiting) = self.waiting.get_mut(&id) {
-                    // A fast leader may lower the cluster version before the response is made.
+                    // Remember the cluster version now, because the leader may lower it before we build the response.
                     let before = self.shared.cluster_info().cluster_version;
                     waiting.what = WaitFor::Downgrade { before };
                 }
@@ -317,7 +319,7 @@ fn storage_version(info: &ClusterInfo) -> String {
         .unwrap_or_default()
 }
 
-/// Only X and Y of `X.Y.Z` or `X.Y` count (etcd: cluster_util.go, convertToClusterVersion).
+/// Parses `X.Y.Z` or `X.Y`, ignoring the patch version (etcd: cluster_util.go, convertToClusterVersion).
 fn downgrade_target(text: &str) -> Result<Version, Status> {
     version_monitor::parse_downgrade_target(text).ok_or(error::WRONG_DOWNGRADE_VERSION_FORMAT)
 }

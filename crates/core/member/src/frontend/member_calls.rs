@@ -1,5 +1,7 @@
-//! Calls about the cluster members. Changes that could cost the quorum are refused here, before they are proposed.
-//! Changes that contradict the membership are refused when they are applied.
+//! Handles the calls that list, add, remove, update and promote cluster members.
+//!
+//! Changes that could cost the cluster its quorum are refused here, before they are proposed. Changes that conflict
+//! with the current membership, such as adding a member twice, are refused later, when they are applied.
 
 use std::time::Duration;
 
@@ -129,8 +131,7 @@ impl Frontend {
         if self.config.strict_reconfig_check && !self.may_do_without(&info, id) {
             return Err(error::UNHEALTHY);
         }
-        // A cluster cannot exist without a voter. etcd accepts this request, and its members panic at the entry, again
-        // at each start.
+        // Never remove the last voter. etcd accepts that request, and then panics on the entry at every start.
         let mut voters = info.members.iter().filter(|member| !member.is_learner);
         if voters.next().is_some_and(|member| member.id == id) && voters.next().is_none() {
             return Err(error::MEMBER_NOT_ENOUGH_STARTED);
@@ -148,16 +149,16 @@ impl Frontend {
         voters.filter(|member| connected(member.id)).count()
     }
 
-    /// Whether there is still a quorum after another voter is added that has not started yet (etcd: util.go,
-    /// isConnectedToQuorumAfterAddingNewMemberSince).
+    /// Whether the healthy voters would still form a quorum after adding a voter that hasn't started yet (etcd:
+    /// util.go, isConnectedToQuorumAfterAddingNewMemberSince).
     fn may_add(&self) -> bool {
         let info = self.shared.cluster_info();
         let (voters, _) = count(&info, None);
         voters == 1 || self.connected(&info) >= quorum(voters + 1)
     }
 
-    /// Whether there is still a quorum without this member, or it is not connected anyway (etcd: server.go,
-    /// mayRemoveMember).
+    /// Whether member `id` can be removed safely: it is a learner, it is disconnected anyway, or the other healthy
+    /// voters form a quorum (etcd: server.go, mayRemoveMember).
     fn may_do_without(&self, info: &ClusterInfo, id: MemberId) -> bool {
         let mut learners = info.members.iter().filter(|member| member.is_learner);
         if learners.any(|member| member.id == id)
@@ -172,7 +173,7 @@ impl Frontend {
     pub(super) fn member_update(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
         let request: MemberUpdateRequest = decode(raw)?;
         let id = MemberId(request.id);
-        // etcd accepts invalid URLs. Its members then panic at the entry, again at each start.
+        // etcd accepts invalid URLs here, and then panics on the entry at every start, so we refuse them.
         if api::url::parse_all(request.peer_ur_ls.iter().map(String::as_str)).is_err() {
             let info = self.shared.cluster_info();
             return Err(match info.members.iter().any(|member| member.id == id) {
@@ -194,7 +195,8 @@ impl Frontend {
         Ok(self.promote(token, learner, Origin::Client, context))
     }
 
-    /// Asks the raft stage of this member first. It refuses if another member leads.
+    /// Starts promoting a learner. The request goes to the local raft stage first, which refuses it if another member
+    /// is the leader.
     pub(super) fn promote(
         &mut self,
         token: Token,
@@ -229,8 +231,8 @@ impl Frontend {
         self.to_raft.push(RaftRequest::Promote { id, change, refusal });
     }
 
-    /// A promotion was applied or refused. If this member does not lead, the request is forwarded: only the leader
-    /// knows how far the learner has caught up (etcd: server.go, PromoteMember).
+    /// Handles the local result of a promotion. If this member isn't the leader, a client's request is forwarded,
+    /// because only the leader knows whether the learner has caught up (etcd: server.go, PromoteMember).
     pub(super) fn promotion_done(&mut self, id: u64, promotion: Promotion, result: Result<Bytes, Status>) {
         match result {
             Err(status) if status == error::NOT_LEADER && promotion.origin == Origin::Client => {
@@ -248,14 +250,14 @@ impl Frontend {
         }
     }
 
-    /// The leader has answered a promotion.
+    /// Handles the leader's reply to a forwarded promotion.
     pub(super) fn promoted(&mut self, id: u64, result: Result<Vec<shared::MemberInfo>, Status>) {
         let Some(WaitFor::Promoted(promotion)) = self.waiting.get(&id).map(|waiting| &waiting.what) else {
             return;
         };
         let member = promotion.learner;
         match result {
-            // This member has become the leader.
+            // This member has become the leader in the meantime, so propose the promotion here.
             Err(status) if status == error::NOT_LEADER => self.propose_promotion(id, member),
             Err(status) => self.finish(id, Err(status)),
             Ok(members) => {
@@ -286,21 +288,23 @@ impl Frontend {
         Outcome::Pending
     }
 
-    /// The time of day. It only serves to make the IDs of new members unique.
+    /// The approximate wall-clock time, which is only used to make new member IDs unique.
     fn unix_seconds(&self) -> i64 {
         let millis = u128::from(self.config.start_unix_ms) + self.now.since_start().as_millis();
         i64::try_from(millis / 1000).unwrap_or(i64::MAX)
     }
 }
 
-/// The ID of a member that is added now. The low 15 bits of a member ID begin the lease IDs that the member chooses,
-/// and the low 16 bits its request IDs. If another member has the same bits, a later time is used.
+/// Derives the ID of a new member from its peer URLs and the current time.
+///
+/// A member uses the low 15 bits of its ID as the prefix of its lease IDs, and the low 16 bits as the prefix of its
+/// request IDs. If an existing member has the same low bits, we try later timestamps to avoid collisions.
 fn new_member_id(peer_urls: &[String], seconds: i64, members: &[shared::MemberInfo]) -> MemberId {
     const LOW: u64 = (1 << 15) - 1;
     const LATER_MAX: i64 = 64;
     let at = |later| state_machine::member_id(peer_urls, "", Some(seconds.saturating_add(later)));
-    // The same ID means the same member, added twice within a second. It is refused with etcd's text when it is
-    // applied.
+    // An identical ID means that the same member was added twice within a second. Keep that ID, so that the apply stage
+    // refuses it with etcd's error.
     let is_free = |id: &MemberId| {
         let mut others = members.iter().filter(|member| member.id != *id);
         others.all(|member| (member.id.0 ^ id.0) & LOW != 0)
@@ -333,7 +337,7 @@ pub(super) fn added_answer(member: &Member, members: Bytes) -> Bytes {
     response.encode_to_vec().into()
 }
 
-/// The number of voters, and of those that have started, without `except`.
+/// Returns the number of voters and the number of voters that have started, not counting `except`.
 fn count(info: &ClusterInfo, except: Option<MemberId>) -> (usize, usize) {
     let voters = info
         .members
@@ -354,8 +358,8 @@ fn may_add_voter(info: &ClusterInfo) -> bool {
     (voters, started) == (1, 1) || started >= quorum(voters + 1)
 }
 
-/// Whether enough voters have started without this one (etcd: IsReadyToRemoveVotingMember). A learner can always be
-/// removed.
+/// Whether enough voters have started to form a quorum without member `id` (etcd: IsReadyToRemoveVotingMember). A
+/// learner can always be removed.
 fn may_remove(info: &ClusterInfo, id: MemberId) -> bool {
     let (voters, started) = count(info, Some(id));
     let mut learners = info.members.iter().filter(|member| member.is_learner);

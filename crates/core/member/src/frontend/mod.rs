@@ -1,8 +1,21 @@
-//! The frontend: everything that happens to a client request before and after consensus.
+//! The frontend handles everything that happens to a client request before and after consensus. It validates and
+//! authorizes requests, turns writes into proposals, serves reads from published views of the store, and delivers watch
+//! events.
 //!
-//! Each front thread has one [`Frontend`]. It validates requests, proposes them, reads, and serves watchers. It never
-//! opens a socket, reads a clock or waits: time is an argument, callers are tokens, and [`Frontend::poll`] returns what
-//! it needs from others.
+//! Each front thread has its own [`Frontend`], so reads and watches scale across cores without passing through the raft
+//! or apply stage. A frontend never opens a socket, reads a clock or blocks. The time is passed in as an argument,
+//! callers are identified by tokens, and [`Frontend::poll`] returns the work that the thread has to carry out. This
+//! lets the real server and the deterministic simulation run the same code.
+//!
+//! The submodules are:
+//!
+//! - `calls`, `auth_calls`, `member_calls`, `maintenance` and `peer_calls` handle unary calls. Start with `calls`.
+//! - `streams` handles streaming calls, with help from `watch` and `snapshot`.
+//! - `validate`, `identity` and `authorize` check the request, its user and that user's rights.
+//! - `linearizable` schedules reads, `read` runs them, `pieces` streams large responses, and `encode` produces the
+//!   bytes.
+//! - `write_queue`, `read_queue` and `password_queue` keep the member fair under overload.
+//! - `jobs` moves slow work to pool threads.
 
 mod auth_calls;
 mod authorize;
@@ -63,33 +76,33 @@ pub use watch::WatcherInfo;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
-/// The circumstances of a request.
+/// Everything about a request other than its message: the deadline, metadata, connection and credentials.
 #[derive(Clone, Debug, Default)]
 pub struct Context {
     /// When the client stops waiting (`grpc-timeout`).
     pub deadline: Option<Instant>,
     /// Metadata `hasleader: true`: refuse requests and end streams while there is no leader.
     pub require_leader: bool,
-    /// The number of the gRPC connection on this front thread, or 0 without one. Under overload, the writes of each
-    /// number get an equal share.
+    /// Identifies the gRPC connection within this front thread, or 0 if there is none. Under overload, each connection
+    /// gets an equal share of the write throughput.
     pub connection: u64,
-    /// The write is proposed at once, also under overload. Later writes of any connection then cannot overtake it.
+    /// Bypass the write queue even under overload, so that later writes from other connections can't overtake this one.
     pub skips_queue: bool,
-    /// The budget of the connection, which is charged for all that the call makes the frontend hold. The member's own
-    /// calls use the default, which is never refused.
+    /// The connection's memory budget, which is charged for everything the frontend holds for this call. The member's
+    /// internal calls use the default budget, which never refuses a reservation.
     pub memory: Budget,
     /// Whether the call can end with [`Output::LargeReply`].
     pub delivery: Delivery,
-    /// A health check of the member itself. Learners answer it too, because etcd's checks bypass the interceptors of
-    /// the server.
+    /// Marks the member's own health checks. Learners answer these too, because in etcd they bypass the gRPC
+    /// interceptors.
     pub is_health_check: bool,
     /// `None` if the client does not authenticate.
     pub credentials: Option<Arc<Credentials>>,
     /// The client's address; `None` on a unix socket.
     pub client: Option<IpAddr>,
-    /// The user agent under which the server counts a call that has no gRPC connection. The frontend ignores it.
+    /// The user agent that the server's statistics use for a call without a gRPC connection. The frontend ignores it.
     pub agent: Option<Arc<str>>,
-    /// The user to whom the credentials belong. The frontend sets it and ignores the given value.
+    /// The authenticated user. The frontend fills this in from the credentials, and ignores any value passed in.
     pub caller: Caller,
 }
 
@@ -102,7 +115,7 @@ pub enum Outcome {
     Pending,
 }
 
-/// How a call that had to wait has ended. For the metrics.
+/// How a pending call ended, as reported in the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
     /// A read of this member's own store.
@@ -131,7 +144,8 @@ pub enum Output {
     LargeReply {
         /// The token of the call.
         token: Token,
-        /// The response with an empty message in the place of each pair, for statistics. It must not reach the client.
+        /// A copy of the response in which every key-value pair is empty. It is only for statistics, and must not be
+        /// sent to the client.
         outline: Bytes,
         /// The response.
         pieces: Box<StreamedResponse>,
@@ -152,7 +166,7 @@ pub enum Output {
 /// An encoded message for a client, in parts that are sent one after the other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Frame {
-    /// Short parts have been joined.
+    /// The parts, in order. Small pieces have already been merged.
     pub parts: SmallVec<[Bytes; 1]>,
 }
 
@@ -185,7 +199,7 @@ pub struct StreamPoll {
     pub end: Option<Result<(), Status>>,
     /// There are more messages. Poll again when these are sent, without waiting for a wake-up.
     pub more: bool,
-    /// The content of the frames of a watch stream.
+    /// For a watch stream, the number of events and other messages in `frames`.
     pub counts: FrameCounts,
 }
 
@@ -209,7 +223,7 @@ pub struct FrontendConfig {
     pub cluster_id: u64,
     /// For response headers.
     pub member_id: MemberId,
-    /// The number of the front thread.
+    /// The index of this front thread.
     pub slot: usize,
     /// Unix milliseconds at the start of the process.
     pub start_unix_ms: u64,
@@ -231,8 +245,8 @@ pub struct FrontendConfig {
     pub seed: u64,
 }
 
-/// The largest overhead of a gRPC message (etcd: embed, grpcOverheadBytes). Watch responses are split at the limit for
-/// requests plus this.
+/// The allowance for gRPC overhead, in bytes (etcd: embed, grpcOverheadBytes). Watch responses are fragmented at the
+/// request size limit plus this allowance.
 const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 
 /// The shortest interval between progress notifications.
@@ -241,7 +255,7 @@ const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Streams that require a leader end after this many election timeouts without one.
 const NO_LEADER_CHECKS: u32 = 3;
 
-/// The error after the client's deadline.
+/// The error for a call whose client deadline has passed.
 const GIVEN_UP: Status = Status::new(Code::DeadlineExceeded, "context deadline exceeded");
 
 /// A request that waits for something.
@@ -265,11 +279,12 @@ struct PendingRequest {
 enum WaitFor {
     /// A [`FrontendEvent::Done`], usually because its proposal is applied.
     Done,
-    /// A physical compaction. `given_up` is the client's deadline, which counts once the entry is applied.
+    /// A physical compaction. `given_up` is the client's deadline, which replaces the proposal timeout once the entry
+    /// is applied.
     Compacted { given_up: Option<(Instant, Status)> },
-    /// The NOSPACE alarm. The request is refused when it is raised.
+    /// The proposal of a NOSPACE alarm. The write that triggered it is refused once the alarm has been raised.
     NoSpaceAlarm,
-    /// An index to be applied, or a page of the data file. The last field is the client's deadline.
+    /// A read that is waiting for its index to be applied, or for a job. The last field is the client's deadline.
     Read(linearizable::Read, Caller, pieces::Recipient, Option<Instant>),
     /// A [`FrontendEvent::Lease`]. If the client requests the keys, `keys_for` is the user, who must be allowed to read
     /// them.
@@ -293,19 +308,19 @@ enum WaitFor {
     PinnedForStream(Caller),
     /// The computation of a hash.
     Hash,
-    /// The start or the end of a downgrade. The response names the cluster version before it.
+    /// The entry that enables or cancels a downgrade. The response reports `before`, the earlier cluster version.
     Downgrade { before: Option<Version> },
     /// The addition of a member.
     Added { member: Box<api::etcdserverpb::Member> },
     /// A leadership transfer.
     Leader { to: MemberId },
-    /// The entry that grants its token.
+    /// The entry that grants the token which this request carries.
     Grant(Box<identity::Postponed>),
-    /// The entries that were committed when the call arrived, which may have changed its user.
+    /// The entries that were committed when the call arrived, since they may have changed the caller's permissions.
     CurrentUsers(Box<identity::Postponed>),
     /// A job that works on a password or a token.
     PasswordRequest(Box<auth_calls::PasswordRequest>),
-    /// The entry that grants a token to a user.
+    /// The `Authenticate` entry of a login whose password was correct.
     Granted(Box<auth_calls::LoginAttempt>),
 }
 
@@ -341,9 +356,9 @@ pub struct Frontend {
     published_index: LogIndex,
     quota: state_machine::Quota,
     ids: RequestIds,
-    /// By request ID.
+    /// All pending requests, by request ID.
     waiting: IdMap<u64, PendingRequest>,
-    /// The pending unary calls.
+    /// The request ID of each pending unary call.
     calls: IdMap<Token, u64>,
     deadlines: BTreeSet<(Instant, u64)>,
     reads: PendingReads,
@@ -351,7 +366,7 @@ pub struct Frontend {
     writes: write_queue::WriteQueue,
     streams: IdMap<Token, Stream>,
     streams_opened: u64,
-    /// The last request that had to wait.
+    /// The ID of the most recently registered pending request.
     last_wait: u64,
     last_user: Bytes,
     hub: watch::Hub,
@@ -360,16 +375,16 @@ pub struct Frontend {
     to_apply: Vec<ApplyRequest>,
     views_wanted: bool,
     leader: Leader,
-    /// Each input allows one step of catching up, so that neither watchers nor requests starve.
+    /// Set by each input, and cleared by one step of watcher catch-up, so that neither watchers nor requests starve.
     may_catch_up: bool,
     stopped: bool,
     /// Whether the data file cannot be read.
     has_failed: bool,
-    /// Requests whose token was granted by an entry that is applied now.
+    /// Postponed requests that are ready for `resume` to continue.
     granted: Vec<u64>,
     verified: identity::VerifiedTokens,
     passwords: password_queue::PasswordQueue,
-    /// Whether authentication was on when the watchers were checked last, and the auth revision.
+    /// The auth state (enabled, revision) at the last check of the watchers' permissions.
     checked_at: (bool, u64),
 }
 
@@ -428,7 +443,7 @@ impl Frontend {
         }
     }
 
-    /// Notes the time of an input, and allows one step of catching up.
+    /// Records the time of an input, and allows one more step of watcher catch-up.
     fn begin(&mut self, now: Instant) {
         self.now = now;
         self.may_catch_up = true;
@@ -439,7 +454,8 @@ impl Frontend {
         &self.config
     }
 
-    /// Replaces the cost of the writes that may be in flight, for the simulation. It must be at least 1.
+    /// Overrides the size of the write window, which limits the total cost of in-flight writes. This is for the
+    /// simulation, and `cost` must be at least 1.
     pub fn set_write_window(&mut self, cost: u64) {
         self.writes.window_cost = cost;
     }
@@ -469,13 +485,14 @@ impl Frontend {
         &self.last_user
     }
 
-    /// The number of all watchers, and up to `count_max` of them: those of `key`, or any. Watchers that are behind come
-    /// first.
+    /// Returns the total number of watchers, and details of up to `count_max` of them. If `key` is given, only watchers
+    /// of that key are listed. Watchers that are behind come first.
     pub fn watchers(&self, key: Option<&[u8]>, count_max: usize) -> (usize, Vec<WatcherInfo>) {
         self.hub.list(key, count_max)
     }
 
-    /// The caller of a pending call has gone. An entry that has reached a leader is applied nevertheless.
+    /// Cancels a pending call whose client has gone. If its entry has already reached a leader, it may still be
+    /// applied.
     pub fn cancel(&mut self, token: Token) {
         if let Some(id) = self.calls.remove(&token) {
             self.withdraw(id);
@@ -483,7 +500,7 @@ impl Frontend {
         }
     }
 
-    /// The call has ended, so the raft stage must not send its proposal to the next leader.
+    /// Tells the raft stage that a call has ended, so that it doesn't resend the proposal to the next leader.
     fn withdraw(&mut self, id: u64) {
         let is_in_flight = |waiting: &PendingRequest| {
             waiting.proposed
@@ -496,7 +513,7 @@ impl Frontend {
         }
     }
 
-    /// Takes a reply or a notification of a stage.
+    /// Handles a reply or notification from the raft or apply stage.
     pub fn handle(&mut self, event: FrontendEvent, now: Instant) {
         self.begin(now);
         match event {
@@ -515,7 +532,8 @@ impl Frontend {
         self.resume();
     }
 
-    /// A new view is published. Call this in the order of publication, and before the replies to the same batch.
+    /// Handles a newly published view. Call this in publication order, and before passing in the replies from the same
+    /// batch.
     pub fn published(&mut self, view: &Arc<View>, events: Option<&Arc<EventBatch>>, now: Instant) {
         self.begin(now);
         self.note_view(view);
@@ -529,7 +547,8 @@ impl Frontend {
         self.resume();
     }
 
-    /// A snapshot of the leader has replaced the store. The batches before `view` are missing.
+    /// Handles the replacement of the store by a snapshot from the leader. The event batches leading up to `view` will
+    /// never arrive.
     pub fn replaced(&mut self, view: &Arc<View>, now: Instant) {
         self.begin(now);
         self.note_view(view);
@@ -539,7 +558,8 @@ impl Frontend {
         self.resume();
     }
 
-    /// The applied index also grows across a snapshot install, although a corrupt snapshot could lower the revision.
+    /// Asserts that views arrive in order. We compare applied indexes, which grow even across a snapshot install,
+    /// whereas a corrupt snapshot could lower the revision.
     fn note_view(&mut self, view: &View) {
         let last = std::mem::replace(&mut self.published_index, view.applied_index);
         assert!(
@@ -549,7 +569,7 @@ impl Frontend {
         );
     }
 
-    /// A job has ended.
+    /// Handles the result of a finished job.
     pub fn job_done(&mut self, done: FrontendJobDone, now: Instant) {
         self.begin(now);
         (done.0)(self);
@@ -594,7 +614,7 @@ impl Frontend {
         self.check_leader();
     }
 
-    /// The next thing to do; `None` if there is nothing before the next input.
+    /// Returns the next thing for the thread to do, or `None` if there is nothing until the next input.
     pub fn poll(&mut self) -> Option<Output> {
         if self.writes.next_release().is_some() {
             let is_idle = self.shared.raft_status.committed() <= self.shared.applied();
@@ -632,7 +652,8 @@ impl Frontend {
         self.hub.has_watchers() || self.reads.wait_for_index()
     }
 
-    /// Lets the apply stage send views to this front thread. Load the view after this call, not before.
+    /// Subscribes this front thread to views from the apply stage. Load the current view after this call, or a view
+    /// published in between could be missed.
     fn want_views(&mut self) {
         if !self.views_wanted {
             self.views_wanted = true;
@@ -693,7 +714,7 @@ impl Frontend {
         })
     }
 
-    /// Stops the member by [`Output::Fatal`], because the data file cannot be read.
+    /// Reports that the data file can't be read. This emits [`Output::Fatal`], which stops the member.
     pub fn fail(&mut self, error: &mvcc::Error) {
         self.has_failed = true;
         let fatal = Fatal::new(&self.shared.data_file, error).with_repair(error.is_damage());
@@ -798,7 +819,7 @@ impl Frontend {
             _ => Ending::Other,
         };
         let result = match ending {
-            // A read has asked for the memory of its response, since it can still be refused.
+            // Reads have already reserved memory for their response, because they can still be refused at that point.
             Ending::Read => result,
             _ => result.map(|response| waiting.memory.hold(response)),
         };
@@ -878,7 +899,7 @@ impl Frontend {
         Some((at, error::TIMEOUT))
     }
 
-    /// The deadline of a request that only its client may give up.
+    /// The deadline of a request that has no server-side timeout, so that only the client's deadline applies.
     fn client_deadline(context: &Context) -> Option<(Instant, Status)> {
         context.deadline.map(|at| (at, GIVEN_UP))
     }
@@ -930,7 +951,7 @@ impl Frontend {
         tokens
     }
 
-    /// The member acknowledges nothing any more.
+    /// Fails all pending requests and ends all streams, because the member is stopping.
     fn stop(&mut self) {
         self.stopped = true;
         let mut ids: Vec<u64> = self.waiting.keys().copied().collect();

@@ -1,4 +1,5 @@
-//! The order in which a front thread hashes and checks passwords. Both take tens of milliseconds of CPU time.
+//! Orders the password work of a front thread. Hashing or checking a password takes tens of milliseconds of CPU time,
+//! so requests are ranked by their source to keep one client from delaying everyone else's logins.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +15,13 @@ pub(super) struct PasswordQueue {
     /// Request IDs and their work, by rank and then by arrival.
     waiting: BTreeMap<(Rank, u64), (u64, Secret)>,
     arrived: u64,
-    /// The request whose job runs.
+    /// The ID of the request whose job is running.
     pub(super) running: Option<u64>,
 }
 
 impl PasswordQueue {
-    /// Returns the request that is refused if too many wait: the last one in the order.
+    /// Queues a request. If that overfills the queue, the lowest-priority request is dropped and its ID is returned, so
+    /// that the caller can refuse it.
     pub(super) fn push(
         &mut self,
         sources: &PasswordSources,

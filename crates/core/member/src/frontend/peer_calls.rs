@@ -1,5 +1,5 @@
-//! Calls of other members. The responses are messages of the client API; the transport wraps them as etcd's peers
-//! expect.
+//! Handles calls from other members, such as forwarded lease renewals. The responses are client API messages, which the
+//! transport wraps in the format that etcd's peers expect.
 
 use api::clock::Instant;
 use api::error::{self, Status};
@@ -17,8 +17,8 @@ use super::{ApplyRequest, Context, Frontend, LeaderRequest, LeaseInfo, Origin, O
 /// A request of another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerRequest {
-    /// A request of one of its clients. The other member takes this one for the leader. The response is a
-    /// `LeaseKeepAliveResponse`, `LeaseTimeToLiveResponse` or `MemberPromoteResponse`.
+    /// A client request that the other member has forwarded because it believes this member is the leader. The response
+    /// is a `LeaseKeepAliveResponse`, `LeaseTimeToLiveResponse` or `MemberPromoteResponse`.
     Leader(LeaderRequest),
     /// The hash of the store up to a revision: `HashKVResponse`.
     HashKv {
@@ -76,7 +76,7 @@ impl Frontend {
     fn authorize_promotion(&mut self, context: &Context) -> Result<(), Status> {
         match self.identify(context, false)? {
             Identity::Known(caller) => self.authorize(Method::MemberPromote, &Bytes::new(), &caller),
-            // The follower repeats its request.
+            // There is no need to wait for the token's entry here, because the follower retries.
             Identity::GrantedAt(_) => Err(error::INVALID_AUTH_TOKEN),
         }
     }

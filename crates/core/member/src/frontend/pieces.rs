@@ -79,7 +79,7 @@ pub struct StreamedResponse {
     pub(super) permit: Option<Permit>,
 }
 
-/// What it takes to produce one piece.
+/// One piece of the response, either already encoded or still to be read.
 enum Part {
     /// Encoded fields other than key-value pairs.
     Encoded(Bytes),

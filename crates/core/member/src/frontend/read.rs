@@ -1,5 +1,8 @@
-//! Reads of one view: ranges, read-only transactions and chunks of a range stream, as encoded responses. Front threads
-//! call these functions with [`Wait::Refuse`], pool threads with [`Wait::Block`].
+//! Runs reads against a single view and encodes the responses. This covers ranges, read-only transactions and the
+//! chunks of a range stream.
+//!
+//! Front threads call these functions with [`Wait::Refuse`], so that a read fails instead of waiting for the disk. The
+//! read is then repeated on a pool thread with [`Wait::Block`].
 
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
@@ -14,10 +17,12 @@ use super::encode::{self, Header, RangeTail};
 /// The longest message that gRPC can send (etcd: v3rpc/grpc.go, maxSendBytes).
 pub(super) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
 
-/// The ranges of a transaction may have this many more pairs than the store has keys. Each needs memory until it is sent.
+/// How many more pairs than the store has keys the overlapping ranges of one transaction may return. The limit exists
+/// because even an unread pair takes some memory until it is sent.
 const REPEATED_PAIRS_MAX: u64 = 1 << 20;
 
-/// A front thread reads this much of the data file for one request. A comparison or a sort reads far more than it returns.
+/// The most bytes of the data file that one request may read on a front thread. Limiting the response size isn't
+/// enough, because a comparison or a sort can read far more than it returns.
 const INLINE_FILE_BYTES_MAX: usize = 512 << 10;
 
 /// Why a read has no response.
@@ -27,7 +32,7 @@ pub(super) enum Failure {
     Store(mvcc::Error),
     /// The response would be longer than a message may be.
     TooLarge(usize),
-    /// The response needs too much memory, alone or with earlier ones that the client has not received.
+    /// There isn't enough memory for the response, possibly because the client hasn't received earlier responses yet.
     Overloaded,
 }
 
@@ -53,13 +58,13 @@ fn check_len(results: &[RangeResult], len_max: usize) -> Result<(), Failure> {
     }
 }
 
-/// The result of a read with a limit on its bytes.
+/// The result of a read, which is incomplete if it reached its byte limit.
 pub(super) enum Response {
     Whole(Bytes),
     Incomplete(Box<Incomplete>),
 }
 
-/// The results of a read that has left pairs unread.
+/// The results of a read that reached its byte limit. The remaining pairs are read while the response is streamed.
 pub(super) struct Incomplete {
     pub(super) header: Header,
     /// The result of the comparisons of a transaction. `None` for a range request, which has one result.
@@ -72,7 +77,7 @@ pub(super) struct Incomplete {
 }
 
 impl Incomplete {
-    /// The response with an empty message in the place of each pair.
+    /// Encodes the response with every key-value pair left empty, for statistics.
     pub(super) fn outline(&self) -> Bytes {
         let empty_pair = encode::range_response(&[Bytes::new()], &RangeTail::default());
         let txn = self
@@ -91,7 +96,8 @@ impl Incomplete {
         out.into()
     }
 
-    /// The other fields of the response to one range. In a transaction, its header has only the revision.
+    /// The fields of a range response other than its pairs. Inside a transaction, the header contains only the
+    /// revision.
     pub(super) fn tail_of(&self, result: &RangeResult) -> RangeTail {
         RangeTail::of(self.succeeded.map_or(self.header, |_| Header::default()), result)
     }
@@ -196,13 +202,13 @@ pub(super) fn ranges(ops: &[RequestOp]) -> impl Iterator<Item = &RangeRequest> {
 /// The number of pairs in the first chunk of a range stream. The size of the next ones adapts (etcd: v3_server.go).
 const FIRST_CHUNK: i64 = 10;
 
-/// The position of a range stream. Each chunk reads the newest view at the revision of the first chunk. So a slow
-/// client pins no pages, but that revision may be compacted before the stream ends.
+/// The cursor of a range stream. Each chunk is read from the newest view, at the revision of the first chunk. This way
+/// a slow client pins no pages, although the revision may be compacted before the stream ends.
 #[derive(Debug)]
 pub(super) struct Chunk {
     request: RangeRequest,
     header: Header,
-    /// The current revision at the first chunk; 0 before it.
+    /// The store's revision when the first chunk was read, or 0 until then.
     header_revision: Revision,
     count: i64,
     total_limit: i64,
@@ -230,7 +236,7 @@ impl Chunk {
         }
     }
 
-    /// The rest of the range.
+    /// The key and range end of the part that hasn't been read yet.
     pub(super) fn range(&self) -> (&Bytes, &Bytes) {
         (&self.request.key, &self.request.range_end)
     }
@@ -311,7 +317,7 @@ impl Chunk {
     }
 }
 
-/// The smallest key after that of an encoded pair.
+/// The smallest key that sorts after the key of the encoded pair `kv`.
 fn key_after(kv: &[u8]) -> Result<Bytes, mvcc::Error> {
     let record = Record::decode(kv).ok_or_else(|| mvcc::Error::Corrupt {
         bucket: "key",

@@ -1,7 +1,7 @@
-//! Limits the large reads in progress, so that a backlog of them is served in order.
+//! Limits how many large reads run at once, so that a backlog of them is served in order.
 //!
-//! Responses that are sent at the same time share the processors. Without a limit, all of them would be late under
-//! overload. So a large read needs a permit, and the connections take turns (round-robin). See
+//! Responses that are sent concurrently share the CPU, so without a limit they would all miss their deadlines under
+//! overload. Each large read therefore needs a permit, and connections take turns (round-robin) to get one. See
 //! docs/decisions/large-reads.md.
 
 use std::collections::VecDeque;
@@ -12,9 +12,11 @@ use api::clock::Instant;
 
 /// A front thread has at least this many permits.
 const PERMITS_MIN: usize = 4;
-/// The longest wait for a permit, however late the client's deadline is. A waiting read keeps old pages in use.
+/// The longest a read waits for a permit, whatever the client's deadline. A waiting read holds a view, which keeps old
+/// pages from being reused.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// How often waiting reads look for a free permit without another input. Any thread can drop a permit.
+/// How often waiting reads poll for a free permit. Polling is needed because another thread can drop a permit without
+/// waking this one.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The large reads of one front thread.
@@ -23,7 +25,7 @@ pub(super) struct ReadQueue {
     /// The connections with waiting reads, in the order of their turns, each with its request IDs. Requests that have
     /// ended stay until it is their turn.
     backlogs: VecDeque<(u64, VecDeque<u64>)>,
-    /// Each permit is a further reference to this value.
+    /// Each permit is a clone of this `Arc`, so its reference count tells how many are in use.
     permits: Arc<()>,
     permits_max: usize,
 }
@@ -31,14 +33,15 @@ pub(super) struct ReadQueue {
 /// Allows one large read to run and to send its response, until it is dropped.
 pub(super) type Permit = Arc<()>;
 
-/// When a read that arrives `now` is refused if it still has no permit: halfway to its deadline, since reading and
-/// sending need time too.
+/// When to refuse a read that arrives `now` if it still has no permit. We give up halfway to its deadline, because
+/// reading and sending take time too.
 pub(super) fn refusal_time(now: Instant, deadline: Option<Instant>) -> Instant {
     now + deadline.map_or(WAIT_MAX, |at| WAIT_MAX.min(at.saturating_since(now) / 2))
 }
 
 impl ReadQueue {
-    /// One connection may use all threads for large reads, which are half as many as the `fronts`.
+    /// Creates a queue with enough permits for one connection to use all the large-read threads. There are half as many
+    /// of those as there are front threads (`fronts`).
     pub(super) fn new(fronts: usize) -> ReadQueue {
         ReadQueue {
             backlogs: VecDeque::new(),

@@ -1,5 +1,5 @@
-//! The messages of a `Snapshot` stream: the data file in chunks, and its SHA-256 at the end (etcd:
-//! v3rpc/maintenance.go, Snapshot). The file is pinned, and writes continue.
+//! Produces the messages of a `Snapshot` stream: the data file in chunks, followed by its SHA-256 (etcd:
+//! v3rpc/maintenance.go, Snapshot). It reads a pinned version of the file, so writes can continue meanwhile.
 
 use api::etcdserverpb::SnapshotResponse;
 use bytes::Bytes;

@@ -1,4 +1,9 @@
-//! Streams: each is opened, receives messages, is polled for frames, and ends. Each method has its own state machine.
+//! Handles the streaming methods: `Watch`, `LeaseKeepAlive`, `RangeStream` and `Snapshot`.
+//!
+//! All streams have the same life cycle. The front thread opens a stream, passes in the client's messages, and polls
+//! for frames until the stream ends. Each method keeps its own state in [`Kind`], except that watches are delegated to
+//! the `watch` module. Backpressure works in both directions: a stream stops accepting requests while too many
+//! responses are pending, and reads only a limited amount ahead of its client.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,10 +37,10 @@ use crate::router::JobKind;
 /// The number of bytes that a stream reads ahead of its client.
 const READ_AHEAD_BYTES: usize = 512 * 1024;
 
-/// The number of renewals of a stream that may be pending.
+/// The maximum number of pending lease renewals on one stream.
 const RENEWALS_MAX: usize = 256;
 
-/// The memory of an open stream, and of a renewal from its request until its response is sent.
+/// The bytes charged to the memory budget for an open stream, and for each renewal until its response is sent.
 const STREAM_BYTES: usize = 1 << 10;
 const RENEWAL_BYTES: usize = 512;
 
@@ -58,7 +63,7 @@ pub(super) struct Stream {
 }
 
 enum Kind {
-    /// The hub has its queue.
+    /// The state and the queue of a watch stream are kept in the watch hub.
     Watch,
     KeepAlive(KeepAlive),
     RangeStream(Source<Chunk>),
@@ -87,7 +92,7 @@ struct KeepAlive {
 struct Renewal {
     id: u64,
     lease: LeaseId,
-    /// The header is made before the renewal. Otherwise its revision could be that of a later revocation (etcd:
+    /// Captured before the renewal, so that a successful response can't carry the revision of a later revocation (etcd:
     /// v3rpc/lease.go).
     header: Header,
     ttl: Option<i64>,
@@ -156,7 +161,7 @@ impl<R> Source<R> {
         self.reader.take_if(|_| may_read)
     }
 
-    /// Whether another poll is due once the client has accepted the messages of this one.
+    /// Whether the stream should be polled again once the client has accepted the messages from this poll.
     fn has_more(&self) -> bool {
         !self.queue.is_empty() || (self.is_sending && self.reader.is_some())
     }
@@ -253,7 +258,7 @@ impl Frontend {
                 context,
                 ..
             }) => match keep_alive.renewals.len() {
-                // However short memory is, a stream can renew one lease at a time.
+                // Always allow one renewal at a time, so that leases don't expire when memory is short.
                 0 => true,
                 pending => pending < RENEWALS_MAX && context.memory.has_room(),
             },
@@ -261,7 +266,7 @@ impl Frontend {
         }
     }
 
-    /// Takes a message of the client. Errors are returned by `stream_poll`.
+    /// Handles a message from the client. Any error is reported later, by `stream_poll`.
     pub fn stream_message(&mut self, token: Token, message: Bytes, now: Instant) {
         self.begin(now);
         self.last_user.clear();
@@ -284,7 +289,7 @@ impl Frontend {
                 if let Some(stream) = self.streams.get_mut(&token) {
                     stream.is_held = true;
                 }
-                // The message waits even if its stream is closed in the meantime.
+                // Charge for the message, because it stays in memory until the wait ends, even if its stream closes.
                 let memory = context.memory.reserve(Purpose::Requests, message.len());
                 return self.postpone_message(token, memory.attach(message), index);
             }
@@ -306,7 +311,7 @@ impl Frontend {
         }
     }
 
-    /// Takes a message of a stream other than a watch.
+    /// Handles a client message on any stream other than a watch stream.
     fn take_request(&mut self, token: Token, message: Bytes, caller: Caller) -> Result<(), Status> {
         let Some(stream) = self.streams.get_mut(&token) else {
             return Ok(());
@@ -320,7 +325,7 @@ impl Frontend {
         }
     }
 
-    /// The client sends no more messages (half-close). A watch continues.
+    /// Handles a half-close, after which the client sends no more messages. A watch stream keeps delivering events.
     pub fn stream_finished(&mut self, token: Token, _now: Instant) {
         let Some(stream) = self.streams.get_mut(&token) else {
             return;
@@ -416,7 +421,7 @@ impl Frontend {
         if let Some(stream) = self.streams.get_mut(&token) {
             stream.end.get_or_insert(end);
             if matches!(stream.kind, Kind::Watch) {
-                // Without this, a busy store could delay the end forever.
+                // Stop the watchers, or new events could keep the queue from ever draining.
                 self.hub.cancel_all(token);
             }
             self.outputs.push_back(Output::Wake(token));
@@ -430,12 +435,13 @@ impl Frontend {
         }
     }
 
-    /// A refused watcher does not end its stream, whatever the reason (etcd: v3rpc/watch.go, recvLoop).
+    /// Handles a request on a watch stream. Refusing to create a watcher never ends the stream, whatever the reason
+    /// (etcd: v3rpc/watch.go, recvLoop).
     fn watch_request(&mut self, token: Token, request: WatchRequest, caller: Result<Caller, Status>) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 self.want_views();
-                // Watchers that are behind may now read up to this view, too.
+                // Recheck the existing watchers first, because those that are behind may now read up to this view too.
                 let view = self.recheck_watchers();
                 let permitted = caller.and_then(|caller| {
                     auth_of(&view)?.check_read(&caller, &watched_key(&create.key), &create.range_end)?;
@@ -449,7 +455,8 @@ impl Frontend {
                         self.hub.create(token, create, &view);
                     }
                     Err(_) if create.start_revision < 0 => self.hub.create(token, create, &view),
-                    // The text includes the status code, because clients need both to decide to fetch a new token.
+                    // The reason includes the status code, because clients match on both code and message before they
+                    // fetch a new token.
                     Err(status) => self.hub.refuse(token, status.to_string(), &view),
                 }
             }
@@ -463,9 +470,11 @@ impl Frontend {
         }
     }
 
-    /// Cancels the watchers whose users may no longer read the watched keys. etcd lets them continue until their
-    /// streams end. Returns the newest view, whose permissions count: the view that is being published may be older
-    /// than a watcher.
+    /// Cancels the watchers whose users are no longer allowed to read the watched keys. (etcd lets them continue until
+    /// their streams end.)
+    ///
+    /// The check uses the newest view, which is also returned, because the view being published may predate a watcher
+    /// and the permission that allowed it.
     pub(super) fn recheck_watchers(&mut self) -> Arc<View> {
         let view = self.views.load();
         let Ok(auth) = auth_of(&view) else {
@@ -478,8 +487,8 @@ impl Frontend {
         for token in self.streams_where(|stream| matches!(stream.kind, Kind::Watch)) {
             let stream = &self.streams[&token];
             let (context, known) = (stream.context.clone(), stream.caller.clone());
-            // Authentication may have been off when the stream began. If the token has expired since, the last known
-            // user counts, as it does between the messages of any stream.
+            // Identify the user again, since authentication may have been off when the stream began. If the token has
+            // expired in the meantime, fall back to the stream's last known user.
             let caller = match self.identify_in(&view, &context, true) {
                 Ok(Identity::Known(caller)) if !caller.user.is_empty() => caller,
                 _ => known,
@@ -589,7 +598,7 @@ impl Frontend {
         Ok(())
     }
 
-    /// Remembers the last pending request as the one of this stream.
+    /// Links the most recently registered pending request to this stream, so that closing the stream cancels it.
     fn note_wait(&mut self, token: Token) {
         let id = self.last_wait;
         if self.waiting.contains_key(&id)
@@ -599,7 +608,7 @@ impl Frontend {
         }
     }
 
-    /// The index that the stream has waited for is applied.
+    /// Starts reading a range stream, whose read index (if it needs one) has now been applied.
     pub(super) fn range_stream_may_read(&mut self, token: Token) {
         if let Some(stream) = self.streams.get_mut(&token) {
             stream.wait = None;
@@ -739,8 +748,10 @@ impl Frontend {
     }
 }
 
-/// An empty key means the smallest one. The range end must be checked as it is in the request: a version that replaced
-/// it before the check only checked the first key of an unbounded range (CVE-2026-73499).
+/// The key to check permissions for, where an empty key means the smallest possible key.
+///
+/// The range end must be checked exactly as the client sent it. Normalizing it first would check only the first key of
+/// an unbounded range (CVE-2026-73499).
 fn watched_key(key: &Bytes) -> Bytes {
     match key.is_empty() {
         true => Bytes::from_static(&[0]),

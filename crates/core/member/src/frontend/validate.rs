@@ -70,11 +70,11 @@ pub(super) fn check_delete(request: &DeleteRangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-/// Each operation of a transaction must be valid. There may be at most `ops_max` operations of each kind along any
-/// path, and no branch may write a key twice.
+/// Checks every operation of a transaction, and that no branch writes a key twice. The comparisons and each branch are
+/// limited to `ops_max` entries, and a nested transaction only gets what its parent leaves of that limit.
 pub(super) fn check_txn(request: &TxnRequest, ops_max: usize) -> Result<(), Status> {
     check_txn_ops(request, ops_max)?;
-    // The number of operations is known to be limited now, and so is the cost of these checks.
+    // The number of operations has been checked, which bounds the cost of the remaining checks.
     check_intervals(&request.success)?;
     check_intervals(&request.failure)?;
     check_kept(&request.success, None)?;
@@ -82,11 +82,12 @@ pub(super) fn check_txn(request: &TxnRequest, ops_max: usize) -> Result<(), Stat
     Ok(())
 }
 
-/// Refuses a put that keeps the value or lease of a key which an earlier delete in the transaction may have removed.
+/// Refuses a put with `ignore_value` or `ignore_lease` if an earlier delete in the transaction may have removed its
+/// key. etcd accepts such a transaction, and then all its members panic on the entry at every start, because txn/put.go
+/// expects the key to exist.
 ///
-/// Only deletes without an upper bound matter, because [`check_intervals`] does not see them; `from` is the lowest key
-/// of such deletes. etcd accepts the transaction. All its members panic at the entry, again at each start, because
-/// txn/put.go expects the key to exist.
+/// Only deletes without an upper bound matter here, because [`check_intervals`] catches the others. `from` is the
+/// lowest start key of the unbounded deletes seen so far.
 fn check_kept<'a>(ops: &'a [RequestOp], mut from: Option<&'a Bytes>) -> Result<Option<&'a Bytes>, Status> {
     let first = |one: Option<&'a Bytes>, other: Option<&'a Bytes>| one.into_iter().chain(other).min();
     for op in ops {
@@ -186,7 +187,7 @@ impl Touched {
     }
 }
 
-/// A set of keys as disjoint ranges: start to end.
+/// A set of keys, stored as disjoint ranges in a map from start to end.
 #[derive(Default)]
 struct KeyRanges(BTreeMap<Bytes, Bytes>);
 

@@ -1,9 +1,12 @@
-//! Decides which writes go to the raft log first when clients send more than the member can apply.
+//! Decides which writes enter the raft log first when clients send more than the member can apply.
 //!
-//! An entry waits for all earlier entries, so the backlog must stay here, where the order can still change. A window
-//! limits the in-flight writes, and connections get equal shares of it (start-time fair queueing). The writes of
-//! one connection keep their order, and no write waits while the window has space.
-//! See docs/decisions/overload.md.
+//! Once a write is in the log, it has to wait for every earlier entry, so one busy client could delay all the others.
+//! We therefore keep the backlog here, where it can still be reordered. A window limits the writes in flight, and
+//! connections get equal shares of it through start-time fair queueing: each connection has a *position* in virtual
+//! time that advances by the cost of its writes, and the lowest position goes next.
+//!
+//! Writes from one connection stay in order, and no write waits while the window has room. See
+//! docs/decisions/overload.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,27 +20,32 @@ use bytes::Bytes;
 
 use crate::message::RaftRequest;
 
-/// The cost of the in-flight writes of one front thread. An operation costs 1, so this is about a millisecond of work.
+/// The size of the window: the total cost of one front thread's in-flight writes. An operation costs 1, so this is
+/// about a millisecond of work.
 const WINDOW_COST: u64 = 256;
 /// This many bytes of an entry cost as much as an operation.
 const BYTES_PER_COST: usize = 4 << 10;
 /// Each connection may exceed its share by this cost. A client with few small writes therefore never waits.
 const ALLOWANCE_COST: u64 = 4;
-/// After a large write, its connection waits for at most this many small writes of all others.
+/// Caps the penalty for a large write: its connection then waits for at most this many small writes from all other
+/// connections combined.
 const DELAY_COST_MAX: u64 = 32 << 10;
-/// If no write has left the queue for this long and all committed entries are applied, one more window leaves it. The
-/// in-flight writes then wait for a disk or the network, and a fixed window would only limit the throughput.
+/// If no write has left the queue for this long and all committed entries are applied, we release an extra window of
+/// writes. In that state the in-flight writes are waiting for a disk or the network, and a fixed window would only
+/// limit throughput.
 const IDLE_INTERVAL: Duration = Duration::from_millis(2);
-/// The most connections without queued writes whose position is kept.
+/// How many idle connections we remember positions for.
 const IDLE_CONNECTIONS_MAX: usize = 1 << 16;
-/// The queued writes of all front threads may use this fraction of the client memory. A longer backlog would only time out.
+/// The queued writes of all front threads may use the client memory limit divided by this. A longer backlog would only
+/// time out.
 const MEMORY_DIVISOR: usize = 8;
-/// A connection whose queued writes use less than this fraction is not refused for the backlog of others.
+/// A connection may queue up to the client memory limit divided by this, even when other connections have filled the
+/// queue.
 const CONNECTION_DIVISOR: usize = 8192;
-/// The memory of a queued write without its request and its entry.
+/// The bytes charged for a queued write, in addition to its request and its entry.
 const OVERHEAD_BYTES: usize = 1 << 10;
-/// While a write has waited this long, further ones of its connection are refused. After a timeout, the client could not
-/// know whether they were applied.
+/// Once a connection's oldest queued write is this old, its new writes are refused. A refusal is better than a timeout,
+/// which leaves the client unsure whether the write was applied.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The writes of one front thread that are not proposed yet.
@@ -45,14 +53,15 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 pub(super) struct WriteQueue {
     /// The connections that have written since the window became full, by their numbers.
     connections: BTreeMap<u64, Connection>,
-    /// The position and the number of each connection with queued writes. The first one is next.
+    /// The connections with queued writes, as (position, connection number). The first one goes next.
     turns: BTreeSet<(u64, u64)>,
     /// Virtual time: the start tag of the last dispatched write.
     position: u64,
-    /// Counts the writes.
+    /// The sequence number of the latest write.
     sequence: u64,
     in_flight_cost: u64,
-    /// The in-flight writes whose calls have ended, by request ID: their cost, and the end of the call.
+    /// In-flight writes whose calls have already ended. Maps the request ID to the write's cost and the time its call
+    /// ended.
     abandoned: BTreeMap<u64, (u64, Instant)>,
     /// When [`IDLE_INTERVAL`] ends.
     idle_at: Instant,
@@ -78,9 +87,9 @@ pub(super) struct Admission {
 
 #[derive(Default)]
 struct Connection {
-    /// Grows by the cost of each proposed write.
+    /// The connection's virtual time, which advances by the cost of each write it proposes.
     position: u64,
-    /// By sequence number.
+    /// The queued writes, by sequence number.
     queued: BTreeMap<u64, Queued>,
     bytes: usize,
 }
@@ -159,10 +168,11 @@ impl WriteQueue {
         Ok(admission)
     }
 
-    /// A proposed write has its result. `admission` is `None` if its call has ended before.
+    /// Frees a write's part of the window when its result arrives. `admission` is `None` if the call has already ended.
     pub(super) fn finish(&mut self, id: u64, admission: Option<Admission>) {
         let cost = match admission {
-            // An entry of another process may have the ID of a queued write.
+            // The write may still be queued, if the result belongs to another process's entry with the same ID. It then
+            // has no part of the window to free.
             Some(admission) if self.take(admission.connection, admission.sequence, 0).is_some() => 0,
             Some(admission) => admission.cost,
             None => self.abandoned.remove(&id).map_or(0, |(cost, _)| cost),
@@ -178,8 +188,9 @@ impl WriteQueue {
         self.in_flight_cost -= cost;
     }
 
-    /// The call of a write has ended without a result. A queued write is never proposed. An in-flight one keeps its part
-    /// of the window, or clients with short deadlines would move their backlog into the raft log.
+    /// Handles a write whose call has ended without a result. If it is still queued, it is dropped. If it is in flight,
+    /// it keeps its part of the window, because otherwise clients with short deadlines could push their whole backlog
+    /// into the raft log.
     pub(super) fn abandon(&mut self, id: u64, admission: Admission, now: Instant) {
         self.forget_lost(now);
         if self.take(admission.connection, admission.sequence, 0).is_none() {
@@ -193,7 +204,8 @@ impl WriteQueue {
         connection.is_some_and(|connection| connection.queued.contains_key(&admission.sequence))
     }
 
-    /// A proposal that a failed leader has dropped never gets a result.
+    /// Frees the window of writes that were abandoned [`WAIT_MAX`] ago. A proposal that a failed leader has dropped
+    /// never gets a result, and would otherwise occupy the window forever.
     fn forget_lost(&mut self, now: Instant) {
         while let Some(first) = self.abandoned.first_entry()
             && now >= first.get().1 + WAIT_MAX
@@ -203,7 +215,7 @@ impl WriteQueue {
         }
     }
 
-    /// The in-flight cost of the open calls.
+    /// The total cost of the in-flight writes whose calls are still open.
     pub(super) fn load(&self) -> u64 {
         let abandoned: u64 = self.abandoned.values().map(|(cost, _)| cost).sum();
         self.in_flight_cost - abandoned
@@ -268,7 +280,7 @@ impl Write {
     }
 }
 
-/// The operations of the longer branch of a transaction, with the nested ones.
+/// Counts the operations in the longer branch of a transaction, including nested ones.
 pub(super) fn operations_of(txn: &TxnRequest) -> usize {
     let count = |op: &RequestOp| match &op.request {
         Some(Request::RequestTxn(nested)) => 1 + operations_of(nested),

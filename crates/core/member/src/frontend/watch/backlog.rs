@@ -1,9 +1,12 @@
-//! Limits the unsent watch responses of each connection. The limit of a stream is not enough, because a connection can
+//! Limits the unsent watch responses of each connection. A per-stream limit isn't enough, because one connection can
 //! have thousands of streams.
 //!
-//! The streams of a full connection receive no events. They wait in a queue, and continue from the history when the
-//! client has read. If the client reads some streams and not others, the limit of its connection rises, so that the
-//! streams that it reads continue. A connection is also full while its memory budget has no room.
+//! A connection is *full* when it reaches its limit or its memory budget has no room. Its streams then stop receiving
+//! events and wait in a queue. Once the client has read some responses, they catch up from the store's history, so no
+//! event is lost.
+//!
+//! A client may read some of its streams and ignore others. We detect such *stalled* streams and raise the connection's
+//! limit, so that they don't block the streams that the client does read.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -14,16 +17,18 @@ use budget::{Budget, Purpose, Reservation};
 use crate::frontend::Token;
 use crate::ids::IdMap;
 
-/// The unsent bytes of all watch streams of a connection. An event counts once for each watcher that receives it.
+/// The limit on unsent bytes across all watch streams of a connection. An event counts once for each watcher that
+/// receives it.
 const CONNECTION_BYTES: usize = 32 << 20;
-/// Stalled streams can raise the limit to this multiple.
+/// Stalled streams can raise a connection's limit by at most this factor.
 const STALLED_FACTOR_MAX: usize = 8;
-/// If streams have waited for this long and none has continued, the unsent bytes belong to stalled streams.
+/// If none of a connection's waiting streams has resumed for this long, we assume that its unsent bytes belong to
+/// stalled streams.
 const STALL_INTERVAL: Duration = Duration::from_millis(250);
 /// If memory has been short for this many intervals and no stream has continued, the largest connections are evicted.
 const SHORTAGES_BEFORE_EVICTION: u32 = 20;
-/// A stream is charged at most this fraction of the budget. Streams receive revisions of any size until memory is short,
-/// so a larger charge for a huge revision would cross the threshold for eviction.
+/// A stream is charged at most the budget's limit divided by this. Until memory is short, streams accept revisions of
+/// any size, and charging a huge revision in full would trigger an eviction.
 const CHARGE_DIVISOR: usize = 32;
 
 /// The connections that have watch streams, by the IDs of their budgets.
@@ -36,7 +41,7 @@ pub(super) struct Backlogs {
     ready: VecDeque<u64>,
     /// Whether a stream has waited since the last search for stalled streams.
     has_waiting: bool,
-    /// How many searches in a row have found memory short, without any stream continuing in between.
+    /// How many consecutive stall checks have found memory short, without any stream resuming in between.
     shortages: u32,
     next_search: Instant,
     last_ticket: u64,
@@ -48,22 +53,23 @@ struct Backlog {
     bytes: usize,
     /// The part of `bytes` that does not count, because its streams are stalled.
     stalled_bytes: usize,
-    /// A stream has continued, or was the first to wait, since the last search for stalled streams.
+    /// Whether a stream has resumed, or the queue has become non-empty, since the last stall check.
     has_moved: bool,
-    /// The part of `bytes` to reserve, which is less if a stream holds a huge revision. `memory` follows it in steps.
+    /// How much of `bytes` is charged to the budget (see [`CHARGE_DIVISOR`]). The reservation in `memory` is only
+    /// updated when the two differ noticeably.
     charged_bytes: usize,
     memory: Reservation,
-    /// The waiting streams by their tickets.
+    /// The waiting streams, keyed by tickets that give their order of arrival.
     waiting: BTreeMap<u64, Token>,
     is_ready: bool,
 }
 
-/// The part of one stream in the backlog of its connection.
+/// One stream's share of its connection's backlog.
 #[derive(Debug, Default)]
 pub(super) struct Share {
     connection: u64,
     bytes: usize,
-    /// The last position of the stream in the queue of its connection.
+    /// The ticket that the stream got when it last joined its connection's queue.
     ticket: u64,
 }
 
@@ -75,7 +81,7 @@ impl Backlogs {
         }
     }
 
-    /// Adds a stream. The streams of the member itself have no budget, and no limit.
+    /// Registers a stream. The member's internal streams have no budget and are never limited.
     pub(super) fn open(&mut self, budget: &Budget) -> Share {
         let connection = budget.id();
         let backlog = self.connections.entry(connection).or_insert_with(|| Backlog {
@@ -223,7 +229,8 @@ impl Backlog {
     fn is_full(&self, bytes_max: usize) -> bool {
         let budget = self.memory.budget();
         match self.bytes - self.stalled_bytes {
-            // However much else the connection holds, its watchers must be able to make progress.
+            // No watch bytes are in flight, so let the watchers proceed unless the whole member is short of memory.
+            // Otherwise the connection's other calls could starve them.
             0 => budget.is_short(),
             moving => moving >= bytes_max || !budget.has_room(),
         }

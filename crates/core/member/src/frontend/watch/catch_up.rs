@@ -1,5 +1,9 @@
-//! Reads past events for watchers that are behind. Short scans of the store are shared by all of them. They sweep from
-//! the oldest needed revision to the present, and then start again.
+//! Reads past events from the store for watchers that are behind.
+//!
+//! Scanning the history separately for each watcher would be too slow when thousands reconnect at once, so all of them
+//! share the same scans. A *sweep* runs from the oldest revision that any watcher needs up to the present, and then
+//! starts over for watchers that have arrived in the meantime. It proceeds in short *steps*, so that the front thread
+//! can serve other requests in between. A step that needs the disk runs as a job on a pool thread.
 
 use std::sync::Arc;
 
@@ -22,14 +26,17 @@ const JOB_LIMITS: HistoryLimits = HistoryLimits {
     rows_max: 10_000,
 };
 
-/// A step should match this many events with watchers, or [`WATCHER_MATCHES`] for each watcher that is behind.
+/// The target number of matches (pairs of an event and a watcher) per step. With many watchers behind, the target is
+/// [`WATCHER_MATCHES`] per watcher instead.
 const STEP_MATCHES: usize = 1_000;
-/// Each step visits all watchers that are behind, so it must also do some work for them.
+/// The target number of matches per watcher. Every step visits all watchers that are behind, so it has to deliver
+/// enough events to justify that cost.
 const WATCHER_MATCHES: usize = 4;
-/// A step ends early after this many matches, or four times the wanted ones. Its length is only an estimate, and a job has none.
+/// A step stops early after this many matches, or four times its target if that is more. The cap is needed because step
+/// lengths are only estimates, and a job's scan isn't sized by matches at all.
 const STEP_MATCHES_MAX: usize = 100_000;
 
-/// A step lets this many streams continue that have waited for their connection.
+/// The most streams that one step resumes after they have waited for room on their connection.
 const STEP_STREAMS_MAX: usize = 16;
 
 /// If a job serves more watchers than this, it reads the events of all keys.
@@ -38,24 +45,25 @@ const JOB_SPANS_MAX: usize = 64;
 /// The position of the sweep.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    /// Counts scans and arrivals. A scan only serves the watchers that were behind when it began.
+    /// A logical clock that ticks when a scan starts or a watcher falls behind. A scan only serves the watchers that
+    /// were already behind when it started.
     clock: u64,
     /// The revision at which the sweep continues.
     cursor: Revision,
     /// After this revision the sweep starts again, if watchers wait for older events.
     sweep_end: Revision,
-    /// When the scan of a running job began.
+    /// If a job is running, the `clock` value at which its scan started.
     job: Option<u64>,
     /// `None` if no watcher was behind after the last step.
     last_step: Option<LastStep>,
 }
 
-/// The length of a scan follows from that of the one before it.
+/// Statistics of the previous step, which are used to size the next one.
 #[derive(Clone, Copy, Debug)]
 struct LastStep {
-    /// The revisions that it has scanned.
+    /// The number of revisions scanned.
     revisions: usize,
-    /// The pairs of an event and a watcher that it has found.
+    /// The number of (event, watcher) matches found.
     matches: usize,
     /// The revision of the hub at that time.
     hub_revision: Revision,
@@ -100,7 +108,7 @@ impl HistoryJob {
         let mut wanted = |key: &[u8]| spans.as_ref().is_none_or(|spans| contains(spans, key));
         let history = view.history(self.from, self.to, JOB_LIMITS, &mut wanted, Wait::Block)?;
         if self.prev_kv {
-            // The event keeps its previous value for the front thread.
+            // Load the previous values now. Each event caches its own, so the front thread won't need the disk.
             for event in history.events.iter().filter(|event| !event.is_create()) {
                 event.encoded_with_previous(|| view.previous(event, Wait::Block))?;
             }
@@ -171,7 +179,8 @@ impl Hub {
         fitting.max(self.revisions_min())
     }
 
-    /// Watchers catch up only if steps are faster than the writes.
+    /// The minimum step length: twice the revisions published since the last step. Watchers would never catch up if
+    /// steps didn't outpace the writes.
     fn revisions_min(&self) -> usize {
         let published = self
             .catch_up
@@ -180,7 +189,7 @@ impl Hub {
         (2 * published as usize).max(1)
     }
 
-    /// The scan of a pool thread has ended.
+    /// Delivers the result of a scan that ran on a pool thread.
     pub(in crate::frontend) fn history_done(
         &mut self,
         job: &HistoryJob,
@@ -193,8 +202,8 @@ impl Hub {
         }
     }
 
-    /// Cancels the watchers that need a compacted revision, whatever they have received before (etcd issue 17529). The
-    /// compacted revision itself is still complete.
+    /// Cancels the watchers whose next revision has been compacted, even if they have already received events (etcd
+    /// issue 17529). The compaction revision itself can still be watched.
     fn cancel_compacted(&mut self, view: &View) {
         while let Some((next, id)) = self.waiting.first().copied() {
             if next >= view.compact_revision {
@@ -271,7 +280,8 @@ impl Hub {
             matches += found;
             for id in left {
                 self.fall_behind(id, revision);
-                // A watcher that is not parked waits for a page, and this scan continues without it.
+                // If the watcher wasn't parked, it failed because a page isn't in memory. This scan continues without
+                // it.
                 stuck |= self.watchers[&id].state == WatcherState::Behind;
             }
         }
@@ -343,7 +353,7 @@ impl Hub {
         waiting.filter(move |(_, id)| self.watchers[id].behind_since < began)
     }
 
-    /// The watchers that this scan serves have received everything before `next`.
+    /// Advances the watchers served by this scan, which have now received everything before `next`.
     fn advance_scanned(&mut self, from: Revision, next: Revision, began: u64) {
         let served: Vec<(Revision, WatcherId)> = self.served(from, next, began).collect();
         for (old, id) in served {
@@ -354,7 +364,8 @@ impl Hub {
         self.advance(next, next);
     }
 
-    /// Watchers that only need future events are synced now.
+    /// If `last` is beyond the hub's revision, marks the watchers waiting at `first` or later as synced, because they
+    /// only need future events.
     fn advance(&mut self, first: Revision, last: Revision) {
         if last <= self.revision {
             return;

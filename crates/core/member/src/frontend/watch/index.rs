@@ -1,4 +1,5 @@
-//! Finds the watchers of a key: exact keys are in a map, ranges in an interval tree. Knows nothing of revisions.
+//! Finds the watchers of a key. Watchers of single keys are kept in a hash map, and watchers of ranges in an interval
+//! tree. Revisions are tracked by the hub.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap};
@@ -37,7 +38,7 @@ pub(super) struct Index {
 }
 
 impl Index {
-    /// Clients must not know `seed`. They could otherwise choose ranges that turn the tree into a list.
+    /// `seed` must be secret from clients, who could otherwise choose ranges that degrade the tree into a list.
     pub(super) fn new(seed: u64) -> Index {
         Index {
             keys: HashMap::new(),
@@ -204,7 +205,7 @@ impl IntervalTree {
         at
     }
 
-    /// The intervals before the given one, and the others.
+    /// Splits the subtree `at` into the intervals that sort up to the given one, and those that sort after it.
     fn split(&mut self, at: NodeId, start: &Bytes, end: Option<&Bytes>) -> (NodeId, NodeId) {
         if at == NIL {
             return (NIL, NIL);
@@ -258,7 +259,7 @@ impl IntervalTree {
     }
 
     fn for_each(&self, key: &[u8], found: &mut impl FnMut(WatcherId)) {
-        // At most as long as the tree is deep, which is logarithmic except with extremely small probability.
+        // This stack grows with the depth of the tree, which is logarithmic with overwhelming probability.
         let mut open = vec![self.root];
         while let Some(at) = open.pop() {
             if at == NIL {

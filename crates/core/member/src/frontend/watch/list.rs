@@ -1,4 +1,4 @@
-//! Describes the watchers of a hub for operators. Never changes them.
+//! Lists a hub's watchers and their progress, for operators.
 
 use bytes::Bytes;
 
@@ -10,11 +10,12 @@ use crate::frontend::Token;
 pub struct WatcherInfo {
     /// The watch stream.
     pub stream: Token,
-    /// As in the request.
+    /// The watched key, or the start of the watched range.
     pub key: Bytes,
-    /// As in the request.
+    /// The end of the watched range, in the same form as in a watch request.
     pub range_end: Bytes,
-    /// The revisions that the connection has not taken yet. A stream that stalls delays all its watchers.
+    /// How many revisions the watcher lags behind, including those queued but not yet sent. A stalled stream delays all
+    /// of its watchers.
     pub behind: i64,
     /// The events in the queue of the stream.
     pub queued_events: u64,

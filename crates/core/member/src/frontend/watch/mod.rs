@@ -1,13 +1,20 @@
-//! The watch hub of a front thread: its watchers, how far each has received events, and the queues of its streams.
+//! The watch hub delivers events to the watchers of one front thread. It tracks how far each watcher has got, and
+//! queues responses for each stream. Like the rest of the frontend, it never reads a clock or blocks.
 //!
-//! A watcher is in one of three states:
-//! - *synced*: it receives each published batch.
-//! - *behind*: it reads past events from the store, in scans that it shares with the others that are behind.
-//! - *parked*: it is behind, and waits because too much is queued for its stream or for its connection.
+//! A slow client must neither lose events nor make the member buffer them without limit. The hub therefore stops
+//! queueing for such a client, and later reads the missed events back from the store. A watcher is in one of three
+//! states:
 //!
-//! In each state, `next` is the first revision whose events it has not received. All events before `next` are queued or
-//! sent, and the events of one revision are never split between two steps. So each event is sent exactly once and in
-//! order. Never reads a clock, and never waits.
+//! - *synced*: it receives events directly from each published batch.
+//! - *behind*: it reads past events from the store, in scans shared with the other watchers that are behind.
+//! - *parked*: it is behind, but has to wait because too much is queued for its stream or its connection.
+//!
+//! In every state, all of a watcher's events before its `next` revision have been queued or sent, and a revision's
+//! events are always queued together. This is why each event is sent exactly once and in order.
+//!
+//! `index` finds the watchers of a key, `catch_up` scans the history, `stream` holds each stream's queue, and `backlog`
+//! limits each connection. `shared_events` handles very large revisions, and `list` describes the watchers to
+//! operators.
 
 mod backlog;
 mod catch_up;
@@ -70,14 +77,15 @@ struct Watcher {
     /// The revision in the watcher's last progress notification. The client relies on having all events up to it.
     notified: Revision,
     state: WatcherState,
-    /// When the watcher fell behind, in the count of [`catch_up::CatchUp`]. Scans that began earlier do not serve it.
+    /// When the watcher fell behind, by the logical clock of [`catch_up::CatchUp`]. Scans that started earlier don't
+    /// serve it.
     behind_since: u64,
     no_put: bool,
     no_delete: bool,
     prev_kv: bool,
     fragment: bool,
-    /// `None` if the watcher wants no progress notifications. Otherwise whether to send the next one: it is not needed
-    /// if events were sent since the last one.
+    /// `None` if the watcher didn't ask for progress notifications. Otherwise, whether to send one at the next
+    /// interval, which is unnecessary if it has received events since the last interval.
     progress: Option<bool>,
     _memory: Reservation,
 }
@@ -118,7 +126,8 @@ pub(super) struct Hub {
     waiting: BTreeSet<(Revision, WatcherId)>,
     /// Synced watchers have received all events up to this revision.
     revision: Revision,
-    /// The last revision in a batch of the present store. `revision` may be ahead of it, because it also follows views.
+    /// The last revision published in a batch, or that of the snapshot that replaced the store. `revision` can be ahead
+    /// of this, because new watchers also advance it to the newest view.
     last_published: Revision,
     catch_up: catch_up::CatchUp,
     progress: BTreeSet<(Instant, Token)>,
@@ -187,7 +196,7 @@ impl Hub {
 
     /// Opens a stream.
     pub(super) fn open(&mut self, token: Token, memory: &Budget, now: Instant) {
-        // etcd adds up to a tenth, so that clients that arrive together do not receive their notifications together.
+        // Like etcd, add up to 10% of jitter, so that clients that connect together aren't all notified at once.
         let jitter = self.settings.progress_interval.mul_f64(self.chance() / 10.0);
         let interval = self.settings.progress_interval + jitter;
         let stream = WatchStream::new(self.backlogs.open(memory), now + interval, interval);
@@ -201,7 +210,7 @@ impl Hub {
             return;
         };
         self.progress.remove(&(stream.progress_at, token));
-        // etcd counts the remaining events as received.
+        // Like etcd, count the discarded events as sent in the metrics.
         self.events_pending -= stream.queued_events;
         self.events_sent += stream.queued_events;
         self.backlogs.close(stream.share);
@@ -262,7 +271,8 @@ impl Hub {
         self.send(token, head);
     }
 
-    /// Cancels the watchers of a stream whose range `check` refuses. The range is as in the request.
+    /// Cancels each watcher of a stream for which `check` fails. `check` receives the key and range end in the same
+    /// form as in a watch request.
     pub(super) fn cancel_unless(
         &mut self,
         token: Token,
@@ -284,7 +294,8 @@ impl Hub {
             self.forget(id);
             let head = WatchHead {
                 canceled: true,
-                // The text includes the status code, because clients need both to decide to fetch a new token.
+                // The reason includes the status code, because clients match on both code and message before they fetch
+                // a new token.
                 cancel_reason: status.to_string().into(),
                 ..WatchHead::new(view.revision.max(self.revision), watch_id)
             };
@@ -311,7 +322,7 @@ impl Hub {
         memory: Reservation,
     ) {
         if self.synced_count == 0 {
-            // No watcher has received the batches up to this view, and none needs them.
+            // No watcher is synced, so the hub can skip any batches up to this view that it hasn't received.
             self.revision = self.revision.max(view.revision);
         }
         let current = view.revision.max(self.revision);
@@ -324,8 +335,8 @@ impl Hub {
             watch_id,
             span,
             start,
-            // "From now on" means after everything that a reader may have seen, even if this hub has not received it
-            // yet.
+            // "From now on" must start after every revision that a read could have returned, even if this hub hasn't
+            // received that batch yet.
             next: if start == Revision::ZERO {
                 current + 1
             } else {
@@ -371,8 +382,8 @@ impl Hub {
         self.send(token, head);
     }
 
-    /// Responds with the revision that all watchers of the stream have received. There is no response unless each has
-    /// received everything up to the revision of this hub; clients repeat the request.
+    /// Answers a progress request with the hub's revision, provided that every watcher on the stream has received all
+    /// events up to it. Otherwise nothing is sent, and the client has to ask again.
     pub(super) fn request_progress(&mut self, token: Token) {
         failpoint!("beforeProgressIfSync");
         let Some(stream) = self.streams.get(&token) else {
@@ -399,7 +410,7 @@ impl Hub {
         self.send(token, WatchHead::new(self.revision, watch_id));
     }
 
-    /// A batch is visible in `view`.
+    /// Delivers a batch of events to the synced watchers. `view` already contains the batch.
     pub(super) fn publish(&mut self, view: &View, batch: &EventBatch) {
         for (revision, events) in batch.revisions() {
             let last = std::mem::replace(&mut self.last_published, revision);
@@ -422,7 +433,7 @@ impl Hub {
         self.revision = self.revision.max(batch.revision);
     }
 
-    /// The whole store was replaced.
+    /// Makes the watchers catch up from `view`, after a snapshot has replaced the whole store.
     pub(super) fn replaced(&mut self, view: &View) {
         self.last_published = view.revision;
         self.demote_all(view.revision);
@@ -459,7 +470,8 @@ impl Hub {
         }
     }
 
-    /// The watcher could not receive the events of `revision`. It is parked if its stream is blocked.
+    /// Moves back a watcher that couldn't receive the events of `revision`, so that it reads them from the store later.
+    /// It is parked if its stream is blocked.
     fn fall_behind(&mut self, id: WatcherId, revision: Revision) {
         self.remove_from_index(id);
         self.watcher_mut(id).next = revision;
@@ -498,7 +510,8 @@ impl Hub {
         let Ok(encoded) = encoded else {
             return false;
         };
-        // Encoding a huge revision takes long enough for the other front threads to use up the memory with it.
+        // Check again, because encoding a huge revision takes long enough for other front threads to use up the memory
+        // on their own copies.
         if encoded.len() > 64 && stream.is_blocked(&self.backlogs) {
             return false;
         }
@@ -514,8 +527,8 @@ impl Hub {
         true
     }
 
-    /// The store was replaced, or batches were missed. Synced watchers read the store from their own next revision on.
-    /// A watcher that waits for a later revision than the store has continues to wait (etcd issues 15271, 20221).
+    /// Makes the synced watchers catch up from the store, after it was replaced or batches were missed. A watcher whose
+    /// start revision is still in the future stays synced (etcd issues 15271, 20221).
     fn demote_all(&mut self, revision: Revision) {
         let mut ids: Vec<WatcherId> = self
             .streams
@@ -536,7 +549,8 @@ impl Hub {
         }
     }
 
-    /// The next messages for a client, about `bytes_max` bytes, whether there are more, and their number by kind.
+    /// Takes about `bytes_max` bytes of messages for a client. Returns the frames, whether to poll again, and the
+    /// message counts for the metrics.
     pub(super) fn poll(
         &mut self,
         token: Token,
@@ -554,7 +568,7 @@ impl Hub {
         self.events_pending -= sent;
         self.events_sent += sent;
         stream.count_unsent(&mut self.backlogs);
-        // The next poll shows that the frames of this one are sent.
+        // Ask for another poll even if the queue is empty, because that is how we learn that these frames were sent.
         let (more, counts) = (stream.unsent_bytes() > 0, stream.counts);
         if stream.has_room() && !stream.parked.is_empty() {
             match self.backlogs.is_full(&stream.share) {
@@ -583,7 +597,7 @@ impl Hub {
         progress.into_iter().chain(self.backlogs.next_tick()).min()
     }
 
-    /// Does the work of [`Hub::next_tick`] that is due.
+    /// Sends the progress notifications that are due, and checks for stalled streams.
     pub(super) fn tick(&mut self, now: Instant) {
         self.backlogs.tick(now);
         while let Some((at, token)) = self.progress.first().copied() {
@@ -602,8 +616,8 @@ impl Hub {
                 let Some(due) = self.watchers[&id].progress else {
                     continue;
                 };
-                // A client that does not read its messages receives no more notifications (etcd drops them if the
-                // channel is full). The next one is still due, because this one was not sent.
+                // Skip the notification if the client isn't reading its messages, as etcd does when its channel is
+                // full. We try again at the next interval.
                 if due && self.is_ready(token) && self.is_current(&self.watchers[&id]) {
                     self.watcher_mut(id).notified = self.revision;
                     self.send_progress(token, watch_id);
@@ -654,7 +668,8 @@ impl Hub {
         if stream.is_blocked(&self.backlogs) {
             watcher.state = WatcherState::Parked;
             stream.parked.insert(id);
-            // Otherwise a poll follows, and makes room.
+            // If the stream's own queue has room, it is the connection that is full, so wait for a turn there.
+            // Otherwise a later poll drains the queue and unparks the watcher.
             if stream.has_room() {
                 self.backlogs.wait(&mut stream.share, watcher.stream);
             }
@@ -701,7 +716,7 @@ impl Hub {
         self.watchers.remove(&id);
     }
 
-    /// A number from 0 up to 1.
+    /// A pseudo-random number in the range `0.0..1.0`.
     fn chance(&mut self) -> f64 {
         self.jitter = self
             .jitter
@@ -716,7 +731,7 @@ impl Hub {
 fn span_of(request: &WatchCreateRequest) -> Option<Span> {
     let key = match request.key.is_empty() {
         true => Bytes::from_static(&[0]),
-        // A part of the request would keep all of it in memory.
+        // Copy the key, because a slice would keep the whole request buffer alive.
         false => Bytes::copy_from_slice(&request.key),
     };
     match &request.range_end[..] {

@@ -1,5 +1,7 @@
-//! Revisions in which many watchers share many events, such as the deletion of a prefix. A list of all pairs of a watcher and
-//! an event would be too long, and most of it is not needed while streams are blocked. So each watcher looks up its own events.
+//! Delivers revisions in which many watchers match many events, such as the deletion of a large prefix.
+//!
+//! Normally the hub lists every (watcher, event) pair of a revision. Here that list would be huge, and mostly wasted on
+//! streams that are blocked. Instead we sort the events by key, and each watcher looks up its own.
 
 use mvcc::{Event, EventKind, View};
 use types::Revision;
@@ -26,7 +28,7 @@ impl<'a> SortedKeys<'a> {
 }
 
 impl Hub {
-    /// Whether [`Hub::queue_shared_events`] is cheaper than a list that already has this many pairs.
+    /// Whether the list of (watcher, event) pairs has grown so long that [`Hub::queue_shared_events`] is cheaper.
     pub(super) fn are_too_many(&self, pairs: usize, events: &[Event]) -> bool {
         pairs > 2 * (self.watchers.len() + events.len())
     }

@@ -1,4 +1,5 @@
-//! The watch stream of a client: its queue, and how the queue becomes messages. Knows nothing of the store.
+//! Queues the responses of one watch stream and turns them into messages. Small responses for the same watcher are
+//! merged, and large ones are split into fragments if the client has asked for that.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,7 +18,7 @@ use crate::frontend::{Frame, FrameCounts};
 /// the client has read. A single revision may exceed the limit, however large it is.
 pub(super) const QUEUE_BYTES_MAX: usize = 1 << 20;
 
-/// Parked watchers continue below this limit.
+/// Parked watchers resume once the queue has shrunk below this many bytes.
 pub(super) const QUEUE_BYTES_LOW: usize = QUEUE_BYTES_MAX / 2;
 
 /// The events of several revisions are joined to one response up to this size.
@@ -26,7 +27,8 @@ const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// The approximate memory of a queued item besides its events.
 const ITEM_BYTES: usize = 64;
 
-/// Fewer bytes do not count as unsent after they were taken from the queue. The charge for the stream covers them.
+/// Batches smaller than this stop counting as unsent as soon as they leave the queue, because the stream's fixed memory
+/// charge covers them.
 const TAKEN_BYTES_MIN: usize = 1 << 10;
 
 /// The events of one response.
@@ -50,7 +52,7 @@ enum Item {
 pub(super) struct WatchStream {
     queue: VecDeque<Item>,
     queued_bytes: usize,
-    /// The bytes of the last `pop`. They are sent when the next one begins.
+    /// The bytes returned by the last `pop`. They count as unsent until the next `pop`.
     taken_bytes: usize,
     pub(super) share: Share,
     /// The messages of the last `pop` by kind.
@@ -130,7 +132,7 @@ impl WatchStream {
         self.queue.is_empty()
     }
 
-    /// The revision in the header of the next message, if that has events.
+    /// The header revision of the first queued message, if that message contains events.
     pub(super) fn oldest_revision(&self) -> Option<Revision> {
         match self.queue.front()? {
             Item::Events { revision, .. } => Some(*revision),

@@ -1,4 +1,5 @@
-//! Starts members of an etcd-compatible cluster inside a Rust test. They run the same code as `mainstay server`.
+//! Runs an etcd-compatible server or cluster inside your Rust tests, with no binary to install. The members run the
+//! same code as `mainstay server`.
 //!
 //! ```
 //! let member = mainstay_server::Member::start()?;
@@ -7,9 +8,11 @@
 //! # Ok::<(), mainstay_server::Error>(())
 //! ```
 //!
-//! Each member has its own ports, data directory and threads, so tests can run in parallel. The functions block, need
-//! no async runtime, and may be called inside one. The library never handles a signal, ends the process, or reads an
-//! `ETCD_` variable.
+//! Use [`Member::start`] for a single member with the default settings, or a [`Builder`] to pass flags, enable TLS or
+//! start a larger cluster. Each member has its own ports, data directory and threads, so tests can run in parallel.
+//!
+//! All functions block. They don't need an async runtime, but it is safe to call them inside one. The library never
+//! installs a signal handler, exits the process or reads `ETCD_` environment variables.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -53,7 +56,7 @@ impl Member {
         Member::builder().start()
     }
 
-    /// Returns the default settings, for a member with other flags or for a larger cluster.
+    /// Returns a builder with the default settings. Use it to pass flags or to start a larger cluster.
     pub fn builder() -> Builder {
         Builder::default()
     }
@@ -73,9 +76,10 @@ impl Member {
         &self.data_dir
     }
 
-    /// Stops the member, if it runs, and keeps its data. In-flight requests may fail. The listeners and the files are
-    /// closed when this returns. A few idle threads end about a second later, and so do those of `--backup-target`,
-    /// which may have files open until then.
+    /// Stops the member if it is running, and keeps its data. In-flight requests may fail.
+    ///
+    /// The member's listeners and files are closed when this returns, although a few idle threads take about a second
+    /// longer to exit. With `--backup-target`, the backup threads may keep files open until then.
     ///
     /// # Errors
     /// [`Error::Member`] if the member has failed since its start, for example because of its disk.
@@ -96,7 +100,8 @@ impl Member {
         Ok(())
     }
 
-    /// Waits until the member has reached a quorum for the first time since its start, and serves clients.
+    /// Waits until the member serves clients, which it does once it has reached a quorum for the first time since it
+    /// started.
     ///
     /// # Errors
     /// [`Error::Member`] if the member has stopped, or is not ready within a minute.
@@ -139,14 +144,14 @@ impl Builder {
         self
     }
 
-    /// Serves clients by `https`. This needs the flags `--cert-file` and `--key-file`, or `--auto-tls`.
+    /// Serves clients over HTTPS. You must also pass either `--cert-file` and `--key-file`, or `--auto-tls`.
     pub fn client_tls(mut self) -> Builder {
         self.has_tls = true;
         self
     }
 
-    /// Starts a cluster of one member, and waits until it serves clients. With `--join` or a discovery service, this
-    /// waits for the other cluster without a time limit, as the server does.
+    /// Starts a single-member cluster, and waits until it serves clients. With `--join` or a discovery service, this
+    /// waits indefinitely for the other cluster, as the server does.
     ///
     /// # Errors
     /// If a flag is invalid, the data directory is damaged or in use, or the member is not ready within a minute.
@@ -157,7 +162,7 @@ impl Builder {
     /// Starts a cluster of `size` members with the names `m1`, `m2` and so on, and waits until all serve clients.
     ///
     /// # Errors
-    /// As for [`start`](Self::start). Only a single member can have a given data directory.
+    /// As for [`start`](Self::start). Also fails if a data directory is set and `size` is greater than 1.
     pub fn start_cluster(&self, size: usize) -> Result<Vec<Member>, Error> {
         self.check(size)?;
         let mut members = (1..=size)
@@ -168,7 +173,8 @@ impl Builder {
             .map(|(number, member)| format!("m{number}={}", member.peer_url()))
             .collect();
         for member in &mut members {
-            // The default for a single member follows its `--name`.
+            // A single member keeps the default `--initial-cluster`, which stays correct if the caller overrides
+            // `--name`.
             if size > 1 {
                 member.args.push(format!("--initial-cluster={}", peers.join(",")));
             }
@@ -235,19 +241,19 @@ impl Builder {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The settings of the [`Builder`] are not possible.
+    /// The settings of the [`Builder`] are invalid.
     #[error("{0}")]
     Settings(String),
-    /// The system refused a port or a temporary directory.
+    /// A port or a temporary directory could not be allocated.
     #[error("cannot get a port or a directory for a member: {0}")]
     Io(#[from] io::Error),
-    /// The member refused its flags or its files, has failed, or is not ready.
+    /// The member rejected its flags or its files, has failed, or is not ready.
     #[error("{0}")]
     Member(String),
 }
 
-/// A port that stays reserved while its member is stopped. The socket is bound and never listens. Linux then does not
-/// choose the port for another socket, but lets the member listen on it, because both set `SO_REUSEADDR`.
+/// Keeps a port reserved even while its member is stopped, using a socket that is bound but never listens. Linux won't
+/// assign the port to another socket, but still lets the member listen on it, because both set `SO_REUSEADDR`.
 #[derive(Debug)]
 struct Port {
     url: String,

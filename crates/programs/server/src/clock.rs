@@ -36,7 +36,7 @@ pub fn unix_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A point in time as nanoseconds since the start.
+/// Converts an instant to nanoseconds since the clock started, so that it fits in an atomic.
 pub fn nanos(at: Instant) -> u64 {
     u64::try_from(at.since_start().as_nanos()).unwrap_or(u64::MAX)
 }

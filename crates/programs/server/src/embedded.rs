@@ -1,5 +1,5 @@
-//! A server inside another program, for the crate `mainstay-server`. Unlike `run`, this never changes the process: its
-//! signals, limits and allocator stay as they are.
+//! Runs a server inside another program, for the `mainstay-server` crate. Unlike `run`, it leaves process-wide state
+//! such as signal handlers, resource limits and the allocator alone.
 
 use std::path::Path;
 use std::sync::mpsc::{Sender, channel};
@@ -18,10 +18,11 @@ use crate::driver::Event;
 use crate::run::write_notices;
 use crate::server::Server;
 
-/// How long in-flight requests may take at the stop. It is short, because the caller may block the thread of its own
-/// clients, which then cannot close their connections.
+/// How long in-flight requests get to finish at shutdown. It is short because the caller may be blocking the very
+/// thread that its clients run on, in which case they can't close their connections.
 const DRAIN_MAX: Duration = Duration::from_millis(100);
-/// How long a start waits for a locked data file. A new child process holds the locks of its parent until its `exec`.
+/// How long a start waits for a locked data file. If the host program spawns a child process, the child briefly shares
+/// its file locks until it calls `exec`.
 const LOCKED_MAX: Duration = Duration::from_secs(2);
 /// How long jobs such as a backup may keep the files open after the stop.
 const RELEASE_MAX: Duration = Duration::from_secs(60);
@@ -64,7 +65,8 @@ impl Embedded {
         let ((events, receiver), (opened, is_open)) = (channel(), channel());
         let progress = Arc::new(Progress::default());
         let (sender, reported) = (events.clone(), progress.clone());
-        // The start runs async runtimes, which tokio forbids on a thread of the caller's runtime.
+        // Start on a new thread, because starting blocks on async runtimes, which tokio forbids inside the caller's
+        // runtime.
         let run = move || {
             let started = Server::start(*config, log.clone(), RealDisk::shared(), sender, receiver);
             let result = started.map_err(|error| error.to_string()).and_then(|server| {
@@ -76,7 +78,7 @@ impl Embedded {
             log.flush();
             result
         };
-        // The start may have to decode a nested txn.
+        // Starting may decode a deeply nested transaction, which needs a large stack.
         let thread = thread::Builder::new()
             .name("embedded".into())
             .stack_size(state_machine::APPLY_STACK_BYTES);
@@ -163,7 +165,7 @@ fn serve(server: &Server, progress: &Progress, log: &Log) -> Result<(), String> 
     }
 }
 
-/// Frees the resources that the end of a process would free.
+/// Ends the server's threads and waits until its files are closed. A standalone server leaves this to the process exit.
 fn release(server: Server, data_dir: &Path) -> Result<(), String> {
     let driver = server.close();
     match wait_until(RELEASE_MAX, || {

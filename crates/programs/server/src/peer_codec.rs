@@ -1,5 +1,5 @@
-//! Encodes and decodes the HTTP requests and responses between members, except for raft messages. Everything is
-//! written exactly like in etcd, and read tolerantly.
+//! Encodes and decodes the HTTP requests and responses between members, except for raft messages. The peer may be etcd,
+//! so we write exactly what etcd writes, and are tolerant in what we read.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -76,7 +76,8 @@ pub fn read_leader_response(request: LeaderRequest, http: &HttpResponse) -> Lead
     }
 }
 
-/// Whether the body has the text of `status`. Between members, etcd may omit its prefix or use another one.
+/// Whether the body contains the message of `status`. The `etcdserver:` prefix is ignored, because etcd may omit or
+/// change it in responses to peers.
 pub fn has_error(response: &HttpResponse, status: &error::Status) -> bool {
     String::from_utf8_lossy(&response.body).contains(status.message.trim_start_matches("etcdserver: "))
 }

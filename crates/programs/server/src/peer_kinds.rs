@@ -1,5 +1,8 @@
-//! Finds out whether the other members run locks and elections by our rules. Next to etcd, a cancelled call must leave
-//! more keys alone: see [`recipes::Cluster`].
+//! Finds out whether all members follow Mainstay's rules for locks and elections.
+//!
+//! A cancelled lock or campaign call deletes its key, but if any member may be etcd, there are more cases in which that
+//! isn't safe (see [`recipes::Cluster`]). Members announce that they follow the rules with a header in their `/version`
+//! response.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -12,7 +15,7 @@ use rafthttp::{Call, Transport};
 use recipes::Cluster;
 use types::MemberId;
 
-/// A header of `/version` on peer URLs. Neither etcd nor Mainstay 1.0.0 sends it.
+/// The header in `/version` responses on peer URLs that announces our rules. Neither etcd nor Mainstay 1.0.0 sends it.
 pub const LOCK_RULES_HEADER: &str = "x-mainstay-lock-rules";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -23,14 +26,15 @@ pub struct PeerKinds(Arc<Mutex<BTreeMap<MemberId, Peer>>>);
 
 #[derive(Default)]
 struct Peer {
-    /// The start of the connection for which the member has been asked. Its program may change between two connections.
+    /// The start time of the connection during which we last asked the member. We ask again after each reconnection,
+    /// because its binary may have been swapped.
     asked_for: Option<Instant>,
     follows_rules: bool,
     attempts: usize,
 }
 
 impl PeerKinds {
-    /// A member that has never answered may be etcd.
+    /// Whether all members are known to follow our rules. A member that has never answered is assumed to be etcd.
     pub fn cluster(&self, shared: &Shared) -> Cluster {
         let (info, peers) = (shared.cluster_info(), lock(&self.0));
         let follows_rules =

@@ -1,9 +1,9 @@
-//! Finds the process that has a port, so that an error can name it. The system shows only processes of the same user, or
-//! all to root.
+//! Finds the process that is listening on a port, so that an "address in use" error can name it. Unless we run as root,
+//! only processes of the same user are visible.
 
 use procfs::process::{FDTarget, all_processes};
 
-/// The process that listens on a TCP port: its name and ID.
+/// Returns the name and ID of the process that listens on a TCP port, or `None` if it can't be found.
 pub fn listener_on(port: u16) -> Option<String> {
     let sockets = [procfs::net::tcp(), procfs::net::tcp6()];
     let listening = sockets.into_iter().flatten().flatten().find(|socket| {

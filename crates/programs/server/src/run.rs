@@ -1,4 +1,8 @@
-//! From the command line to the exit code: signals, systemd, and the log lines of etcd's process.
+//! Runs the server as a process, from the command line to the exit code.
+//!
+//! This module loads the settings, sets up logging and signal handling, keeps systemd informed, and waits for events
+//! from the `Server`. Its log lines and exit codes follow etcd's, because scripts depend on them. When a person starts
+//! `mainstay` in a terminal, it prints a short greeting and only warnings instead.
 
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
@@ -19,7 +23,7 @@ use crate::bootstrap::StartError;
 use crate::driver::Event;
 use crate::server::{Server, texts};
 
-/// How often systemd hears from a member that is not ready yet.
+/// How often we send systemd a status update while the member isn't ready.
 const START_REPORT: Duration = Duration::from_secs(5);
 
 /// The hint for a port that is in use.
@@ -82,8 +86,8 @@ pub fn run(program: &str, args: &[String], env: &[(String, String)]) -> ExitCode
     code
 }
 
-/// Whether a person has started the server in a terminal as `mainstay`, and did not choose how it logs. The server then
-/// greets with its address, and logs only warnings, in a short form.
+/// Whether the server was started in a terminal as `mainstay`, without any logging flags. It then prints a greeting
+/// with its address, and logs only warnings and errors, in a short format.
 fn is_interactive(program: &str, config: &Config) -> bool {
     is_for_a_person(program) && !config.log_is_given
 }
@@ -92,8 +96,8 @@ fn is_for_a_person(program: &str) -> bool {
     !program.ends_with("etcd") && std::io::stderr().is_terminal()
 }
 
-/// The first lines on a terminal, when the server accepts clients. `program` is what the user typed, because the program
-/// may not be in a directory of PATH.
+/// The text shown in a terminal once the server accepts clients. The example command repeats `program` as the user
+/// typed it, because the binary may not be on the `PATH`.
 fn greeting(program: &str, config: &Config, line: ReleaseLine) -> String {
     let clients = texts(&config.listen_client_urls).join(", ");
     let is_local = |url: &Url| url.host() == "localhost" || url.host().starts_with("127.");
@@ -234,7 +238,8 @@ fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
             return ExitCode::FAILURE;
         }
         Err(error) => {
-            // etcd logs all other start errors under this text: etcdmain/etcd.go. Scripts search for it.
+            // etcd logs all other start errors as "discovery failed", and scripts search for that text
+            // (etcdmain/etcd.go).
             log.fatal("discovery failed").error(&error).emit();
             return ExitCode::FAILURE;
         }
@@ -310,7 +315,7 @@ fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
     closing("closed etcd server");
     log.flush();
     if std::process::id() == 1 {
-        // The kernel ignores the default action of a signal for process 1.
+        // As PID 1, for example in a container, we can't die by re-raising the signal, because the kernel ignores it.
         return ExitCode::SUCCESS;
     }
     let _ = emulate_default_handler(signal);
@@ -326,9 +331,9 @@ fn fail(log: &Log, fatal: &member::Fatal) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Handles SIGTERM and SIGINT. The first signal stops the server in order, the second at once. Before the server
-/// has started, the first signal also ends it at once: the start may wait for a lock or a quorum without limit, and
-/// nothing has been acknowledged yet.
+/// Handles SIGTERM and SIGINT. The first signal starts a graceful shutdown, and a second one exits at once. During
+/// startup even the first signal exits at once, because startup can wait indefinitely for a lock or a quorum, and no
+/// write has been acknowledged yet.
 fn watch_signals(events: Sender<Event>, started: Arc<AtomicBool>, log: &Log) -> std::io::Result<()> {
     let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT])?;
     let log = log.clone();

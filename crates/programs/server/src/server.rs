@@ -1,4 +1,8 @@
-//! Starts and stops a server: the member with its driver, front threads and listeners.
+//! Assembles a server from its parts, and shuts it down again.
+//!
+//! [`Server::start`] checks the settings and binds the ports first, so that mistakes are reported early. It then
+//! bootstraps and opens the member, and starts the backups, the driver, the front threads and the peer transport. The
+//! caller (`run` or `embedded`) waits for events, and lets clients in once the member can serve them.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::mpsc::{Receiver, Sender};
@@ -33,17 +37,17 @@ use crate::{peers, usage_host};
 
 /// Pause between attempts to open a data directory that another process has locked.
 const LOCK_PAUSE: Duration = Duration::from_millis(100);
-/// Time after which the locked directory is logged: etcd's server/storage/backend.go.
+/// How long we wait for a locked data directory before logging etcd's message about it (server/storage/backend.go).
 const LOCK_WARNING: Duration = Duration::from_secs(10);
 /// How long the stages may take to write their queues to disk when the server stops.
 const STOP_MAX: Duration = Duration::from_secs(60);
-/// How long the last traces may take when the server stops.
+/// How long we wait for the remaining traces to be exported when the server stops.
 const LAST_TRACES_MAX: Duration = Duration::from_secs(2);
 
 pub struct Server {
     driver: Arc<Driver>,
     fronts: Arc<Vec<CommandSender>>,
-    /// Listeners that open when the member is ready.
+    /// The client listeners, which are bound but don't accept connections until `accept_clients` takes them.
     client_listeners: Mutex<Vec<Listener>>,
     events: Receiver<Event>,
     /// Keeps the channel of `events` open.
@@ -59,8 +63,9 @@ pub struct Server {
 }
 
 impl Server {
-    /// Opens the listeners and the member, and starts all threads. Clients are accepted from
-    /// [`accept_clients`](Server::accept_clients) on. Later events arrive by [`next_event`](Server::next_event).
+    /// Opens the listeners and the member, and starts all threads. Clients aren't served until the caller invokes
+    /// [`accept_clients`](Server::accept_clients), which it should do when [`next_event`](Server::next_event) reports
+    /// that the member is ready or readable.
     pub fn start(
         mut config: Config,
         log: Log,
@@ -98,7 +103,8 @@ impl Server {
             let in_wal = || member::release_line_in_wal(&*disk, &wal_dir(&config));
             let line = line.or_else(in_wal);
             lacks_line = line.is_none();
-            // A member that has joined but not received the cluster version yet learned its line from its peers.
+            // If the member has joined but not yet received the cluster version, use the release line that it learned
+            // from its peers.
             let learned =
                 || member::last_release_line(&*disk, &config.data_dir).filter(|_| has_log(&config, &*disk));
             config.emulated = line.or_else(learned).unwrap_or_default();
@@ -148,7 +154,7 @@ impl Server {
                 bootstrap::resume_join(&mut member_config, &config, &dialer);
             }
         }
-        // A new member has only now learnt the release of its cluster.
+        // Check again, because a new member has only now learned its cluster's release line.
         config
             .check_leftovers(member_config.line, has_data)
             .map_err(StartError::Settings)?;
@@ -177,7 +183,7 @@ impl Server {
         let views = front_parts.first().map(|parts| parts.views.clone());
         let views = views.expect("the member was opened with at least one front");
         let mailboxes: Vec<Arc<Mailbox>> = front_parts.iter().map(|_| Arc::new(Mailbox::default())).collect();
-        // The log archive must hold its WAL segments before the first purge.
+        // Start backups before the driver, so that the log archive can hold its WAL segments before the first purge.
         let backups = backups.map(|settings| {
             backups::start(
                 settings,
@@ -302,7 +308,8 @@ impl Server {
         self.accept(listeners);
     }
 
-    /// embed/serve.go and embed/etcd.go: a listener that serves both plain text and TLS logs two lines.
+    /// Logs that a listener is serving. As in etcd, a listener with both plain text and TLS logs two lines
+    /// (embed/serve.go and embed/etcd.go).
     fn announce_listener(&self, listener: &Listener) {
         let traffic = match listener.kind {
             ListenerKind::Client { http: true } => "grpc+http",
@@ -330,7 +337,7 @@ impl Server {
         }
     }
 
-    /// The release of etcd as which the member serves.
+    /// The etcd release line that the member emulates.
     pub fn release_line(&self) -> ReleaseLine {
         self.driver.shared().line
     }
@@ -353,8 +360,9 @@ impl Server {
         })
     }
 
-    /// Stops in order: the server accepts no new clients, in-flight requests finish within `timeout`, and the
-    /// member writes its queues to disk. The rest of the log archive and the remaining traces are sent last.
+    /// Shuts down gracefully. The server stops accepting clients, gives in-flight requests up to `timeout` to finish,
+    /// and lets the member write its queues to disk. The rest of the log archive and the remaining traces are sent
+    /// last.
     pub fn stop(&self, timeout: Duration) -> Result<(), Fatal> {
         for front in self.fronts.iter() {
             let _ = front.send(FrontCommand::Stop);
@@ -374,8 +382,9 @@ impl Server {
         Ok(())
     }
 
-    /// Lets all threads end, also after a failure, for a process that continues. The driver is freed when the stages
-    /// and the front threads have ended.
+    /// Tells all threads to exit, even after a failure, for an embedded server whose process keeps running. The driver
+    /// is freed once the stage and front threads have ended, which the caller can observe through the returned
+    /// reference.
     pub fn close(self) -> Weak<Driver> {
         for front in self.fronts.iter() {
             let _ = front.send(FrontCommand::Stop);
@@ -440,7 +449,7 @@ fn wal_dir(config: &Config) -> std::path::PathBuf {
     config.wal_dir.clone().unwrap_or_else(usual)
 }
 
-/// Opens the member. Without `--emulated-version`, it serves as the release of its cluster.
+/// Opens the member. Without `--emulated-version`, it emulates the release line that its cluster is on.
 fn open_member(
     disk: &Arc<dyn Disk>,
     member: &mut member::Config,
@@ -450,7 +459,7 @@ fn open_member(
 ) -> Result<member::Member, StartError> {
     // Each attempt repeats its log lines; show them only once.
     let once = Once::new(log);
-    // Request IDs rely on the seed if the clock is wrong, so it must not come from the clock.
+    // The seed keeps request IDs unique even if the clock is wrong, so it must not be derived from the clock.
     let seed = RandomState::new().hash_one(());
     loop {
         let open = || member::open(disk, member, clock.now(), unix_ms(), seed, &once);
@@ -474,7 +483,7 @@ fn open_member(
     }
 }
 
-/// Opens something in the data directory. While another process has locked it, this tries again without limit.
+/// Calls `open`, and retries for as long as another process has the data directory locked.
 fn wait_for_directory<T>(log: &Log, open: impl Fn() -> Result<T, member::Error>) -> Result<T, member::Error> {
     let start = Instant::now();
     let (mut waits, mut warned) = (false, false);
@@ -581,8 +590,8 @@ pub fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
 
-/// Refuses a `--data-dir` that is the folder `member` of a data directory. A new store in it would look like a loss of all
-/// data.
+/// Catches two common mistakes: a `--data-dir` that points at the `member` subdirectory, and a directory mounted in
+/// place of the data file. In the first case we would create an empty store, which would look as if all data were lost.
 fn check_directory(config: &Config, disk: &dyn Disk) -> Result<(), StartError> {
     let dir = &config.data_dir;
     let has = |name: &str| matches!(disk.metadata(&dir.join(name)), Ok(Some(_)));

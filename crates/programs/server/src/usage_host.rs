@@ -1,4 +1,4 @@
-//! Connects the crate `usage-stats` with the clock, the store and the front threads, and runs its background work.
+//! Gives the `usage-stats` crate access to the clock, the store and the front threads, and runs its background thread.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -19,11 +19,13 @@ struct Host {
     clock: Clock,
     views: mvcc::ViewSource,
     fronts: Vec<Arc<Mailbox>>,
-    /// A batch that arrives late is part of the next collection.
+    /// The channel on which front threads return their statistics. It is reused, so a late batch joins the next
+    /// collection.
     batches: (Sender<Batch>, Mutex<Receiver<Batch>>),
 }
 
-/// Starts the thread, which ends when the result is dropped. `with_traffic` prepares the traffic for the metrics page.
+/// Starts the background thread, which ends when the result is dropped. With `with_traffic`, it also prepares the
+/// traffic per prefix and per user for the metrics page.
 pub fn start(
     timeline: Arc<Timeline>,
     clock: Clock,

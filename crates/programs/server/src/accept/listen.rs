@@ -1,5 +1,7 @@
-//! The listeners for clients, peers and metrics. They are opened before the member, so that an occupied port fails
-//! the start early. Clients are accepted only when the member is ready.
+//! Opens the listening sockets for clients, peers and metrics.
+//!
+//! The sockets are bound before the member is opened, so that a port in use fails the start early. Client connections
+//! are accepted only later, once the member can serve them.
 
 use std::fs;
 use std::io;
@@ -32,7 +34,7 @@ impl ListenError {
         }
     }
 
-    /// The error for a TCP port, with the next step if another process listens on it.
+    /// Builds the error for a TCP port. If the port is in use, the message also tells the operator what to do about it.
     fn on_port(url: &Url, kind: ListenerKind, error: &io::Error) -> ListenError {
         let mut found = ListenError::new("tcp", url.address(), error);
         if error.kind() == io::ErrorKind::AddrInUse {
@@ -50,7 +52,7 @@ impl ListenError {
     }
 }
 
-/// Opens all listeners of the settings, with the connection limit of their kind.
+/// Opens every configured listener. Peer, client and metrics listeners have separate connection limits.
 pub fn open_all(
     config: &Config,
     tls_configs: &TlsConfigs,
@@ -59,7 +61,7 @@ pub fn open_all(
     let http = config.listen_client_http_urls.is_empty();
     let mut listeners = Vec::new();
     for url in &config.listen_peer_urls {
-        // etcd ignores the scheme of a unix socket for peers: it never has TLS.
+        // etcd never uses TLS on a Unix socket for peers, even if its scheme is `unixs`.
         let tls = (url.scheme() == Scheme::Https)
             .then(|| tls_configs.for_peers())
             .flatten();
@@ -104,7 +106,7 @@ fn open(
             (given.to_string(), ListenerSocket::Unix(listener))
         }
         Scheme::Http | Scheme::Https => {
-            // The hosts file of a container may lack this name.
+            // A container's hosts file may have no entry for `localhost`.
             let numeric = given.replace("localhost", "127.0.0.1");
             let listener = listen_tcp(&numeric, config.socket_reuse_port)
                 .map_err(|error| ListenError::on_port(url, kind, &error))?;

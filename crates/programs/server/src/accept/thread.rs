@@ -22,10 +22,10 @@ use crate::grpc::{self, ConnectionPolicy};
 use crate::http::{self, HttpRoutes, peer_endpoints};
 use crate::services::auth::Bearer;
 
-/// Concurrent DNS lookups. The host names in certificates of peers are resolved.
+/// The most concurrent DNS lookups per thread. Lookups are needed to check the host names in peer certificates.
 const LOOKUPS_MAX: usize = 4;
 
-/// The memory of an idle connection, and the additional memory for TLS.
+/// The estimated memory of an idle connection, and what TLS adds to it.
 const CONNECTION_BYTES: usize = 8 << 10;
 const TLS_BYTES: usize = 24 << 10;
 
@@ -141,7 +141,8 @@ async fn serve_socket(
     let Some(mut socket) = admitted else {
         return;
     };
-    // Not before the handshake, or sockets without a certificate could use up the memory of clients that have one.
+    // Without authentication, every client is exempt from the stricter memory limit for anonymous connections. We wait
+    // until after the handshake, so that sockets without a certificate can't use up the memory of legitimate clients.
     if !front.is_auth_enabled() {
         memory.log_in();
     }
@@ -149,7 +150,8 @@ async fn serve_socket(
     // Like etcd, ignore the name in a certificate if clients are not required to have one.
     let requires_certificate = front.common.config.client_tls.client_cert_auth;
     let common_name = socket.common_name().filter(|_| requires_certificate);
-    // An HTTP listener without the gateway gives no access to keys, and the console must not change that.
+    // A `--listen-client-http-urls` listener gives no access to keys if the gateway is off, so it must not serve the
+    // console either.
     let serves_keys = kind != ListenerKind::ClientHttp || front.common.config.enable_grpc_gateway;
     let routes = HttpRoutes::Client {
         tls,

@@ -1,4 +1,5 @@
-//! The TLS settings of all listeners, by the flags of the server (embed/etcd.go).
+//! Checks the TLS flags and loads the certificates for all listeners, with etcd's rules and warnings (etcd:
+//! embed/etcd.go).
 
 use std::sync::Arc;
 
@@ -57,7 +58,7 @@ impl TlsConfigs {
                 .emit();
             }
         }
-        // etcd ignores the scheme of a unix socket for peers: it never has TLS.
+        // etcd never uses TLS on a Unix socket for peers, even if its scheme is `unixs`.
         let secure = config
             .listen_peer_urls
             .iter()
@@ -85,8 +86,8 @@ impl TlsConfigs {
         if info.is_empty() && info.trusted_ca_file.is_empty() && info.server_name.is_empty() {
             return Ok(None);
         }
-        // Load the files even if no listener here uses TLS. Offer no ALPN protocol, so that the peer speaks
-        // HTTP/1.1: its listener also offers HTTP/2, but cannot serve it there.
+        // The certificates are loaded even if none of our own listeners uses TLS. We offer no ALPN protocol, so that
+        // the peer speaks HTTP/1.1. Its listener advertises HTTP/2 too, but can't serve it on the peer port.
         let side = ClientSide::new(&info, &[]).map_err(|error| error.to_string())?;
         Ok(Some(Arc::new(
             side.with_observer(CertificateReports::new(&info, "client", log)),
@@ -158,7 +159,7 @@ impl TlsConfigs {
         Ok(())
     }
 
-    /// Logs the settings that clients will meet.
+    /// Logs the client TLS settings, if there are any.
     pub fn announce_clients(&self, config: &Config, log: &Log) {
         if !self.client_info.is_empty() {
             log.info("starting with client TLS")
@@ -168,7 +169,7 @@ impl TlsConfigs {
         }
     }
 
-    /// For a client listener with at least one secure URL.
+    /// The TLS settings for a client listener. `plain_too` means that the same port also accepts plain text.
     pub fn for_clients(&self, plain_too: bool) -> Option<ListenerTls> {
         Some(ListenerTls {
             side: self.client.clone()?,
@@ -178,7 +179,7 @@ impl TlsConfigs {
         })
     }
 
-    /// For a secure metrics listener.
+    /// The TLS settings for a metrics listener, which uses the same certificate as the client listeners.
     pub fn for_metrics(&self) -> Option<ListenerTls> {
         Some(ListenerTls {
             check_san: !self.client_info.skip_client_san_verify,
@@ -186,7 +187,7 @@ impl TlsConfigs {
         })
     }
 
-    /// For a secure peer listener.
+    /// The TLS settings for a peer listener.
     pub fn for_peers(&self) -> Option<ListenerTls> {
         Some(ListenerTls {
             side: self.peer.clone()?,

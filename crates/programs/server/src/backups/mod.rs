@@ -1,6 +1,12 @@
-//! Drives the [`backup::Archiver`], which decides when to take backups and upload log files. One thread feeds it with the
-//! member's state and the time, and two workers carry out its actions. No other thread waits for them, except for the last
-//! upload when the server stops.
+//! Runs scheduled backups and the log archive inside the server.
+//!
+//! The decisions are made by [`backup::Archiver`], a state machine without I/O. The `archiver` thread feeds it the time
+//! and the member's state (`source`), and passes the resulting actions to two worker threads (`workers`). Each worker
+//! serves one *lane*: one takes backups and the other uploads log files, so a long backup doesn't delay the log
+//! archive.
+//!
+//! The rest of the server never waits for these threads, except for the final upload at shutdown. A slow or unreachable
+//! backup target therefore doesn't block clients.
 
 mod other_clusters;
 mod source;
@@ -22,12 +28,14 @@ use crate::metrics::backups::{LogStatus, Status};
 pub use source::Source;
 use workers::{Common, Message, Supervisor};
 
-/// How often the applied index is sampled. A write in the last 100 ms of a second may be dated to the next one.
+/// How often the applied index is sampled. A write in the last 100 ms of a second may therefore be timestamped with the
+/// following second.
 const TICK: Duration = Duration::from_millis(100);
-/// Docker kills a container ten seconds after SIGTERM.
+/// The time limit for the final upload at shutdown. It is short because Docker kills a container ten seconds after
+/// SIGTERM.
 const LAST_UPLOAD_MAX: Duration = Duration::from_secs(5);
 
-/// The running threads. They end when this is dropped, or when their action returns.
+/// A handle to the backup threads. When it is dropped they exit, though a worker first finishes its current action.
 pub struct Backups {
     pub status: Arc<Mutex<Status>>,
     messages: Sender<Message>,
@@ -53,7 +61,8 @@ impl Drop for Backups {
     }
 }
 
-/// Holds the WAL for the log archive, and starts the threads.
+/// Starts the backup threads. If the log archive is enabled, this also stops the member from purging WAL segments that
+/// haven't been archived yet.
 pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<Backups> {
     let is_encrypted = !settings.options.recipients.is_empty();
     log.info("scheduled backups are enabled")
@@ -98,12 +107,12 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
 /// The thread that runs the archiver. It never touches a disk or the target, so nothing can make it hang.
 struct Driver {
     common: Arc<Common>,
-    /// By lane.
+    /// Indexed by [`Lane`].
     supervisors: [Supervisor; 2],
     log: Log,
     status: Arc<Mutex<Status>>,
     started_at: Instant,
-    /// The same moment in seconds since 1970.
+    /// `started_at` as a Unix timestamp in seconds.
     start_time: i64,
     stop_reply: Option<Sender<Result<(), String>>>,
 }

@@ -1,14 +1,19 @@
-//! Looks for this cluster's data under another cluster ID. A member that starts empty after its peer URL or token has changed
-//! founds a cluster with a new ID, and finds nothing amiss in its own folder of the backup target.
+//! Searches the backup target for data that this cluster saved under a different cluster ID.
+//!
+//! If a member starts with an empty data directory after its peer URL or cluster token has changed, it founds a cluster
+//! with a new ID. Backups are filed by cluster ID, so its own folder is empty and nothing looks wrong. This search lets
+//! `doctor` warn that data may have been lost.
 
 use backup::{Archive, Error, Inventory};
 use doctor::{EarlierData, OtherCluster};
 
-/// Each cluster costs a few requests, and a target that many clusters share says little about this one.
+/// The most clusters to examine. Each costs a few requests, and in a target shared by many clusters a match means
+/// little.
 const CLUSTERS_MAX: usize = 16;
 
-/// The newest state of the likeliest other cluster. Those that have saved something since this cluster's first backup are
-/// alive next to it, and don't count.
+/// Finds the cluster that is most likely our predecessor, and returns the newest state it saved. We prefer a cluster
+/// that had a member called `name`, and then the most recent one. A cluster that has saved anything since our first
+/// backup is running alongside us, so it is skipped.
 pub(super) fn find(archive: &Archive, own: &Inventory, name: &str) -> Result<Option<EarlierData>, Error> {
     let first = own.catalog.complete().next();
     let began_at = first.map_or(i64::MAX, |(entry, _)| entry.id.time);
@@ -33,7 +38,7 @@ pub(super) fn find(archive: &Archive, own: &Inventory, name: &str) -> Result<Opt
         let earlier = EarlierData {
             revision: newest.revision.0,
             was_emptied: first.is_some_and(|(_, manifest)| manifest.content.revision.0 <= 1),
-            // The page of `doctor` adds whether this process has founded its cluster.
+            // `http::doctor_page` clears this flag unless this process founded its cluster.
             is_refounded: has_namesake,
             other_cluster: Some(OtherCluster { id, has_namesake }),
         };

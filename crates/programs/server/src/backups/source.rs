@@ -1,4 +1,6 @@
-//! This member and its peers as the source of a backup. Uses only requests that members of etcd answer as well.
+//! Gives the backup code access to this member's data, and to the hashes of its peers for verifying a backup.
+//!
+//! Peers are only sent requests that etcd also answers, so verification works in a mixed cluster.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -13,9 +15,9 @@ use types::{LogIndex, Revision, Term};
 
 use crate::{bootstrap, peer_codec};
 
-/// A member reads all its revisions for a hash.
+/// The timeout for a peer's hash. It is generous because the peer has to read all its revisions.
 const HASH_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long the data file may take to reach the committed entries.
+/// How long a backup waits for the data file to catch up with the committed entries.
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
 
@@ -112,7 +114,8 @@ impl Source {
 
 impl Cluster for Source {
     fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
-        // An old state would pass the comparison, for example if a full disk has stopped the commits to the data file.
+        // Wait for the data file to catch up. It can lag far behind, for example on a full disk, and verification
+        // wouldn't notice, because a stale copy still matches the other members at its own revision.
         let committed = self.shared.raft_status.committed();
         wait_until(|| self.shared.applied() >= committed)?;
         let revision = self.views.load().revision;

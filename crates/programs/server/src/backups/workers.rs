@@ -1,10 +1,12 @@
 //! The threads that carry out the archiver's actions, and their replacement when they hang or panic.
 //!
-//! A call to a network file system can block forever, and `object_store` panics on a malformed token or URL, even on one
-//! that a credential service has sent. A panic ends the process, and the same cause would end all members, so a hook parks
-//! the thread before the panic takes effect. In both cases the action counts as failed, and a new thread takes over. A
-//! worker holds no lock of the member while it uses the target, but it may hold locks of the library, so each one opens
-//! the target for itself.
+//! Workers can fail in two ways that return no error. A call to a network file system can block forever. And
+//! `object_store` panics on a malformed token or URL, even if it came from a credential service. A panic normally ends
+//! the process, and the same bad token would take down every member, so our panic hook parks the thread instead.
+//!
+//! In both cases the worker is *lost*: its action is reported as failed, and a new thread takes over. This is safe
+//! because a worker holds none of the member's locks while it uses the target. It may hold locks inside `object_store`,
+//! which is why each worker opens the target for itself.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -20,17 +22,18 @@ use mutex::lock;
 
 use super::source::Source;
 
-/// An action that shows no progress for this long is given up. A slow bucket can take almost as long for one part.
+/// An action is abandoned after this long without progress. On a slow bucket, uploading one part can take almost as
+/// long.
 const STALL_MAX: Duration = Duration::from_secs(20 * 60);
-/// The pause before a lost worker is replaced, by the number of losses within the last day. A lost thread keeps its
-/// stack and a few descriptors, so the pauses limit how fast those add up.
+/// How long to wait before replacing a lost worker, growing with the number of losses in the last day. A lost thread
+/// leaks its stack and a few file descriptors, so backing off limits how fast the leak grows.
 const PAUSES_SECONDS: [u64; 5] = [1, 60, 600, 3600, 6 * 3600];
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// A worker gets a tenth of the processor time of another thread. With less, it could hold a lock of the allocator or of
-/// the page cache for long.
+/// Gives a worker about a tenth of the CPU time of a normal thread. At an even lower priority, it could be descheduled
+/// for long while holding an allocator or page cache lock that other threads need.
 const NICENESS: i32 = 10;
 
-/// What all threads of backups share.
+/// The state shared by the archiver thread and its workers.
 pub(super) struct Common {
     pub(super) settings: Settings,
     pub(super) source: Source,
@@ -40,14 +43,14 @@ pub(super) struct Common {
 /// A message to the driver.
 pub(super) enum Message {
     Report(Report),
-    /// What the other clusters in the target have left there.
+    /// The result of searching the target for this cluster's data under another cluster ID.
     OtherCluster(Option<doctor::EarlierData>),
     /// Asks for the last upload, and receives its result.
     Stop(Sender<Result<(), String>>),
     Quit,
 }
 
-/// News from a worker.
+/// A worker's report to its supervisor.
 pub(super) struct Report {
     pub(super) lane: Lane,
     /// The size of the full WAL segments that wait for the log archive, if the worker has measured it.
@@ -85,14 +88,14 @@ pub(super) struct Supervisor {
     url: String,
     messages: Sender<Message>,
     work: Work,
-    /// `None` as a job only measures the held WAL.
+    /// The worker's job queue and shared state. A `None` job only asks it to measure the WAL held for the log archive.
     worker: Option<(Sender<Option<Action>>, Arc<Vitals>)>,
     began_at: Instant,
     /// `None` while no action is running.
     progressed_at: Option<Instant>,
-    /// The result of an action that no worker could take.
+    /// The error to report if no worker could be started for the current action.
     refusal: Option<Error>,
-    /// The losses of the last day, oldest first.
+    /// When and how workers were lost during the last day, oldest first.
     losses: Vec<(Instant, Loss)>,
 }
 
@@ -137,7 +140,8 @@ impl Supervisor {
         }
     }
 
-    /// Asks for a report with the held WAL, which the driver must not list itself.
+    /// Asks the worker to measure the WAL held for the log archive. The driver can't do this itself, because it must
+    /// never block on a disk.
     pub(super) fn measure_held_bytes(&self) {
         if let Some((jobs, _)) = &self.worker {
             let _ = jobs.send(None);
@@ -149,7 +153,7 @@ impl Supervisor {
         self.began_at.elapsed()
     }
 
-    /// The result in a report, unless it comes from a worker that was given up.
+    /// Extracts the result of an action from a report. Reports from abandoned workers are ignored.
     pub(super) fn accept(&mut self, report: Report, now: Instant) -> Option<Input> {
         self.worker
             .as_ref()
@@ -163,7 +167,8 @@ impl Supervisor {
         Some(Input::Done(self.lane, result))
     }
 
-    /// The failure of an action that will get no report.
+    /// Returns a failure if the current action will never be reported, because its worker has hung or couldn't be
+    /// started.
     pub(super) fn time_out(&mut self, now: Instant) -> Option<Input> {
         if let Some(error) = self.refusal.take() {
             return Some(Input::Done(self.lane, Err(error)));
@@ -182,8 +187,9 @@ impl Supervisor {
             .take()
             .and_then(|(_, vitals)| lock(&vitals.copy).take())
         {
-            // The lost thread keeps the file open, and its copies could fill the disk. If it does wake up, its upload
-            // fails the read-back. The disk may be what hangs, so this gets a thread of its own.
+            // Truncate the lost worker's local copy of the data. The thread keeps the file open, so repeated losses
+            // could fill the disk. Should it wake up after all, its upload fails verification when it is read back. We
+            // truncate on a separate thread because the local disk may be what is hanging.
             let _ = thread::Builder::new().spawn(move || copy.set_len(0));
         }
         self.losses.retain(|(at, _)| now - *at < DAY);
@@ -223,7 +229,7 @@ impl Supervisor {
             Lane::Log => "backup-log",
             Lane::Backup => "backup",
         };
-        // A fingerprint may have to decode a nested txn.
+        // Computing an entry's fingerprint may decode a deeply nested transaction, which needs a large stack.
         let thread = thread::Builder::new().stack_size(state_machine::APPLY_STACK_BYTES);
         let spawned = thread.name(name.to_owned()).spawn(move || work(task, inbox));
         spawned.map_err(|error| Error::Source(format!("cannot start a thread: {error}")))?;
@@ -268,7 +274,8 @@ impl Task {
                 },
             };
             let outcome = worker.run(action)?;
-            // Backups matter more than this search, so its failure only means another try after the next listing.
+            // The search for other clusters must not fail a backup, so on an error we just retry after the next
+            // listing.
             if let (Outcome::Inventory(own), true) = (&outcome, has_suspect)
                 && let Ok(found) = super::other_clusters::find(archive, own, &settings.options.member)
             {
@@ -326,7 +333,7 @@ impl Vitals {
     }
 }
 
-/// A target or a stream that notes each call as progress.
+/// Wraps a backup target or a reader, and records each call as progress so that the worker isn't taken for hung.
 struct Watched<T>(T, Arc<Vitals>);
 
 impl Target for Watched<Arc<dyn Target>> {
@@ -418,7 +425,7 @@ mod tests {
                 thread::yield_now();
             }
 
-            // The action has had its one result, even if the lost worker wakes up.
+            // The action has already been reported as failed, so a late report from the lost worker is ignored.
             assert!(supervisor.accept(finish(&task), now).is_none());
             assert_eq!(failure(supervisor.time_out(now)), None);
 

@@ -1,5 +1,7 @@
-//! `--force-new-cluster-bump-amount`: raises the revision of a member that has just become a cluster of its own, so
-//! that clients never see a revision of the lost majority again.
+//! `--force-new-cluster-bump-amount`: raises the revision after `--force-new-cluster`.
+//!
+//! The members that were lost may have handed out revisions that the survivor never received. Skipping ahead ensures
+//! that clients never see those revision numbers again with different contents.
 
 use std::error::Error;
 use std::path::Path;
@@ -22,10 +24,10 @@ use super::StartError;
 /// `--force-new-cluster` must have committed its whole WAL. The work is done on a copy of the data file, so after a
 /// crash the member has either its old revision or the new one.
 ///
-/// No entry can express the bump, so nothing may ever replay the log across it. We therefore make the copy look like a
-/// snapshot from a leader, at an index for which the WAL has no entry. The member installs it at its next start. Because
-/// of that gap, new members receive the data file, the log archive begins a new chain, and a data file from before the
-/// bump is never brought up to date from the WAL.
+/// The bump can't be expressed as a log entry, so the log must never be replayed across it. We therefore make the copy
+/// look like a snapshot from a leader, at an index for which the WAL has no entry, and the member installs it at its
+/// next start. This gap in the log forces new members to download the data file and the log archive to begin a new
+/// chain. It also keeps a data file from before the bump from being brought up to date from the WAL.
 pub fn bump_revision(
     disk: &Arc<dyn Disk>,
     config: &Config,

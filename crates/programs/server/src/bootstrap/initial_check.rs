@@ -1,5 +1,6 @@
-//! Compares the store of this member with those of the others before it serves clients (feature gate
-//! `InitialCorruptCheck`). Requests go through a function, so that tests need no sockets.
+//! The startup corruption check (feature gate `InitialCorruptCheck`): before serving clients, the member compares the
+//! hash of its store with those of the other members. The caller supplies the function that sends requests, so that
+//! tests need no sockets.
 //!
 //! etcd: server/etcdserver/corrupt.go, InitialCheck.
 
@@ -28,10 +29,10 @@ pub struct InitialCheck<'a> {
 }
 
 impl InitialCheck<'_> {
-    /// Compares with all members that respond.
+    /// Compares our hash with that of every member that responds.
     ///
     /// # Errors
-    /// If a member has the same compact revision but another hash. The text is etcd's.
+    /// If a member has the same compact revision but a different hash. The error message matches etcd's.
     pub fn run(&self, members: &[MemberInfo], send: SendRequest<'_>) -> Result<(), String> {
         let own = format!("{:x}", self.own);
         self.log.log(

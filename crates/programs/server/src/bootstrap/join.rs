@@ -1,6 +1,9 @@
-//! Requests that a member without a WAL sends to the others before it starts. In a new cluster, it checks that it
-//! has not been part of it before. In an existing cluster, it finds the cluster's ID and members. Requests go
-//! through a function, so that tests need no sockets.
+//! The checks that a member without a WAL makes with its peers before it starts.
+//!
+//! An empty data directory is normal on the first start, but it can also mean that the member has lost its data, and
+//! raft is unsafe if such a member returns under its old ID. With `--initial-cluster-state=new`, we therefore ask the
+//! peers whether they already know this member. With `existing`, we also fetch the cluster's ID, members and version.
+//! The caller supplies the function that sends requests, so that tests need no sockets.
 //!
 //! etcd: server/etcdserver/bootstrap.go, bootstrapNewClusterNoWAL and bootstrapExistingClusterNoWAL;
 //! cluster_util.go; api/membership/cluster.go, ValidateClusterAndAssignIDs.
@@ -18,10 +21,10 @@ use crate::peer_codec;
 
 /// How long each member of an existing cluster may take to respond (etcd: cluster_util.go).
 const JOIN_MAX: Duration = Duration::from_secs(10);
-/// How long a member may take to say whether a downgrade is in progress. It cannot before there is a quorum, which a
-/// cluster of one member lacks from `member add` until the new member has started.
+/// The timeout for asking a member whether a downgrade is in progress. It is short because answering needs a quorum,
+/// and a single-member cluster has none between `member add` and the start of the new member.
 const DOWNGRADE_MAX: Duration = Duration::from_secs(2);
-/// How long each URL may take in the check whether this member was part of the new cluster before (etcd: config.go,
+/// The timeout per URL when asking whether this member has already been bootstrapped (etcd: config.go,
 /// BootstrapTimeoutEffective).
 const BOOTSTRAPPED_MAX: Duration = Duration::from_secs(1);
 
@@ -35,7 +38,7 @@ fn already_bootstrapped(id: MemberId) -> String {
 /// Sends a request to one URL.
 pub type SendRequest<'a> = &'a dyn Fn(&str, Call) -> Result<HttpResponse, String>;
 
-/// The start of a member without a WAL.
+/// The settings that a member without a WAL needs for its first start.
 pub struct Bootstrap<'a> {
     /// `--name`.
     pub name: &'a str,
@@ -50,7 +53,7 @@ pub struct Bootstrap<'a> {
 }
 
 impl Bootstrap<'_> {
-    /// The start of the member of `config`.
+    /// Takes the settings from `config`.
     pub fn of(config: &member::Config) -> Bootstrap<'_> {
         Bootstrap {
             name: &config.name,
@@ -77,16 +80,19 @@ impl Bootstrap<'_> {
         urls
     }
 
-    /// Refuses to start a new cluster if the others are this cluster already, and
+    /// Checks that it is safe to start as a member of a new cluster. It isn't if the cluster is already running and one
+    /// of the following holds:
     ///
-    /// - this member has served clients. It has lost its data, and with it its votes, so it could vote twice in one term.
-    /// - its ID was removed. The cluster would refuse it, and the operator would have to empty the data directory before the
-    ///   next attempt.
+    /// - This member has served clients before. It has lost its data, including its votes, so it could vote twice in
+    ///   one term.
+    /// - This member's ID was removed. The cluster would reject it, and the operator would have to empty the data
+    ///   directory before trying again.
     ///
     /// # Errors
-    /// The first text begins as in etcd. There, a member whose ID was removed starts, and exits when it reaches the others.
+    /// In either case. The message for the first case begins like etcd's. etcd doesn't check for the second case, so a
+    /// removed etcd member starts, and exits once it reaches the others.
     pub fn check_new(&self, send: SendRequest<'_>) -> Result<(), String> {
-        // Ask them all, because the first one may have lost its data too.
+        // Ask every peer, because the first to respond may have lost its data too.
         self.others()
             .into_iter()
             .try_for_each(|url| self.check_new_at(url, send))
@@ -102,7 +108,8 @@ impl Bootstrap<'_> {
         let has_own_url =
             |member: &&member::MemberInfo| member.peer_urls.iter().any(|url| own.peer_urls.contains(url));
         let known = members.iter().find(|member| member.id == id);
-        // The ID of a cluster is made of its first members, so this one was among them.
+        // A cluster ID is derived from the IDs of the founding members. If it matches ours, this member was a founder,
+        // so its absence from the list means that it was removed.
         let was_removed =
             known.is_none() && cluster_id == state_machine::cluster_id(self.cluster.iter().map(id_of));
         let current = known.or_else(|| members.iter().find(has_own_url).filter(|_| was_removed));
@@ -121,11 +128,12 @@ impl Bootstrap<'_> {
         }
     }
 
-    /// Finds the ID, the members and the version of the existing cluster. Refuses to start if this member has served clients
-    /// before: the others would send it entries after those that it has lost.
+    /// Fetches the ID, members and version of the existing cluster. Refuses to start if this member has served clients
+    /// before, because the leader would assume that it still has the log entries that it has lost.
     ///
     /// # Errors
-    /// The texts are etcd's. There, a member that has lost its data starts, and panics at the first message of the leader.
+    /// The error messages match etcd's. etcd itself doesn't check for lost data, and panics at the leader's first
+    /// message.
     pub fn join(
         &self,
         send: SendRequest<'_>,
@@ -239,7 +247,7 @@ impl Bootstrap<'_> {
         Ok(own)
     }
 
-    /// The cluster version at the first other member that knows it.
+    /// Returns the cluster version as reported by the first peer that knows it.
     pub fn cluster_version(&self, send: SendRequest<'_>) -> Option<Version> {
         self.others().into_iter().find_map(|url| {
             let response = send(url, Call::get("/version", BOOTSTRAPPED_MAX)).ok()?;
@@ -256,8 +264,8 @@ impl Bootstrap<'_> {
         })
     }
 
-    /// The cluster version, if this release can join: at least one other member must report it, and no reported
-    /// version may be incompatible.
+    /// Returns the cluster version if our release can join the cluster. At least one other member must report a
+    /// version, and all reported versions must be compatible.
     pub fn compatible_version(
         &self,
         send: SendRequest<'_>,
@@ -368,7 +376,7 @@ mod tests {
         }
     }
 
-    /// The start of the member `b`.
+    /// The bootstrap settings of member `b`.
     fn bootstrap(cluster: &[InitialMember]) -> Bootstrap<'_> {
         Bootstrap {
             name: "b",

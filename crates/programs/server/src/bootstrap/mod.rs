@@ -1,4 +1,10 @@
-//! Requests to other members before this one opens its files, and before it serves clients.
+//! Everything a member has to settle with its peers before it opens its files and serves clients.
+//!
+//! A member that has a WAL already knows its cluster. Without one, it either takes the members from `--initial-cluster`
+//! and checks them with the peers (`join`), finds them through `discovery`, or adds itself to a running cluster with
+//! `--join` (`self_join`). Two optional steps follow once the files are open: `bump` raises the revision after
+//! `--force-new-cluster`, and `initial_check` compares the store with the peers' stores. All of this blocks the
+//! starting thread, because the member isn't running yet.
 //!
 //! etcd: server/etcdserver/bootstrap.go, bootstrapCluster; embed/etcd.go, StartEtcd.
 
@@ -41,7 +47,7 @@ pub enum StartError {
     /// The settings contradict each other.
     #[error("{0}")]
     Settings(String),
-    /// A setting of backups is wrong.
+    /// A backup setting is invalid.
     #[error(transparent)]
     Backup(#[from] backup::Error),
     /// The discovery service refused the member.
@@ -55,12 +61,14 @@ pub enum StartError {
     Threads(#[from] std::io::Error),
 }
 
-/// Prepares a member without a WAL. A new cluster: checks that this member has not been part of it before, and
-/// finds the other members. An existing cluster: finds its ID and members, and its release unless
-/// `--emulated-version` is given. The results are stored in `config`.
+/// Prepares the first start of a member, and stores the results in `config`. Does nothing if the member has a WAL.
+///
+/// For a new cluster, this checks that the member hasn't been part of it before, and runs discovery if it is
+/// configured. For an existing cluster, it fetches the cluster's ID and members, and adopts its release line unless
+/// `--emulated-version` is given.
 ///
 /// # Errors
-/// If the member must not start. The texts are etcd's.
+/// If the member must not start. The error messages follow etcd's.
 pub fn before_opening(
     config: &mut Config,
     given: &config::Config,
@@ -108,8 +116,8 @@ pub fn before_opening(
     Ok(())
 }
 
-/// Asks the other members for the release line of one that has joined, and was stopped before it had received the cluster
-/// version. The default line could upgrade the cluster.
+/// Asks the peers which release line to serve as. This is for a member that has joined, but was stopped before it
+/// received the cluster version. Falling back to the default release line could upgrade the cluster by accident.
 pub fn resume_join(config: &mut Config, given: &config::Config, dialer: &Dialer) {
     if config.new_cluster || config.join.is_some() {
         return;
@@ -192,7 +200,7 @@ fn check_advertised(
 /// (client/pkg/types/urlsmap.go).
 ///
 /// # Errors
-/// The texts are etcd's.
+/// If a URL is invalid. The error messages match etcd's.
 pub fn initial_cluster(text: &str) -> Result<Vec<InitialMember>, String> {
     let mut members: Vec<InitialMember> = Vec::new();
     for item in text.split(',').filter(|item| !item.is_empty()) {
@@ -216,7 +224,7 @@ pub fn initial_cluster(text: &str) -> Result<Vec<InitialMember>, String> {
 /// Compares the store with those of the other members (feature gate `InitialCorruptCheck`).
 ///
 /// # Errors
-/// If another member has different data. The texts are etcd's.
+/// If another member has different data. The error messages match etcd's.
 pub fn before_serving(opened: &Member, config: &Config, dialer: &Dialer, log: &Log) -> Result<(), String> {
     let own = opened.shared.member_id;
     let failed = |error: mvcc::Error| format!("{own:x} failed to fetch hash ({error})");

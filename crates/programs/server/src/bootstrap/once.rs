@@ -9,7 +9,7 @@ use mutex::lock;
 /// How many different lines are remembered. Further ones are always logged.
 const LINES_MAX: usize = 256;
 
-/// Passes each different line on once.
+/// A logger that forwards each distinct line only once.
 pub struct Once<'a> {
     log: &'a dyn Log,
     said: Mutex<BTreeSet<String>>,

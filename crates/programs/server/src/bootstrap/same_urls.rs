@@ -1,4 +1,4 @@
-//! Checks whether two lists of URLs are equivalent: they have the same texts, or their hosts have the same
+//! Checks whether two lists of URLs are equivalent, meaning that they are spelled the same or resolve to the same
 //! addresses. DNS is accessed through a trait, so that tests need no network.
 //!
 //! etcd: pkg/netutil, URLStringsEqual.
@@ -32,7 +32,7 @@ pub struct System {
 }
 
 impl System {
-    /// The time limit begins now.
+    /// Creates a resolver whose time limit starts now.
     pub fn new() -> System {
         System {
             until: Instant::now() + LOOK_UP_MAX,
@@ -65,7 +65,7 @@ type Endpoint = (Scheme, String);
 /// Checks that two lists of URLs are equivalent.
 ///
 /// # Errors
-/// The first difference, in the form of etcd.
+/// Describes the first difference, in etcd's wording.
 pub fn same_urls(
     one: &[String],
     other: &[String],
@@ -168,7 +168,7 @@ pub(super) mod tests {
     use super::*;
     use std::cell::Cell;
 
-    /// Resolves each name from the given attempt on.
+    /// A resolver with a fixed table. Each row has a name, its address, and the number of retries before it resolves.
     pub(crate) struct FakeResolver {
         pub(crate) names: &'static [(&'static str, &'static str, u32)],
         pub(crate) waits: Cell<u32>,

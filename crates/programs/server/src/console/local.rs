@@ -1,4 +1,5 @@
-//! This member as the console sees it.
+//! Implements the `console` crate's `Member` trait, through which the web console reads this member's state and makes
+//! calls.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,20 +21,21 @@ use crate::front_thread::Common;
 use crate::metrics::calls::{RequestKind, number_of};
 use crate::metrics::histogram::buckets;
 
-/// The path on peer URLs below which a member serves its reports. etcd responds with 404.
+/// The path prefix on peer URLs under which a member serves reports to other members' consoles. etcd responds with 404.
 pub const REPORT_PATH: &str = "/mainstay/report/";
 /// How long another member may take for a report, at each of its URLs.
 const REPORT_MAX: Duration = Duration::from_secs(1);
-/// Older facts say nothing about the present.
+/// Results of the doctor's checks are ignored once they are this old.
 const EXAMINED_AGE_MAX: Duration = Duration::from_secs(60);
 
 pub struct Local {
     pub common: Arc<Common>,
-    /// Leads to the front thread of the request. `None` if there is no request.
+    /// Sends calls to the front thread that received the HTTP request. `None` on the observer thread, which makes no
+    /// calls.
     pub(super) calls: Option<mpsc::Sender<Call>>,
 }
 
-/// A call that a front thread makes for a handler.
+/// An API call that a console handler asks a front thread to make.
 pub(super) struct Call {
     pub user: Option<Arc<str>>,
     pub method: Method,
@@ -144,7 +146,7 @@ impl Member for Local {
     }
 
     fn ask_peer(&self, peer: &MemberInfo, name: &str) -> Result<Bytes, PeerState> {
-        // A machine that is down would delay each page until the timeout.
+        // Skip disconnected peers, because a machine that is down would delay every page until the timeout.
         self.shared()
             .active_since(peer.id)
             .ok_or(PeerState::Unreachable)?;

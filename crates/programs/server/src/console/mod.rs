@@ -1,4 +1,8 @@
-//! Runs the crate `console` on threads with low priority. A front thread only reads its requests and makes its calls.
+//! Runs the web console (the `console` crate) without slowing down ordinary clients.
+//!
+//! Console handlers may block, so they run on low-priority thread pools, with a separate pool for each *lane* (kind of
+//! request). The front thread only reads the HTTP request and makes API calls on the handler's behalf. `local` gives
+//! the handlers access to the member.
 
 mod local;
 
@@ -15,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::front_thread::{Common, Front, call};
 pub use local::{Local, REPORT_PATH};
 
-/// How long a call of a handler may wait for the cluster.
+/// The timeout for each API call that a handler makes.
 const CALL_MAX: Duration = Duration::from_secs(5);
 
 /// Starts the thread that records events and time series, unless the console is off.
@@ -35,7 +39,7 @@ pub fn start_observer(common: &Arc<Common>) -> std::io::Result<()> {
     started.map(drop)
 }
 
-/// Runs `work` on a thread of the lane. Returns `None` if too many requests wait there.
+/// Runs `work` on the lane's thread pool. Returns `None` if the pool's queue is full.
 pub async fn run<T: Send + 'static>(
     front: &Rc<Front>,
     lane: Lane,
@@ -43,7 +47,7 @@ pub async fn run<T: Send + 'static>(
     work: impl FnOnce(&Local) -> T + Send + 'static,
 ) -> Option<T> {
     let (threads, jobs_max) = match lane {
-        // A browser asks for all files at once.
+        // This queue is long because a browser requests all static files at once.
         Lane::Quick => (1, 256),
         Lane::Status => (1, 64),
         Lane::Data => (2, 64),
@@ -67,7 +71,8 @@ pub async fn run<T: Send + 'static>(
             let _ = done.send(work(&local));
         }
     }));
-    // This task outlives a client that disconnects. Otherwise a change could take effect without its line in the server log.
+    // The calls run in their own task, which outlives a client that disconnects. Otherwise a change could take effect
+    // without being recorded in the server log.
     tokio::task::spawn_local(make_calls(front.clone(), client, requested));
     result.await.ok()
 }
@@ -75,7 +80,8 @@ pub async fn run<T: Send + 'static>(
 /// Makes the calls of one job until it ends.
 async fn make_calls(front: Rc<Front>, client: Option<IpAddr>, mut requested: mpsc::Receiver<local::Call>) {
     while let Some(request) = requested.recv().await {
-        // The frontend treats the user like the name in a certificate, and checks its current roles.
+        // The console has already authenticated the user, so we pass the name as if it came from a client certificate.
+        // The frontend still checks the user's current roles.
         let credentials = Credentials {
             token: None,
             common_name: request.user,

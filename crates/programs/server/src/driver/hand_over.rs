@@ -1,4 +1,8 @@
-//! Decides which thread runs the next stage. A stage with work never waits for another stage that is blocked.
+//! Decides which thread runs which stage next.
+//!
+//! Waking a thread adds latency, so a worker that finishes one stage carries on with the next where it can. However, a
+//! stage with work must never wait behind a stage that is blocked on the disk. Before a worker enters a stage that may
+//! block, it therefore wakes other workers for the remaining stages.
 
 use super::Driver;
 
@@ -12,13 +16,14 @@ impl Driver {
 
     fn run_raft(&self) {
         match failpoint::ENABLED {
-            // A failpoint may stop the raft stage, but not the clients or the stage that this thread serves.
+            // A failpoint may pause the raft stage, so run it on a worker. Pausing this thread would also stall the
+            // clients or the stage that it serves.
             true => self.workers.wake_one(),
             false => _ = self.run_raft_here(),
         }
     }
 
-    /// Wakes one worker for each stage with work, except for the `kept` stages that the caller runs itself.
+    /// Wakes one worker for each runnable stage, minus the `kept` stages that the caller will run itself.
     fn wake_workers(&self, kept: usize) {
         let runnable = [
             self.wal.is_runnable(),
@@ -40,11 +45,12 @@ impl Driver {
 
     pub(super) fn work(&self) {
         loop {
-            // The raft stage may queue work for several stages, and this thread may block in the first one.
+            // The raft stage may queue work for several stages. This thread may block in the first, so wake workers for
+            // the rest.
             if self.run_raft_here() || failpoint::ENABLED {
                 self.wake_workers(1);
             }
-            // Clients wait for the WAL and then for apply, but never for the backend.
+            // The order is by urgency: clients wait for the WAL and then for apply, but never for the backend.
             let ran = self.run_wal() || self.run_apply() || self.run_backend();
             if !ran && !self.workers.park_unless(|| self.has_work()) {
                 return;
@@ -56,7 +62,8 @@ impl Driver {
     /// continues with it; otherwise it takes one of the other stages.
     pub(super) fn follow_up(&self, has_more: impl FnOnce() -> bool) {
         self.run_raft();
-        // The raft stage may just have queued the next WAL write. Committed entries must not wait for its sync.
+        // Check `has_more` only now, because the raft stage may just have queued the next WAL write. If so, another
+        // worker must apply the committed entries, or they would wait for that write's sync.
         self.wake_workers(usize::from(!has_more()));
     }
 }

@@ -14,9 +14,9 @@ pub enum FromMember {
     Stage(ToFront),
     /// The result of one of the front thread's own jobs.
     Job(FrontendJobDone),
-    /// Asks for the requests that were counted since the last time.
+    /// Asks for the usage statistics collected since the last such message.
     TakeUsage(Sender<usage_stats::Batch>),
-    /// Asks for the watchers of a key, or for all.
+    /// Asks for the watchers of a key, or for all watchers if the key is `None`.
     ListWatchers(Option<Box<[u8]>>, Sender<usage_stats::Watchers>),
 }
 

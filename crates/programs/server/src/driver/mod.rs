@@ -1,4 +1,8 @@
-//! The threads and queues that run the stages of a member. This module knows neither clients nor sockets.
+//! The threads and queues that run a member's stages.
+//!
+//! Each stage (raft, WAL, apply and backend) has a message queue but no thread of its own (`stage`). A few workers run
+//! whichever stage has work (`hand_over`), while `router` delivers the stages' output, `timer` supplies the ticks and
+//! `pool` runs slow jobs. This module knows nothing about clients or sockets. A write takes this path:
 //!
 //! ```text
 //!  front thread ──requests──▶ raft stage (on the thread that brings the work: it never blocks)
@@ -7,9 +11,9 @@
 //!                          a worker: wal (one sync per batch) ─▶ raft ─▶ apply ── wake-up ──▶ front thread
 //! ```
 //!
-//! After a sync, the worker continues with the following stages itself, unless more WAL writes are waiting; then it
-//! wakes another worker for them. A single write therefore costs two wake-ups. Under load every stage has its own
-//! thread, and each hand-over carries a batch.
+//! After a sync, the worker runs the following stages itself, so a lone write costs only two thread wake-ups. If more
+//! WAL writes are waiting, it stays with the WAL and wakes another worker for the other stages. Under load, each stage
+//! thus ends up with a thread to itself, and messages move between them in batches.
 
 mod hand_over;
 mod mailbox;
@@ -58,7 +62,7 @@ pub const LONG_THREADS: usize = 3;
 pub enum Event {
     /// The process received this signal.
     Signal(i32),
-    /// The member has stopped, and its files are complete.
+    /// The member has stopped, and has finished writing its files.
     Stopped,
     /// The member failed and cannot continue.
     Fatal(Fatal),
@@ -82,25 +86,25 @@ pub struct Driver {
     fronts: Vec<Arc<Mailbox>>,
     /// When the apply stage next needs to run without a message.
     apply_wake: timer::Alarm,
-    /// The same for the WAL stage.
+    /// When the WAL stage next needs to run without a message.
     wal_wake: timer::Alarm,
-    /// When the timer thread wakes next, in nanoseconds of the clock.
+    /// When the timer thread wakes next, in nanoseconds since the clock started.
     timer_wake: AtomicU64,
     timer: OnceLock<thread::Thread>,
     /// `Event::Ready` has been sent.
     announced: AtomicBool,
     /// `Event::Readable` has been sent.
     announced_readable: AtomicBool,
-    /// All threads must end.
+    /// Set by `close` to make the threads exit.
     closed: AtomicBool,
     shared: Arc<Shared>,
-    /// Limits the queued messages of other members.
+    /// Limits the memory of peer messages that are queued for the raft stage.
     peer_queue_budget: PeerQueueBudget,
     /// The connections to other members, once they exist.
     transport: OnceLock<Transport>,
-    /// The cluster as the transport last heard of it.
+    /// The membership that was last passed to the transport.
     transport_cluster: Mutex<Option<Arc<ClusterInfo>>>,
-    /// For jobs that outlive the current call.
+    /// Lets jobs and callbacks reach the driver later without keeping it alive.
     myself: Weak<Driver>,
 }
 
@@ -131,7 +135,7 @@ pub struct DriverOptions {
 }
 
 impl Driver {
-    /// Starts the threads and the member. The mailbox of front thread `n` is `inboxes[n]`. The caller must have
+    /// Starts the threads and the member. `mailboxes[n]` belongs to front thread `n`. The caller must already have
     /// taken `opened.fronts`.
     pub fn start(
         mut opened: Member,
@@ -182,7 +186,7 @@ impl Driver {
         &self.shared
     }
 
-    /// The times of recent batches. `None` with `--console=off`.
+    /// The timestamps of recent batches, for the console's latency breakdown. `None` with `--console=off`.
     pub fn timeline(&self) -> Option<&Arc<usage_stats::Timeline>> {
         self.options.timeline.as_ref()
     }
@@ -262,7 +266,7 @@ impl Driver {
         }
     }
 
-    /// Returns whether this thread ran the stage.
+    /// Runs the raft stage if it has work and no other thread is running it. Returns whether this thread ran it.
     fn run_raft_here(&self) -> bool {
         self.raft.run_ready(|raft, batch| {
             self.peer_queue_budget.release(batch);
@@ -270,14 +274,14 @@ impl Driver {
         })
     }
 
-    /// Queues the message of a snapshot whose data file has arrived.
+    /// Queues a snapshot message for the raft stage, once the snapshot's data file has arrived.
     pub fn deliver_snapshot(&self, message: raft::Message) {
         self.peer_queue_budget.reserve_always(&message);
         self.raft.push(ToRaft::Peer(Box::new(message)), true);
         self.run_stages();
     }
 
-    /// Queues messages of other members. Messages beyond the budget stay in `messages`.
+    /// Queues peer messages for the raft stage. Messages that don't fit in the budget are left in `messages`.
     pub fn deliver(&self, messages: &mut Vec<raft::Message>) {
         for message in std::mem::take(messages) {
             match self.peer_queue_budget.try_reserve(&message) {
@@ -328,7 +332,7 @@ impl Driver {
         })
     }
 
-    /// A front thread found that the member cannot continue.
+    /// Reports a fatal error that a front thread has detected.
     pub fn fail(&self, fatal: Fatal) {
         let _ = self.options.events.send(Event::Fatal(fatal));
     }

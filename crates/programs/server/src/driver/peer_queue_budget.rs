@@ -1,13 +1,13 @@
-//! Limits the bytes of peer messages that wait for the raft stage. Messages beyond the limit are dropped; raft
-//! sends them again.
+//! Limits the memory of peer messages that are waiting for the raft stage. Messages beyond the limit are dropped, which
+//! is safe because raft tolerates lost messages and resends what is needed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use member::ToRaft;
 use raft::Message;
 
-/// The limit. etcd queues up to 4096 messages of about 1 MB. A leader has at most a few hundred messages in flight
-/// to one member.
+/// The most bytes that may be queued. A leader has at most a few hundred messages in flight to one member. For
+/// comparison, etcd queues up to 4096 messages of about 1 MB each.
 const BYTES_MAX: u64 = 128 << 20;
 /// The overhead of a message and of an entry.
 const MESSAGE_BYTES: u64 = 256;

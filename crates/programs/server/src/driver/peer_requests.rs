@@ -1,4 +1,5 @@
-//! Requests of this member to others. They are sent to one URL after the other until a response is usable.
+//! HTTP requests that the stages send to other members: requests forwarded to the leader, and hash requests for
+//! corruption checks. Each of the peer's URLs is tried in turn until one gives a usable response.
 //!
 //! etcd: server/etcdserver/v3_server.go, LeaseRenew; corrupt.go, getPeerHashKVs.
 

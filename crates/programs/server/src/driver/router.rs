@@ -1,5 +1,7 @@
-//! Implements `member::Router` with queues. No method here runs a stage: the thread that called the stage runs the
-//! next ones in `Driver::run_stages`.
+//! Implements `member::Router`, through which the stages send messages and start jobs.
+//!
+//! Sending a message only queues it, and never runs the receiving stage. That happens afterwards, when the sending
+//! thread calls `Driver::run_stages`.
 
 use gocompat::log::LogLine;
 use member::{Fatal, Job, JobKind, Measure, Router, ToApply, ToBackend, ToFront, ToPeer, ToRaft, ToWal};

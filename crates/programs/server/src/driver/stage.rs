@@ -1,4 +1,4 @@
-//! The queue of one stage, and the rule for which thread runs it.
+//! A stage's message queue, and the protocol that lets any thread run the stage.
 //!
 //! A stage has no thread of its own. A thread that queues a message calls `run_ready`, or wakes a worker that does.
 //! Only one thread runs the stage at a time. No message is left behind:
@@ -102,7 +102,7 @@ impl<S, M> Stage<S, M> {
         lock(&self.body).stage = None;
     }
 
-    /// Whether more work has arrived. For the thread that runs the stage.
+    /// Whether more work has arrived while the calling thread was running the stage.
     pub fn has_more(&self) -> bool {
         self.ready.load(Ordering::SeqCst)
     }

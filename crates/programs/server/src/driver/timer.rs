@@ -1,5 +1,5 @@
-//! The timer thread: it sends ticks to raft and wakes stages that asked for a time. It runs no stage that may
-//! block, only the raft stage.
+//! The timer thread, which sends ticks to raft and wakes the WAL and apply stages at their deadlines. The only stage
+//! that it runs itself is raft, which never blocks, so a slow disk can't delay the ticks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -69,9 +69,9 @@ fn run(driver: &Driver) {
         let now = clock.now();
         if now >= next_tick {
             driver.raft.push(ToRaft::Tick, true);
-            // Write the messages that were not urgent.
+            // Flush WAL writes that weren't urgent, so that they wait for one tick at most.
             driver.wal.make_ready_if_queued();
-            // After a pause of the process, send one tick only: several at once could start an election.
+            // If the process was paused, skip the missed ticks, because a burst of them could start an election.
             next_tick = (next_tick + tick).max(now);
         }
         if driver.apply_wake.is_due(now) {
@@ -82,8 +82,9 @@ fn run(driver: &Driver) {
         }
         driver.run_stages();
         let planned = nanos(next_tick);
-        // A stage that sets its alarm after the next line compares it with `planned` or `until`. Neither is earlier
-        // than the real wake-up, so no alarm is missed.
+        // Publish a wake-up time before reading the alarms. A stage that sets its alarm concurrently then compares it
+        // with `planned` or `until`, and unparks us if the alarm is earlier. Neither value is earlier than our real
+        // wake-up, so no alarm is missed.
         driver.timer_wake.store(planned, Ordering::SeqCst);
         let until = planned.min(driver.apply_wake.get()).min(driver.wal_wake.get());
         driver.timer_wake.store(until, Ordering::SeqCst);

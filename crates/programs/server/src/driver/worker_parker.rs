@@ -24,7 +24,7 @@ impl WorkerParker {
         let mut state = lock(&self.state);
         if state.wakeups < state.parked {
             state.wakeups += 1;
-            // The woken thread may run at once, and would then have to wait for the lock.
+            // Unlock first, because the woken thread may run at once and would block on the lock.
             drop(state);
             self.wakeup.notify_one();
         }

@@ -1,7 +1,8 @@
-//! Lets a large read yield its processor to small requests.
+//! Makes large reads yield the CPU regularly, so that they don't delay small requests.
 //!
-//! A thread that wakes up may have to wait for the end of another thread's time slice, which takes milliseconds, and a put
-//! wakes up several threads. See docs/decisions/large-reads.md.
+//! When all cores are busy, a thread that wakes up may have to wait milliseconds for another thread's time slice to
+//! end, and a single put wakes several threads. Large reads therefore work in short *turns* and yield in between. See
+//! docs/decisions/large-reads.md.
 
 use std::cell::Cell;
 use std::thread;
@@ -9,16 +10,16 @@ use std::time::{Duration, Instant};
 
 use super::pool::Work;
 
-/// The limits for the working time between two yields.
+/// The shortest and longest turn.
 const TURN_MIN: Duration = Duration::from_micros(150);
 const TURN_MAX: Duration = Duration::from_millis(10);
-/// A turn is a third of the yield before it, so a busy program cannot starve the read. With a divisor of 1, two pool threads
-/// that yield to each other would take longer and longer turns.
+/// Each turn lasts a third as long as the preceding yield took, so that other busy threads can't starve the read. With
+/// a divisor of 1, two pool threads that yield to each other would take longer and longer turns.
 const YIELD_DIVISOR: u32 = 3;
 
 thread_local! {
     static TURN_END: Cell<Instant> = Cell::new(Instant::now());
-    /// The time that the last job has left of its turn.
+    /// What was left of the turn when the previous job ended. The next job continues that turn.
     static TURN_LEFT: Cell<Duration> = const { Cell::new(TURN_MIN) };
 }
 

@@ -1,4 +1,5 @@
-//! Calls and streams as futures, for the JSON gateway and the HTTP endpoints, which await one at a time.
+//! An async interface to calls and streams, for the JSON gateway, the HTTP endpoints and the lock and election
+//! services. `grpc` implements [`Owner`] directly instead, which avoids a future per call.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -26,7 +27,7 @@ pub fn detach(work: impl Future<Output = ()> + 'static) {
 #[derive(Default)]
 struct Waiter {
     response: RefCell<Option<Result<Bytes, Status>>>,
-    /// If set, the response is their outline.
+    /// The pieces of a large response. If this is set, `response` holds only the outline.
     pieces: RefCell<Option<Box<StreamedResponse>>>,
     woken: RefCell<bool>,
     waker: RefCell<Option<Waker>>,
@@ -80,7 +81,8 @@ pub async fn unary(front: &Front, method: Method, message: Bytes, context: Conte
     Ok(response)
 }
 
-/// Makes a unary call with [`Context::delivery`]. If it returns pieces, the bytes are their outline.
+/// Makes a unary call whose response may come in pieces, if [`Context::delivery`] allows it. In that case the returned
+/// bytes are only the outline of the response, without its keys and values.
 pub async fn unary_or_pieces(
     front: &Front,
     method: Method,
@@ -132,7 +134,7 @@ pub fn until(front: &Front, at: api::clock::Instant) -> impl Future<Output = ()>
     tokio::time::sleep_until(front.common.clock.to_std(at).into())
 }
 
-/// A stream of the front. Dropping it cancels the stream.
+/// A streaming call, such as a watch. Dropping it cancels the call.
 pub struct Stream {
     front: Rc<Front>,
     waiter: Rc<Waiter>,
@@ -158,7 +160,7 @@ impl Stream {
         self.token.is_some_and(|token| self.front.stream_is_ready(token))
     }
 
-    /// Passes a request of the client on.
+    /// Passes a client's request message to the frontend.
     pub fn message(&self, message: Bytes) {
         if let Some(token) = self.token {
             self.front.stream_message(token, message);

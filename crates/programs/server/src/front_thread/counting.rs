@@ -1,4 +1,5 @@
-//! Passes calls and streams to the recorder of the front thread. Does nothing with `--console=off`.
+//! Records calls and streams in the front thread's usage statistics, which the console shows. Does nothing with
+//! `--console=off`.
 
 use std::rc::Rc;
 
@@ -15,14 +16,14 @@ const CANCELED: Status = Status::new(Code::Canceled, "the client cancelled the r
 
 /// The counters of an open stream.
 pub(super) struct CountedStream {
-    /// `None` if the owner has one.
+    /// The connection to attribute the stream to. `None` if the stream's [`Owner`] supplies it.
     connection: Option<Connection>,
     /// A stream with a single request counts as one call when it ends.
     call: Option<MeasuredCall>,
     bytes_out: usize,
 }
 
-/// The connection on which a request has arrived.
+/// Describes the client connection on which a request arrived.
 pub fn connection(context: &Context, agent: &str) -> Connection {
     let credentials = context.credentials.as_ref();
     let common_name = credentials.and_then(|credentials| credentials.common_name.as_deref());
@@ -30,13 +31,14 @@ pub fn connection(context: &Context, agent: &str) -> Connection {
 }
 
 impl Front {
-    /// The connection of a call whose owner has none. `None` for the member's own calls.
+    /// Derives the connection from `context`, for calls whose [`Owner`] doesn't supply one. Returns `None` for the
+    /// member's internal calls, which aren't counted.
     pub(super) fn connection_of(&self, context: &Context) -> Option<Connection> {
         self.recorder.as_ref()?;
         Some(connection(context, context.agent.as_ref()?))
     }
 
-    /// The sender of the request that the frontend has just taken.
+    /// Identifies the client and user behind the request that the frontend handled last.
     pub(super) fn sender(&self, owner: &dyn Owner, other: Option<&Connection>) -> Option<Rc<Sender>> {
         let connection = other.or(owner.connection())?;
         Some(connection.sender(self.frontend.borrow().last_user()))
@@ -65,7 +67,7 @@ impl Front {
         }
     }
 
-    /// Frees the token of a cancelled call, or of a stream. `end` is `None` if the client has cancelled.
+    /// Counts a cancelled call or a finished stream, and frees its token. `end` is `None` if the client cancelled.
     pub(super) fn count_and_release(&self, token: Token, end: Option<&Result<(), Status>>) {
         let Some(waiting) = self.waiting.borrow_mut().remove(token) else {
             return;
@@ -102,7 +104,7 @@ impl Front {
         else {
             return;
         };
-        // A stream keeps its user when its token expires.
+        // If the auth token has expired, keep attributing the stream to its previous user.
         if sender.is_none() || !self.frontend.borrow().last_user().is_empty() {
             *sender = self.sender(&**owner, stream.connection.as_ref());
         }

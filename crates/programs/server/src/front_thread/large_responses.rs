@@ -1,4 +1,9 @@
-//! Keeps slow work on large responses off the front thread: reading their pieces, and decoding them for the server log.
+//! Sends large responses without stalling the front thread or buffering them whole.
+//!
+//! For a large read, the frontend returns an *outline* (the response without its keys and values) and a
+//! [`StreamedResponse`] that yields the encoded response in pieces. Each piece is read on a pool thread, and only when
+//! the client is ready for it, so a slow client causes backpressure instead of memory growth. Large responses are also
+//! decoded for the server log on a pool thread.
 
 use std::time::Duration;
 
@@ -9,11 +14,12 @@ use member::frontend::StreamedResponse;
 
 use super::{Common, Front};
 
-/// How often a response that waits for its client moves to the newest view. The data file grows while an old view is in use.
+/// How often a response that is waiting for its client switches to the newest view of the store. Holding an old view
+/// prevents pages from being reused, which makes the data file grow.
 const MOVE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a response may keep an old view once its revision has been compacted.
 const COMPACTED_MAX: Duration = Duration::from_secs(60);
-/// A response below this size is decoded within a few milliseconds.
+/// Responses of at least this size are decoded on a pool thread. Smaller ones take only a few milliseconds.
 const LARGE_BYTES_MIN: usize = 32 << 20;
 
 /// The client that receives the pieces of a [`StreamedResponse`].
@@ -25,8 +31,9 @@ pub trait PieceSink {
 }
 
 impl Front {
-    /// Sends the pieces that `read` returns, and reads each on a pool thread once the client has accepted the previous one.
-    /// If this returns false, the caller must abort the response, so that no client takes a part for the whole.
+    /// Sends the pieces that `read` returns, reading each on a pool thread once the client has accepted the previous
+    /// piece. If this returns false, the caller must abort the response, so that the client can't mistake it for a
+    /// complete one.
     pub async fn send_pieces(
         &self,
         mut response: Box<StreamedResponse>,
@@ -65,7 +72,8 @@ impl Front {
                 end => break end.is_ok(),
             }
         };
-        // The permit is free by the time the frontend is polled, so another large read can start.
+        // This response no longer needs its large-read permit, so poll the frontend, which may have another large read
+        // waiting.
         self.mailbox.notify();
         is_complete
     }

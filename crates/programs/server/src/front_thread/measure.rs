@@ -18,13 +18,14 @@ use super::{Common, Front, MeasuredCall};
 use crate::metrics::RequestKind;
 
 impl Front {
-    /// Records a call that got its response without waiting: it was a read, or it was rejected. Returns the end of a read.
+    /// Records a call that was answered immediately, which means that it was a read or was rejected. For a read,
+    /// returns the time at which it ended.
     pub(super) fn record_immediate_response(
         &self,
         measured: &MeasuredCall,
         result: &Result<Bytes, Status>,
     ) -> Option<Instant> {
-        // etcd starts its measurement after it has validated the request.
+        // Invalid requests aren't measured, because etcd starts its timer only after validation.
         let refused_by_store = |status: &Status| *status == error::COMPACTED || *status == error::FUTURE_REV;
         let reads = matches!(measured.method, Method::Range | Method::Txn);
         if reads && result.as_ref().err().is_none_or(refused_by_store) {
@@ -35,7 +36,7 @@ impl Front {
         None
     }
 
-    /// Records a pending call that gets its response now. The current round of the thread began at `round`.
+    /// Records a call whose response has arrived after a wait. `round` is when the front thread's current round began.
     pub(super) fn record_response(
         &self,
         measured: &MeasuredCall,
@@ -105,7 +106,8 @@ impl Front {
     }
 }
 
-/// Logs the line of txn/util.go WarnOfExpensiveReadOnlyRangeRequest and WarnOfExpensiveReadOnlyTxnRequest.
+/// Logs a slow read in etcd's format (etcd: txn/util.go, WarnOfExpensiveReadOnlyRangeRequest and
+/// WarnOfExpensiveReadOnlyTxnRequest).
 fn warn_of_slow_read(
     common: &Common,
     measured: &MeasuredCall,

@@ -1,5 +1,12 @@
-//! A front thread: a tokio runtime, its client connections, and the member's `Frontend` that serves them.
-//! Everything in [`Front`] belongs to one thread. Other threads reach it only through its mailbox.
+//! Connects the client connections of one front thread with the member's `Frontend`.
+//!
+//! The server has one front thread per core, each with a single-threaded tokio runtime and its own frontend. Everything
+//! in [`Front`] belongs to that thread and needs no locking. Other threads reach it only through its mailbox.
+//!
+//! The protocol code starts a call through [`Front`]. If the frontend can't answer at once, the call gets a token, and
+//! its [`Owner`] is called back later by `rounds`, the task that exchanges messages with the stages. `call` wraps this
+//! callback interface in futures, and `large_responses` streams big reads. `measure` and `counting` record metrics and
+//! usage statistics.
 
 pub mod call;
 pub mod counting;
@@ -27,15 +34,16 @@ use crate::clock::Clock;
 use crate::driver::{Driver, LazyPool, Mailbox};
 use crate::metrics::{FrontMetrics, Metrics};
 
-/// The size that a message may have in addition to `--max-request-bytes`: embed/config.go grpcOverheadBytes.
+/// How far a gRPC message may exceed `--max-request-bytes` (etcd: embed/config.go grpcOverheadBytes).
 const OVERHEAD_BYTES: usize = 512 << 10;
 /// How many bytes to take from a stream's responses at a time.
 const STREAM_BATCH: usize = 64 << 10;
 
-/// Receives the responses and wake-ups of the calls that it has started.
+/// The starter of a call, such as a gRPC connection, which is called back when there is a response. `slot` is the
+/// owner's own number for the call.
 pub trait Owner {
-    /// The call in `slot` has ended, and its token is free. If [`Context::delivery`] allows it, the response can come in
-    /// `pieces`, and `result` is then only its outline.
+    /// Delivers the response for the call in `slot`, whose token is now free. If [`Context::delivery`] allows it, a
+    /// large response comes in `pieces`, and `result` is then only its outline.
     fn reply(
         &self,
         slot: usize,
@@ -45,7 +53,8 @@ pub trait Owner {
     );
     /// The stream in `slot` may have new responses.
     fn wake(&self, slot: usize);
-    /// The connection under which the calls are counted. Without one, [`Context::agent`] decides.
+    /// The connection to which usage statistics attribute the calls. If `None`, it is derived from each call's
+    /// [`Context`].
     fn connection(&self) -> Option<&usage_stats::Connection> {
         None
     }
@@ -75,8 +84,8 @@ pub struct Common {
     pub tracer: Option<Arc<Tracer>>,
     /// `None` unless `--backup-target` is given.
     pub backups: Option<Arc<std::sync::Mutex<crate::metrics::backups::Status>>>,
-    /// The permits for calls of the JSON gateway. etcd's gateway uses one connection to its own server, so that
-    /// `--max-concurrent-streams` limits all its calls together.
+    /// Limits the concurrent calls of the JSON gateway. etcd's gateway reaches its server over a single connection, so
+    /// `--max-concurrent-streams` applies to all gateway calls together.
     pub gateway_calls: Semaphore,
     pub console: ::console::Console,
     /// One pool for each `console::Lane`.
@@ -106,7 +115,7 @@ struct OpenCalls {
     admitted: u64,
 }
 
-/// The low bits of a token are the index in the slab. The others count all calls.
+/// The low bits of a token are the call's index in the slab. The high bits are a sequence number that makes it unique.
 const INDEX_BITS: u32 = 24;
 
 impl OpenCalls {
@@ -162,15 +171,15 @@ pub struct Front {
     /// `None` with `--console=off`.
     recorder: Option<RefCell<usage_stats::Recorder>>,
     mailbox: Arc<Mailbox>,
-    /// Held while a page of metrics is made.
+    /// Held while the metrics page is rendered, so that concurrent scrapes take turns.
     pub metrics_turn: tokio::sync::Mutex<()>,
-    /// Held by the task with a backlog that runs next.
+    /// Queues the tasks that have a backlog. See [`Front::next_busy_turn`].
     busy_turn: tokio::sync::Mutex<()>,
     /// The server is stopping: connections finish their in-flight requests and end.
     stopping: Cell<bool>,
     connections: Cell<usize>,
     last_connection_number: Cell<u64>,
-    /// In seconds since the start.
+    /// When an eviction was last logged, in seconds since the clock started.
     eviction_logged_at: Cell<Option<u64>>,
     stop_notify: tokio::sync::Notify,
     empty_notify: tokio::sync::Notify,
@@ -224,13 +233,14 @@ impl Front {
         self.last_connection_number.get()
     }
 
-    /// Lets a task with a backlog wait for its next turn. Such tasks run one at a time, and all other tasks run in
-    /// between. A small request therefore waits for one long turn, however many connections are busy.
+    /// Makes a task with a backlog wait for its next turn. Such tasks run one at a time, and all other tasks get to run
+    /// in between. A small request therefore waits for at most one long turn, however many connections are busy.
     pub async fn next_busy_turn(&self) {
         let has_others = self.busy_turn.try_lock().is_err();
         let _turn = self.busy_turn.lock().await;
         if has_others {
-            // This thread could work without end. The stages must not wait for its time slice, which has milliseconds.
+            // With several busy connections, this thread might never sleep. Yield the CPU, so that the stage threads
+            // don't have to wait milliseconds for its time slice to end.
             std::thread::yield_now();
         }
         poll_sockets().await;
@@ -247,7 +257,7 @@ impl Front {
         self.common.clock.now()
     }
 
-    /// The largest request message.
+    /// The size limit for a request message, in bytes.
     pub fn message_bytes_max(&self) -> usize {
         let configured = self.common.config.max_request_bytes;
         configured.saturating_add(OVERHEAD_BYTES)
@@ -401,7 +411,7 @@ impl Front {
         self.frontend.borrow().stream_is_ready(token)
     }
 
-    /// Passes a request of the stream's client on.
+    /// Passes a client's request message to the stream.
     pub fn stream_message(&self, token: Token, message: Bytes) {
         self.frontend
             .borrow_mut()
@@ -461,7 +471,8 @@ impl Front {
     }
 }
 
-/// Returns after the runtime has looked at the sockets. A `yield_now` in the calling task would end at any wake-up.
+/// Waits until the runtime has polled the sockets. This uses a separate task, because a `yield_now` in the calling task
+/// would end early if anything else woke that task.
 async fn poll_sockets() {
     let _ = tokio::task::spawn_local(tokio::task::yield_now()).await;
 }
@@ -490,7 +501,7 @@ mod tests {
         let mut list = OpenCalls::default();
         let first = list.admit(owner.clone(), 1, None);
         assert!(list.remove(first).is_some());
-        // It reuses the index.
+        // The second call reuses the first call's slab index.
         let second = list.admit(owner, 2, None);
         assert_ne!(first, second);
         assert!(list.get(first).is_none() && list.remove(first).is_none());

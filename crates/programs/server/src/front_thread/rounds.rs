@@ -1,5 +1,7 @@
-//! Exchanges messages between a front thread and the member's stages. One round handles everything that has arrived
-//! since the last one.
+//! The task that exchanges messages between a front thread and the member's stages.
+//!
+//! It works in *rounds*. A round hands everything in the mailbox to the frontend, delivers the frontend's responses to
+//! their owners, and submits all new requests to the stages as one batch.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -27,11 +29,13 @@ impl Front {
                 continue;
             };
             if at == Instant::default() {
-                // Watchers catch up, one step in each round.
+                // The frontend wants to run again at once, because watchers are catching up one step per round. Give
+                // the sockets a chance first.
                 super::poll_sockets().await;
                 continue;
             }
-            // Setting a timer may take a system call, and a round that comes too early does no harm.
+            // Reset a pending timer only if the new deadline is earlier. Resetting may cost a system call, whereas a
+            // round that comes too early does no harm.
             let at = self.common.clock.to_std(at).into();
             if timer.is_elapsed() || at < timer.deadline() {
                 timer.as_mut().reset(at);
@@ -67,7 +71,8 @@ impl Front {
         }
     }
 
-    /// Frees the token of a call and records the call. The response has `omitted_bytes` more than `result`.
+    /// Records a finished call and frees its token. If `result` is only an outline, `omitted_bytes` is the size of the
+    /// rest.
     fn end_call(
         &self,
         token: Token,

@@ -1,5 +1,6 @@
-//! Reads the headers of a request: whether it is a gRPC call, its deadline and credentials. Requests that are no
-//! valid call get the responses of grpc-go (internal/transport/http2_server.go operateHeaders).
+//! Inspects the headers of an HTTP/2 request to decide whether it is a gRPC call, and extracts its deadline and
+//! credentials. Invalid calls get the same responses as from grpc-go (internal/transport/http2_server.go
+//! operateHeaders).
 
 use api::error::{Code, Status};
 use http::StatusCode;
@@ -23,8 +24,8 @@ pub struct ConnectionPolicy {
     pub local: Option<std::net::SocketAddr>,
     /// The client's address; `None` on a unix socket.
     pub remote: Option<std::net::SocketAddr>,
-    /// The user that the client's certificate or token names. A certificate counts only for gRPC calls: in etcd,
-    /// requests of the JSON gateway arrive with the gateway's own certificate (CVE-2018-16886).
+    /// Builds credentials from the client's certificate and token. The certificate counts only for gRPC calls, because
+    /// in etcd, JSON gateway requests arrive with the gateway's own certificate (CVE-2018-16886).
     pub bearer: Bearer,
 }
 
@@ -59,7 +60,7 @@ impl ConnectionPolicy {
     }
 }
 
-/// grpc-go: internal/grpcutil/method.go ContentSubtype.
+/// Whether a content type is gRPC's (grpc-go: internal/grpcutil/method.go ContentSubtype).
 fn is_grpc(content_type: &str) -> bool {
     let rest = content_type.strip_prefix("application/grpc");
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['+', ';']))

@@ -1,4 +1,9 @@
-//! The gRPC calls of one connection: passes requests to the front, and its responses back to the client.
+//! Tracks the gRPC calls of one connection, passing requests to the front thread and responses back to the client.
+//!
+//! Each call is a small state machine in a slab, and the connection's task drives them all. So that one busy connection
+//! can't monopolise its thread, the work is divided into *turns*. Each message adds a cost that grows with its size,
+//! and once a turn's allowance is used up, the connection lets the others run. All memory that a call holds is charged
+//! to the connection's budget.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -32,24 +37,25 @@ use crate::metrics::UNKNOWN_VERSION;
 use crate::services::health;
 use crate::services::recipes::RunningRecipe;
 
-/// A health check has no use for a longer message, and a watch decodes it again and again.
+/// The size limit for a health request. It is small because a health watch decodes its request again at every check.
 const HEALTH_BYTES_MAX: usize = 1 << 10;
 
-/// The work of one turn, for new calls and again for open ones. A short message costs 1, so this takes about 0.2 ms.
+/// The allowance for one turn, granted once for starting new calls and once for continuing open calls. A short message
+/// costs 1, so a turn takes about 0.2 ms.
 const TURN_COST_MAX: usize = 32;
 /// This many bytes of a decompressed request cost as much as a short message.
 const REQUEST_BYTES_PER_COST: usize = 2 << 10;
-/// The same for the token, which is checked for each message.
+/// This many bytes of an auth token cost as much as a short message, because the token is checked for every message.
 const TOKEN_BYTES_PER_COST: usize = 1 << 10;
-/// The same for a response.
+/// This many bytes of a response cost as much as a short message.
 const RESPONSE_BYTES_PER_COST: usize = 16 << 10;
 
-/// The memory of a call without its headers. It includes a short request message.
+/// The estimated memory of a call, excluding its headers but including a request of up to `SHORT_MESSAGE_BYTES`.
 const CALL_BYTES: usize = 2 << 10;
 const SHORT_MESSAGE_BYTES: usize = 512;
-/// The same for an HTTP request, and for a call of the lock or election service. Both have a future of their own.
+/// The estimated memory of an HTTP request or of a lock or election call, which need a future of their own.
 const TASK_BYTES: usize = 8 << 10;
-/// The lock and election services copy a request into several of their own.
+/// How many times a lock or election request is charged, because those services copy it into several internal requests.
 const RECIPE_COPIES: usize = 4;
 
 /// Responses and wake-ups from the front for the calls of one connection.
@@ -57,7 +63,8 @@ const RECIPE_COPIES: usize = 4;
 struct CallEvents {
     queue: RefCell<Vec<CallEvent>>,
     waker: RefCell<Option<Waker>>,
-    /// Has the user agent of the first call. Empty with `--console=off`.
+    /// Identifies the connection in usage statistics, with the user agent of its first call. Unset with
+    /// `--console=off`.
     connection: OnceCell<usage_stats::Connection>,
 }
 
@@ -105,9 +112,10 @@ struct Call {
     /// The deadline of a stream. The front checks the deadlines of unary calls.
     deadline: Option<Pin<Box<Sleep>>>,
     joiner: Joiner,
-    /// Covers `fixed_bytes` and the most request bytes that the call has held, since its buffers do not shrink.
+    /// Covers `fixed_bytes` plus the peak size of the call's request data, since its buffers do not shrink.
     memory: Reservation,
-    /// The memory of the call with its headers. Each call has its own copy of those, which a client can repeat with a few bytes.
+    /// The memory of the call and its headers. Headers must be counted per call, because HPACK lets a client repeat
+    /// large headers with a few bytes, and each call gets its own copy.
     fixed_bytes: usize,
     /// The client has closed its side.
     has_request_ended: bool,
@@ -133,7 +141,7 @@ enum CallState {
 
 struct Streaming {
     token: Token,
-    /// The client has sent a message that the front does not accept yet.
+    /// Reading is paused because the frontend can't accept another message on this stream yet.
     held: bool,
     waker: Waker,
 }
@@ -148,9 +156,9 @@ pub(super) struct Calls {
     message_bytes_max: usize,
     slots: Slab<Call>,
     pub(super) memory: Budget,
-    /// The used part of [`TURN_COST_MAX`].
+    /// How much of [`TURN_COST_MAX`] the current turn has used.
     turn_cost: usize,
-    /// The calls that were ready, and for which the last turn had no time.
+    /// The ready calls that didn't fit into the last turn.
     left_over: VecDeque<usize>,
     events: Rc<CallEvents>,
     ready: Arc<ReadyCalls>,
@@ -178,7 +186,7 @@ impl Calls {
         self.slots.len()
     }
 
-    /// Allows the work of one turn.
+    /// Starts a new turn with a full allowance.
     pub(super) fn begin_turn(&mut self) {
         self.turn_cost = 0;
     }
@@ -211,7 +219,7 @@ impl Calls {
         };
         admitted.context.memory = self.memory.clone();
         if self.memory.is_anonymous() {
-            // Checking a signed token takes as long as a request.
+            // Verifying a signed token takes about as long as a request, so charge the turn for it.
             self.turn_cost += 1;
             self.front.note_login(&admitted.context, started);
         }
@@ -222,7 +230,7 @@ impl Calls {
                 CALL_BYTES
             };
         let Ok(memory) = self.memory.try_reserve(Purpose::Requests, fixed_bytes) else {
-            // This reason tells the client that nothing was done, so that it may try again.
+            // `REFUSED_STREAM` tells the client that nothing was done, so it can safely retry.
             return sender.stream.reset(Reason::RefusedStream);
         };
         self.front.metrics().started(route);
@@ -265,7 +273,8 @@ impl Calls {
         }
     }
 
-    /// Names the client for the traffic figures. The lock and election services make their calls without the connection.
+    /// Records the client's user agent for the usage statistics. Lock and election calls also need it in their context,
+    /// because their internal requests don't go through this connection.
     fn note_agent(&self, head: &Head, route: Route, context: &mut frontend::Context) {
         if self.front.common.usage.is_none() {
             return;
@@ -304,7 +313,7 @@ impl Calls {
         };
         let mut cx = Context::from_waker(Waker::noop());
         match call.read(self.message_bytes_max, &mut self.turn_cost, &mut cx) {
-            // Most messages arrive with their headers, so the waker is created only now.
+            // Most messages arrive together with their headers, so we create a real waker only when we have to wait.
             Read::Pending => self.drop_if_reset(slot),
             Read::Message(message) => self.call(slot, message),
             Read::End => {
@@ -354,7 +363,8 @@ impl Calls {
         }
     }
 
-    /// Drops a waiting unary call if its client has cancelled it. Otherwise the next frame of its stream wakes the call.
+    /// Drops a waiting unary call if its client has cancelled it. Otherwise, registers a waker for the stream's next
+    /// frame.
     fn drop_if_reset(&mut self, slot: usize) {
         let waker = self.ready.waker(slot);
         let stream = &self.slots[slot].sender.stream;
@@ -401,8 +411,8 @@ impl Calls {
         }
         metrics.handled(call.route, code);
         if call.route.shape() == Shape::Duplex {
-            // go-grpc-middleware, which counts for etcd, counts the end of the requests as one more message
-            // (interceptors/server.go, RecvMsg).
+            // etcd's metrics come from go-grpc-middleware, which counts the end of the request stream as one more
+            // received message (interceptors/server.go, RecvMsg).
             metrics.received(call.route, 0);
         }
         if metrics.is_extensive() {
@@ -704,8 +714,8 @@ impl Calls {
         }
     }
 
-    /// Sends the responses of the front, and continues the calls that are ready. Returns whether the turn was too short
-    /// for all of them.
+    /// Sends the responses that have arrived, and continues the calls that are ready. Returns true if the turn was used
+    /// up, in which case there may be more to do.
     pub(super) fn run(&mut self, cx: &mut Context<'_>) -> bool {
         *self.events.waker.borrow_mut() = Some(cx.waker().clone());
         let events = std::mem::take(&mut *self.events.queue.borrow_mut());
@@ -722,7 +732,8 @@ impl Calls {
         if self.left_over.is_empty() {
             self.left_over = self.ready.take(cx.waker()).into();
         } else {
-            // Calls may have become ready during the last turns, without a wake-up for this one.
+            // We skipped `ready.take`, so calls that became ready in the meantime may not wake us. Schedule another
+            // poll.
             cx.waker().wake_by_ref();
         }
         self.begin_turn();
@@ -779,7 +790,8 @@ enum Read {
     Message(Bytes),
     /// The client has closed its side.
     End,
-    /// The client has closed its side in the middle of a message; true if within the prefix.
+    /// The client has closed its side in the middle of a message. The flag is true if that was within the length
+    /// prefix.
     Truncated(bool),
     Invalid(Status),
     /// The client has reset the stream.
@@ -807,12 +819,12 @@ impl Call {
                     + message.len() / REQUEST_BYTES_PER_COST
                     + token.map_or(0, String::len) / TOKEN_BYTES_PER_COST;
             }
-            // The message may have been decompressed up to the limit.
+            // An invalid message may have been decompressed up to the size limit first, so it costs a whole turn.
             Read::Invalid(_) => *turn_cost += TURN_COST_MAX,
             _ => {}
         }
-        // Requests that have piled up behind this one are counted but not refused, because backpressure on a stream
-        // must not end it. Its flow control window limits them.
+        // The current message can be refused for lack of memory. Messages queued behind it are counted but never
+        // refused, because backpressure must not end a stream. HTTP/2 flow control limits how many there can be.
         let (refusable, piled_up) = match &read {
             Read::Message(message) => (message.len(), self.joiner.left()),
             Read::Pending => (self.joiner.left(), 0),

@@ -16,8 +16,8 @@ use super::calls::Calls;
 use super::debug;
 use crate::front_thread::Front;
 
-/// The memory of a stream whose call has ended before its client has accepted the response. A longer response has a
-/// reservation of its own.
+/// The estimated memory of a stream whose call has ended, but whose response the client hasn't read yet. Long responses
+/// are charged separately.
 const ENDED_STREAM_BYTES: usize = 5 << 10;
 
 /// Serves one connection until it ends.
@@ -36,7 +36,7 @@ where
     let mut task = Task::new(socket, Calls::new(front.clone(), policy, memory), settings);
     let mut stopped = pin!(front.stopped());
     let mut is_stopping = false;
-    // One poll is enough to wake this task when the server stops.
+    // Poll `stopped` once to register our waker, so that this task is woken when the server stops.
     let _ = poll_fn(|cx| Poll::Ready(stopped.as_mut().poll(cx))).await;
     let mut poll_turn = |cx: &mut Context<'_>| {
         if front.is_stopping() && !std::mem::replace(&mut is_stopping, true) {

@@ -22,7 +22,7 @@ const SECRET: [&str; 5] = [
 static IS_ENABLED: LazyLock<bool> =
     LazyLock::new(|| is_enabled(&std::env::var(VARIABLE).unwrap_or_default()));
 
-/// golang.org/x/net/http2/http2.go, init.
+/// Parses `GODEBUG` as Go does (golang.org/x/net/http2/http2.go, init).
 fn is_enabled(settings: &str) -> bool {
     settings.contains("http2debug=2")
 }
@@ -35,7 +35,7 @@ pub(super) fn print_headers(head: &Head) {
     }
 }
 
-/// golang.org/x/net/http2/frame.go, readMetaFrame.
+/// Formats header fields as Go does (golang.org/x/net/http2/frame.go, readMetaFrame).
 fn lines<'a>(fields: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> String {
     let mut text = String::new();
     for (name, value) in fields {

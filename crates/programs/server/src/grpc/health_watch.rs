@@ -21,7 +21,7 @@ pub(super) struct HealthWatch {
 }
 
 impl HealthWatch {
-    /// `last` is the first response.
+    /// Starts watching. `last` is the response that was already sent.
     pub(super) fn start(request: Bytes, last: Bytes) -> HealthWatch {
         let ticks = tokio::time::interval(CHECK_INTERVAL);
         HealthWatch { request, last, ticks }

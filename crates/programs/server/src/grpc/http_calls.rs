@@ -1,5 +1,5 @@
-//! Serves one HTTP request on a stream of an HTTP/2 connection, in its own task. The connection belongs to `grpc`.
-//! The handlers are those of HTTP/1.1.
+//! Serves plain HTTP requests that arrive on an HTTP/2 connection. Each runs in its own task, and uses the same
+//! handlers as HTTP/1.1.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -29,7 +29,8 @@ pub async fn exchange(
         return stream.reset(Reason::Protocol);
     };
     let (method, memory) = (request.method().clone(), connection.memory.clone());
-    // Other requests may have an effect, so their client must not repeat them. The metrics accept any method.
+    // Refusing a stream invites the client to retry, which is only safe for requests without side effects. Those are
+    // GET requests and `/metrics`, which accepts any method.
     let may_refuse = method == Method::GET || request.uri().path().contains("/metrics");
     request.extensions_mut().insert(connection);
     let response = tokio::select! {
@@ -37,7 +38,7 @@ pub async fn exchange(
         () = poll_fn(|cx| stream.poll_reset(cx)) => return,
         response = respond(front.clone(), request, routes) => response,
     };
-    // A short response, such as that of a health check, needs no more memory than its request.
+    // Never refuse a short response, such as a health check, since it needs no more memory than its request.
     let is_long = response.body().size_hint().lower() >= memory.negligible_bytes() as u64;
     if may_refuse && is_long && !memory.has_room() {
         return stream.reset(Reason::RefusedStream);
@@ -49,8 +50,8 @@ pub async fn exchange(
     }
 }
 
-/// Reads the rest of the request body: a client that is still sending would take the end of its stream for an
-/// error. The limit is that of net/http (maxPostHandlerReadBytes).
+/// Reads and discards the rest of the request body, because a client that is still sending would see the closed stream
+/// as an error. The limit is the same as in Go's net/http (maxPostHandlerReadBytes).
 async fn drain(mut body: Inbound) {
     const BYTES_MAX: usize = 256 << 10;
     let mut read = 0;
@@ -63,7 +64,8 @@ async fn drain(mut body: Inbound) {
 }
 
 async fn send(response: Response<Body>, stream: &Stream, bodyless: bool) {
-    // The call of `doctor` is served here, and gRPC clients and proxies take a response without a status for a broken one.
+    // The gRPC method for `doctor` is served here too. It needs status trailers, or gRPC clients and proxies would
+    // consider the response broken.
     let is_grpc = response
         .headers()
         .get(CONTENT_TYPE)

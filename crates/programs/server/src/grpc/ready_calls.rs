@@ -19,7 +19,7 @@ impl ReadyCalls {
         Waker::from(Arc::new(SlotWaker { slot, ready }))
     }
 
-    /// Takes the slots of the ready calls, each once. The next call that becomes ready wakes `connection`.
+    /// Takes the slots of the ready calls, without duplicates. The next call that becomes ready wakes `connection`.
     pub(super) fn take(&self, connection: &Waker) -> Vec<usize> {
         *lock(&self.connection) = Some(connection.clone());
         let mut slots = std::mem::take(&mut *lock(&self.slots));

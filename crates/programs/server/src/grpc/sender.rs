@@ -55,7 +55,8 @@ pub(super) struct Sender {
     pub(super) stream: Stream,
     encoding: ResponseEncoding,
     has_sent_headers: bool,
-    /// The budget for compressed messages, which replace those that the frontend has counted. `None` without compression.
+    /// The budget to charge for compressed messages, since the frontend only accounts for the uncompressed originals.
+    /// `None` without compression.
     compressed: Option<Budget>,
 }
 

@@ -1,5 +1,5 @@
-//! Logs statistics of unary calls: of all calls at level debug, otherwise of slow ones (etcd: v3rpc/interceptor.go
-//! logUnaryRequestStats).
+//! Logs etcd's "request stats" line for slow unary calls, or for all unary calls at the debug level (etcd:
+//! v3rpc/interceptor.go logUnaryRequestStats).
 
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
@@ -22,7 +22,7 @@ struct Stats {
     content: String,
 }
 
-/// The level at which a call is logged, if it is.
+/// The level at which to log a call, or `None` if it shouldn't be logged.
 pub(super) fn level(log: &Log, is_slow: bool) -> Option<Level> {
     match log.is_on(Level::Debug) {
         true => Some(Level::Debug),
@@ -38,7 +38,7 @@ pub(super) struct Request {
     pub took: Duration,
 }
 
-/// Logs a finished call. Its response has `omitted_bytes` more than `result`.
+/// Logs a finished call. If `result` is only the outline of a large response, `omitted_bytes` is the size of the rest.
 pub(super) fn log_call(
     log: &Log,
     level: Level,

@@ -1,5 +1,5 @@
-//! The spans of gRPC calls, with the names and attributes of etcd. Each sampled call has a span, as in otelgrpc
-//! (stats_handler.go). Within it is one for the operation (etcd: server/etcdserver/v3_server.go).
+//! OpenTelemetry spans for gRPC calls, with etcd's names and attributes. Each sampled call has a span, as in otelgrpc
+//! (stats_handler.go), with a child span for the operation, such as a put (etcd: server/etcdserver/v3_server.go).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -59,12 +59,13 @@ impl CallTrace {
         }
         self.operation = Some(operation);
         if method == Method::Watch {
-            // A watch can last for months, and a stream can have thousands.
+            // End the span at once, because a watch can last for months and a stream can carry thousands of watches.
             self.end_operation();
         }
     }
 
-    /// Ends the span of a lease renewal. Other operations of streams have several responses.
+    /// Called for each response on a stream. Only a lease renewal ends here, since other operations have several
+    /// responses.
     pub(super) fn response(&mut self, route: Route) {
         if route == Route::Member(Method::LeaseKeepAlive) {
             self.end_operation();
@@ -91,7 +92,7 @@ impl CallTrace {
     }
 }
 
-/// Whether the server has caused an error, and not the client.
+/// Whether a status code indicates a server error, as opposed to a mistake by the client.
 fn is_failure(code: Code) -> bool {
     matches!(
         code,
@@ -196,7 +197,7 @@ fn operation(method: Method, message: &Bytes) -> Option<(&'static str, Attribute
     })
 }
 
-/// server/etcdserver/tracing.go. A transaction without a put has the lease -1.
+/// The span attributes of a transaction (etcd: server/etcdserver/tracing.go). The lease is -1 if there is no put.
 fn txn(request: &pb::TxnRequest) -> Attributes {
     let ops = || request.success.iter().filter_map(|op| op.request.as_ref());
     let compared = request.compare.iter().map(|compare| &compare.key[..]);

@@ -1,4 +1,4 @@
-//! Request bodies of each protocol, and response bodies: whole, in pieces, or as the lines of a stream.
+//! Request and response bodies that work the same over HTTP/1.1, HTTP/2 and WebSocket.
 
 use std::io;
 use std::pin::Pin;
@@ -12,9 +12,9 @@ use tokio::sync::mpsc;
 use super::gateway::Lines;
 
 pub enum Inbound {
-    /// Of an HTTP/1.1 request.
+    /// The body of an HTTP/1.1 request.
     Http1(Incoming),
-    /// Of a stream of an HTTP/2 connection. The request's task reads on after the handler has finished.
+    /// An HTTP/2 stream. It is shared because the request's task drains it after the handler has finished.
     Http2(Rc<http2::Stream>),
     /// Messages of a WebSocket.
     Fed(mpsc::Receiver<Bytes>),
@@ -79,7 +79,8 @@ impl Body {
         }
     }
 
-    /// The pieces of a channel, up to `None`. If the channel closes before that, the response is aborted.
+    /// A body read from a channel, where `None` marks the end. If the channel closes before that, the response is
+    /// aborted.
     pub fn pieces(pieces: mpsc::Receiver<Option<Bytes>>) -> Body {
         Body(Inner::Pieces(pieces))
     }
@@ -125,7 +126,7 @@ impl hyper::body::Body for Body {
 mod tests {
     use super::*;
 
-    /// A client must not take a part of a response for the whole.
+    /// A client must not mistake a truncated response for a complete one.
     #[test]
     fn pieces_without_their_end_are_an_error() {
         for is_complete in [true, false] {

@@ -1,4 +1,5 @@
-//! `/console/` on client URLs, and the reports for other consoles on peer URLs. The crate `console` decides on each request.
+//! Serves `/console/` on client URLs, and reports for other members' consoles on peer URLs. This module only reads the
+//! request and enforces size limits. Routing and access control are in the `console` crate.
 
 use std::future::poll_fn;
 use std::rc::Rc;
@@ -16,7 +17,7 @@ use crate::front_thread::Front;
 
 /// How long a client may take to send a body.
 const BODY_MAX: Duration = Duration::from_secs(30);
-/// The limit for the headers of a request that waits for a thread.
+/// The size limit for request headers, which stay in memory while the request waits for a console thread.
 const HEAD_BYTES_MAX: usize = 32 << 10;
 
 pub async fn respond(front: &Rc<Front>, request: Request<Inbound>, connection: Connection) -> Response<Body> {

@@ -1,7 +1,8 @@
-//! `/doctor`: the checks of `etcdctl doctor`, on the facts that this member has. It sends no request and reads no key.
+//! `/doctor`: runs the checks of `etcdctl doctor` on what this member knows, without sending requests or reading keys.
+//! The same results feed the console, the `mainstay_doctor_findings` metric and the `doctor` command.
 //!
-//! The checks run only after a request for `/doctor`, `/metrics` or the console, so they cost an idle member nothing. They run on a thread of
-//! their own, one at a time: a file system that hangs must block neither a front thread nor a pool.
+//! The checks run on demand and their result is cached, so they cost an idle member nothing. They get a thread of their
+//! own, because a hung file system must not block a front thread or a pool.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,20 +19,21 @@ use super::{Body, metrics_page};
 use crate::front_thread::{Common, Front};
 use crate::metrics::Examination;
 
-/// `/doctor` repeats a result for this long, which limits the work that clients can cause.
+/// How long `/doctor` caches a result, which limits the work that clients can cause.
 const PAGE_AGE_MAX: Duration = Duration::from_secs(1);
-/// The same for `/metrics`.
+/// How long `/metrics` caches a result.
 const METRIC_AGE_MAX: Duration = Duration::from_secs(30);
 /// How long `/doctor` waits for the checks.
 const WAIT_MAX: Duration = Duration::from_secs(4);
-/// The command has to answer quickly, so its call goes without the facts of the machine after this time.
+/// How long the `doctor` command's call waits for the checks. After that, it responds without the facts about the host.
 const CALL_WAIT_MAX: Duration = Duration::from_secs(1);
-/// The same two limits for the console. Another member waits only a second for its report.
+/// How long the console caches a result, and how long it waits for a new one. The wait is short because a peer that
+/// asks for our report gives up after a second.
 const CONSOLE_AGE_MAX: Duration = Duration::from_secs(4);
 const CONSOLE_WAIT_MAX: Duration = Duration::from_millis(500);
 /// The shortest time between two stored readings of the metrics.
 const READING_EVERY: Duration = Duration::from_secs(60);
-/// An older reading says nothing about the present.
+/// Older readings are discarded, because they no longer reflect the member's current state.
 const READING_AGE_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// The body of `/doctor`. `None` if the checks do not finish in time.
@@ -99,7 +101,8 @@ pub async fn call(front: &Rc<Front>, headers: &HeaderMap, connection: console::C
     response
 }
 
-/// The largest prefixes. A member that has not caught up names no keys, because its users may be out of date.
+/// The key prefixes that use the most space. Returns `None` until the member has caught up, because it may be checking
+/// access against outdated users and roles.
 fn space(common: &Common) -> Option<doctor::Space> {
     let space = common
         .usage
@@ -119,7 +122,7 @@ fn space(common: &Common) -> Option<doctor::Space> {
     })
 }
 
-/// Updates the facts that the console reads. It continues with the old ones if the checks hang.
+/// Updates the facts that the console reads. If the checks hang, the console keeps using the previous facts.
 pub async fn refresh_console(common: &Arc<Common>) {
     let mut last = common.metrics.findings.last.subscribe();
     if refresh(common, CONSOLE_AGE_MAX) {
@@ -132,7 +135,7 @@ pub fn refresh_metric(common: &Arc<Common>) {
     refresh(common, METRIC_AGE_MAX);
 }
 
-/// Returns whether the last result is too old, and starts the checks in that case.
+/// Starts the checks if the last result is older than `age_max`. Returns true if the caller can expect a new result.
 fn refresh(common: &Arc<Common>, age_max: Duration) -> bool {
     let findings = &common.metrics.findings;
     if findings
@@ -206,7 +209,7 @@ fn examine(common: &Common) -> Examination {
 }
 
 fn host(common: &Common) -> doctor::Host {
-    // A member that is still catching up is behind the backup target for a harmless reason.
+    // Don't compare with the backups until the member has caught up, since until then it is normal to be behind them.
     let backups = common.backups.as_ref().filter(|_| common.shared.is_ready());
     doctor::Host {
         earlier_data: backups
@@ -250,9 +253,10 @@ fn facts(common: &Common, host: Option<doctor::Host>) -> PageFacts {
     }
 }
 
-/// Pairs a metrics page with one that is at least a minute older, if there is one. Frequent requests do not shorten the window.
+/// Pairs the current metrics page with an earlier reading, so that the checks can look at recent changes. The earlier
+/// reading is at least a minute old if possible, however often this is called.
 fn window(readings: &mut Vec<(Instant, String)>, page: &str, now: Instant) -> Window {
-    // Most series are counters at 0. The checks treat a missing counter as 0.
+    // Drop series that are 0 to save memory. Most are, and the checks treat a missing counter as 0.
     let lines = page.split_inclusive('\n').filter(|line| !line.starts_with('#'));
     let is_set = |line: &&str| !line.ends_with(" 0\n");
     readings.retain(|(at, _)| now - *at < READING_AGE_MAX);

@@ -1,4 +1,7 @@
-//! The JSON gateway: calls of the client API as POST requests under `/v3/`, as grpc-gateway has them.
+//! The JSON gateway, which offers the client API as POST requests under `/v3/`, compatible with etcd's grpc-gateway.
+//!
+//! `routes` maps the path to a method and `protojson` converts the request to protobuf. The call then goes straight to
+//! the frontend, whereas etcd makes a gRPC call to itself. A streaming call responds with one line of JSON per message.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -24,11 +27,11 @@ use crate::metrics::UNKNOWN_VERSION;
 use crate::services::auth::Bearer;
 use crate::services::recipes::RunningRecipe;
 
-/// How many times longer than its message the JSON of a request may be. Base64 takes a third more than the bytes.
+/// How many times larger than the message size limit a JSON request may be. Base64 alone adds a third.
 const JSON_FACTOR: usize = 2;
 
-/// A longer response is converted to JSON on another thread, so that it does not delay other clients. A longer
-/// request waits for its turn.
+/// The largest message that is converted straight away on the front thread. Longer responses are converted on a pool
+/// thread, and longer requests wait for a turn, so that neither delays other clients.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// A stream passes on this many requests before other clients have their turn.
@@ -84,7 +87,7 @@ fn routed(path: &str, verb: &http::Method) -> Result<Route, Code> {
     }
 }
 
-/// The response to a request without a call. 3.5 uses grpc-gateway v1, which answers in plain text.
+/// The response for an unknown path or a wrong HTTP method. etcd 3.5 uses grpc-gateway v1, which answers in plain text.
 fn unrouted(code: Code, line: ReleaseLine) -> Response<Body> {
     let (http, message) = match code {
         Code::NotFound => (StatusCode::NOT_FOUND, "Not Found"),
@@ -99,7 +102,7 @@ fn unrouted(code: Code, line: ReleaseLine) -> Response<Body> {
 fn refuse(status: &Status, line: ReleaseLine) -> Response<Body> {
     let http = protojson::http_status(status.code);
     let mut response = json_response(http, protojson::error(status, line));
-    // runtime/errors.go DefaultHTTPErrorHandler.
+    // grpc-gateway repeats the message in this header (runtime/errors.go DefaultHTTPErrorHandler).
     if let (Code::Unauthenticated, Ok(text)) = (status.code, HeaderValue::from_str(&status.message)) {
         response
             .headers_mut()
@@ -125,7 +128,8 @@ fn context(headers: &HeaderMap, now: api::clock::Instant) -> Result<frontend::Co
             }
         },
     };
-    // Each request of a stream has its token checked. HTTP/1.1 would allow a longer one than gRPC.
+    // Limit the token to the length that gRPC allows. HTTP/1.1 permits far longer headers, and a stream checks its
+    // token for every request.
     let (token, authorization) = (header("grpc-metadata-token"), header("authorization"));
     if token
         .or(authorization)
@@ -144,8 +148,8 @@ fn context(headers: &HeaderMap, now: api::clock::Instant) -> Result<frontend::Co
     })
 }
 
-/// Parses a number and its unit. 0 means no timeout, and a negative number one that has already passed. Returns
-/// `None` if the text is invalid.
+/// Parses a `grpc-timeout` value, which is a number and a unit. Returns `Some(None)` for 0, which means no timeout, and
+/// `None` if the text is invalid. A negative number gives a timeout that has already expired.
 fn timeout(text: &str) -> Option<Option<std::time::Duration>> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let nanos = timeout_unit(unit)?;
@@ -328,7 +332,7 @@ impl Exchange {
     }
 }
 
-/// The most unparsed bytes of a JSON body.
+/// The most bytes of a JSON body that may be buffered before they are parsed.
 pub fn pending_bytes_max(front: &Front) -> usize {
     front.message_bytes_max().saturating_mul(JSON_FACTOR)
 }
@@ -374,7 +378,7 @@ async fn acquire_permit(
     Ok(GatewayPermit(front.common.clone()))
 }
 
-/// grpc-gateway passes the headers of the inner call on. This one is the only header.
+/// Adds the one header that grpc-gateway forwards from its inner gRPC call.
 fn from_grpc(mut response: Response<Body>) -> Response<Body> {
     response.headers_mut().insert(
         "grpc-metadata-content-type",
@@ -387,7 +391,8 @@ fn from_grpc(mut response: Response<Body>) -> Response<Body> {
 enum Source {
     Member(call::Stream),
     Recipe(RunningRecipe),
-    /// The error has the form of an error within a stream, which clients such as Patroni look for.
+    /// The stream could not be opened. This is reported as an error within the stream, because clients such as Patroni
+    /// look for that format.
     Refused(Status),
 }
 
@@ -412,7 +417,8 @@ pub struct Lines {
     deadline: Option<Pin<Box<dyn Future<Output = ()>>>>,
     /// `None` after the end of the stream.
     source: Option<Source>,
-    /// The first lines, which were read to choose the status code.
+    /// Lines that have been produced but not sent yet, such as the first ones, which were read to choose the status
+    /// code.
     begun: Option<Bytes>,
     _permit: GatewayPermit,
 }
@@ -443,7 +449,7 @@ impl Lines {
                 Ok(None) | Err(_) => return Poll::Ready(None),
             },
         };
-        // Clients such as etcd3gw parse each HTTP chunk as one response.
+        // Send one line at a time, because clients such as etcd3gw parse each HTTP chunk as one response.
         let end = text.iter().position(|byte| *byte == b'\n');
         let line = text.split_to(end.map_or(text.len(), |end| end + 1));
         self.begun = Some(text).filter(|rest| !rest.is_empty());
@@ -503,8 +509,8 @@ impl Lines {
         (!text.is_empty()).then_some(Part { text, failure })
     }
 
-    /// Passes the client's requests to the call. Fails if the first one is invalid. A later invalid request only ends
-    /// the requests: the client still gets the responses to earlier ones.
+    /// Passes the client's requests to the call. Fails if the first request is invalid. If a later request is invalid,
+    /// we only stop reading, so the client still gets the responses to its earlier requests.
     fn forward_requests(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
         let Some(Source::Member(stream)) = self.source.as_ref().filter(|_| self.duplex) else {
             return Ok(());
@@ -537,14 +543,15 @@ impl Lines {
             }
             if !self.duplex {
                 stream.finish();
-                // A WebSocket waits until the call takes its next message, unless the channel is closed.
+                // Close the channel, or the WebSocket task would wait forever for us to take its next message.
                 if let Inbound::Fed(messages) = &mut self.exchange.body {
                     messages.close();
                 }
                 return Ok(());
             }
         }
-        // This wakes the task after the runtime has looked at the other sockets.
+        // There may be more requests. Polling `yield_now` once wakes this task again after the other sockets have had a
+        // turn.
         let _ = std::pin::pin!(tokio::task::yield_now()).poll(cx);
         Ok(())
     }

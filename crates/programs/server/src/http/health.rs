@@ -1,4 +1,4 @@
-//! `/health`, `/livez` and `/readyz`: server/etcdserver/api/etcdhttp/health.go.
+//! The health endpoints `/health`, `/livez` and `/readyz` (etcd: server/etcdserver/api/etcdhttp/health.go).
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -75,7 +75,8 @@ async fn failure(front: &Front, excluded: &[&str], serializable: bool) -> Option
     if !serializable && shared.raft_status.wal_is_stalled() {
         return Some(WAL_STALLED.to_string());
     }
-    // A full disk refuses writes just as the alarm does, but cannot raise it, because that takes a write.
+    // A full disk refuses writes just like the NOSPACE alarm, but can't raise the alarm, because that would need a
+    // write.
     if !serializable && shared.raft_status.a_disk_is_full() && !excluded.contains(&"NOSPACE") {
         return Some("NOSPACE: a disk of this member is full".to_string());
     }
@@ -112,7 +113,8 @@ async fn read(front: &Front, serializable: bool) -> Result<(), Status> {
         ..Context::default()
     };
     match call::unary(front, Method::Range, message, context).await {
-        // The check has no user. This error comes after the same reads, so they work (etcd: etcdhttp/health.go).
+        // With authentication enabled, this anonymous read is refused. The refusal comes only after the steps that we
+        // want to test have succeeded, so it counts as healthy (etcd: etcdhttp/health.go).
         Err(status) if status == error::USER_EMPTY => Ok(()),
         result => result.map(drop),
     }

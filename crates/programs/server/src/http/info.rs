@@ -38,11 +38,12 @@ pub fn version_text(shared: &Shared) -> String {
 
 /// Responds to `/doctor`. Findings do not change the status, because the page is not a probe.
 ///
-/// The details are only for clients that could list the members anyway. A metrics URL is often open to more machines than
-/// the client URLs, and a member that has not caught up may have missed `auth enable`.
+/// Details are shown only to clients that could list the members anyway. That excludes metrics URLs, which are often
+/// open to more machines than the client URLs. They are also withheld until the member has caught up, because it may
+/// have missed `auth enable`.
 pub async fn doctor(front: &Front, is_client_url: bool) -> Response<Body> {
     let config = &front.common.config;
-    // A separate HTTP URL can list the members only through the gateway.
+    // On `--listen-client-http-urls`, a client can list the members only if the gateway is enabled.
     let lists_members =
         is_client_url && (config.listen_client_http_urls.is_empty() || config.enable_grpc_gateway);
     let has_details = lists_members && front.common.shared.is_ready() && !front.is_auth_enabled();
@@ -57,7 +58,7 @@ pub async fn doctor(front: &Front, is_client_url: bool) -> Response<Body> {
 
 /// Responds to `/metrics`. Like Go's handler, it accepts every method.
 pub async fn metrics(front: &Front, request: &Request<Inbound>) -> Response<Body> {
-    // A page costs as much as a hundred gets, so the other connections have a turn between two pages.
+    // Rendering the page costs as much as a hundred gets, so let other connections run between two scrapes.
     let _turn = front.metrics_turn.lock().await;
     tokio::task::yield_now().await;
     let common = &front.common;

@@ -1,7 +1,7 @@
-//! Sends the JSON of a large read piece by piece. The text is the same as that of the whole response.
+//! Streams the JSON of a large read in pieces, producing the same text as converting the whole response would.
 //!
-//! The JSON of the outline has `{}` in the place of each pair. Each piece replaces as many of them as it has pairs. Keys
-//! and values are base64, so they contain no braces.
+//! We first convert the outline, whose JSON has an empty `{}` in place of each key-value pair. Each piece then replaces
+//! as many placeholders as it has pairs. Counting braces is safe because keys and values are base64-encoded.
 
 use std::rc::Rc;
 
@@ -51,7 +51,7 @@ impl PieceSink for mpsc::Sender<Option<Bytes>> {
 
 struct Text {
     outline: String,
-    /// The bytes of the outline that are sent or replaced.
+    /// How many bytes of the outline have been sent or replaced.
     sent: usize,
 }
 

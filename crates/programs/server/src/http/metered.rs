@@ -1,4 +1,5 @@
-//! Counts the buffers of the HTTP/1.1 and WebSocket libraries, which do not report their sizes.
+//! Estimates the buffer memory of the HTTP/1.1 and WebSocket libraries, so that it can be charged to the connection's
+//! budget. They don't report their buffer sizes, so we count the bytes that they read from the socket.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -7,8 +8,8 @@ use std::task::{Context, Poll, ready};
 use budget::{Budget, Purpose, Reservation};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A socket that assumes that its reader buffers all bytes of a message. Buffers do not shrink, so the longest message
-/// stays reserved until the socket is closed.
+/// A socket wrapper that assumes that its reader buffers each message in full. Buffers do not shrink, so the size of
+/// the longest message stays reserved until the socket is closed.
 pub(super) struct Metered<S> {
     socket: S,
     /// The bytes that were read since the last message ended.
@@ -22,9 +23,9 @@ pub(super) struct Metered<S> {
 /// How a [`Metered`] socket learns that its reader has taken a message out of its buffer.
 #[derive(PartialEq, Eq)]
 pub(super) enum MessageEnd {
-    /// The reader responds.
+    /// The reader writes a response, as in HTTP/1.1.
     Write,
-    /// By [`Metered::end_message`].
+    /// The owner calls [`Metered::end_message`].
     Reported,
 }
 

@@ -1,4 +1,5 @@
-//! Writes the metrics page for Prometheus, under etcd's names. Most metrics have one line each.
+//! Renders `/metrics` in the Prometheus text format, using etcd's metric names so that existing dashboards keep
+//! working.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -332,7 +333,7 @@ fn write_stages(text: &mut Text, metrics: &Metrics) {
     stages.compaction.write_millis(text, "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", "How long compactions took, including pauses.");
     text.gauge("etcd_debugging_mvcc_db_compaction_last", "When the last compaction ended, in seconds since 1970.", load(&stages.compaction_last));
     text.gauge("etcd_disk_defrag_inflight", "Whether the data file is being defragmented.", load(&stages.defrag_inflight));
-    // The type is gauge in etcd.
+    // Despite its name, this is a gauge in etcd.
     text.gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL.", load(&disk.wal_write_bytes));
     fronts_histogram(text, metrics, "etcd_mvcc_hash_duration_seconds", "How long it took to hash the data file.", |front| &front.hashes);
     fronts_histogram(text, metrics, "etcd_mvcc_hash_rev_duration_seconds", "How long it took to hash the keys up to a revision.", |front| &front.hashes_of_revisions);
@@ -380,7 +381,7 @@ fn write_gates(text: &mut Text, gates: &Gates) {
     }
 }
 
-/// Writes series of etcd that have no meaning in this server. Dashboards and etcd's own tests expect them.
+/// Writes zeros for etcd's metrics that have no meaning here, because dashboards and etcd's own tests expect them.
 fn write_absent(text: &mut Text, line: ReleaseLine) {
     const NEVER: &str = "Kept for dashboards: always 0, this server has no such feature.";
     for name in [

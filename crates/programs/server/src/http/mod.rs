@@ -1,5 +1,9 @@
-//! HTTP that is not gRPC: the JSON gateway, health checks, version and metrics. Each HTTP/1.1 connection has a
-//! task, and each HTTP/2 request.
+//! All HTTP endpoints other than gRPC.
+//!
+//! HTTP/1.1 connections are served here with hyper, while HTTP/2 requests come in through `grpc`. Both end up in
+//! [`respond`], which applies etcd's host and CORS checks and picks a handler: the JSON `gateway` (also over
+//! `websocket`), `health`, `info` for `/version`, `/metrics` and `/doctor`, `vars`, or `console_page`. Requests from
+//! other members take a separate path through `peer_endpoints`.
 
 mod body;
 mod console_page;
@@ -36,11 +40,12 @@ use crate::front_thread::Front;
 pub use body::{Body, Inbound};
 pub use health::wal_failure;
 
-/// The most bytes of an HTTP/1.1 request head: net/http/server.go DefaultMaxHeaderBytes and the slack that it adds.
+/// The size limit for an HTTP/1.1 request head. It matches Go's DefaultMaxHeaderBytes plus the slack that
+/// net/http/server.go adds.
 const HEAD_BYTES_MAX: usize = (1 << 20) + (4 << 10);
 /// The most headers of a request. Go limits only their bytes.
 const HEADERS_MAX: usize = 1000;
-/// The memory of a parsed header without its text, and of the buffers and tasks of an HTTP/1.1 connection at its start.
+/// The estimated memory of a parsed header excluding its text, and of a new HTTP/1.1 connection's buffers and tasks.
 const HEADER_BYTES: usize = 128;
 const CONNECTION_BYTES: usize = 24 << 10;
 
@@ -70,11 +75,11 @@ pub enum HttpRoutes {
     },
 }
 
-/// The client's address, as an extension of its requests.
+/// A request extension that holds the client's address.
 #[derive(Clone, Copy, Default)]
 struct ClientAddress(Option<IpAddr>);
 
-/// The connection of a request, as its extension.
+/// A request extension that identifies the connection and holds its memory budget.
 #[derive(Clone, Default)]
 pub struct SharedConnection {
     /// See [`member::frontend::Context::connection`]. It is 0 for HTTP/1.1.
@@ -88,7 +93,8 @@ impl SharedConnection {
     }
 }
 
-/// `doctor` compares clocks by this header. hyper's own one stands still after the clock was set back.
+/// Sets the `Date` header, which `doctor` uses to compare clocks. We don't leave this to hyper, whose cached date
+/// stands still after the clock has been set back.
 pub fn set_date(headers: &mut HeaderMap) {
     if let Ok(now) = HeaderValue::from_str(&httpdate::fmt_http_date(SystemTime::now())) {
         headers.insert(DATE, now);
@@ -185,7 +191,7 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
     response.map(|body| body.held_by(&memory))
 }
 
-/// embed/serve.go accessController. The text tells the client why its certificate does not authenticate it.
+/// Tells a gateway client why its certificate doesn't authenticate it (etcd: embed/serve.go accessController).
 const NAME_IGNORED: &str =
     "CommonName of client sending a request against gateway will be ignored and not used as expected";
 
@@ -205,7 +211,8 @@ async fn guarded(front: Rc<Front>, request: Request<Inbound>, tls: bool) -> Resp
     // HTTP/2 requests have the host in `:authority`.
     let host = request.uri().authority().map(|authority| authority.as_str());
     let authority = host.or_else(|| header(HOST)).unwrap_or_default();
-    // A browser presents its certificate whichever website makes the request, so `--cors=*` must not apply.
+    // A browser presents its client certificate no matter which website makes the request, so `--cors=*` must not let
+    // other websites in.
     let has_certificate = tls && config.client_tls.demands_certificates();
     if has_certificate && is_from_other_website(request.headers(), authority, &config.cors) {
         return text_response(StatusCode::FORBIDDEN, OTHER_WEBSITE);
@@ -262,7 +269,8 @@ async fn guarded(front: Rc<Front>, request: Request<Inbound>, tls: bool) -> Resp
 const OTHER_WEBSITE: &str = "Other websites may not use the client certificate of a browser. To allow one, list its origin in --cors.";
 
 /// Whether a browser sent the request on behalf of a website that is neither this server nor listed by name in `cors`.
-/// Other clients send neither of the two headers, apart from WebSocket libraries, which name the server as the origin.
+/// Clients other than browsers send neither `Origin` nor `Sec-Fetch-Site`, apart from WebSocket libraries, which give
+/// the server itself as the origin.
 fn is_from_other_website(headers: &HeaderMap, authority: &str, cors: &[String]) -> bool {
     let site = headers.get("sec-fetch-site").map(HeaderValue::as_bytes);
     let origin = headers

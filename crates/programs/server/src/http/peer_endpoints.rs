@@ -1,5 +1,5 @@
-//! Responses on the peer port, except for those of raft's own paths: members, versions, hashes, and requests that
-//! other members forward to the leader.
+//! The HTTP endpoints on the peer port: the member list, versions, hashes, and requests that other members forward to
+//! the leader. Raft's own paths are served by `rafthttp`.
 //!
 //! etcd: server/etcdserver/api/etcdhttp/peer.go, server/lease/leasehttp/http.go,
 //! server/etcdserver/corrupt.go.

@@ -36,7 +36,7 @@ pub struct Requests {
     scan: Scan,
 }
 
-/// The position of the search for the end of a request. The search never starts over, so each byte is examined only
+/// The state of the search for the end of a JSON request. It is kept between pieces, so each byte is examined only
 /// once, however small the pieces are.
 #[derive(Default)]
 struct Scan {
@@ -164,7 +164,7 @@ pub fn stream_error(status: &Status, line: ReleaseLine) -> String {
     json!({"error": error}).to_string()
 }
 
-/// grpc-gateway runtime/errors.go HTTPStatusFromCode.
+/// Maps a gRPC status code to an HTTP status (grpc-gateway: runtime/errors.go HTTPStatusFromCode).
 pub fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,

@@ -29,7 +29,7 @@ pub fn vars(front: &Front) -> Response<Body> {
     response
 }
 
-/// The page needs no login.
+/// Masks passwords in the command line, because anyone can read this page without logging in.
 fn without_password(args: impl Iterator<Item = OsString>) -> Vec<String> {
     config::shown_arguments(args.map(|arg| arg.to_string_lossy().into_owned()))
 }
@@ -65,7 +65,7 @@ fn raft(front: &Front) -> Value {
     json!({
         "id": id,
         "term": raft_status.term(),
-        // The vote is not published to front threads. It usually is the leader's ID.
+        // Front threads don't know the actual vote, so we show the leader's ID, which is usually the same.
         "vote": format!("{leader:x}"),
         "commit": raft_status.committed(),
         "lead": format!("{leader:x}"),

@@ -95,8 +95,9 @@ fn accept(key: &str) -> String {
     BASE64_STANDARD.encode(hash.finalize())
 }
 
-/// The request to the gateway. It keeps the connection, the client's address and of the headers only the token. A browser cannot set `Authorization`, so
-/// it sends the token as the name of a second subprotocol.
+/// Builds the request that is passed to the gateway. It keeps the connection, the client's address and the auth token,
+/// but no other headers. Browsers can't set `Authorization` on a WebSocket, so they send the token as a second
+/// subprotocol after `Bearer`.
 fn inner_request(upgrade: &Request<Inbound>, messages: mpsc::Receiver<Bytes>) -> Request<Inbound> {
     let headers = upgrade.headers();
     let mut request = Request::new(Inbound::Fed(messages));
@@ -117,7 +118,7 @@ fn inner_request(upgrade: &Request<Inbound>, messages: mpsc::Receiver<Bytes>) ->
     request
 }
 
-/// Passes messages on until the client or the call ends.
+/// Relays messages in both directions until the client disconnects or the call ends.
 async fn serve(
     front: Rc<Front>,
     path: String,
@@ -165,13 +166,13 @@ async fn serve(
     let _ = socket.close(None).await;
 }
 
-/// Passes the next message of the client on. Returns false if the connection has ended. Dropping the future loses
-/// no message.
+/// Passes the client's next message to the call. Returns false if the connection has ended. This is cancel-safe:
+/// dropping the future loses no message.
 async fn receive<S>(socket: &mut WebSocketStream<Metered<S>>, messages: &mpsc::Sender<Bytes>) -> bool
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    // The responses to pings would pile up if the client does not read them.
+    // Flush before reading, or pongs would pile up for a client that sends pings but never reads.
     if socket.flush().await.is_err() {
         return false;
     }

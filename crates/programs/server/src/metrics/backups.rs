@@ -1,4 +1,4 @@
-//! The metrics of backups. They name no file and no host, because the metrics page needs no login.
+//! Backup metrics. They contain no file or host names, because anyone can read the metrics page without logging in.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ pub struct Status {
     pub interval: Duration,
     pub is_bucket: bool,
     pub is_encrypted: bool,
-    /// The times of the newest backup and of the newest verified one, of any member. 0 if there is none.
+    /// The Unix times of the newest backup and the newest verified backup, whichever member took them. 0 if there is
+    /// none.
     pub newest: i64,
     pub newest_verified: i64,
     pub damaged: usize,
@@ -22,7 +23,7 @@ pub struct Status {
     pub log: LogStatus,
     /// What the target held before this process started.
     pub earlier: Option<doctor::EarlierData>,
-    /// The same for the other cluster in the target that is most likely this one under a former ID.
+    /// What the target holds for the cluster that is most likely this one under a former ID.
     pub of_other_cluster: Option<doctor::EarlierData>,
 }
 
@@ -88,20 +89,22 @@ impl Status {
         self.earlier = newest.map(|(revision, time)| doctor::EarlierData {
             revision: revision.0,
             was_emptied: backups().any(|(later, at)| later.0 <= 1 && at > time),
-            // This process may have written what has the second of its start. The page adds whether it began the cluster.
+            // Data from the very second in which this process started may be its own, so it doesn't count.
+            // `http::doctor_page` also clears this flag unless this process founded its cluster.
             is_refounded: time < started_at,
             other_cluster: None,
         });
     }
 
-    /// The earlier data of this cluster, and then that of the other one.
+    /// The earlier data found under this cluster's ID, followed by any found under a former ID.
     pub fn earlier_data(&self) -> Vec<doctor::EarlierData> {
         self.earlier.into_iter().chain(self.of_other_cluster).collect()
     }
 
-    /// Takes the facts of a listing. Returns whether the number of damaged backups has changed.
+    /// Updates the metrics from a listing of the target. Returns whether the number of damaged backups has changed.
     pub fn listed(&mut self, catalog: &Catalog) -> bool {
-        // A backup with a time far in the future would hide that later ones fail.
+        // Ignore backups dated far in the future, which would make the newest backup look fresh even while backups
+        // fail.
         let limit = backup::now().saturating_add_unsigned(self.interval.as_secs());
         (self.newest, self.newest_verified) = (0, 0);
         for (entry, manifest) in catalog.complete().filter(|(entry, _)| entry.id.time <= limit) {

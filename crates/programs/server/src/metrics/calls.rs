@@ -55,7 +55,7 @@ pub fn labels(route: Route) -> String {
     format!("grpc_method=\"{name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"")
 }
 
-/// A kind of request of `etcd_server_request_duration_seconds`.
+/// The `type` label of `etcd_server_request_duration_seconds`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestKind {
     /// An operation that goes through the raft log, or would in etcd.
@@ -165,7 +165,7 @@ pub struct MethodCalls {
 /// The metrics of one front thread.
 #[derive(Debug)]
 pub struct FrontMetrics {
-    /// By the index of the route.
+    /// The counters of each method, indexed by [`number_of`].
     pub calls: Vec<MethodCalls>,
     /// Bytes of messages from clients.
     pub received_bytes: Counter,
@@ -175,9 +175,9 @@ pub struct FrontMetrics {
     pub by_version: Vec<[Counter; 2]>,
     /// Failed promotions of learners, in the order of `NOT_PROMOTED`.
     pub not_promoted: [Counter; NOT_PROMOTED.len()],
-    /// Durations of requests by the index of their kind: failed and successful ones.
+    /// Request durations, indexed by [`RequestKind::number`] and then by success (0 for failed, 1 for successful).
     pub requests: Vec<[Histogram; 2]>,
-    /// Durations of range reads: failed and successful ones.
+    /// Range read durations, as `[failed, successful]`.
     pub ranges: [Histogram; 2],
     /// Reads that took longer than `--warning-apply-duration`.
     pub slow_reads: Counter,
@@ -189,7 +189,7 @@ pub struct FrontMetrics {
     pub hashes_of_revisions: Histogram,
     /// How long it took to prepare a batch of events.
     pub watch_events: Histogram,
-    /// The same, divided by the number of events.
+    /// The time to prepare a batch, divided by its number of events.
     pub watch_per_event: Histogram,
     /// How long it took to prepare other responses of a watch stream.
     pub watch_control: Histogram,
@@ -246,8 +246,8 @@ impl FrontMetrics {
         self.sent_bytes.add(bytes as u64);
     }
 
-    /// Counts the response of a unary call. If the call failed after its request was `read`, it counts as a message
-    /// without bytes: go-grpc-middleware, which counts for etcd, counts each return of a handler
+    /// Counts the response of a unary call. `read` says whether the request message was received. If so, a failure also
+    /// counts as a sent message of zero bytes, because etcd's go-grpc-middleware counts every return from a handler
     /// (interceptors/server.go).
     pub fn response(&self, route: Route, result: &Result<Bytes, Status>, read: bool) {
         match result {

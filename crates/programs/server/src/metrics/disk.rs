@@ -109,8 +109,9 @@ impl Disk for MeasuredDisk {
         self.disk.open_dir(dir)
     }
 
-    /// Waits for a free file descriptor if the process has none. This is safe: no sync was attempted, so none has
-    /// failed, and nothing is acknowledged before this sync has succeeded.
+    /// Syncs a directory, waiting for a free file descriptor if the process has run out. Retrying is safe here because
+    /// only opening the directory failed, not the sync itself, and nothing is acknowledged until the sync has
+    /// succeeded.
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut warned = false;
         loop {

@@ -1,5 +1,5 @@
-//! The metrics of the crate `usage-stats`. The page needs no login, so it names prefixes and users only on request,
-//! and never a key or an address.
+//! Exports the statistics of the `usage-stats` crate as metrics. Anyone can read the metrics page without logging in,
+//! so key prefixes and user names appear only with `--console-metrics`, and keys and client addresses never do.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -102,7 +102,8 @@ fn write_traffic(text: &mut Text, traffic: &Traffic) {
     }
 }
 
-/// Writes the heaviest rows. Each has a name, a weight, and a value for each family.
+/// Writes the `NAMES_MAX` rows with the greatest weight. Each row has a name, a weight, and one value per metric
+/// family.
 fn write_top<const N: usize>(
     text: &mut Text,
     by: &str,
@@ -115,7 +116,7 @@ fn write_top<const N: usize>(
         let family = format!("mainstay_usage_{by}_{family}");
         text.head(&family, "gauge", help);
         for (name, _, values) in rows.iter().take(NAMES_MAX) {
-            // A lossy conversion could give two series the same name.
+            // Escape the name, because a lossy UTF-8 conversion could give two series the same label.
             let name = label(&name.escape_ascii().to_string());
             text.labelled(&family, &format!("{by}=\"{name}\""), values[at] as f64 / divisor);
         }

@@ -28,14 +28,14 @@ pub struct Examination {
     pub facts: console::Examined,
     /// The body of `/doctor`.
     pub page: Bytes,
-    /// The same without details, for clients that may not list the members.
+    /// The body of `/doctor` without details, for clients that may not list the members.
     pub public_page: Bytes,
-    /// Up to two earlier metrics pages without their zeros, the older one first.
+    /// Up to two earlier copies of the metrics page, oldest first, with zero-valued series left out.
     pub readings: Vec<(Instant, String)>,
 }
 
 impl Findings {
-    /// Writes all series, also those with 0, so that the page always has the same ones.
+    /// Writes a series for every check and severity, even if it is 0, so that the set of series never changes.
     pub fn write(&self, text: &mut Text) {
         let name = "mainstay_doctor_findings";
         text.head(name, "gauge", "Problems that /doctor describes.");

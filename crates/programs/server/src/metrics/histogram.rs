@@ -1,5 +1,5 @@
-//! Histograms of durations, with etcd's bucket bounds. An observation costs two additions. It is even cheaper if
-//! only one thread writes.
+//! Duration histograms with etcd's bucket bounds. Recording a duration costs two atomic additions, or two plain ones
+//! for a histogram that only one thread writes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -85,7 +85,8 @@ impl Bounds {
         }
     }
 
-    /// The upper bound of a bucket in units of `unit` nanoseconds, computed in the same order as in Go.
+    /// The upper bound of a bucket in units of `unit` nanoseconds. The operations are in the same order as in Go, so
+    /// that the result is rounded identically.
     #[allow(clippy::cast_precision_loss)] // Bounds are small.
     fn bound(self, bucket: usize, unit: f64) -> f64 {
         match self {
@@ -99,7 +100,7 @@ impl Bounds {
 #[derive(Debug)]
 pub struct Histogram {
     bounds: Bounds,
-    /// One more than there are bounds: the last bucket has none.
+    /// One counter per bound, plus a final one for `+Inf`.
     buckets: Box<[AtomicU64]>,
     nanos: AtomicU64,
 }
@@ -161,8 +162,8 @@ fn nanos(span: Duration) -> u64 {
     u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Writes the sum of `parts`, which have the same bounds, as one member of a family with labels, in seconds. Like
-/// Go's client, this leaves out a member without observations.
+/// Writes the sum of `parts` as one labelled histogram of a metric family, in seconds. The parts must have the same
+/// bounds. Like Go's client, this writes nothing if there are no observations.
 pub fn write_member(text: &mut Text, name: &str, labels: &str, parts: &[&Histogram]) {
     let mut counts = parts.iter().flat_map(|part| part.buckets.iter());
     if counts.any(|count| count.load(Ordering::Relaxed) > 0) {

@@ -1,5 +1,10 @@
-//! All metrics and their page for Prometheus. Names, labels, types and bounds are etcd's. On the path of a request,
-//! counting takes no lock and writes no cache line that another thread writes.
+//! Collects the server's metrics, which `http::metrics_page` renders for Prometheus. Names, labels, types and bucket
+//! bounds match etcd's, so that existing dashboards and alerts keep working.
+//!
+//! Counting must not slow requests down, so each front thread has its own counters (`calls`), which are only added up
+//! when the page is rendered. A request therefore takes no lock and writes to no cache line that another thread writes.
+//! The other modules cover the `stages`, the `disk`, peer traffic (`network`), `backups`, the doctor's `findings` and
+//! usage statistics (`figures`).
 
 pub mod backups;
 pub mod calls;
@@ -23,7 +28,7 @@ use mutex::lock;
 pub use network::NetworkMetrics;
 pub use stages::StageMetrics;
 
-/// The index of clients that do not send their version.
+/// The index in `Metrics::versions` for clients that do not send their version.
 pub const UNKNOWN_VERSION: usize = 0;
 /// The longest client version that is counted separately.
 const VERSION_BYTES_MAX: usize = 32;
@@ -51,11 +56,11 @@ pub struct Metrics {
     pub health_success: AtomicU64,
     /// `etcd_server_health_failures`.
     pub health_failures: AtomicU64,
-    /// By endpoint and name of the check.
+    /// The results of health checks, keyed by endpoint and check name.
     pub checks: Mutex<BTreeMap<(&'static str, &'static str), Checked>>,
     /// The known client versions. Their index selects the counter.
     pub versions: Mutex<Vec<String>>,
-    /// Requests of the metrics page that are in progress, and that have ended.
+    /// Requests for the metrics page, as `[in progress, finished]`.
     pub pages: [AtomicU64; 2],
 }
 

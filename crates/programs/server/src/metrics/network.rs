@@ -73,12 +73,12 @@ const SPANS: [(Spans, &str, &str, &str, Bounds); 3] = [
     (Spans::SnapshotReceive, "snapshot_receive_total_duration_seconds", "From", "How long receiving snapshots took.", SNAPSHOT_DB),
 ];
 
-/// Traffic between members. Each piece that is sent or received takes a lock.
+/// Metrics of the traffic between members. Unlike the client metrics, every update takes a lock.
 #[derive(Debug, Default)]
 pub struct NetworkMetrics {
     numbers: Mutex<BTreeMap<(Family, Label), i64>>,
     spans: Mutex<BTreeMap<(Spans, MemberId), Histogram>>,
-    /// The clocks of the peers at their last probes.
+    /// Each peer's clock offset, as measured by the last probe.
     clocks: Mutex<BTreeMap<MemberId, ClockOffset>>,
     /// Durations of data file transfers.
     files: Files,

@@ -1,4 +1,5 @@
-//! Work on a thread of its own, whose result all concurrent requests share.
+//! Runs a job on its own thread, at most once at a time, and shares the result among all requests that are waiting for
+//! it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,13 +7,13 @@ use std::thread;
 
 use tokio::sync::watch;
 
-/// Whether the thread runs.
+/// A flag that is set while the job is running.
 #[derive(Debug, Default)]
 pub struct SingleRun(Arc<AtomicBool>);
 
 impl SingleRun {
-    /// Starts `work` unless it runs. A caller that has subscribed to `results` before gets a new value, unless the
-    /// system refuses a thread.
+    /// Starts `work` unless it is already running. Either way, a caller that subscribed to `results` beforehand will
+    /// receive a new value, unless the thread can't be spawned.
     pub fn start<T: Send + Sync + 'static>(
         &self,
         name: &str,
@@ -25,7 +26,8 @@ impl SingleRun {
         let (is_running, results) = (self.0.clone(), results.clone());
         let started = thread::Builder::new().name(name.to_owned()).spawn(move || {
             let result = work();
-            // In this order, a request that finds the thread running always receives its result.
+            // Clear the flag before publishing, so that a request that still saw the flag set always receives the
+            // result.
             is_running.store(false, Ordering::Release);
             results.send_replace(result);
         });

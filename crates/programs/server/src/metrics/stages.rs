@@ -1,5 +1,5 @@
-//! Durations of the member's stages. The stages report the beginning and the end of each piece of work, and this
-//! module timestamps the reports.
+//! Measures the work of the member's stages. The stages only report when each piece of work begins and ends, and this
+//! module turns those reports into durations.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,11 +18,11 @@ const WORKS: usize = Work::SaveSnapshot as usize + 1;
 /// Durations and counters of the stages.
 #[derive(Debug)]
 pub struct StageMetrics {
-    /// `etcd_server_apply_duration_seconds` by the index of the operation: refused and successful ones.
+    /// `etcd_server_apply_duration_seconds`, indexed by operation and then as `[refused, successful]`.
     pub apply: Vec<[Histogram; 2]>,
-    /// Requests that the member makes itself, by the index of their kind: failed and successful ones.
+    /// Durations of the member's internal proposals, indexed by request kind and then as `[failed, successful]`.
     pub own_requests: Vec<[Histogram; 2]>,
-    /// The writes of `etcd_server_slow_apply_total`. Front threads count the reads.
+    /// The slow writes counted in `etcd_server_slow_apply_total`. The front threads count the slow reads.
     pub slow_applies: AtomicU64,
     /// Commits to the data file.
     pub commit: Histogram,
@@ -30,7 +30,7 @@ pub struct StageMetrics {
     pub commit_write: Histogram,
     /// The part of a commit that prepared pages.
     pub commit_spill: Histogram,
-    /// Always 0: the time for joining pages that became small is part of `commit_spill`.
+    /// Always 0, because the time spent merging underfull pages is included in `commit_spill`.
     pub commit_rebalance: Histogram,
     /// Defragmentations.
     pub defrag: Histogram,
@@ -48,7 +48,7 @@ pub struct StageMetrics {
     pub snap_save: Histogram,
     /// Encodings of snapshot files.
     pub snap_marshal: Histogram,
-    /// When each kind of work last began or ended, in nanoseconds of the clock.
+    /// When each kind of work last began or ended, in nanoseconds since the clock started.
     began: [AtomicU64; WORKS],
 }
 
@@ -79,15 +79,15 @@ impl Default for StageMetrics {
 }
 
 impl StageMetrics {
-    /// Stores `now` as the beginning of `work`, and returns the time since the previous one.
+    /// Records `now` as the latest timestamp of `work`, and returns the time since its previous timestamp.
     fn begin(&self, work: Work, now: Instant) -> Duration {
         let now = nanos(now);
         let began = self.began[work as usize].swap(now, Ordering::Relaxed);
         Duration::from_nanos(now.saturating_sub(began))
     }
 
-    /// Records a report of a stage. `disk` has the time that was spent on the data file's disk. Entries that take
-    /// longer than `apply_max` are logged.
+    /// Records a report from a stage. `disk` tells how much of a commit was spent on I/O. Entries that take longer than
+    /// `apply_max` to apply are logged.
     pub fn measure(
         &self,
         measure: Measure<'_>,
@@ -147,7 +147,8 @@ impl StageMetrics {
         }
     }
 
-    /// Logs what etcd logs in apply/uber_applier.go, dispatch, and in txn/util.go.
+    /// Records an applied entry, and logs it if it was slow or failed (etcd: apply/uber_applier.go, dispatch, and
+    /// txn/util.go).
     fn applied(&self, entry: &AppliedEntry<'_>, took: Duration, log: &Log, apply_max: Duration) {
         let done = entry
             .refused

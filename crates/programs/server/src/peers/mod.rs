@@ -1,5 +1,8 @@
-//! Connects the member with the transport: passes messages of other members to the stages, and answers their
-//! requests. The sockets are in `rafthttp`.
+//! Connects the member to the `rafthttp` transport, which owns the connections to the other members.
+//!
+//! [`Peers`] receives the transport's callbacks. It queues raft messages and snapshots for the raft stage, hands all
+//! other HTTP requests to the first front thread, and stops the member if it learns that it was removed from the
+//! cluster. `versions` polls the other members for their versions.
 
 mod versions;
 
@@ -29,8 +32,7 @@ use crate::clock::Clock;
 use crate::driver::Driver;
 use crate::metrics::Metrics;
 
-/// The time that a connection to another member may take in addition to an election timeout: config/config.go,
-/// PeerDialTimeout.
+/// The timeout for connecting to a peer is one election timeout plus this (etcd: config/config.go, PeerDialTimeout).
 const DIAL_MORE: Duration = Duration::from_secs(1);
 
 /// The callbacks of the transport.
@@ -72,7 +74,7 @@ pub fn dialer(config: &Config, side: Option<Arc<ClientSide>>) -> Dialer {
     Dialer::new(side, timeout, address.flatten())
 }
 
-/// Starts the connections of a running member. The thread of `front` answers the requests of others.
+/// Starts the transport for a running member. HTTP requests from peers are answered by the front thread `front`.
 pub fn start(
     driver: &Arc<Driver>,
     options: PeerOptions,
@@ -195,7 +197,7 @@ impl RaftHandler for Peers {
         if self.is_leaving.swap(true, Ordering::SeqCst) {
             return;
         }
-        // The log lines of etcdserver/server.go run, and of rafthttp's errMemberRemoved.
+        // These two lines match etcd's (etcdserver/server.go run, and rafthttp's errMemberRemoved).
         self.options
             .log
             .warn("server error")
@@ -206,8 +208,9 @@ impl RaftHandler for Peers {
             .warn("data-dir used by this member must be removed")
             .emit();
         self.tell(ToRaft::Stop);
-        // The orderly stop waits for the disks, which may be the very reason for the removal. Nobody needs this member's
-        // files any more, so give up on them after a while. Without the thread, only that time limit is lost.
+        // An orderly stop waits for the disks, but a hung disk may be why the member was removed. Its files are no
+        // longer needed, so we report it as stopped after a while regardless. If the thread can't be spawned, we only
+        // lose that time limit.
         let (driver, patience) = (self.driver.clone(), 2 * self.options.config.request_timeout());
         let _ = std::thread::Builder::new().name("removed".into()).spawn(move || {
             std::thread::sleep(patience);
@@ -218,7 +221,7 @@ impl RaftHandler for Peers {
     }
 
     fn serve_http(&self, request: HttpRequest, responder: Responder) {
-        // If the front thread has ended, dropping `reply` closes the connection.
+        // If the front thread has ended, dropping `responder` closes the connection.
         if let Some(front) = self.front.upgrade() {
             let _ = front.send(FrontCommand::PeerRequest(request, responder));
         }

@@ -1,5 +1,6 @@
-//! While this member is the leader, it requests the versions of the other members. The leader sets the cluster
-//! version by them (etcdserver/cluster_util.go, getMembersVersions).
+//! While this member is the leader, polls the other members for their versions, from which it decides the cluster
+//! version (etcd: etcdserver/cluster_util.go, getMembersVersions). On every member, the same task also keeps
+//! `peer_kinds` up to date.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, Weak};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use member::frontend::Credentials;
 
-/// Makes the credentials of one connection's requests. The last ones are cached, because most clients send the same
-/// token each time.
+/// Builds the credentials for the requests of one connection. The latest credentials are cached, because most clients
+/// send the same token each time.
 #[derive(Clone, Debug, Default)]
 pub struct Bearer {
     /// The common name of the client's certificate.

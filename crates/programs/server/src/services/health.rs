@@ -1,5 +1,5 @@
-//! `grpc.health.v1.Health`: whether the member accepts requests. Like etcd, it knows only one service, the empty
-//! name (server/etcdserver/api/v3rpc/health.go).
+//! The standard gRPC health service, `grpc.health.v1.Health`. As in etcd, the only known service name is the empty
+//! string, which stands for the whole server (server/etcdserver/api/v3rpc/health.go).
 
 use api::error::{Code, Status, undecodable};
 use api::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus};

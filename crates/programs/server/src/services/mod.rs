@@ -1,5 +1,5 @@
-//! The small services: health, lock and election. Nothing here depends on a gRPC or HTTP library. The main services
-//! are in `member::frontend`.
+//! The services that are implemented outside `member::frontend`: health, lock and election, along with the parsing of
+//! credentials. Nothing here depends on a gRPC or HTTP library, so `grpc` and the JSON gateway can share it.
 
 pub mod auth;
 pub mod health;

@@ -1,4 +1,8 @@
-//! Runs the calls of the lock and election services on a front thread. The crate `recipes` makes all decisions.
+//! Runs calls to the lock and election services on a front thread.
+//!
+//! The logic is in the `recipes` crate, where each call is a state machine that asks for requests, watches and pauses.
+//! This module carries those out through the frontend. If the client goes away, the call continues in the background to
+//! delete its key, so that it doesn't block other clients.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -48,7 +52,8 @@ impl RunningRecipe {
         let bytes = CALL_BYTES + 8 * message.len();
         let runner = call_of(recipe, message).map(|call| Runner {
             front: front.clone(),
-            // The outcome of a write is needed even after the client's deadline.
+            // The internal requests get no deadline, because we need to know whether a write succeeded even after the
+            // client has given up.
             context: frontend::Context {
                 deadline: None,
                 ..context
@@ -118,7 +123,7 @@ fn call_of(recipe: Recipe, message: Bytes) -> Result<Call, Status> {
     })
 }
 
-/// Carries out what a call asks for.
+/// Drives a call's state machine by performing the requests, watches and pauses that it asks for.
 struct Runner {
     front: Rc<Front>,
     context: frontend::Context,
@@ -205,8 +210,9 @@ impl Runner {
         }
     }
 
-    /// The token of a client that has waited for long may have expired, so the key is deleted in the name of its user.
-    /// The user's present permissions still apply. Other clients wait for the deletion, so it skips the write queue.
+    /// The context for deleting the call's key. The client's token may have expired during a long wait, so we act in
+    /// the name of its user, whose current permissions still apply. The deletion skips the write queue, because other
+    /// clients are waiting for it.
     fn cleanup_context(&self) -> frontend::Context {
         let by_name = |name| {
             Arc::new(Credentials {
@@ -230,7 +236,8 @@ impl Runner {
         if self.poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             return;
         }
-        // The client's connection may be gone, so the root budget pays. If it refuses, the key stays until its lease ends.
+        // The client's connection may be gone, so charge the member-wide budget. If that is exhausted, we give up, and
+        // the key stays until its lease expires.
         let root = &self.front.common.shared.memory;
         if let Ok(reservation) = root.try_reserve(Purpose::Requests, self.bytes) {
             call::detach(async move {

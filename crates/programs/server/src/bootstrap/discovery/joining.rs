@@ -12,7 +12,7 @@ use types::{MemberId, Revision};
 
 use super::registry::{self, Entry, Registry};
 
-/// How often the wait between attempts doubles (maxExponentialRetries).
+/// How many times the retry delay doubles before it stops growing (etcd: maxExponentialRetries).
 const DOUBLINGS_MAX: u32 = 8;
 
 /// A discovery service. Each method makes one attempt.
@@ -33,7 +33,7 @@ pub trait Service {
 /// A member that joins through a discovery service.
 pub struct Joining<'a, S> {
     token: &'a str,
-    /// Comma-separated, for the server log.
+    /// The service's endpoints, comma-separated, for the server log.
     endpoints: String,
     member_id: MemberId,
     service: S,
@@ -69,7 +69,7 @@ impl<'a, S: Service> Joining<'a, S> {
     /// respond, this tries again without limit.
     ///
     /// # Errors
-    /// If the registry does not accept this member. The texts are etcd's.
+    /// If the registry does not accept this member. The error messages match etcd's.
     pub async fn join(mut self, own: &str) -> Result<Vec<InitialMember>, String> {
         let (cluster, joined) = match self.try_join(own).await {
             Ok((cluster, members)) => (cluster, Ok(members)),

@@ -1,6 +1,9 @@
-//! Finds the members of a new cluster, through a discovery service, which is another etcd cluster, or through the
-//! SRV records of a domain. This happens once, before the member has a WAL. The result replaces
-//! `--initial-cluster`.
+//! Finds the members of a new cluster when they aren't listed in `--initial-cluster`.
+//!
+//! There are two ways to do so. With a discovery service, which is another etcd cluster, each member registers itself
+//! and waits for the others (`joining`, with the key layout in `registry` and the gRPC client in `service`). With DNS
+//! discovery, the members are listed in the SRV records of a domain (`records`). Either way, discovery only happens on
+//! the first start, before the member has a WAL.
 //!
 //! etcd: server/embed/config.go, PeerURLsMapAndToken; server/etcdserver/api/v3discovery.
 
@@ -21,11 +24,11 @@ use crate::bootstrap::initial_cluster;
 use joining::Joining;
 use service::Grpc;
 
-/// Sets the initial cluster of a member without a WAL: to all members if SRV records name them, or to this member
-/// alone if a discovery service is used.
+/// Fills in `--initial-cluster` for a member without a WAL. With DNS discovery it lists all members. With a discovery
+/// service it lists only this member, and the others are found later by [`join`].
 ///
 /// # Errors
-/// The texts are etcd's.
+/// If the SRV records can't be resolved or don't include this member. The error messages match etcd's.
 pub fn prepare(config: &mut Config, log: &Log) -> Result<(), String> {
     if config.discovery.is_asked_for() {
         let own = config.initial_advertise_peer_urls.iter();
@@ -42,7 +45,7 @@ pub fn prepare(config: &mut Config, log: &Log) -> Result<(), String> {
         let nodes = by_dns.nodes(config, log).map_err(failed)?;
         let cluster = nodes.join(",");
         if cluster.contains("https://") && config.peer_tls.trusted_ca_file.is_empty() {
-            // The certificates of the members that the domain names must be valid for the domain.
+            // Require the peers' certificates to be valid for the discovery domain.
             config.peer_tls.server_name = config.discovery_srv.clone();
         }
         let members = initial_cluster(&cluster)?;
@@ -70,7 +73,7 @@ fn resolve(address: &str) -> Result<SocketAddr, String> {
 /// Registers this member with the discovery service, waits for the others, and returns all members.
 ///
 /// # Errors
-/// The texts are etcd's.
+/// If the client can't be set up or the service refuses this member. The error messages match etcd's.
 pub fn join(
     discovery: &Discovery,
     member_id: MemberId,

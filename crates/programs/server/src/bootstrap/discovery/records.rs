@@ -19,8 +19,8 @@ pub struct Dns<'a> {
 }
 
 impl Dns<'_> {
-    /// Returns `name=url` for each member, those with TLS first. This member has its own name, the others have
-    /// numbers.
+    /// Returns `name=url` for each member, those with TLS first. SRV records carry no member names, so this member uses
+    /// its own name and the others are numbered.
     ///
     /// # Errors
     /// If no member was found.

@@ -51,7 +51,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Whitespace at both ends of key and value is ignored.
+    /// Creates an entry, trimming whitespace from the key and the value.
     pub fn new(key: &[u8], value: &[u8], created: Revision) -> Entry {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         Entry {

@@ -14,7 +14,7 @@ use super::joining::Service;
 use super::registry::Entry;
 
 const TIMED_OUT: &str = "context deadline exceeded";
-/// The longest response. Any list of members is much shorter.
+/// The response size limit, far above any realistic member list.
 const RECEIVE_BYTES_MAX: usize = 64 << 20;
 
 /// A client of the discovery service.
@@ -30,7 +30,7 @@ impl Grpc {
     /// Loads the certificates. If a user is configured, this also connects, like etcd's client.
     ///
     /// # Errors
-    /// The texts are etcd's.
+    /// If the certificates can't be loaded or the connection fails. The error messages match etcd's.
     pub async fn new(discovery: &Discovery) -> Result<Grpc, String> {
         let security = Security {
             info: tls::Info {
@@ -45,7 +45,7 @@ impl Grpc {
         security
             .for_endpoints(&discovery.endpoints, "h2")
             .map_err(|error| error.to_string())?;
-        // The user counts only if both are set: client/v3/client.go getToken.
+        // Log in only if both a user and a password are set (etcd: client/v3/client.go getToken).
         let knows_user = !discovery.user.is_empty() && !discovery.password.is_empty();
         let mut grpc = Grpc {
             config: client::Config {
@@ -80,8 +80,8 @@ impl Grpc {
         Ok(())
     }
 
-    /// Drops the connection, so that the next one goes to another endpoint. This one may accept connections but not
-    /// respond.
+    /// Drops the connection and moves on to the next endpoint, because the current endpoint may be accepting
+    /// connections without responding.
     fn switch_endpoint(&mut self) {
         self.client = None;
         self.watch = None;

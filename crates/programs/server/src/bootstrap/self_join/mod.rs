@@ -1,5 +1,9 @@
-//! `--join`: a server without a WAL adds itself to a running cluster. It waits without limit, and never starts a cluster
-//! of its own. The decisions are in `membership::plan`.
+//! `--join`: a server without a WAL adds itself to a running cluster, so the operator needn't run `member add`.
+//!
+//! The server acts as a client of the cluster (`session`). In a loop, it observes the membership, asks
+//! `membership::plan` for the next step, and carries it out. It keeps trying for as long as it takes, and never falls
+//! back to starting a cluster of its own. `own_urls` checks that the advertised peer URLs really lead to this process,
+//! and `promotion` later turns the new learner into a voter.
 
 mod own_urls;
 mod promotion;
@@ -23,10 +27,11 @@ use super::{Once, StartError, adopt_release_line, send};
 pub use promotion::start_auto_promotion;
 use session::Session;
 
-/// How long a member with a WAL tries to learn the cluster version. The cluster may need this member to elect a leader.
+/// How long a member that already has a WAL tries to learn the cluster version. It can't wait forever, because the
+/// cluster may need this member to elect a leader.
 const VERSION_PATIENCE: Duration = Duration::from_secs(10);
 
-/// How much more time systemd grants the start after each attempt.
+/// How far systemd's start timeout is extended after each attempt.
 const START_EXTENSION: Duration = Duration::from_secs(120);
 
 /// The parts of a starting server that a join needs.
@@ -46,7 +51,7 @@ impl SelfJoin<'_> {
     /// If the operator has to change a setting.
     pub fn before_opening(&self, config: &mut Config) -> Result<(), StartError> {
         if config.force_new_cluster {
-            // The member refuses this flag without a WAL.
+            // There is nothing to join. If the WAL is missing, opening the member will reject this flag.
             return Ok(());
         }
         let marker = config.wal_dir().join(wal::JOIN_MARKER);
@@ -55,7 +60,8 @@ impl SelfJoin<'_> {
         // Damage is reported later, when the member is opened.
         if must_join || !wal::exists(&**self.disk, &config.wal_dir()).unwrap_or(true) {
             self.join(config)?;
-            // The marker stays until a WAL exists. Otherwise a start without --join would begin an empty cluster.
+            // Keep the join marker until a WAL exists. Otherwise, a restart without `--join` would found an empty
+            // cluster.
             if wal::awaits_join(&**self.disk, &config.wal_dir()) {
                 return Ok(());
             }
@@ -71,7 +77,7 @@ impl SelfJoin<'_> {
         Ok(())
     }
 
-    /// Obtains an entry in the member list, and stores the cluster in `config`. The data directory, the peer
+    /// Adds this member to the cluster's member list, and stores the cluster in `config`. The data directory, the peer
     /// certificates and the version are checked before the first membership change.
     fn join(&self, config: &mut Config) -> Result<(), StartError> {
         member::check_empty(self.disk, config, self.log)?;
@@ -103,8 +109,8 @@ impl SelfJoin<'_> {
         }
     }
 
-    /// Chooses the release line of a member that was stopped before it had received the cluster version. The default
-    /// line could upgrade the cluster.
+    /// Chooses the release line of a member that was stopped before it received the cluster version. Falling back to
+    /// the default release line could upgrade the cluster by accident.
     fn resume(&self, config: &mut Config) -> Result<(), StartError> {
         let mut session = Session::new(self.given, self.given.join.endpoints.clone(), self.log)?;
         let (start, once) = (Instant::now(), Once::new(self.log));
@@ -146,7 +152,8 @@ impl SelfJoin<'_> {
             Step::Change(change) => {
                 self.version(&cluster, config, once)?;
                 session.apply(&change, &cluster)?;
-                // One removal is enough. After that of a predecessor, the flag may be left over from an earlier join.
+                // Forget the member to replace after the first change, so that it can't cause a second removal. If we
+                // have just removed our predecessor, the flag may only be a leftover from an earlier join.
                 replaces.clear();
                 Ok(false)
             }
@@ -173,7 +180,7 @@ impl SelfJoin<'_> {
         }
     }
 
-    /// The cluster version, from a peer URL of the leader. A response also proves that the peer certificates work.
+    /// Fetches the cluster version from the leader's peer URL. A response also proves that the peer certificates work.
     fn version(&self, cluster: &Observation, config: &Config, once: &Once<'_>) -> Result<Version, Error> {
         let bootstrap = Bootstrap::of(config);
         let leader = cluster.member(cluster.leader).map(stored);

@@ -1,5 +1,7 @@
-//! Finds the advertised peer URLs that lead to this process. A server with settings that were copied from another machine
-//! must not remove the member of that machine while it reboots.
+//! Checks which of the advertised peer URLs really lead to this process.
+//!
+//! A joining server replaces an old member that has the same peer URL. If its settings were copied from another
+//! machine, it could otherwise remove that machine's member while the machine is merely rebooting.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::Write;
@@ -9,14 +11,14 @@ use std::time::{Duration, Instant};
 use api::url::{Scheme, Url};
 use listener::{Listener, ListenerKind, ListenerSocket};
 
-/// How long the connection may take, and then the arrival of its first bytes.
+/// The timeout for connecting, and again for the test bytes to arrive.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 const POLL_PAUSE: Duration = Duration::from_millis(5);
-/// The most accepted connections that are open at a time.
+/// The most accepted connections that we keep open while waiting for their first bytes.
 const SILENT_MAX: usize = 64;
 
-/// Returns the URLs that lead to a peer listener of this process. Connections that wait there are closed: other members
-/// have opened them for the predecessor.
+/// Returns the URLs that lead to a peer listener of this process. As a side effect, this closes any connections waiting
+/// in the listeners' backlog, which other members opened to reach our predecessor.
 pub fn verify(urls: &[Url], listeners: &[Listener]) -> Vec<String> {
     let peers: Vec<&Listener> = listeners
         .iter()

@@ -1,4 +1,4 @@
-//! `--auto-promote`: a learner asks the leader for its promotion when it has caught up. A voter sends nothing.
+//! `--auto-promote`: a learner asks the leader to promote it once it has caught up. Does nothing on a voting member.
 
 use std::sync::Arc;
 use std::thread;
@@ -13,14 +13,15 @@ use membership::{Error, PAUSE};
 
 use super::session::{Session, explain};
 
-/// The pause after an error that the operator has to correct. The files of `--join-*` are read again after it.
+/// The retry delay after an error that the operator has to fix. Each retry rereads the files named by `--join-*`.
 const ERROR_PAUSE: Duration = Duration::from_secs(10);
 
-/// Starts a thread that ends when the member votes or stops.
+/// Starts the promotion thread, which ends when the member becomes a voter or stops.
 pub fn start_auto_promotion(config: &Config, shared: &Arc<Shared>, log: &Log) -> std::io::Result<()> {
     let (config, shared, log) = (config.clone(), shared.clone(), log.clone());
     let run = move || {
-        // A member is ready when it has applied an entry of this process, so its member list is current then.
+        // Wait until the member list is current. That holds once the member is ready, because it has then applied an
+        // entry that this process proposed.
         while !shared.is_ready() && !shared.raft_status.is_stopped() {
             thread::sleep(PAUSE);
         }
@@ -85,7 +86,8 @@ fn step(session: &mut Session, shared: &Shared) -> Result<(), Error> {
     }
 }
 
-/// The URLs of `--join` and those of the voters. If the first one has TLS, URLs without it are left out.
+/// The client URLs to contact: those of `--join`, then those of the voters. If the first URL uses TLS, plain-text URLs
+/// are left out.
 fn endpoints(config: &Config, shared: &Shared) -> Vec<String> {
     let is_plain = |url: &String| url.starts_with("http://");
     let info = shared.cluster_info();

@@ -1,4 +1,4 @@
-//! This server as a client of its own cluster, with the credentials of `--join-*`. All calls block.
+//! A blocking client with which the server changes the membership of its own cluster, using the `--join-*` credentials.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ const DIAL_MAX: Duration = Duration::from_secs(2);
 const REQUEST_MAX: Duration = Duration::from_secs(5);
 /// The largest response. A member list is far smaller.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// The shortest time between two log lines about waiting, and the same if the reason has not changed.
+/// The minimum time between two log lines about waiting. `REPEAT_PAUSE` applies if the reason hasn't changed.
 const REPORT_PAUSE: Duration = Duration::from_secs(2);
 const REPEAT_PAUSE: Duration = Duration::from_secs(30);
 
@@ -90,7 +90,7 @@ impl Session {
     }
 }
 
-/// The text of an error, with the flags that help.
+/// Formats an error. If access was denied, the message also names the flags that supply credentials.
 pub fn explain(error: &Error) -> String {
     match error {
         Error::Denied(text) => format!(

@@ -1,24 +1,25 @@
-//! The counters of a member for its metrics. Each has one thread that writes it. Never blocks, and never reads the
-//! clock.
+//! The counters behind a member's metrics. Each counter is written by only one thread, so updating it needs neither a
+//! lock nor an atomic read-modify-write.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A number with one writer. It costs no more than a plain integer.
+/// A counter that one thread writes and any thread may read. It is as cheap as a plain integer, but concurrent writers
+/// would lose updates.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Only the writer may call this.
+    /// Adds `more`, wrapping on overflow. Only the writing thread may call this.
     pub fn add(&self, more: u64) {
         self.set(self.get().wrapping_add(more));
     }
 
-    /// Only the writer may call this.
+    /// Subtracts `less`, stopping at zero. Only the writing thread may call this.
     pub fn sub(&self, less: u64) {
         self.set(self.get().saturating_sub(less));
     }
 
-    /// Only the writer may call this.
+    /// Sets the value. Only the writing thread may call this.
     pub fn set(&self, value: u64) {
         self.0.store(value, Ordering::Relaxed);
     }
@@ -29,7 +30,8 @@ impl Counter {
     }
 }
 
-/// The number of bounds for granted times to live: 1 s, doubled 23 times (etcd: lease/metrics.go).
+/// The number of bounded buckets in the lease TTL histogram. The bounds start at 1 s and double 23 times (etcd:
+/// `lease/metrics.go`).
 pub const LEASE_TTL_BUCKETS: usize = 24;
 
 /// The counters of the stages.
@@ -55,9 +57,9 @@ pub struct StageCounters {
     pub leases_renewed: Counter,
     /// Leases revoked because they expired.
     pub leases_expired: Counter,
-    /// Granted times to live by bucket. The last bucket is for those above all bounds.
+    /// A histogram of granted TTLs. The last bucket counts the TTLs above all bounds.
     pub lease_ttls: [Counter; LEASE_TTL_BUCKETS + 1],
-    /// The sum of all granted times to live.
+    /// The sum of all granted TTLs, in seconds.
     pub lease_ttl_seconds: Counter,
     /// Leader changes that this member has seen.
     pub leader_changes: Counter,
@@ -89,7 +91,7 @@ impl StageCounters {
         self.lease_ttls[bucket.min(LEASE_TTL_BUCKETS)].add(1);
     }
 
-    /// Takes over the counts of the store.
+    /// Copies the store's operation counts.
     pub(crate) fn note_store(&self, counts: mvcc::OpCounts) {
         self.ranges.set(counts.ranges);
         self.puts.set(counts.puts);
@@ -143,7 +145,7 @@ mod tests {
             .map(|(bucket, counter)| (bucket, counter.get()))
             .filter(|(_, count)| *count > 0)
             .collect();
-        // The bounds are 1, 2, 4, 8, 2^23 and none.
+        // The filled buckets have the upper bounds 1, 2, 4, 8, 2^23 and infinity.
         assert_eq!(filled, [(0, 1), (1, 1), (2, 2), (3, 1), (23, 1), (24, 2)]);
         assert_eq!(counters.leases_granted.get(), 8);
     }

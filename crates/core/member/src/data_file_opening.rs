@@ -1,4 +1,4 @@
-//! How to open the data file of this member, and what has to be done each time: at the start, and when a snapshot is
+//! The options and repairs that apply whenever the data file is opened, both at startup and when a snapshot is
 //! installed.
 
 use std::sync::Arc;
@@ -38,9 +38,10 @@ pub(crate) fn storage_version(db: &bbolt::Db, config: &Config) -> Result<Option<
     schema::storage_version(&db.snapshot()).map_err(|error| Error::damaged(&config.db_path(), error))
 }
 
-/// Searches a data file for free pages. Until this job has ended, the file grows instead of reusing pages. The search
-/// reads every page, so damage in any of them ends the member. etcd does not even open such a file (bbolt: db.go,
-/// freepages).
+/// Returns a job that scans the data file for free pages. Until it finishes, the file grows instead of reusing pages.
+///
+/// The scan reads every page, so damage to any page stops the member. etcd likewise refuses to open such a file (bbolt:
+/// `db.go`, `freepages`).
 pub(crate) fn find_free_pages(db: bbolt::Db, shared: Arc<Shared>) -> Job {
     Job::new(JobKind::Read, move |router: &dyn Router| {
         let error = match db.find_free_pages() {
@@ -73,7 +74,7 @@ pub(crate) fn repair_membership(machine: &mut Machine, repair: &MembershipRepair
     machine.repair_membership(repair);
 }
 
-/// As [`repair_membership`], for a received snapshot, which contains the raft configuration of the leader.
+/// Like [`repair_membership`], but for a received snapshot, which carries the leader's raft configuration.
 pub(crate) fn repair_received_membership(machine: &mut Machine, snapshot: &raft::Snapshot, log: &dyn Log) {
     if machine.store().consistent().0 > snapshot.index {
         return;

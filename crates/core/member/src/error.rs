@@ -1,11 +1,13 @@
-//! The errors of a member that cannot start, and of one that must stop.
+//! The two ways in which a member fails: [`Error`] when it cannot start, and [`Fatal`] when it must stop.
 
 use std::path::{Path, PathBuf};
 
 use api::version::Version;
 
-/// Like [`assert!`], and tells the operator what to do. It stays on in release builds, where a panic ends the process, so
-/// use it only for rules that no client, peer or file can break. Bad input gets an [`Error`] or a [`Fatal`].
+/// Like [`assert!`], but the message also tells the operator what to do.
+///
+/// The check stays on in release builds, where a panic ends the process, so use it only for rules that no client, peer
+/// or file can break. Report bad input with an [`Error`] or a [`Fatal`].
 macro_rules! invariant {
     ($holds:expr, $($rule:tt)+) => {
         assert!(
@@ -18,11 +20,12 @@ macro_rules! invariant {
 }
 pub(crate) use invariant;
 
-/// The advice for damaged files. Only `recover` can compare them with the other members and with the backups.
+/// The advice appended to errors about damaged files. It points to `recover`, the only tool that can compare the files
+/// with the other members and with the backups.
 pub(crate) const REPAIR: &str = "Run 'mainstay recover --plan' on this machine to see what can be saved or rebuilt, before you \
                                  replace the member (mainstay recover --join)";
 
-/// Why a member could not be opened. Each text names the file and the next step.
+/// Why a member could not be opened. Each message names the file and says what to do next.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Another process has locked the data directory. Try again; warn after 10 s, as etcd does.
@@ -58,7 +61,7 @@ pub enum Error {
         /// The damage.
         reason: String,
     },
-    /// A received snapshot comes from another history than this member's store. Report it as
+    /// A received snapshot belongs to a different history than this member's store. The caller should report this with
     /// [`crate::ToRaft::ForeignSnapshot`].
     #[error("the snapshot has another history than the data of this member, and would overwrite that data")]
     ForeignSnapshot,
@@ -98,7 +101,7 @@ pub struct Fatal {
 }
 
 impl Error {
-    /// The refusal of a file with keys of the v2 API. `place` is `WAL` or `content`, as in the error of etcd 3.6.
+    /// The error for a file that contains v2 API keys. `place` is `WAL` or `content`, to match etcd 3.6's message.
     pub(crate) fn v2_data(path: &Path, place: &str) -> Error {
         Error::Refused(format!(
             "{} has keys or writes of the v2 API, which would be lost; delete all v2 keys with etcd 3.5, and then restart \
@@ -114,7 +117,7 @@ impl Error {
         }
     }
 
-    /// An error of a file's reader, with the name of the file in front of it and the repair after it.
+    /// Reports `path` as damaged. The message has the file name, then `error`, then the repair advice.
     pub(crate) fn damaged(path: &std::path::Path, error: impl std::fmt::Display) -> Error {
         Error::Damaged {
             path: path.to_path_buf(),
@@ -124,7 +127,7 @@ impl Error {
 }
 
 impl From<wal::Error> for Error {
-    /// These errors name their file themselves.
+    /// WAL errors already name their file, so no path is added.
     fn from(error: wal::Error) -> Error {
         Error::Log(error)
     }
@@ -193,7 +196,7 @@ fn with_repair(text: String, is_damage: bool) -> String {
     }
 }
 
-/// The text of an error. Some errors begin with the name of their file, which is printed in front anyway.
+/// Formats `error` without a leading `name: `, so that the file name is not printed twice.
 fn without_name(name: &str, error: &impl std::fmt::Display) -> String {
     let text = error.to_string();
     let rest = text.strip_prefix(name).and_then(|rest| rest.strip_prefix(": "));

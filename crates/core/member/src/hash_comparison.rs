@@ -1,6 +1,7 @@
-//! Compares the hashes of the members' stores, to find corrupt data. Decides; never requests, reads or writes.
+//! Compares the store hashes of all members and decides which members are corrupt. These are pure functions:
+//! `apply::corruption_check` collects the hashes and raises the alarms.
 //!
-//! etcd: server/etcdserver/corrupt.go.
+//! etcd: `server/etcdserver/corrupt.go`.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ pub struct PeerHash {
     pub hash: u32,
 }
 
-/// The response to [`crate::ToPeer::HashRequest`]. It always arrives.
+/// The response to [`crate::ToPeer::HashRequest`]. The transport always sends one, even if the peer is unreachable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerHashResponse {
     /// The member.
@@ -47,12 +48,13 @@ pub(crate) struct Finding {
     pub(crate) lines: Vec<LogLine>,
     /// The members whose data is corrupt; [`MemberId::NONE`] if they cannot be identified.
     pub(crate) alarms: Vec<MemberId>,
-    /// Whether all members were compared or an alarm is raised, so that older hashes need no comparison.
+    /// Whether the check can stop here, because either all members were compared or a mismatch was found.
     pub(crate) is_final: bool,
 }
 
-/// Compares a hash of the leader's store with those of the other members at the same revision. `again` is a second hash
-/// of the leader, made after a linearizable read that followed the responses.
+/// Compares the leader's hash `first` with the other members' hashes at the same revision. `again` is a second hash of
+/// the leader's store and `current` its revision, both taken after the peers responded and the leader caught up through
+/// a read index.
 pub(crate) fn compare(
     leader: MemberId,
     first: KeyValueHash,

@@ -1,5 +1,6 @@
-//! Notices heartbeats that a leader sends late, which is a sign of an overloaded machine or a slow disk (etcd:
-//! server/etcdserver/raft.go, processMessages; pkg/contention). Never sends anything.
+//! Detects when a leader sends heartbeats late, which is a sign of an overloaded machine or a slow disk.
+//!
+//! etcd: `server/etcdserver/raft.go`, `processMessages`; `pkg/contention`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +24,7 @@ impl Heartbeats {
         }
     }
 
-    /// The leader or the term has changed.
+    /// Forgets all send times. Call this when the leader or the term changes.
     pub(crate) fn reset(&mut self) {
         self.last.clear();
     }

@@ -1,48 +1,52 @@
-//! Request IDs connect an applied entry with the call that waits for it. An ID also names the front thread of the call.
+//! Request IDs, which match an applied entry with the call that is waiting for it.
+//!
+//! An ID must not repeat across restarts, or a new call could receive the reply to an old request. `IdSource` picks a
+//! safe starting point, and threads reserve IDs from it in blocks. Remembering who reserved each block lets the stages
+//! send a reply straight to the right front thread.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use types::{LeaseId, MemberId};
 
-/// A map whose keys this member creates, so that no client can cause collisions. Its order has no meaning: sort the
-/// keys before they decide the order of anything else.
+/// A hash map with a fast, fixed hasher. Use it only for keys that this member generates, since clients could otherwise
+/// force collisions. Iteration order is arbitrary, so sort the keys wherever order matters.
 pub(crate) type IdMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::FixedState>;
 
-/// The bits that count up. The bits above them belong to the member.
+/// Mask for the counter part of an ID. The bits above it come from the member ID.
 const NUMBER: u64 = (1 << 48) - 1;
 
-/// A thread reserves this many numbers at a time. The clock advances by as many in a millisecond.
+/// Threads reserve IDs in blocks of this size. The clock-based starting point advances by one block per millisecond.
 const BLOCK: u64 = 1 << 8;
 
-/// The threads of this many blocks are remembered.
+/// For how many recent blocks we remember which thread reserved them.
 const TAKERS: u64 = 1 << 12;
 
-/// An earlier process may have used this many numbers after the newest one in the WAL: for reads, and for requests that
-/// were lost or are still on their way through other members.
+/// How many IDs an earlier process may have used beyond the newest ID in the WAL, for reads and for requests that were
+/// lost or are still in transit.
 const UNSEEN_MAX: u64 = 1 << 24;
 
 /// If the clock cannot be trusted, a process starts at one of this many blocks, chosen at random.
 const STARTS: u64 = 1 << 24;
 
-/// If the clock is further ahead of the newest ID in the WAL than this (4 years), it was set back. The numbers wrap
-/// around after 35 years, so the IDs of 1970 seem to be newer than those of today.
+/// If the clock appears more than this (4 years) ahead of the newest ID in the WAL, assume that it was really set back.
+/// The counter wraps every 35 years, so IDs from 1970 can look newer than today's.
 const AHEAD_MAX: u64 = 1 << 45;
 
-/// An ID that no request of `member` has, because its prefix differs from the one that [`IdSource`] gives them.
+/// Returns an ID that cannot collide with any request of `member`, because it has a different prefix.
 pub(crate) fn unused_id(member: MemberId) -> u64 {
     !(member.0 << NUMBER.count_ones())
 }
 
-/// The request IDs of one process, in etcd's form (pkg/idutil/id.go): the low 16 bits of the member ID, and below them
-/// a number of 48 bits that starts from the time in milliseconds and counts up.
+/// The source of one process's request IDs. As in etcd (`pkg/idutil/id.go`), an ID consists of the low 16 bits of the
+/// member ID followed by a 48-bit counter that is seeded from the time in milliseconds.
 ///
-/// All threads draw from the same numbers. They stay behind the clock as long as the member takes fewer than 256,000
-/// requests per second on average, so the next process starts above all IDs of this one.
+/// All threads share the counter. It stays behind the clock as long as the member averages fewer than 256,000 requests
+/// per second, so the next process starts above every ID that this process used.
 ///
-/// If the clock was set back or was overtaken, the process starts above the newest ID in the WAL instead, at a random
-/// distance. The distance is random because the previous process may have started above the same ID without leaving one
-/// of its own in the WAL.
+/// If the clock was set back, or the counter overtook it, the process instead starts a random distance above the newest
+/// ID in the WAL. The distance is random because the previous process may have started from the same WAL without adding
+/// an ID of its own.
 #[derive(Debug)]
 pub struct IdSource {
     prefix: u64,
@@ -52,7 +56,7 @@ pub struct IdSource {
     distance: u64,
     /// The number of reserved blocks.
     blocks: AtomicU64,
-    /// For each of the newest blocks: its number in that count, and the thread that reserved it.
+    /// A ring over the most recent blocks. Each slot packs the block number with the thread that reserved it.
     takers: Vec<AtomicU64>,
 }
 
@@ -61,7 +65,7 @@ pub struct IdSource {
 pub enum IdOrigin {
     /// The thread with this number.
     Thread(usize),
-    /// An unknown one, because the block is too old.
+    /// The ID is from this process, but too old for its thread to be remembered.
     AnyThread,
 }
 
@@ -86,12 +90,14 @@ impl IdSource {
         }
     }
 
-    /// Starts above the newest lease ID that this member has chosen: the low 63 bits of a request ID. A lease may
-    /// outlive the entries in the WAL, and the clock may have been set back since. The distance is random here too,
-    /// because the previous process may have started above the same lease.
+    /// Moves the starting point above the newest lease ID that this member generated.
     ///
-    /// A client may choose an ID that looks the same. An ID that is far ahead is ignored, because [`later`] could not
-    /// compare it with the IDs of the next process.
+    /// Generated lease IDs are the low 63 bits of a request ID. A lease can outlive its WAL entries, so they could
+    /// otherwise repeat after the clock is set back. The distance is again random, because the previous process may
+    /// have started above the same lease.
+    ///
+    /// Clients can choose lease IDs that look like ours. IDs that are far ahead are ignored, because jumping that far
+    /// would break the wraparound comparison with the next process's IDs.
     pub fn above_leases(mut self, leases: impl Iterator<Item = LeaseId>) -> IdSource {
         const AHEAD_MAX: u64 = NUMBER / 4;
         let of_leases = !NUMBER & i64::MAX as u64;
@@ -145,8 +151,8 @@ impl IdSource {
     }
 }
 
-/// The later one of two IDs of one member. The numbers wrap around at 2^48, so the later one is less than half of them
-/// ahead.
+/// Returns the later of two IDs from one member. The counter wraps at 2^48, so the later ID is the one that is ahead by
+/// less than half of that range.
 pub fn later(a: u64, b: u64) -> u64 {
     if a.wrapping_sub(b) & NUMBER <= NUMBER / 2 {
         a
@@ -163,7 +169,7 @@ fn scatter(seed: u64) -> u64 {
     mixed ^ mixed >> 31
 }
 
-/// The IDs that one thread makes.
+/// Generates request IDs for one thread.
 #[derive(Clone, Debug)]
 pub struct RequestIds {
     source: Arc<IdSource>,
@@ -174,7 +180,7 @@ pub struct RequestIds {
 }
 
 impl RequestIds {
-    /// Reserves nothing before the first ID.
+    /// Creates the generator for `thread`. No block is reserved until the first ID is needed.
     pub fn new(source: Arc<IdSource>, thread: usize) -> RequestIds {
         RequestIds {
             source,
@@ -186,7 +192,7 @@ impl RequestIds {
 
     /// The next ID.
     pub fn next_id(&mut self) -> u64 {
-        // A thread with few requests must not keep an old block, because the thread of an old block is soon forgotten.
+        // A quiet thread must give up an old block before `takers` forgets who reserved it.
         let is_old = self.source.blocks.load(Ordering::Relaxed) - self.block > TAKERS / 2;
         if self.used == BLOCK || is_old {
             self.block = self.source.take_block(self.thread);
@@ -242,7 +248,7 @@ mod tests {
         }
         let mut busy = RequestIds::new(source, 0);
         let last = (0..100_000).map(|_| busy.next_id()).last().unwrap();
-        // The process has made 100,000 IDs within this second.
+        // Restart one second later, after the first process has generated 100,000 IDs.
         let next = process(NOW_MS + 1000, None);
         assert_eq!(next.origin(last), None);
         let first = RequestIds::new(next, 0).next_id();
@@ -260,7 +266,7 @@ mod tests {
         }
     }
 
-    /// The process was killed after it had sent requests to the leader, and before one of them came back as an entry.
+    /// Covers a process that is killed after forwarding requests to the leader, but before any of them reaches its WAL.
     #[test]
     fn a_process_without_entries_in_the_wal_shares_no_ids_with_the_next() {
         let newest = Some(RequestIds::new(process(NOW_MS, None), 0).next_id());
@@ -279,7 +285,7 @@ mod tests {
 
     #[test]
     fn ids_start_above_the_newest_lease_if_the_wal_is_short() {
-        // A lease ID lacks the highest bit of the member ID.
+        // A lease ID drops the top bit of the request ID, so use a member ID that sets that bit.
         let member = MemberId(MEMBER.0 | 1 << 15);
         let first_after = |unix_ms, leases: &[i64]| {
             let source =

@@ -1,16 +1,16 @@
-//! The age of the commit that is on its way to the data file. Never touches the disk.
+//! Tracks how long the current data file commit has been running, so that a stalled disk can be detected.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A disk that writes this fast is not stalled, however large the commit is.
+/// The slowest write rate that we expect from a working disk. Large commits get extra time at this rate.
 const BYTES_PER_SECOND_MIN: u64 = 8 << 20;
 
-/// The apply stage begins a commit, the backend stage ends it, and the raft stage counts its ticks. No tick passes
-/// while the whole process is stopped, so the disk is not blamed for that.
+/// The age of the commit in progress. The apply stage starts it, the backend stage ends it, and the raft stage counts
+/// the ticks in between. Using ticks keeps a suspended process from being mistaken for a stalled disk.
 #[derive(Debug, Default)]
 pub(crate) struct InflightCommit {
-    /// The number of the commit's next tick; 0 without a commit.
+    /// The age that the next tick will report, or 0 if no commit is running.
     next_tick: AtomicU64,
     bytes: AtomicU64,
 }
@@ -21,7 +21,7 @@ impl InflightCommit {
         self.bytes.store(bytes as u64, Ordering::Relaxed);
     }
 
-    /// The time that a slow disk needs for the bytes of the commit.
+    /// How long a slow but working disk would need to write the commit.
     pub(crate) fn write_time(&self) -> Duration {
         Duration::from_secs(self.bytes.load(Ordering::Relaxed) / BYTES_PER_SECOND_MIN)
     }

@@ -1,14 +1,15 @@
-//! The writes on their way to the WAL disk: their bytes, and for how long none has ended. Never touches the disk.
+//! Tracks the WAL writes that are not durable yet, so that the raft stage can limit their memory and detect a stalled
+//! disk.
 
 use std::collections::VecDeque;
 
 use crate::error::invariant;
 
-/// The approximate memory of an entry besides its data.
+/// The approximate memory overhead of an entry in bytes, on top of its data.
 const ENTRY_BYTES: u64 = 64;
 
-/// Writes that are not durable yet. Ages are counted in ticks: if the whole process stands still, no tick passes, and
-/// the disk is not blamed.
+/// Writes that are not durable yet. Time is measured in ticks, so that a suspended process is not mistaken for a
+/// stalled disk.
 #[derive(Debug, Default)]
 pub(crate) struct InflightWrites {
     writes: VecDeque<Write>,
@@ -59,18 +60,19 @@ impl InflightWrites {
         self.bytes
     }
 
-    /// Whether no write has ended for more than `timeout` ticks. A slow disk is not stalled.
+    /// Whether writes have been waiting for more than `timeout` ticks without any finishing. A slow disk that still
+    /// completes writes does not count.
     pub(crate) fn is_stalled(&self, timeout: u64) -> bool {
         self.now >= self.snoozed_until && self.stalled_ticks() > timeout
     }
 
-    /// For how many ticks writes have been in flight without one that ended.
+    /// For how many ticks writes have been waiting without any of them finishing.
     pub(crate) fn stalled_ticks(&self) -> u64 {
         let stands = |write: &Write| self.now - write.began.max(self.last_ended);
         self.writes.front().map_or(0, stands)
     }
 
-    /// A leadership transfer has begun. The disk does not count as stalled for this many ticks.
+    /// Suppresses stall detection for `ticks`, to give a leadership transfer time to finish.
     pub(crate) fn snooze(&mut self, ticks: u64) {
         self.snoozed_until = self.now + ticks;
     }

@@ -1,8 +1,13 @@
-//! The expiry of leases. Only the leader decides which leases have expired. Its decisions go through the raft log, and
-//! come back as [`Lessor::granted`], [`Lessor::revoked`] and [`Lessor::checkpointed`], so that all members keep the
-//! same leases.
+//! Decides when leases expire.
 //!
-//! etcd: server/lease/lessor.go. Never reads a clock, and never proposes.
+//! Every member tracks the same leases, but only the leader's lessor, the *primary*, runs their timers. It proposes
+//! revocations and checkpoints through the raft log, and all members learn the results through [`Lessor::granted`],
+//! [`Lessor::revoked`] and [`Lessor::checkpointed`]. A checkpoint records a lease's remaining time, so that a new
+//! leader does not have to restart it with the full TTL.
+//!
+//! The lessor only decides. The apply stage supplies the time and makes the proposals.
+//!
+//! etcd: `server/lease/lessor.go`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -12,11 +17,11 @@ use types::LeaseId;
 
 /// The interval at which expired leases and due checkpoints are collected.
 const BEAT: Duration = Duration::from_millis(500);
-/// The number of expiries per second for which a new leader plans.
+/// The revocation rate that a new leader assumes when it spreads out expiries.
 const REVOKES_PER_SECOND: usize = 1000;
-/// The number of revocations that may be in flight. This leaves room for the writes of clients, on any disk.
+/// The maximum number of revocations in flight. It is low enough to leave room for client writes even on a slow disk.
 const REVOKES_IN_FLIGHT_MAX: usize = 16;
-/// The number of expired leases that may wait for their revocation. The others are found again later.
+/// The maximum number of expired leases queued for revocation. Any others are picked up by a later scan.
 const EXPIRED_MAX: usize = 16 * REVOKES_PER_SECOND / 2;
 /// The number of checkpoints per entry.
 const CHECKPOINTS_PER_ENTRY: usize = 1000;
@@ -40,7 +45,7 @@ pub struct LessorConfig {
     pub checkpoint: bool,
     /// The interval between two checkpoints of a lease ([`CHECKPOINT_INTERVAL`]).
     pub checkpoint_interval: Duration,
-    /// After this time, the revocation of a lease is proposed again: the request timeout.
+    /// How long to wait before proposing a revocation again. The member uses its request timeout.
     pub retry_interval: Duration,
 }
 
@@ -51,16 +56,16 @@ pub enum Renewal {
     Renewed(i64),
     /// There is no such lease.
     NotFound,
-    /// This member does not decide about leases. Ask the leader.
+    /// This member is not the primary, so the request must go to the leader.
     NotPrimary,
-    /// The lease has expired, and cannot be renewed any more. [`Lessor::wait`] for its revocation.
+    /// The lease has expired and can no longer be renewed. Use [`Lessor::wait`] to wait for its revocation.
     Expired,
-    /// Propose a checkpoint of 0 for the lease, and renew it when that is applied. Otherwise the next leader would
-    /// start from the time that was recorded before.
+    /// The lease has a checkpoint, which must be cleared first or the next leader would resume from it. Propose a
+    /// checkpoint of 0, and renew again once that is applied.
     ClearFirst,
 }
 
-/// The times of a lease.
+/// The remaining and granted TTL of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeToLive {
     /// Whole seconds. Negative if the lease has expired and is not revoked yet.
@@ -72,16 +77,16 @@ pub struct TimeToLive {
 /// Proposals that are due.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Proposals {
-    /// Leases to revoke, one entry each. Report the outcome of each by [`Lessor::revoke_finished`].
+    /// Leases to revoke, with one log entry each. Report every outcome with [`Lessor::revoke_finished`].
     pub revokes: Vec<LeaseId>,
-    /// Leases and their remaining seconds to record, one entry per list.
+    /// Checkpoints to record, as lease IDs with their remaining seconds. Each inner list becomes one log entry.
     pub checkpoints: Vec<Vec<(LeaseId, i64)>>,
 }
 
 struct Lease {
     ttl: i64,
     remaining: i64,
-    /// `None` if this member does not decide.
+    /// `None` unless this member is the primary.
     expiry: Option<Instant>,
     /// When to look at the lease again: at its expiry, and then after each retry interval.
     look: Option<Instant>,
@@ -104,7 +109,7 @@ impl Lease {
     }
 }
 
-/// The leases of a member with their times. A `W` waits for the revocation of a lease.
+/// A member's leases and their timers. `W` is the caller's type for a request that waits for a lease to be revoked.
 pub struct Lessor<W> {
     config: LessorConfig,
     leases: BTreeMap<LeaseId, Lease>,
@@ -115,11 +120,11 @@ pub struct Lessor<W> {
     /// Expired leases whose revocation has not been proposed yet.
     expired: VecDeque<LeaseId>,
     in_flight: BTreeSet<LeaseId>,
-    /// By lease.
+    /// The requests waiting for each lease to be revoked.
     waiters: BTreeMap<LeaseId, Vec<W>>,
     /// The number of waiters.
     waiting: usize,
-    /// The time of the latest grant or renewal, and all leases that got one at that time.
+    /// The time of the latest grant or renewal, and all the leases granted or renewed at that instant.
     latest: (Instant, Vec<LeaseId>),
 }
 
@@ -128,7 +133,8 @@ fn seconds(seconds: i64) -> Duration {
 }
 
 impl<W> Lessor<W> {
-    /// A lessor that does not decide yet. Each lease is `(id, granted seconds, recorded remaining seconds)`.
+    /// Creates a lessor that is not the primary yet. Each lease is
+    /// `(id, granted seconds, checkpointed remaining seconds)`.
     pub fn new(config: LessorConfig, leases: impl IntoIterator<Item = (LeaseId, i64, i64)>) -> Lessor<W> {
         let mut lessor = Lessor {
             config,
@@ -174,7 +180,7 @@ impl<W> Lessor<W> {
         }
     }
 
-    /// The revocation of a lease was applied. Returns those who waited for it.
+    /// Removes a lease whose revocation was applied, and returns its waiters.
     #[must_use]
     pub fn revoked(&mut self, id: LeaseId) -> Vec<W> {
         self.in_flight.remove(&id);
@@ -189,7 +195,8 @@ impl<W> Lessor<W> {
         woken
     }
 
-    /// A checkpoint was applied. The time counts from the next promotion or renewal on.
+    /// Records an applied checkpoint. The running timer is unaffected: `remaining` takes effect at the next promotion
+    /// or renewal.
     pub fn checkpointed(&mut self, id: LeaseId, remaining: i64, now: Instant) {
         let Some(lease) = self.leases.get_mut(&id) else {
             return;
@@ -200,9 +207,11 @@ impl<W> Lessor<W> {
         }
     }
 
-    /// This member decides from now on. Each lease gets its recorded or granted time again, and `extend`, the election
-    /// timeout, in which it could not be renewed. If many leases would expire together, their expiries are spread so
-    /// that the revocations keep up.
+    /// Makes this lessor the primary.
+    ///
+    /// Each lease restarts with its checkpointed or granted TTL plus `extend`, which makes up for the election during
+    /// which clients could not renew. If many leases would then expire together, their expiries are spread out so that
+    /// the revocations can keep up.
     pub fn promote(&mut self, now: Instant, extend: Duration) {
         self.is_primary = true;
         self.next_beat = now;
@@ -216,7 +225,7 @@ impl<W> Lessor<W> {
         }
     }
 
-    /// Moves expiries so that at most three quarters of the possible revocations are due in any second.
+    /// Delays expiries so that no second needs more than three quarters of `REVOKES_PER_SECOND`.
     fn spread(&mut self, now: Instant, extend: Duration) {
         const SECOND: i128 = 1_000_000_000;
         let per_second = (3 * REVOKES_PER_SECOND / 4) as i128;
@@ -249,7 +258,7 @@ impl<W> Lessor<W> {
         }
     }
 
-    /// This member no longer decides. Returns those who waited for revocations.
+    /// Stops being the primary and cancels all timers. Returns the waiters of all leases.
     #[must_use]
     pub fn demote(&mut self) -> Vec<W> {
         self.is_primary = false;
@@ -287,8 +296,8 @@ impl<W> Lessor<W> {
         Renewal::Renewed(ttl)
     }
 
-    /// Keeps the waiter of a lease that has expired, until [`Lessor::revoked`] or [`Lessor::demote`] returns it.
-    /// Returns it at once if neither can happen.
+    /// Parks `waiter` until [`Lessor::revoked`] or [`Lessor::demote`] returns it. If the lease is gone or this lessor
+    /// is not the primary, the waiter is handed straight back.
     pub fn wait(&mut self, id: LeaseId, waiter: W) -> Option<W> {
         if !self.is_primary || !self.leases.contains_key(&id) {
             return Some(waiter);
@@ -317,7 +326,7 @@ impl<W> Lessor<W> {
         self.leases.contains_key(&id)
     }
 
-    /// The times of a lease. `None` if it does not exist, or if this member does not decide ([`Lessor::is_primary`]).
+    /// Returns a lease's remaining and granted TTL, or `None` if it does not exist or this lessor is not the primary.
     pub fn time_to_live(&self, id: LeaseId, now: Instant) -> Option<TimeToLive> {
         let lease = self.leases.get(&id)?;
         let expiry = lease.expiry?;
@@ -352,11 +361,12 @@ impl<W> Lessor<W> {
         self.leases.is_empty()
     }
 
-    /// This member has been blocked from `since` to `now`, for example by a slow entry.
+    /// Compensates for a stall from `since` to `now`, caused for example by a slow entry, so that leases do not expire
+    /// through our own fault.
     ///
-    /// - Leases that were granted or renewed at `since` begin again, because clients count from the delayed response.
-    /// - Renewals may have waited here and at the followers, so no lease expires within `grace`. Each lease gets this only once
-    ///   for each renewal.
+    /// - Leases granted or renewed at `since` restart, because their clients count from the delayed response.
+    /// - Renewals may be queued here or at followers, so leases due within `grace` are extended to the end of it. A
+    ///   lease gets this extension at most once per renewal.
     pub fn excuse_delay(&mut self, since: Instant, now: Instant, grace: Duration) {
         if self.is_primary && self.latest.0 == since {
             for id in std::mem::take(&mut self.latest.1) {
@@ -366,7 +376,7 @@ impl<W> Lessor<W> {
         let until = now + grace;
         let due: Vec<(Instant, LeaseId)> = self.looks.range(..(until, LeaseId(i64::MIN))).copied().collect();
         for (look, id) in due {
-            // A lease with another time to look has been found expired already.
+            // If the next check is not at the expiry, the lease has already been found expired and must stay so.
             let may_move = |lease: &&mut Lease| lease.expiry == Some(look) && !lease.is_excused;
             if let Some(lease) = self.leases.get_mut(&id).filter(may_move) {
                 (lease.expiry, lease.is_excused) = (Some(until), true);
@@ -399,13 +409,13 @@ impl<W> Lessor<W> {
         proposals
     }
 
-    /// The revocation of a lease has ended, successfully or not, so the next one may begin. If the lease still exists,
-    /// it will be revoked again later.
+    /// Reports that a proposed revocation has finished, successfully or not, which makes room for the next. If the
+    /// lease still exists, its revocation is retried later.
     pub fn revoke_finished(&mut self, id: LeaseId) {
         self.in_flight.remove(&id);
     }
 
-    /// When to call [`Lessor::poll`]; `None` if only an input can change that.
+    /// When to call [`Lessor::poll`] next, or `None` if nothing is scheduled.
     pub fn next_wake(&self) -> Option<Instant> {
         if !self.is_primary {
             return None;
@@ -419,7 +429,7 @@ impl<W> Lessor<W> {
             .into_iter()
             .flatten()
             .min()?;
-        // Leases are looked at only at beats, so that those of half a second are handled together.
+        // Wait for the next beat, so that everything due within half a second is handled together.
         Some(next.max(self.next_beat))
     }
 
@@ -458,7 +468,7 @@ impl<W> Lessor<W> {
             if at > now {
                 return;
             }
-            // If the lease still exists then, its revocation has failed.
+            // Check again later. If the lease still exists by then, its revocation has failed and needs a retry.
             self.look_at(id, now + self.config.retry_interval);
             if self.leases.get(&id).is_some_and(|lease| lease.is_expired(now)) {
                 self.expired.push_back(id);

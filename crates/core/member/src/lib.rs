@@ -1,10 +1,15 @@
-//! One whole member of a cluster, without sockets, threads or a clock. Time and randomness are arguments, and all file
-//! access goes through the `disk` crate, so the server and the simulator can run the same code.
+//! A complete cluster member, without sockets, threads or a clock. Time and randomness are passed in, and all file
+//! access goes through the `disk` crate, so the server and the deterministic simulator run the same code. Whichever of
+//! them runs the member is called the *driver*.
 //!
-//! A write passes through four stages: [`RaftStage`] replicates it, [`WalStage`] syncs it, [`ApplyStage`] applies it to
-//! the store in memory, and [`BackendStage`] commits it to the data file. Each stage handles a batch of messages at a
-//! time and sends its results through the [`Router`], so a driver only has to decide which stage runs next, and on
-//! which thread. Work that may take long leaves the stage as a [`Job`].
+//! Client requests arrive on *front threads*. From there a write passes through four stages: [`RaftStage`] replicates
+//! it, [`WalStage`] syncs it to the write-ahead log, [`ApplyStage`] applies it to the store in memory, and
+//! [`BackendStage`] commits it to the data file. The stages are separate so that a slow sync delays neither heartbeats
+//! nor reads. Each stage handles a batch of messages at a time and sends its results through the [`Router`], so a
+//! driver only has to decide which stage runs next, and on which thread. Slow work leaves a stage as a background
+//! [`Job`].
+//!
+//! # Modules
 //!
 //! Start with `message`, which defines everything that the stages say to each other, and then pick your subject:
 //!
@@ -12,16 +17,18 @@
 //! - `frontend` is the client side of a front thread. Follow a request from `frontend::calls`, a linearizable read
 //!   through `frontend::linearizable`, and a watch through `frontend::watch`.
 //! - `raft_stage` drives the Raft core, batches proposals, and transfers leadership when the leader's disk stalls.
-//! - `history` keeps a member from following a leader that has the same cluster ID but other data.
+//! - `wal_stage` and `backend_stage` write the WAL and the data file.
+//! - `history` keeps a member from following a leader that has the same cluster ID but different data.
 //! - `apply` runs committed entries through the state machine. It also schedules data file commits, compaction,
 //!   defragmentation and corruption checks, and installs snapshots from the leader.
 //! - `lessor` decides when leases expire, `compactor` and `compaction_guard` decide when to discard history, and
 //!   `version_monitor` decides when the cluster version changes.
+//! - `shared` holds the state that every thread can read without asking a stage.
 //!
 //! # Limits
 //!
-//! The queues between stages are unbounded, so the member limits what enters them. When a limit is reached, further
-//! requests are refused unless the table says otherwise.
+//! The queues between stages are unbounded, so the member applies backpressure where work enters them. When a limit is
+//! reached, further requests are refused unless the table says otherwise.
 //!
 //! | what is limited | limit | module |
 //! |---|---|---|

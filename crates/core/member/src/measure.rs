@@ -1,5 +1,5 @@
-//! Reports of the stages about their work. The stages do not read the clock, so the driver timestamps the reports.
-//! Never changes what a stage does.
+//! Reports that the stages make about their work, for metrics and logging. Stages never read the clock, so the driver
+//! timestamps each report as it arrives. Reporting has no effect on what a stage does.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use types::{LogIndex, Revision};
 /// Work with a beginning and an end. The same thread reports both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// Applying entries. Each [`Measure::Applied`] ends one and begins the next.
+    /// Applying entries. Each [`Measure::Applied`] marks the end of one entry and the start of the next.
     Applying,
     /// A transaction of the data file.
     Commit,
@@ -43,7 +43,7 @@ pub enum Measure<'a> {
         /// The time since it was scheduled, including the pauses between its steps.
         took: Duration,
     },
-    /// A proposal of the member itself has a reply, or will have none.
+    /// A proposal that the member made on its own behalf was answered or abandoned.
     InternalProposal {
         /// The kind of request.
         op: OpKind,
@@ -72,7 +72,7 @@ pub struct Author {
     pub first: Revision,
     /// The last revision.
     pub last: Revision,
-    /// Empty without authentication.
+    /// The user name, which is empty if authentication is disabled.
     pub user: Bytes,
     /// Why the keys have changed.
     pub cause: Cause,
@@ -87,7 +87,7 @@ pub enum Cause {
     LeaseExpired,
     /// A client has revoked their lease.
     LeaseRevoked,
-    /// Their lease has expired or was revoked.
+    /// Their lease either expired or was revoked, and this member cannot tell which.
     LeaseEnded,
 }
 

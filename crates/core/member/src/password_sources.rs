@@ -1,5 +1,5 @@
-//! Ranks the clients that send passwords, so that a client that guesses passwords does not delay the logins of others. The
-//! front threads share the ranks, because a client may connect to any of them.
+//! Ranks the clients that send passwords, so that one client guessing passwords cannot delay everyone else's logins.
+//! All front threads share the ranking, because a client may connect to any of them.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -7,7 +7,7 @@ use std::sync::Mutex;
 
 use mutex::lock;
 
-/// After how many requests the counts of all sources are halved.
+/// All request counts are halved after this many requests, so that old activity fades.
 const RECENT_MAX: u64 = 4096;
 
 /// How many sources are remembered.
@@ -18,14 +18,14 @@ const SOURCES_MAX: usize = 16_384;
 pub(crate) struct Source {
     /// `None` for a unix socket.
     network: Option<IpAddr>,
-    /// Empty for a user that does not exist, so that a client does not gain from inventing names.
+    /// Empty for a user that does not exist, so that a client cannot get a fresh rank by inventing names.
     user: String,
 }
 
 impl Source {
     pub(crate) fn new(client: Option<IpAddr>, user: String) -> Source {
         let network = client.map(|address| match address.to_canonical() {
-            // A host may choose the last 64 bits of its address.
+            // Group IPv6 clients by /64 prefix, because a host can choose the last 64 bits of its address.
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
             address => address,
         });

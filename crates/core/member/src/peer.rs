@@ -1,5 +1,5 @@
-//! Sends raft messages to other members, and checks the snapshots that they send. The transport is not trusted:
-//! everything that arrives is validated here and in `raft`.
+//! Sends raft messages to other members, and checks the snapshots received from them. The transport is not trusted, so
+//! everything that arrives is validated here or in `raft`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,12 +21,13 @@ pub(crate) fn send(message: raft::Message, router: &dyn Router) {
     }
 }
 
-/// Checks and keeps the data file of a received snapshot. `received` is complete and synced. Afterwards, pass the
-/// message of the snapshot on as [`crate::ToRaft::Peer`].
+/// Validates the data file of a received snapshot and moves it into the snapshot directory. The file at `received` must
+/// be complete and synced. On success, pass `message` on as [`crate::ToRaft::Peer`].
 ///
-/// # Errors If the file does not match the message, the snapshot has keys of the v2 API, or it has
-/// another history than the store `own`.
-/// The file is removed, and the sender has to start again.
+/// # Errors
+///
+/// Fails if the file is damaged, does not match the message, contains v2 API keys, or has a different history than our
+/// store `own`. The file is then removed, and the sender has to start over.
 pub fn accept_snapshot(
     disk: &Arc<dyn Disk>,
     received: &std::path::Path,
@@ -43,8 +44,8 @@ pub fn accept_snapshot(
         let path = snapfile::db_path(&config.snap_dir(), index);
         let failed = |error| Error::io(&path, error);
         let names = disk.open_dir(&disk::parent(&path)).map_err(failed)?;
-        // The same snapshot has arrived before, and may be under installation already. The file of that name must not
-        // be replaced then (etcd: snap/db.go, SaveDBFrom).
+        // If the same snapshot arrived before, keep the existing file, because it may already be being installed (etcd:
+        // `snap/db.go`, `SaveDBFrom`).
         if disk.metadata(&path).map_err(failed)?.is_some() {
             drop(disk.remove_file(received));
             // The process that renamed it may have been killed before it synced the directory.
@@ -53,7 +54,7 @@ pub fn accept_snapshot(
         }
         disk.rename(received, &path).map_err(failed)?;
         if let Err(error) = names.sync() {
-            // It is unknown whether the name survives a crash, so the next attempt must not find it.
+            // The rename may not survive a crash, so remove the file to keep the next attempt from relying on it.
             drop(disk.remove_file(&path));
             return Err(Error::io(&path, error));
         }
@@ -66,7 +67,7 @@ pub fn accept_snapshot(
     result
 }
 
-/// Refuses a snapshot with keys of the v2 API. The next snapshot file of this member would lack them.
+/// Refuses a snapshot that contains v2 API keys, because this member's next snapshot file would lose them.
 fn check_v2_store(received: &std::path::Path, message: &raft::Message) -> Result<(), Error> {
     match message
         .snapshot
@@ -89,7 +90,7 @@ fn look_at(
         ..bbolt::Options::default()
     };
     let db = bbolt::Db::open(disk, received, options).map_err(|error| Error::damaged(received, error))?;
-    // The sender may not have noticed damage in its own data file. It must not spread.
+    // Check the whole file, so that damage the sender has not noticed does not spread to this member.
     if let Some(violation) = db.check().first() {
         return Err(Error::damaged(
             received,

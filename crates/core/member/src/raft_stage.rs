@@ -1,5 +1,9 @@
-//! The raft stage. Proposals, ticks and acknowledgements come in; entries to save and committed entries go out. Never
-//! does I/O, so a tick never waits for a disk.
+//! The raft stage, which drives the Raft core. It takes proposals, ticks and peer messages, and produces entries for
+//! the WAL stage to save, committed entries for the apply stage, and messages for peers. It never does I/O, so a slow
+//! disk cannot delay heartbeats or elections.
+//!
+//! The stage also applies backpressure by refusing proposals when a disk is full or too much data is waiting in memory.
+//! Its submodules batch and queue proposals, move leadership away from a failing disk, and warn about stalls.
 
 mod gathering;
 mod leadership_transfer;
@@ -47,9 +51,8 @@ use warnings::Warnings;
 /// server.go, readyPercentThreshold).
 const LEARNER_READY_PERCENT: u64 = 90;
 
-/// The bytes of proposals that may wait for a leader or for the WAL of this member. In a cluster, the disks of the
-/// other members may commit entries that this member has not written yet: without this limit, a leader with a frozen
-/// disk would fill its memory.
+/// The maximum bytes of proposals waiting for a leader or for the local WAL. Followers can commit entries that the
+/// leader has not written yet, so without this limit a leader with a frozen disk would run out of memory.
 const INFLIGHT_BYTES_MAX: u64 = 128 << 20;
 
 /// A cluster of one member keeps only this many applied entries in memory, because no follower needs them.
@@ -58,7 +61,7 @@ const LONE_ENTRIES_KEPT: u64 = 64;
 /// A promotion waits for a learner that lacks at most this many entries.
 const LEARNER_LAG_MAX: u64 = 64;
 
-/// How long a promotion waits for such a learner.
+/// How long a promotion waits for a learner that is within `LEARNER_LAG_MAX` entries.
 const LEARNER_PATIENCE: Duration = Duration::from_millis(500);
 
 /// Applied entries are dropped from memory after this many new ones, or after each snapshot if snapshots are more
@@ -89,7 +92,7 @@ pub struct RaftStage {
     compact_every: u64,
     /// The size of the entries that were committed since applied entries were last dropped.
     committed_bytes: u64,
-    /// Whether the raft log has an entry with a higher cluster version than the current one.
+    /// Whether the cluster version has been lowered, which leaves an entry with a higher version in the log.
     was_downgraded: bool,
     heartbeats: Heartbeats,
     /// The role and the term that were logged last.
@@ -97,8 +100,7 @@ pub struct RaftStage {
     /// Delays inputs before they are admitted to `proposals`.
     gathering: Gathering,
     proposals: ProposalQueue,
-    /// A lone voter campaigns as soon as it has applied all entries up to this index, which were committed when it
-    /// started.
+    /// The commit index at startup. A sole voter starts an election as soon as it has applied this index.
     campaign_at: Option<LogIndex>,
     /// The leader that was announced last.
     leader: MemberId,
@@ -122,7 +124,7 @@ struct Promotion {
     until: Instant,
 }
 
-/// The progress of the orderly stop.
+/// The progress of a graceful shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StopState {
     Running,
@@ -184,8 +186,8 @@ impl RaftStage {
         }
     }
 
-    /// Takes a batch of messages, and sends what follows from them. `inputs` is drained. It may be empty if only time
-    /// has passed.
+    /// Drains and processes `inputs`, and sends the resulting messages through `router`. `inputs` may be empty if only
+    /// time has passed.
     pub fn handle(&mut self, inputs: &mut Vec<ToRaft>, now: Instant, router: &dyn Router) {
         let last_index = self.raft.last_index();
         self.unapplied.note_applied(self.shared.applied());
@@ -210,7 +212,7 @@ impl RaftStage {
         self.finish_stop(router);
     }
 
-    /// Whether proposals wait for the commit of earlier entries. The simulation counts this.
+    /// Whether proposals are being held back for batching. The simulator counts how often this happens.
     pub fn is_gathering(&self) -> bool {
         self.gathering.has_proposals()
     }
@@ -262,7 +264,7 @@ impl RaftStage {
             ToRaft::Unsent(message) if self.stop_state == StopState::Running => {
                 self.proposals.take_back(*message, self.raft.term(), now);
             }
-            // The clients of a member that stops get an error.
+            // During shutdown the proposal is not retried, and its client gets an error.
             ToRaft::Unsent(_) => {}
             ToRaft::SnapshotSent { id, arrived } => self.raft.report_snapshot(id, arrived),
             ToRaft::CatchUpEntries(fetched) => self.raft.catch_up_read_done(fetched.wanted, fetched.entries),
@@ -291,8 +293,8 @@ impl RaftStage {
         }
     }
 
-    /// Takes a message of another member. An invalid message is dropped, but one that shows that the cluster is broken
-    /// ends this member.
+    /// Handles a message from another member. An invalid message is dropped, but a message that shows the cluster to be
+    /// broken stops this member.
     fn take_message(&mut self, mut message: raft::Message, now: Instant, router: &dyn Router) {
         let from = message.from;
         // Drop a forwarded proposal without a reply. The client is connected to the member that forwarded it, and its
@@ -300,7 +302,7 @@ impl RaftStage {
         if message.kind == raft::MessageKind::Propose && self.refusal().is_some() {
             return;
         }
-        // Further entries would stay in memory. The leader sends them again, or a snapshot.
+        // Drop appends while memory is short. The leader will resend the entries or send a snapshot.
         if message.kind == raft::MessageKind::Append && self.lacks_memory() {
             return;
         }
@@ -310,7 +312,8 @@ impl RaftStage {
             Verdict::Stop { reason, is_survivor } => {
                 let (shared, fatal) = (self.shared.clone(), Fatal::new(&self.fatal_source, &reason));
                 let write_marker = is_survivor.then(|| self.history.marker_writer());
-                // This stage must not wait for a disk. The leader stays shunned until the job has run.
+                // Write the marker in a job, because this stage must not wait for a disk. The leader stays shunned
+                // meanwhile.
                 return router.job(Job::new(JobKind::Read, move |router: &dyn Router| {
                     if let Some(write) = write_marker {
                         write();
@@ -360,7 +363,7 @@ impl RaftStage {
                     until,
                 });
             }
-            // A leader has appended its proposals, except during a leadership transfer.
+            // Nothing to withdraw: a leader appends proposals immediately, except during a leadership transfer.
             RaftRequest::Withdraw { .. } if self.leads() && self.proposals.is_empty() => {}
             RaftRequest::Withdraw { id } => self.proposals.withdraw(id, now),
             // If raft drops the request, the front thread repeats it.
@@ -384,10 +387,10 @@ impl RaftStage {
         }
     }
 
-    /// The members that raft counts, as of one of the entries in the range. The simulator compares them with the raft
-    /// log.
+    /// Returns raft's current configuration and a range of indexes, at one of which that configuration was in effect.
+    /// The simulator checks this against the log.
     pub fn members(&self) -> (raft::ConfState, std::ops::RangeInclusive<LogIndex>) {
-        // After a received snapshot, which may not be applied yet, raft counts the members of that snapshot.
+        // Raft adopts a received snapshot's configuration right away, even before the snapshot is applied.
         let before = self.raft.first_index().saturating_sub(1);
         let from = self.raft.applied_index().max(before);
         (self.raft.conf_state(), from..=self.raft.commit_index())
@@ -418,15 +421,15 @@ impl RaftStage {
         Some((matched(status.id).unwrap_or_default(), has))
     }
 
-    /// Whether a learner is behind, but will have caught up when it has acknowledged the messages in flight. In a short
-    /// raft log, an entry or two are more than a tenth.
+    /// Whether a learner is only behind by the few entries that may be in flight. In a short log, even one or two
+    /// entries can put it below `LEARNER_READY_PERCENT`.
     fn is_nearly_ready(&self, learner: MemberId) -> bool {
         self.progress_of(learner).is_some_and(|(all, has)| {
             has > LogIndex::ZERO && !is_caught_up(has, all) && all - has <= LEARNER_LAG_MAX
         })
     }
 
-    /// Proposes or refuses the promotions whose learner has caught up or whose time is over.
+    /// Proposes or refuses each pending promotion, unless its learner is nearly ready and there is still time to wait.
     fn promote_waiting(&mut self, now: Instant, router: &dyn Router) {
         for promotion in std::mem::take(&mut self.promotions) {
             let learner = MemberId(promotion.change.node_id());
@@ -445,8 +448,8 @@ impl RaftStage {
         }
     }
 
-    /// Why a learner may not become a voter now (etcd: server.go, isLearnerReady). `otherwise` is the result if it has
-    /// caught up.
+    /// Returns the reason why a learner cannot be promoted now, or `otherwise` if it has caught up (etcd: `server.go`,
+    /// `isLearnerReady`).
     fn refuse_promotion(
         &self,
         learner: MemberId,
@@ -471,7 +474,7 @@ impl RaftStage {
         otherwise
     }
 
-    /// Whether too many entries wait to be applied, or too many changes for the data file.
+    /// Whether too much data is waiting in memory, either to be applied or to be committed to the data file.
     fn lacks_memory(&self) -> bool {
         self.overloaded || self.unapplied.is_full()
     }
@@ -491,8 +494,8 @@ impl RaftStage {
         }
     }
 
-    /// A lone voter does not need to wait for an election timeout. But first it has to apply the entries that were
-    /// committed at the start: a membership change among them may have added another voter.
+    /// Lets a sole voter start an election without waiting for the timeout. It must first apply the entries that were
+    /// committed at startup, because one of them may add another voter.
     fn campaign(&mut self) {
         let Some(commit) = self.campaign_at else { return };
         if self.raft.applied_index() >= commit && self.raft.conf_state().voters == [self.raft.id()] {
@@ -501,7 +504,7 @@ impl RaftStage {
         }
     }
 
-    /// Sends everything that raft has for others.
+    /// Dispatches raft's output and offers it queued proposals, until neither is left.
     fn drain_outputs(&mut self, now: Instant, router: &dyn Router) {
         loop {
             while let Some(output) = self.raft.poll() {
@@ -593,7 +596,7 @@ impl RaftStage {
             self.shared.counters.leader_changes.add(1);
         }
         self.log_role(soft_state.role, router);
-        // The texts of etcd's raft/node.go.
+        // These messages match etcd's `raft/node.go`.
         let change = match (before, leader) {
             _ if before == leader => None,
             (MemberId::NONE, _) => Some(format!("elected leader {leader:x}")),
@@ -610,7 +613,8 @@ impl RaftStage {
         }
     }
 
-    /// The texts of etcd's raft/raft.go. A role that lasted only for a part of one step is not logged.
+    /// Logs a role change with the same messages as etcd's `raft/raft.go`. Roles that begin and end within one step are
+    /// not logged.
     fn log_role(&mut self, role: raft::Role, router: &dyn Router) {
         let (id, term) = (self.raft.id(), self.raft.term());
         let before = std::mem::replace(&mut self.logged_role, (role, term));
@@ -636,8 +640,8 @@ impl RaftStage {
     fn compact(&mut self) {
         let (applied, first) = (self.raft.applied_index(), self.raft.first_index());
         if self.was_downgraded && first == LogIndex(1) {
-            // A new member of the lower release would exit at the entry of the higher version. Without entry 1, it gets a
-            // snapshot, as in etcd.
+            // Drop entry 1 so that new members get a snapshot, as in etcd. Replaying the whole log would make a member
+            // of the older release exit at the entry that set the higher version.
             self.raft.compact(LogIndex(1));
         }
         if applied < first + self.compact_every && self.committed_bytes < COMPACT_EVERY_BYTES {
@@ -659,8 +663,8 @@ impl RaftStage {
         }
     }
 
-    /// Ends the stream of committed entries when no entry is in flight. In a larger cluster that may never happen; the
-    /// other members have the entries that are missing here.
+    /// Tells the apply stage to stop. A sole voter first waits until all of its entries are committed. In a larger
+    /// cluster that might never happen, and waiting is unnecessary because the other members have the entries.
     fn finish_stop(&mut self, router: &dyn Router) {
         if self.stop_state != StopState::Draining {
             return;

@@ -31,7 +31,7 @@ impl RaftStatus {
         MemberId(self.leader.load(Ordering::Acquire))
     }
 
-    /// The last term that a leadership transfer began, as far as this member has seen; 0 if there is none.
+    /// The latest term that this member saw started by a leadership transfer, or 0 if there is none.
     pub fn transfer_term(&self) -> Term {
         Term(self.transfer_term.load(Ordering::Acquire))
     }
@@ -41,8 +41,8 @@ impl RaftStatus {
         LogIndex(self.committed.load(Ordering::Acquire))
     }
 
-    /// The index that a linearizable read has to wait for, if this member can tell it alone: it is the only voter, and
-    /// has committed an entry of its own term.
+    /// Returns the index that a linearizable read must wait for, if no quorum needs to be asked. That is the case when
+    /// this member is the only voter and has committed an entry in its own term.
     pub fn read_index(&self) -> Option<LogIndex> {
         self.read_gate.load(Ordering::Acquire).then(|| self.committed())
     }
@@ -72,7 +72,7 @@ impl RaftStatus {
         self.data_file_stalled.load(Ordering::Acquire)
     }
 
-    /// Whether the member acknowledges nothing any more, because it stops or has failed.
+    /// Whether the member has stopped acknowledging requests, because it is shutting down or has failed.
     pub fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
     }
@@ -83,18 +83,18 @@ impl RaftStatus {
         self.leader.store(leader.0, Ordering::Release);
     }
 
-    /// A leadership transfer begins this term.
+    /// Records that `term` was started by a leadership transfer.
     pub fn set_transfer_term(&self, term: Term) {
         self.transfer_term.fetch_max(term.0, Ordering::AcqRel);
     }
 
-    /// Whether `read_index` may answer.
+    /// Sets whether [`RaftStatus::read_index`] may answer without a quorum.
     pub fn set_read_gate(&self, open: bool) {
         self.read_gate.store(open, Ordering::Release);
     }
 
-    /// Stored before the entries are passed to the apply stage: a client that has received an acknowledgement must find
-    /// its index here.
+    /// Sets the commit index. Call this before passing the entries to the apply stage, so that a read that follows an
+    /// acknowledged write always sees that write's index.
     pub fn set_committed(&self, index: LogIndex) {
         self.committed.store(index.0, Ordering::Release);
     }
@@ -104,7 +104,7 @@ impl RaftStatus {
         self.learner.store(learner, Ordering::Release);
     }
 
-    /// Whether there is no space for the WAL, and for the data file.
+    /// Records whether the WAL's disk and the data file's disk are full.
     pub fn set_full_disks(&self, wal: bool, data_file: bool) {
         self.wal_full.store(wal, Ordering::Release);
         self.data_file_full.store(data_file, Ordering::Release);

@@ -1,4 +1,5 @@
-//! The interface between a member and the driver that runs it.
+//! The interface between a member and the driver that runs it. Stages never call each other or start threads. They hand
+//! messages and jobs to a [`Router`], which lets the server use real threads and the simulator control every step.
 
 use gocompat::log::Log;
 
@@ -7,9 +8,10 @@ use crate::measure::Measure;
 use crate::message::{FrontendEvent, ToApply, ToBackend, ToFront, ToPeer, ToRaft, ToWal};
 use crate::shared::Shared;
 
-/// Passes the messages of all stages on to their queues. A driver implements it with threads, the simulator with turns.
+/// Delivers the stages' messages to their queues. The server implements it with threads, and the simulator by running
+/// the stages in turn.
 ///
-/// No method waits, and none may run a stage before the caller's `handle` has returned.
+/// Methods must not block, and must not run a stage before the caller's `handle` has returned.
 pub trait Router: Log {
     /// To the raft stage.
     fn to_raft(&self, message: ToRaft);
@@ -25,9 +27,10 @@ pub trait Router: Log {
     fn to_peer(&self, message: ToPeer);
     /// To the thread pool.
     fn job(&self, job: Job);
-    /// The member has failed, and already acknowledges nothing more. End the process with a non-zero exit code.
+    /// Reports that the member has failed and stopped acknowledging requests. The driver must exit with a non-zero
+    /// code.
     fn fatal(&self, fatal: Fatal);
-    /// The orderly stop is complete: everything is on disk.
+    /// Reports that a graceful shutdown is complete and everything is on disk.
     fn stopped(&self);
     /// A stage begins or ends a piece of work. The driver timestamps it for the metrics.
     fn measure(&self, _measure: Measure<'_>) {}

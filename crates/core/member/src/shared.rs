@@ -1,5 +1,8 @@
-//! The data of a member that all threads may read: IDs, term, leader, commit index, members, versions. Reading never
-//! blocks.
+//! The member state that every thread can read without asking a stage, such as IDs, raft status, membership and
+//! versions.
+//!
+//! Front threads consult it on every request, so the frequently read values are atomics or atomically swapped pointers
+//! that never block a reader.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -29,11 +32,11 @@ use crate::tokens::Tokens;
 use crate::version_monitor;
 use crate::void_entries::VoidEntries;
 
-/// The leader keeps this much WAL for a follower, or twice its data file.
+/// The leader keeps at most this many bytes of WAL for a follower, or twice the data file's size if that is more.
 const FOLLOWER_HOLD_BYTES_MIN: u64 = 1 << 30;
 
-/// Members, versions and alarms as of the newest applied entries. Replaced as a whole before the view of the same
-/// entries is published: a reader that has waited for an index finds information that is at least as new.
+/// Members, versions and alarms as of the latest applied entries. It is replaced before the matching view is published,
+/// so a reader that has waited for an index always finds information at least that new.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterInfo {
     /// The members in ascending order of ID.
@@ -82,7 +85,7 @@ pub struct Shared {
     pub counters: StageCounters,
     /// The counters of each front thread.
     pub front_counters: Vec<FrontCounters>,
-    /// The memory that clients make this member hold. Each connection has a child of this budget.
+    /// The budget for memory held on behalf of clients. Each connection gets a child of this budget.
     pub memory: Budget,
     /// The number of front threads.
     pub fronts: usize,
@@ -112,7 +115,7 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Since when this member has been connected to another one; `None` if it is not.
+    /// When the current connection to member `id` was established, or `None` if there is no connection.
     pub fn active_since(&self, id: MemberId) -> Option<Instant> {
         self.active.load().get(&id).copied()
     }
@@ -173,7 +176,7 @@ impl Shared {
         self
     }
 
-    /// The request IDs of a front thread. The number after the last front thread belongs to the member itself.
+    /// Returns a request ID generator for a front thread. Pass `fronts` as `thread` for the member's own requests.
     pub fn ids(&self, thread: usize) -> RequestIds {
         RequestIds::new(self.ids.clone(), thread)
     }
@@ -193,7 +196,7 @@ impl Shared {
         }
     }
 
-    /// Whether the member itself may wait for the reply to a request.
+    /// Whether `id` may belong to a request that the member made on its own behalf.
     pub(crate) fn is_own(&self, id: u64) -> bool {
         match self.ids.origin(id) {
             Some(IdOrigin::Thread(thread)) => thread == self.fronts,
@@ -202,15 +205,15 @@ impl Shared {
         }
     }
 
-    /// The WAL of this member is durable up to `index`. Returns whether the apply stage waits for that.
+    /// Records that the local WAL is durable up to `index`. Returns true if the apply stage is waiting for that index.
     pub(crate) fn set_durable(&self, index: LogIndex) -> bool {
         self.durable.store(index.0, Ordering::SeqCst);
         let wanted = self.durable_wanted.load(Ordering::SeqCst);
         wanted != 0 && LogIndex(wanted) <= index
     }
 
-    /// Whether the WAL of this member is durable up to `index`. If not, a [`crate::ToApply::Durable`] follows when it
-    /// is. In a cluster, the disks of the other members may commit an entry first.
+    /// Returns whether the local WAL is durable up to `index`, and otherwise arranges for a [`crate::ToApply::Durable`]
+    /// once it is. Even a committed entry may not be durable here, because the other members can commit it first.
     pub(crate) fn ask_durable(&self, index: LogIndex) -> bool {
         self.durable_wanted.store(index.0, Ordering::SeqCst);
         let is_durable = self.durable() >= index;
@@ -230,7 +233,7 @@ impl Shared {
         LogIndex(self.durable.load(Ordering::SeqCst))
     }
 
-    /// Keeps the WAL segments with the entries from `index` on, as far as they fit into `bytes_max`.
+    /// Keeps the WAL segments from entry `index` onwards for the log archive, up to a limit of `bytes_max`.
     pub fn hold_wal(&self, index: LogIndex, bytes_max: u64) {
         self.held_index.store(index.0, Ordering::SeqCst);
         self.held_bytes_max.store(bytes_max, Ordering::SeqCst);
@@ -239,8 +242,8 @@ impl Shared {
             .forget_before(index);
     }
 
-    /// The held entries that have changed nothing, such as refused writes, in ascending order. Entries that were applied
-    /// before the first call of [`Shared::hold_wal`] in this process are never among them.
+    /// Returns the held entries that changed nothing, such as refused writes, as ascending ranges. Entries applied
+    /// before this process first called [`Shared::hold_wal`] are not tracked.
     pub fn void_entries(&self) -> Vec<Range<LogIndex>> {
         lock(&self.void_entries)
             .as_ref()
@@ -265,8 +268,8 @@ impl Shared {
             .store(index.unwrap_or_default().0, Ordering::SeqCst);
     }
 
-    /// The number of WAL segments that the log archive and the followers need. A full disk keeps none, because a gap in
-    /// the log archive or another snapshot is better than refused writes.
+    /// The number of WAL segments to keep for the log archive and for followers. Returns 0 on a full disk, because a
+    /// gap in the archive or an extra snapshot is better than refusing writes.
     pub(crate) fn needed_segments(&self, segments: &wal::Segments, data_file_bytes: u64) -> usize {
         if self.raft_status.a_disk_is_full() {
             return 0;
@@ -290,15 +293,17 @@ impl Shared {
         self.ready.load(Ordering::SeqCst)
     }
 
-    /// Whether clients may connect although the member is not ready. It has data of an earlier process, and has been
-    /// without a leader or without disk space for a while.
+    /// Whether clients may connect although the member is not ready. This happens when a restarted member has been
+    /// unable to catch up for a while, for example because it has no leader or no disk space.
     pub fn is_readable(&self) -> bool {
         self.readable.load(Ordering::SeqCst)
     }
 
-    /// Why clients get nothing but the status of this member, if that is so. A member that has not caught up since its
-    /// start may have missed `auth enable` or a revoked role, so it cannot tell who may see its data. The code
-    /// `Unavailable` makes client libraries try another endpoint.
+    /// Returns the error for clients if this member may only report its status.
+    ///
+    /// A member that has not caught up since it started may have missed `auth enable` or a revoked role, so it cannot
+    /// tell who may see its data. The error has the code `Unavailable`, which makes client libraries try another
+    /// endpoint.
     pub fn withholds_data(&self) -> Option<Status> {
         if self.is_ready() || !self.is_readable() || self.serves_before_ready.load(Ordering::SeqCst) {
             return None;
@@ -309,20 +314,21 @@ impl Shared {
         })
     }
 
-    /// A front thread wants [`crate::ToFront::Published`] while it has watchers, or reads that wait for an index.
+    /// Sets whether a front thread receives [`crate::ToFront::Published`]. It needs those messages while it has
+    /// watchers or reads that are waiting for an index.
     ///
-    /// No view is missed if the front thread calls this first and loads the view afterwards: either it loads the new
-    /// view, or the apply stage sees the flag.
+    /// To avoid missing a view, call this before loading the current view. Then either the load returns the new view or
+    /// the apply stage sees the flag.
     pub fn want_views(&self, front: usize, wanted: bool) {
         if let Some(flag) = self.wants_views.get(front) {
             flag.store(wanted, Ordering::SeqCst);
-            // The load of the view must not move before the store of the flag. `wants_views` has the other fence.
+            // Keep the caller's load of the view after the store of the flag. Pairs with the fence in `wants_views`.
             fence(Ordering::SeqCst);
         }
     }
 
     pub(crate) fn wants_views(&self, front: usize) -> bool {
-        // The load of the flag must not move before the exchange of the view.
+        // Keep the load of the flag after the caller's swap of the view. Pairs with the fence in `want_views`.
         fence(Ordering::SeqCst);
         self.wants_views[front].load(Ordering::SeqCst)
     }

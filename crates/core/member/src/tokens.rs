@@ -1,6 +1,9 @@
-//! The simple tokens that were granted by entries of the raft log. A member knows the tokens that it has applied since
-//! its start. Each member has its own expiry for a token, which starts again with each use (etcd:
-//! server/auth/simple_token.go).
+//! The simple auth tokens that this member accepts.
+//!
+//! Tokens are granted through the raft log but kept only in memory, so a member knows just those granted since it
+//! started. Each member tracks expiry by itself, and every use of a token extends its life there.
+//!
+//! etcd: `server/auth/simple_token.go`.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +13,7 @@ use std::time::Duration;
 use api::clock::Instant;
 use bytes::Bytes;
 
-/// Expired tokens are removed when there are more tokens than this, and twice as many as after the last removal.
+/// Expired tokens are swept once the count reaches this minimum and has doubled since the last sweep.
 const SWEEP_MIN: usize = 1024;
 
 /// The granted tokens. The apply stage writes them, and all front threads read them.

@@ -1,7 +1,11 @@
-//! Which versions the cluster and the data file should have, and when to look at that again. Decides; never proposes or
-//! writes.
+//! Decides which version the cluster and the data file should have, which is what drives rolling upgrades and
+//! downgrades.
 //!
-//! etcd: server/etcdserver/version/monitor.go. The transport asks the other members for their versions.
+//! The cluster version rises to the lowest version that any member runs, and only falls during an explicit downgrade.
+//! The storage version follows the cluster version. The transport collects the peers' versions, and the apply stage
+//! acts on the decisions.
+//!
+//! etcd: `server/etcdserver/version/monitor.go`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,11 +24,10 @@ pub(crate) struct VersionMonitor {
     /// The term and the downgrade target at the last decision about the cluster version.
     last_decision: Option<(Term, Option<Version>)>,
     next_check: Instant,
-    /// The term in which this member began to lead. Until the given moment, a new cluster waits for the versions of the
-    /// other members.
+    /// The term in which this member became leader, and until when a new cluster waits for the other members' versions.
     first_version: Option<(Term, Instant)>,
-    /// Whether the leader proposes the cluster version 3.5 once more. etcd 3.5 reads it only from the snapshot file, and has
-    /// none after a restore by etcd's tool.
+    /// Whether the leader should propose cluster version 3.5 again. etcd 3.5 reads the version only from the snapshot
+    /// file, which lacks it after a restore with etcd's own tool.
     pub(crate) must_repeat: bool,
     /// Zero if downgrades are never checked.
     downgrade_interval: Duration,
@@ -84,8 +87,8 @@ impl VersionMonitor {
         self.first_version = Some((term, now + CHECK_INTERVAL));
     }
 
-    /// The versions of the other members that have answered. `leads_in` is the term if this member leads. Returns
-    /// whether a new cluster may get its first version now: members that have not answered are waited for no longer.
+    /// Records the versions of the peers that answered. `leads_in` is the current term if this member leads. Returns
+    /// true if a new cluster may now get its first version without waiting any longer for the remaining members.
     pub(crate) fn peers_answered(
         &mut self,
         others: BTreeMap<MemberId, Version>,
@@ -109,8 +112,8 @@ impl VersionMonitor {
         term: Term,
         now: Instant,
     ) -> Option<Version> {
-        // A member may have gone back to an older release since an earlier term, or during a cancelled downgrade. It would
-        // exit if the cluster version rose.
+        // Forget the peers' versions after a new term or a cancelled downgrade. A member may have gone back to an older
+        // release since we asked, and would exit if we raised the cluster version.
         let target = downgrade_target(membership);
         let is_outdated = self.last_decision.replace((term, target)) != Some((term, target));
         if is_outdated && target.is_none() && membership.version.is_some() {
@@ -121,11 +124,12 @@ impl VersionMonitor {
             return None;
         }
         if let Some(change) = cluster_version(membership, &self.known) {
-            // A proposal that times out can still be applied. A later repeat would undo it.
+            // Cancel the repeat. Even if this proposal times out it may still be applied, and a repeat would then undo
+            // it.
             self.must_repeat = false;
             return Some(change);
         }
-        // An entry of an earlier term may raise the version, so the leader first applies an entry of its own term.
+        // Repeat only after applying an entry of our own term, because an earlier entry may still raise the version.
         let is_current = self.first_version.is_some_and(|(began, _)| began == term);
         let repeats = self.must_repeat && is_current && target.is_none();
         membership
@@ -133,8 +137,8 @@ impl VersionMonitor {
             .filter(|version| repeats && *version == ReleaseLine::V3_5.version())
     }
 
-    /// Until when a new cluster gets no version. As in etcd, its leader asks the other members first, and decides for
-    /// the lowest version that exists only if one of them does not answer.
+    /// Returns until when a new cluster should wait before it gets its first version. As in etcd, the leader asks the
+    /// other members first, and falls back to the minimum version only if one of them does not answer.
     fn first_version_waits(&self, membership: &Membership, term: Term, now: Instant) -> Option<Instant> {
         if membership.version.is_some() || self.known.know_all(membership) {
             return None;
@@ -205,8 +209,7 @@ fn downgrade_is_complete(membership: &Membership, versions: &MemberVersions) -> 
     downgrade_target(membership).is_some_and(|target| versions.all_are(membership, target))
 }
 
-/// The version to which the data file should be migrated, if it differs from `stored`. Members of 3.5 know no storage
-/// version.
+/// The version to migrate the data file to, if it differs from `stored`. Release line 3.5 has no storage version.
 pub(crate) fn storage_version(
     membership: &Membership,
     stored: Option<Version>,
@@ -389,7 +392,7 @@ mod tests {
             );
         }
 
-        // The raise is in flight, and then the version of the other member is unknown again.
+        // The higher version is proposed, and then the other member's version becomes unknown again.
         let (mut monitor, mut two) = (restored(new), cluster(Some("3.5.0"), None));
         two.members.insert(MemberId(2), state_machine::Member::default());
         monitor.cluster_version(&two, Term(2), now);

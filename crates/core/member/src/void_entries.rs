@@ -7,7 +7,7 @@ use std::ops::Range;
 use state_machine::{Applied, OpKind};
 use types::LogIndex;
 
-/// The limit of 4 MiB is only reached while uploads fail. Later entries are then archived in full.
+/// Caps the list at 4 MiB, which is only reached while uploads are failing. Further entries are then archived in full.
 const RUNS_MAX: usize = 1 << 18;
 
 /// Runs of consecutive entries without an effect, in ascending order.
@@ -15,8 +15,8 @@ const RUNS_MAX: usize = 1 << 18;
 pub(crate) struct VoidEntries(VecDeque<Range<LogIndex>>);
 
 impl VoidEntries {
-    /// Whether an entry that created no revision has left the rest of the state alone as well. An error is not enough
-    /// to tell: a lease grant that exceeds the quota is answered with an error, but it is stored and has effects.
+    /// Whether an entry that created no revision also left all other state unchanged. An error reply does not prove
+    /// that: a lease grant over the quota returns an error but is still stored.
     pub(crate) fn is_void(applied: &Applied) -> bool {
         let only_changes_keys = matches!(applied.op, Some(OpKind::Txn | OpKind::DeleteRange));
         applied.effects.is_empty() && (applied.refused.is_some() || only_changes_keys)

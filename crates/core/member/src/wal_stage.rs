@@ -1,5 +1,11 @@
-//! The WAL stage: appends batches, syncs each once, and reports it. Never decides anything, and never retries a failed
-//! sync.
+//! The WAL stage, which makes raft's entries and hard state durable.
+//!
+//! All the batches that are waiting are appended and then synced together (group commit). Only after that sync does the
+//! stage report them and send the peer messages that depend on them. It also writes snapshot files and starts new
+//! segments.
+//!
+//! Writes that a full disk refuses are queued in order and retried. A sync that fails is fatal and never retried,
+//! because the contents of the disk are then unknown.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -23,7 +29,7 @@ use crate::shared::Shared;
 /// How long to wait before the next attempt on a full disk.
 const FULL_RETRY: Duration = Duration::from_millis(500);
 
-/// How long the WAL does without a spare or new segment after one could not be created.
+/// How long to wait before trying again after failing to create a segment or a spare segment.
 const SPARE_RETRY: Duration = Duration::from_secs(1);
 
 /// How often an idle member checks that its files are still in place. A busy one checks with every write.
@@ -41,7 +47,7 @@ pub struct WalStage {
     refused: VecDeque<SaveBatch>,
     /// The next attempt; `Some` while the disk is full.
     retry_at: Option<Instant>,
-    /// Set when the member stops. Until then, the stage waits for space on a full disk, so that a leader can transfer
+    /// Set at shutdown: the deadline until which a leader keeps waiting for disk space so that it can transfer
     /// leadership.
     stopping: Option<Instant>,
     /// Whether a job creates a spare segment.
@@ -63,7 +69,7 @@ pub struct WalStage {
     received: LogIndex,
 }
 
-/// The failures that have been logged. Each action is retried often, and its failure is logged once until it succeeds.
+/// Which failures have already been logged. These actions are retried often, so each logs only once until it succeeds.
 #[derive(Debug, Default)]
 struct Failures {
     segment: bool,
@@ -100,8 +106,8 @@ impl WalStage {
         }
     }
 
-    /// Takes a batch of messages, writes it with one sync, and sends what follows from it. `inputs` is drained. Waits
-    /// for the disk.
+    /// Drains `inputs`, writes them with one sync, and sends the resulting messages through `router`. Blocks on the
+    /// disk.
     pub fn handle(&mut self, inputs: &mut Vec<ToWal>, now: Instant, router: &dyn Router) {
         if self.check_at <= now {
             self.check_in_place(now, router);
@@ -183,8 +189,8 @@ impl WalStage {
         }
     }
 
-    /// Whether to give up a full disk: the member stops, and either does not lead or has no follower that could take
-    /// over.
+    /// Whether a stopping member should give up waiting for disk space. Only a leader that has someone to hand over to
+    /// keeps waiting, and only until `until`.
     fn gives_up(&self, until: Instant, now: Instant) -> bool {
         let leads = self.shared.raft_status.leader() == self.shared.member_id;
         let is_alone = self.shared.cluster_info().members.len() < 2;
@@ -267,8 +273,7 @@ impl WalStage {
             }
             self.unsynced = None;
             failpoint!("raftAfterSave");
-            // Send the messages before the report: the other members wait for them, and this member waits for the
-            // replies.
+            // Send the peer messages before reporting locally, because their round trip is on the critical path.
             self.send(router);
             router.to_raft(ToRaft::Persisted { write });
         } else {
@@ -289,8 +294,8 @@ impl WalStage {
         }
     }
 
-    /// Writes the snapshot file and the snapshot record of a received snapshot, before any entry that follows it. The
-    /// data file has been received already, under a name of its own; a start from this record finds it there.
+    /// Writes the snapshot file and WAL record for a received snapshot, ahead of any entries that follow it. Its data
+    /// file is already on disk under a separate name, where a restart from this record will find it.
     fn save_received(
         &mut self,
         snapshot: &raft::Snapshot,
@@ -325,7 +330,7 @@ impl WalStage {
         wal.sync()
     }
 
-    /// Begins a new segment if this one is full, and has the next one created in advance.
+    /// Starts a new segment if the current one is full, and preallocates the next in a background job.
     fn grow(&mut self, now: Instant, router: &dyn Router) {
         let Some(wal) = &mut self.wal else { return };
         let cut = match now < self.segment_at {
@@ -377,16 +382,16 @@ impl WalStage {
         }
     }
 
-    /// Writes the snapshot file and the snapshot record, and then releases older files, in etcd's order. The data file
-    /// has been committed up to the index before (etcd: server/storage/storage.go, SaveSnap and Release).
+    /// Writes the snapshot file and its WAL record, then releases older files, in the same order as etcd. The data file
+    /// must already be committed up to the snapshot's index (etcd: `server/storage/storage.go`, `SaveSnap` and
+    /// `Release`).
     fn save_snapshot(&mut self, file: &SnapshotFile, router: &dyn Router) {
         if self.wal.is_none() {
             return;
         }
-        // Refuse the snapshot in two cases. (1) A newer snapshot was received and is not installed yet. The WAL
-        // continues from that one, so a start from this record would find a gap. (2) The commit index of the WAL is
-        // lower, because a full disk has refused the newer one. A start would ignore this record, but the files that it
-        // replaces would be gone.
+        // Refuse a snapshot that a restart could not use. If a newer snapshot has been received, the WAL continues from
+        // there, and starting from this record would hit a gap. If the WAL's commit index is lower (because a full disk
+        // refused the update), a restart would ignore this record although the older files were gone.
         let commit = self
             .wal
             .as_ref()
@@ -465,8 +470,8 @@ impl WalStage {
         let Some(wal) = self.wal.take() else { return };
         match wal.close() {
             Ok(()) => router.stopped(),
-            // The disk had no space for a commit index, which the WAL can do without, or for a copy of an incomplete
-            // record at the end, which the next start removes.
+            // A full disk is harmless here. All that is left to write is a commit index, which is optional, or a copy
+            // of a torn last record, which the next start removes.
             Err(error) if error.is_no_space() => {
                 router.log(LogLine::warn("no space to close the WAL").with("error", error.to_string()));
                 router.stopped();
@@ -590,7 +595,7 @@ mod tests {
         messages.iter().filter(install).count()
     }
 
-    /// Whichever write finds the disk full: the data file must not be replaced before the WAL can start from the
+    /// No matter which write hits the full disk, the data file must not be replaced until the WAL can restart from the
     /// snapshot.
     #[test]
     fn a_snapshot_is_installed_only_after_the_wal_can_start_from_it() {
@@ -711,7 +716,7 @@ mod tests {
         }
     }
 
-    /// The commit index waits for space on the disk.
+    /// The disk is full, so the new commit index has not reached the WAL when the snapshot arrives.
     #[test]
     fn a_snapshot_beyond_the_commit_index_of_the_wal_is_refused() {
         let disk = MemDisk::new();

@@ -160,7 +160,8 @@ impl Outcome {
     }
 }
 
-/// Runs the workload on a disk, and then stops in order. `one_by_one` waits for each reply, and calls `each` after it.
+/// Runs the workload on a disk and then shuts down gracefully. With `one_by_one`, it waits for each reply and then
+/// calls `each`.
 fn run(
     disk: &Arc<dyn Disk>,
     work: &[Vec<Op>],
@@ -216,7 +217,8 @@ fn collect(driver: &mut Driver, waiting: &mut Vec<(usize, u64)>, outcome: &mut O
     alive && driver.queues.fatal.borrow().is_none()
 }
 
-/// Each response begins with a header in field 1. This type has no other field.
+/// Extracts the revision from any response. All responses have their header in field 1, and `LeaseRevokeResponse` has
+/// no other field, so it can decode them all.
 fn revision(answer: &Bytes) -> Revision {
     let response = LeaseRevokeResponse::decode(answer.clone()).expect("a response with a header");
     Revision(response.header.expect("a header").revision)
@@ -258,7 +260,7 @@ fn see(driver: &mut Driver) -> Seen {
     }
 }
 
-/// The content after each number of requests, and the revisions in the responses, without a crash.
+/// The results of a run without a crash: the store's content after each request, and the revision in each response.
 struct Reference {
     seen: Vec<Seen>,
     revisions: Vec<Option<Revision>>,
@@ -377,8 +379,8 @@ fn a_crash_at_any_disk_operation_keeps_acknowledged_writes() {
     }
 }
 
-/// Describes the purpose of a sync: the operation without the names of single files. For the data file, it says whether
-/// the sync covers pages or a meta page.
+/// Labels the sync at trace line `at` by its purpose, leaving out individual file names. For the data file, the label
+/// distinguishes data pages from a meta page.
 fn site(trace: &[String], at: usize) -> String {
     let words: Vec<&str> = trace[at].split(' ').collect();
     let path = match words[3] {
@@ -445,7 +447,7 @@ fn each_sync_is_necessary() {
         .filter(|site| !site.1)
         .map(|site| site.0.as_str())
         .collect();
-    // The record of the last start only keeps request IDs apart, which this workload does not depend on.
+    // The `last-start` file only keeps request IDs unique, which this workload does not depend on.
     assert_eq!(
         rest,
         ["sync data /data/member/last-start"],

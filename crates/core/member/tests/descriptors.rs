@@ -1,5 +1,4 @@
-//! A system without free file descriptors for a while: operations that need a new file are delayed, and the member
-//! continues.
+//! Tests that a member survives running out of file descriptors, by postponing the work that needs a new file.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,7 +16,7 @@ use crate::driver::requests::put_sized;
 
 const EMFILE: i32 = 24;
 
-/// A disk on which no file can be opened at times.
+/// A disk that fails to open any file while `used_up` is set.
 struct Scarce {
     disk: MemDisk,
     used_up: AtomicBool,

@@ -1,14 +1,16 @@
-//! Keeps a member from following a leader with another history: the same cluster ID and member IDs, but other data.
-//! Such a leader appears when most members lose their disks and start afresh, or are restored with the old token. Raft
-//! can't notice this, because it takes two entries with the same index and term for the same entry.
+//! Keeps a member from following a leader with a different history, meaning the same cluster and member IDs but
+//! different data. Such a leader appears when most members lose their disks and start afresh, or are restored with the
+//! old cluster token. Raft cannot detect this, because it assumes that two entries with the same index and term are
+//! identical.
 //!
-//! So each new leader is on trial until it has shown that it has our *witness*, the last committed entry with data. We
-//! reject its first append in a way that makes it send that entry again, and compare the bytes. We also ask it for a
-//! read index, which must not be below our commit index. Both are ordinary Raft messages, so this works with etcd too.
+//! Each new leader is therefore on *trial* until it shows that it has our *witness*, which is our last committed entry
+//! that carries data. We reject its first append in a way that makes it resend that entry, and compare the bytes. We
+//! also send it a read index request, the *probe*, whose answer must not be below our commit index. Both are ordinary
+//! Raft messages, so this works with etcd leaders too.
 //!
-//! A leader that fails is shunned. We stop only if it then answers another read index request, since that proves that
-//! it has a quorum without us. A lone survivor that wins an election therefore cannot stop the majority.
-//! docs/decisions/other-histories.md has the reasons.
+//! A leader that fails its trial is *shunned*: we drop its messages. This member stops only if the leader then answers
+//! another probe, which proves that it has a quorum without us. That way, a lone survivor that wins an election cannot
+//! stop the majority. See `docs/decisions/other-histories.md` for the reasoning.
 
 mod store;
 
@@ -31,21 +33,21 @@ use crate::router::Router;
 
 pub(crate) use store::{contradicts, has_revisions, is_freshly_restored};
 
-/// The most leaders that are remembered. There is one for each member that has led.
+/// The maximum number of trials to remember. There is one trial for each member that has been leader.
 const TRIALS_MAX: usize = 64;
 
-/// A leader that has ignored this many answers for an election timeout is trusted. It does so only if this member has
-/// acknowledged the witness before, and it may need our acknowledgement to commit anything.
+/// Trust a leader once it has ignored this many requests to resend the witness and an election timeout has passed. A
+/// leader only ignores them if we have already acknowledged the witness, and it may need us to commit anything at all.
 const ANSWERS_MAX: u32 = 8;
 
-/// For this many election timeouts, a shunned leader gets no vote, so that the others can elect one of their own.
+/// A shunned leader gets no vote from us for this many election timeouts, so that members with our history can win.
 const SHUNNED_TIMEOUTS: u32 = 10;
 
-/// Begins the context of our read index requests.
+/// The prefix that marks the context of a read index request as one of our probes.
 const PROBE: &[u8] = b"history";
 
-/// In `reject_hint`, which heartbeats and vote requests do not use: the sender's log begins with the first entry, so its
-/// cluster was not restored. etcd ignores the field in these messages.
+/// Sent in `reject_hint` to say that the sender's log starts at entry 1, so its cluster was never restored from a
+/// snapshot. Heartbeats and vote requests have no other use for the field, and etcd ignores it there.
 const NEVER_RESTORED: LogIndex = LogIndex(1);
 
 /// What the raft stage has to do with a message.
@@ -63,10 +65,10 @@ pub(crate) enum Verdict {
 /// Examines the messages of other members before raft sees them.
 pub(crate) struct Guard {
     witness: Option<Entry>,
-    /// Whether the member started from a restore, before any leader had changed it.
+    /// Whether the member started from a freshly restored store that no leader had changed yet.
     started_restored: bool,
     trials: BTreeMap<MemberId, Trial>,
-    /// Responses that may only leave once our term is durable.
+    /// Append responses that must not be sent until our term is durable.
     acknowledgements: Vec<Message>,
     ids: RequestIds,
     disk: Arc<dyn Disk>,
@@ -81,14 +83,14 @@ struct Trial {
     standing: Standing,
     began: Instant,
     heard: Instant,
-    /// Identifies the read index requests that were sent in the present standing.
+    /// Identifies our current probes. It changes when the leader is shunned, so that earlier answers no longer count.
     probe_id: u64,
-    /// Our commit index and its term before the first of those requests.
+    /// Our commit index and its term when the trial began.
     committed: (LogIndex, Term),
     probe_at: Instant,
     /// Whether the leader has answered with an index that covers `committed`.
     is_confirmed: bool,
-    /// The last append that we answered, and when.
+    /// The `index` of the last append that we answered, and when we answered it.
     answered: Option<(LogIndex, Instant)>,
     answers: u32,
 }
@@ -96,8 +98,8 @@ struct Trial {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Standing {
     Open,
-    /// The leader knows that we have the entries up to `floor`. A message from before that point comes from another
-    /// process that happens to lead in the same term, or is merely late; either way, the trial begins again.
+    /// The leader has passed, and knows that we have the entries up to `floor`. A message that does not reach `floor`
+    /// restarts the trial, because it is either late or from another process that leads in the same term.
     Trusted {
         floor: LogIndex,
     },
@@ -127,7 +129,8 @@ impl Evidence {
     }
 }
 
-/// Tells restored members that this one was not restored with them.
+/// Marks an outgoing heartbeat or vote request with `NEVER_RESTORED` if our log starts at entry 1, so that a restored
+/// member can tell that we were not restored along with it.
 pub(crate) fn mark(message: &mut Message, raft: &Raft) {
     let is_claim = matches!(
         message.kind,
@@ -138,7 +141,8 @@ pub(crate) fn mark(message: &mut Message, raft: &Raft) {
     }
 }
 
-/// Each member writes the entries of term 1 itself, so their bytes may differ within one history.
+/// Whether an entry can serve as the witness. Entries of term 1 cannot, because each member writes those itself and
+/// their bytes may differ even within one history.
 fn can_witness(entry: &Entry) -> bool {
     entry.term > Term(1) && !entry.data.is_empty()
 }
@@ -176,7 +180,8 @@ impl Guard {
         }
     }
 
-    /// Returns the work of leaving the marker for `mainstay recover`. The member stops whether or not it succeeds.
+    /// Returns a closure that writes the marker file for `mainstay recover`. Errors are ignored, because the member is
+    /// about to stop either way.
     pub(crate) fn marker_writer(&self) -> impl FnOnce() + Send + 'static {
         let (disk, path) = (self.disk.clone(), self.marker.clone());
         move || {
@@ -226,7 +231,8 @@ impl Guard {
         self.keep(from, trial);
     }
 
-    /// Decides about a message. A heartbeat of a leader on trial passes without its commit index and read context.
+    /// Decides whether raft may see a message. A heartbeat from a leader that is still on trial is let through with its
+    /// commit index and read context cleared.
     pub(crate) fn examine(
         &mut self,
         message: &mut Message,
@@ -234,7 +240,7 @@ impl Guard {
         now: Instant,
         router: &dyn Router,
     ) -> Verdict {
-        // A late message for our predecessor at this address proves nothing about us, and raft rejects it.
+        // A late message for the previous member at this address says nothing about our history. Raft will reject it.
         if message.to != raft.id() {
             return Verdict::Pass;
         }
@@ -278,7 +284,8 @@ impl Guard {
             probe_id: self.ids.next_id(),
             committed: committed(raft),
             probe_at: now,
-            // There is nothing to lack yet.
+            // No probe is needed if we have committed nothing after term 1, because the leader cannot be missing
+            // anything.
             is_confirmed: committed(raft).1 <= Term(1),
             answered: None,
             answers: 0,
@@ -311,7 +318,8 @@ impl Guard {
                 self.keep(leader, trial);
                 return Verdict::Drop;
             }
-            // After a silence, the sender may be another process with the same ID and term.
+            // Continue the trial only if we heard from the leader recently. After a silence, the sender may be a
+            // different process with the same ID and term.
             Some(trial)
                 if trial.term == message.term
                     && now < trial.heard + self.election_timeout
@@ -353,7 +361,8 @@ impl Guard {
         }
         let passes = match trial.standing {
             Standing::Shunned(_) => false,
-            // Raft's answer deposes a leader of an older term. Give it the time to show that it has a quorum first.
+            // Raft's reply would depose a leader from an older term, so first give it time to show that it has a
+            // quorum.
             _ if message.term < raft.term() => {
                 trial.is_confirmed || now >= trial.began + self.election_timeout / 2
             }
@@ -364,7 +373,8 @@ impl Guard {
         if passes { Verdict::Pass } else { Verdict::Drop }
     }
 
-    /// What a message proves against its sender. No leader of our own history can send such a message, however late.
+    /// Returns proof that the sender has a different history, if the message contains any. This only flags messages
+    /// that a leader of our own history could never send, however long they were delayed.
     fn evidence_in(&self, message: &Message, raft: &Raft) -> Option<Evidence> {
         if message.term < raft.term() {
             return None;
@@ -373,14 +383,15 @@ impl Guard {
             if self.is_restored(raft) && message.reject_hint == NEVER_RESTORED {
                 return Some(Evidence::NotRestored);
             }
-            // A heartbeat only commits what we have acknowledged to this leader, and we had its term by then.
+            // A heartbeat's commit index never exceeds what we acknowledged to this leader, and acknowledging means
+            // that we knew its term. If either is news to us, we have lost part of our log.
             let is_unknown = message.commit > LogIndex::ZERO && message.term > raft.term();
             return (message.commit > raft.last_index() || is_unknown).then_some(Evidence::RemembersMore);
         }
         if message.kind != MessageKind::Append {
             return None;
         }
-        // A leader has all our committed entries, and terms never fall along a log.
+        // A leader must have all of our committed entries, and terms never decrease along a log.
         let (commit, commit_term) = committed(raft);
         let is_misplaced = |index: LogIndex, term: Term| match index <= commit {
             true => raft.term_at(index).map_or(term > commit_term, |own| own != term),
@@ -402,7 +413,8 @@ impl Guard {
         other.map(|entry| Evidence::OtherEntry(entry.index))
     }
 
-    /// Takes a message of a leader against which there is no evidence so far. Returns whether raft may see it.
+    /// Advances the trial of a leader against which we have no evidence so far. Returns whether raft may see the
+    /// message.
     fn try_leader(
         &mut self,
         trial: &mut Trial,
@@ -418,7 +430,8 @@ impl Guard {
             },
         );
         let Some(witness) = self.witness.as_ref().map(|entry| entry.index) else {
-            // Only a heartbeat says whether the leader was restored as well. It sends the entries again after that.
+            // Only a heartbeat tells us whether the leader was restored too, so drop appends until one arrives. The
+            // leader will resend the entries.
             if self.is_restored(raft) && message.kind == MessageKind::Append {
                 return false;
             }
@@ -430,18 +443,19 @@ impl Guard {
                 trial.standing = Standing::Trusted { floor: witness }
             }
             MessageKind::Heartbeat => (message.commit, message.context) = (LogIndex::ZERO, Bytes::new()),
-            // Its data file was compared with our store, unless it is older.
+            // The snapshot's data file has already been compared with our store, but that proves nothing if it predates
+            // the witness.
             MessageKind::Snapshot if message.snapshot.as_ref().is_none_or(|it| it.index < witness) => {
                 return false;
             }
             MessageKind::Snapshot => trial.standing = trusted,
-            // The witness is among the entries, and is the same as ours.
+            // The append includes the witness, and `evidence_in` found it identical to ours.
             _ if message.index < witness && witness <= reach => trial.standing = trusted,
             _ if trial.answers >= ANSWERS_MAX && now >= trial.began + self.election_timeout => {
                 trial.standing = trusted
             }
             _ => {
-                // A leader that ignores our answer repeats its message at once.
+                // Rate-limit our answers, because a leader that ignores one repeats its message immediately.
                 if trial
                     .answered
                     .is_none_or(|(index, at)| index != message.index || now >= at + self.tick)
@@ -470,7 +484,7 @@ impl Guard {
             (response.reject, response.index, response.reject_hint) = (true, append.index, witness - 1);
             router.to_peer(ToPeer::Message(Box::new(response)));
         } else if trial.is_confirmed && append.term == raft.term() {
-            // The read index has shown that the leader's log is long enough for this.
+            // Skip the leader ahead to the witness. The probe has shown that its log is long enough.
             response.index = (witness - 1).min(raft.durable_index());
             self.acknowledgements.push(response);
         }
@@ -484,8 +498,8 @@ impl Guard {
         let Some(trial) = self.trials.get_mut(&leader).filter(is_awaited) else {
             return Verdict::Drop;
         };
-        // A lone voter of etcd answers with an old commit index right after its start. For the same reason, one low
-        // answer is not enough to stop.
+        // A single low answer only shuns the leader and does not stop us, because an etcd that is the sole voter
+        // answers with a stale commit index right after it starts. Learners skip the check for the same reason.
         let lacks =
             (response.index < trial.committed.0 || response.term < trial.committed.1) && !raft.is_learner();
         match trial.standing {
@@ -535,8 +549,8 @@ fn stop(leader: MemberId, evidence: Evidence, has_witness: bool) -> Verdict {
     }
 }
 
-/// The file that tells `mainstay recover` that the running cluster lacks this member's data. `recover` can't always see
-/// that by itself, because the other history may have the longer log.
+/// The path of the marker file, which tells `mainstay recover` that the running cluster lacks this member's data.
+/// `recover` can't always work that out itself, because the other history may have the longer log.
 fn marker(config: &Config) -> PathBuf {
     config.member_dir().join("other-history")
 }
@@ -544,7 +558,7 @@ fn marker(config: &Config) -> PathBuf {
 /// Removes the marker of a member that has found a leader of its own history again.
 pub(crate) fn remove_marker(disk: &dyn Disk, config: &Config) {
     if matches!(disk.metadata(&marker(config)), Ok(Some(_))) {
-        // The next purge tries again.
+        // If this fails, the next purge tries again.
         drop(disk.remove_file(&marker(config)));
     }
 }

@@ -1,4 +1,5 @@
-//! Compares a received data file with this member's store.
+//! Checks whether a data file received as a snapshot could have evolved from this member's store. A snapshot has no log
+//! entries to compare, so we sample the key revisions on both sides of our current revision instead.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +10,8 @@ use types::{LogIndex, Revision, Term};
 /// The number of rows that are compared on each side of this member's revision.
 const ROWS_MAX: usize = 64;
 
-/// Whether a store has come from a restore, and no leader has changed it since. Term 1 only adds the first members, so
-/// a store that grew from nothing is still empty then.
+/// Whether a store comes from a restore and no leader has changed it since. Term 1 only adds the initial members, so a
+/// store that has keys at that term must have been restored.
 pub(crate) fn is_freshly_restored(view: &View) -> bool {
     view.applied_term == Term(1) && view.revision > Revision(1)
 }
@@ -23,7 +24,7 @@ pub(crate) fn has_revisions(file: &Snapshot) -> Result<bool, Error> {
         .is_some())
 }
 
-/// Whether `file`, a data file at `index`, cannot be a later state of the store `own`.
+/// Returns true if `file`, a data file at raft index `index`, cannot be a later state of our store `own`.
 pub(crate) fn contradicts(file: &Snapshot, index: LogIndex, own: &View) -> Result<bool, Error> {
     if index < own.applied_index || own.revision <= Revision(1) {
         return Ok(false);
@@ -41,7 +42,8 @@ pub(crate) fn contradicts(file: &Snapshot, index: LogIndex, own: &View) -> Resul
         return Ok(true);
     }
 
-    // A key that was created by our revision and changed after it must exist here, with the same create revision.
+    // If a later row says that its key was created at or before our revision, we must have that key with the same
+    // create revision.
     let boundary = Rev::new(own.revision.saturating_add(1), 0).to_bytes();
     let mut row = cursor.seek(&boundary)?;
     for _ in 0..ROWS_MAX {
@@ -56,8 +58,8 @@ pub(crate) fn contradicts(file: &Snapshot, index: LogIndex, own: &View) -> Resul
         row = cursor.next()?;
     }
 
-    // A compaction deletes the rows of a key from the oldest on. So whatever the sender has compacted, the newest row
-    // of a key up to our revision is that key's current version here.
+    // Compaction deletes a key's oldest rows first. So however much the sender has compacted, its newest row for a key
+    // at or before our revision must match our current version of that key.
     let mut row = match cursor.seek(&boundary)? {
         Some(_) => cursor.prev()?,
         None => cursor.last()?,
@@ -65,7 +67,7 @@ pub(crate) fn contradicts(file: &Snapshot, index: LogIndex, own: &View) -> Resul
     let mut seen = BTreeSet::new();
     for _ in 0..ROWS_MAX {
         let Some((at, value)) = &row else { break };
-        // A restore that raises the revision leaves a row without a key.
+        // A restore that bumps the revision leaves a row with an empty key, which we skip.
         if let Some(theirs) = Record::decode(value).filter(|theirs| !theirs.key.is_empty())
             && seen.insert(theirs.key.to_vec())
             && !RevKey::decode(at)?.tombstone

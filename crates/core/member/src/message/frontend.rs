@@ -22,8 +22,8 @@ pub enum RaftRequest {
         /// The encoded request.
         data: Bytes,
     },
-    /// As `Propose`, but dropped unless this member leads in `term`. It is never forwarded to another leader: the
-    /// decision of a former leader, such as the expiry of a lease, may be outdated.
+    /// Like `Propose`, but dropped unless this member leads in `term`. It is never forwarded, because a former leader's
+    /// decision, such as expiring a lease, may be out of date.
     ProposeAsLeader {
         /// The request ID in the header.
         id: u64,
@@ -32,15 +32,15 @@ pub enum RaftRequest {
         /// The encoded request.
         data: Bytes,
     },
-    /// As `Propose`, for a membership change.
+    /// Like `Propose`, but for a membership change.
     ProposeConfChange {
         /// The request ID in the change.
         id: u64,
         /// The change.
         change: api::raftpb::ConfChange,
     },
-    /// As `ProposeConfChange`, for the promotion of a learner. Only a leader proposes it, after the learner has caught
-    /// up.
+    /// Like `ProposeConfChange`, but for promoting a learner. Only the leader proposes it, and only once the learner
+    /// has caught up.
     Promote {
         /// The request ID in the change.
         id: u64,
@@ -49,8 +49,8 @@ pub enum RaftRequest {
         /// Set if the promotion must be refused even if the learner has caught up.
         refusal: Option<Status>,
     },
-    /// The call of a proposal has ended. Drop the proposal if it still waits for a leader: its client may have written again
-    /// through another member.
+    /// The client has stopped waiting for a proposal. Drop it if it is still waiting for a leader, because the client
+    /// may since have retried the write through another member.
     Withdraw {
         /// The request ID of the proposal.
         id: u64,
@@ -110,7 +110,7 @@ pub enum ApplyRequest {
 pub enum Origin {
     /// A client of this member. If another member leads, the request is forwarded to it.
     Client,
-    /// Another member, which takes this one for the leader. The request is not forwarded again.
+    /// Another member that believes this member is the leader. The request is not forwarded again.
     Peer,
 }
 

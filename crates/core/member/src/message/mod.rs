@@ -1,4 +1,5 @@
-//! The messages between the stages, the front threads and the other members. Plain data; one message may carry a batch.
+//! The messages that the stages, the front threads and other members exchange. They are plain data, and many carry a
+//! whole batch. A write takes this path:
 //!
 //! ```text
 //! front ──Requests──▶ raft ──Save──▶ WAL ──Persisted──▶ raft ──Committed──▶ apply ──Published, Events──▶ front
@@ -53,12 +54,12 @@ pub enum ToRaft {
     ClusterVersionLowered,
     /// Whether a disk is full. Proposals are refused while one is.
     DiskFull(FullDisk, bool),
-    /// Whether too many applied bytes wait for the data file. Proposals are refused while they do, because those bytes
-    /// are held in memory.
+    /// Whether too much applied data is waiting in memory to be committed to the data file. Proposals are refused while
+    /// this is true.
     Overloaded(bool),
-    /// A message of another member. The data file of a snapshot has been accepted before.
+    /// A message from another member. For a snapshot, `peer::accept_snapshot` must already have accepted its data file.
     Peer(Box<raft::Message>),
-    /// The data file of a snapshot cannot have grown out of this member's store, and was refused.
+    /// A snapshot was refused because its data file cannot be a later state of this member's store.
     ForeignSnapshot {
         /// The sender.
         from: MemberId,
@@ -70,7 +71,7 @@ pub enum ToRaft {
         /// The member.
         id: MemberId,
     },
-    /// A proposal for the leader of which no part was sent, because the leader could not be reached.
+    /// A forwarded proposal that the transport hands back because the leader was unreachable. None of it was sent.
     Unsent(Box<raft::Message>),
     /// The transfer of a snapshot has ended.
     SnapshotSent {
@@ -86,7 +87,7 @@ pub enum ToRaft {
         /// The index of the snapshot.
         index: LogIndex,
     },
-    /// Begin the orderly stop: take no more proposals, apply what is committed, write everything to disk.
+    /// Begin a graceful shutdown: refuse new proposals, apply what is committed, and write everything to disk.
     Stop,
 }
 
@@ -125,8 +126,8 @@ pub enum ToWal {
     },
     /// A segment was preallocated, or could not be.
     Spare(Result<wal::Spare, wal::Error>),
-    /// The member stops. From now on, writes that a full disk refuses are given up. A leader may still transfer
-    /// leadership first.
+    /// The member is shutting down, so give up on writes that a full disk refuses. A leader keeps retrying until
+    /// `until`, to have time to transfer leadership.
     Stopping {
         /// When the time for the leadership transfer ends.
         until: Instant,
@@ -154,8 +155,8 @@ impl SaveBatch {
         self.entries.last().map(|entry| entry.index)
     }
 
-    /// Whether something waits for this batch. A commit index alone is not urgent: the driver need not wake the WAL
-    /// thread for it.
+    /// Whether anything is waiting for this batch. The driver need not wake the WAL thread for a batch that only
+    /// advances the commit index.
     pub fn is_urgent(&self) -> bool {
         self.write.is_some() || !self.messages.is_empty()
     }
@@ -192,7 +193,7 @@ pub enum ToApply {
     SnapshotSaved {
         /// The index of the snapshot.
         index: LogIndex,
-        /// False if the disk was full, or if the WAL could not start from this snapshot.
+        /// False if the file could not be written, for example on a full disk, or if a restart could not have used it.
         saved: bool,
     },
     /// A follower needs a snapshot instead of entries: fill this message and send it.
@@ -219,7 +220,7 @@ pub enum ToApply {
     },
     /// The WAL of this member is durable up to the index that `Shared::ask_durable` named.
     Durable,
-    /// Begin the orderly stop. No `Committed` follows.
+    /// Begin a graceful shutdown. No more `Committed` messages follow.
     Stop,
 }
 
@@ -262,7 +263,7 @@ pub(crate) struct Hashed {
     pub(crate) hash: Box<HashKv>,
     /// `None` if there are more rows.
     pub(crate) result: Result<Option<KeyValueHash>, mvcc::Error>,
-    /// The number of the comparison. Results of an abandoned one are ignored.
+    /// Identifies the comparison, so that late results from an abandoned comparison can be ignored.
     pub(crate) round: u64,
 }
 
@@ -283,8 +284,8 @@ pub enum ToFront {
         /// The events for watchers; `None` if no key changed.
         events: Option<Arc<EventBatch>>,
     },
-    /// A snapshot of the leader replaced the store. Watchers read the events that they miss from the new store. The
-    /// front thread calls `Frontend::replaced`.
+    /// A snapshot from the leader has replaced the store, so watchers must read any events they missed from the new
+    /// store. The front thread calls `Frontend::replaced`.
     Replaced {
         /// The new store.
         view: Arc<View>,

@@ -6,12 +6,13 @@ use types::{LeaseId, MemberId, Revision};
 use super::LeaseInfo;
 use crate::shared::MemberInfo;
 
-/// A message for the transport. The transport may drop messages, but must report it: by
-/// [`crate::ToRaft::Unreachable`], and for each snapshot by [`crate::ToRaft::SnapshotSent`].
+/// A message for the peer transport. The transport may drop messages, but must report that with
+/// [`crate::ToRaft::Unreachable`]. It must also report the outcome of every snapshot with
+/// [`crate::ToRaft::SnapshotSent`].
 pub enum ToPeer {
     /// A raft message; it names its receiver.
     Message(Box<raft::Message>),
-    /// A snapshot for a follower that lacks entries which this member has no longer.
+    /// A snapshot for a follower that needs entries which this member no longer has.
     Snapshot(Box<SnapshotTransfer>),
     /// A request to the leader, for a client of this member. [`crate::ToApply::LeaderResponse`] always follows.
     LeaderRequest {

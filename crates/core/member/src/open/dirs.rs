@@ -25,7 +25,8 @@ pub(super) fn prepare(disk: &dyn Disk, config: &Config, log: &dyn Log) -> Result
     Ok(())
 }
 
-/// Removes the files of an unfinished defragmentation or snapshot transfer. The directory is locked.
+/// Removes files left by an interrupted defragmentation or snapshot transfer. The caller must hold the directory's
+/// lock.
 pub(super) fn remove_leftovers(disk: &dyn Disk, config: &Config, log: &dyn Log) -> Result<(), Error> {
     for path in wal::snapfile::remove_leftovers(disk, &config.snap_dir())? {
         log.log(LogLine::info("removed a leftover file").with("path", path.display().to_string()));

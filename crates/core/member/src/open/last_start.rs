@@ -1,5 +1,7 @@
-//! The file `member/last-start`, which holds what a process knows before it has written anything to the WAL: its first
-//! request ID and its release line. The file is only a hint, so it may be missing or torn. etcd ignores it.
+//! The file `member/last-start`, which records a process's first request ID and release line. It lets the next start
+//! learn both even if the process died before writing anything to the WAL.
+//!
+//! The file is only a hint, so it may be missing or torn. etcd ignores it.
 
 use std::path::{Path, PathBuf};
 
@@ -28,18 +30,18 @@ fn read(disk: &dyn Disk, data_dir: &Path) -> Option<(u64, ReleaseLine)> {
     Some((id, ReleaseLine::of(version.parse().ok()?)))
 }
 
-/// The release line as which the previous process served.
+/// Returns the release line that the previous process emulated, if it was recorded.
 pub fn last_release_line(disk: &dyn Disk, data_dir: &Path) -> Option<ReleaseLine> {
     read(disk, data_dir).map(|(_, line)| line)
 }
 
-/// The number of the previous process's first request ID. Its requests may still be on their way through other members,
-/// so this process must not start at the same number, even if the clock shows the same time again.
+/// Returns the counter of the previous process's first request ID. Its requests may still be in transit, so we must not
+/// start from the same value, even if the clock shows the same time again.
 pub(super) fn first_id(disk: &dyn Disk, config: &Config) -> Option<u64> {
     read(disk, &config.data_dir).map(|(id, _)| id)
 }
 
-/// Records this start. A member must be able to start on a full disk, so it does without the record there.
+/// Records this start. A full disk is not an error, because the member must still be able to start.
 pub(super) fn record(disk: &dyn Disk, config: &Config, first_id: u64) -> Result<(), Error> {
     let path = path(&config.data_dir);
     let text = format!("{first_id:012x} {}\n", config.line.version());

@@ -1,11 +1,11 @@
-//! The cluster members at the start, according to the files.
+//! Works out the cluster membership from the files on disk at startup.
 //!
-//! As in etcd 3.7, the members in the data file count, as of its consistent index. The data file may have none: it is
-//! from a release before 3.5, or its creation was interrupted. Then the members in the snapshot file count, and every
-//! entry after it is applied again, as in 3.5 and 3.6.
+//! As in etcd 3.7, the data file is the source of truth, as of its consistent index. It has no members if it predates
+//! 3.5 or if its creation was interrupted. In that case we take the members from the snapshot file and replay every
+//! entry after it, as 3.5 and 3.6 do.
 //!
-//! Releases of 3.5 have left data files whose members differ from the raft configuration. The raft configuration
-//! decides then: that of the newest snapshot record, changed by the entries after it.
+//! Some 3.5 releases left data files whose members disagree with the raft configuration. Raft wins in that case, and
+//! the data file is repaired to match the newest snapshot record plus the membership changes after it.
 
 use std::collections::BTreeSet;
 
@@ -29,13 +29,13 @@ pub(super) struct KnownMembers {
     /// The consistent index and term of the data file.
     pub(super) applied: LogIndex,
     pub(super) applied_term: Term,
-    /// Entries after this one are applied, some of them again.
+    /// Raft delivers the entries after this index. The data file may already contain some of them.
     pub(super) deliver_after: LogIndex,
     /// The raft configuration as of `deliver_after`.
     pub(super) conf_state: raft::ConfState,
     /// The members for a data file that has none.
     pub(super) seed: Option<Membership>,
-    /// The repair of the members in the data file.
+    /// The changes needed to make the data file's members match raft.
     pub(super) repair: MembershipRepair,
     /// The voters and learners of raft at the snapshot record. `None` if the files do not say.
     at_start: Option<(BTreeSet<MemberId>, BTreeSet<MemberId>)>,
@@ -83,8 +83,8 @@ pub(super) fn read_members(
     })
 }
 
-/// The raft configuration at a snapshot record. The record contains it since 3.5, and the snapshot file always does.
-/// Before the first record, there were no members.
+/// Returns the voters and learners at a snapshot record. They come from the record itself (since 3.5) or else from the
+/// snapshot file. At index 0 there are no members.
 fn counted_at(
     start: &SnapshotRecord,
     of_snapshot: Option<&raftpb::ConfState>,
@@ -176,14 +176,14 @@ pub(super) fn removes(entry: &wal::Entry, member_id: MemberId) -> bool {
     })
 }
 
-/// Whether an added member is a learner that is promoted.
+/// Whether an add-node change really promotes an existing learner.
 fn is_promotion(change: &raftpb::ConfChange) -> bool {
     let context = change.context.as_deref().unwrap_or_default();
     ChangeContext::from_json(context).is_ok_and(|context| context.is_promote)
 }
 
-/// The voters and learners after some changes. Leaves out the changes that will be refused because of the IDs alone
-/// (etcd: membership/cluster.go, ValidateConfigurationChange).
+/// Applies the membership changes in `entries` to the voters and learners. Changes that etcd would reject on their IDs
+/// alone are skipped (etcd: `membership/cluster.go`, `ValidateConfigurationChange`).
 fn changed(
     mut voters: BTreeSet<MemberId>,
     mut learners: BTreeSet<MemberId>,
@@ -215,8 +215,8 @@ fn changed(
 }
 
 impl KnownMembers {
-    /// Compares the members in the data file with the raft configuration as of the same entry, and continues with the
-    /// latter. `entries` are those after the snapshot record.
+    /// Compares the data file's members with the raft configuration at the same index, and corrects them where they
+    /// differ. `entries` are the entries after the snapshot record.
     pub(super) fn repair(&mut self, entries: &[wal::Entry]) {
         let Some((voters, learners)) = self.at_start.take() else {
             return;
@@ -227,7 +227,8 @@ impl KnownMembers {
         let of_file = state.voters.iter().map(|id| (*id, false));
         let of_file = of_file.chain(state.learners.iter().map(|id| (*id, true)));
         let mut repair = MembershipRepair::find(of_file, &voters, &learners);
-        // A data file of 3.4 may be ahead of its own consistent index.
+        // A 3.4 data file can be ahead of its own consistent index, so a member that a later entry mentions is no
+        // zombie.
         let comes =
             |id: &MemberId| changes(&entries[applied..]).any(|change| MemberId(change.node_id()) == *id);
         repair.zombies.retain(|id| !comes(id));
@@ -252,8 +253,8 @@ impl KnownMembers {
         )
     }
 
-    /// Whether this is a new member that stopped before its WAL contained its own addition. Its WAL then names all
-    /// members in the data file. It may also name members whose addition was refused.
+    /// Whether this could be a joining member that stopped before the entry that adds it reached its WAL. In that case
+    /// the WAL mentions every member in the data file, and possibly also members whose addition was rejected.
     fn joins(&self, entries: &[wal::Entry], start: &SnapshotRecord) -> bool {
         let state = start.conf_state.iter();
         let named = state.flat_map(|state| state.voters.iter().chain(&state.learners).copied());
@@ -293,8 +294,8 @@ impl KnownMembers {
         Ok(())
     }
 
-    /// The commit index if this member is the only voter. All entries in its WAL are committed then, up to the first
-    /// one that gives another member a vote.
+    /// Returns the commit index, advanced past `committed` for as long as this member is the only voter. A sole voter's
+    /// entries are all committed, up to and including the first that changes the set of voters.
     pub(super) fn committed_alone(
         &self,
         member_id: MemberId,
@@ -314,9 +315,9 @@ impl KnownMembers {
         committed
     }
 
-    /// For `--force-new-cluster`: the entries that remove all other members (etcd: server/storage/util.go,
-    /// CreateConfigChangeEnts). They follow `entries`, which are all committed. The hard state commits the new ones as
-    /// well.
+    /// For `--force-new-cluster`: builds the entries that remove all other members, and advances `hard_state` to commit
+    /// them. They follow `entries`, which must all be committed (etcd: `server/storage/util.go`,
+    /// `CreateConfigChangeEnts`).
     pub(super) fn force_single(
         &self,
         member_id: MemberId,
@@ -373,7 +374,7 @@ mod tests {
     use super::*;
     use raftpb::ConfChangeType as Type;
 
-    /// `context` follows the ID in the JSON text.
+    /// Builds a membership change. `context` is extra JSON to append to the member's fields.
     fn change(kind: Type, id: u64, context: &str) -> wal::Entry {
         let change = raftpb::ConfChange {
             r#type: Some(kind as i32),
@@ -395,8 +396,8 @@ mod tests {
 
     const PROMOTE: &str = ",\"isPromote\":true";
 
-    /// The repair of a data file at entry 12 with the voters 1 and 9 and the learners 2 and 3. At entry 10, raft had
-    /// the voters 1 and 2 and the learner 3.
+    /// Repairs a data file at entry 12 that has voters 1 and 9 and learners 2 and 3, given that at entry 10 raft had
+    /// voters 1 and 2 and learner 3. Returns the promoted members, the zombies and the resulting configuration.
     fn repaired(entries: Vec<wal::Entry>, at_start: bool) -> (Vec<MemberId>, Vec<MemberId>, raft::ConfState) {
         let mut entries = entries;
         for (entry, index) in entries.iter_mut().zip(11..) {
@@ -439,7 +440,7 @@ mod tests {
             &[2],
             &[9],
         );
-        // Refused, because it is a member already.
+        // These additions are rejected because the members already exist.
         check(vec![change(ConfChangeAddNode, 3, ""), idle()], &[2], &[9]);
         check(vec![change(ConfChangeAddLearnerNode, 2, ""), idle()], &[2], &[9]);
         // The snapshot record is about a former member with the same ID.
@@ -454,7 +455,7 @@ mod tests {
         // Members that were or will be added after the snapshot record. A data file of 3.4 may contain them already.
         check(vec![change(ConfChangeAddNode, 9, ""), idle()], &[2], &[]);
         check(vec![idle(), idle(), change(ConfChangeAddNode, 9, "")], &[2], &[]);
-        // It is unknown whether this addition was refused.
+        // We cannot tell whether this addition was rejected, so no member is treated as a zombie.
         check(vec![change(ConfChangeAddNode, 8, ""), idle()], &[2], &[]);
     }
 

@@ -1,4 +1,8 @@
-//! Opens a member from its data directory and its configuration.
+//! Opens a member from its data directory and configuration, and assembles its stages.
+//!
+//! The directory may have been written by etcd, by another release, or by a process that crashed. The checks that can
+//! refuse it run before the WAL is repaired or appended to, so that a refused directory can still be used with the
+//! right binary or recovered.
 //!
 //! ```text
 //! directories ─▶ data file (locked) ─▶ WAL, read ─▶ checks that refuse ─▶ WAL, locked and repaired ─▶ stages
@@ -84,8 +88,8 @@ impl Member {
         self.apply.leases()
     }
 
-    /// Sends the first messages: committed entries that are not applied yet, and the election of a lone voter. The
-    /// queues of the driver must exist.
+    /// Starts the member by applying any committed entries that are outstanding and, for a sole voter, calling an
+    /// election. The driver's queues must already exist.
     pub fn start(&mut self, now: Instant, router: &dyn Router) {
         router.job(find_free_pages(self.db.clone(), self.shared.clone()));
         let mut nothing: Vec<ToRaft> = Vec::new();
@@ -93,11 +97,14 @@ impl Member {
     }
 }
 
-/// Opens the member of `config`, or creates it: locks its files, repairs an incomplete end of the WAL, checks versions,
-/// and reads the raft log. `unix_ms` is the time of day in milliseconds. `seed` is the source of randomness.
+/// Opens the member that `config` describes, creating it if necessary. This locks its files, repairs a torn WAL tail,
+/// checks versions and reads the raft log. `unix_ms` is the wall-clock time in milliseconds, and `seed` is the source
+/// of randomness.
 ///
-/// # Errors [`Error::Locked`] if another process has locked the directory: wait and try again. After any other error,
-/// nothing in the directory was overwritten, and another attempt would not help.
+/// # Errors
+///
+/// Returns [`Error::Locked`] if another process holds the directory, in which case you should wait and try again. After
+/// any other error nothing in the directory has been overwritten, and retrying will not help.
 pub fn open(
     disk: &Arc<dyn Disk>,
     config: &Config,
@@ -113,7 +120,8 @@ pub fn open(
         true => {
             let (db, newest) = start_file::open_with_log(disk, config, log)?;
             let mut opened_log = wal_dir::open(disk, config, &db, &newest, log)?;
-            // An earlier process may have started at the same time of day without leaving one of its IDs in the WAL.
+            // An earlier process may have started at the same clock time without leaving an ID in the WAL, so treat the
+            // clock's starting point as already used.
             opened_log.newest_id.get_or_insert(IdSource::number_at(unix_ms));
             (db, opened_log)
         }
@@ -171,7 +179,7 @@ fn assemble(
     )
     .map_err(|error| Error::damaged(&path, error))?;
     repair_membership(&mut machine, &log.repair, logger);
-    // Readers check permissions by the users in the view, even before an entry is applied.
+    // Publish now, because readers check permissions against the view even before the first entry is applied.
     machine.publish();
     let leases = machine.leases().iter().map(|(id, _)| id);
     let earlier = log
@@ -258,7 +266,7 @@ fn raft_config(config: &Config, member_id: MemberId, seed: u64) -> raft::Config 
     raft::Config {
         election_ticks: config.election_ticks,
         pre_vote: config.pre_vote,
-        // Members that start at the same moment, each as the first process of its container, get the same seed.
+        // Mix in the member ID, because members that start simultaneously in separate containers can get the same seed.
         ..raft::Config::new(member_id, seed ^ member_id.0)
     }
 }

@@ -1,4 +1,4 @@
-//! Which snapshot record of the WAL a member starts from. Reads only.
+//! Finds the snapshot record in the WAL from which a member starts.
 
 use disk::Disk;
 use types::LogIndex;
@@ -13,8 +13,8 @@ pub(super) fn newest_snapshot_record(disk: &dyn Disk, config: &Config) -> Result
     Ok(records.into_iter().next_back().unwrap_or_default())
 }
 
-/// For a data file that ends at `applied`, before the newest snapshot record: an older record after which the WAL has
-/// every entry. A power failure leaves such a data file if the disk had not kept what it reported as synced.
+/// If the data file (at `applied`) is behind the newest snapshot record, finds an older record from which the WAL can
+/// replay everything. This happens after a power failure on a disk that lost data it had reported as synced.
 pub(super) fn earlier_snapshot_record(
     disk: &dyn Disk,
     config: &Config,

@@ -1,5 +1,7 @@
-//! Opens the data file at the start: compares it with the WAL, and refuses it if another release or cluster must open
-//! it.
+//! Opens the data file at startup.
+//!
+//! The file is checked against the WAL's newest snapshot record. If it is behind, we finish an interrupted snapshot
+//! install or fall back to an older record. A file that needs a different etcd release is refused.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use crate::config::Config;
 use crate::data_file_opening::db_options;
 use crate::error::{Error, REPAIR};
 
-/// The data file of a directory without a WAL. It must be new as well.
+/// Opens the data file in a directory without a WAL, and refuses it unless it is empty.
 pub(super) fn open_new(disk: &Arc<dyn Disk>, config: &Config) -> Result<Db, Error> {
     let db = open_db(disk, config)?;
     let path = config.db_path();
@@ -33,8 +35,8 @@ pub(super) fn open_new(disk: &Arc<dyn Disk>, config: &Config) -> Result<Db, Erro
     Ok(db)
 }
 
-/// The data file of a directory with a WAL. A missing data file is created only if the WAL reaches back to the first
-/// entry. Also returns the newest snapshot record, because the search for it reads the whole WAL.
+/// Opens the data file in a directory that has a WAL. A missing file is created only if the WAL reaches back to the
+/// first entry. Also returns the newest snapshot record, to save the caller another scan of the whole WAL.
 pub(super) fn open_with_log(
     disk: &Arc<dyn Disk>,
     config: &Config,
@@ -105,7 +107,8 @@ pub(super) fn open_with_log(
     Ok((open_checked(disk, config, held, &start)?, start))
 }
 
-/// The data file, if this release may open it. A new one if there is none and the WAL after `start` can be read.
+/// Checks that this release may use the open data file `held`. If there is no file, creates one, provided that the WAL
+/// after `start` is readable.
 fn open_checked(
     disk: &Arc<dyn Disk>,
     config: &Config,
@@ -124,9 +127,9 @@ fn open_checked(
     }
 }
 
-/// Refuses a received data file that is older than its snapshot record, before it replaces anything. Entries are
-/// applied from the record on, so those in between would be lost without notice (etcd: server/etcdserver/bootstrap.go,
-/// recoverSnapshot).
+/// Refuses a received data file that is older than its snapshot record, before it replaces anything. Replay starts at
+/// the record, so the entries in between would be silently lost (etcd: `server/etcdserver/bootstrap.go`,
+/// `recoverSnapshot`).
 fn check_received(disk: &Arc<dyn Disk>, received: &Path, start_index: LogIndex) -> Result<(), Error> {
     let options = bbolt::Options {
         read_only: true,
@@ -163,11 +166,12 @@ fn open_error(path: &Path, error: bbolt::Error) -> Error {
     }
 }
 
-/// The release line that the member in `data_dir` belongs to, by the cluster version and the storage version in its data
-/// file. `None` if there is neither.
+/// Detects the release line of the member in `data_dir` from the cluster and storage versions in its data file. Returns
+/// `None` if the file has neither.
 ///
 /// # Errors
-/// [`Error::Locked`] if another process has locked the directory: wait and try again.
+///
+/// Returns [`Error::Locked`] if another process holds the directory, in which case you should wait and try again.
 pub fn release_line(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<Option<ReleaseLine>, Error> {
     let path = data_dir.join("member/snap/db");
     let found = disk.metadata(&path).map_err(|error| Error::io(&path, error))?;
@@ -185,13 +189,13 @@ pub fn release_line(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<Option<Rele
         Err(_) => return Ok(None),
     };
     let rows = db.snapshot();
-    // A new cluster has the lowest version until its members know each other.
+    // Ignore the minimum version, which is a placeholder until a new cluster's members have heard from each other.
     let cluster = schema::cluster_version(&rows).ok().flatten();
     let cluster = cluster.filter(|version| *version > MIN_CLUSTER_VERSION);
     // The storage version is higher than the cluster version while a downgrade is under way.
     let stored = schema::stored_version(&rows).ok().flatten();
     let downgrade = schema::downgrade(&rows).ok().flatten();
-    // etcd 3.5 ignores the storage version, and leaves it in the restored file of a newer release.
+    // If etcd 3.5 ran on a snapshot restored from a newer release, it left that release's storage version behind.
     let is_left_over =
         cluster == Some(ReleaseLine::V3_5.version()) && !downgrade.is_some_and(|it| it.enabled);
     let stored = stored.filter(|_| !is_left_over);

@@ -1,4 +1,8 @@
-//! The WAL at the start: created for a new member, or read, checked, and only then locked and repaired.
+//! Creates or opens the WAL at startup.
+//!
+//! A new member gets its IDs from the configuration or from the cluster it joins. An existing WAL is first read without
+//! changes and checked against the data file. Only then is it locked and repaired, so a refused start leaves it
+//! untouched.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,12 +39,12 @@ pub(super) struct OpenedWal {
     pub(super) seed: Option<Membership>,
     /// Whether the WAL begins at the snapshot of a restore, which has the term 1.
     pub(super) is_restored: bool,
-    /// The repair of the members in the data file.
+    /// The changes needed to make the data file's members match raft.
     pub(super) repair: MembershipRepair,
     pub(super) window: VersionWindow,
     /// The index of the newest snapshot record. The WAL may have been read from an older one.
     pub(super) snapshot_index: LogIndex,
-    /// The size of the entries after that record which the data file has.
+    /// The total size of the entries after that record that the data file already contains.
     pub(super) applied_bytes: u64,
     /// The newest request ID of this member in the WAL.
     pub(super) newest_id: Option<u64>,
@@ -100,8 +104,8 @@ pub(super) fn plan_new(config: &Config) -> Result<NewMember, Error> {
     })
 }
 
-/// Finds the member that was added for this one: it has the same peer URLs (etcd: membership/cluster.go,
-/// ValidateClusterAndAssignIDs).
+/// Finds our own entry among the running cluster's members, by matching peer URLs (etcd: `membership/cluster.go`,
+/// `ValidateClusterAndAssignIDs`).
 fn plan_join(config: &Config, join: &Join) -> Result<NewMember, Error> {
     let own = own_member(config)?;
     check_urls(config)?;
@@ -277,17 +281,18 @@ pub(super) fn open(
         end,
     } = read_wal(&**disk, config, &start)?;
     check_data_file(&end, &start, &seen, &known, config)?;
-    // The entries of term 1 only add members, so keys at that point come from a restore. A restore also writes a
-    // snapshot record, and a WAL without one is from before it.
+    // Term 1 only adds members, so a data file with keys at that term was restored. A restore also writes a snapshot
+    // record, so a WAL without one predates the restore and does not belong with this file.
     let is_restored_alone = known.applied_term == Term(1)
         && newest.index == LogIndex::ZERO
         && crate::history::has_revisions(&rows).map_err(damaged)?;
     let is_foreign = is_restored_alone
         || applied > LogIndex::ZERO && wal::has_other_members(&start, &seen, &known.conf_state.voters);
     known.repair(&seen);
-    // An older data file could be that of another cluster.
+    // `--force-new-cluster` skips these checks, unless the data file is behind the WAL and so might be another
+    // cluster's.
     if !config.force_new_cluster || start != *newest {
-        // An entry that is not committed may be replaced.
+        // Consider only committed entries, because the others may still be replaced.
         let sure = seen.partition_point(|entry| entry.index <= committed.max(known.applied));
         known.check_member(member_id, &seen[..sure], &start, config)?;
         if is_foreign {
@@ -321,17 +326,16 @@ pub(super) fn open(
     }
     let mut entries = recovered.entries;
     let mut hard_state = recovered.hard_state;
-    // All entries in the data file were committed, although the WAL may contain an older commit index. Raise it before
-    // the next snapshot record is written: a record beyond the commit index is ignored.
+    // Everything in the data file was committed, but the commit index in the WAL can lag behind. Raise it now, because
+    // a later snapshot record beyond the commit index would be ignored.
     hard_state.commit = hard_state.commit.max(known.applied).max(newest.index);
     let written_commit = hard_state.commit;
-    // This member has neither voted nor written in a later term.
+    // Raise the term to that of the last entry. If that changes it, this member has not voted in the new term.
     hard_state.term = hard_state
         .term
         .max(entries.last().map_or(start.term, |entry| entry.term));
-    // Entries on this disk may have been acknowledged, although the commit index in the WAL is older. Commit all of
-    // them if they begin a new cluster, or if this member is the only voter: with a full disk it might never be
-    // elected.
+    // Entries beyond the recorded commit index may already have been acknowledged. Commit them all when forcing a new
+    // cluster. Do the same for a sole voter, which on a full disk might never win the election that would commit them.
     hard_state.commit = match (config.force_new_cluster, entries.last()) {
         (true, Some(last)) => last.index.max(hard_state.commit),
         _ => known.committed_alone(member_id, &entries, hard_state.commit),
@@ -365,8 +369,8 @@ pub(super) fn open(
     let is_applied = |entry: &&wal::Entry| entry.index > newest.index && entry.index <= known.deliver_after;
     let applied = entries.iter().filter(is_applied);
     let applied_bytes = applied.map(|entry| entry.data.len() as u64).sum();
-    // Followers ask each new leader for the last entry with data (see `history`). If it weren't in memory, they would
-    // all receive the data file instead.
+    // Keep the overlap in memory, because followers ask each new leader for the last entry with data (see `history`).
+    // Without it, they would all be sent a full snapshot.
     let base = start.index - overlap.len() as u64;
     Ok(OpenedWal {
         wal,
@@ -390,9 +394,8 @@ pub(super) fn open(
     })
 }
 
-/// For `--force-new-cluster`: replaces removals of this member by empty entries, unless the WAL says that they are
-/// committed. A removed ID can never be used again, and the entries after the removal may have been acknowledged.
-/// Returns the position of the first replaced entry.
+/// For `--force-new-cluster`: blanks out uncommitted entries that remove this member, and returns the position of the
+/// first. Applying a removal would ban our ID forever, and truncating the log could lose acknowledged entries after it.
 fn drop_own_removals(member_id: MemberId, entries: &mut [wal::Entry], committed: LogIndex) -> usize {
     let mut first = entries.len();
     for (position, entry) in entries.iter_mut().enumerate().rev() {
@@ -410,14 +413,14 @@ pub(super) struct WalContent {
     /// The member to which the WAL belongs.
     member_id: MemberId,
     cluster_id: u64,
-    /// The entries after the snapshot record. Normal entries lack their data.
+    /// The entries after the snapshot record. The data of normal entries is dropped to save memory.
     entries: Vec<wal::Entry>,
     /// The commit index in the WAL.
     committed: LogIndex,
     /// The newest request ID of this member in any entry.
     newest_id: Option<u64>,
-    /// The entries up to the snapshot record, from the last one with data on. They and the entry before them have the
-    /// term of the record, which proves that they are the committed ones. Empty if the WAL has no such entries.
+    /// The entries from the last one with data up to the snapshot record, or empty if there are none. They and their
+    /// predecessor must have the record's term, which proves that they are the committed versions.
     overlap: Vec<wal::Entry>,
     end: End,
 }
@@ -443,8 +446,7 @@ impl End {
     }
 }
 
-/// Reads the WAL from `start` on, without changing anything, as it will be after the repair of its end. Normal entries
-/// lack their data.
+/// Reads the WAL from `start` without modifying it, ignoring a torn tail. The data of normal entries is dropped.
 pub(super) fn read_wal(
     disk: &dyn Disk,
     config: &Config,
@@ -466,7 +468,7 @@ pub(super) fn read_wal(
             Record::Entry(entry) => entry,
             Record::Snapshot(found) if found.index == start.index && !snapshot_record_found => {
                 snapshot_record_found = true;
-                // The WAL does the same when it is opened: a received snapshot has replaced the entries before it.
+                // Mirror `Wal::open`: a snapshot received from the leader supersedes the entries written before it.
                 if term_at_start.is_some_and(|term| term != start.term) {
                     entries.clear();
                     version_set = None;
@@ -489,7 +491,7 @@ pub(super) fn read_wal(
             entries.clear();
             version_set = None;
             term_at_start = (entry.index == start.index).then_some(entry.term);
-            // Each member writes the entries of term 1 itself, so they are never compared.
+            // Term 1 needs no overlap. Each member writes those entries itself, so they are never compared.
             let follows = start.term > Term(1)
                 && entry.term == start.term
                 && previous == Some((entry.index.saturating_sub(1), start.term));
@@ -517,7 +519,8 @@ pub(super) fn read_wal(
         }
         entries.push(entry);
     }
-    // The next snapshot file would lack the keys of these v2 writes. An entry that a later leader has replaced does not count.
+    // Refuse v2 writes, because our next snapshot file would lose their keys. Entries that a later leader overwrote
+    // don't count.
     let remains = |write| {
         entries
             .binary_search_by_key(write, |entry| (entry.index, entry.term))
@@ -526,7 +529,7 @@ pub(super) fn read_wal(
     if v2_writes.iter().any(remains) {
         return Err(Error::v2_data(&config.wal_dir(), "WAL"));
     }
-    // An entry that is not known to be committed may be committed soon.
+    // Uncommitted version changes count too, because they may be committed soon after the start.
     if let Some((_, cluster)) = version_set
         && cluster.minor_only() > config.line.version()
     {
@@ -550,8 +553,8 @@ pub(super) fn read_wal(
     })
 }
 
-/// The release line by the last cluster version in the WAL. A member that is killed right after its first start has none in
-/// its data file. Damage ends the search, and [`super::open`] reports it.
+/// Detects the release line from the last cluster version in the WAL. This covers a member that was killed before the
+/// version reached its data file. The search stops quietly at any damage, which opening the member will report.
 pub fn release_line_in_wal(disk: &dyn Disk, dir: &Path) -> Option<ReleaseLine> {
     let (mut records, mut version) = (Records::open(disk, dir).ok()?, None);
     while let Ok(Some(located)) = records.next() {

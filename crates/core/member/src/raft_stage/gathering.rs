@@ -12,13 +12,14 @@ use types::LogIndex;
 
 use crate::message::{RaftRequest, ToRaft};
 
-/// The leader gathers while this many entries are uncommitted. A few clients therefore never wait.
+/// The leader only gathers while at least this many entries are uncommitted, so a light load sees no added delay.
 const UNCOMMITTED_MIN: u64 = 4;
 /// A commit is fast if it takes less than this.
 const FAST_COMMIT: Duration = Duration::from_millis(1);
 /// The leader gathers for this long after a fast commit. One fast commit shows that disks and network are fast.
 const FAST_COMMIT_VALIDITY: Duration = Duration::from_millis(250);
-/// A commit that takes longer than this ends the gathering with the next input, which is a tick at the latest.
+/// Gathering stops if a commit takes longer than this. That is noticed at the next input, or at the latest the next
+/// tick.
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// The raft log of a leader that has other voters.
@@ -37,7 +38,8 @@ pub(super) struct Gathering {
 }
 
 impl Gathering {
-    /// Takes an input. Returns the inputs that the stage has to handle now.
+    /// Holds back a proposal, or returns the inputs to handle now. An input that must not overtake the gathered
+    /// proposals releases them ahead of itself.
     pub(super) fn push(&mut self, input: ToRaft) -> impl Iterator<Item = ToRaft> + use<> {
         let (before, input) = if is_proposal(&input) {
             self.proposals.push(input);
@@ -96,7 +98,7 @@ fn is_proposal(input: &ToRaft) -> bool {
     }
 }
 
-/// Whether an input belongs to a read or to the commit of earlier entries.
+/// Whether an input may be handled ahead of gathered proposals, because it only serves reads or earlier entries.
 fn may_overtake(input: &ToRaft) -> bool {
     match input {
         ToRaft::Persisted { .. } | ToRaft::Applied { .. } => true,

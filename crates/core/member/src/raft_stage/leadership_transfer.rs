@@ -1,5 +1,5 @@
-//! Leadership transfer: a leader asks another member to lead if a disk stalls, if its data file has no space, or
-//! if it stops. Never decides who leads; the election does.
+//! Hands leadership to another voter when the leader's disk stalls, its data file runs out of space, or it shuts down.
+//! A leader with a bad disk still sends heartbeats, so without a transfer the healthy members would never replace it.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,8 @@ use crate::router::Router;
 /// leader accepts no proposals.
 const ATTEMPT_TIMEOUTS: u64 = 3;
 
-/// How many election timeouts a leader waits for space for its data file before it transfers leadership. The whole
-/// cluster takes no writes in this time, so it is no longer than the election after a crash.
+/// How many election timeouts a leader waits for disk space before it transfers leadership. The whole cluster refuses
+/// writes meanwhile, so we wait no longer than an election after a crash would take.
 const FULL_TIMEOUTS: u64 = 1;
 
 /// Minimum time, in election timeouts, before a leader with a full disk may pick the same transferee again. The
@@ -33,13 +33,13 @@ pub(super) struct DiskFullTransfer {
     now: u64,
     /// When the disk became full. `None` unless this member leads.
     full_since: Option<u64>,
-    /// The last other leader.
+    /// The most recent leader other than this member.
     previous_leader: Option<MemberId>,
     /// Whether an attempt has begun whose outcome is not known yet.
     is_attempting: bool,
     /// No attempt begins before this tick.
     next_attempt: u64,
-    /// A member is not picked before its tick.
+    /// For each member, the earliest tick at which it may be picked again.
     not_before: BTreeMap<MemberId, u64>,
 }
 
@@ -68,7 +68,7 @@ impl DiskFullTransfer {
             }
             return;
         }
-        // It may have transferred leadership for the same reason.
+        // Avoid the previous leader for a while, because it may have handed over for the same reason.
         if let Some(before) = self.previous_leader.take() {
             self.not_before.insert(before, later);
         }
@@ -86,7 +86,7 @@ impl DiskFullTransfer {
         self.not_before.get(&id).is_none_or(|until| *until <= self.now)
     }
 
-    /// Leadership is transferred to this member.
+    /// Records the start of a transfer to member `id`.
     fn begin(&mut self, id: MemberId) {
         self.not_before.retain(|_, until| *until > self.now);
         let later = self.now + RETRY_TIMEOUTS * self.election_ticks;
@@ -96,7 +96,7 @@ impl DiskFullTransfer {
     }
 }
 
-/// How far a stopping leader has come in telling the others that it was removed, if it was.
+/// How far a removed leader has got in telling the others about its removal before it stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Removal {
     Unannounced,
@@ -104,8 +104,8 @@ pub(super) enum Removal {
     Confirmed,
 }
 
-/// The voter that can lead at once: it was active recently, and has the longest raft log. A voter that loses messages
-/// is the last choice, because a member that has just crashed counts as active until the next quorum check.
+/// Picks the best successor: a recently active voter, preferring the longest log. Voters that are not replicating
+/// normally come last, because a member that has just crashed still counts as active until the next quorum check.
 fn pick_transferee(status: &raft::Status, may: impl Fn(&raft::PeerStatus) -> bool) -> Option<MemberId> {
     let others = status.peers.iter().filter(|peer| peer.id != status.id);
     others
@@ -115,9 +115,11 @@ fn pick_transferee(status: &raft::Status, may: impl Fn(&raft::PeerStatus) -> boo
 }
 
 impl RaftStage {
-    /// Transfers leadership if a WAL write of this member does not return. Its heartbeats would otherwise keep the
-    /// other members from electing a leader whose disk works (etcd issue 13527). This requires that the other disks
-    /// have committed entries that this one has not: only then can the other members elect a leader without this one.
+    /// Transfers leadership if a local WAL write hangs. Our heartbeats would otherwise keep the other members from
+    /// electing a leader with a working disk (etcd issue 13527).
+    ///
+    /// We only do so once the others have committed entries that are not durable here, which shows that they can form a
+    /// quorum without us.
     pub(super) fn transfer_from_stalled_disk(&mut self, router: &dyn Router) {
         if self.stop_state != StopState::Running
             || !self.leads()
@@ -146,10 +148,11 @@ impl RaftStage {
         self.raft.transfer(transferee);
     }
 
-    /// Transfers leadership if the data file has no space. This member would accept no proposals as a leader, although
-    /// others may have space. As a follower, it keeps the entries that it applies in memory, as a leader does.
+    /// Transfers leadership if the data file is out of space, because this member would refuse all proposals even
+    /// though others may have room. As a follower it can keep applying entries in memory.
     ///
-    /// A stalled data file counts as full: the leader would refuse all proposals once its changes fill their memory.
+    /// A stalled data file is treated the same way, since the leader would refuse proposals once its uncommitted
+    /// changes reached their memory limit.
     pub(super) fn transfer_from_unwritable_data_file(&mut self, router: &dyn Router) {
         let soft_state = self.raft.soft_state();
         let leader = Some(soft_state.leader).filter(|id| *id != MemberId::NONE);

@@ -46,13 +46,14 @@ pub(super) struct ProposalQueue {
     /// How long a proposal may wait for a leader.
     timeout: Duration,
     queue: Vec<Proposal>,
-    /// The memory of `queue`.
+    /// The memory used by `queue`, in bytes.
     bytes: u64,
     /// Whether `queue` has grown since it was last offered to raft.
     has_new: bool,
-    /// The deadlines of the proposals that were sent again, by request ID, in case they come back once more.
+    /// The deadlines of resent proposals by request ID, so that a proposal that is returned again keeps its deadline.
     deadlines: BTreeMap<u64, Instant>,
-    /// The proposals whose calls have ended, and when each is forgotten. The transport may still return them.
+    /// The IDs of withdrawn proposals, and when to forget each. They are kept because the transport may still return
+    /// them.
     withdrawn: BTreeMap<u64, Instant>,
 }
 
@@ -98,7 +99,7 @@ impl ProposalQueue {
         }
     }
 
-    /// Keeps a proposal whose call has ended from being sent to a later leader.
+    /// Marks a proposal whose client has stopped waiting, so that it is not sent to a later leader.
     pub(super) fn withdraw(&mut self, id: u64, now: Instant) {
         self.withdrawn.insert(id, now + 2 * self.timeout);
     }
@@ -164,7 +165,7 @@ impl ProposalQueue {
         self.refuse_where(router, |_, proposal| {
             (proposal.until <= now).then_some(error::TIMEOUT)
         });
-        // Bytes that are never subtracted would add up until the member refuses every write.
+        // Verify the count, because leaked bytes would add up until the member refused every write.
         let held: u64 = self.queue.iter().map(|proposal| cost(proposal.data.len())).sum();
         invariant!(held == self.bytes, "the proposal queue must count its bytes");
     }

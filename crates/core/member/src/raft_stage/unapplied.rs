@@ -1,4 +1,5 @@
-//! Counts the committed entries that wait for the apply stage, which falls behind if reads of the data file hang.
+//! Tracks the memory held by committed entries that are waiting for the apply stage, which can fall behind if reads of
+//! the data file hang.
 
 use std::collections::VecDeque;
 
@@ -13,7 +14,8 @@ pub(super) struct Unapplied {
 }
 
 impl Unapplied {
-    /// The entries may use half as much memory as the clients, but are not charged to them: they come from the leader.
+    /// Sets the limit to half of the client memory limit, and at least 8 MiB. The entries are not charged to the client
+    /// budget, because they come from the leader.
     pub(super) fn new(client_memory_bytes: usize) -> Unapplied {
         Unapplied {
             batches: VecDeque::new(),

@@ -1,5 +1,5 @@
-//! Tracks the entries that followers need after their snapshots. If the leader deleted their WAL segments, a follower whose
-//! transfer takes long would need one snapshot after another.
+//! Tracks which entries a follower will need once it has received its snapshot, so that the leader keeps their WAL
+//! segments. Otherwise a follower with a slow transfer would need one snapshot after another.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,12 +10,12 @@ use types::{LogIndex, MemberId};
 /// How long the leader keeps the entries of a follower that does not respond.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// By member ID: the oldest needed index, and the end of its hold.
+/// For each follower, the oldest index it needs and when that hold expires.
 #[derive(Default)]
 pub(super) struct WalHolds(BTreeMap<MemberId, (LogIndex, Instant)>);
 
 impl WalHolds {
-    /// Takes the IDs and indexes of the followers that respond. Returns the oldest index that must stay.
+    /// Renews the holds of the `active` followers, drops expired holds, and returns the oldest index that must be kept.
     pub(super) fn update(
         &mut self,
         active: impl IntoIterator<Item = (MemberId, LogIndex)>,

@@ -1,5 +1,4 @@
-//! Warnings about a member that makes no progress: one of its disks does not answer, or there is no leader. Decides
-//! nothing.
+//! Detects and logs the conditions in which a member would otherwise stall silently: a hung disk or a missing leader.
 
 use std::time::Duration;
 
@@ -23,8 +22,7 @@ impl RaftStage {
         self.warn_of_missing_leader(router);
     }
 
-    /// A sync that does not return leaves no other trace in the server log, because its duration is logged when it
-    /// ends.
+    /// Warns about a hung WAL sync. It would otherwise go unlogged, because a slow sync is only reported once it ends.
     fn warn_of_stalled_disk(&mut self, router: &dyn Router) {
         let stalled_ticks = self.inflight_writes.stalled_ticks();
         // Writes that a full disk refuses are retried, and have a warning of their own.
@@ -41,7 +39,8 @@ impl RaftStage {
         });
     }
 
-    /// Clients do not wait for the data file, so they notice nothing until the memory for new changes is used up.
+    /// Warns about a hung data file commit. Clients don't wait for commits, so nobody would notice until memory ran
+    /// out.
     fn warn_of_stalled_data_file(&self, router: &dyn Router) {
         let ticks = self.shared.inflight_commit.tick();
         let is_stalled =
@@ -58,7 +57,8 @@ impl RaftStage {
         });
     }
 
-    /// A failed election changes no role, so nothing else would be logged.
+    /// Warns periodically while there is no leader. Repeated failed elections don't change our role, so they log
+    /// nothing.
     fn warn_of_missing_leader(&mut self, router: &dyn Router) {
         if self.raft.soft_state().leader != MemberId::NONE {
             self.warnings.leaderless = 0;

@@ -5,7 +5,7 @@ use clap_complete::Shell;
 use crate::flags::{Command, command};
 use crate::{EXIT_ERROR, Failure};
 
-/// Both tools have this command.
+/// The `completion` command, which `etcdctl` and `etcdutl` share.
 pub(crate) const COMPLETION: Command = command(
     &["completion"],
     "[bash|elvish|fish|powershell|zsh]",
@@ -39,7 +39,8 @@ fn script(mut program: clap::Command, shell: Shell) -> String {
     }
 }
 
-/// Lets bash complete flags only after a dash, as the other shells do. The subcommands would be lost among them.
+/// Patches the bash script to offer flags only once a dash has been typed, as the other shells do. Otherwise the
+/// subcommands would be lost among the flags.
 fn without_flags(script: &str) -> String {
     script
         .replacen(

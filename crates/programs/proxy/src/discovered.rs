@@ -8,7 +8,7 @@ use client::{Config, Keepalive, Security};
 use gocompat::quote;
 use logging::Log;
 
-/// How long a TLS connection to a member may take: etcdmain/util.go.
+/// Timeout for the TLS connection that validates a member (etcdmain/util.go).
 const DIAL_MAX: Duration = Duration::from_secs(5);
 
 /// The flags that say how to find members by DNS.
@@ -60,8 +60,8 @@ pub fn discover(discovery: &Discovery<'_>, log: &Log) -> Result<Found, String> {
     Ok(Found { endpoints, records })
 }
 
-/// Separates the endpoints that have a certificate for the domain from the errors of the others
-/// (client/pkg/transport/tls.go).
+/// Connects to each endpoint to check that its certificate is valid for the domain. Returns the endpoints that passed,
+/// and an error message for each that didn't (client/pkg/transport/tls.go).
 fn validate(discovery: &Discovery<'_>, endpoints: &[String]) -> Result<(Vec<String>, Vec<String>), String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

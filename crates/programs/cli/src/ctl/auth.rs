@@ -136,12 +136,12 @@ pub(super) async fn auth(context: &Context, what: &str) -> Result<(), Failure> {
 async fn enable(client: &Client) -> Result<(), Failure> {
     let name = ROOT.to_string();
     let found = ask(client, "UserGet", &pb::AuthUserGetRequest { name: name.clone() }).await;
-    // If there is no such user, the server refuses the request below.
+    // If the user doesn't exist, carry on and let `AuthEnable` report the error.
     if let Ok(root) = found.and_then(|answer| decode::<pb::AuthUserGetResponse>(&answer))
         && !root.roles.contains(&name)
     {
         match ask(client, "RoleAdd", &pb::AuthRoleAddRequest { name: name.clone() }).await {
-            // The user was deleted and added again.
+            // The role can already exist, for example if the user was deleted and added again.
             Err(failure) if failure.text == ROLE_ALREADY_EXIST.message => {}
             other => drop(other?),
         }
@@ -159,8 +159,8 @@ async fn enable(client: &Client) -> Result<(), Failure> {
     }
 }
 
-/// Warns if the user `root` can log in only with a certificate and this command has none. Before authentication is on,
-/// no request tells whether a user has a password.
+/// Warns if `root` has no password and this command has no client certificate, since the operator may just have locked
+/// themselves out. We can't warn earlier, because the API only reveals a missing password once authentication is on.
 async fn warn_of_lockout(context: &Context, client: &Client) {
     if context.has_certificate() {
         return;
@@ -178,7 +178,8 @@ async fn warn_of_lockout(context: &Context, client: &Client) {
     }
 }
 
-/// Changes a user or a role. Prints the whole response, the fields of its header, or a line.
+/// Sends a request that changes a user or role. Depending on the output format, prints the whole response, its header
+/// fields, or just `line`.
 async fn change(
     context: &Context,
     method: &str,
@@ -200,7 +201,7 @@ async fn change(
     Ok(())
 }
 
-/// The only argument, or an error that names it.
+/// Returns the command's single argument, or fails with the message `what`.
 fn only<'a>(context: &'a Context, what: &str) -> Result<&'a str, Failure> {
     match context.args() {
         [only] => Ok(only),

@@ -40,7 +40,7 @@ pub fn run(program: &str, args: &[String]) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Returns only on an error. Like in etcd, the text is for standard output.
+/// Runs the gateway, and returns only if it fails. The caller prints the error on standard output, as etcd does.
 fn start(settings: &Settings, log: &Log) -> Result<(), String> {
     let discovery = Discovery {
         domain: &settings.discovery_srv,
@@ -53,7 +53,7 @@ fn start(settings: &Settings, log: &Log) -> Result<(), String> {
         String::new()
     })?;
     let remotes = match found.records.as_slice() {
-        // There is no domain, or it has no usable member.
+        // Fall back to `--endpoints` if `--discovery-srv` wasn't given or found no usable member.
         [] => remotes(&settings.endpoints)?,
         records => {
             let remotes = records
@@ -87,7 +87,7 @@ fn remotes(endpoints: &[String]) -> Result<Vec<Remote>, String> {
         };
         let (host, port) =
             split_host_port(bare).ok_or_else(|| format!("error parsing endpoint {}", quote(bare)))?;
-        // Like in Go's Sscanf, an invalid port is 0.
+        // An invalid port becomes 0, because that is what etcd gets from Go's `Sscanf`.
         remotes.push(Remote::new(host, port.parse().unwrap_or(0), 0));
     }
     if remotes.is_empty() {
@@ -140,7 +140,8 @@ mod tests {
         assert_eq!(named(&[]), Err("no endpoints found\n".into()));
     }
 
-    /// CVE-2020-15114.
+    /// Regression test for CVE-2020-15114: a gateway that forwards to itself loops until it runs out of file
+    /// descriptors.
     #[test]
     fn a_gateway_to_itself_is_refused() {
         let to = |host: &str, port| vec![Remote::new(host, port, 0)];

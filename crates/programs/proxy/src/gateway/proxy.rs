@@ -19,7 +19,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub struct Remote {
     pub host: String,
     pub port: u16,
-    /// That of its SRV record. A member with a higher number is used only if all with a lower one have failed.
+    /// The priority from the member's SRV record. Lower numbers are preferred, so a member is used only when all
+    /// members with a lower number have failed.
     priority: u16,
     active: Cell<bool>,
 }
@@ -89,7 +90,7 @@ impl Proxy {
             .await
     }
 
-    /// The next one in turn of the active members with the best priority.
+    /// Picks a member by round robin among the active members that have the best (lowest) priority.
     fn pick(&self) -> Option<&Remote> {
         let active = self.remotes.iter().filter(|remote| remote.active.get());
         let best = active.map(|remote| remote.priority).min()?;
@@ -108,12 +109,12 @@ impl Proxy {
             match client::connect_tcp(&remote.address()).await {
                 Ok(mut member) => {
                     let _ = set_socket_options(&client).and_then(|()| set_socket_options(&member));
-                    // An error ends both connections, and concerns only the client and the member.
+                    // An I/O error simply closes both connections. The client and the member notice that themselves.
                     let _ = tokio::io::copy_bidirectional(&mut client, &mut member).await;
                     return;
                 }
                 Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE)) => {
-                    // The member has not failed.
+                    // We are out of file descriptors, which isn't the member's fault, so it stays active.
                     return self
                         .log
                         .warn("failed to forward a connection")

@@ -1,5 +1,8 @@
-//! Responses to reads. A serializable read may receive the response of an earlier one, until this proxy writes to its
-//! range (grpcproxy/cache). Only requests with the same token share a response, because permissions differ.
+//! An LRU cache of range responses, from which the proxy answers serializable reads (grpcproxy/cache).
+//!
+//! A write through this proxy invalidates the entries that overlap its key range. The proxy can't see writes that
+//! bypass it, so entries also expire after a few seconds. The auth token is part of the cache key, because one user
+//! must not receive a response that was authorized for another.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -10,24 +13,26 @@ use prost::Message;
 use tokio::time::Instant;
 use types::Revision;
 
-/// The most responses: grpcproxy/cache/store.go.
+/// The maximum number of cached responses, as in grpcproxy/cache/store.go.
 const ENTRIES_MAX: usize = 2048;
-/// The most bytes of all responses.
+/// The maximum total size of the cached responses.
 const BYTES_MAX: usize = 64 << 20;
-/// Reads that began before this many writes are not stored.
+/// How many recent writes the cache remembers. If more writes than this happen during a read, its response isn't
+/// cached, because we can no longer tell whether it is stale.
 const WRITES_MAX: usize = 1024;
 
-/// Responses to requests with longer keys and tokens are not stored. Writes to longer keys count as writes to all keys.
+/// Size limit for the keys and token of a request. A larger read isn't cached, and a larger write is remembered as a
+/// write to all keys, so that huge keys can't fill the memory.
 const KEY_BYTES_MAX: usize = 4 << 10;
 
-/// How long a response is served. In this time, the proxy may miss writes at the members, and a client may read what its
-/// user may no longer read.
+/// How long an entry stays valid. This bounds how long the cache can hide a write that bypassed the proxy, or keep
+/// serving a user whose permission was revoked.
 const AGE_MAX: Duration = Duration::from_secs(5);
 
-/// Finds a response: the token and the request.
+/// The cache key, made of the auth token and the encoded request.
 type Key = (Option<String>, Bytes);
 
-/// The result of a search.
+/// The result of a cache lookup.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Found {
     Response(Bytes),
@@ -40,14 +45,14 @@ pub enum Found {
 #[derive(Default)]
 pub struct Cache {
     entries: HashMap<Key, Entry>,
-    /// The keys of the entries, by their last use.
+    /// The cache keys in LRU order, indexed by the value of `last_use` at their latest use.
     uses: BTreeMap<u64, Key>,
     last_use: u64,
     bytes: usize,
     compacted: Revision,
-    /// The ranges of the last writes. A read that began before a write to its range is not stored.
+    /// The key ranges of recent writes, used to detect a write that raced with a read of the same range.
     writes: VecDeque<(Bytes, Bytes)>,
-    /// The number of all writes.
+    /// The total number of writes so far, including those that have dropped out of `writes`.
     writes_count: u64,
 }
 
@@ -58,7 +63,7 @@ struct Entry {
     /// The response shows a past revision, so writes do not change it.
     is_past: bool,
     used: u64,
-    /// The member has answered later than this.
+    /// When the read began. The response is at least this fresh, so its age is measured from here.
     received_after: Instant,
 }
 
@@ -148,8 +153,9 @@ impl Cache {
         }
     }
 
-    /// Removes the responses that a write to this range may have changed. A write must call this before it is sent, and
-    /// again after its response. The search visits all entries, which are few.
+    /// Removes the responses that a write to this range may change. Call this both before sending the write and after
+    /// its response arrives, since a concurrent read may cache the old value in between. It scans all entries, which is
+    /// acceptable because there are few.
     pub fn invalidate(&mut self, key: &Bytes, range_end: &Bytes) {
         self.writes_count += 1;
         self.writes.push_back(match key.len() + range_end.len() {
@@ -174,12 +180,13 @@ impl Cache {
     }
 }
 
-/// A part of a message would keep the whole message in memory.
+/// Copies a slice out of a message, because a `Bytes` slice would keep the whole message in memory.
 fn copy(part: &Bytes) -> Bytes {
     Bytes::copy_from_slice(part)
 }
 
-/// A linearizable read may fill the cache for serializable ones.
+/// Builds the cache key. It ignores the `serializable` flag, so that the response to a linearizable read can serve
+/// later serializable reads.
 fn key_of(token: Option<&String>, request: &RangeRequest) -> Key {
     let request = RangeRequest {
         serializable: true,
@@ -188,7 +195,7 @@ fn key_of(token: Option<&String>, request: &RangeRequest) -> Key {
     (token.cloned(), request.encode_to_vec().into())
 }
 
-/// Whether two key ranges of requests overlap. An empty end means a single key, and `\0` no end.
+/// Whether two key ranges overlap. An empty range end means a single key, and `\0` means an unbounded range.
 pub fn overlap(a: (&Bytes, &Bytes), b: (&Bytes, &Bytes)) -> bool {
     let begins_before_end = |key: &Bytes, (start, end): (&Bytes, &Bytes)| match &end[..] {
         b"" => key <= start,
@@ -258,7 +265,7 @@ mod tests {
         assert_eq!(cache.len(), 4, "the compacted response was stored before");
     }
 
-    /// 1. A read begins. 2. A write to its range begins and ends. 3. The read returns the old value.
+    /// If a write to the same range completes while a read is in flight, the read may return the old value.
     #[test]
     fn a_read_that_a_write_overtook_is_not_stored() {
         let mut cache = Cache::default();
@@ -337,7 +344,7 @@ mod tests {
             let found = cache.get(now, token.as_ref(), &request);
             assert_eq!(found != Found::Nothing, is_stored, "{token:?}");
         }
-        // A write to a longer key concerns all reads in flight, because its key is not remembered.
+        // An oversized key isn't remembered, so a write to it makes every read in flight uncacheable.
         let began = cache.begin_read(now);
         cache.invalidate(&(long + "k").into(), &Bytes::new());
         cache.add(began, None, &request("a"), "x".into());

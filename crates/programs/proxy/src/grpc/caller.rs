@@ -1,4 +1,4 @@
-//! The client of a call: its token, its deadline, and the headers by which a member learns of both.
+//! The context of a client's call, such as its auth token and deadline, and the headers that pass it on to a member.
 
 use std::time::Duration;
 
@@ -16,12 +16,12 @@ const TOKEN_BYTES_MAX: usize = 16 << 10;
 /// The client of a call.
 #[derive(Clone, Default)]
 pub struct Caller {
-    /// The token of its user. The proxy passes it on, and never checks it.
+    /// The client's auth token. The proxy forwards it without checking it.
     pub token: Option<String>,
     /// Whether the call must fail while the cluster has no leader.
     pub requires_leader: bool,
     pub deadline: Option<Instant>,
-    /// The budget of its connection, which pays for responses while they arrive from a member.
+    /// The memory budget of the client's connection. A response is charged to it while it arrives from the member.
     pub memory: Budget,
 }
 
@@ -42,7 +42,7 @@ impl Caller {
         })
     }
 
-    /// The proxy itself, with a time limit.
+    /// The context for a call that the proxy makes on its own behalf.
     pub fn proxy(timeout: Duration) -> Caller {
         Caller {
             deadline: Instant::now().checked_add(timeout),

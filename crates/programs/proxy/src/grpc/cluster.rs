@@ -1,5 +1,8 @@
-//! The member list that clients see: the proxies that registered under `--resolver-prefix`, this proxy, or the members
-//! (grpcproxy/cluster.go, register.go; client/v3/naming/endpoints).
+//! Decides what `MemberList` returns, so that clients that sync their endpoints keep talking to proxies.
+//!
+//! The list shows all proxies that have registered under `--resolver-prefix`, or else just this proxy. Only when
+//! `--advertise-client-url` is empty do clients see the real members (grpcproxy/cluster.go, register.go;
+//! client/v3/naming/endpoints).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -136,7 +139,7 @@ impl Cluster {
         Ok(session)
     }
 
-    /// Follows the registered proxies, as long as the process runs.
+    /// Watches the prefix to keep the list of registered proxies up to date. Never returns.
     pub async fn follow(self: Rc<Self>) {
         loop {
             if let Err(status) = self.follow_once().await {
@@ -199,7 +202,7 @@ impl Cluster {
         Some((kv.key, proxy?))
     }
 
-    /// Replaces the endpoints by those of the member list, at this interval (clientv3 `Sync`).
+    /// Periodically refreshes the proxy's endpoints from the cluster's member list, like clientv3's `Sync`.
     pub async fn sync_endpoints(self: Rc<Self>, interval: Duration) {
         loop {
             tokio::time::sleep(interval).await;
@@ -212,7 +215,7 @@ impl Cluster {
                 .await
             {
                 Ok(list) => {
-                    // A learner refuses most calls, and a member that has not started has no name.
+                    // Skip learners, which refuse most calls, and members that haven't started yet, which have no name.
                     let usable = list
                         .members
                         .into_iter()
@@ -241,7 +244,8 @@ fn host_name() -> String {
     name.map_or_else(|_| String::new(), |name| name.trim().to_owned())
 }
 
-/// The value of a registered proxy. etcd's proxies read it, too (naming/endpoints/internal/update.go).
+/// The value that this proxy stores under its registration key. It has etcd's format, because etcd's proxies may share
+/// the prefix (naming/endpoints/internal/update.go).
 fn registration(address: &str) -> String {
     let metadata = json!({ "name": host_name() }).to_string();
     json!({ "Op": 0, "Addr": address, "Metadata": metadata }).to_string()

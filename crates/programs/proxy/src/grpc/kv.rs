@@ -1,5 +1,6 @@
-//! Reads and writes of clients (grpcproxy/kv.go). A serializable read may be served from the cache, a linearizable one
-//! never. A write through this proxy removes its range from the cache.
+//! The proxy's KV service (grpcproxy/kv.go). Serializable reads are answered from the response cache where possible,
+//! and writes invalidate the ranges that they touch. Linearizable reads never use that cache, but may be answered by
+//! `leasing` if it is enabled.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,7 +21,7 @@ use crate::grpc::leasing::{Leasing, written_ranges};
 use crate::grpc::metrics::{Metrics, add};
 use crate::grpc::store::Store;
 
-/// A write to more ranges empties the cache, because each range costs a search of all entries.
+/// A write that touches more ranges than this clears the whole cache, because each range costs a full scan.
 const INVALIDATED_RANGES_MAX: usize = 128;
 
 /// The reads and writes of clients.
@@ -44,7 +45,7 @@ impl Kv {
     /// Runs `Range`.
     pub async fn read(&self, message: Bytes, caller: &Caller) -> Result<Bytes, Status> {
         let Ok(request) = pb::RangeRequest::decode(message.clone()) else {
-            // The member reports why it cannot decode the message.
+            // Forward the undecodable message anyway, so that the client gets the member's own error.
             return self.store.call(Method::Range, message, caller).await;
         };
         let token = caller.token.as_ref();
@@ -108,7 +109,7 @@ impl Kv {
         self.metrics.cached.set(cache.len());
     }
 
-    /// Must be called after a request that has written unknown keys, for example the end of a lease.
+    /// Clears the cache. Call this after a request that changes keys which it doesn't name, such as a lease revocation.
     pub fn invalidate_all(&self) {
         self.invalidate(&[(Bytes::new(), Bytes::from_static(b"\0"))]);
     }
@@ -146,7 +147,7 @@ fn encode(response: Response) -> Bytes {
     encoded.into()
 }
 
-/// The member refuses such requests.
+/// Whether a write names an empty key, which the member will reject.
 fn has_empty_key(ranges: &[(Bytes, Bytes)]) -> bool {
     ranges.iter().any(|(key, _)| key.is_empty())
 }

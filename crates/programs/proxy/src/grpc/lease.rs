@@ -1,5 +1,7 @@
-//! Renewals of leases. All clients with the same token share one stream to a member. Each renewal is sent, because a client
-//! counts the time of its lease from its own request.
+//! Multiplexes lease keep-alives: all clients with the same auth token share one stream to a member.
+//!
+//! Renewals are never merged, even for the same lease. A client counts the TTL from the moment it sent its own request,
+//! so answering it with an earlier renewal would make it overestimate how long the lease lasts.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -24,7 +26,7 @@ use crate::grpc::reply::Outbox;
 use crate::grpc::requests::Requests;
 use crate::grpc::store::Store;
 
-/// How many renewals of one client may be in flight. Further ones are not read.
+/// How many renewals a client may have in flight before the proxy stops reading its stream.
 const IN_FLIGHT_MAX: usize = 1000;
 
 /// A shared stream without renewals ends after this time.
@@ -37,7 +39,7 @@ pub struct Renewals {
     shared: RefCell<HashMap<Key, Rc<Shared>>>,
 }
 
-/// The token, and whether the cluster must have a leader.
+/// Clients share a stream if they agree on the auth token and on whether they require a leader.
 type Key = (Option<String>, bool);
 
 /// A stream to a member that several clients use.
@@ -48,7 +50,7 @@ struct Shared {
     _memory: Reservation,
 }
 
-/// The call of a client.
+/// One client's `LeaseKeepAlive` call.
 struct Renewer {
     outbox: Rc<Outbox>,
     in_flight: Cell<usize>,
@@ -125,7 +127,7 @@ impl Renewals {
         Some(shared)
     }
 
-    /// Carries renewals until an error, or until there have been none for a while.
+    /// Runs a shared stream until it fails or has been idle for `IDLE_MAX`.
     async fn run(self: Rc<Self>, key: Key, shared: Rc<Shared>, mut queue: UnboundedReceiver<LeaseId>) {
         let caller = Caller {
             token: key.0.clone(),
@@ -155,7 +157,7 @@ async fn forward(
     loop {
         let is_idle = shared.waiting.borrow().is_empty();
         tokio::select! {
-            // A renewal that has arrived goes before the end of an idle stream.
+            // Poll in order, so that the idle timeout can't close the stream while a renewal is queued.
             biased;
             lease = queue.recv() => match lease {
                 Some(id) => stream.send(&LeaseKeepAliveRequest { id: id.0 })?,

@@ -1,12 +1,14 @@
-//! `--experimental-leasing-prefix`: serves linearizable reads from memory (client/v3/leasing).
+//! Implements `--experimental-leasing-prefix`, which serves linearizable reads from memory (client/v3/leasing).
 //!
-//! A proxy *owns* a key while the leasing key, which is the prefix followed by the key, is attached to its lease. All
-//! clients of the protocol follow these rules:
-//! - A write compares that no other client owns its keys, in the same transaction.
-//! - A writer that finds an owner sets the leasing key to `REVOKE`, and waits until the owner has deleted it.
+//! A cached value is only safe for linearizable reads if nobody can change the key unnoticed. A proxy therefore takes
+//! *ownership* of a key by creating a *leasing key* (the prefix followed by the key) that is attached to its lease.
+//! Every writer must follow two rules:
 //!
-//! So an owner knows of each write to its keys, because it sends them all. A write empties the stored value; the next
-//! read fills it again. The stored value is used only while the lease exists for certain.
+//! - Wrap each write in a transaction that checks that nobody else owns the keys.
+//! - If a key has an owner, set the leasing key to `REVOKE`, and wait until the owner has deleted it.
+//!
+//! As a result, all writes to an owned key pass through its owner. A write clears the cached value, and the next read
+//! fetches it again. The proxy uses cached values only while it is certain that its lease hasn't expired.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -36,9 +38,9 @@ use crate::grpc::store::{Store, Watching};
 
 /// The TTL of the proxy's lease: concurrency/session.go.
 const TTL_SECONDS: i64 = 60;
-/// The value by which another client asks for a key.
+/// The value that another client writes to a leasing key to ask the owner to give the key up.
 const REVOKE: &[u8] = b"REVOKE";
-/// A key that another client asked for is not acquired again for this time: leasing/cache.go.
+/// After giving up a key on request, the proxy waits this long before acquiring it again (leasing/cache.go).
 const REVOKED_PAUSE: Duration = Duration::from_secs(2);
 /// A write that waits for an owner tries again after this time, even if it has not seen the deletion.
 const OWNER_PAUSE: Duration = Duration::from_millis(500);
@@ -46,7 +48,7 @@ const OWNER_PAUSE: Duration = Duration::from_millis(500);
 const SESSION_PAUSE: Duration = Duration::from_secs(1);
 /// The time limit of requests that no client waits for.
 const ATTEMPT_MAX: Duration = Duration::from_secs(5);
-/// The most keys that this proxy owns.
+/// The maximum number of keys that this proxy owns at a time.
 const OWNED_MAX: usize = 10_000;
 
 /// The keys that this proxy owns, and their values.
@@ -56,7 +58,7 @@ pub struct Leasing {
     prefix: Namespace,
     first: Bytes,
     state: RefCell<State>,
-    /// A leasing key was deleted.
+    /// Notified whenever a leasing key is deleted, to wake writes that are waiting for an owner.
     deleted: Notify,
     log: Log,
 }
@@ -67,7 +69,8 @@ struct State {
     owned: HashMap<Bytes, Owned>,
     /// Keys that other clients have asked for, and when.
     revoked: HashMap<Bytes, Instant>,
-    /// How often this proxy has given up a key for a write. A response that was in flight may own such a key.
+    /// Counts the keys given up so far. An acquisition that sees this change while it is in flight may already have
+    /// lost its key, so it must not assume ownership.
     released: u64,
 }
 
@@ -94,10 +97,11 @@ impl State {
     }
 }
 
-/// Marks the owned keys of a write until its end, so that no read stores an old value.
+/// A guard that marks owned keys as being written, so that no concurrent read caches an old value.
 struct Writing<'a> {
     state: &'a RefCell<State>,
-    /// The keys, each with [`Owned::created`]. A key that is released and acquired again does not count this write.
+    /// The keys, each with its [`Owned::created`]. That revision tells us if a key has since been released and acquired
+    /// again, in which case its new counters don't include this write.
     keys: Vec<(Bytes, Revision)>,
     /// The member has responded. Without a response, the write may still be applied later, so the keys are given up.
     is_answered: bool,
@@ -132,13 +136,14 @@ impl Leasing {
         })
     }
 
-    /// Reads one key from memory, and acquires it if possible. `None` means that the member must respond.
+    /// Serves a single-key read, from memory if we own the key, and otherwise tries to acquire the key. Returns `None`
+    /// if the caller should forward the read to a member instead.
     pub async fn read(
         &self,
         request: &pb::RangeRequest,
         caller: &Caller,
     ) -> Result<Option<pb::RangeResponse>, Status> {
-        // Users have different permissions, which only the member knows.
+        // Reads with an auth token are always forwarded, because only the member can check permissions.
         let is_simple = request.range_end.is_empty() && request.revision == 0 && !request.key.is_empty();
         if !is_simple || caller.token.is_some() || self.state.borrow().lease().is_none() {
             return Ok(None);
@@ -161,7 +166,7 @@ impl Leasing {
                 return Ok(None);
             }
             return match self.acquire(request, caller).await {
-                // These errors concern only the leasing key.
+                // These errors come from creating the leasing key, so a plain read can still succeed.
                 Err(status) if [LEASE_NOT_FOUND, NO_SPACE].contains(&status) => Ok(None),
                 result => result.map(Some),
             };
@@ -219,12 +224,13 @@ impl Leasing {
         let created = Revision(header.map_or(0, |header| header.revision));
         let is_released = self.state.borrow().released != released;
         if response.succeeded && is_released {
-            // The key may be one of those that were given up. If this fails, its next writer asks for it.
+            // A key was given up in the meantime, and it may be this one, so delete our leasing key. If the deletion
+            // fails, the next writer will ask us to revoke it.
             let _ = self.delete(key, created, caller).await;
             return Ok(selected);
         }
         let mut state = self.state.borrow_mut();
-        // The session may have changed in the meantime. The leasing key then ends with the old lease.
+        // Take ownership only if the session is still the same. Otherwise the leasing key expires with the old lease.
         if response.succeeded && state.lease() == Some(lease) {
             let owned = Owned {
                 created,
@@ -237,8 +243,8 @@ impl Leasing {
         Ok(selected)
     }
 
-    /// Runs a write while no other client owns its keys. It is sent again only if the comparison failed, so that it had
-    /// no effect.
+    /// Runs a write in a transaction that checks that no other client owns its keys. The write is retried only when
+    /// that check failed, so it can't be applied twice.
     pub async fn write(&self, request: Request, caller: &Caller) -> Result<Response, Status> {
         let mut ranges = Vec::new();
         written_ranges(&request, &mut ranges);
@@ -247,7 +253,8 @@ impl Leasing {
             for (key, range_end) in ranges.iter().filter(|(_, range_end)| !range_end.is_empty()) {
                 self.release_range(key, range_end, caller).await?;
             }
-            // A read may have acquired a key since the last attempt. No task runs between this and the comparisons.
+            // Mark the keys afresh on each attempt, since a read may have acquired some of them. There is no `await`
+            // between here and building the comparisons, so both see the same ownership.
             let mut writing = self.begin_write(&ranges);
             let (mut compare, mut failure) = (Vec::new(), Vec::new());
             for (key, range_end) in &ranges {
@@ -311,7 +318,8 @@ impl Leasing {
         }
     }
 
-    /// Gives up the own keys in a range. A comparison cannot tell them from those of other clients.
+    /// Gives up all keys that we own in a range, because a range comparison can't tell our leasing keys from those of
+    /// other clients.
     async fn release_range(&self, key: &Bytes, range_end: &Bytes, caller: &Caller) -> Result<(), Status> {
         let mut released = Vec::new();
         self.state.borrow_mut().owned.retain(|owned_key, owned| {
@@ -327,7 +335,7 @@ impl Leasing {
         Ok(())
     }
 
-    /// Deletes a leasing key that was created at this revision.
+    /// Deletes a key's leasing key, unless it has been created anew since revision `created`.
     async fn delete(&self, key: &Bytes, created: Revision, caller: &Caller) -> Result<(), Status> {
         let key = self.leasing_range(key, &Bytes::new()).0;
         let txn = pb::TxnRequest {
@@ -406,7 +414,7 @@ impl Leasing {
             self.state.borrow_mut().owned.clear();
             let session = self.state.borrow_mut().session.take();
             if let Some(session) = session {
-                // Writes would wait for the leasing keys until the lease expires.
+                // Revoke the lease now, or writers would have to wait for our leasing keys until it expires.
                 session.revoke(&self.store.members).await;
             }
             tokio::time::sleep(SESSION_PAUSE).await;
@@ -499,7 +507,7 @@ fn only(key: &Bytes) -> pb::RangeRequest {
     }
 }
 
-/// Compares that all keys of a range were created before `revision`, or do not exist.
+/// Builds a comparison that succeeds if every existing key in the range was created before `revision`.
 fn created_before(key: &Bytes, range_end: &Bytes, revision: Revision) -> pb::Compare {
     pb::Compare {
         result: CompareResult::Less.into(),
@@ -524,7 +532,7 @@ pub fn written_ranges(request: &Request, ranges: &mut Vec<(Bytes, Bytes)>) {
     }
 }
 
-/// Whether the key ends with a lease. This proxy would not learn of that.
+/// Whether the key is attached to a lease. Such a value can't be cached, since we wouldn't notice its expiry.
 fn expires(value: &pb::RangeResponse) -> bool {
     value.kvs.iter().any(|kv| kv.lease != 0)
 }

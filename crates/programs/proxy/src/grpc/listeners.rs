@@ -29,10 +29,10 @@ use crate::grpc::services::Services;
 /// so it has to be longer than the usual scrape intervals.
 const HEAD_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// The memory of an idle connection, and of a request without its headers.
+/// The memory charged for an idle connection, and for a request (excluding its headers).
 const CONNECTION_BYTES: usize = 32 << 10;
 const REQUEST_BYTES: usize = 8 << 10;
-/// The buffer of an HTTP/1 connection, which only asks for pages.
+/// The buffer size for HTTP/1. It can be small, because HTTP/1 is only used for the metrics and health pages.
 const HTTP1_BUFFER_BYTES: usize = 16 << 10;
 
 /// Serves the connections of all listeners.
@@ -68,7 +68,7 @@ impl Server {
         accept_all(&log, listener, |incoming, acceptor| {
             let (kind, tls) = (acceptor.kind, acceptor.tls.clone());
             let memory = self.services.memory.child();
-            // The proxy cannot check a token, so all its clients are equal.
+            // The proxy can't verify tokens, so the memory budget treats every client as authenticated.
             memory.log_in();
             let server = self.clone();
             spawn_local(async move {

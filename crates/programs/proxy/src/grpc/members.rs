@@ -1,5 +1,5 @@
-//! Calls to the members. Most methods pass through as they are: the proxy does not decode their messages. A call is sent
-//! once; clients know better than the proxy which requests may be repeated.
+//! The proxy's connections to the members. Most messages are forwarded without being decoded. This layer never retries
+//! a call, because only the client knows whether its request is safe to repeat.
 
 use api::error::{Code, REQUEST_TOO_MANY_REQUESTS, Status};
 use api::method::{Method, Shape};
@@ -12,17 +12,17 @@ use prost::Message;
 
 use crate::grpc::caller::Caller;
 
-/// The memory of a stream to a member, without its key range and its token.
+/// The memory charged for a stream to a member, excluding its key range and token.
 pub const STREAM_BYTES: usize = 8 << 10;
 
 /// The connections to the members.
 pub struct Members {
     calls: Pool,
-    /// Calls that can last forever, such as watches and locks, have connections of their own, and so have lease renewals.
-    /// Otherwise they could use up the streams or the flow-control window that short calls need.
+    /// Long-lived calls (such as watches and locks) and lease renewals each get a separate connection pool. Otherwise
+    /// they could use up the streams or the flow-control window that short calls need.
     lasting: Pool,
     renewals: Pool,
-    /// The longest request.
+    /// The maximum request size, from `--max-send-bytes`.
     request_bytes_max: usize,
 }
 
@@ -51,7 +51,7 @@ impl Members {
         let work = async {
             let mut stream = self.open(path, message, caller).await?;
             let bytes = caller.memory.cap(stream.next_length().await?.unwrap_or(0));
-            // A read has had no effect, so it can still be refused before its response fills the memory.
+            // A read has no side effects, so it can still be refused if there is no memory for its response.
             let _memory = match path == Method::Range.path() {
                 true => caller.memory.try_reserve(Purpose::Responses, bytes),
                 false => Ok(caller.memory.reserve(Purpose::Responses, bytes)),
@@ -66,7 +66,7 @@ impl Members {
         caller.within(work).await
     }
 
-    /// The same with messages that are encoded here.
+    /// Like `unary`, but encodes the request and decodes the response.
     pub async fn request<R: Message + Default>(
         &self,
         path: &str,

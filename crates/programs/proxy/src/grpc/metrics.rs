@@ -1,4 +1,4 @@
-//! The numbers of the proxy, and their page under the names of etcd's proxy (grpcproxy/metrics.go).
+//! The proxy's Prometheus metrics, exported under the same names as in etcd's proxy (grpcproxy/metrics.go).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -10,19 +10,19 @@ use listener::metrics::process::{Process, write_go, write_process};
 use listener::metrics::text::Text;
 use listener::route::Route;
 
-/// The numbers of the proxy.
+/// The proxy's counters and gauges.
 #[derive(Default)]
 pub struct Metrics {
     pub cache_hits: Cell<u64>,
     pub cache_misses: Cell<u64>,
     pub cached: Cell<usize>,
-    /// Watchers that share the watch of another one.
+    /// The number of watchers that are coalesced onto another watcher's watch.
     pub watchers_shared: Cell<usize>,
-    /// Responses of members that several watchers received, counted for each watcher after the first.
+    /// Watch responses saved by coalescing. A response that goes to `n` watchers counts as `n - 1`.
     pub events_shared: Cell<u64>,
     /// Successful and failed health checks.
     pub health: [Cell<u64>; 2],
-    /// By the path of the method. Only known methods are counted.
+    /// Call statistics by gRPC method path. Only known methods are counted.
     calls: RefCell<BTreeMap<&'static str, MethodCalls>>,
 }
 
@@ -35,7 +35,7 @@ struct MethodCalls {
     handled: BTreeMap<Code, u64>,
 }
 
-/// Adds to a number.
+/// Increments a counter by `count`.
 pub fn add(number: &Cell<u64>, count: u64) {
     number.set(number.get() + count);
 }
@@ -67,7 +67,7 @@ impl CallRecord {
         record
     }
 
-    /// Counts a message of the client.
+    /// Counts a message received from the client.
     pub fn received(&self) {
         self.count(|calls| calls.received += 1);
     }

@@ -1,10 +1,12 @@
-//! `etcd grpc-proxy start`: serves many clients from few connections to the members (server/etcdmain/grpc_proxy.go).
+//! `etcd grpc-proxy start`, which serves many clients over a few connections to the members
+//! (server/etcdmain/grpc_proxy.go).
 //!
-//! Clients call the proxy like a member. Most calls go to a member unchanged. The proxy shares the watches of a key range,
-//! renewals of leases and the responses to serializable reads. It stores nothing, and never decides who may do what: the
-//! token of a client goes with each call.
+//! To a client, the proxy looks like a member. It forwards most calls unchanged, and takes load off the cluster by
+//! coalescing watches on the same key range, multiplexing lease renewals and caching serializable reads. It has no
+//! persistent state and makes no authorization decisions itself: the client's auth token is passed along with each
+//! call.
 //!
-//! One thread runs everything, so no state needs a lock.
+//! Everything runs on one thread, so shared state needs no locks.
 //!
 //! Start with `services`, which decides whether the proxy handles a call itself or forwards it through `members`.
 //! `watch` groups the watchers of a key range, `kv` answers reads from `cache` or `leasing` where it can, `lease`
@@ -59,7 +61,7 @@ use self::services::Services;
 use self::store::Store;
 use self::watch::Watches;
 
-/// How long a connection to a member may take.
+/// Timeout for connecting to a member.
 const DIAL_MAX: Duration = Duration::from_secs(5);
 
 /// The command line, for help and shell completion.

@@ -13,7 +13,7 @@ use prost::Message;
 
 use crate::grpc::members::decode;
 
-/// The status of grpc-go.
+/// The error that grpc-go returns for a request that it can't decode.
 const UNDECODABLE: Status = Status::new(
     Code::Internal,
     "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data",
@@ -87,13 +87,15 @@ impl Namespace {
         message: Bytes,
         change: impl FnOnce(&mut M) -> Result<(), Status>,
     ) -> Result<Bytes, Status> {
-        // etcd decodes some messages that fail here, and would apply them without the prefix.
+        // Never forward a message that we can't decode. etcd's decoder accepts some of them, and would apply the
+        // request without the prefix, outside the namespace.
         let mut decoded = M::decode(message).map_err(|_| UNDECODABLE)?;
         change(&mut decoded)?;
         Ok(decoded.encode_to_vec().into())
     }
 
-    /// An empty key is an error. With the prefix, the member would accept it.
+    /// Adds the prefix to a key that must not be empty. We reject an empty key here, because the member could no longer
+    /// recognize it once it has the prefix.
     fn add_to_existing(&self, key: &mut Bytes, range_end: &mut Bytes) -> Result<(), Status> {
         if key.is_empty() {
             return Err(EMPTY_KEY);
@@ -236,7 +238,8 @@ mod tests {
         assert_eq!(Namespace::default().add(Method::Txn, "x".into()), Ok("x".into()));
     }
 
-    /// The limit has the wrong wire type. etcd takes it for an unknown field.
+    /// The request's `limit` field has the wrong wire type. We can't decode it, but etcd would skip it as an unknown
+    /// field.
     #[test]
     fn a_request_that_cannot_be_decoded_is_not_forwarded() {
         let range = Bytes::from_static(b"\x0a\x03q/a\x1a\x01x");

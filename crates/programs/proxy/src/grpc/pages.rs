@@ -1,4 +1,5 @@
-//! The HTTP pages of the proxy: metrics and health of a member and of the proxy (grpcproxy/health.go, metrics.go).
+//! The proxy's HTTP endpoints. `/metrics` and `/health` report on the members, while `/proxy/metrics` and
+//! `/proxy/health` report on the proxy itself (grpcproxy/health.go, metrics.go).
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -30,9 +31,9 @@ const METRICS_MAX: Duration = Duration::from_secs(10);
 pub struct Pages {
     pub store: Rc<Store>,
     pub metrics: Rc<Metrics>,
-    /// How members are reached for their metrics.
+    /// Connection settings for fetching the members' metrics.
     pub to_members: Config,
-    /// How this proxy is reached at its own address. `None` if it has none.
+    /// Connection settings with which `/proxy/health` calls this proxy, or `None` if it has no address to call.
     pub to_proxy: Option<Config>,
     pub log: Log,
 }
@@ -133,7 +134,7 @@ fn probe() -> RangeRequest {
     }
 }
 
-/// A member that refuses the read because of its permissions is healthy.
+/// Evaluates the read of a health check. A permission error counts as healthy, since the member did respond.
 fn read_succeeds(result: Result<(), Status>) -> Result<(), String> {
     match result {
         Err(status) if status != PERMISSION_DENIED && status != USER_EMPTY => {

@@ -1,5 +1,7 @@
-//! The responses to a client: pages, single messages, and streams with a queue. The service that fills a queue asks
-//! whether it has room; the queue itself drops nothing.
+//! Response bodies: HTTP pages, unary gRPC responses and gRPC streams.
+//!
+//! A stream's messages wait in an `Outbox` until the client accepts them. The outbox never drops a message because it
+//! is full, so backpressure depends on each service checking for room before it produces more.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -23,7 +25,7 @@ use tokio::sync::Notify;
 
 use crate::grpc::metrics::CallRecord;
 
-/// A queue with at least this many bytes has no room.
+/// An outbox counts as full once it holds this many bytes.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 
 /// The memory of a queued message besides its bytes.
@@ -148,9 +150,10 @@ pub struct Outbox {
 struct State {
     queue: VecDeque<Piece>,
     bytes: usize,
-    /// The size of the last message that was taken from the queue, which is unsent until the next one is asked for.
+    /// The size of the message most recently taken from the queue. It counts as unsent until the connection asks for
+    /// the next message.
     taken_bytes: usize,
-    /// The part of the unsent bytes that other clients share, and for which the root budget pays.
+    /// How many of the unsent bytes are shared with other clients, and therefore charged to the root budget.
     shared_bytes: usize,
     memory: Reservation,
     turns: u64,
@@ -162,7 +165,7 @@ struct State {
 }
 
 impl Outbox {
-    /// `call` belongs to the budget that is charged for the queued messages.
+    /// Creates an empty outbox. Queued messages are charged to the same budget as the reservation `call`.
     pub fn new(record: CallRecord, room: Rc<Notify>, call: Reservation) -> Rc<Outbox> {
         Rc::new(Outbox {
             state: RefCell::new(State {

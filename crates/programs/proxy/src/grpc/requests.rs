@@ -1,4 +1,4 @@
-//! The messages that a client sends in one call. Their length is limited before memory is allocated.
+//! Reads the messages that a client sends in one call, enforcing the size limit before allocating memory for them.
 
 use std::future::poll_fn;
 use std::rc::Rc;
@@ -39,8 +39,8 @@ impl Requests {
         })
     }
 
-    /// The next message of a stream, or `None` after the last one. It is not read before `responses` has room, so a client
-    /// must read to go on.
+    /// Returns the next message, or `None` at the end of the stream. It first waits for room in `responses`, which
+    /// applies backpressure to a client that sends requests without reading the responses.
     pub async fn next<M: Message + Default>(&mut self, responses: &Outbox) -> Result<Option<M>, Status> {
         // The text is grpc-go's.
         const INVALID: Status = Status::new(

@@ -99,7 +99,7 @@ impl Services {
             return send(Reply::to_call(result), stream).await;
         }
         let outbox = self.watches.outbox(record, memory.reserve(Purpose::Responses, 0));
-        // Only one task may wait for a stream, so both directions run in this one.
+        // Only one task may poll an HTTP/2 stream, so this task drives both directions.
         let sending = send(Reply::to_stream(outbox.clone()), stream);
         tokio::join!(self.stream(log, requests, outbox, caller), sending);
     }
@@ -112,7 +112,7 @@ impl Services {
             }
             Route::Member(Method::Compact) => self.kv.compact(message, caller).await,
             Route::Member(Method::MemberList) => self.cluster.member_list(message, caller).await,
-            // These delete or write keys that are not in the request.
+            // These calls change keys that the request doesn't name, so the whole cache has to be cleared.
             Route::Member(Method::LeaseRevoke) | Route::Recipe(_) => {
                 let result = self.store.members.unary(route.path(), message, caller).await;
                 if route != Route::Recipe(Recipe::Leader) {
@@ -197,7 +197,8 @@ impl CallLog {
     }
 }
 
-/// The content of a request without values and passwords. Requests that may have other secrets show only their length.
+/// Describes a request for the log, leaving out values. For anything but a KV request it shows only the length, because
+/// the request might contain a password or another secret.
 fn describe(route: Route, message: &Bytes) -> String {
     let bytes = message.clone();
     let described = match route {

@@ -26,7 +26,7 @@ pub struct Session {
     /// The ID of the lease.
     pub lease: LeaseId,
     ttl: Duration,
-    /// The lease exists at least until then, by the clock of this process.
+    /// The lease is guaranteed to exist until this time, because we count the TTL from when we sent the request.
     valid_until: Cell<Instant>,
 }
 
@@ -54,7 +54,7 @@ impl Session {
         Instant::now() < self.valid_until.get()
     }
 
-    /// Renews the lease until it has expired.
+    /// Keeps the lease alive, and returns once it has expired or may have expired.
     pub async fn keep(&self, members: &Members) {
         let mut pause = self.ttl / 3;
         while self.is_valid() {
@@ -71,7 +71,7 @@ impl Session {
         }
     }
 
-    /// Tries once to end the lease. Otherwise it expires.
+    /// Makes one attempt to revoke the lease. If that fails, the lease will simply expire.
     pub async fn revoke(&self, members: &Members) {
         let (request, caller) = (
             LeaseRevokeRequest { id: self.lease.0 },
@@ -96,6 +96,6 @@ impl Session {
 }
 
 fn seconds(ttl: i64) -> Duration {
-    // An hour is more than the pauses here need, and cannot overflow the clock.
+    // Cap the TTL at an hour, which is enough for scheduling renewals and can't overflow an `Instant`.
     Duration::from_secs(u64::try_from(ttl).unwrap_or(0).min(3600))
 }

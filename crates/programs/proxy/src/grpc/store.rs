@@ -1,5 +1,6 @@
-//! The keys of the cluster as clients of this proxy see them: with `--namespace`, and with
-//! `--experimental-serializable-ordering` never older than before (client/v3/ordering).
+//! The proxy's view of the key space. This layer over `members` applies `--namespace`, and implements
+//! `--experimental-serializable-ordering`, which guarantees that a read never returns an older revision than an earlier
+//! response did (client/v3/ordering).
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -22,11 +23,11 @@ use crate::grpc::caller::Caller;
 use crate::grpc::members::{Members, decode};
 use crate::grpc::namespace::Namespace;
 
-/// Pause after a failed read at the start, and the time limit of such a read.
+/// The pause between attempts, and the timeout per attempt, for the initial read in `begin_order`.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const ATTEMPT_MAX: Duration = Duration::from_secs(5);
 
-/// How often all members are asked for a revision that is not too old.
+/// How many times a read goes round all the members in search of a recent enough revision.
 const ROUNDS: usize = 5;
 
 /// No member has a revision as new as one that a client has seen. The text is etcd's.
@@ -67,8 +68,8 @@ impl Store {
         }
     }
 
-    /// With ordering: waits for the first linearizable read. From then on, no response is older than this proxy has
-    /// started.
+    /// If ordering is enabled, waits until a linearizable read succeeds. Its revision becomes the lower bound for all
+    /// reads, so that restarting the proxy can't take clients back in time.
     pub async fn begin_order(&self, log: &Log) {
         if self.newest.is_none() {
             return;
@@ -93,7 +94,7 @@ impl Store {
         }
     }
 
-    /// Whether a client may see a response: it is not older than an earlier one.
+    /// Whether ordering allows a client to see this response. Always true if ordering is off.
     pub fn is_new_enough(&self, response: &Bytes) -> bool {
         let newest = self.newest.as_ref();
         newest.is_none_or(|newest| revision_of(response) >= newest.get())
@@ -121,7 +122,7 @@ impl Store {
         Err(TOO_OLD)
     }
 
-    /// The same with messages that are decoded here.
+    /// Like `call`, but encodes the request and decodes the response.
     pub async fn request<R: Message + Default>(
         &self,
         method: Method,
@@ -137,7 +138,7 @@ impl Store {
         self.members.open(method.path(), message, caller).await
     }
 
-    /// Removes the namespace from a response of such a stream.
+    /// Strips the namespace prefix from a response on a stream from `open`.
     pub fn received(&self, method: Method, response: Bytes) -> Result<Bytes, Status> {
         self.namespace.remove_from(method, response)
     }
@@ -181,7 +182,7 @@ pub struct Watching {
 }
 
 impl Watching {
-    /// The next response. It can be awaited again after it was canceled.
+    /// Returns the next response. This is cancel safe, so it can be used in `select!`.
     pub async fn next(&mut self) -> Result<WatchResponse, Status> {
         const ENDED: Status = Status::new(Code::Unavailable, "the member has ended the watch");
         let mut response: WatchResponse = decode(self.stream.next().await?.ok_or(ENDED)?)?;

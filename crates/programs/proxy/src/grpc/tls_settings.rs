@@ -47,8 +47,8 @@ pub fn listener(info: &Info, log: &Log) -> Result<ListenerTls, String> {
     })
 }
 
-/// The settings for members. The certificate must have no common name: members would take that for a user, and ignore the
-/// tokens of clients (etcd issue 11970).
+/// The TLS settings for connections to the members. The certificate must not have a common name, because members would
+/// treat it as a user name and ignore the clients' tokens (etcd issue 11970).
 pub fn for_members(settings: &Settings, log: &Log) -> Result<Security, String> {
     let info = Info {
         cert_file: settings.cert.clone(),

@@ -1,5 +1,5 @@
-//! One response of a member, shared by reference between all watchers of a group. It is encoded once for each combination
-//! of options that watchers have.
+//! A member's watch response, shared by all watchers in a group. Its events are encoded once per combination of watch
+//! options instead of once per watcher, which keeps fan-out cheap.
 
 use std::cell::OnceCell;
 
@@ -46,9 +46,10 @@ impl Options {
 pub struct Batch {
     pub header: ResponseHeader,
     events: Vec<Event>,
-    /// The encoded events, by the number of the options.
+    /// The lazily encoded events for each combination of options, indexed by `Options::number`.
     encoded: [OnceCell<Bytes>; 8],
-    /// If several watchers share the encoded events: the root budget, which then pays for them, and the number of watchers.
+    /// Set if several watchers share the batch. Holds the root budget, to which the encoded events are then charged,
+    /// and the number of watchers.
     pub payer: Option<(Budget, usize)>,
 }
 
@@ -93,8 +94,8 @@ impl Batch {
         }
     }
 
-    /// How many bytes of a result of [`Batch::encoded`] need not be charged to a client. Each client is still charged
-    /// its share, or frozen clients could fill the root budget and get the others evicted in their place.
+    /// How many bytes of `encoded` (from [`Batch::encoded`]) are exempt from a client's own budget. Each client still
+    /// pays its share, because otherwise stalled clients could fill the root budget and get healthy clients evicted.
     pub fn shared_bytes(&self, encoded: &Bytes) -> usize {
         match &self.payer {
             Some((root, watchers)) if encoded.len() >= root.negligible_bytes() => {
@@ -110,7 +111,8 @@ impl Batch {
             prev_kv: event.prev_kv.clone().filter(|_| options.prev_kv),
             ..event.clone()
         });
-        // The fields of a message may be encoded apart from each other. The head follows the watcher.
+        // Encode only the events. Concatenated protobuf messages merge, so each watcher can prepend its own header and
+        // watch ID.
         let response = WatchResponse {
             events: events.collect(),
             ..WatchResponse::default()

@@ -1,8 +1,8 @@
-//! A group of watchers that share one watch of a member. This module decides which events each of them has received; it
-//! does no I/O.
+//! A group of watchers that share a single watch on a member. This module only tracks which events each watcher has
+//! received, and leaves the I/O to its parent.
 //!
-//! All events before `next` were given to the watchers. The group also remembers the last events, so that a watcher that
-//! is a little behind can join it.
+//! The invariant is that every event before the group's `next` revision has been delivered to its watchers. The group
+//! also keeps a short history of recent events, so that a watcher that is slightly behind can still join.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -24,7 +24,7 @@ const RECENT_BYTES_MAX: usize = 256 << 10;
 /// How many responses with past events a group remembers.
 const RECENT_MAX: usize = 1000;
 
-/// The key range of a watch, and whether it must end without a leader.
+/// What watchers must have in common to share a group: the key range, and whether they require a leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Span {
     pub key: Bytes,
@@ -35,15 +35,16 @@ pub struct Span {
 /// Watchers that share one watch of a member.
 pub struct Group {
     pub span: Span,
-    /// The token of the watch. The watchers may have others: each was checked when it joined.
+    /// The auth token used for the member's watch. Watchers may have different tokens, so the permissions of each
+    /// watcher are checked separately.
     pub token: Option<String>,
     /// The first revision whose events the group has not received.
     next: Cell<Revision>,
     watchers: RefCell<BTreeMap<u64, Rc<Watcher>>>,
     recent: RefCell<Recent>,
-    /// The member must be asked for its revision.
+    /// Set when the group's task should send a progress request to the member.
     pub wants_progress: Cell<bool>,
-    /// The task of the group must look at its state.
+    /// Wakes the group's task when its state changes.
     pub changed: Notify,
     memory: Budget,
     _reservation: Reservation,
@@ -100,7 +101,7 @@ impl Group {
         self.watchers.borrow().is_empty()
     }
 
-    /// Whether a watcher that has not received the events from `next` on can join without missing one.
+    /// Whether the group's history reaches back to revision `next`, so that a watcher can join there without a gap.
     pub fn covers(&self, next: Revision) -> bool {
         self.recent.borrow().from <= next
     }
@@ -115,7 +116,7 @@ impl Group {
         }
         watcher.set_group(self);
         self.change(|watchers| watchers.insert(watcher.number, watcher));
-        // The task of the group may wait because no other watcher has room.
+        // Wake the group's task, which may be paused because none of the existing watchers has room.
         self.changed.notify_one();
     }
 
@@ -179,15 +180,15 @@ impl Group {
             .all(|watcher| watcher.is_current())
     }
 
-    /// Gives a batch to the watchers. Returns those whose clients are too slow, which have left the group and have not
-    /// received it. They are never all of them.
+    /// Delivers a batch to the watchers. Watchers whose clients are too slow don't receive it, and are removed from the
+    /// group and returned instead. At least one watcher always stays.
     pub fn deliver(&self, mut batch: Batch) -> Vec<Rc<Watcher>> {
         batch.payer = (self.len() > 1).then(|| (self.memory.clone(), self.len()));
         let batch = Rc::new(batch);
-        // The room of a queue is looked at before the first event, so the watchers of one client stay together.
+        // Find the slow watchers before queuing anything, so that all watchers of one client get the same verdict.
         let slow: Vec<Rc<Watcher>> = self.change(|watchers| {
-            // If no client has room, only the one with the shortest queue stays. The queue of a frozen client would otherwise
-            // grow with each turn of another client.
+            // If no client has room, keep only the client with the shortest queue. If we kept all of them, a stalled
+            // client's queue would grow each time another client made room.
             let streams = watchers.values().map(|watcher| &watcher.stream);
             let fastest = streams.min_by_key(|stream| stream.outbox.bytes());
             let stays = |watcher: &Watcher| {
@@ -211,7 +212,7 @@ impl Group {
         let mut recent = self.recent.borrow_mut();
         loop {
             let fits = recent.bytes + batch.len() <= RECENT_BYTES_MAX && recent.batches.len() < RECENT_MAX;
-            // Past events only save work, so all groups together get a small part of the memory for them.
+            // The history is only an optimization, so all groups together may use just a sixteenth of the memory.
             let is_spare = self.memory.total_for(Purpose::Events) + batch.len() <= self.memory.limit() / 16;
             if fits
                 && is_spare
@@ -237,11 +238,11 @@ impl Group {
         (recent.bytes, recent.from) = (0, self.next());
     }
 
-    /// Records that there are no more events up to the revision of the header. `is_response` means that the proxy has
-    /// asked for this.
+    /// Handles a progress notification, which says that all events up to the header's revision have been sent.
+    /// `is_response` is true if it answers our progress request, and false if it is a periodic notification.
     pub fn progress(&self, header: &ResponseHeader, is_response: bool) {
         self.next.set(self.next.get().max(Revision(header.revision) + 1));
-        // Watchers may leave while their clients are told.
+        // Iterate over a copy, because watchers may leave the group while we notify them.
         let watchers: Vec<Rc<Watcher>> = self.watchers.borrow().values().cloned().collect();
         for watcher in watchers {
             watcher.progress(header, is_response);

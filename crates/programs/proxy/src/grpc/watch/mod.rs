@@ -1,13 +1,17 @@
-//! Watches of clients. All watchers of a key range form a group with one watch of a member, on a stream of its own.
+//! Watch coalescing. All watchers of the same key range form a *group*, which needs only one watch on a member. Each
+//! group has its own stream, so it can stop reading without holding up other groups.
 //!
-//! - A watcher that starts in the past gets the events that its group remembers. If these are not enough, it begins a
-//!   group of its own, which catches up and then joins the first one.
-//! - A client that reads too slowly leaves the group in the same way. A group whose clients are all too slow stops reading,
-//!   and closes its watch after a few seconds.
-//! - If a connection ends, the group goes on at another member after the last event, and its watchers do not notice.
+//! A watcher that starts at a past revision is served from the group's history of recent events. If the history doesn't
+//! reach back far enough, the watcher starts a new group, which catches up and then merges into the main group. A
+//! client that reads too slowly is split off in the same way. If all clients in a group are too slow, the group stops
+//! reading, and after a few seconds closes its watch until they have room again.
 //!
-//! A watcher is checked by a read of its range with its own token, so it cannot join a group that it may not see. The
-//! member knows only the token of the group, so watchers with other tokens are checked again every few seconds.
+//! When the connection to a member breaks, the group resumes after its last event on another member, and its watchers
+//! don't notice.
+//!
+//! The member only sees the token that opened the group's watch. To keep users from joining a group whose keys they may
+//! not read, the proxy reads the range with each new watcher's own token. It repeats this check every few seconds for
+//! watchers whose token differs from the group's.
 
 mod batch;
 mod group;
@@ -42,8 +46,8 @@ use crate::grpc::store::Store;
 
 /// Pause before a group tries to reach a member again, or repeats a request for progress.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// If its member has no leader, a call is repeated this often for each further endpoint. Concurrent calls share the rotation,
-/// so one call may reach the same member several times.
+/// How many times to retry a call after a "no leader" error, per additional endpoint. One retry each wouldn't be
+/// enough: concurrent calls share the round robin, so a call may land on the same member several times.
 const LEADER_ATTEMPTS: usize = 8;
 /// The most watchers of one client stream, so that a client that forgets to cancel its watches leaves memory for others.
 const STREAM_WATCHERS_MAX: usize = 1 << 14;
@@ -52,10 +56,10 @@ const WATCHER_BYTES: usize = 512;
 /// How often a group that catches up asks whether it has received all events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause between the checks of watchers that have another token than their group.
+/// How often to recheck the permissions of watchers whose token differs from their group's.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a group keeps a watch that it does not read. Its unsent events count against the limit of the member for the
-/// connection, which all groups share.
+/// How long a group keeps its watch open while it isn't reading. The member charges the unsent events to the
+/// connection, which all groups share, so a stalled watch must not stay open for long.
 const UNREAD_MAX: Duration = Duration::from_secs(5);
 
 // The texts of etcd (mvcc/watcher.go).
@@ -70,9 +74,9 @@ pub struct Watches {
     groups: RefCell<HashMap<Span, Vec<Rc<Group>>>>,
     watchers_made: Cell<u64>,
     memory: Budget,
-    /// A client stream has room again.
+    /// Notified when any client's outbox has room again.
     room: Rc<Notify>,
-    /// The header of the last response, for refusals.
+    /// The most recent response header, reused in responses that refuse a watch.
     header: Cell<ResponseHeader>,
 }
 
@@ -82,7 +86,7 @@ enum Ended {
     Empty,
     /// All watchers of the group are too slow.
     Unread,
-    /// A watch "from now" begins after revisions that the group needs.
+    /// The watch was opened at the current revision, but that is already past revisions which the group needs.
     TooLate,
     /// The member has canceled the watch.
     Canceled(WatchResponse),
@@ -121,8 +125,8 @@ impl Watches {
         }
     }
 
-    /// Returns when no member confirms that the user of a stream may read its ranges. The client then connects again, with a new
-    /// token if its old one has only expired.
+    /// Periodically checks that the client may still read the ranges it watches, and returns an error once a check
+    /// fails. The error makes the client reconnect, so a client whose token has merely expired can get a new token.
     async fn recheck(&self, stream: &ClientStream) -> Status {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -170,7 +174,7 @@ impl Watches {
         caller: &Caller,
     ) -> Result<(), Status> {
         if request.key.is_empty() {
-            // The smallest key: v3rpc/watch.go.
+            // As in etcd, an empty key stands for the smallest possible key (v3rpc/watch.go).
             request.key = Bytes::from_static(b"\0");
         }
         let header = match self.check(&request.key, &request.range_end, caller).await {
@@ -207,7 +211,7 @@ impl Watches {
             0 => Revision(header.revision) + 1,
             start => Revision(start),
         };
-        // A part of the request would keep all of it in memory.
+        // Copy the keys, because slices would keep the whole request in memory.
         let span = Span {
             key: Bytes::copy_from_slice(&request.key),
             range_end: Bytes::copy_from_slice(&request.range_end),
@@ -251,7 +255,7 @@ impl Watches {
             count_only: true,
             ..RangeRequest::default()
         };
-        // A member without a leader may be cut off, and have an old revision.
+        // Prefer a member that has a leader, because one without may be partitioned and report an old revision.
         let mut attempts = self.leader_attempts();
         loop {
             let caller = Caller {
@@ -297,8 +301,8 @@ impl Watches {
         }
     }
 
-    /// The group for a watcher that has received all events before `next`: one that still has the following events, or a
-    /// new one. `None` means that there is no memory for it.
+    /// Finds a group that can serve a watcher from revision `next` on, or starts a new group. Returns `None` if there
+    /// is no memory for a new group.
     fn group_for(self: &Rc<Self>, span: &Span, token: &Option<String>, next: Revision) -> Option<Rc<Group>> {
         let groups = self.groups.borrow();
         let fitting = groups.get(span).into_iter().flatten();
@@ -323,7 +327,8 @@ impl Watches {
 
     /// Follows the events of a group until it has no watchers.
     async fn run(self: Rc<Self>, group: Rc<Group>) {
-        // A member sends no progress to a watch that starts in the future, so a current group first tries to watch "from now".
+        // Members send no progress notifications to a watch whose start revision is in the future. A group that is up
+        // to date therefore first tries a watch without a start revision ("from now").
         let mut from_now = group.next() > Revision(self.header.get().revision);
         let mut attempts = self.leader_attempts();
         while !group.is_empty() {
@@ -389,8 +394,8 @@ impl Watches {
             ..Caller::default()
         };
         let mut watching = self.store.watch(request, &caller).await?;
-        // A member ignores a request for progress while the watch is behind. A request may also have been lost with the
-        // previous watch.
+        // Progress requests have to be repeated, because a member ignores them while the watch is catching up, and
+        // because a request may have been lost with the previous watch.
         let (mut repeat_at, mut pause) = (Some(Instant::now() + RETRY_PAUSE), RETRY_PAUSE);
         loop {
             if !group.has_room()
@@ -441,7 +446,8 @@ impl Watches {
     }
 
     async fn wait_for_room(&self, group: &Group) {
-        // A busy group may fill the queue again first. This group delivers one response nevertheless.
+        // Also stop waiting if a queue had room only briefly. A busier group may refill the queue before we run, and
+        // would starve this group unless we deliver one response anyway.
         let turns = group.turns();
         while !group.has_room() && group.turns() == turns {
             tokio::select! {
@@ -455,7 +461,8 @@ impl Watches {
         let header = response.header.unwrap_or_default();
         if response.created {
             if Revision(header.revision) + 1 < group.next() {
-                // The cluster may have been restored from a snapshot, and then has other events at these revisions.
+                // The revision went backwards, so the cluster may have been restored from a snapshot. Our history could
+                // then differ from the cluster's.
                 group.forget_recent();
             }
             return;
@@ -468,7 +475,8 @@ impl Watches {
                 return;
             }
             let batch = Batch::new(header, response.events);
-            // The revisions since the previous event may be compacted already.
+            // Slow watchers resume at this batch. There were no events since their previous one, and the revisions in
+            // between may already be compacted.
             let next = batch.first();
             let slow = group.deliver(batch);
             add(&self.metrics.events_shared, group.len().saturating_sub(1) as u64);
@@ -477,8 +485,8 @@ impl Watches {
         self.merge(group);
     }
 
-    /// Moves watchers that have received all events before `next` into a group of their own. Without memory for it, the
-    /// streams of their clients end, as in etcd. The clients connect again and go on after the last event.
+    /// Moves slow watchers into a new group that starts at revision `next`. If there is no memory for the group, their
+    /// streams are closed, as in etcd, and the clients reconnect and resume after their last event.
     fn separate(self: &Rc<Self>, span: &Span, watchers: Vec<Rc<Watcher>>, next: Revision) {
         let Some(first) = watchers.first() else { return };
         let group = self.begin_group(span, &first.stream.token, next);
@@ -493,7 +501,7 @@ impl Watches {
         }
     }
 
-    /// Moves the watchers of a group to another one of the same range, if that has all events that they need.
+    /// Merges this group into another group for the same range, if the other group has all the events that it needs.
     fn merge(&self, group: &Rc<Group>) {
         if !group.is_current() {
             return;
@@ -514,9 +522,11 @@ impl Watches {
             .for_each(|watcher| target.join(watcher));
     }
 
-    /// Ends watches that the member has canceled. If the reason is a compaction, the clients learn of it, and watchers that
-    /// need only newer events go on. If it is the token of the group, watchers with other tokens go on. A client whose
-    /// token has expired connects again with a new one.
+    /// Handles the member's cancellation of a group's watch.
+    ///
+    /// After a compaction, only watchers that need compacted revisions are canceled. Otherwise the group's token is
+    /// taken to be the cause, so clients with that token are disconnected and can reconnect with a fresh token. In both
+    /// cases, the remaining watchers carry on.
     fn canceled(self: &Rc<Self>, group: &Rc<Group>, response: &WatchResponse) {
         let (canceled, others): (Vec<_>, Vec<_>) =
             group

@@ -89,7 +89,7 @@ impl ClientStream {
     pub fn end_watcher(&self, response: &WatchResponse) {
         self.respond(response);
         self.watchers.borrow_mut().remove(&response.watch_id);
-        // This may send a progress response. It comes last, because this watcher has not reached its revision.
+        // Do this last, because it may send a progress response for a revision that the ended watcher never reached.
         self.reached(response.watch_id, None);
     }
 
@@ -110,15 +110,17 @@ impl ClientStream {
         }
     }
 
-    /// Whether each watcher has received all events up to `revision`, and none after it. After a lost connection, a client
-    /// continues behind the revision of a progress response. It repeats a request that gets no response.
+    /// Whether every watcher has received all events up to `revision` and none after it. Only then is it safe to send a
+    /// progress response, because a client that reconnects resumes right after that revision. Withholding the response
+    /// is harmless, since the client will ask again.
     fn is_exactly_at(&self, revision: Revision) -> bool {
         let watchers = self.watchers.borrow();
         let is_at = |watcher: &Rc<Watcher>| (watcher.start - 1..watcher.next()).contains(&revision);
         self.newest_event.get() <= revision && watchers.values().all(is_at)
     }
 
-    /// Records the revision of a watcher, or that it has ended. After the last one, the client gets its response.
+    /// Records a watcher's revision for the pending progress request (`None` if the watcher has ended). Once all
+    /// watchers have reported, the client gets its response.
     fn reached(&self, id: i64, header: Option<&ResponseHeader>) {
         let mut progress = self.progress.borrow_mut();
         let Some(state) = progress.as_mut() else {
@@ -202,7 +204,8 @@ impl Watcher {
             .is_some_and(|state| state.waiting.contains(&self.id))
     }
 
-    /// Queues the events that the client has not received. They are shared, and only the head is made for this watcher.
+    /// Queues the events that this watcher hasn't received yet. The encoded events are shared, and only the header and
+    /// watch ID are encoded per watcher.
     pub fn deliver(&self, batch: &Batch) {
         let next = self.next.get();
         if batch.last() < next {
@@ -226,7 +229,8 @@ impl Watcher {
             .push_shared(Piece::from_parts(vec![head, events]), shared_bytes);
     }
 
-    /// The client has received all events up to the revision of the header, unless the watcher begins later.
+    /// Records that this watcher has received all events up to the header's revision, and tells the client if it asked.
+    /// Does nothing if the watcher is already past that revision.
     pub fn progress(&self, header: &ResponseHeader, is_response: bool) {
         if Revision(header.revision) + 1 < self.next.get() {
             return;

@@ -1,4 +1,5 @@
-//! Members inside a test. The last check counts the threads and descriptors of the process, so all cases are one test.
+//! Tests of embedded members. All cases run in a single test, because the final check for leaked threads and file
+//! descriptors looks at the whole process.
 
 #![allow(clippy::unwrap_used)]
 
@@ -30,7 +31,7 @@ async fn members_serve_clients_and_leave_nothing_behind() {
 
 async fn a_member_stops_while_clients_are_connected() {
     let backups = tempfile::tempdir().unwrap();
-    // These flags and pages start further threads.
+    // Enable the features that start extra threads, so that the leak check covers them too.
     let member = Member::builder()
         .flag(format!("--backup-target={}", backups.path().display()))
         .flag("--enable-distributed-tracing")
@@ -125,7 +126,7 @@ fn resources() -> Vec<String> {
         .lines()
         .find_map(|line| line.strip_prefix("SigCgt:"))
         .unwrap();
-    // The C library uses the signals from 32 on for its threads.
+    // Ignore signals 32 and up, which the C library uses for its own threading.
     let caught = u64::from_str_radix(caught.trim(), 16).unwrap() & 0x7fff_ffff;
     threads
         .chain(files)

@@ -147,7 +147,7 @@ impl Client {
         Request::post(format!("http://x{path}")).header("te", "trailers")
     }
 
-    /// Sends `body`, and reads messages until the end of the call or until there are `wanted`.
+    /// Sends `body`, and reads messages until the call ends or `wanted` messages have arrived.
     fn exchange(
         &mut self,
         request: Request<()>,
@@ -547,7 +547,7 @@ fn a_lock_goes_to_the_next_waiting_client_and_skips_cancelled_ones() {
     };
     let held: LockResponse = client.unary(LOCK, &request).unwrap();
     assert!(held.key.starts_with(b"l/"));
-    // The second client waits at the gateway, the third over gRPC. The third and a fourth one cancel.
+    // One client waits through the gateway. Two more queue up over gRPC, and then cancel.
     let waiter = {
         let address = running.client.clone();
         std::thread::spawn(move || post(&address, "/v3/lock/lock", r#"{"name":"bA=="}"#))
@@ -740,7 +740,7 @@ fn websocket(address: &str, headers: &str) -> TcpStream {
     socket
 }
 
-/// A text message of a client. A mask of zeros leaves the text unchanged.
+/// A WebSocket text frame as a client sends it. The mask is all zeros, which leaves the text unchanged.
 fn text_frame(text: &str) -> Vec<u8> {
     let header = [0x81, 0x80 | u8::try_from(text.len()).unwrap(), 0, 0, 0, 0];
     [&header[..], text.as_bytes()].concat()
@@ -770,7 +770,7 @@ fn watches_work_over_a_websocket() {
         socket.write_all(&text_frame(&create)).unwrap();
         wait_for(&mut socket, created);
     }
-    // An invalid message ends the requests, but neither the watchers nor the connection.
+    // After an invalid message the server ignores further requests, but the watchers and the connection live on.
     socket.write_all(&text_frame("nope").repeat(3)).unwrap();
     post(&running.client, "/v3/kv/put", r#"{"key":"YmFy","value":"bmV3"}"#);
     wait_for(&mut socket, "\"value\":\"bmV3\"");

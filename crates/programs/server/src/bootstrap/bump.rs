@@ -1,7 +1,7 @@
 //! `--force-new-cluster-bump-amount`: raises the revision after `--force-new-cluster`.
 //!
-//! The members that were lost may have handed out revisions that the survivor never received. Skipping ahead ensures
-//! that clients never see those revision numbers again with different contents.
+//! The members that were lost may have handed out revisions that the survivor never received. Skipping far enough ahead
+//! ensures that clients never see those revision numbers again with different contents.
 
 use std::error::Error;
 use std::path::Path;

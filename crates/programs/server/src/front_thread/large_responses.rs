@@ -1,9 +1,9 @@
 //! Sends large responses without stalling the front thread or buffering them whole.
 //!
-//! For a large read, the frontend returns an *outline* (the response without its keys and values) and a
-//! [`StreamedResponse`] that yields the encoded response in pieces. Each piece is read on a pool thread, and only when
-//! the client is ready for it, so a slow client causes backpressure instead of memory growth. Large responses are also
-//! decoded for the server log on a pool thread.
+//! When a response is too large to buffer, the frontend returns an *outline* (the response with its key-value pairs
+//! left empty) and a [`StreamedResponse`] that yields the encoded response in pieces. Each piece is read on a pool
+//! thread, and only when the client is ready for it, so a slow client causes backpressure instead of memory growth.
+//! Very large responses are also decoded for the server log on a pool thread.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Security advisories of etcd that concern a whole member. docs/contributing/bug-history.md lists all advisories.
+//! Regression tests for those of etcd's security advisories that need a whole running member. All advisories are listed
+//! in docs/contributing/bug-history.md.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -2,14 +2,14 @@
 
 use super::*;
 
-/// The value of a line of the metrics page; 0 without such a line.
+/// The value on the metrics page after the prefix `line`, or 0 if there is no such line.
 fn metric(address: &str, line: &str) -> u64 {
     let (_, page) = get(address, "/metrics");
     let value = page.lines().find_map(|found| found.strip_prefix(line));
     value.map_or(0, |value| value.trim().parse().unwrap())
 }
 
-/// The put waits for a quorum, which needs a second member that never starts.
+/// The put stays pending because the quorum needs a second member that never starts.
 #[test]
 fn a_waiting_call_is_dropped_when_its_client_cancels_it() {
     let dir = tempfile::tempdir().unwrap();
@@ -78,7 +78,7 @@ fn a_cancelled_lock_deletes_its_key_as_its_user() {
     running.server.stop(TIMEOUT).unwrap();
 }
 
-/// The key cannot be deleted without a quorum, which needs a second member that never starts.
+/// The cleanup stays pending because deleting the key needs a quorum, and the second member never starts.
 #[test]
 fn the_cleanup_of_a_cancelled_lock_counts_for_the_memory_budget() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Clients that send data without end over HTTP/2.
+//! Tests that clients that flood the server, or never read its responses, can't exhaust its memory or starve others.
 
 use super::*;
 
@@ -93,7 +93,7 @@ fn many_connections_with_unfinished_heads_are_evicted_in_favour_of_small_ones() 
     running.server.stop(TIMEOUT).unwrap();
 }
 
-/// The response to the measuring ping of a Go client is delayed, but not for long.
+/// The server delays its reply to the ping with which a Go client measures bandwidth, but must send it eventually.
 #[test]
 fn a_ping_without_other_traffic_gets_its_response() {
     const PING: u8 = 6;
@@ -176,7 +176,7 @@ fn incomplete_messages_are_refused_beyond_their_memory() {
         .runtime
         .block_on(async { tokio::time::timeout(TIMEOUT, flood).await });
     assert_eq!(end.unwrap(), (8, "etcdserver: too many requests".to_owned()));
-    // The memory is free when the resets of the other calls have arrived.
+    // The memory is freed once the server has received the resets of the other calls.
     let put = pb::PutRequest {
         key: "a".into(),
         value: vec![0; 1 << 20].into(),
@@ -191,7 +191,7 @@ fn incomplete_messages_are_refused_beyond_their_memory() {
     running.server.stop(TIMEOUT).unwrap();
 }
 
-/// The stream accepts fewer renewals at once, so the gateway has to stop reading and to continue.
+/// The body has more renewals than the stream accepts at once, so the gateway has to pause reading and resume later.
 #[test]
 fn a_json_stream_responds_to_each_request_of_a_long_body() {
     let dir = tempfile::tempdir().unwrap();
@@ -276,7 +276,7 @@ fn pages_that_a_client_does_not_read_are_refused_while_memory_is_short() {
     let mut socket = TcpStream::connect(&running.client).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.write_all(HELLO).unwrap();
-    // The client never opens its window.
+    // The client never opens its flow-control window, so the responses pile up.
     for stream in (1..=99).step_by(2) {
         let post = frame(1, 5, stream, b"\x83\x86\x04\x08/metrics");
         socket.write_all(&post).unwrap();
@@ -355,19 +355,19 @@ fn lists_that_a_client_does_not_read_do_not_block_its_later_ones() {
     for key in ["a1", "a2", "a3"] {
         client.put(key, &"v".repeat(200_000));
     }
-    // All large responses are sent in pieces from now on.
+    // Use up the budget for buffered responses, so that all large responses are sent in pieces from now on.
     let memory = &running.server.common.shared.memory;
     let _others = memory.reserve(budget::Purpose::Responses, memory.limit() / 32);
     let mut socket = TcpStream::connect(&running.client).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.write_all(HELLO).unwrap();
-    // The client never opens its window.
+    // The client never opens its flow-control window, so the responses pile up.
     for stream in (1..=21).step_by(2) {
         let from_a_to_b = frame(0, 1, stream, &framed(b"\x0a\x01a\x12\x01b"));
         let call = [call_headers(stream, "/etcdserverpb.KV/Range"), from_a_to_b];
         socket.write_all(&call.concat()).unwrap();
     }
-    // The type, the flags and the stream of the headers of the last response.
+    // Wait for the HEADERS frame of the last response, identified by its type, flags and stream ID.
     read_until(&mut socket, &[1, 4, 0, 0, 0, 21]);
     drop((socket, client));
     running.server.stop(TIMEOUT).unwrap();
@@ -379,7 +379,7 @@ fn stalled_streams_do_not_block_other_calls_of_their_connection() {
     let running = start(dir.path(), &[]);
     let mut client = Client::connect(&running.client);
     let mut requests = client.requests.clone();
-    // Each call observes the election `a`, and has no use for the bytes after its request.
+    // Each call observes the election `a`, and sends a megabyte of junk after its request.
     let body = Bytes::from([&framed(b"\x0a\x01a")[..], &[0; 1_000_000]].concat());
     let flood = async {
         let mut open = Vec::new();
@@ -494,7 +494,8 @@ fn sockets_count_as_anonymous_until_their_handshake_has_ended() {
     let dir = tempfile::tempdir().unwrap();
     let tls = ["--listen-client-urls=https://127.0.0.1:0", "--auto-tls"];
     let running = start(dir.path(), &[LITTLE_MEMORY, &tls].concat());
-    // Connections without a login share 8 MiB, so this one is evicted only if the sockets are among them.
+    // Anonymous connections share 8 MiB. This budget takes nearly all of it, so it is evicted if the socket that is
+    // still in its handshake counts as anonymous too.
     let anonymous = running.server.common.shared.memory.child();
     let _held = anonymous.reserve(budget::Purpose::Requests, (15 << 19) - 1000);
     assert!(!anonymous.is_evicted());

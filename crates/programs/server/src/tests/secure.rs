@@ -110,7 +110,7 @@ fn connections_without_a_valid_handshake_are_closed() {
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.write_all(garbage).unwrap();
         let mut response = Vec::new();
-        // A reset is also accepted: the server has not read everything.
+        // Ignore errors, because the server may reset the connection when it closes it with unread data.
         let _ = socket.read_to_end(&mut response);
         assert!(response.len() <= 7, "at most an alert: {response:?}");
     }
@@ -215,7 +215,7 @@ fn ghsa_3wh4_j44w_pg92_revoked_certificates_are_refused_on_all_listeners() {
     running.server.stop(TIMEOUT).unwrap();
 }
 
-/// CVE-2026-73500. The limit is 10 seconds, which this test has to wait.
+/// CVE-2026-73500. This test is slow because it has to wait out the 10-second handshake timeout.
 #[test]
 fn cve_2026_73500_handshakes_that_never_end_are_given_up_on_all_listeners() {
     let dir = tempfile::tempdir().unwrap();

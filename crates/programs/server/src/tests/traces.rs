@@ -1,4 +1,4 @@
-//! Traces, from the header of a client to a collector.
+//! Tests that a client's trace context reaches an OpenTelemetry collector in the server's spans.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -69,7 +69,7 @@ fn calls_of_a_sampled_trace_reach_the_collector() {
     ];
     let running = start(dir.path(), &flags);
     let mut client = Client::connect(&running.client);
-    // It has no parent, and the sampling rate is 0.
+    // This put must not be traced, because it has no parent span and the sampling rate is 0.
     client.put("key", "value");
     let mut call = |path: &str, message: Vec<u8>| {
         let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
@@ -118,7 +118,7 @@ fn calls_of_a_sampled_trace_reach_the_collector() {
         }
         assert_eq!(call.parent_span_id, 0x00f0_67aa_0ba9_02b7_u64.to_be_bytes());
         assert_eq!(operation.parent_span_id, call.span_id);
-        // The flags of etcd 3.7.
+        // These are the span flags that etcd 3.7 sends.
         assert_eq!((call.flags, operation.flags), (769, 257));
         assert_eq!(attribute(call, "rpc.response.status_code"), Some(&text("OK")));
         assert_eq!(attribute(operation, key), Some(&value));

@@ -152,8 +152,9 @@ impl SelfJoin<'_> {
             Step::Change(change) => {
                 self.version(&cluster, config, once)?;
                 session.apply(&change, &cluster)?;
-                // Forget the member to replace after the first change, so that it can't cause a second removal. If we
-                // have just removed our predecessor, the flag may only be a leftover from an earlier join.
+                // Forget `--join-replaces` after the first change, so that a join removes at most one member. If we
+                // have just removed the old entry with our own peer URL, the flag may only be left over from an earlier
+                // join.
                 replaces.clear();
                 Ok(false)
             }

@@ -15,7 +15,7 @@ pub enum Work {
     Applying,
     /// A transaction of the data file.
     Commit,
-    /// Copying the data file to defragment it.
+    /// A defragmentation that a client requested.
     Defragment,
     /// Removing old revisions of some keys from the index.
     CompactIndex,

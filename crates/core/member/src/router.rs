@@ -60,7 +60,7 @@ pub enum JobKind {
     Password,
     /// A part of a snapshot for a client.
     SnapshotStream,
-    /// A copy of the data file.
+    /// One step of a defragmentation.
     Defragment,
     /// Opening the data file of a received snapshot.
     Install,

@@ -1,4 +1,5 @@
-//! A leader whose data file has no space or is stalled: which member leads then, and which errors clients receive.
+//! Tests what happens when the leader's data file is out of space or stalled: who leads afterwards, and which errors
+//! clients receive.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ const TRANSFERS: &str = "no space for the data file; leadership transfer startin
 const STALLED: &str = "the disk of the data file does not answer; changes wait in memory";
 const STALLED_TRANSFERS: &str = "the disk of the data file is stuck; leadership transfer starting";
 
-/// The WAL segments have reserved their space, so only the data file finds the disk full.
+/// Starts a cluster with full-size, preallocated WAL segments, so that only the data file runs out of space.
 fn start() -> Trio {
     Trio::start(|config| config.segment_bytes = wal::SEGMENT_BYTES)
 }
@@ -100,7 +101,7 @@ fn the_member_with_space_is_found() {
     }
 }
 
-/// The members try one after the other to lead. Then leadership stays for long.
+/// Each member gets one turn as leader, and after that leadership stays put for a long time.
 #[test]
 fn leadership_rarely_moves_if_all_disks_are_full() {
     let mut trio = start();
@@ -132,8 +133,8 @@ fn leadership_rarely_moves_if_all_disks_are_full() {
     assert_eq!(trio.leader(), free);
 }
 
-/// The message that starts the election is lost. Each member is picked once, and the leader continues when it has
-/// space.
+/// The `TimeoutNow` message that would start the election is lost. The leader tries each follower once, and carries on
+/// when it has space again.
 #[test]
 fn a_failed_transfer_does_no_harm() {
     let mut trio = start();

@@ -12,7 +12,7 @@ use crate::driver::{Driver, config};
 
 type Change = fn(&MemDisk, &Path, &Path);
 
-/// What can happen to a file. The third argument is an older copy of it.
+/// The ways to tamper with a file. Each closure receives the disk, the file and an older copy of the file.
 const CHANGES: [(&str, Change); 6] = [
     ("deleted", |disk, file, _| disk.remove_file(file).unwrap()),
     ("directory deleted", |disk, file, _| {

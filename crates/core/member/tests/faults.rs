@@ -1,4 +1,4 @@
-//! Disks that fill up, fail or lose writes, directories that must not be opened, and a downgrade.
+//! Tests of a member on disks that fill up, fail or lose writes, of directories that it must refuse, and of downgrades.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -45,7 +45,7 @@ fn a_failed_wal_sync_ends_the_member_without_a_reply() {
     let disk = MemDisk::new();
     let mut driver = ready(&disk, &config());
     driver.call(put_sized("a", 10)).unwrap().unwrap();
-    // The data file is committed first, so that the next sync is that of the WAL.
+    // Let the data file commit first, so that the next sync belongs to the WAL.
     driver.advance(Duration::from_secs(5));
     disk.fail_sync(disk.syncs() + 1, EIO);
     assert_eq!(driver.call(put_sized("b", 10)), None, "no answer");
@@ -88,14 +88,14 @@ fn a_frozen_wal_disk_does_not_fill_the_memory() {
     driver.call(put_sized("after", 1)).unwrap().unwrap();
 }
 
-/// Proposals that followers forward count like those of the leader's own clients. They are dropped without a reply.
+/// Forwarded proposals count towards the same memory limit as local ones, but the excess is dropped without a reply.
 #[test]
 fn a_leader_with_a_frozen_disk_limits_forwarded_proposals() {
     let mut trio = Trio::start(|_| {});
     let leader = trio.leader();
     let follower = (leader + 1) % 3;
     trio.members[leader].wal_is_frozen = true;
-    // The follower does not receive the accepted entries, so that its own limit does not matter.
+    // Keep the accepted entries from reaching the follower, so that its own limit does not interfere.
     trio.cut.insert((leader, follower));
     let revision = |trio: &Trio| revision(&trio.members[leader]);
     let before = revision(&trio);
@@ -148,7 +148,7 @@ fn check_full_disk(room: u64, value_bytes: usize, segment_bytes: u64) {
     };
     let disk = MemDisk::new();
     let mut driver = ready(&disk, &config);
-    // A WAL with small segments frees the space that its first segment had reserved.
+    // Write past the first segment, so that a WAL with small segments releases the space it preallocated.
     for n in 0..4 {
         driver
             .call(put_sized(&format!("before{n}"), value_bytes))
@@ -192,7 +192,7 @@ fn check_full_disk(room: u64, value_bytes: usize, segment_bytes: u64) {
     assert_eq!(revision(&driver), before);
 }
 
-/// The writes that wait for space were never acknowledged, so the stop may drop them.
+/// Writes that are waiting for space were never acknowledged, so a shutdown may drop them.
 #[test]
 fn a_member_with_a_full_wal_disk_stops_in_order() {
     let config = Config {
@@ -201,7 +201,7 @@ fn a_member_with_a_full_wal_disk_stops_in_order() {
     };
     let disk = MemDisk::new();
     let mut driver = ready(&disk, &config);
-    // The first segment has reserved more space than the disk will have.
+    // Write past the first segment, whose preallocated space would otherwise keep the WAL from filling up.
     for n in 0..4 {
         driver
             .call(put_sized(&format!("before{n}"), 10_000))
@@ -240,7 +240,7 @@ fn check_logged_once(config: &Config, room: u64, value_bytes: usize, failed: &st
     let disk = MemDisk::new();
     let mut driver = ready(&disk, config);
     let count = |driver: &Driver, text: &str| driver.log_texts().iter().filter(|line| *line == text).count();
-    // A WAL with small segments frees the space that its first segment had reserved.
+    // Write past the first segment, so that a WAL with small segments releases the space it preallocated.
     for _ in 0..4 {
         driver.call(put_sized("before", value_bytes)).unwrap().unwrap();
     }
@@ -281,7 +281,7 @@ fn a_failure_on_a_full_disk_is_logged_once() {
     check_logged_once(&small, 28_000, 10_000, segment.0, segment.1);
     let spare = "failed to preallocate a WAL segment";
     check_logged_once(&small, 28_000, 10_000, spare, segment.1);
-    // The existing files have enough space.
+    // The existing files have room, so only creating the snapshot file fails.
     let snapshots = Config {
         snapshot_count: 5,
         ..config()
@@ -311,7 +311,7 @@ fn a_member_recovers_from_a_full_copy_on_write_disk() {
     assert_eq!(revision(&ready(&disk, &config())), Revision(3));
 }
 
-/// Only the consistent index has to be written, and the disk has no space for it.
+/// The commit that hits the full disk carries nothing but a new consistent index, and must still be retried.
 #[test]
 fn a_member_recovers_if_only_an_index_found_the_disk_full() {
     let disk = MemDisk::new();
@@ -337,7 +337,7 @@ fn a_member_recovers_if_only_an_index_found_the_disk_full() {
     driver.call(put_sized("b", 10)).unwrap().unwrap();
 }
 
-/// A compaction waits for the data file. In the meantime, the member must be able to sleep.
+/// A physical compaction is answered only once its deletions are committed. The member must not spin while it waits.
 #[test]
 fn a_compaction_waits_for_disk_space() {
     let disk = MemDisk::new();
@@ -347,7 +347,7 @@ fn a_compaction_waits_for_disk_space() {
     }
     driver.advance(Duration::from_secs(5));
     let id = driver.propose(compaction(8, true));
-    // The deletions are on their way to the data file now.
+    // Run until the compaction has finished in memory but its deletions are not committed yet.
     let finished = |driver: &Driver| {
         driver
             .log_texts()
@@ -450,7 +450,7 @@ fn enable_downgrade(driver: &mut Driver) {
     driver.advance(Duration::from_secs(10));
 }
 
-/// etcd 3.6 would apply the entry with version 3.7 again.
+/// Without a snapshot, etcd 3.6 would replay the entry that sets version 3.7 and exit.
 #[test]
 fn the_storage_is_not_downgraded_before_the_snapshot() {
     let mut driver = ready(&MemDisk::new(), &config());
@@ -516,7 +516,7 @@ fn a_single_member_can_be_downgraded() {
     );
 }
 
-/// The WAL has an entry that 3.6 cannot read, until the next snapshot.
+/// An entry that 3.6 cannot read blocks the downgrade until a snapshot covers it.
 #[test]
 fn the_storage_is_downgraded_after_a_snapshot_of_newer_entries() {
     let mut driver = ready(&MemDisk::new(), &config());
@@ -587,7 +587,7 @@ fn a_defragmentation_without_space_fails_and_the_member_continues() {
     driver.call(put_sized("after", 10)).unwrap().unwrap();
 }
 
-/// Neither a client nor a restart asks for it.
+/// The file shrinks by itself, without a defragment request or a restart.
 #[test]
 fn a_data_file_that_is_mostly_free_shrinks_in_the_background() {
     let disk = MemDisk::new();
@@ -712,7 +712,7 @@ fn a_missing_data_file_is_rebuilt_only_from_a_complete_wal() {
     }
     drop(driver);
     disk.remove_file(&config().db_path()).unwrap();
-    // Snapshots do not matter. The WAL must reach back to the first entry.
+    // The rebuild works despite snapshots, as long as the WAL reaches back to the first entry.
     for _ in 0..2 {
         let driver = ready(&disk, &always_snapshots());
         assert_eq!(revision(&driver), Revision(6));
@@ -743,7 +743,7 @@ fn a_missing_data_file_is_rebuilt_only_from_a_complete_wal() {
 #[test]
 fn a_data_file_older_than_the_newest_snapshot_catches_up_from_the_wal() {
     let disk = MemDisk::new();
-    // A snapshot before the first election would look like that of a restore.
+    // Start without snapshots, because a snapshot taken before the first election would look like a restore.
     let mut driver = ready(&disk, &config());
     driver.call(put_sized("early", 10)).unwrap().unwrap();
     driver.stop();
@@ -778,7 +778,7 @@ fn force_new_cluster_keeps_every_acknowledged_write() {
             force_new_cluster: forced,
             ..config()
         };
-        // The member was only opened, so the view lacks the committed entries.
+        // Fill the disk before the member can hold an election. It must apply the acknowledged entries anyway.
         let mut driver = Driver::open(&disk.shared(), &config, 1).unwrap();
         disk.set_copy_on_write(true);
         disk.set_space(Some(0));
@@ -799,7 +799,7 @@ fn a_member_recovers_from_a_disk_that_is_full_at_the_start() {
     let disk = MemDisk::new();
     let small = Config {
         segment_bytes: 4_000,
-        // Longer than the free space in the pages of the files.
+        // Make the URL too long to fit into the space that the files already have.
         advertise_client_urls: vec!["http://localhost:2379".repeat(2000)],
         ..config()
     };
@@ -820,7 +820,7 @@ fn a_member_recovers_from_a_disk_that_is_full_at_the_start() {
     assert_eq!(revision(&driver), Revision(11));
 }
 
-/// etcd issue 13933. The received data file has the index of its snapshot.
+/// etcd issue 13933. Simulates a crash after a snapshot was received but before its data file was moved into place.
 #[test]
 fn a_received_data_file_replaces_an_older_one() {
     let disk = MemDisk::new();
@@ -930,7 +930,7 @@ fn a_damaged_snapshot_of_another_member_is_refused() {
     let error = accept(true).unwrap_err().to_string();
     assert!(error.contains("the received snapshot is damaged"), "{error}");
     assert_eq!(disk.metadata(received).unwrap(), None);
-    // If the directory cannot be synced, the file must not be taken for durable when the same snapshot arrives again.
+    // If the directory sync fails, a second delivery of the same snapshot must not assume that the file is durable.
     disk.fail_sync(disk.syncs() + 1, 5);
     accept(false).unwrap_err();
     let placed = accept(false).unwrap();
@@ -954,7 +954,7 @@ fn a_damaged_snapshot_of_another_member_is_refused() {
     assert!(refusal.to_string().contains("disallowed v2 content"), "{refusal}");
 }
 
-/// The clock starts from the same time after each boot.
+/// Simulates a machine whose clock shows the same time after every boot.
 #[test]
 fn a_member_without_requests_in_its_wal_does_not_reuse_ids() {
     let member = |name: &str, host: u8| InitialMember {
@@ -972,7 +972,8 @@ fn a_member_without_requests_in_its_wal_does_not_reuse_ids() {
     assert_ne!(first_id(1), first_id(2));
 }
 
-/// Here the clock is ahead of the WAL, and the first of two starts at the same time stores no request.
+/// Two starts see the same clock time, which is ahead of the WAL, and the first writes no request. Only the
+/// `last-start` file keeps their IDs apart.
 #[test]
 fn the_next_start_knows_the_ids_and_the_release_line_of_the_last() {
     let (disk, config) = (
@@ -997,8 +998,8 @@ fn the_next_start_knows_the_ids_and_the_release_line_of_the_last() {
     );
 }
 
-/// Otherwise, a power failure could leave a data file with other entries than the WAL, and the member would not start
-/// again.
+/// When a new leader replaces entries, the data file commit must wait until the replacements are in the WAL. Otherwise
+/// a power failure could leave the two files with different entries, and the member could not restart.
 #[test]
 fn a_commit_of_the_data_file_waits_for_replaced_entries() {
     let member = |name: &str, host: u8| InitialMember {

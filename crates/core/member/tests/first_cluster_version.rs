@@ -1,4 +1,4 @@
-//! The first version of a new cluster. The leader waits for the versions of the other members, but not forever.
+//! Tests how a new cluster gets its first version. The leader waits for the other members' versions, but not forever.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

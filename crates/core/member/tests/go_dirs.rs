@@ -1,4 +1,5 @@
-//! Data directories that etcd has created: they are opened, compared with etcd's responses, written to, or refused.
+//! Tests with data directories that etcd created. A member must serve the same data from them as etcd did, or refuse
+//! them without changing anything.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use types::{LeaseId, MemberId, Revision};
 use crate::driver::requests::put;
 use crate::driver::{Driver, config_of, load_golden};
 
-/// All files with their content, without trailing zeros.
+/// The contents of all files in the snapshot and WAL directories.
 fn files(disk: &dyn Disk) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for dir in ["/data/member/snap", "/data/member/wal"] {
@@ -33,7 +34,7 @@ fn files(disk: &dyn Disk) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// etcd's response about the directory: revision, hash and compact revision.
+/// The revision, hash and compact revision that etcd reported for this directory.
 fn hash_of(name: &str) -> (Revision, u32, Revision) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
@@ -74,8 +75,8 @@ fn leases(driver: &mut Driver) -> Vec<LeaseId> {
     found.unwrap()
 }
 
-/// Opens the directory as `line`, compares it, writes to it and stops, twice. Returns the cluster version and the
-/// storage version at the end.
+/// Twice opens the directory as `line`, compares its hash with etcd's, writes to it and stops. Returns the final
+/// cluster and storage versions.
 fn check_opens(name: &str, line: ReleaseLine) -> (Option<String>, Option<String>) {
     let disk = load_golden(name);
     let shared: Arc<dyn Disk> = disk.shared();
@@ -197,8 +198,8 @@ fn force_new_cluster_continues_with_one_of_three_members() {
     driver.stop();
 }
 
-/// The other members agreed to remove this one before they were lost, and it did not learn that. The entries after the
-/// removal may have been acknowledged.
+/// The other members committed this member's removal and were then lost before it found out. Entries after the removal
+/// may have been acknowledged, so they must survive.
 #[test]
 fn force_new_cluster_ignores_the_removal_of_the_remaining_member() {
     let disk = load_golden("3.7-three");
@@ -287,8 +288,8 @@ fn a_missing_data_file_is_created_from_a_complete_wal() {
 #[test]
 fn damaged_directories_are_refused_and_not_changed() {
     let db = Path::new("/data/member/snap/db");
-    // At the boundary of two records, the WAL seems to be complete. Within a record, it seems to have an incomplete
-    // end, which could be repaired.
+    // Cut the WAL in two ways: at a record boundary, where it looks complete, and inside a record, where it looks like
+    // a torn tail that could be repaired. Both must be refused.
     for (beyond, expected) in [
         (0, "exceeds the last WAL entry index"),
         (20, "mainstay recover --plan"),

@@ -1,5 +1,5 @@
-//! Defects of etcd between members, replayed step by step with three members: stalled leaders and disks, and leases
-//! after a leader change. Each test is named after its etcd issue. docs/contributing/bug-history.md lists all of them.
+//! Regression tests for multi-member bugs in etcd, such as stalled leaders and lease handling after a leader change.
+//! Tests for a specific etcd issue are named after it, and `docs/contributing/bug-history.md` lists them all.
 
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ fn etcd_13527_a_stalled_leader_stays_if_all_disks_are_stalled() {
     assert!(trio.members[leader].answers[&id].is_ok());
 }
 
-/// Each attempt costs an election timeout without proposals, so there is a pause between them.
+/// Each attempt blocks proposals for an election timeout, so the leader must pause between attempts.
 #[test]
 fn etcd_13527_a_failed_transfer_is_repeated_at_equal_intervals() {
     let mut trio = Trio::start(|_| {});
@@ -98,8 +98,8 @@ fn etcd_13527_a_failed_transfer_is_repeated_at_equal_intervals() {
     });
 }
 
-/// A member is elected only after its disk has written everything from its time as a follower. Those writes must not
-/// count as a stall of the new leader.
+/// A member can only be elected once its disk has caught up with its writes as a follower. The time that those writes
+/// took must not count as a stall after it becomes leader.
 #[test]
 fn etcd_13527_writes_from_before_the_election_do_not_count_as_stalled() {
     let mut trio = Trio::start(|_| {});
@@ -132,8 +132,8 @@ fn etcd_13527_writes_from_before_the_election_do_not_count_as_stalled() {
     assert_eq!(trio.logged(successor, STALLED), 0);
 }
 
-/// The entries that were written during a snapshot transfer are read from the leader's WAL. When the follower has
-/// caught up, no file may remain open.
+/// The leader reads its WAL to send the entries written during a snapshot transfer. Once the follower has caught up,
+/// the leader must close those segments so that purging frees their space.
 #[test]
 fn purged_segments_are_closed_after_a_follower_has_caught_up() {
     let mut trio = Trio::start(|config| {
@@ -207,7 +207,7 @@ fn etcd_22214_a_blocked_wal_write_does_not_block_linearizable_reads() {
     }
 }
 
-/// A leader that was stalled continues where it stopped. Its decisions about leases must not count any more.
+/// A stalled leader resumes where it left off, but its decisions about leases must no longer take effect.
 #[test]
 fn etcd_15247_a_stalled_leader_revokes_no_lease() {
     let mut trio = Trio::start(|_| {});
@@ -216,7 +216,7 @@ fn etcd_15247_a_stalled_leader_revokes_no_lease() {
     trio.paused.insert(old);
     let new = trio.leader();
     assert_ne!(new, old);
-    // The new leader renews the lease for much longer than the old leader knows.
+    // The new leader keeps renewing the lease, well past the expiry that the old leader knows about.
     for _ in 0..4 {
         trio.pass(Duration::from_secs(5));
         let asked = trio.ask_renewal(new, 7);
@@ -244,7 +244,8 @@ fn etcd_15247_a_stalled_leader_revokes_no_lease() {
     }
 }
 
-/// Another leader may have renewed the lease in a term between the two.
+/// Even a member that leads again must drop its old decisions, because another leader may have renewed the lease in
+/// between.
 #[test]
 fn etcd_15247_a_leader_drops_its_decisions_of_an_earlier_term() {
     let mut trio = Trio::start(|_| {});
@@ -258,7 +259,7 @@ fn etcd_15247_a_leader_drops_its_decisions_of_an_earlier_term() {
     assert_eq!(trio.members[leader].answers.get(&id), Some(&Err(NOT_LEADER)));
 }
 
-/// The snapshot may contain a deleted user, or a changed password.
+/// Tokens must be revoked because the snapshot may have deleted their user or changed the password.
 #[test]
 fn a_snapshot_from_the_leader_ends_simple_tokens() {
     let mut trio = Trio::start(|config| {
@@ -309,7 +310,7 @@ fn one_round_trip_confirms_all_renewals_that_arrived_before_it() {
     let leader = trio.leader();
     trio.call(leader, grant(7, 600));
     let asked: Vec<u64> = (0..50).map(|_| trio.ask_renewal(leader, 7)).collect();
-    // The first renewal begins a round trip, which says nothing about the later ones.
+    // The first renewal starts a round trip on its own. The other 49 arrive after that, and share the next round trip.
     for expected in [0, 1, 50] {
         for is_leaders_turn in [true, false] {
             (0..3).for_each(|at| trio.members[at].raft_is_frozen = (at == leader) != is_leaders_turn);
@@ -345,8 +346,8 @@ fn a_renewal_does_not_wait_for_entries_that_are_committed_after_it_arrived() {
     assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(600))));
 }
 
-/// A leader repeats the request to the quorum every 500 ms. The replies to an earlier attempt must count as well:
-/// otherwise no lease could be renewed if a round trip always takes longer.
+/// The leader repeats its read index request every 500 ms. Replies to earlier attempts must count too, or no lease
+/// could ever be renewed when a round trip takes longer than that.
 #[test]
 fn a_slow_quorum_confirms_a_renewal() {
     let mut trio = Trio::start(|_| {});
@@ -385,8 +386,8 @@ fn etcd_13932_a_renewal_waits_for_a_grant_that_is_not_applied() {
     assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(600))));
 }
 
-/// The same for a lone voter, which needs no confirmation. The renewal must see all entries that are committed when the
-/// apply stage takes it, although they arrive there later.
+/// A sole voter needs no confirmation from a quorum, but its renewals must still wait for every entry that is already
+/// committed, even if that entry is behind the renewal in the apply stage's queue.
 #[test]
 fn etcd_13932_a_renewal_on_a_lone_voter_waits_as_well() {
     let config = member::Config {
@@ -483,7 +484,7 @@ fn etcd_20271_a_snapshot_may_arrive_during_a_defragmentation() {
     assert!(met > 10, "defragmentations were over before: {met}");
 }
 
-/// A proposal that its leader lost would delay the start of the member until the proposal times out.
+/// If the old leader lost the first proposal, waiting for it to time out would delay the member's start.
 #[test]
 fn a_starting_member_publishes_its_urls_again_after_a_leader_change() {
     let mut trio = Trio::start(|_| {});
@@ -524,7 +525,7 @@ fn a_slow_entry_does_not_end_a_lease_that_was_renewed_in_time() {
     assert_eq!(trio.members[leader].renewal(too_late), Some(Ok(None)));
 }
 
-/// Clients with several endpoints would use it.
+/// If it accepted connections, clients with several endpoints would pick it over a member that can serve them.
 #[test]
 fn a_restarted_member_accepts_no_clients_while_it_may_catch_up() {
     let mut trio = Trio::start(|_| {});
@@ -532,14 +533,15 @@ fn a_restarted_member_accepts_no_clients_while_it_may_catch_up() {
     trio.pass(Duration::from_secs(1));
     trio.restart(follower);
     trio.lost = Some(raft::MessageKind::Append);
-    // The clock of the member jumps to that of the others, so it must hear of the leader first.
+    // The restarted member's clock jumps forward to the shared time, so let it hear from the leader before its timers
+    // run.
     trio.members[follower].apply_is_frozen = true;
     trio.pass(Duration::from_millis(500));
     trio.members[follower].apply_is_frozen = false;
     trio.pass(Duration::from_secs(12));
     let shared = trio.members[follower].member.shared.clone();
     assert!(!shared.is_ready() && !shared.is_readable());
-    // It makes no progress, as with a leader whose disk is full.
+    // The member makes no progress, as if the leader's disk were full, and so eventually accepts clients.
     trio.pass(Duration::from_secs(20));
     assert!(shared.is_readable());
     trio.paused.extend(others(follower));
@@ -551,7 +553,7 @@ fn a_restarted_member_accepts_no_clients_while_it_may_catch_up() {
     );
 }
 
-/// The member cannot know how old the login is, so the token may have expired on all other members.
+/// A restarted member cannot tell how old a replayed login is, and its token may have expired on all other members.
 #[test]
 fn simple_tokens_from_before_a_restart_are_not_granted() {
     use api::etcdserverpb as pb;

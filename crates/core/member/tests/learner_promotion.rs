@@ -1,4 +1,4 @@
-//! Promotions of learners. A real leader is alone with its vote, and the test plays the learner.
+//! Tests of learner promotion. The leader is a real member and the only voter, and the test plays the learner.
 
 use std::path::PathBuf;
 use std::time::Duration;

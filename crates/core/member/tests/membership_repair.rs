@@ -1,5 +1,5 @@
-//! Data files whose members differ from the raft configuration, as releases of 3.5 have left them. The tests use
-//! directories that etcd has created.
+//! Tests the repair of data files whose members disagree with the raft configuration, which some etcd 3.5 releases left
+//! behind. The tests use directories that etcd created.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,8 +24,7 @@ const ZOMBIE: MemberId = MemberId(0xdead);
 
 const DB: &str = "/data/member/snap/db";
 
-/// Copies a golden directory, and replaces the rows of these members in its data file. Each row is an ID, and whether
-/// it is a learner.
+/// Loads a golden directory and overwrites the given members in its data file. Each row is `(id, is_learner)`.
 fn load(name: &str, rows: &[(MemberId, bool)]) -> Arc<dyn Disk> {
     let disk = load_golden(name).shared();
     write_members(&disk, Path::new(DB), rows);
@@ -113,7 +112,7 @@ fn sorted<const N: usize>(mut ids: [MemberId; N]) -> Vec<MemberId> {
 const PROMOTED: &str = "Syncing member in v3store";
 const REMOVED: &str = "Removing zombie member from v3store";
 
-/// The promotion of B comes before the snapshot file, and that of C after it.
+/// In these directories, B was promoted before the snapshot and C after it.
 #[test]
 fn etcd_19557_a_promoted_learner_is_a_voter_even_if_the_data_file_says_otherwise() {
     for line in [ReleaseLine::V3_5, ReleaseLine::V3_6] {
@@ -123,7 +122,8 @@ fn etcd_19557_a_promoted_learner_is_a_voter_even_if_the_data_file_says_otherwise
             let mut driver = Driver::open(&disk, &config_of(line), 1).unwrap();
             assert_eq!(served(&driver), [sorted([A, B, C]), vec![]], "{name} as {line:?}");
             assert_eq!(logged_members(&driver, PROMOTED).len(), 2);
-            // The member does not lead alone, and does not wait for another leader forever.
+            // The member must campaign among all three voters, instead of leading alone or waiting forever as a
+            // learner.
             assert_eq!(asked_for_votes(&mut driver), sorted(others), "{name} as {line:?}");
             assert_eq!(driver.member.shared.raft_status.leader(), MemberId::NONE);
             driver.stop();
@@ -134,7 +134,7 @@ fn etcd_19557_a_promoted_learner_is_a_voter_even_if_the_data_file_says_otherwise
     }
 }
 
-/// 3.7 reads no snapshot file, and the WAL reaches back to the first entry.
+/// Without a snapshot, the promotions are found by reading the WAL from its first entry.
 #[test]
 fn promotions_are_found_without_a_snapshot() {
     const FIRST: MemberId = MemberId(11_662_769_606_973_678_950);

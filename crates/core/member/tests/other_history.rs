@@ -1,5 +1,5 @@
-//! Two of three members lose their disks and begin again with the same IDs. The third must stop with its data, and must
-//! not take them down with it.
+//! Tests the case where two of three members lose their disks and start afresh with the same IDs. The third member, the
+//! survivor, must stop with its data intact, and must not take the other two down with it.
 
 use std::time::Duration;
 
@@ -126,7 +126,8 @@ fn a_survivor_stops_whatever_the_lengths_of_the_logs() {
     }
 }
 
-/// Each follower asks the new leader for the last entry, which the leader's snapshot already covers.
+/// Each follower asks the new leader for its last entry with data. The leader must be able to resend that entry even
+/// though its snapshot already covers it.
 #[test]
 fn a_restart_right_after_a_snapshot_transfers_no_data_file() {
     let mut trio = Trio::start(|config| config.snapshot_count = 1);
@@ -173,7 +174,8 @@ fn restore(trio: &mut Trio, at: usize, with_its_wal: bool) {
     trio.disks[at] = disk;
 }
 
-/// The running member has the longest log, and the restored ones have no entry that could contradict it.
+/// The member that was not restored has the longest log, and the restored members have no entry that contradicts it, so
+/// plain Raft would elect it.
 #[test]
 fn restored_members_do_not_elect_a_member_that_was_not_restored() {
     let mut trio = Trio::start(|_| {});

@@ -32,7 +32,8 @@ fn the_last_member_continues_although_it_misses_the_news_of_the_commit() {
     let [last, gone] = others(leader);
     trio.paused.insert(gone);
     propose_removal(&mut trio, leader, gone);
-    // The entry reaches the other member, and commits only once the appends that would say so are being lost.
+    // Let the removal reach the other member, but hold back its commit until we are dropping the appends that would
+    // announce it.
     trio.members[leader].wal_is_frozen = true;
     propose_removal(&mut trio, leader, leader);
     trio.lost = Some(raft::MessageKind::Append);

@@ -1,4 +1,5 @@
-//! The compaction guard, automatic compaction next to Kubernetes, and a full store, in virtual time.
+//! Tests the compaction guard, automatic compaction alongside Kubernetes, and recovery from a full store, in virtual
+//! time.
 
 use std::time::Duration;
 

@@ -14,7 +14,7 @@ use types::MemberId;
 use crate::driver::requests::{compaction, grant, put};
 use crate::driver::{Driver, config};
 
-/// Otherwise, the apply stage would wake up again and again without doing anything.
+/// Guards against a busy loop in which the apply stage keeps waking up with nothing to do.
 #[test]
 fn a_member_sleeps_while_a_compaction_waits_for_a_scan() {
     let disk = MemDisk::new().shared();
@@ -124,7 +124,7 @@ fn no_alarm_is_removed_while_a_member_is_corrupt() {
     assert_eq!(driver.member.shared.cluster_info().alarms.len(), 2);
 }
 
-/// A front thread cannot log, so the apply stage logs the alarm, once until it is disarmed.
+/// Front threads cannot log, so the apply stage logs the alarm, once each time it is raised.
 #[test]
 fn an_exhausted_quota_is_logged_once() {
     let mut driver = Driver::open(&MemDisk::new().shared(), &config(), 1).unwrap();
@@ -205,8 +205,8 @@ fn acknowledged_writes_survive_a_kill() {
     assert_eq!(revision(driver.call(put("b", "x"))), 52);
 }
 
-/// The WAL no longer has the request that granted the lease, and the processes end before it has one of theirs. With
-/// equal IDs, a client could get the response to a request that the previous process had forwarded.
+/// Here only the lease shows which IDs were used, and neither new process leaves an ID in the WAL. If they used the
+/// same IDs, a client could receive the response to a request that the previous process had forwarded.
 #[test]
 fn each_process_has_its_own_ids_above_existing_leases_after_the_clock_was_set_back() {
     let disk = MemDisk::new().shared();

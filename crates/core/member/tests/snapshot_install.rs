@@ -104,7 +104,7 @@ fn a_newer_snapshot_may_arrive_during_an_installation() {
     assert!(db.check().is_empty());
 }
 
-/// Otherwise, the apply stage would wake up again and again without doing anything.
+/// Guards against a busy loop in which the apply stage keeps waking up with nothing to do.
 #[test]
 fn a_member_sleeps_while_a_compaction_waits_for_an_installation() {
     let mut trio = Trio::start(|config| {
@@ -132,7 +132,7 @@ fn a_member_sleeps_while_a_compaction_waits_for_an_installation() {
     });
 }
 
-/// The missing entries would be lost without notice.
+/// Installing a file that is behind its snapshot would silently lose the entries in between.
 #[test]
 fn a_received_data_file_that_is_too_old_ends_the_member() {
     let mut trio = Trio::start(short_logs);
@@ -157,8 +157,8 @@ fn a_received_data_file_that_is_too_old_ends_the_member() {
     );
 }
 
-/// A member stops after the snapshot record is written, and before the snapshot is installed. The next start installs
-/// it, if the data file is at the index of the record. An older file would leave a gap without notice.
+/// A member crashes after writing the snapshot record but before installing the snapshot. The next start must finish
+/// the install if the received file is at the record's index, and refuse an older file, which would leave a silent gap.
 #[test]
 fn a_start_installs_a_received_data_file_at_the_index_of_its_snapshot_record() {
     let mut trio = Trio::start(short_logs);
@@ -204,8 +204,8 @@ fn a_start_installs_a_received_data_file_at_the_index_of_its_snapshot_record() {
     }
 }
 
-/// A snapshot arrives while another operation on the data file is under way. `begin` starts the operation and blocks
-/// it, and `end` lets it continue. It belongs to the store that the snapshot replaces.
+/// Checks that a snapshot install waits for another operation on the old data file. `begin` starts that operation and
+/// blocks it, and `end` lets it continue.
 fn check_waits(begin: fn(&mut Trio, usize, usize), end: fn(&mut Trio, usize)) {
     for seed in 0..8 {
         let mut trio = Trio::start_with(seed, short_logs);
@@ -267,8 +267,8 @@ fn an_installation_waits_for_a_compaction_scan() {
     });
 }
 
-/// etcd issue 20271. Entries that were applied during the defragmentation are not committed before the installation:
-/// the result would reach the wrong store.
+/// etcd issue 20271. Entries applied during the defragmentation must not be committed before the install, because the
+/// result of that commit would be delivered to the wrong store.
 #[test]
 fn no_commit_happens_between_a_defragmentation_and_an_installation() {
     let begin = |trio: &mut Trio, leader: usize, behind: usize| {
@@ -293,7 +293,8 @@ fn no_commit_happens_between_a_defragmentation_and_an_installation() {
     });
 }
 
-/// The entry that adds the learner is applied before the snapshot, in which the learner is removed already.
+/// The follower applies the entry that adds a learner only after receiving a snapshot in which that learner is already
+/// removed. Raft must keep the snapshot's membership.
 #[test]
 fn a_membership_change_before_a_received_snapshot_is_ignored() {
     const LEARNER: MemberId = MemberId(0xabc);
@@ -342,7 +343,7 @@ fn a_membership_change_before_a_received_snapshot_is_ignored() {
     });
     assert_eq!(trio.logged(behind, "added member"), 4, "the entry was applied");
 
-    // The members to which it sends messages as a leader.
+    // Make it the leader, so that its heartbeats reveal which members raft knows about.
     transfer(&mut trio, leader, behind);
     trio.members[behind].queues.to_raft(ToRaft::Tick);
     while trio.members[behind].turn() {}
@@ -374,7 +375,7 @@ fn an_installed_snapshot_ends_the_lack_of_space_for_the_data_file() {
     trio.paused.insert(behind);
     write(&mut trio, leader);
     disk.set_space(None);
-    // There is no attempt to commit before the snapshot has arrived.
+    // Freeze the apply stage so that it does not retry the commit before the snapshot arrives.
     trio.members[behind].apply_is_frozen = true;
     trio.paused.remove(&behind);
     trio.until("a snapshot arrives", |trio| received(trio, behind) == 1);

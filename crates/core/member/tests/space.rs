@@ -1,4 +1,5 @@
-//! Alarms and defragmentation while a long reader holds old pages, and alarms of members that are gone.
+//! Tests alarms and defragmentation while a long-running reader pins old pages, and the alarms of members that are
+//! gone.
 
 use std::time::Duration;
 

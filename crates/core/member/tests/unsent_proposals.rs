@@ -1,4 +1,4 @@
-//! Writes through a follower whose leader has died, and entries that a follower has no memory for.
+//! Tests writes through a follower whose leader has died, and followers that have no memory for new entries.
 
 use std::time::Duration;
 

@@ -36,7 +36,7 @@ pub(super) struct CommitSchedule {
     waiting: Vec<Waiting>,
     /// Work that is waiting for the commit in progress.
     in_flight: Vec<Waiting>,
-    /// No commit may begin while the file is copied or replaced.
+    /// Set while a received snapshot is replacing the data file. No commit may begin in that time.
     frozen: bool,
     /// A commit that is held back until the local WAL is durable up to the given index.
     gated: Option<(LogIndex, CommitJob)>,

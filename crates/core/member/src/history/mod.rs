@@ -498,8 +498,8 @@ impl Guard {
         let Some(trial) = self.trials.get_mut(&leader).filter(is_awaited) else {
             return Verdict::Drop;
         };
-        // A single low answer only shuns the leader and does not stop us, because an etcd that is the sole voter
-        // answers with a stale commit index right after it starts. Learners skip the check for the same reason.
+        // An etcd that is the sole voter answers with a stale commit index right after it starts. Learners therefore
+        // skip this check, and a single low answer only shuns the leader without stopping us.
         let lacks =
             (response.index < trial.committed.0 || response.term < trial.committed.1) && !raft.is_learner();
         match trial.standing {

@@ -330,7 +330,8 @@ pub(super) fn open(
     // a later snapshot record beyond the commit index would be ignored.
     hard_state.commit = hard_state.commit.max(known.applied).max(newest.index);
     let written_commit = hard_state.commit;
-    // Raise the term to that of the last entry. If that changes it, this member has not voted in the new term.
+    // The term must be at least that of the last entry. It need not be higher, because this member has neither voted
+    // nor written in any later term.
     hard_state.term = hard_state
         .term
         .max(entries.last().map_or(start.term, |entry| entry.term));

@@ -1,4 +1,5 @@
-//! Runs a member in one thread on any disk. A seed decides which stage has the next turn.
+//! A test driver that runs a member on a single thread with virtual time. A seed decides which stage runs next, and
+//! tests can freeze individual stages to force a particular interleaving.
 
 pub mod requests;
 pub mod trio;
@@ -337,7 +338,7 @@ impl Driver {
         self.answers.remove(&id)
     }
 
-    /// Stops the member in order, and returns its log lines.
+    /// Shuts the member down gracefully, and returns its log lines.
     pub fn stop(mut self) -> Vec<LogLine> {
         self.queues.to_raft(ToRaft::Stop);
         self.advance_until(|driver| *driver.queues.stopped.borrow());

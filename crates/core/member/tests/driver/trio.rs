@@ -1,5 +1,5 @@
-//! Three members in one thread, for tests in which each step matters. A message arrives at once or never, and time
-//! passes for all members together. Only the order of the stages is random.
+//! A three-member cluster on a single thread, for tests that need to control each step. Messages arrive immediately or
+//! never, and all members share one virtual clock. Only the order in which the stages run is random.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -79,7 +79,7 @@ impl Trio {
         trio.until("all are ready", |trio| {
             trio.members.iter().all(|driver| driver.member.shared.is_ready())
         });
-        // Let everything pass that happens once after a start.
+        // Let the one-off startup work finish.
         trio.pass(Duration::from_secs(2));
         trio
     }
@@ -117,7 +117,7 @@ impl Trio {
         self.leader_of(at).unwrap()
     }
 
-    /// Runs everything that needs no time to pass.
+    /// Runs all members until they are idle, without advancing the clock.
     pub fn settle(&mut self) {
         let mut turns = 0;
         loop {
@@ -167,7 +167,7 @@ impl Trio {
                     .queues
                     .to_raft(ToRaft::SnapshotSent { id, arrived });
             }
-            // The tests send such requests to the leader themselves.
+            // Forwarding is not simulated, because tests send these requests straight to the leader.
             ToPeer::LeaderRequest { id, .. } => {
                 let answer = member::LeaderResponse::Silent;
                 self.members[from]

@@ -16,11 +16,11 @@ use types::MemberId;
 pub(crate) enum Kind {
     /// `--f`, `--f=true`.
     Bool,
-    /// A text.
+    /// A string.
     Text,
-    /// A text that may be left out: `--f`, `--f TEXT`.
+    /// A string that may be omitted: `--f` or `--f TEXT`.
     OptionalText,
-    /// Texts, comma separated; given again, the flag adds to them.
+    /// Comma-separated strings. Repeating the flag appends to the list.
     List,
     /// A decimal number.
     Int,
@@ -54,7 +54,7 @@ pub(crate) const fn switch(name: &'static str, help: &'static str) -> Flag {
     flag(name, Kind::Bool, "false", help)
 }
 
-/// A flag for a text that is empty by default.
+/// A string flag that is empty by default.
 pub(crate) const fn text_flag(name: &'static str, help: &'static str) -> Flag {
     flag(name, Kind::Text, "", help)
 }
@@ -77,7 +77,8 @@ impl Flag {
         }
     }
 
-    /// The flag for clap. Help pages (`is_page`) do not mention that `--f` may also be `--f=true`.
+    /// Converts the flag to a clap argument. `is_page` selects the simplified form for help and completion, which hides
+    /// that a switch `--f` can also be written `--f=true`.
     fn arg(&self, is_page: bool) -> Arg {
         let arg = Arg::new(self.name)
             .long(self.name)
@@ -86,7 +87,8 @@ impl Flag {
         if is_page && self.default == "false" {
             return arg.action(ArgAction::SetTrue);
         }
-        // Shells complete these values. The tools themselves refuse others with etcd's text.
+        // List the formats only for completion. When parsing, we reject an unknown format ourselves, with etcd's
+        // message.
         let arg = match is_page && self.name == WRITE_OUT.name {
             true => arg.value_parser(["fields", "json", "protobuf", "simple", "table"]),
             false => arg,
@@ -125,7 +127,7 @@ impl Flag {
 /// A command: its words, its flags and its purpose.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Command {
-    /// `&["lease", "grant"]`.
+    /// The words that name the command, such as `&["lease", "grant"]`.
     pub(crate) path: &'static [&'static str],
     /// The arguments as the help shows them: `<ttl>`.
     pub(crate) usage: &'static str,
@@ -155,18 +157,18 @@ impl Command {
 
 /// A tool: its name, its global flags, and its commands.
 pub(crate) struct Tool {
-    /// `etcdctl` or `etcdutl`. Some hints use the last three letters.
+    /// `etcdctl` or `etcdutl`. `sibling_of` relies on the `etcd` prefix.
     pub(crate) name: &'static str,
     pub(crate) about: &'static str,
     pub(crate) globals: &'static [Flag],
     pub(crate) commands: &'static [Command],
-    /// Examples by the words of their command. Those of the tool itself have the words `""`.
+    /// Help examples, keyed by command name. The empty name stands for the tool itself.
     pub(crate) examples: &'static [(&'static str, &'static str)],
-    /// Words of other tools, and the commands that do the same here. A hint names them.
+    /// Commands that users know from other tools, such as `ls`, each with the equivalent that we suggest.
     pub(crate) synonyms: &'static [(&'static str, &'static str)],
-    /// The prefix of the environment variables for global flags. `ETCDCTL` stands for `ETCDCTL_ENDPOINTS` and others.
+    /// The prefix of the environment variables that set global flags, such as `ETCDCTL` in `ETCDCTL_ENDPOINTS`.
     pub(crate) env_prefix: Option<&'static str>,
-    /// The other tool. A hint names it if it has an unknown command.
+    /// The other tool, which we suggest if the user types one of its commands here.
     pub(crate) sibling: &'static Tool,
 }
 
@@ -181,11 +183,11 @@ pub(crate) struct Parsed {
     flags: ArgMatches,
 }
 
-/// The ID of the arguments that are not flags.
+/// clap's ID for the positional arguments.
 const ARGS: &str = "args";
 
 impl Tool {
-    /// Prints the release of etcd whose commands the tool has.
+    /// Prints the version, which is the etcd release whose commands we implement.
     pub(crate) fn say_version(&self) {
         let release = api::version::ReleaseLine::V3_7.release();
         say!("{} version: {release}", self.name);
@@ -199,7 +201,7 @@ impl Tool {
             None => (args, None),
         };
         let (words, rest) = self.split(line);
-        // The parser of one command is built much faster than that of all. `txn` parses each of its lines.
+        // Build a parser for just this command if we can. That is much faster, and `txn` does it for every input line.
         let exact = self.commands.iter().position(|command| command.path == words);
         let commands = exact.map_or(self.commands, |at| &self.commands[at..=at]);
         let parsed = self
@@ -265,7 +267,8 @@ impl Tool {
             } else {
                 rest.push(arg);
                 let needs_next = match arg.strip_prefix("--") {
-                    // The next argument may be its value or a command, so the error must be about the flag.
+                    // Stop at an unknown flag. We can't tell if it takes a value, so let clap report the flag instead
+                    // of a wrong command.
                     Some(name) if !name.contains('=') && !is_known(name) => break,
                     Some(name) => takes_value(&|flag| flag.name == name),
                     None => {
@@ -280,8 +283,8 @@ impl Tool {
         (words, rest)
     }
 
-    /// Adds what the user needs to an error: a short help page, also for a line without a command, or the name of the
-    /// other tool if that one has the command.
+    /// Makes a clap error more helpful. A request for help or a missing command becomes a short help page, and an
+    /// unknown command gets a suggestion, such as the other tool if that has the command.
     fn explain(&self, program: &str, words: &[&str], mut error: clap::Error) -> clap::Error {
         let has_words = |command: &Command| command.path.starts_with(words);
         let mut synonyms = self.synonyms.iter();
@@ -323,7 +326,7 @@ impl Tool {
                     {
                         return error;
                     }
-                    // clap explains how to pass it as a value, which is hardly ever what the user wants.
+                    // Drop clap's tip on passing the argument as a value, which is hardly ever what the user meant.
                     _ => "",
                 };
                 error.remove(ContextKind::Suggested);
@@ -336,8 +339,8 @@ impl Tool {
         }
     }
 
-    /// The tool for clap. `program` is the name that the user typed. `is_page` is for help and completion, which leave
-    /// out what only the parser needs.
+    /// Builds the tool's clap command. `program` is the name that the user typed. `is_page` selects the simplified form
+    /// for help and completion.
     pub(crate) fn clap(&self, program: &str, is_page: bool) -> clap::Command {
         self.clap_with(program, is_page, self.commands)
     }
@@ -346,7 +349,8 @@ impl Tool {
         let globals = self.globals.iter().map(|flag| {
             let arg = flag.arg(is_page).global(true);
             match self.variable(flag) {
-                // clap shows the name of the value in the error about a wrong one, so the name is that of the variable.
+                // Name the value after the variable, so that clap's error about an invalid value points to the
+                // variable.
                 Some(variable) if !is_page => arg.value_name(variable.clone()).env(variable),
                 _ => arg,
             }
@@ -365,7 +369,7 @@ impl Tool {
             .max_term_width(100)
     }
 
-    /// The commands of a group as clap needs them. Their words before `depth` are those of the group.
+    /// Builds the clap subcommands at nesting level `depth`. All of `commands` must share their first `depth` words.
     fn subcommands(
         &self,
         program: &str,
@@ -401,7 +405,7 @@ impl Tool {
             ))
     }
 
-    /// The name of the other tool, if the user typed `program` for this one.
+    /// The other tool's name in the style that the user typed, such as `mainstay utl` for `mainstay ctl`.
     fn sibling_of(&self, program: &str) -> String {
         program.replace(&self.name[4..], &self.sibling.name[4..])
     }
@@ -429,7 +433,7 @@ impl Tool {
     }
 }
 
-/// For a user who takes the flag `--lease` for a time to live.
+/// A tip for users who mistake `--lease` for a TTL.
 pub(crate) const LEASE_TIP: &str = "'lease grant 60' prints the ID of a lease of 60 seconds, for '--lease'";
 
 /// Parses a decimal number. The errors are those of Go.
@@ -633,7 +637,7 @@ mod tests {
         );
     }
 
-    /// Cargo sets `CARGO_PKG_NAME` for tests.
+    /// Uses `CARGO_PKG_NAME`, which Cargo sets for tests, so that the test needn't change the environment.
     #[test]
     fn a_variable_stands_for_a_flag_and_conflicts_with_it() {
         const GLOBALS: &[Flag] = &[text_flag("name", "name")];

@@ -41,7 +41,7 @@ pub(crate) fn line(value: &Value) -> String {
         .replace('&', "\\u0026")
 }
 
-/// A message that has the fields of its header as its own, as the lease responses of Go's client do.
+/// Builds a JSON object with the header's fields at the top level, as in the lease responses of Go's client.
 pub(crate) fn with_flat_header(header: &Value, fields: Vec<(&str, Value)>) -> Value {
     let mut out: Map<String, Value> = header.as_object().cloned().unwrap_or_default();
     for (name, value) in fields {

@@ -15,7 +15,7 @@ macro_rules! say {
     ($($arg:tt)*) => { $crate::say_line(format_args!($($arg)*)) };
 }
 
-/// Prints a line to standard error. Unlike `eprintln!`, ignores a failure, which must not end the renewals of a lock.
+/// Prints a line to standard error. Unlike `eprintln!`, it doesn't panic on failure, which could cost `lock` its lease.
 macro_rules! note {
     ($($arg:tt)*) => { $crate::note_line(format_args!($($arg)*)) };
 }
@@ -45,9 +45,9 @@ pub fn utl(program: &str, args: &[String]) -> ExitCode {
     finish(check_arguments().and_then(|()| utl::run(program, args)))
 }
 
-/// The commands take text. With replaced bytes, they would write or delete another key.
+/// Rejects arguments that aren't UTF-8. A lossy conversion would make a command write or delete the wrong key.
 fn check_arguments() -> Result<(), Failure> {
-    // Such a variable would count as unset, and a command would run without the password or key in it.
+    // A variable that isn't UTF-8 would look unset, so the command would silently run without that password or key.
     let mut variables =
         std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCDCTL_"));
     if let Some((name, _)) = variables.find(|(_, value)| value.to_str().is_none()) {
@@ -126,7 +126,7 @@ fn finish(result: Result<(), Failure>) -> ExitCode {
     ExitCode::from(failure.code)
 }
 
-/// The error of a command: its text and the exit code (etcd: pkg/cobrautl/error.go), and the user's next step.
+/// A failed command: the error message, the exit code (etcd: pkg/cobrautl/error.go) and an optional tip.
 #[derive(Debug, PartialEq, Eq)]
 struct Failure {
     code: u8,
@@ -183,9 +183,9 @@ impl Failure {
             .with_tip("the formats are simple, table, fields, json and protobuf")
     }
 
-    /// Adds where the usage of a command is explained, if the user gave it wrong arguments or input.
+    /// Adds a tip that points to `--help`, if the failure is about wrong arguments or input and has no tip yet.
     fn with_help(self, program: &str, command: &flags::Command) -> Failure {
-        // `lock` exits with the code of the command that it ran.
+        // `lock` passes on the exit code of the command that it ran, so `EXIT_INVALID_INPUT` means nothing there.
         let is_about_usage = match command.path {
             ["lock"] => self.code == EXIT_BAD_ARGS,
             _ => [EXIT_BAD_ARGS, EXIT_INVALID_INPUT].contains(&self.code),
@@ -221,7 +221,7 @@ impl Failure {
     }
 }
 
-/// The next step after an error of the server, or an empty text.
+/// Advice on what to do about a server error, or an empty string if we have none.
 fn tip(message: &str) -> &'static str {
     use api::error::{
         INVALID_AUTH_MGMT, NO_SPACE, REQUEST_TOO_LARGE, TOO_MANY_LEARNERS, UNHEALTHY, USER_EMPTY,

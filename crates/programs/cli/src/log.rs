@@ -12,7 +12,7 @@ use crate::progress;
 /// The fields of a log line, in order.
 pub(crate) type Fields<'a> = &'a [(&'a str, Value)];
 
-/// Logs a line of `etcdctl`. A user at a terminal sees the progress and the result instead.
+/// Logs a JSON line as `etcdctl` does, unless standard error is a terminal, where we show a progress bar instead.
 #[track_caller]
 pub(crate) fn json_info(text: &str, fields: Fields<'_>) {
     if !std::io::stderr().is_terminal() {

@@ -1,4 +1,4 @@
-//! The flags that select a past state. All commands that read the log archive share them.
+//! The flags that select a point in time for point-in-time recovery, shared by all commands that read the log archive.
 
 use backup::Moment;
 use types::Revision;
@@ -17,10 +17,10 @@ pub(crate) const BEFORE_CHANGE: Flag = text_flag(
     "Use the data as it was just before this key was last changed or deleted",
 );
 
-/// A time that is further in the future has a wrong date or zone.
+/// How far in the future a time may be. Anything later probably has the wrong date or time zone.
 const FUTURE_SECONDS_MAX: i64 = 60;
 
-/// The moment of the command line, or `None` if it has none of the flags.
+/// The point in time that the flags select, or `None` if none of them was given.
 pub(crate) fn parse(parsed: &Parsed) -> Result<Option<Moment>, Failure> {
     let mut given = [AT, REVISION, BEFORE, BEFORE_CHANGE]
         .into_iter()

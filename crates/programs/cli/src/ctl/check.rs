@@ -77,14 +77,14 @@ struct Load {
     limit: u32,
 }
 
-/// The number of clients and the limit of each load.
+/// The `(clients, limit)` pairs of the small, medium, large and extra-large loads.
 const PERF_LOADS: [(usize, u32); 4] = [(50, 150), (200, 1000), (500, 8000), (1000, 15_000)];
 const DATASCALE_LOADS: [(usize, u32); 4] =
     [(50, 10_000), (200, 100_000), (500, 1_000_000), (1000, 3_000_000)];
 const PERF_SECONDS: u32 = 60;
-/// The timeout of the deletion and of the compaction.
+/// Timeout for deleting the test keys, and for the compaction afterwards.
 const CLEANUP_MAX: Duration = Duration::from_secs(30);
-/// A check passes if it reaches more than this share of the rate.
+/// To pass, `check perf` must exceed this fraction of the target write rate.
 const RATE_SHARE_MIN: f64 = 0.9;
 const SLOWEST_MAX: f64 = 0.5;
 const STDDEV_MAX: f64 = 0.1;
@@ -192,7 +192,8 @@ impl Run {
         })
     }
 
-    /// Lets every client write requests from the channel until it closes. Calls `step` after each write.
+    /// Has all clients send the puts that `feed` queues in `requests`, until the channel closes. Calls `step` after
+    /// each write.
     async fn write(
         &self,
         feed: impl Future<Output = ()>,
@@ -422,7 +423,7 @@ pub(super) async fn datascale(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The memory of the first member in bytes, from its metrics.
+/// Reads the resident memory of the first endpoint, in bytes, from its metrics.
 async fn memory(context: &Context, when: &str) -> Result<f64, Failure> {
     const NAME: &str = "process_resident_memory_bytes";
     let endpoint = context.endpoints().into_iter().next().unwrap_or_default();

@@ -186,7 +186,7 @@ pub(super) async fn defrag(context: &Context) -> Result<(), Failure> {
     failed.map_or(Ok(()), |failure| Err(already_reported(failure)))
 }
 
-/// Ends a command that has printed its errors, with only the tip left to show.
+/// The failure for a command that has already printed its errors. It keeps only the tip.
 fn already_reported(failure: Failure) -> Failure {
     Failure::new(EXIT_ERROR, "").with_tip(failure.tip)
 }
@@ -195,7 +195,7 @@ struct Health {
     endpoint: String,
     took: String,
     error: String,
-    /// The user's next step, or empty.
+    /// Advice for the user, or empty if there is none.
     tip: String,
 }
 
@@ -272,7 +272,7 @@ async fn probe(context: &Context, endpoint: String) -> Health {
             ..pb::RangeRequest::default()
         };
         match client.unary("/etcdserverpb.KV/Range", &request).await {
-            // A read that is denied has also passed through consensus.
+            // "Permission denied" also proves that the member is healthy, since the read went through consensus.
             Ok(_) => {}
             Err(Status { message, .. }) if message == PERMISSION_DENIED.message => {}
             Err(status) => return Err(status.into()),
@@ -293,7 +293,7 @@ async fn probe(context: &Context, endpoint: String) -> Health {
     }
 }
 
-/// The text about the alarms of a member, or an empty one.
+/// Describes a member's active alarms. Returns an empty string if there are none.
 async fn alarms_of(context: &Context, client: &Client) -> String {
     let answer = alarms(context, client).await;
     let Ok(alarms) = answer.and_then(|answer| decode::<pb::AlarmResponse>(&answer)) else {
@@ -310,7 +310,8 @@ async fn alarms_of(context: &Context, client: &Client) -> String {
     format!("Active Alarm(s): {names}")
 }
 
-/// Sends a request to each endpoint. Errors are printed at once, and the command fails at the end.
+/// Sends a request to each endpoint, printing errors as they occur. Returns the responses and the last error, so that
+/// the caller can print what it has before it fails.
 async fn ask_each(
     context: &Context,
     method: &str,
@@ -378,7 +379,7 @@ pub(super) async fn status(context: &Context) -> Result<(), Failure> {
     match context.printer.format {
         Format::Json => say!("{}", json::line(&Value::Array(shown))),
         Format::Fields | Format::Protobuf => {}
-        // Scripts for etcd 3.5 find the leader in the fifth column.
+        // Keep the old columns for a 3.5 cluster, whose scripts expect "is leader" in the fifth column.
         Format::Simple if rows.iter().all(|row| row[2].starts_with("3.5.")) => {
             for row in &rows {
                 say!("{}", STATUS_COLUMNS_3_5.map(|at| row[at].as_str()).join(", "));
@@ -512,7 +513,7 @@ pub(super) async fn move_leader(context: &Context) -> Result<(), Failure> {
     )))
 }
 
-/// Runs one of the three downgrade commands. They differ in one word and in the target.
+/// Runs `downgrade validate`, `downgrade enable` or `downgrade cancel`.
 pub(super) async fn downgrade(context: &Context) -> Result<(), Failure> {
     use pb::downgrade_request::DowngradeAction;
     let (action, word) = match context.parsed.command.path {

@@ -1,5 +1,6 @@
-//! The connection of a long-running command. If a member is lost, the command repeats its request at another member, or
-//! at the same one after its restart. This is safe only for requests that may run twice.
+//! A connection with automatic failover, for long-running commands such as `lock`. When a member is lost, the request
+//! is retried on another member, or on the same member once it is back. Use it only for requests that are safe to run
+//! twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +28,7 @@ impl From<Failure> for CallError {
 }
 
 impl From<Status> for CallError {
-    /// Distinguishes these errors as etcd does (client/v3/client.go isHaltErr).
+    /// Decides which errors are worth a retry, as etcd does (client/v3/client.go isHaltErr).
     fn from(status: Status) -> CallError {
         match status.code {
             Code::Unavailable | Code::Internal => CallError::Connection(status),
@@ -66,7 +67,8 @@ impl<'a> Connection<'a> {
         client.clone()
     }
 
-    /// Returns when another request has replaced the connection. The old member may be cut off, and then stays silent.
+    /// Waits until another request has replaced the connection `old`. A watch needs this signal, because a partitioned
+    /// member just goes silent instead of returning an error.
     pub(super) async fn until_replaced(&self, old: &Arc<Client>) {
         let was_replaced = self.was_replaced.notified();
         if Arc::ptr_eq(&self.client().await, old) {
@@ -74,8 +76,8 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Like [`Connection::retry`]. Without a response after `patience`, it also tries the other members in turn. One that
-    /// responds first gets the connection.
+    /// Like [`Connection::retry`], but if there is no response after `patience`, also tries the other members in turn.
+    /// If one of them responds first, the connection switches to that member.
     pub(super) async fn retry_anywhere<T>(
         &self,
         patience: Duration,
@@ -100,7 +102,7 @@ impl<'a> Connection<'a> {
         Ok(done)
     }
 
-    /// [`Connection::retry`] for a single request. `method` is `KV/Range` or another of the API.
+    /// [`Connection::retry`] for a unary request. `method` names the service and method, such as `KV/Range`.
     pub(super) async fn call<R: Message + Default>(
         &self,
         method: &str,

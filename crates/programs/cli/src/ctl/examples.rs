@@ -1,4 +1,4 @@
-//! The examples in the help of commands, by the words of the command. Those of etcdctl itself are first.
+//! The examples shown in `--help`, keyed by command name. The empty name stands for `etcdctl` itself.
 
 pub(super) const EXAMPLES: &[(&str, &str)] = &[
     (

@@ -206,7 +206,7 @@ pub(super) fn get_request(parsed: &Parsed) -> Result<pb::RangeRequest, Failure> 
             return Err(bad(format!("{}(={low}) > {}(={high})", names.0, names.1)));
         }
     }
-    // The store returns keys in ascending order anyway (etcd: client/v3/op.go WithSort).
+    // Don't ask for a sort by ascending key, which is the store's order anyway (etcd: client/v3/op.go WithSort).
     let order =
         if target == pb::range_request::SortTarget::Key && order == pb::range_request::SortOrder::Ascend {
             pb::range_request::SortOrder::None

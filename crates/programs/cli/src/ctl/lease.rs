@@ -48,11 +48,11 @@ fn id_of(text: &str) -> Result<LeaseId, Failure> {
     parse_id(text, "bad lease ID arg")
 }
 
-/// Parses a lease ID in hexadecimal. `what` begins the error.
+/// Parses a hexadecimal lease ID. `what` is the start of the error message.
 pub(super) fn parse_id(text: &str, what: &str) -> Result<LeaseId, Failure> {
     parse_radix(text, 16).map(LeaseId).map_err(|error| {
         let tip = match text.parse::<i64>() {
-            // The ID was copied from JSON.
+            // The user probably copied a decimal ID from JSON output.
             Ok(id) => format!("in hexadecimal, this ID is {}", hex_lease_id(LeaseId(id))),
             Err(_) => "'lease list' prints the IDs of all leases".to_string(),
         };
@@ -60,8 +60,8 @@ pub(super) fn parse_id(text: &str, what: &str) -> Result<LeaseId, Failure> {
     })
 }
 
-/// Prints a response as JSON or protobuf. In Go's client, the fields of the header are part of the response itself.
-/// Returns `false` if the caller has to print another format.
+/// Prints a lease response as JSON, with the header fields at the top level as in Go's client. Returns `false` for the
+/// `simple` and `fields` formats, which the caller prints itself, and fails for the remaining formats.
 fn raw(
     context: &Context,
     header: Option<&pb::ResponseHeader>,
@@ -240,8 +240,9 @@ pub(super) async fn keep_alive(context: &Context) -> Result<(), Failure> {
     Err(Failure::from(api::error::LEASE_NOT_FOUND))
 }
 
-/// Renews a lease until it is gone, at a third of its TTL, and passes each response to `see`. If a member is lost,
-/// continues at another one. `first` is how long the lease may last without a renewal (etcd: client/v3/lease.go).
+/// Keeps a lease alive until it is gone, renewing it every third of its TTL and passing each response to `see`. Fails
+/// over to another member if necessary. `first` is the time allowed for the first renewal, after which the lease is
+/// presumed expired (etcd: client/v3/lease.go).
 pub(super) async fn keep(
     connection: &Connection<'_>,
     id: LeaseId,
@@ -258,7 +259,7 @@ pub(super) async fn keep(
                     .iter()
                     .any(|old| old.message == status.message);
                 match is_old_token && may_log_in {
-                    // A new connection logs in again.
+                    // Treat a stale token as a lost connection, because reconnecting logs in again.
                     true => CallError::Connection(status),
                     false => status.into(),
                 }
@@ -304,7 +305,7 @@ fn print_renewed(context: &Context, lease: &pb::LeaseKeepAliveResponse) -> Resul
     )
 }
 
-/// Prints the ID and the TTL of a lease, or the line. `error` is a field that only JSON has.
+/// Prints a lease's ID and TTL, or `line` in the `simple` format. `error` is an extra field for JSON output.
 fn print(
     context: &Context,
     header: Option<&pb::ResponseHeader>,

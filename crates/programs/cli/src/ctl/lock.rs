@@ -64,12 +64,13 @@ pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
     }
     if let Some((program, args)) = command.split_first() {
         let status = run(program, args, &entry, revision, &mut kept).await;
-        // A renewal that is not polled any more may hold the mutex of the connection.
+        // Drop the renewal future, which is no longer polled but might be holding the connection's mutex.
         drop(kept);
         let Some(status) = status.transpose() else {
             return Err(expired());
         };
-        // The deletion is repeated for one TTL. A failure does not change the exit code.
+        // Keep trying to release the lock for one TTL, after which it expires anyway. A failure only causes a warning,
+        // because the exit code belongs to the command that we ran.
         let left = tokio::select! {
             left = super::within(session.ttl, entry.leave(&connection)) => left,
             _ = signal => leave(context, &connection, &entry).await,
@@ -90,8 +91,8 @@ pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// Waits until all earlier clients have left the queue. Returns the own key, which is missing if the lease has ended, and the
-/// revision at which this client became the first. A signal ends the wait and leaves the queue.
+/// Waits for the lock. Returns a read of our own key, which is empty if our lease has expired, and the revision at
+/// which we acquired the lock. A signal aborts the wait and removes us from the queue.
 async fn hold(
     context: &Context,
     connection: &Connection<'_>,
@@ -100,7 +101,7 @@ async fn hold(
 ) -> Result<(pb::RangeResponse, Revision), Failure> {
     let first = async {
         let has_waited = entry.wait(connection).await?;
-        // Even without a wait, the lease may have ended, and a later client may be the first.
+        // Read our key even if we didn't wait, because our lease may have expired and passed the lock on.
         let own = entry.read(connection).await?;
         let revision = match has_waited {
             true => Revision(own.header.unwrap_or_default().revision),
@@ -123,8 +124,8 @@ async fn leave(context: &Context, connection: &Connection<'_>, entry: &QueueEntr
     super::within(context.timeout(), entry.leave(connection)).await
 }
 
-/// Runs the command under the lock. If the lease is `lost` first, another client may get the lock, so this stops the
-/// command and its children, and returns `None`.
+/// Runs the command while holding the lock. If `lost` resolves first, the lease is gone and another client may take the
+/// lock, so this stops the command and its children and returns `None`.
 async fn run(
     program: &str,
     args: &[String],
@@ -228,7 +229,7 @@ async fn observe(context: &Context, name: &str) -> Result<(), Failure> {
     }
 }
 
-/// Resolves at the first signal.
+/// Returns a receiver that resolves on the first SIGTERM or SIGINT.
 pub(super) fn signal() -> Result<oneshot::Receiver<()>, Failure> {
     let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT])?;
     let (tell, told) = oneshot::channel();

@@ -1,4 +1,4 @@
-//! The commands of `member`: the list of members and its changes.
+//! The `member` commands, which list and change the cluster's membership.
 
 use api::etcdserverpb as pb;
 use bytes::Bytes;
@@ -95,7 +95,7 @@ pub(super) async fn add(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The value of `--initial-cluster` for a new member. Only the new member has no name in the response.
+/// Builds `--initial-cluster` for a new member. The response has no name for that member yet, so `new_name` is used.
 fn initial_cluster(members: &[pb::Member], new_id: MemberId, new_name: &str) -> String {
     let mut parts = Vec::new();
     for member in members {
@@ -151,7 +151,8 @@ pub(super) async fn promote(context: &Context) -> Result<(), Failure> {
     .await
 }
 
-/// Sends a membership change. All three responses have a header and the list of members.
+/// Sends a member remove, update or promote request. The three responses have the same fields, so one type decodes them
+/// all.
 async fn change(
     context: &Context,
     what: &str,
@@ -166,8 +167,8 @@ async fn change(
     Ok(())
 }
 
-/// Prints every format except `simple`. Returns `false` if the caller has to print, also for the additional fields of a
-/// response.
+/// Prints a response as JSON or protobuf. Returns `false` if the caller has to print it, which is the case for the
+/// `simple` format, and for `fields` with the member list.
 fn print_raw(context: &Context, name: &str, answer: &Bytes) -> Result<bool, Failure> {
     if context.printer.format == Format::Json && context.printer.hex {
         say!("{}", json::line(&hex_ids(json::message(name, answer)?)));

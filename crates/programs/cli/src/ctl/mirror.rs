@@ -1,5 +1,5 @@
-//! The command `make-mirror`: copies the keys of a prefix to another cluster, and then each of their changes, until it
-//! is stopped. The changes of one revision are one transaction.
+//! The `make-mirror` command. It copies the keys under a prefix to another cluster, and then replicates every change
+//! until it is stopped. Changes from one source revision are applied in one transaction, if they fit.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -114,7 +114,7 @@ pub(super) async fn make_mirror(context: &Context) -> Result<(), Failure> {
     }
     let prefix = parsed.text("prefix");
     let start = Revision((parsed.int("rev") - 1).max(0));
-    // etcd removes the prefix if the mirror starts at a revision, and can then overwrite other keys.
+    // Keep the prefix unless told otherwise. etcd drops it when `--rev` is given, which can overwrite unrelated keys.
     let to_prefix = match (remove, given) {
         (false, "") => prefix,
         _ => given,
@@ -202,7 +202,7 @@ impl Mirror<'_> {
 
     /// Copies all keys at one revision. Returns that revision.
     async fn copy_all(&self, source: &Connection<'_>) -> Result<Revision, Failure> {
-        // The response has the revision, whether the key exists or not.
+        // This read only fetches the current revision, so it doesn't matter whether the key exists.
         let probe = pb::RangeRequest {
             key: match self.prefix {
                 [] => Bytes::from_static(b"foo"),
@@ -224,7 +224,7 @@ impl Mirror<'_> {
                 ..Default::default()
             };
             let page: pb::RangeResponse = source.call("KV/Range", &request).await?;
-            // Each page has the number of keys from its first one on.
+            // `count` is the number of keys that remain, including this page.
             progress.set_total(self.total.get() + u64::try_from(page.count).unwrap_or(0));
             for kv in &page.kvs {
                 let put = pb::PutRequest {
@@ -295,8 +295,8 @@ impl Mirror<'_> {
         self.write("/etcdserverpb.KV/Txn", &request).await
     }
 
-    /// Writes to the destination, which may have restarted since the last write. A failed write is not repeated, because its
-    /// first attempt could still be stored after later writes.
+    /// Writes to the destination, reconnecting first if the connection has closed. A failed write is not retried,
+    /// because the first attempt might still be applied later and overwrite newer data.
     async fn write(&self, method: &str, request: &impl Message) -> Result<(), Failure> {
         let mut to = self.to.lock().await;
         if to.is_closed() {
@@ -314,9 +314,9 @@ enum WatchError {
     Final(Failure),
 }
 
-/// The transactions for some events, each with its revision. If a revision has more operations than a transaction may
-/// have, it takes several transactions. Only the last one has the revision itself: after an interruption, the mirror
-/// must repeat the others.
+/// Groups events into transactions, each paired with the source revision that is fully mirrored once it commits. A
+/// revision with more than `ops_max` events is split up. All parts but the last are then paired with the previous
+/// revision, so that an interrupted mirror repeats the whole revision.
 fn steps(events: &[Event], ops_max: usize, key: impl Fn(&Bytes) -> Bytes) -> Vec<(Revision, Vec<Request>)> {
     let mut steps: Vec<(Revision, Vec<Request>)> = Vec::new();
     let none = api::mvccpb::KeyValue::default();

@@ -39,7 +39,8 @@ use print::Printer;
 
 const RECEIVE_BYTES_MAX: usize = i32::MAX as usize;
 
-/// The second member of `mainstay dev`. It runs if the first one was stopped as a trial.
+/// The address of the second member of `mainstay dev`. We suggest it when the default endpoint is down, since the user
+/// may have stopped the first member to try out failover.
 const DEV_ENDPOINT: (&str, u16) = ("localhost", 22379);
 
 /// How long a long-running command waits before it connects again (etcd: client/v3/lease.go retryConnWait).
@@ -242,7 +243,7 @@ pub(crate) fn run(program: &str, args: &[String]) -> Result<(), Failure> {
     if parsed.command.path == COMPLETION.path {
         return completion::print(TOOL.clap(TOOL.name, true), &parsed.args);
     }
-    // etcdctl 3.5 has these commands of etcdutl, and scripts for recoveries use them.
+    // These commands belong to etcdutl now, but etcdctl 3.5 had them too, and recovery scripts still rely on that.
     let path = parsed.command.path;
     if matches!(path, ["snapshot", "status" | "restore"])
         || (path == ["defrag"] && !parsed.text("data-dir").is_empty())
@@ -279,7 +280,7 @@ pub(crate) fn run(program: &str, args: &[String]) -> Result<(), Failure> {
     })
 }
 
-/// Explains on a terminal that `*` does not stand for other characters.
+/// Warns an interactive user that a trailing `*` in a key is not a wildcard.
 fn warn_of_star(program: &str, parsed: &Parsed) {
     let key = match (parsed.command.path, parsed.args.as_slice()) {
         (["get" | "del" | "watch"], [key]) => key,
@@ -388,8 +389,7 @@ fn security(parsed: &Parsed) -> Result<Security, Failure> {
     })
 }
 
-/// The endpoints from the SRV records of `--discovery-srv`. Without a domain, or if it has no records, those of
-/// `--endpoints`.
+/// The endpoints from the SRV records of `--discovery-srv`, falling back to `--endpoints` if that yields none.
 fn endpoints(parsed: &Parsed) -> Result<Vec<String>, Failure> {
     let mut found = Vec::new();
     let domain = parsed.text("discovery-srv");
@@ -481,8 +481,8 @@ impl Context {
         Ok(best)
     }
 
-    /// Like [`Context::connect`], for a long-running command. It waits for a connection without a limit, as in etcd, unless
-    /// `--command-timeout` or a password is given.
+    /// Like [`Context::connect`], but for long-running commands. As in etcd, it waits indefinitely for a member, unless
+    /// `--command-timeout` or a password was given.
     async fn wait_for_member(&self) -> Result<Client, Failure> {
         let has_password = matches!(self.identity, Some(Identity::User(..)));
         let is_patient = !has_password && !self.parsed.given("command-timeout");
@@ -495,7 +495,7 @@ impl Context {
         }
     }
 
-    /// All endpoints, beginning after that of a client.
+    /// All endpoints, rotated so that the one `client` is connected to comes last.
     fn endpoints_after(&self, client: &Client) -> Vec<String> {
         let mut endpoints = self.endpoints();
         let next = endpoints
@@ -511,7 +511,7 @@ impl Context {
         let deadline = Instant::now() + span;
         let connected = within(span, async {
             match Client::connect(&config, None).await {
-                // The next attempts may take until the timeout of the command, so the user should know the reason.
+                // Tell the user what is wrong now, because the retries may go on until the command times out.
                 Err(client::Error::TimedOut { last }) => {
                     let hint = match self.parsed.given("endpoints") {
                         true => "",
@@ -535,8 +535,9 @@ impl Context {
         })
     }
 
-    /// Connects until a member answers. The lost one is tried last, because it may be cut off and still accept connections.
-    /// Waits before the first attempt, because that member may refuse the request at once.
+    /// Keeps trying until it is connected to a member that can serve requests. The lost member is tried last, because
+    /// it may be partitioned and still accept connections. The initial pause avoids a busy loop if that member rejects
+    /// every request immediately.
     async fn reconnect(&self, lost: &Client) -> Client {
         let mut config = self.config(self.endpoints_after(lost));
         loop {
@@ -551,7 +552,8 @@ impl Context {
         }
     }
 
-    /// A member is asked only if there is a choice. A timeout, or an error other than `Unavailable`, counts as serving.
+    /// Asks a member how well it can serve requests. With a single endpoint there is no choice, so we don't ask. A
+    /// timeout, or an error other than `Unavailable`, gets the benefit of the doubt and counts as `Serves`.
     async fn fitness(&self, client: &Client) -> Fitness {
         if self.endpoints.len() == 1 {
             return Fitness::Serves;
@@ -590,7 +592,7 @@ impl Context {
         self.call(&client, method, message).await
     }
 
-    /// Sends a request within the timeout of the command. `method` is `KV/Range` or another of the API.
+    /// Sends a request, subject to `--command-timeout`. `method` names the service and method, such as `KV/Range`.
     pub(crate) async fn call(
         &self,
         client: &Client,
@@ -626,7 +628,7 @@ fn timed_out() -> Failure {
     Failure::new(EXIT_ERROR, "context deadline exceeded").with_cause(Cause::TimedOut)
 }
 
-/// A member responded to the connection, and not to the login.
+/// The failure when a member accepted the connection but didn't answer the login in time.
 fn login_timed_out() -> Failure {
     timed_out().with_cause(Cause::LoginTimedOut).with_tip(
         "a login with a password needs a cluster with a leader. Without one, use a certificate whose common name is the user. The command 'doctor' works without a leader",

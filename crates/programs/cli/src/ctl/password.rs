@@ -8,8 +8,9 @@ use client::Identity;
 /// The longest line that is read as a password.
 const BYTES_MAX: u64 = 4096;
 
-/// The user from `name:password`. If the text has no password, it comes from `password` or from the prompt. `None` if the
-/// name or the password is empty, because etcd does not log in then (client/v3/client.go getToken).
+/// Builds the credentials from `--user`, which is `name` or `name:password`. A missing password is taken from
+/// `password`, or else prompted for. Returns `None` if the name or password is empty, because etcd's client skips the
+/// login in that case (client/v3/client.go getToken).
 pub(super) fn identity(user: &str, password: &str, prompt: &str) -> Result<Option<Identity>, Failure> {
     let (name, password) = match (user.split_once(':'), password) {
         (Some((name, password)), "") => (name, password.to_string()),
@@ -35,7 +36,8 @@ pub(super) fn ask_twice(name: &str) -> Result<String, Failure> {
     Ok(first)
 }
 
-/// The first line of standard input. etcdctl takes only its first word, which silently weakens a passphrase.
+/// Reads a password from the first line of standard input. etcd's etcdctl takes only the first word, which silently
+/// weakens a passphrase, so we deliberately take the whole line.
 pub(super) fn from_input() -> Result<String, Failure> {
     match read_line(std::io::stdin().lock()) {
         Ok(line) if line.is_empty() => Err(Failure::bad_args("empty password")

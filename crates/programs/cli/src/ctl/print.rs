@@ -48,7 +48,8 @@ impl Printer {
         })
     }
 
-    /// Prints the formats that need only the message. Returns `false` if the caller has to print.
+    /// Prints a response as JSON or protobuf, which needs no command-specific code. Returns `false` for `simple` and
+    /// `fields`, which the caller prints itself.
     pub(super) fn raw(&self, name: &str, answer: &[u8]) -> Result<bool, Failure> {
         match self.format {
             Format::Json => say!("{}", json::line(&json::message(name, answer)?)),

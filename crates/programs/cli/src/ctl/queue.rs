@@ -34,7 +34,7 @@ impl Session {
     /// Grants a lease with this TTL.
     pub(super) async fn begin(connection: &Connection<'_>, seconds: i64) -> Result<Session, Failure> {
         let request = pb::LeaseGrantRequest { ttl: seconds, id: 0 };
-        // The lease of a failed attempt has no keys, and expires.
+        // A retry may leave an extra lease behind, which is harmless because it has no keys and will expire.
         let granted: pb::LeaseGrantResponse = connection.call("Lease/LeaseGrant", &request).await?;
         Ok(Session {
             lease: LeaseId(granted.id),
@@ -73,8 +73,8 @@ impl QueueEntry {
             lease: session.lease.0,
             ..Default::default()
         });
-        // This request must not be repeated: the second attempt could find the key of the first one and take it for
-        // that of another client.
+        // Don't retry this request. A second attempt could find the key that the first attempt created, and mistake it
+        // for another client's.
         let taken = match if_created_at(client, &key, Revision::ZERO, put).await {
             Ok(taken) => taken,
             Err(CallError::Connection(status)) => return Err(status.into()),
@@ -108,7 +108,7 @@ impl QueueEntry {
                 match watch.next().await {
                     Ok((_, events)) if events.iter().any(is_delete) => break,
                     Ok(_) => {}
-                    // A watch that has moved to another connection may begin too early. The queue is read again.
+                    // After a failover, the watch may resume at a compacted revision, so read the queue again.
                     Err(failure) if failure.text == api::error::COMPACTED.message => break,
                     Err(failure) => return Err(failure),
                 }
@@ -141,8 +141,8 @@ impl QueueEntry {
     }
 }
 
-/// Passes the first key of the queue below `name` to `see`, then each of its changes, and then the next first key.
-/// Returns when the watch fails.
+/// Follows an election. Calls `see` with the current leader's key (the oldest under `name`), and again whenever that
+/// key changes or another key takes over. Returns only on an error.
 pub(super) async fn observe(
     connection: &Connection<'_>,
     name: &str,
@@ -280,7 +280,7 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// The next events. Remembers the revision after them, from which another member has to continue.
+    /// Returns the next events, and remembers the revision at which to resume after a failover.
     async fn receive(&mut self) -> Result<Seen, CallError> {
         let stream = match &mut self.stream {
             Some(stream) => stream,

@@ -23,7 +23,7 @@ pub(super) const SAVE: Command = command(
     "Saves a snapshot of one member's data to a file",
 );
 
-/// How many symbolic links Linux follows.
+/// The maximum number of symbolic links to follow, the same as in Linux.
 const LINKS_MAX: usize = 40;
 
 pub(super) async fn save(context: &Context) -> Result<(), Failure> {
@@ -75,7 +75,7 @@ pub(super) async fn save(context: &Context) -> Result<(), Failure> {
 struct Output {
     file: File,
     path: PathBuf,
-    /// The final name, as long as `path` is a temporary file.
+    /// The final name while `path` is a temporary file, or `None` if we write to a stream.
     destination: Option<PathBuf>,
 }
 
@@ -86,14 +86,15 @@ impl Output {
         let mut resolved = given.to_owned();
         for _ in 0..LINKS_MAX {
             let Ok(target) = resolved.read_link() else { break };
-            // The kernel refuses to follow a link that another user has planted in a directory such as `/tmp`.
+            // Stop at a link that the kernel refuses to follow, such as one that another user planted in `/tmp`.
             if resolved
                 .metadata()
                 .is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
             {
                 break;
             }
-            // `/dev/stdout` leads to a file that the caller has open, and that may not even have a name.
+            // A link through `/proc`, such as `/dev/stdout`, leads to an open file that may not have a name, so treat
+            // it as a stream.
             is_stream |= disk::parent(&resolved)
                 .canonicalize()
                 .is_ok_and(|dir| dir.starts_with("/proc"));
@@ -140,7 +141,7 @@ impl Output {
             &disk::RealDisk,
             &std::path::absolute(&destination).map_err(failed)?,
         ) {
-            // A drop box for backups may be writable but not readable, and some file systems can't sync a directory.
+            // Tolerate a directory that can't be synced: it may be write-only, or its file system may not support it.
             Err(error)
                 if matches!(
                     error.kind(),
@@ -196,7 +197,7 @@ pub(crate) async fn request(client: &Client) -> Result<client::Stream, Failure> 
 /// Writes the snapshot to `output`, and checks its hash. Returns the storage version in the response.
 async fn fetch(client: &Client, output: &mut Output, endpoint: &str) -> Result<String, Failure> {
     let start = Instant::now();
-    // The last 32 bytes so far may be the hash, so they are held back from the digest.
+    // The stream ends with a 32-byte hash, so always keep the latest 32 bytes out of the digest.
     let (mut digest, mut tail) = (Sha256::new(), Vec::new());
     log::json_info("fetching snapshot", &[("endpoint", json!(endpoint))]);
     let mut stream = request(client).await?;

@@ -67,14 +67,14 @@ fn parse_operation(line: &str) -> Result<pb::RequestOp, Failure> {
     let words = split_words(line)
         .ok_or_else(|| invalid().with_tip("close each quote. Keys and values must be UTF-8 here"))?;
     if words.len() < 2 {
-        // etcd also calls this a comparison (txn_command.go parseRequestUnion).
+        // This is an operation, but etcd's message calls it a comparison (txn_command.go parseRequestUnion).
         return Err(invalid_compare(line));
     }
     if !["get", "put", "del"].contains(&words[0].as_str()) {
         return Err(invalid());
     }
     let parsed = TOOL.parse(TOOL.name, &words).map_err(|_| invalid())?;
-    // The command `put` would read the value from standard input, which has the rest of the transaction.
+    // Without a value, `put` would read one from standard input and swallow the rest of the transaction.
     if parsed.command.path == ["put"] && parsed.args.len() < 2 && !parsed.is("ignore-value") {
         return Err(invalid().with_tip("write put KEY VALUE"));
     }

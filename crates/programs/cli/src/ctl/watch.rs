@@ -94,7 +94,7 @@ fn canceled() -> Failure {
 enum WatchError {
     /// The connection was lost. The watch can continue at another member.
     Connection(Status),
-    /// The server has canceled the watch. The reason is not printed yet.
+    /// The server canceled the watch. Holds the reason, if the caller still has to print it.
     Canceled(Option<String>),
     Final(Failure),
 }
@@ -118,7 +118,8 @@ impl From<Status> for WatchError {
     }
 }
 
-/// Prints events. Moves the start revision of `create` behind them, so that the next watch does not repeat them.
+/// Opens the watch and prints its events. Advances the start revision in `create` as it goes, so that a new watch after
+/// a failover doesn't repeat them.
 async fn follow(
     context: &Context,
     client: &Client,
@@ -151,7 +152,8 @@ async fn follow(
     }
 }
 
-/// The start revision after a response, or `None` if it does not change (etcd: client/v3/watch.go serveSubstream).
+/// The revision at which to resume after this response, or `None` if it is unchanged (etcd: client/v3/watch.go
+/// serveSubstream).
 pub(super) fn next_revision(start: Revision, answer: &pb::WatchResponse) -> Option<Revision> {
     let revision = Revision(answer.header.as_ref().map_or(0, |header| header.revision));
     match answer.events.last() {
@@ -263,7 +265,7 @@ fn print(context: &Context, answer: &[u8], exec: &[String]) -> Result<(), Failur
 /// Reads lines with `watch ...` or `progress`, and prints events at the same time. All watches share one stream.
 async fn interactive(context: &Context, mut stream: Stream, from_env: &[String]) -> Result<(), Failure> {
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
-    // The commands of the watches that the server has not confirmed yet, and those of the others by their IDs.
+    // The command to run for each watch: queued in order until the server confirms the watch, then kept by watch ID.
     let (mut unconfirmed, mut commands) = (VecDeque::new(), BTreeMap::<i64, Vec<String>>::new());
     loop {
         tokio::select! {

@@ -1,7 +1,9 @@
-//! The command `console`: a proxy on this machine for a browser that has no client certificate.
+//! The `console` command, a local HTTP proxy that lets a browser without a client certificate use a member's web
+//! console.
 //!
-//! Other users of the machine can reach its port. So the proxy serves only the browser that has opened a one-time link, and
-//! forwards only requests for the console. The session with the member stays in this process.
+//! The proxy connects with the operator's credentials, and other users of the machine can reach its port. It therefore
+//! serves only the browser that opened its one-time link, and forwards only console requests. The member's session
+//! cookie stays in this process.
 
 use std::convert::Infallible;
 use std::io::IsTerminal;
@@ -56,11 +58,12 @@ const FORWARDED: [&str; 6] = [
 
 struct Proxy {
     member: Upstream,
-    /// The token of the link, until it is used.
+    /// The token in the one-time link, or `None` once it has been used.
     link: Mutex<Option<String>>,
     /// The value of the browser's cookie.
     secret: String,
-    /// The random start of each path. Cookies ignore ports, so only their path keeps them from other servers on this machine.
+    /// A random prefix for all paths. Browsers don't scope cookies by port, so only the cookie's path keeps it from
+    /// being sent to other servers on this machine.
     prefix: String,
 }
 
@@ -160,7 +163,7 @@ impl Proxy {
         let path = has_cookie
             .then(|| head.uri.path().strip_prefix(&self.prefix))
             .flatten();
-        // The member resolves `..`, which would lead to its other endpoints.
+        // Reject `..`, which the member would resolve, giving access to its other endpoints.
         let Some(path) = path.filter(|path| ::console::is_console(path) && !path.contains("..")) else {
             return Err(Error::new(
                 Refusal::Denied,
@@ -189,7 +192,7 @@ impl Proxy {
         let given = request.uri.query()?.strip_prefix("token=")?;
         self.link.lock().await.take_if(|link| is_same(given, link))?;
         let Proxy { secret, prefix, .. } = self;
-        // With `Strict`, the redirect would lack the cookie after a click in a terminal that runs in a browser.
+        // `SameSite=Strict` would drop the cookie on the redirect if the link is clicked in a web-based terminal.
         Response::builder()
             .status(StatusCode::SEE_OTHER)
             .header(
@@ -219,7 +222,7 @@ impl Upstream {
         }
     }
 
-    /// Each request has its own connection, so the proxy survives a restart of the member.
+    /// Sends a request on a new connection, so that the proxy keeps working after the member restarts.
     async fn send(
         &self,
         mut request: http::request::Builder,
@@ -256,7 +259,8 @@ impl Upstream {
     }
 }
 
-/// With TLS 1.3, a member refuses a certificate only after the handshake.
+/// Adds a hint about TLS to an HTTP error. With TLS 1.3, a rejected client certificate only shows up after the
+/// handshake, and so looks like a failed request.
 fn explain(error: hyper::Error) -> String {
     let reason = std::error::Error::source(&error).unwrap_or(&error);
     format!(
@@ -271,7 +275,7 @@ async fn read(body: Incoming) -> Result<Bytes, String> {
         .map_err(|error| error.to_string())
 }
 
-/// Compares hashes, so that the time reveals nothing about the secret.
+/// Compares a secret by its hash, to avoid a timing side channel.
 fn is_same(given: &str, secret: &str) -> bool {
     Sha256::digest(given) == Sha256::digest(secret)
 }

@@ -120,8 +120,8 @@ pub(super) fn describe(archive: &Archive, entry: &Entry) -> Value {
     })
 }
 
-/// Prints backups with the reasons to keep them. `expired` stands for no reason. `log` has JSON and sentences
-/// about the log archive.
+/// Prints each backup with the reasons for keeping it, or with the label `expired` if there are none. `log` holds lines
+/// about the log archive, both as JSON and as text.
 fn print_plan(backups: &Backups<'_>, plan: &[(&Entry, Vec<Reason>)], expired: &str, log: &[(Value, String)]) {
     let row = |(entry, reasons): &(&Entry, Vec<Reason>)| {
         let mut value = describe(&backups.archive, entry);
@@ -209,7 +209,7 @@ pub(super) fn verify(backups: &Backups<'_>) -> Result<(), Failure> {
     for entry in entries.filter(|entry| context.parsed.is("all") || entry.id == selected.id) {
         let (state, problem) = match backups.fetch(entry) {
             Ok(_) => state(entry),
-            // An upload that is running must not fail a check of all backups.
+            // An unfinished backup may still be uploading, so it isn't an error unless it is the selected backup.
             Err(_) if matches!(entry.state, State::Unfinished) && entry.id != selected.id => state(entry),
             Err(Error::Damaged { reason, .. }) => ("damaged", reason),
             Err(error @ Error::NoKey(_)) => ("unverified", format!("its checksum is right, but {error}")),
@@ -361,7 +361,7 @@ fn refuse_existing(path: &str) -> Result<(), Failure> {
     }
 }
 
-/// Creates a file with mode 0600. It appears only when it is complete, and never replaces another one.
+/// Atomically creates a file with mode 0600. Fails if the file already exists.
 fn create(path: &str, content: &mut impl Read) -> Result<(), Failure> {
     let (path, dir) = (Path::new(path), disk::parent(Path::new(path)));
     let mut write = || {

@@ -21,7 +21,7 @@ use crate::moment::{AT, BEFORE, BEFORE_CHANGE, REVISION};
 use crate::progress::Progress;
 use crate::text::quote;
 
-/// The rows of `find` wait in memory, with about a kilobyte each.
+/// Limits the results of `find`, which are buffered in memory at about a kilobyte each.
 const CHANGES_MAX: usize = 500_000;
 
 const PREFIX: Flag = switch("prefix", "Select all keys that begin with the given key");
@@ -185,7 +185,8 @@ pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result
     context.printer.get(&response.encode_to_vec())
 }
 
-/// Refuses if a key differs between the cluster and the end of the target. `--before-change` would take an older change.
+/// Fails if the key has changed in the cluster since the end of the archive, because `--before-change` would then
+/// silently pick an older change.
 fn check_archived(backups: &Backups<'_>, runtime: &Runtime, key: &[u8]) -> Result<(), Failure> {
     let (context, request) = (
         backups.context,
@@ -261,7 +262,7 @@ fn select(backups: &Backups<'_>) -> Result<(Snapshot, Revision), Failure> {
     }
 }
 
-/// The newest backup whose history has a revision. A verified one is preferred.
+/// The newest backup whose history contains `revision`, preferring verified backups.
 fn with_revision<'a>(backups: &'a Backups<'_>, revision: Revision) -> Option<&'a Entry> {
     let fitting = backups.inventory.catalog.complete().filter(|(entry, manifest)| {
         (manifest.content.compact_revision..=entry.id.revision).contains(&revision)
@@ -314,7 +315,7 @@ async fn put_missing(context: &Context, kvs: &[KeyValue]) -> Result<(), Failure>
     outcome
 }
 
-/// Returns whether a key was missing. With `writes`, the same transaction creates it.
+/// Returns whether the key is missing from the cluster. If `writes` is set, also creates it in the same transaction.
 async fn create(context: &Context, client: &Client, kv: &KeyValue, writes: bool) -> Result<bool, Failure> {
     let put = pb::PutRequest {
         key: kv.key.clone(),

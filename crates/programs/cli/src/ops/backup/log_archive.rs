@@ -21,7 +21,7 @@ impl Backups<'_> {
         })
     }
 
-    /// The moment of the command line. It excludes the other ways to select data.
+    /// The point in time that the flags select. Fails if they are combined with `--from`, `--rev` or `--all`.
     pub(super) fn moment(&self) -> Result<Option<Moment>, Failure> {
         let parsed = &self.context.parsed;
         let mut names = parsed.command.flags.iter().map(|flag| flag.name);
@@ -34,7 +34,7 @@ impl Backups<'_> {
         }
     }
 
-    /// As [`Backups::moment`]. Without any selection, a command reads the end of the log archive if there is one.
+    /// Like [`Backups::moment`], but defaults to the end of the log archive, if there is one and `--from` isn't given.
     pub(super) fn moment_or_latest(&self) -> Result<Option<Moment>, Failure> {
         let has_log = !self.inventory.spans().is_empty() || self.inventory.stranded().is_some();
         let is_latest = !self.context.parsed.given(FROM.name) && has_log;
@@ -67,7 +67,7 @@ fn describe_point(point: Point) -> Value {
     json!({"time": format_time(point.time), "revision": point.revision, "index": point.index})
 }
 
-/// The JSON and a sentence for each span and each gap, newest first.
+/// Describes each restorable span of the log archive and each gap, as JSON and as text, newest first.
 pub(super) fn summary(backups: &Backups<'_>) -> Vec<(Value, String)> {
     let span = |Span { from, to, files, .. }: Span<'_>| {
         let size = files.iter().fold(0, |sum, file| file.bytes.saturating_add(sum));
@@ -135,7 +135,7 @@ pub(super) fn verify(backups: &Backups<'_>, is_whole: bool) -> Result<Vec<(Value
             },
         );
     }
-    // Without `--all`, the check covers the time since the scheduled backup before the last one.
+    // Without `--all`, only report lost files since the second most recent scheduled backup.
     let scheduled = inventory
         .catalog
         .complete()

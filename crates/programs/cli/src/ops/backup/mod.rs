@@ -26,10 +26,10 @@ pub(crate) use files::{DELETE, EXPORT, KEYGEN, LIST, PRUNE, VERIFY};
 pub(crate) use keys::{FIND, GET};
 pub(crate) use now::NOW;
 
-/// The work is done, but the backup is not verified.
+/// The exit code when the command succeeded but the backup couldn't be verified.
 const EXIT_UNVERIFIED: u8 = 4;
 
-/// A larger difference between the clocks of two machines causes a warning.
+/// The clock skew that we tolerate before warning that a backup is dated in the future.
 const CLOCK_SECONDS_MAX: i64 = 300;
 
 pub(crate) const TARGET: Flag = text_flag(
@@ -60,7 +60,7 @@ pub(crate) fn run(context: &Context, runtime: &Runtime, command: &str) -> Result
             "the formats of backup commands are simple, table and json",
         ));
     }
-    // With the installed member's target, the commands that need a cluster also connect to that member.
+    // If the target comes from the locally installed member, connect to that member too.
     let needs_cluster = command == "now" || (command == "get" && context.parsed.is("put"));
     let is_installed = needs_cluster && installed_settings(context).is_some();
     let installed = is_installed.then(|| super::doctor::installed::connection(context).0);
@@ -160,7 +160,7 @@ pub(crate) fn choose_cluster(context: &Context, location: &Location) -> Result<u
     Ok(cluster_id)
 }
 
-/// The newest state that can be restored, also from the log archive, and the member of the last backup.
+/// Summarizes a cluster's backups: the latest restorable point, and which member took the last backup.
 fn describe_newest(inventory: &Inventory) -> String {
     match (inventory.newest(), inventory.catalog.complete().next_back()) {
         (Some(point), Some((_, manifest))) => format!("ends at {point}, member {:?}", manifest.member),
@@ -168,7 +168,7 @@ fn describe_newest(inventory: &Inventory) -> String {
     }
 }
 
-/// The value of a flag that the server has as well, or else of the server's variable.
+/// The value of a flag that the server also has, falling back to the server's `ETCD_*` environment variable.
 pub(crate) fn setting(context: &Context, flag: &str) -> String {
     match context.parsed.text(flag) {
         "" => std::env::var(format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))).unwrap_or_default(),
@@ -189,7 +189,7 @@ fn location(context: &Context) -> Result<Location, Failure> {
     Ok(Location::open(&url)?)
 }
 
-/// The public keys for a new backup. A backup in the installed member's target is encrypted like that member's own.
+/// The public keys to encrypt a new backup with. When we use the installed member's target, we default to its keys too.
 fn encrypt_to(context: &Context) -> String {
     match setting(context, "backup-encrypt-to") {
         given if !given.is_empty() => given,
@@ -215,7 +215,7 @@ fn work_dir(context: &Context) -> PathBuf {
     }
 }
 
-/// Shows the progress of one step after another.
+/// Returns a progress callback that starts a new progress bar whenever the step name changes.
 pub(crate) fn progress() -> impl Fn(&'static str, u64, u64) {
     let current = RefCell::new(("", Progress::of_bytes("", 0)));
     move |step, bytes, total| {
@@ -235,7 +235,7 @@ fn print(context: &Context, value: &Value, text: &str) {
     }
 }
 
-/// Prints rows, each of which has its JSON and its cells. A row without cells appears only in JSON.
+/// Prints rows, each given as a JSON value and as table cells. A row without cells appears only in JSON output.
 fn print_rows(context: &Context, head: &[&str], rows: Vec<(Value, Vec<String>)>) {
     let (values, mut rows): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
     rows.retain(|cells| !cells.is_empty());

@@ -37,11 +37,11 @@ pub(crate) const NOW: Command = command(
     WORK_DIR,
 ]);
 
-/// The wait for a hash, or for the next part of a snapshot, unless `--command-timeout` is longer.
+/// Timeout for a hash or for the next snapshot chunk, unless `--command-timeout` is longer.
 const RESPONSE_MAX: Duration = Duration::from_secs(120);
-/// How often a URL that leads to another member is tried, in case it is a load balancer.
+/// How many times to try a URL that reaches the wrong member, in case it is a load balancer.
 const URL_TRIES: usize = 8;
-/// The same once different members have responded at the URL.
+/// The higher limit that applies once different members have answered at the URL, which shows that it is shared.
 const SHARED_URL_TRIES: usize = 60;
 
 pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
@@ -135,7 +135,7 @@ impl<'a> Remote<'a> {
             .iter()
             .filter(|member| !member.is_learner)
         {
-            // The advertised URLs may not be reachable from here, as through a tunnel.
+            // Also try `--endpoints`, because the advertised URLs may be unreachable from here, as when using a tunnel.
             let mut urls = [&member.client_ur_ls[..], &context.endpoints];
             if member.id == header.member_id {
                 urls.reverse();
@@ -160,7 +160,8 @@ impl<'a> Remote<'a> {
         })
     }
 
-    /// Connects to exactly this member. If several URLs lead to one member, its hash must not count twice.
+    /// Connects to this particular member, and verifies its ID. Otherwise two URLs that lead to the same member would
+    /// make its hash count twice.
     async fn connect(&self, voter: &Voter) -> Result<Client, Failure> {
         let mut first_failure = None;
         for url in &voter.urls {
@@ -188,7 +189,7 @@ impl<'a> Remote<'a> {
         Err(first_failure.unwrap_or_else(|| failed("it has no URL")))
     }
 
-    /// Runs one step of a request.
+    /// Blocks on one step of a request, with a timeout.
     fn wait<T>(&self, step: impl Future<Output = Result<T, Failure>>) -> io::Result<T> {
         let done = self
             .runtime
@@ -223,7 +224,8 @@ impl Cluster for Remote<'_> {
 
     fn hash(&self, voter: &Voter, revision: Revision) -> Result<MemberHash, String> {
         if !self.is_current {
-            // The others would confirm the hash of an old revision.
+            // The source may be stale. The other members would still confirm its old revision, and wrongly verify the
+            // backup.
             return Err(format!("not asked, as {} has no quorum", self.source.name));
         }
         let response = self.wait(async {

@@ -1,5 +1,5 @@
-//! `doctor --bundle`: one file for a bug report. It has only facts that the checks read. No request for keys is sent, and server
-//! logs stay out, because they contain keys and command lines.
+//! `doctor --bundle`, which writes a single file to attach to a bug report. It contains only the facts that the checks
+//! collected. Keys and values are never read, and server logs are left out because they contain keys and command lines.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;

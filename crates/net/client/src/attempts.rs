@@ -1,4 +1,5 @@
-//! Connection attempts that overlap, so that an address or endpoint that stays silent does not block the next one (RFC 8305).
+//! Runs staggered, overlapping connection attempts ("Happy Eyeballs", RFC 8305), so that an unresponsive address or
+//! endpoint doesn't hold up the next one.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -9,10 +10,12 @@ use std::time::Duration;
 
 use tokio::net::{TcpStream, lookup_host};
 
-/// The head start of an address of a host. It is `FallbackDelay` of Go's `net.Dialer`.
+/// How long to wait for one address of a host before also trying the next. Matches `FallbackDelay` in Go's
+/// `net.Dialer`.
 const ADDRESS_HEAD_START: Duration = Duration::from_millis(300);
 
-/// Attempts that begin in order: each one when an earlier one has ended, or has had its head start.
+/// A series of overlapping attempts. The next attempt starts as soon as an earlier one finishes, or after `head_start`
+/// if none does.
 pub(crate) struct Attempts<F> {
     untried: VecDeque<F>,
     open: Vec<Pin<Box<F>>>,
@@ -28,7 +31,7 @@ impl<F: Future> Attempts<F> {
         }
     }
 
-    /// The result of the next attempt that ends.
+    /// Waits for any attempt to finish and returns its result. Returns `None` once all attempts are done.
     pub(crate) async fn next(&mut self) -> Option<F::Output> {
         loop {
             self.open.extend(self.untried.pop_front().map(Box::pin));
@@ -54,7 +57,7 @@ impl<F: Future> Attempts<F> {
 /// Runs one attempt for each address of a host, 300 ms apart, and returns the first success.
 ///
 /// # Errors
-/// The last failure, or `None` without any attempt.
+/// Returns the last error if all attempts fail, or `None` if `attempts` is empty.
 pub async fn first_success<T, E>(attempts: Vec<impl Future<Output = Result<T, E>>>) -> Result<T, Option<E>> {
     let (mut attempts, mut failure) = (Attempts::new(attempts, ADDRESS_HEAD_START), None);
     while let Some(result) = attempts.next().await {

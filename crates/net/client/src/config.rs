@@ -1,4 +1,4 @@
-//! The settings of a client.
+//! Client configuration: endpoints, timeouts, keepalive and credentials.
 
 use std::time::Duration;
 
@@ -9,19 +9,19 @@ use crate::security::Security;
 pub struct Config {
     /// `host:port`, `http(s)://host:port` or `unix(s)://path`.
     pub endpoints: Vec<String>,
-    /// How long a connection to one endpoint may take.
+    /// The timeout for connecting to a single endpoint. Zero means no timeout.
     pub dial_timeout: Duration,
     /// The pings that detect a dead connection.
     pub keepalive: Keepalive,
     /// The TLS settings.
     pub security: Security,
-    /// The user of the client. `None` sends no token.
+    /// The credentials to authenticate with. With `None`, calls carry no auth token.
     pub identity: Option<Identity>,
     /// The largest response message, in bytes.
     pub receive_bytes_max: usize,
 }
 
-/// The settings of the pings.
+/// Settings for the HTTP/2 keepalive pings that detect a dead connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Keepalive {
     /// The interval between pings; 0 turns them off. As in grpc-go it is at least ten seconds, because servers close
@@ -29,11 +29,12 @@ pub struct Keepalive {
     pub time: Duration,
     /// How long the response to a ping may take. The connection is closed after that.
     pub timeout: Duration,
-    /// Whether there are pings while no call is open. Servers close connections with such pings, unless they are rare.
+    /// Whether to keep pinging while no call is open. Servers disconnect idle clients that ping, unless they do so
+    /// rarely.
     pub without_calls: bool,
 }
 
-/// The user of a client.
+/// The credentials that a client authenticates with.
 #[derive(Clone)]
 pub enum Identity {
     /// A name and a password. Each connection exchanges them for a token.

@@ -1,4 +1,9 @@
-//! Connects to one of several endpoints, and sends calls to it.
+//! [`Client`], a gRPC connection to a single member.
+//!
+//! Connecting tries the configured endpoints with overlapping attempts, and keeps the first one that responds and lets
+//! the user log in. The client then stays with that endpoint. A unary call is retried only when that is known to be
+//! safe, which means a read that was interrupted by a leader change, or a request that was rejected because its auth
+//! token was out of date.
 
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
@@ -25,7 +30,8 @@ use crate::stream::{Stream, broken, frame};
 /// A connection to one endpoint. It must be used within the runtime that opened it.
 pub struct Client {
     sender: SendRequest<Bytes>,
-    /// The task of the connection holds one reference, and each open call holds another.
+    /// Counts the open calls: each call holds one strong reference, and the task that drives the connection holds one
+    /// more.
     calls: Weak<()>,
     endpoint: String,
     authority: String,
@@ -36,13 +42,14 @@ pub struct Client {
     receive_bytes_max: usize,
 }
 
-/// The header with the token of a user. It is not compressed, so that its length reveals nothing.
+/// The header that carries the auth token. It is exempt from header compression, since the compressed length could leak
+/// information about the token.
 const TOKEN: &str = "token";
 
 /// The header that makes a call fail at once if its member has no leader.
 pub const REQUIRE_LEADER: (&str, &str) = ("hasleader", "true");
 
-/// The reads that are repeated if the leader changes during the request. client/v3/retry.go has further methods.
+/// Read-only methods that are retried if the leader changes during the request (etcd's client/v3/retry.go lists more).
 const READS: [&str; 4] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Cluster/MemberList",
@@ -52,15 +59,17 @@ const READS: [&str; 4] = [
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long an endpoint may take before the next one is tried as well.
+/// How long to wait for one endpoint before also trying the next in parallel.
 const HEAD_START: Duration = Duration::from_millis(500);
 
-/// How often a request is repeated after changes of users and roles: client/v3/options.go, defaultUnaryMaxRetries.
+/// The maximum number of retries for a unary call (etcd: client/v3/options.go, defaultUnaryMaxRetries).
 const REPEATS_MAX: u32 = 100;
 
 impl Client {
-    /// Connects to the first endpoint that responds before `deadline`, and logs in. The attempts begin 0.5 s apart, and a
-    /// login prefers a member with a leader. Without a deadline each endpoint is tried once.
+    /// Connects to the first endpoint that responds before `deadline`, and logs in.
+    ///
+    /// Connection attempts start 0.5 s apart. When logging in, members that have a leader are preferred. Without a
+    /// deadline, each endpoint is tried only once.
     ///
     /// # Errors
     /// The reason why there is no connection.
@@ -89,7 +98,8 @@ impl Client {
                 match dialed {
                     Ok(mut client) => {
                         client.identity = config.identity.clone();
-                        // A login without a leader would hang, and another member may have one.
+                        // Logging in at a member without a leader would hang, so fail fast if there are other
+                        // endpoints.
                         let metadata: &[_] = if has_choice { &[REQUIRE_LEADER] } else { &[] };
                         match client.log_in_before(deadline, metadata).await {
                             Err(status)
@@ -116,7 +126,7 @@ impl Client {
                     .map_err(Error::Identity)?;
                 return Ok(client);
             }
-            // An endpoint that is down must not hide the wrong certificate at another one.
+            // Report permanent errors too, so that one endpoint being down doesn't hide a bad certificate at another.
             last = match (refusal, may_succeed) {
                 (Some(refusal), true) => format!("{last}; {refusal}"),
                 (Some(refusal), false) => refusal,
@@ -177,7 +187,8 @@ impl Client {
         )))
     }
 
-    /// Gets a token for the user. It is no error if the server has no authentication: client/v3/client.go getToken.
+    /// Obtains an auth token for the user. Succeeds without a token if the server has authentication disabled (etcd:
+    /// client/v3/client.go, getToken).
     async fn log_in(&self, metadata: &[(&str, &str)]) -> Result<(), Status> {
         let token = match &self.identity {
             None => return Ok(()),
@@ -215,8 +226,8 @@ impl Client {
         mutex::lock(&self.token)
     }
 
-    /// Whether the server has refused a request only because its token is too old, or because users or roles changed
-    /// during it: client/v3/retry_interceptor.go shouldRefreshToken.
+    /// Whether the request can be retried after logging in again, because it was only rejected for an expired token or
+    /// a concurrent change to users or roles (etcd: client/v3/retry_interceptor.go, shouldRefreshToken).
     fn may_repeat(&self, status: &Status) -> bool {
         let is_old = status.message == AUTH_OLD_REVISION.message;
         match self.identity {
@@ -231,7 +242,7 @@ impl Client {
         self.calls.strong_count() == 0
     }
 
-    /// The endpoint, as the settings have it.
+    /// The endpoint that this client is connected to, exactly as it was configured.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
@@ -297,7 +308,7 @@ impl Client {
         Box::pin(self.open(method, metadata))
     }
 
-    /// Whether the connection has as many open calls as the server allows, or as the client's own `calls_max`.
+    /// Whether the number of open calls has reached the server's stream limit or `calls_max`, whichever is lower.
     pub(crate) fn is_full(&self, calls_max: usize) -> bool {
         self.calls.strong_count() > self.sender.current_max_send_streams().min(calls_max)
     }
@@ -359,7 +370,7 @@ mod tests {
         }
     }
 
-    /// The kernel accepts connections for a server that hangs.
+    /// A successful TCP connect proves nothing, because the kernel accepts connections even if the server hangs.
     #[test]
     fn an_endpoint_that_hangs_is_skipped() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -378,7 +389,7 @@ mod tests {
         });
     }
 
-    /// A TCP forwarder closes connections while its server starts.
+    /// This happens behind a TCP forwarder, which accepts and closes connections while the server is still starting.
     #[test]
     fn an_endpoint_that_closes_a_connection_is_tried_again() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -398,7 +409,8 @@ mod tests {
         });
     }
 
-    /// A pool drops the client of a full connection, whose calls continue.
+    /// A pool drops its `Client` when the connection is full, but the open calls continue and still need keepalive
+    /// pings.
     #[test]
     fn a_call_that_outlives_its_client_notices_a_silent_server() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -1,4 +1,9 @@
-//! Opens a connection to an endpoint: `host:port`, `http(s)://host:port` or `unix(s)://path`.
+//! Opens a connection to an endpoint of the form `host:port`, `http(s)://host:port` or `unix(s)://path`.
+//!
+//! This covers the socket, the TLS handshake and, for gRPC, the HTTP/2 handshake and keepalive pings. Much of the code
+//! is there to diagnose common mistakes, such as the wrong scheme, the wrong port or a missing client certificate.
+//! Failures are classified as temporary or permanent, so that callers don't keep retrying an attempt that can never
+//! succeed.
 
 use std::io;
 use std::pin::Pin;
@@ -24,12 +29,13 @@ use crate::config::{Config, Keepalive};
 use crate::error::Error;
 use crate::security::{is_socket, scheme};
 
-/// How many bytes of a response the server may send before they are read. This limits the speed of a download, to 160 MB/s
-/// at a round trip of 100 ms. It is the largest window that grpc-go chooses.
+/// The HTTP/2 flow-control window of a call, which is how far the server may send ahead of the reader. It caps a
+/// download at 160 MB/s when the round trip takes 100 ms. This is the largest window that grpc-go would choose.
 pub const WINDOW_BYTES: u32 = 16 << 20;
-/// The window for connections with thousands of calls, each of which may have a slow reader.
+/// A smaller per-call window for connections with thousands of calls, any of which may have a slow reader.
 pub const SMALL_WINDOW_BYTES: u32 = 1 << 20;
-/// The window for all responses together. A slow reader of one response must not stop the others.
+/// The flow-control window shared by all calls on a connection. It is as large as HTTP/2 allows, so that one slow
+/// reader doesn't block the other calls.
 pub const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// google.golang.org/grpc/internal/internal.go, KeepaliveMinPingTime.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -38,7 +44,7 @@ const PEER_PORT: &str = "if this is the port for members (2380), use that for cl
 
 /// Why a connection attempt failed.
 pub enum DialError {
-    /// Another attempt would fail, too.
+    /// Retrying would fail in the same way.
     Permanent(String),
     /// Another attempt may succeed.
     Temporary(String),
@@ -48,7 +54,7 @@ pub enum DialError {
 pub struct RawConnection {
     /// The socket.
     pub io: Box<dyn Io>,
-    /// The host for the headers of requests.
+    /// The value for the `Host` or `:authority` header of requests.
     pub authority: String,
     /// When the certificate of the server expires, in seconds since 1970. `None` without TLS.
     pub certificate_expiry: Option<i64>,
@@ -76,8 +82,8 @@ pub fn open(config: &Config) -> BoxFuture<'_, Result<RawConnection, Error>> {
     })
 }
 
-/// Opens an HTTP/2 connection to one endpoint. Returns the host for the headers of requests, too. Each open call must
-/// hold a clone of `calls`.
+/// Opens an HTTP/2 connection to one endpoint, and returns it with the `:authority` value for its requests. Each open
+/// call must hold a clone of `calls`, which is how the keepalive task knows whether the connection is idle.
 pub async fn connect(
     endpoint: &str,
     tls: Option<&ClientSide>,
@@ -90,7 +96,7 @@ pub async fn connect(
     let io = report_first_read(opened.io, first_read);
     let failed = |error: &io::Error| match tls {
         Some(tls) => tls_failure(&opened.authority, error, tls),
-        // `PlainReader` has found a server that never speaks HTTP/2 without TLS.
+        // `PlainReader` saw a TLS alert, so this server will never accept a plain-text connection.
         None if error.kind() == io::ErrorKind::InvalidData => {
             DialError::Permanent(format!("{}: {error}", opened.authority))
         }
@@ -99,14 +105,15 @@ pub async fn connect(
     let (sender, connection) = h2::client::Builder::new()
         .initial_window_size(window_bytes)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        // A response that arrives after its call was canceled counts as such an error. Many would end all other calls.
+        // h2 counts a response that arrives for a cancelled call as a stream error, and by default closes the whole
+        // connection after too many of them.
         .max_local_error_reset_streams(None)
         .handshake(io)
         .await
         .map_err(|error| failed(&io::Error::other(error)))?;
     tokio::spawn(drive(connection, keepalive, calls));
-    // The kernel accepts connections for a server that hangs. And with TLS 1.3, the server checks the client's certificate
-    // after the handshake has succeeded here.
+    // Wait for the server's first bytes before declaring success. The kernel accepts connections even if the server
+    // hangs, and with TLS 1.3 the server checks our certificate only after our side of the handshake is done.
     let ended = || Err(io::ErrorKind::ConnectionAborted.into());
     answered
         .await
@@ -115,7 +122,7 @@ pub async fn connect(
     Ok((sender, opened.authority))
 }
 
-/// Sends small packets at once, and lets the kernel find out if the other machine has gone, as Go's sockets do.
+/// Enables `TCP_NODELAY` and TCP keepalive, as Go does by default.
 ///
 /// # Errors
 /// The connection has ended.
@@ -133,10 +140,10 @@ async fn open_one(endpoint: &str, tls: Option<&ClientSide>) -> Result<RawConnect
         let stream = UnixStream::connect(rest)
             .await
             .map_err(|error| temporary(&error))?;
-        // The name of the file takes the place of the host: client/v3/internal/endpoint.
+        // For a Unix socket, the file name serves as the TLS server name (etcd: client/v3/internal/endpoint).
         let file = rest.rsplit('/').next().unwrap_or_default();
         let name = file.split(':').next().unwrap_or_default();
-        // As etcd's client, but most paths cannot be the host of a request.
+        // etcd's client uses the path as the authority, but most paths aren't valid there, so fall back to localhost.
         let authority = rest.parse().map_or("localhost", |_: Authority| rest);
         return secure(stream, name, authority, tls).await;
     }
@@ -209,12 +216,12 @@ where
     })
 }
 
-/// The text of grpc-go.
+/// Formats a handshake failure the way grpc-go does.
 fn handshake_failed(why: &dyn std::fmt::Display) -> String {
     format!("connection error: desc = \"transport: authentication handshake failed: {why}\"")
 }
 
-/// The text for a certificate that either side has refused.
+/// The error message for a certificate that was rejected, whether by the server or by us.
 pub(crate) fn refusal(error: &rustls::Error) -> String {
     match error {
         rustls::Error::AlertReceived(AlertDescription::CertificateRequired) => {
@@ -224,8 +231,7 @@ pub(crate) fn refusal(error: &rustls::Error) -> String {
     }
 }
 
-/// Why a server refused a TLS connection, or the client did. Another attempt has the same certificates, so it would fail
-/// as well.
+/// Explains a failed TLS connection. Certificate errors are permanent, since a retry would use the same certificates.
 fn tls_failure(authority: &str, error: &io::Error, tls: &ClientSide) -> DialError {
     let inner = error
         .get_ref()
@@ -236,7 +242,8 @@ fn tls_failure(authority: &str, error: &io::Error, tls: &ClientSide) -> DialErro
             refusal(error)
         }
         Some(error) => return DialError::Temporary(handshake_failed(&go_error_text(error))),
-        // The server has closed the connection, and its alert may be lost. A peer URL does so too, since it has no HTTP/2.
+        // The server closed the connection without an alert reaching us. It may want a client certificate, or this may
+        // be a peer URL, which doesn't speak HTTP/2.
         None if !tls.config().client_auth_cert_resolver.has_certs() => {
             let text = format!(
                 "{error}; if the server requires a client certificate, give it by --cert and --key; {PEER_PORT}"
@@ -263,8 +270,8 @@ struct FirstRead {
 }
 
 impl FirstRead {
-    /// A server that refuses a certificate sends an alert and closes the connection. A write can notice that first, and
-    /// would end the connection with the alert still unread. So until the first read, failed writes count as done.
+    /// Hides write errors until the first read has completed. A server that rejects our certificate sends an alert and
+    /// closes the connection, and failing on a write would lose that alert before we could read it.
     fn written<T>(&self, result: Poll<io::Result<T>>, done: T) -> Poll<io::Result<T>> {
         match result {
             Poll::Ready(Err(_)) if self.reporter.is_some() => Poll::Ready(Ok(done)),
@@ -319,13 +326,13 @@ impl AsyncRead for FirstRead {
             false => Err(ended()),
         });
         let is_ok = result.is_ok();
-        // The connection has no calls yet that need the error.
+        // Pass the real error to the reporter. No call has been opened yet, so nobody else needs it.
         let _ = reporter.send(result);
         Poll::Ready(if is_ok { Ok(()) } else { Err(ended()) })
     }
 }
 
-/// Reads from a server without TLS. It reports if the server expects TLS.
+/// Reads from a plain-text connection, and returns a helpful error if the server appears to expect TLS.
 struct PlainReader<R> {
     reader: R,
     /// Whether the server has sent anything.
@@ -340,12 +347,12 @@ impl<R: AsyncRead + Unpin> AsyncRead for PlainReader<R> {
     ) -> Poll<io::Result<()>> {
         let start = buf.filled().len();
         ready!(Pin::new(&mut self.reader).poll_read(cx, buf))?;
-        // A server that expects TLS closes the connection. Some send an alert first, whose first byte is 21. No HTTP/2
-        // frame begins with it: the frame would be longer than 1 MB.
+        // A server that expects TLS closes the connection, sometimes after an alert, which starts with byte 21. That
+        // can't be an HTTP/2 frame, because its length field would exceed 1 MB.
         if !self.has_begun && matches!(buf.filled().get(start), None | Some(21)) {
             let text = "the server ended the connection before any response; if it expects TLS, use https://, and if \
                         this is the port for members (2380), use that for clients (2379)";
-            // A TCP forwarder also closes connections while its server starts.
+            // A close without an alert may be temporary: TCP forwarders do the same while their server is starting.
             let kind = match buf.filled().len() > start {
                 true => io::ErrorKind::InvalidData,
                 false => io::ErrorKind::ConnectionAborted,

@@ -1,4 +1,4 @@
-//! Looks up SRV records and the names of an address at the name servers of `/etc/resolv.conf`. It has no cache.
+//! SRV and reverse DNS lookups, using the name servers in `/etc/resolv.conf`. Results are not cached.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -15,7 +15,7 @@ use domain::resolv::stub::conf::{ResolvConf, ServerConf};
 pub struct Record {
     /// The host. It ends in a dot.
     pub target: String,
-    /// The port.
+    /// The port on `target`.
     pub port: u16,
     /// Records with a lower priority come first.
     pub priority: u16,
@@ -30,7 +30,7 @@ impl Record {
     }
 }
 
-/// Parses `/etc/resolv.conf`. Lines are parsed one by one, because `domain` stops at a line that it does not know.
+/// Parses `/etc/resolv.conf` one line at a time, because the `domain` crate gives up at the first line it doesn't know.
 pub(crate) fn settings(text: &[u8]) -> ResolvConf {
     let mut settings = ResolvConf::new();
     for mut line in text.split(|byte| *byte == b'\n') {
@@ -58,8 +58,8 @@ pub(crate) async fn srv(settings: &ResolvConf, name: &str) -> Result<Vec<Record>
     Err(format!("lookup {name}{failure}"))
 }
 
-/// All names of an address, as Go's `LookupAddr` finds them: those in `/etc/hosts`, or else those in DNS. The C library returns
-/// only the first one. The list is empty after an error.
+/// Reverse lookup like Go's `LookupAddr`: returns all names for `address` from `/etc/hosts`, or from DNS if that file
+/// has none. We can't use the C library, which returns only the first name. Errors yield an empty list.
 pub async fn names_of(address: IpAddr) -> Vec<String> {
     let names = names_in_hosts(
         &std::fs::read_to_string("/etc/hosts").unwrap_or_default(),
@@ -83,7 +83,8 @@ fn names_in_hosts(text: &str, address: IpAddr) -> Vec<String> {
     lines.flatten().map(str::to_owned).collect()
 }
 
-/// The names to look up, in order. The domains of the search list come first if the name has few dots.
+/// Expands `name` with the search domains, in the order to try them. The bare name comes first if it has at least
+/// `ndots` dots, and last otherwise.
 fn candidates(settings: &ResolvConf, name: &str) -> Vec<String> {
     if name.ends_with('.') {
         return vec![name.to_owned()];

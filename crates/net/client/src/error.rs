@@ -2,7 +2,7 @@
 
 use api::error::Status;
 
-/// Why there is no connection.
+/// Why connecting to a member failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The settings of the client are invalid.
@@ -20,7 +20,7 @@ pub enum Error {
     /// The server refused the user and password.
     #[error("{0}")]
     Identity(Status),
-    /// The only connection attempt failed.
+    /// An operation that is attempted only once, such as fetching a page, failed.
     #[error("{0}")]
     Failed(String),
 }

@@ -1,8 +1,20 @@
-//! Our gRPC client for talking to members. It never retries a request whose outcome is unknown.
+//! The gRPC client that Mainstay's own tools and proxies use to talk to members.
 //!
-//! Start with [`Client`], which tries the endpoints in turn until one connects, and then sends unary calls and streams
-//! over that connection. A [`Pool`] spreads its calls over all endpoints instead. `security` decides whether to use
-//! TLS, `srv` finds members through DNS SRV records, and `page` fetches plain HTTP pages such as `/metrics`.
+//! The client is a thin layer over the `h2` crate. Callers name a method by its path and decode the response bytes
+//! themselves, so there are no generated stubs. It never retries a request whose outcome is unknown, because a write
+//! could then be applied twice. Where it matters to users, endpoint syntax, TLS rules and error messages follow etcd's
+//! Go client.
+//!
+//! There are two ways to connect. A [`Client`] picks the first endpoint that responds, logs in, and sends all its calls
+//! over that one connection. A [`Pool`] spreads calls over all endpoints and reconnects as needed. Both represent a
+//! streaming call as a [`Stream`].
+//!
+//! The supporting modules are:
+//!
+//! - `dial` and `attempts` open connections, and `security` decides whether they use TLS.
+//! - `revocable` closes a TLS connection when the other side's certificate is revoked.
+//! - `srv` and `dns` discover members through DNS SRV records.
+//! - `page` fetches plain HTTP pages such as `/metrics`.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod attempts;
@@ -30,6 +42,6 @@ pub use revocable::Revocable;
 pub use security::Security;
 pub use stream::Stream;
 
-/// A boxed future. Its code is compiled in this crate. An `async fn` is compiled again in each crate that awaits it,
-/// together with HTTP/2.
+/// A boxed future. Returning this instead of using `async fn` keeps build times down, because an `async fn` would be
+/// compiled again, along with the HTTP/2 code it calls, in every crate that awaits it.
 pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

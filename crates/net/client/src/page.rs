@@ -13,10 +13,10 @@ use tokio::sync::oneshot;
 use crate::dial::{refusal, report_first_read};
 use crate::{BoxFuture, Config, Error, Io, open};
 
-/// A longer body is an error.
+/// The maximum size of a response body.
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
-/// The body of a page from the first endpoint.
+/// Fetches `path` from the first endpoint and returns the body.
 ///
 /// # Errors
 /// The reason why there is no connection, or the status line of a response other than 200.
@@ -35,7 +35,7 @@ pub struct Page {
     status: StatusCode,
     /// The `Date` header: the time of the server, rounded down to a second.
     pub date: Option<SystemTime>,
-    /// The cluster ID, which some pages of a peer URL have in a header.
+    /// The cluster ID from the `X-Etcd-Cluster-ID` header, which some responses on peer URLs include.
     pub cluster_id: Option<u64>,
     /// The body.
     pub body: String,
@@ -50,7 +50,7 @@ impl Page {
     }
 }
 
-/// The response of the first endpoint.
+/// Sends a GET request to the first endpoint and returns the response, whatever its status.
 ///
 /// # Errors
 /// The reason why there is no connection or no response.
@@ -58,7 +58,7 @@ pub async fn fetch(config: &Config, path: &str) -> Result<Page, Error> {
     send(config, Request::get(path), Bytes::new()).await
 }
 
-/// Sends a body to the first endpoint.
+/// Sends a POST request to the first endpoint and returns the response, whatever its status.
 ///
 /// # Errors
 /// The reason why there is no connection or no response.

@@ -1,5 +1,8 @@
-//! Connections to several endpoints, which receive the calls in turn. A call moves on to another endpoint only as long as
-//! it has sent no message, so no request is repeated.
+//! A connection pool that spreads calls over several endpoints in round-robin order.
+//!
+//! Connections are opened on demand. A call prefers endpoints that are already connected, while the others reconnect in
+//! the background, so a dead member doesn't slow it down. A call fails over to another endpoint only before it has sent
+//! a message, which means that no request is ever sent twice.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -19,25 +22,25 @@ use crate::stream::Stream;
 
 /// How long a failed endpoint is left alone.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// The most calls on a connection with [`WhenFull::Connect`]. Even if nobody reads their responses, they leave so much of
-/// the connection's window that the last one can go on.
+/// The maximum number of calls per connection with [`WhenFull::Connect`]. Their windows add up to half of the
+/// connection's window, so calls whose responses go unread can never block the others.
 const LASTING_CALLS_MAX: usize = (CONNECTION_WINDOW_BYTES / SMALL_WINDOW_BYTES / 2) as usize;
 
-/// The behaviour of a call whose connection has as many open calls as the server allows.
+/// What a new call does when its connection has reached the server's limit on concurrent streams.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum WhenFull {
-    /// It waits for the end of another call.
+    /// Wait for another call to finish.
     Wait,
-    /// It opens another connection. This is for calls that may never end.
+    /// Open another connection. Use this for calls that may never finish, such as watches.
     Connect,
 }
 
-/// Connections to several endpoints. It must be used within one runtime.
+/// Connections to several endpoints. A pool must always be used from the same tokio runtime.
 pub struct Pool {
     config: Arc<Config>,
     tls: Option<Arc<ClientSide>>,
     endpoints: Mutex<Arc<[Arc<Endpoint>]>>,
-    /// The number of calls. It selects the endpoint to begin with.
+    /// Counts calls, to rotate the endpoint that is tried first.
     calls: AtomicUsize,
     when_full: WhenFull,
 }
@@ -46,7 +49,8 @@ struct Endpoint {
     url: String,
     when_full: WhenFull,
     connected: Mutex<Option<Arc<Client>>>,
-    /// The last failure. A call holds this lock while it connects.
+    /// The time and error of the last failed attempt. The lock is held while connecting, so only one call dials at a
+    /// time.
     failed: tokio::sync::Mutex<Option<(Instant, String)>>,
 }
 
@@ -77,7 +81,8 @@ impl Pool {
         endpoints.iter().map(|endpoint| endpoint.url.clone()).collect()
     }
 
-    /// Replaces the endpoints. Connections to those that stay are kept. The TLS settings do not change.
+    /// Replaces the endpoint list, keeping the connections to endpoints that are still in it. TLS settings don't
+    /// change.
     pub fn set_endpoints(&self, urls: &[String]) {
         let mut endpoints = lock(&self.endpoints);
         let known = |url: &String| endpoints.iter().find(|endpoint| endpoint.url == *url).cloned();
@@ -91,7 +96,7 @@ impl Pool {
     /// Opens a call at the next endpoint. This sends only the headers.
     ///
     /// # Errors
-    /// If no endpoint can be reached. No endpoint has received anything then.
+    /// If no endpoint can be reached. In that case nothing has been sent.
     pub fn stream<'a>(
         &'a self,
         method: &'a str,
@@ -156,12 +161,12 @@ impl Endpoint {
     }
 
     fn client(&self) -> Option<Arc<Client>> {
-        // A connection that is replaced stays open until its last call ends.
+        // Skip a full connection so that the caller opens a new one. The old one stays open until its last call ends.
         let client = lock(&self.connected).clone();
         client.filter(|client| self.when_full == WhenFull::Wait || !client.is_full(LASTING_CALLS_MAX))
     }
 
-    /// Connects, or waits for the attempt of another call.
+    /// Connects to the endpoint. If another call is already connecting, waits and shares its result.
     async fn connect(&self, config: &Config, tls: Option<&ClientSide>) -> Result<Arc<Client>, String> {
         let mut failed = self.failed.lock().await;
         if let Some(client) = self.client() {
@@ -190,7 +195,7 @@ impl Endpoint {
         }
     }
 
-    /// Drops a connection that has ended, unless there is a new one.
+    /// Forgets a broken connection, unless another call has already replaced it.
     fn forget(&self, client: &Arc<Client>) {
         let mut connected = lock(&self.connected);
         if connected

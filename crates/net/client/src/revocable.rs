@@ -1,5 +1,5 @@
-//! Ends an established TLS connection when the other side's certificate is revoked. Connections of watchers and members
-//! last for months, so a check during the handshake is not enough.
+//! Closes an established TLS connection when the other side's certificate is revoked. Watch and peer connections can
+//! last for months, so checking only during the handshake is not enough.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

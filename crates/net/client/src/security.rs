@@ -12,13 +12,13 @@ use crate::Error;
 pub struct Security {
     /// Certificates and trusted authorities.
     pub info: Info,
-    /// Whether connections to endpoints without a scheme are not encrypted.
+    /// Whether to use plain text for endpoints that have no scheme.
     pub insecure_transport: bool,
 }
 
 impl Security {
-    /// Makes the TLS configuration for connections to these endpoints that carry `protocol`. `None` means that they are
-    /// not encrypted. As in etcd, the first endpoint decides for all.
+    /// Builds the TLS configuration for `endpoints`, offering `protocol` through ALPN. Returns `None` if the
+    /// connections should use plain text. As in etcd, the scheme of the first endpoint decides for all of them.
     ///
     /// # Errors
     /// If a file cannot be used.

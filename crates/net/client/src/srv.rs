@@ -5,7 +5,7 @@ use crate::dns;
 
 pub use crate::dns::Record;
 
-/// The members that clients of a domain can reach.
+/// The client endpoints that a domain's SRV records advertise.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Found {
     /// `scheme://host:port`, one for each record.
@@ -14,8 +14,7 @@ pub struct Found {
     pub records: Vec<Record>,
 }
 
-/// Looks up `_service._tcp.domain`. The records are sorted by priority. Records of the same priority are in random
-/// order, by their weights.
+/// Looks up `_service._tcp.domain`. The records are sorted by priority, with a weighted shuffle among equal priorities.
 ///
 /// # Errors
 /// If there are no records, or if no name server responds.
@@ -39,7 +38,7 @@ fn put_in_order(records: &mut Vec<Record>) {
     records.extend(drawn.into_iter().map(|(_, record)| record));
 }
 
-/// Looks up the members that clients of a domain can reach: first those with TLS, then those without.
+/// Looks up the client endpoints that `domain` advertises, listing HTTPS endpoints before HTTP ones.
 ///
 /// # Errors
 /// If there are no records of either kind.
@@ -68,7 +67,7 @@ fn clients_by(lookup: &dyn Fn(&str) -> Result<Vec<Record>, String>, suffix: &str
     }
 }
 
-/// The name of the service for a scheme, with the suffix of `--discovery-srv-name`.
+/// Builds the SRV service name, such as `etcd-client-ssl-foo`. `suffix` is the value of `--discovery-srv-name`.
 pub fn service(service: &str, suffix: &str, scheme: &str) -> String {
     let secure = if scheme == "https" { "-ssl" } else { "" };
     match suffix {

@@ -21,7 +21,7 @@ pub struct Stream {
     response: Response,
     buffer: BytesMut,
     receive_bytes_max: usize,
-    /// The connection counts its open calls by these references. `None` if the connection has ended.
+    /// Held so that the connection can count its open calls. `None` if the connection had already ended.
     _open: Option<Arc<()>>,
 }
 
@@ -65,7 +65,7 @@ impl Stream {
             .map_err(broken)
     }
 
-    /// Ends the requests of this call. The server may still respond.
+    /// Tells the server that no more requests will follow (a half-close). Responses can still be received.
     ///
     /// # Errors
     /// An error of the connection.
@@ -81,7 +81,8 @@ impl Stream {
         std::future::poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// Returns the length of the next message as soon as it is known, so that the caller can check its memory first.
+    /// Returns the length of the next message as soon as its prefix arrives, so that the caller can check its memory
+    /// budget before receiving the rest.
     ///
     /// # Errors
     /// As for [`next`](Stream::next).
@@ -89,7 +90,8 @@ impl Stream {
         std::future::poll_fn(|cx| self.poll_until(cx, |stream| stream.announced_length())).await
     }
 
-    /// [`next`](Stream::next) without a future, so that its code is compiled in this crate: see [`BoxFuture`](crate::BoxFuture).
+    /// The body of [`next`](Stream::next). It is a plain function so that it is compiled only once, in this crate (see
+    /// [`BoxFuture`](crate::BoxFuture)).
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         self.poll_until(cx, Stream::take_message)
     }
@@ -181,7 +183,7 @@ impl Stream {
     }
 }
 
-/// A message with the bytes before it.
+/// Encodes a message with its gRPC length prefix.
 pub(crate) fn frame<M: prost::Message>(message: &M) -> Result<Bytes, Status> {
     let length = message.encoded_len();
     let mut frame = BytesMut::with_capacity(5 + length);
@@ -192,7 +194,7 @@ pub(crate) fn frame<M: prost::Message>(message: &M) -> Result<Bytes, Status> {
     Ok(frame.freeze())
 }
 
-/// The bytes before a message: a flag for compression, and the length.
+/// The five-byte gRPC message prefix: a compression flag followed by the length.
 fn prefix(length: usize) -> Result<[u8; 5], Status> {
     const TOO_LONG: Status = Status::new(
         Code::ResourceExhausted,
@@ -217,7 +219,7 @@ fn status_of(headers: &HeaderMap) -> Option<Result<(), Status>> {
         .get("grpc-message")
         .map(|value| percent_decode(value.as_bytes()))
         .unwrap_or_default();
-    // The lock service sends some of etcd's errors with another code.
+    // The code has to match too, because the lock service sends some of etcd's messages with a different code.
     let known = api::error::from_message(&message).filter(|known| known.code == code);
     Some(Err(known.unwrap_or_else(|| Status::with(code, message))))
 }

@@ -1,4 +1,9 @@
-//! A connection: checks the frames of the client, and passes them to their streams.
+//! The state machine of a connection, which parses and validates the client's frames and dispatches them to streams.
+//!
+//! Work is divided into *turns*. Every frame has a cost, and once a turn's budget is spent, the remaining input waits
+//! for the next turn so that the thread can serve other connections. Together with the limits on pending output and
+//! header size, this is also the defence against the known HTTP/2 floods. Per-stream state and flow control are in
+//! `streams`.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -17,17 +22,17 @@ use crate::stream::Stream;
 use crate::streams::{CONNECTION_WINDOW_BYTES, OUTPUT_DATA_BYTES_MAX, STREAM_WINDOW_BYTES, Streams};
 use crate::window::DEFAULT_WINDOW_BYTES;
 
-/// The connection takes no input while its output is longer. Otherwise a client that never reads could fill the memory
-/// with responses to pings and settings (CVE-2019-9512, CVE-2019-9515).
+/// Stop reading input while more than this many bytes of output are pending. Otherwise a client that never reads could
+/// exhaust our memory with replies to its pings and settings (CVE-2019-9512, CVE-2019-9515).
 const OUTPUT_BYTES_MAX: usize = 2 * OUTPUT_DATA_BYTES_MAX;
-/// The most slices of one write.
+/// The maximum number of slices in one vectored write.
 const SLICES_MAX: usize = 40;
-/// The work that a connection may cause in one turn. A short frame costs 1.
+/// The work budget for one turn, in units where a short frame costs 1.
 const TURN_COST_MAX: usize = 512;
-/// The cost of a reset that the client sends or provokes. The server may have started a call in vain (CVE-2023-44487,
-/// CVE-2025-8671).
+/// The cost of a stream reset that the client sends or provokes. It is high because the server may already have started
+/// work on the call (CVE-2023-44487, CVE-2025-8671).
 const RESET_COST: usize = 32;
-/// The payload of the ping between the two GOAWAY frames of an orderly end.
+/// The payload of the ping that is sent between the two GOAWAY frames of a graceful shutdown.
 const SHUTDOWN_PING: [u8; 8] = *b"shutdown";
 
 const DEPENDS_ON_ITSELF: Error = Error::protocol("a stream depends on itself");
@@ -35,13 +40,13 @@ const DEPENDS_ON_ITSELF: Error = Error::protocol("a stream depends on itself");
 /// The limits that the server announces to its client.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The most open streams. Further requests are refused.
+    /// The maximum number of concurrent streams. Requests beyond it are refused.
     pub streams_max: u32,
-    /// The largest size of the decoded headers of a request. A larger request gets the status 431.
+    /// The maximum decoded size of a request's headers, in bytes. Larger requests get status 431.
     pub header_bytes_max: u32,
 }
 
-/// An action of the client that the server has to handle.
+/// Something the client did that the server has to handle.
 pub enum Event {
     /// A new request.
     Request(Head, Stream),
@@ -56,14 +61,14 @@ pub struct Connection {
     shutdown: Shutdown,
     streams: Rc<RefCell<Streams>>,
     decoder: Decoder,
-    /// The input that is not processed yet: a part of a frame, or the frames after the end of a turn.
+    /// Unprocessed input: either an incomplete frame, or frames left over when the turn's budget ran out.
     input: Vec<u8>,
     continued: Option<ContinuedBlock>,
     /// The highest stream ID that the client has used.
     last_stream: u32,
-    /// The cost of the current turn. An excess counts for the next turns.
+    /// The budget spent in the current turn. Any overrun is carried into the following turns.
     turn_cost: usize,
-    /// The output was written and filled again in this turn.
+    /// Set when more output became ready after this turn's write, so another turn is needed.
     has_more_output: bool,
     events: VecDeque<Event>,
 }
@@ -76,17 +81,17 @@ enum Phase {
     Closed,
 }
 
-/// The progress of an orderly end (RFC 9113, 6.8).
+/// The progress of a graceful shutdown (RFC 9113, 6.8).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shutdown {
     NotBegun,
     /// In-flight requests are accepted until the client responds to the ping.
     Announced,
-    /// The stream with this ID was the last one that the server accepted.
+    /// The final GOAWAY has been sent. Streams with a higher ID than this are refused.
     After(u32),
 }
 
-/// What the HEADERS frame at the start of a header block says besides the fields.
+/// The stream ID and flags from the HEADERS frame that starts a header block.
 #[derive(Clone, Copy)]
 struct BlockStart {
     stream: u32,
@@ -102,7 +107,7 @@ struct ContinuedBlock {
 }
 
 impl Connection {
-    /// A connection that has received nothing. Its output has the settings of the server.
+    /// Creates a connection, with the server's initial SETTINGS frame already queued for writing.
     pub fn new(limits: Limits) -> Connection {
         let mut settings = Vec::new();
         for (name, value) in [
@@ -131,12 +136,12 @@ impl Connection {
         }
     }
 
-    /// Begins a turn, and processes the input that the last one has left. A turn has a limited amount of work, so that
-    /// one client cannot keep the thread from serving the others.
+    /// Starts a turn, and processes any input left over from the previous one. The work per turn is limited so that one
+    /// client can't keep the thread from serving the others.
     pub fn begin_turn(&mut self) {
         self.streams.borrow_mut().output.writer = None;
         if self.has_events() {
-            // The server has not taken all requests of the last turn.
+            // Don't parse more input until the server has taken the previous turn's events.
             return;
         }
         let was_cut_short = self.is_turn_over();
@@ -157,14 +162,14 @@ impl Connection {
         self.turn_cost >= TURN_COST_MAX
     }
 
-    /// Whether the caller may read more from the socket. This bounds the input and the output, but not the queues of
-    /// the streams.
+    /// Whether the caller should read more from the socket. Respecting this keeps the input and output buffers bounded,
+    /// although it doesn't limit the streams' send queues.
     pub fn wants_input(&self) -> bool {
         let has_room = self.streams.borrow().output.len() <= OUTPUT_BYTES_MAX;
         has_room && !self.is_turn_over() && self.phase != Phase::Closed
     }
 
-    /// Processes bytes of the client. If they break the protocol, the connection [fails](Connection::fail).
+    /// Processes bytes received from the client. A protocol violation [fails](Connection::fail) the connection.
     pub fn receive(&mut self, bytes: &[u8]) {
         let mut joined = std::mem::take(&mut self.input);
         let mut rest = bytes;
@@ -188,9 +193,11 @@ impl Connection {
         self.streams.borrow_mut().set_unread_aside();
     }
 
-    /// Resets the streams that have waited for their clients since the previous call, and have moved less than 16 KiB
-    /// in between. A stream waits while its own window holds back its response, or while the server
-    /// [awaits the rest](Stream::await_rest) of a request message. Call this periodically while memory is short.
+    /// Resets the streams that have been waiting on the client since the previous call and have transferred less than
+    /// 16 KiB in that time. Call this periodically while memory is short.
+    ///
+    /// A stream is waiting on the client if its flow-control window is holding back the response, or if the server
+    /// [needs the rest](Stream::await_rest) of a request message.
     pub fn reset_stalled_streams(&mut self) {
         self.streams.borrow_mut().reset_stalled();
     }
@@ -221,13 +228,13 @@ impl Connection {
                 written => streams.output.advance(written),
             }
         }
-        // The next part of a long response has to wait for the next turn.
+        // Queue the next part of any long responses, but leave writing it to the next turn.
         streams.fill_output();
         self.has_more_output = streams.output.len() > 0;
         Poll::Ready(Ok(()))
     }
 
-    /// The size of all HEADERS and DATA frames that were added to the output.
+    /// The total size of all HEADERS and DATA frames queued since the connection began.
     pub fn response_bytes(&self) -> u64 {
         self.streams.borrow().output.response_bytes
     }
@@ -237,8 +244,8 @@ impl Connection {
         self.streams.borrow().open_count()
     }
 
-    /// The bytes that were received and not yet read, and those of the frames that wait for the socket. The queues of
-    /// the streams are not included, because the server knows what it has sent.
+    /// The bytes buffered as unread input or as frames waiting to be written. This excludes the streams' send queues,
+    /// which the server can account for itself.
     pub fn buffered_bytes(&self) -> usize {
         let streams = self.streams.borrow();
         let continued = self
@@ -271,13 +278,13 @@ impl Connection {
         }
     }
 
-    /// Resets all streams without a frame, and takes no more input.
+    /// Aborts all streams without sending RST_STREAM frames, and stops accepting input.
     pub fn close(&mut self) {
         self.phase = Phase::Closed;
         self.streams.borrow_mut().abort_all();
     }
 
-    /// Closes the connection, and adds the error to the output.
+    /// Closes the connection, and queues a GOAWAY frame that reports `error` to the client.
     pub fn fail(&mut self, error: Error) {
         if self.phase == Phase::Closed {
             return;
@@ -356,7 +363,8 @@ impl Connection {
                 Err(error) => self.fail_stream(id, error),
             },
             (kind::GOAWAY, 0) if frame.payload.len() < 8 => Err(WRONG_LENGTH),
-            // This frame concerns only streams that the server opens. The client closes the socket itself.
+            // A client's GOAWAY only affects server-initiated streams, and we have none. It will close the socket
+            // itself.
             (kind::GOAWAY, 0) => Ok(()),
             (kind::PUSH_PROMISE, _) => Err(Error::protocol("a client cannot push")),
             (..=kind::CONTINUATION, _) => Err(Error::protocol("a frame is not allowed on its stream")),
@@ -365,8 +373,9 @@ impl Connection {
         }
     }
 
-    /// Handles an error that concerns a single stream. Behind a proxy the other streams belong to other clients, so the
-    /// connection only fails if the stream was never opened, and therefore must not be reset (RFC 9113, 6.4).
+    /// Resets a single stream after an error, leaving the connection open because behind a proxy its other streams
+    /// belong to other clients. If the stream was never opened, resetting it is forbidden (RFC 9113, 6.4), so the whole
+    /// connection fails instead.
     fn fail_stream(&mut self, id: u32, error: Error) -> Result<(), Error> {
         if id.is_multiple_of(2) || id > self.last_stream {
             return Err(error);
@@ -403,7 +412,8 @@ impl Connection {
         if (frame.kind, frame.stream) != (kind::CONTINUATION, continued.start.stream) {
             return Err(Error::protocol("another frame interrupts a header block"));
         }
-        // Empty frames count too (CVE-2023-45288). A block somewhat above the limit fails only its own request.
+        // Count frame headers too, so that a flood of empty frames hits the limit (CVE-2023-45288). Allowing twice the
+        // limit means that a slightly oversized block fails only its own request.
         continued.frames += 1;
         let bytes = continued.frames * HEADER_BYTES + continued.block.len() + frame.payload.len();
         if bytes > 2 * self.limits.header_bytes_max as usize {
@@ -541,7 +551,8 @@ impl Drop for Connection {
     }
 }
 
-/// Reads the priority fields of a HEADERS or PRIORITY frame, which have no other effect here (RFC 7540, 5.3.1).
+/// Whether the priority fields of a HEADERS or PRIORITY frame make the stream its own parent, which is an error (RFC
+/// 7540, 5.3.1). Priorities are otherwise ignored.
 fn depends_on_itself(id: u32, priority: &[u8]) -> bool {
     let parent = priority.first_chunk().copied().map(u32::from_be_bytes);
     parent.is_some_and(|parent| parent & U31_MAX == id)

@@ -3,9 +3,9 @@
 /// An error code (RFC 9113, 7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// An orderly end.
+    /// A graceful close.
     NoError = 0,
-    /// The client broke a rule that has no code of its own.
+    /// A protocol violation that has no more specific code.
     Protocol = 1,
     /// The server has given up on the stream. etcd's clients resume a watch after this code, but not after most others.
     Internal = 2,
@@ -25,7 +25,7 @@ pub enum Reason {
     EnhanceYourCalm = 11,
 }
 
-/// An error of the client that ends its connection.
+/// A client error that is fatal to the whole connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct Error {
@@ -34,7 +34,7 @@ pub struct Error {
 }
 
 impl Error {
-    /// The client receives both arguments in a GOAWAY frame.
+    /// Creates an error. `reason` and `text` are sent to the client in a GOAWAY frame.
     pub const fn new(reason: Reason, text: &'static str) -> Error {
         Error { reason, text }
     }

@@ -6,10 +6,10 @@
 
 use crate::error::{Error, Reason};
 
-/// The first bytes of a client (RFC 9113, 3.4).
+/// The connection preface, which every client sends first (RFC 9113, 3.4).
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub(crate) const HEADER_BYTES: usize = 9;
-/// The largest payload in both directions. It is the default of the protocol, so each client accepts it.
+/// The maximum frame payload in either direction. This is the protocol's default, so every client accepts it.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 /// The largest stream ID, and the largest flow-control window.
 pub(crate) const U31_MAX: u32 = (1 << 31) - 1;
@@ -81,7 +81,7 @@ impl<'a> Frame<'a> {
         self.flags & flag != 0
     }
 
-    /// The payload of a kind of frame that has a fixed length.
+    /// Returns the payload of a fixed-length frame, or an error if it isn't `N` bytes long.
     pub(crate) fn exactly<const N: usize>(&self) -> Result<[u8; N], Error> {
         self.payload.try_into().map_err(|_| WRONG_LENGTH)
     }

@@ -4,7 +4,8 @@ use crate::hpack::Field;
 
 const PSEUDO_HEADERS: [&[u8]; 4] = [b":method", b":scheme", b":path", b":authority"];
 
-/// The header fields of a well-formed request. It has no `Debug` form, because fields may hold credentials.
+/// The header fields of a well-formed request. `Debug` is deliberately not implemented, since they may hold
+/// credentials.
 pub struct Head {
     fields: Vec<Field>,
     pub(crate) content_length: Option<u64>,

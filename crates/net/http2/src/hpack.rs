@@ -1,5 +1,5 @@
-//! Header compression (RFC 7541). Requests are decoded completely. Responses use no dynamic table, so a header block
-//! can be encoded once and sent on any connection.
+//! HPACK header compression (RFC 7541). The decoder for requests supports the whole format. The encoder for responses
+//! never uses the dynamic table, so a header block can be encoded once and then sent on any connection.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -11,7 +11,7 @@ use crate::huffman;
 
 /// The size limit of the dynamic table. It is the default of the protocol.
 const TABLE_BYTES_MAX: usize = 4096;
-/// The size that a field counts for in addition to its name and value (RFC 7541, 4.1).
+/// The fixed overhead that is added to a field's name and value when computing its size (RFC 7541, 4.1).
 const FIELD_OVERHEAD_BYTES: usize = 32;
 /// The instruction that sets the size of the dynamic table to 0.
 pub(crate) const NO_DYNAMIC_TABLE: u8 = 0x20;
@@ -82,7 +82,7 @@ impl Field {
     }
 }
 
-/// A name or a value. It is copied and checked once, however often the client refers to it.
+/// A header name or value. It is copied and validated only once, however often the client references it in the table.
 #[derive(Clone)]
 pub(crate) enum Text {
     Static(&'static str),
@@ -102,7 +102,7 @@ impl Deref for Text {
     }
 }
 
-/// The dynamic table of a connection.
+/// Decodes the header blocks of one connection, and maintains its dynamic table.
 pub(crate) struct Decoder {
     /// The newest field is the first.
     table: VecDeque<Field>,
@@ -119,8 +119,8 @@ impl Decoder {
         }
     }
 
-    /// Decodes a complete block. Returns `None` if its fields have more than `bytes_max`. The table is updated in that
-    /// case too, because later blocks refer to it.
+    /// Decodes a complete header block. Returns `None` if the fields add up to more than `bytes_max`, but still updates
+    /// the dynamic table, because later blocks depend on it.
     pub(crate) fn decode(&mut self, mut block: &[u8], bytes_max: usize) -> Result<Option<Vec<Field>>, Error> {
         let (mut fields, mut bytes) = (Vec::with_capacity(12), 0usize);
         while let Some(instruction) = block.first() {
@@ -134,7 +134,7 @@ impl Decoder {
                     field
                 }
                 0x20.. => {
-                    // A change of the size must come before the first field.
+                    // A table size update is only allowed before the first field.
                     self.table_bytes_max = take_integer(&mut block, 5)?;
                     if bytes > 0 || self.table_bytes_max > TABLE_BYTES_MAX {
                         return Err(UNDECODABLE);
@@ -185,7 +185,7 @@ impl Decoder {
     }
 }
 
-/// RFC 7541, 5.1. No valid index or length needs more than five bytes.
+/// Decodes a prefixed integer (RFC 7541, 5.1). Five bytes are enough for any valid index or length.
 fn take_integer(block: &mut &[u8], prefix_bits: u32) -> Result<usize, Error> {
     let mut next = || {
         block
@@ -208,7 +208,7 @@ fn take_integer(block: &mut &[u8], prefix_bits: u32) -> Result<usize, Error> {
     Err(UNDECODABLE)
 }
 
-/// RFC 7541, 5.2.
+/// Decodes a string literal (RFC 7541, 5.2).
 fn take_text(block: &mut &[u8], is_valid: fn(&[u8]) -> bool) -> Result<Text, Error> {
     let is_huffman = block.first().is_some_and(|first| first & 0x80 != 0);
     let length = take_integer(block, 7)?;
@@ -222,7 +222,7 @@ fn take_text(block: &mut &[u8], is_valid: fn(&[u8]) -> bool) -> Result<Text, Err
     })
 }
 
-/// A name is a token in lower case (RFC 9110, 5.6.2). A pseudo-header has a colon before it.
+/// Whether `name` is a lower-case token (RFC 9110, 5.6.2), optionally preceded by the colon of a pseudo-header.
 fn is_name(name: &[u8]) -> bool {
     let token = name.strip_prefix(b":").unwrap_or(name);
     let is_allowed =

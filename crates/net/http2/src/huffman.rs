@@ -1,7 +1,7 @@
 //! Decodes the Huffman code of header fields (RFC 7541, 5.2 and appendix B).
 //!
-//! The code is canonical: the codes of one length are consecutive numbers, in the order of their bytes. So the lengths
-//! define it completely.
+//! The code is a canonical Huffman code, in which codes of the same length are consecutive numbers assigned in byte
+//! order. A table of code lengths is therefore enough to define it.
 
 /// The length in bits of the code of each byte.
 const CODE_BITS: [u8; 256] = [
@@ -43,11 +43,11 @@ static CODE: Code = {
     Code { counts, bytes }
 };
 
-/// Returns `None` if the input has the end-of-string code or a wrong padding.
+/// Decodes a string. Returns `None` if it contains the end-of-string symbol or has invalid padding.
 pub(crate) fn decode(input: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(input.len() * 8 / 5);
-    // The incomplete code has `bits` bits. `rank` is its distance from the first code of that length, and `shorter` is
-    // the number of shorter codes.
+    // `bits` is how many bits of the current code we have read, `rank` is their value relative to the first code of
+    // that length, and `shorter` is how many codes are shorter than that.
     let (mut bits, mut rank, mut shorter) = (0, 0, 0);
     for byte in input {
         for shift in (0..8).rev() {

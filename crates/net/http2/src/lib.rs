@@ -1,10 +1,17 @@
-//! The server side of HTTP/2 (RFC 9113) for one thread. Never does I/O, takes a lock or reads a clock.
+//! A single-threaded HTTP/2 server (RFC 9113), written as a state machine that does no I/O, takes no locks and reads no
+//! clock.
 //!
-//! The owner of a [`Connection`] passes it the bytes of the client, handles its [`Event`]s, and writes its output to
-//! the socket. Each request comes with a [`Stream`], which any task of the same thread may use.
+//! Every request and watch event passes through HTTP/2, and a server that is confined to one thread needs much less CPU
+//! time than a general-purpose library (see docs/decisions/http2.md). It implements only what gRPC and our HTTP
+//! endpoints need: there is no server push, and priorities are ignored in favour of round-robin order.
 //!
-//! The server does not push, and ignores priorities: streams send in round-robin order. docs/decisions/http2.md
-//! explains why this crate exists.
+//! The owner of a [`Connection`] feeds it the bytes from the socket, handles the resulting [`Event`]s, and writes its
+//! output back to the socket. The `listener` crate contains that loop. Each request comes with a [`Stream`], which any
+//! task on the same thread can use to read the body and send the response.
+//!
+//! Start reading at `connection`, which handles incoming frames, and `streams`, which holds the per-stream state.
+//! `window` implements flow control and `output` buffers outgoing frames. The wire formats are in `frame`, `hpack` and
+//! `huffman`, and `head` validates request headers.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,4 +1,5 @@
-//! The encoded frames that wait for the socket. An empty output holds no buffer.
+//! The buffer of encoded frames waiting to be written to the socket. Small payloads are copied together and large ones
+//! are referenced without copying. The buffer is freed when it empties, which keeps idle connections cheap.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -10,14 +11,14 @@ use crate::error::Reason;
 use crate::frame::{self, HEADER_BYTES, PAYLOAD_BYTES_MAX, flag, kind};
 use crate::hpack::{HeaderBlock, NO_DYNAMIC_TABLE};
 
-/// A shorter part of a payload is copied, which costs less than another slice in the system call.
+/// Payloads shorter than this are copied, which is cheaper than adding another slice to the vectored write.
 const SHARED_BYTES_MIN: usize = 2 << 10;
-/// The first size of the buffer. It holds the frames of a few short responses.
+/// The buffer's initial capacity, enough for a few short responses.
 const BUFFER_BYTES: usize = 1000;
 
 #[derive(Default)]
 pub(crate) struct Output {
-    /// The bytes before `buffer`.
+    /// Pending output that is written before `buffer`.
     chunks: VecDeque<Bytes>,
     chunk_bytes: usize,
     buffer: BytesMut,
@@ -25,9 +26,9 @@ pub(crate) struct Output {
     pub response_bytes: u64,
     /// The number of RST_STREAM frames so far.
     pub resets: u64,
-    /// The client has set the size of its header table, which the next header block must confirm (RFC 7541, 4.2).
+    /// Set when the client has changed its header table size, which our next header block must confirm (RFC 7541, 4.2).
     pub must_confirm_table_size: bool,
-    /// The task that writes to the socket, if it waits for frames.
+    /// Wakes the task that writes to the socket, if it is waiting for more frames.
     pub writer: Option<Waker>,
 }
 
@@ -103,7 +104,7 @@ impl Output {
         self.frame(kind::GOAWAY, 0, 0, &payload.concat());
     }
 
-    /// Fills `slices` with the first bytes. Returns the number of slices.
+    /// Points `slices` at the start of the pending output, and returns how many slices were filled.
     pub(crate) fn slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let parts = self
             .chunks

@@ -12,8 +12,9 @@ use crate::streams::{State, Streams};
 
 /// One request and its response.
 ///
-/// The `poll` methods share one waker, so only one task may wait for a stream. The methods that send do nothing after a
-/// reset or after the end of the response. Dropping the handle before that end resets the stream.
+/// Only one task at a time may wait on a stream, because the `poll` methods share a single waker. Sending has no effect
+/// once the stream has been reset or the response has ended. Dropping the handle before the response has ended resets
+/// the stream.
 pub struct Stream {
     pub(crate) streams: Rc<RefCell<Streams>>,
     pub(crate) key: usize,
@@ -25,7 +26,8 @@ pub struct Stream {
 pub struct Reset;
 
 impl Stream {
-    /// Takes the next bytes of the request, and lets the client send as many more. Returns `None` at the end.
+    /// Takes the request bytes received so far, and reopens the flow-control window by that amount. Returns `None` at
+    /// the end of the request.
     pub fn poll_data(&self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Reset>> {
         let ready = self.poll_until(cx, |state| state.has_request_ended || !state.received.is_empty());
         ready.map(|()| {
@@ -37,13 +39,13 @@ impl Stream {
         })
     }
 
-    /// Notes that the server cannot go on without more of the request. Unlike an idle stream, this one then counts as
-    /// stalled if nothing arrives. The note lasts until [`Stream::poll_data`] returns the next bytes.
+    /// Records that the server is blocked until more of the request arrives, so that the stream counts as stalled
+    /// rather than idle if nothing does. The mark is cleared when [`Stream::poll_data`] next returns bytes.
     pub fn await_rest(&self) {
         self.streams.borrow_mut().states[self.key].awaits_rest = true;
     }
 
-    /// Waits until the stream has no queued data. A long response must wait for this between its parts.
+    /// Waits until the stream's send queue is empty. Long responses must call this between chunks to get backpressure.
     pub fn poll_capacity(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.poll_until(cx, |state| state.queued_bytes == 0)
     }
@@ -58,12 +60,12 @@ impl Stream {
         self.streams.borrow().states[self.key].is_reset
     }
 
-    /// Sends the headers of a response that continues.
+    /// Sends the response headers and leaves the stream open for a body.
     pub fn send_headers(&self, headers: &HeaderBlock) {
         self.if_open(|streams| streams.output.headers(streams.states[self.key].id, headers, 0));
     }
 
-    /// Sends a part of the body. The stream queues the bytes that the client does not accept yet, without a limit.
+    /// Sends a chunk of the body. Whatever can't be sent yet is queued without limit, so see [`Stream::poll_capacity`].
     pub fn send_data(&self, data: impl Buf) {
         self.if_open(|streams| streams.send(self.key, data));
     }

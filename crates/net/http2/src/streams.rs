@@ -1,7 +1,7 @@
 //! The streams of a connection: their states, their buffers, and the order in which they send.
 //!
-//! The client names a stream by its *ID*, and the server by its *key*. The ID is forgotten when the stream closes.
-//! The key stays valid until the server has also dropped its [`crate::Stream`].
+//! A stream has two identifiers. Its *ID* is the number used on the wire, and is forgotten when the stream closes. Its
+//! *key* is the index of its state in a slab, and stays valid until the server has also dropped its [`crate::Stream`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::task::Waker;
@@ -15,15 +15,17 @@ use crate::hpack::HeaderBlock;
 use crate::output::Output;
 use crate::window::{DEFAULT_WINDOW_BYTES, ReceiveWindow, SendWindow};
 
-/// The window of a stream for its request. A request of the largest size needs few updates.
+/// The receive window of each stream, large enough that even a maximum-size request needs few window updates.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// The window of a connection. It provides backpressure when requests arrive faster than the server reads them.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// The unread request bytes that stalled streams may hold in addition to the window.
+/// How many unread request bytes stalled streams may hold on top of the connection's window.
 pub(crate) const STALLED_BYTES_MAX: usize = 24 << 20;
-/// How many of its own resets the server remembers. A late frame for an older stream causes a second, harmless reset.
+/// How many recently reset stream IDs to remember. A late frame for an older stream just causes a second, harmless
+/// reset.
 const RECENT_RESETS_MAX: usize = 128;
-/// No DATA frame is added to a longer output. This limits how long a short response waits behind a long one.
+/// Stop adding DATA frames once this much output is pending, so that a short response never queues far behind a long
+/// one.
 pub(crate) const OUTPUT_DATA_BYTES_MAX: usize = 256 << 10;
 
 pub(crate) struct Streams {
@@ -33,14 +35,14 @@ pub(crate) struct Streams {
     keys: BTreeMap<u32, usize>,
     /// The keys of the streams that have queued data and room in their own window.
     sendable: BTreeSet<usize>,
-    /// The key of the stream that sent the last queued frame.
+    /// The round-robin position: the key of the stream that most recently sent a frame from its queue.
     last_sender: usize,
-    /// The IDs of the streams that the server has reset last. The client may still have frames in flight for them.
+    /// The IDs of the streams that we reset most recently, for which the client may still have frames in flight.
     recent_resets: VecDeque<u32>,
     receive_window: ReceiveWindow,
-    /// All request bytes so far. This serves as a clock for [`State::unread_since`].
+    /// The total request bytes received so far, used as a logical clock for [`State::unread_since`].
     received_bytes: u64,
-    /// The request bytes that the streams hold.
+    /// Request bytes that are buffered in streams because the server hasn't read them yet.
     pub unread_bytes: usize,
     /// The part of `unread_bytes` that has already been returned to the connection's window.
     set_aside_bytes: usize,
@@ -61,7 +63,7 @@ pub(crate) struct State {
     /// When the first byte of `received` arrived.
     unread_since: u64,
     pub has_request_ended: bool,
-    /// The rest of the request's `content-length`.
+    /// How many more bytes the request's `content-length` header promises.
     expected_bytes: Option<u64>,
     receive_window: ReceiveWindow,
 
@@ -72,7 +74,8 @@ pub(crate) struct State {
 
     /// See [`crate::Stream::await_rest`].
     pub awaits_rest: bool,
-    /// The request and response bytes since the last search for stalled streams, if the stream was blocked then.
+    /// Bytes sent and received since the last check for stalled streams. `None` if the stream wasn't blocked at that
+    /// check.
     moved_bytes: Option<usize>,
 }
 
@@ -115,7 +118,7 @@ impl State {
                 .filter(|rest| *rest == 0 || !is_last)
                 .ok_or(Reason::Protocol)?;
         }
-        // A copy joins short frames, and keeps no read buffer alive.
+        // Copying merges short frames and avoids keeping the read buffer alive.
         self.received.extend_from_slice(data);
         self.note_moved(data.len());
         self.has_request_ended = is_last;
@@ -208,7 +211,7 @@ impl Streams {
         Ok(())
     }
 
-    /// Takes the unread bytes of a request, and lets the client send as many more.
+    /// Takes a stream's unread request bytes, and reopens the flow-control windows by that amount.
     pub(crate) fn take_received(&mut self, key: usize) -> Vec<u8> {
         let received = std::mem::take(&mut self.states[key].received);
         self.states[key].awaits_rest = false;
@@ -222,7 +225,7 @@ impl Streams {
 
     /// See [`crate::Connection::set_stalled_streams_aside`].
     pub(crate) fn set_unread_aside(&mut self) {
-        // While half of the window is usable, nobody is blocked and the search below is not worth its time.
+        // While at least half of the window is free, no stream is being starved, so skip the scan below.
         if self.unread_bytes - self.set_aside_bytes <= CONNECTION_WINDOW_BYTES as usize / 2 {
             return;
         }
@@ -383,8 +386,8 @@ impl Streams {
         self.abort(key);
     }
 
-    /// Resets a stream that may be closed already. If the server has reset it before, the client has probably not
-    /// learned of that yet, and gets no further frame (RFC 9113, 5.1).
+    /// Resets a stream that may already be closed. If we reset it recently, the client probably just hasn't seen that
+    /// yet, so no second RST_STREAM is sent (RFC 9113, 5.1).
     pub(crate) fn reset_id(&mut self, id: u32, reason: Reason) {
         match self.key_of(id) {
             Some(key) => self.reset(key, reason),
@@ -401,7 +404,7 @@ impl Streams {
         self.output.reset(id, reason);
     }
 
-    /// Closes a stream at once, without a frame.
+    /// Closes a stream immediately, without notifying the client.
     pub(crate) fn abort(&mut self, key: usize) {
         let state = &mut self.states[key];
         (state.is_reset, state.has_request_ended, state.response) = (true, true, Response::Ended);
@@ -418,7 +421,7 @@ impl Streams {
         }
     }
 
-    /// The server has dropped its handle.
+    /// Called when the server drops its handle to the stream.
     pub(crate) fn dropped(&mut self, key: usize) {
         let state = &mut self.states[key];
         (state.is_dropped, state.waker) = (true, None);

@@ -6,7 +6,7 @@ use crate::frame::U31_MAX;
 /// The size of each window before settings or updates change it.
 pub(crate) const DEFAULT_WINDOW_BYTES: u32 = 65_535;
 
-/// The bytes that the client may send.
+/// Tracks how many more bytes the client may send.
 pub(crate) struct ReceiveWindow {
     /// The size of the window as the client knows it.
     announced: usize,
@@ -27,8 +27,9 @@ impl ReceiveWindow {
         Ok(())
     }
 
-    /// Releases bytes that the server no longer holds. Returns the increment of a WINDOW_UPDATE frame if one is due.
-    /// It is due when the released bytes exceed half of the client's remaining window, so the client never waits for them.
+    /// Releases bytes that the server has consumed, and returns the increment if a WINDOW_UPDATE frame should be sent.
+    /// Updates are batched until they exceed half of the client's remaining window, which is early enough that the
+    /// client doesn't run out.
     pub(crate) fn release(&mut self, bytes: usize) -> Option<u32> {
         self.released += bytes;
         (self.released > self.announced / 2).then(|| {
@@ -38,7 +39,7 @@ impl ReceiveWindow {
     }
 }
 
-/// The bytes that the server may send. A change of the client's settings can make them negative.
+/// Tracks how many more bytes the server may send. This can go negative if the client lowers its initial window size.
 pub(crate) struct SendWindow(i64);
 
 impl SendWindow {

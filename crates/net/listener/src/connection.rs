@@ -1,5 +1,9 @@
-//! Runs an HTTP/2 connection on a socket: reads and writes in turns of limited size, and applies the keepalive rules.
-//! The member and the gRPC proxy both use it, and differ only in their [`Handler`].
+//! Drives an HTTP/2 connection over a socket.
+//!
+//! The `http2` crate does no I/O, so this module supplies the socket and the timers for keepalive and stalled streams.
+//! Each *turn* reads some input, runs the calls that are ready, and writes all their responses together. Turns are
+//! limited in size so that a busy connection can't starve the others on its thread. The member and the gRPC proxy share
+//! this code, and differ only in their [`Handler`].
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -16,29 +20,29 @@ use tokio::time::Sleep;
 use crate::pings::Strikes;
 use crate::pongs::Pongs;
 
-/// The most header bytes of one request. grpc-go allows 16 MiB, which header compression can produce from a few bytes on the
-/// wire. No real client needs as many.
+/// The maximum size of a request's headers, in bytes. grpc-go allows 16 MiB, but no real client needs that much, and
+/// header compression would let an attacker reach it with a few bytes on the wire.
 pub const HEADERS_MAX: u32 = 64 << 10;
 
-/// The most open streams of one connection. grpc-go has no limit by default. A client opens a stream with less than 20 bytes,
-/// and each takes about 2 KiB.
+/// The maximum number of open streams per connection. grpc-go has no limit by default, but we need one because less
+/// than 20 bytes from a client open a stream that costs about 2 KiB of memory.
 const STREAMS_MAX: u32 = 1 << 16;
 
 /// The size of one read. The buffer is on the stack, so an idle connection has none.
 const READ_BYTES: usize = 32 << 10;
 
-/// When the server pings if `--grpc-keepalive-interval` or `--grpc-keepalive-timeout` is 0. In that case embed/etcd.go sets
-/// no policy, and this default of grpc-go applies (internal/transport/defaults.go).
+/// The ping interval if `--grpc-keepalive-interval` or `--grpc-keepalive-timeout` is 0. In that case etcd sets no
+/// policy (embed/etcd.go), so grpc-go's default applies (internal/transport/defaults.go).
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
-/// How long the server then waits for a response.
+/// The ping timeout that goes with [`KEEPALIVE_INTERVAL`].
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long the last write may take before the connection is closed.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The most bytes that are read and dropped after it. A client that only receives sends far fewer.
+/// How much input to read and discard while closing a connection. A client that is only receiving sends far less.
 const LAST_READ_BYTES_MAX: u64 = 64 << 10;
 
-/// How long a stream of a crowded connection may wait for its client before it is reset.
+/// How long a stream may stall on its client before being reset, while the connection is short of memory.
 const STALL_MAX: Duration = Duration::from_secs(1);
 
 /// The flags that apply to a connection.
@@ -62,7 +66,7 @@ pub trait Handler {
     /// Whether the connection holds so much memory that its calls may soon be refused.
     fn is_crowded(&self) -> bool;
 
-    /// Allows the work of one turn.
+    /// Called at the start of each turn, to renew the handler's work budget.
     fn begin_turn(&mut self) {}
 
     /// Whether further requests have to wait for the next turn.
@@ -70,13 +74,13 @@ pub trait Handler {
         false
     }
 
-    /// Continues the requests that are ready. Returns whether the turn was too short for all of them.
+    /// Runs the requests that can make progress. Returns true if the turn ended before all of them had run.
     fn run(&mut self, _cx: &mut Context<'_>) -> bool {
         false
     }
 }
 
-/// The end of a turn after which the connection does not wait for its client or for its handler.
+/// Why a turn ended without waiting for the client or the handler.
 pub enum Turn {
     /// Work is left for the next turn.
     CutShort,
@@ -94,7 +98,7 @@ pub struct Task<S, H> {
     last_read: Instant,
     keepalive: Keepalive,
     pongs: Pongs,
-    /// The next search for stalled streams, while the connection is crowded.
+    /// Fires at the next check for stalled streams. Only set while [`Handler::is_crowded`].
     stall_timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -129,7 +133,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Task<S, H> {
         &self.connection
     }
 
-    /// Asks the client to send no more requests. The connection ends after the open ones.
+    /// Starts a graceful shutdown: the client is asked to stop sending requests, and the open ones may finish.
     pub fn shut_down(&mut self) {
         self.connection.shut_down();
     }
@@ -169,8 +173,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Task<S, H> {
         }
     }
 
-    /// Behind a proxy, many clients share one connection and its memory. If stalled streams could keep all of it, one
-    /// client would get the calls of the others refused.
+    /// Resets stalled streams while the connection is short of memory. Behind a proxy many clients share one
+    /// connection, so one client's stalled streams could otherwise get everyone else's calls refused.
     fn shed_stalled_streams(&mut self, cx: &mut Context<'_>) {
         while self
             .stall_timer
@@ -216,12 +220,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Task<S, H> {
     }
 
     async fn write_last_frames(mut self) -> io::Result<()> {
-        // The client must see a lost connection, and not the reset of each call.
+        // Close first, so that dropping the handler doesn't reset each call. The client must see a lost connection.
         self.connection.close();
         drop(self.handler);
         poll_fn(|cx| poll_flush(&mut self.connection, &mut self.socket, cx)).await?;
         self.socket.shutdown().await?;
-        // A frame that reaches a closed socket resets it, and the kernel then drops the responses that it still holds.
+        // Drain the input. Data arriving at a closed socket triggers a TCP reset, which discards unsent responses.
         tokio::io::copy(&mut self.socket.take(LAST_READ_BYTES_MAX), &mut tokio::io::sink())
             .await
             .map(drop)

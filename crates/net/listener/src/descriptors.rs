@@ -1,5 +1,8 @@
-//! Limits the number of connections, so that the member always has file descriptors left for its own files, and no
-//! single address can take all connections. This module only counts; it opens and closes nothing.
+//! Divides the process's file descriptors among the different kinds of connection.
+//!
+//! A member that runs out of descriptors can't open its own files, so some are reserved. Clients, peers and monitoring
+//! then get separate limits so that they can't lock each other out, and no single address may use up a whole limit.
+//! This module only does the counting, and `listen` acquires a permit for each connection it accepts.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -13,8 +16,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// reservedInternalFDNum).
 pub const RESERVED: u64 = 150;
 
-/// Descriptors that the runtime of one front thread uses: two for epoll, one for its wake-up. etcd has a single
-/// runtime, however many processors there are.
+/// Descriptors used by the runtime of each front (client-serving) thread: two for epoll and one for wake-ups. etcd
+/// doesn't have this cost, since Go has a single runtime however many processors there are.
 const FRONT_DESCRIPTORS: u64 = 3;
 
 /// The descriptor limit of the process leaves none for clients. The text is etcd's (embed/etcd.go).
@@ -25,25 +28,25 @@ pub struct TooLow {
     pub limit: u64,
 }
 
-/// The least limit for connections of other members. Each member opens about ten, as in rafthttp.
+/// Lower bound of the limit on peer connections. Each member opens about ten.
 const MEMBERS_MIN: u64 = 64;
-/// The highest limit for them; no cluster needs more.
+/// Upper bound of the limit on peer connections, which is more than any cluster needs.
 const MEMBERS_MAX: u64 = 4096;
-/// The least limit for the connections over which a follower forwards lease renewals, and again for other requests.
+/// Lower bound of [`ConnectionLimits::forwarded`].
 const FORWARDED_MIN: u64 = 16;
-/// The highest limit for them.
+/// Upper bound of [`ConnectionLimits::forwarded`].
 const FORWARDED_MAX: u64 = 512;
-/// The least limit for connections to listeners that serve only metrics and health checks.
+/// Lower bound of the limit on connections to metrics and health-check listeners.
 const METRICS_MIN: u64 = 24;
-/// The highest limit for them.
+/// Upper bound of the limit on connections to metrics and health-check listeners.
 const METRICS_MAX: u64 = 1024;
 
-/// Limits the connections of one kind. All client listeners share one limit. In etcd each listener has the full
-/// limit, so that two of them together can use up all descriptors.
+/// A limit on one kind of connection. All client listeners share a single limit, unlike in etcd, where each listener
+/// gets the full amount and two of them together can exhaust the descriptors.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimit {
     permits: Arc<Semaphore>,
-    /// The connections that one address may have.
+    /// The maximum number of connections from a single address.
     per_address_max: usize,
     counts: AddressCounts,
 }
@@ -54,13 +57,15 @@ type AddressCounts = Arc<Mutex<HashMap<IpAddr, usize>>>;
 /// The connection limit of each kind. They are separate, so that clients cannot shut out peers or monitoring.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimits {
-    /// Connections of clients.
+    /// The limit for client connections.
     pub clients: ConnectionLimit,
-    /// Connections of other members.
+    /// The limit for connections from other members.
     pub members: ConnectionLimit,
-    /// Connections to listeners that serve only metrics and health checks.
+    /// The limit for listeners that serve only metrics and health checks.
     pub metrics: ConnectionLimit,
-    /// Outgoing connections for lease renewals, and again for other requests. A leader has eight times as many for members.
+    /// How many outgoing connections a follower may use to forward lease renewals to the leader. It may use the same
+    /// number again for other requests. On an identical machine, the leader's `members` limit is about eight times
+    /// this.
     pub forwarded: usize,
 }
 
@@ -71,7 +76,7 @@ pub struct Permit {
     _for_address: Option<AddressPermit>,
 }
 
-/// One connection in the count of its address.
+/// Counts one connection against its address until dropped.
 #[derive(Debug)]
 struct AddressPermit {
     counts: AddressCounts,
@@ -79,8 +84,8 @@ struct AddressPermit {
 }
 
 impl ConnectionLimits {
-    /// Divides the `limit` descriptors of the process, with `fronts` front threads. Each limit that etcd accepts is
-    /// accepted on any number of processors: clients get at least one connection.
+    /// Divides up a descriptor limit of `limit` for a process with `fronts` client-serving threads. Clients always get
+    /// at least one connection, so any limit that etcd accepts also works here, however many processors there are.
     pub fn within(limit: u64, fronts: usize) -> Result<ConnectionLimits, TooLow> {
         if limit <= RESERVED {
             return Err(TooLow { limit });
@@ -88,7 +93,7 @@ impl ConnectionLimits {
         let members = (limit / 16).clamp(MEMBERS_MIN, MEMBERS_MAX);
         let metrics = (limit / 64).clamp(METRICS_MIN, METRICS_MAX);
         let forwarded = (limit / 128).clamp(FORWARDED_MIN, FORWARDED_MAX);
-        // The minimum of each is part of the reserved descriptors.
+        // `RESERVED` already covers the minimum of each kind, so only count what goes beyond it.
         let more = members - MEMBERS_MIN + metrics - METRICS_MIN + 2 * (forwarded - FORWARDED_MIN);
         let taken = RESERVED + more + FRONT_DESCRIPTORS * fronts as u64;
         Ok(ConnectionLimits {
@@ -111,8 +116,8 @@ impl ConnectionLimit {
         }
     }
 
-    /// Waits for a permit, in the order of arrival. Returns the address as an error if it already has three quarters
-    /// of all connections. Loopback addresses are exempt, because a local proxy may carry many clients.
+    /// Waits for a permit, first come first served. Fails with the address if it already holds three quarters of the
+    /// limit. Loopback addresses are exempt, because a local proxy may carry many clients.
     pub async fn acquire(&self, from: Option<IpAddr>) -> Result<Permit, IpAddr> {
         let for_address = match from {
             Some(ip) if !ip.to_canonical().is_loopback() => {

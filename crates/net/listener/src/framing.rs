@@ -1,4 +1,5 @@
-//! Splits a stream of bytes into gRPC messages, and frames messages to send.
+//! gRPC message framing and gzip compression. [`Joiner`] reassembles incoming bytes into messages, and [`Piece`] adds
+//! the length prefix to an outgoing message without copying it. On the wire, a message looks like this:
 //!
 //! ```text
 //!  compressed (1) | length (4, big-endian) | message
@@ -11,13 +12,14 @@ use api::error::{Code, Status};
 use bytes::{Buf, Bytes, BytesMut};
 use zlib_rs::{Inflate, InflateFlush};
 
-/// Longer messages are sent uncompressed: their compression would delay the other connections of the thread.
+/// Messages longer than this are sent uncompressed, because compressing them would hold up the thread's other
+/// connections.
 const COMPRESSED_MAX: usize = 1 << 20;
 
 /// The length of the flag and the length field before a message.
 pub const PREFIX_LEN: usize = 5;
 
-/// Joins received pieces into messages. A message that lies within one piece is not copied.
+/// Reassembles received chunks into gRPC messages. A message that lies within a single chunk is not copied.
 #[derive(Debug, Default)]
 pub struct Joiner {
     /// The beginning of a message that spans several pieces.
@@ -27,7 +29,7 @@ pub struct Joiner {
 }
 
 impl Joiner {
-    /// Adds a received piece. `next` must have returned `None` before.
+    /// Adds a received chunk. Call `next` until it returns `None` before pushing another.
     pub fn push(&mut self, piece: Bytes) {
         if self.partial.is_empty() && self.piece.is_empty() {
             self.piece = piece;
@@ -86,7 +88,7 @@ impl Joiner {
         message
     }
 
-    /// The bytes of the incomplete message.
+    /// The number of buffered bytes that haven't been returned as a message yet.
     pub fn left(&self) -> usize {
         self.partial.len() + self.piece.len()
     }
@@ -107,7 +109,7 @@ fn check_flag(flag: u8, encoding: Option<&str>) -> Result<(), Status> {
     }
 }
 
-/// The fastest level of gzip that adapts its codes to the data.
+/// The gzip compression level: the fastest one that still adapts its Huffman codes to the data.
 pub const GZIP_LEVEL: u32 = 2;
 
 /// Checks that messages in this encoding can be read. Like etcd's server, this one supports only gzip.
@@ -129,9 +131,10 @@ fn no_decompressor(encoding: &str) -> Status {
 /// decompress).
 fn unzip(message: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
     const HEADER_LEN: usize = 10;
-    /// The largest window, with a gzip header.
+    /// zlib's `windowBits` setting: 15 selects the largest window, and adding 16 expects a gzip header.
     const GZIP_WINDOW_BITS: u8 = 16 + 15;
-    /// A step ends with each block, and costs microseconds even if that is empty. Encoders write blocks of many kilobytes.
+    /// Guards against a flood of tiny deflate blocks, each of which costs microseconds even if it is empty. On average,
+    /// a decompression step must produce this much output. Real encoders write blocks of many kilobytes.
     const BYTES_PER_STEP_MIN: usize = 512;
     const FREE_STEPS: usize = 32;
     let refused = match message {
@@ -184,7 +187,8 @@ pub struct Piece {
 }
 
 impl Piece {
-    /// A message in one part. Its length fits in the prefix: a message of 4 GiB would not fit in memory.
+    /// Frames a message that is in a single buffer. Its length is assumed to fit in the prefix, which allows up to 4
+    /// GiB.
     pub fn new(message: Bytes) -> Piece {
         Piece {
             prefix: prefix(message.len()),
@@ -194,7 +198,7 @@ impl Piece {
         }
     }
 
-    /// The prefix of a message of `length` bytes. Its bytes follow in [`Piece::raw`].
+    /// Only the prefix for a message of `length` bytes. Send the message itself afterwards with [`Piece::raw`].
     pub fn only_prefix(length: usize) -> Piece {
         Piece::raw(Bytes::copy_from_slice(&prefix(length)))
     }
@@ -285,7 +289,7 @@ impl Buf for Piece {
         count
     }
 
-    /// Shares the bytes if they are within one part.
+    /// Avoids the copy if the requested bytes lie within a single part.
     fn copy_to_bytes(&mut self, count: usize) -> Bytes {
         if self.prefix_sent < PREFIX_LEN || count > self.first.len() {
             let mut copy = vec![0; count];

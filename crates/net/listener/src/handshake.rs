@@ -1,5 +1,9 @@
-//! The TLS handshake of an accepted connection, and the log line if it fails (transport/listener_tls.go).
-//! Connections to a plain-text listener pass unchanged.
+//! Performs the TLS handshake on an accepted connection (etcd: transport/listener_tls.go). Connections to a plain-text
+//! listener pass through unchanged.
+//!
+//! Operators search their logs for etcd's handshake errors, so rejections are logged with the same messages. To get
+//! those right, this module inspects the first bytes itself before handing the connection to rustls. After the
+//! handshake, it can also check that the client's certificate matches the address it connected from.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -16,7 +20,7 @@ use tokio_rustls::server::TlsStream;
 use crate::listener_tls::ListenerTls;
 use crate::socket::{Plain, Socket};
 
-/// How long a client may take to send the first bytes, which show its protocol: grpc-go's connection timeout.
+/// How long a client may take to send the first bytes, which reveal its protocol. Matches grpc-go's connection timeout.
 pub const DETECT_PROTOCOL_MAX: Duration = Duration::from_secs(120);
 /// How long the handshake may take: transport/listener_tls.go tlsHandshakeTimeout.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
@@ -56,7 +60,7 @@ pub async fn admit(log: &Log, mut plain: Plain, listener_tls: Option<&ListenerTl
     }
 }
 
-/// On a listener for both TLS and plain text: every HTTP method begins with a letter, a TLS record does not.
+/// Tells TLS from plain text on a listener that accepts both. HTTP methods start with a letter, and TLS records don't.
 async fn speaks_tls(plain: &mut Plain) -> bool {
     match plain.peek(1).await {
         Ok([first, ..]) => !first.is_ascii_alphabetic(),
@@ -90,7 +94,7 @@ impl Rejection {
         }
     }
 
-    /// embed/config_logging.go logTLSHandshakeFailureFunc.
+    /// Logs the rejection as etcd does (embed/config_logging.go, logTLSHandshakeFailureFunc).
     fn write(self, log: &Log, text: &str, addresses: Option<(SocketAddr, SocketAddr)>) {
         let mut line = match self.is_closed_by_client {
             true => log.debug(text),
@@ -110,7 +114,7 @@ impl Rejection {
     }
 }
 
-/// Go prefixes errors of the system with both addresses.
+/// Formats a socket read error the way Go does, prefixed with the local and remote addresses.
 fn net_error_text(addresses: Option<(SocketAddr, SocketAddr)>, what: &str) -> String {
     match addresses {
         Some((local, remote)) => format!("read tcp {local}->{remote}: {what}"),
@@ -169,10 +173,10 @@ async fn check_first_record(plain: &mut Plain) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Rejects a client that supports no version after TLS 1.1, with an alert that says so. rustls would report missing
-/// TLS 1.2 extensions instead.
+/// Rejects clients that only support TLS 1.1 or older, with an alert that says so. rustls would give a confusing error
+/// about missing TLS 1.2 extensions instead.
 async fn check_hello(plain: &mut Plain) -> Result<(), Rejection> {
-    /// Record header, type and length of the message, and its version.
+    /// The offset just past the version in a `ClientHello`: record header, message type and length, then the version.
     const VERSION_END: usize = RECORD_HEADER_LEN + 4 + 2;
     const CLIENT_HELLO: u8 = 1;
     const TLS10: u16 = 0x0301;
@@ -241,8 +245,8 @@ async fn tls_handshake(mut plain: Plain, side: &ServerSide) -> Result<TlsStream<
     })
 }
 
-/// A client certificate that contains addresses or host names must contain those of the client
-/// (transport/listener_tls.go checkCertSAN).
+/// If the client's certificate lists IP addresses or host names, checks that one of them matches the address that the
+/// client connected from (etcd: transport/listener_tls.go, checkCertSAN).
 async fn check_san(
     stream: TlsStream<Plain>,
     addresses: Option<(SocketAddr, SocketAddr)>,
@@ -277,7 +281,7 @@ async fn names_match(names: &Names, remote: IpAddr) -> Result<(), String> {
             Ok(()) => return Ok(()),
         }
     }
-    // First look up the names of the address, then the addresses of the names.
+    // Try a reverse lookup of the client's address first, then forward lookups of the certificate's names.
     let (wildcards, whole): (Vec<&String>, Vec<&String>) =
         names.dns.iter().partition(|name| name.starts_with("*."));
     let mut failure = None;
@@ -289,7 +293,7 @@ async fn names_match(names: &Names, remote: IpAddr) -> Result<(), String> {
                 wildcards.iter().any(|wildcard| name.ends_with(&wildcard[1..]))
                     || whole.iter().any(|whole| *whole == name)
             };
-            // Only a wildcard needs the further names, because the others are looked up below.
+            // The address may have more names. Only wildcards need them, since exact names are resolved below.
             if matches(&name) || !wildcards.is_empty() && client::names_of(remote).await.iter().any(matches) {
                 return Ok(());
             }

@@ -1,9 +1,19 @@
-//! The client-facing code that the server and the proxies share.
+//! Accepts connections and speaks the transport protocols, up to the point where a request can be handled.
 //!
-//! A connection is accepted in `listen`, within the limits that `descriptors` derives from the file descriptor limit.
-//! `socket` then detects its protocol, `handshake` performs the TLS handshake, and `connection` runs HTTP/2 with its
-//! keepalive rules. For gRPC, `route` finds the method, `framing` splits the stream into messages, and `status` handles
-//! statuses and timeouts. `metrics` writes the Prometheus text format.
+//! The server and the proxies share this crate, so that clients see the same limits, TLS rules and error messages from
+//! all of them. That behaviour follows etcd and grpc-go, except where a stricter limit is needed to bound memory or
+//! file descriptors. What a request actually does is left to the caller.
+//!
+//! A connection passes through the modules in this order:
+//!
+//! - `listen` accepts it, within the limits that `descriptors` derives from the file descriptor limit.
+//! - `handshake` performs the TLS handshake, using the settings from `listener_tls`.
+//! - `socket` detects whether the client speaks HTTP/1.1 or HTTP/2.
+//! - `connection` drives HTTP/2, with `pings` and `pongs` handling the client's pings.
+//! - For gRPC, `route` finds the method, `framing` splits the stream into messages, and `status` handles status codes
+//!   and timeouts.
+//!
+//! Separately, `metrics` writes the Prometheus text format.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

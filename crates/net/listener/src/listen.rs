@@ -1,4 +1,5 @@
-//! Opens TCP ports, and accepts connections: limits their number, and pauses after a failure. Reads no request.
+//! Opens listening sockets and runs the accept loop, which enforces the connection limits and backs off after errors.
+//! Accepted connections are handed to the caller unread, so that they can be served on another thread.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
@@ -23,8 +24,8 @@ const KEEPALIVE: Duration = Duration::from_secs(30);
 /// The length of the accept queue. The kernel may allow less.
 const BACKLOG: i32 = 4096;
 
-/// Opens a TCP port in non-blocking mode. `address` has the form `host:port`. As in Go's `net.Listen`, a name prefers
-/// IPv4, and an empty host, `0.0.0.0` and `[::]` all accept both IPv4 and IPv6.
+/// Opens a non-blocking TCP listener on `address`, given as `host:port`. As with Go's `net.Listen`, IPv4 is preferred
+/// when resolving a host name, and an empty host, `0.0.0.0` or `[::]` accepts both IPv4 and IPv6.
 ///
 /// # Errors
 /// The host is unknown, or the port cannot be opened.
@@ -117,7 +118,7 @@ enum AsyncListenerSocket {
 }
 
 impl Acceptor {
-    /// Must be called inside the runtime that accepts.
+    /// Registers the listener with the current tokio runtime, which must be the one that will accept its connections.
     pub fn new(listener: Listener) -> io::Result<Acceptor> {
         Ok(Acceptor {
             kind: listener.kind,
@@ -134,8 +135,9 @@ impl Acceptor {
         })
     }
 
-    /// Accepts a connection, which is not registered with any runtime yet. If the connection limit is reached, this
-    /// waits until another connection ends; the kernel queues further clients. Idle listeners hold no permit.
+    /// Accepts a connection without registering it with a runtime. At the connection limit, this waits for another
+    /// connection to close while the kernel queues further clients. The permit is taken after accepting, so that an
+    /// idle listener doesn't tie one up.
     async fn accept(&self) -> io::Result<Admission> {
         let (stream, address) = match &self.socket {
             AsyncListenerSocket::Tcp(listener) => {

@@ -1,5 +1,5 @@
-//! The TLS settings of a listener, certificates that this program makes itself, and etcd's log lines about both
-//! (transport/listener.go). The handshakes are in `handshake`.
+//! Sets up TLS for a listener: loads its certificates or generates self-signed ones, and logs the same lines as etcd
+//! (transport/listener.go). The handshake itself is in `handshake`.
 
 use std::fs;
 use std::io::Write;
@@ -18,7 +18,7 @@ pub struct ListenerTls {
     pub side: Arc<ServerSide>,
     /// Plain-text connections are accepted as well, because an `http` and an `https` URL share the address.
     pub plain_too: bool,
-    /// If the client's certificate contains addresses or host names, one must be the client's.
+    /// Whether a client certificate that lists addresses or host names must match the client's address.
     pub check_san: bool,
     /// The log message for a rejected connection.
     pub rejected: &'static str,
@@ -27,7 +27,7 @@ pub struct ListenerTls {
 /// The protocols offered to HTTP and gRPC clients.
 const ALPN: [&str; 2] = ["h2", "http/1.1"];
 
-/// Loads the files of a listener. Files that cannot be used later are reported to the server log.
+/// Loads a listener's TLS files. If reloading them fails later on, the error is written to `log`.
 pub fn server_side(info: &Info, log: &Log) -> Result<Arc<ServerSide>, String> {
     if !info.trusted_ca_file.is_empty() {
         log.info("Loading cert pool")
@@ -50,7 +50,7 @@ pub fn server_side(info: &Info, log: &Log) -> Result<Arc<ServerSide>, String> {
 #[derive(Debug)]
 pub struct CertificateReports {
     info: Info,
-    /// etcd's word for the certificate in the server log: that of any listener is "peer".
+    /// How log lines refer to the certificate. etcd says "peer" for every listener, even a client listener.
     whose: &'static str,
     log: Log,
 }
@@ -95,8 +95,8 @@ impl ReloadObserver for CertificateReports {
     }
 }
 
-/// Generates a certificate and its key in `dir`, unless both exist (transport/listener.go SelfCert). Like etcd,
-/// this drops most other TLS settings of the side.
+/// Generates a self-signed certificate and key in `dir`, unless both already exist (etcd: transport/listener.go,
+/// SelfCert). As in etcd, most of the other TLS settings in `info` are discarded.
 pub fn self_cert(dir: &Path, hosts: &[String], years: u64, info: Info, log: &Log) -> Result<Info, String> {
     if years == 0 {
         let error = "selfSignedCertValidity is invalid,it should be greater than 0";
@@ -121,7 +121,7 @@ pub fn self_cert(dir: &Path, hosts: &[String], years: u64, info: Info, log: &Log
         .map_err(|error| fail("cannot create cert directory", &error))?;
     let dir = std::path::absolute(dir).map_err(|error| error.to_string())?;
     let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
-    // A full disk leaves an empty file.
+    // Treat an empty file as missing, since a full disk can leave one behind.
     let has_content = |path: &Path| path.metadata().is_ok_and(|file| file.len() > 0);
     if !(has_content(&cert) && has_content(&key)) {
         let now = SystemTime::now()

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 /// How many early pings in a row are allowed.
 const STRIKES_MAX: u32 = 2;
 
-/// The least time between pings if `--grpc-keepalive-min-time` is 0. In that case etcd sets no policy, and this default of
-/// grpc-go applies (internal/transport/defaults.go).
+/// The minimum time between pings if `--grpc-keepalive-min-time` is 0. In that case etcd sets no policy, so grpc-go's
+/// default applies (internal/transport/defaults.go).
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(5 * 60);
 
 /// Counts the early pings of a connection.
@@ -30,7 +30,7 @@ impl Strikes {
             given => given,
         };
         Strikes {
-            // Pings that are sent at exactly the allowed rate arrive with some jitter.
+            // Allow 10% slack, because pings sent at exactly the permitted rate arrive with some jitter.
             interval_min: interval_min - interval_min / 10,
             last: None,
             count: 0,
@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn only_three_early_pings_in_a_row_end_a_connection() {
-        // The flag in seconds, the gaps between pings in milliseconds, whether responses flow, and the fatal ping.
+        // Columns: the flag in seconds, gaps between pings in milliseconds, whether responses are being sent, and which
+        // ping ends the connection.
         for (flag, gaps, has_sent, fatal) in [
             (5, &[1000][..], false, Some(3)),
             (5, &[4000], false, Some(3)),

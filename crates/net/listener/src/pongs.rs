@@ -1,8 +1,9 @@
 //! Responds to the pings of a client.
 //!
-//! A Go client measures its connection with a ping after each response, unless the previous ping is in flight. It needs
-//! the result only to enlarge its windows for long responses. While responses are short, the server therefore delays
-//! these pongs, which saves both sides a packet and a wake-up for each request. All other pongs are sent at once.
+//! Go clients estimate the bandwidth-delay product (BDP) by sending a ping after every response, unless such a ping is
+//! already in flight. They only use the result to grow their flow-control windows for long responses. While responses
+//! are short we therefore delay the reply (the pong), which saves both sides a packet and a wake-up per request. All
+//! other pings are answered immediately.
 
 use std::pin::Pin;
 use std::task::Context;
@@ -13,11 +14,11 @@ use tokio::time::Sleep;
 
 use crate::pings::Strikes;
 
-/// The payload of such a ping (grpc-go: internal/transport/bdp_estimator.go, bdpPing).
+/// The payload that identifies a Go client's BDP ping (grpc-go: internal/transport/bdp_estimator.go, bdpPing).
 const MEASURING_PING: [u8; 8] = [2, 4, 16, 16, 9, 14, 7, 7];
-/// The longest delay of its pong.
+/// The longest time that the reply to a BDP ping is held back.
 const DELAY_MAX: Duration = Duration::from_millis(100);
-/// The delay ends after this many bytes of responses: a quarter of the client's first window.
+/// Send the delayed pong early once this many response bytes have gone out, a quarter of the client's initial window.
 const DELAY_BYTES_MAX: u64 = 16 << 10;
 
 /// Go clients look for this text.
@@ -28,9 +29,9 @@ pub(super) struct Pongs {
     strikes: Option<Strikes>,
     /// [`Connection::response_bytes`] at the last ping.
     bytes_at_ping: u64,
-    /// The same at the last pong.
+    /// [`Connection::response_bytes`] when the last delayed pong was sent.
     bytes_at_pong: u64,
-    /// The end of the current delay.
+    /// Fires when the delayed pong is due. `None` if no pong is being held back.
     delay: Option<Pin<Box<Sleep>>>,
 }
 
@@ -46,7 +47,7 @@ impl Pongs {
 
     /// Responds to a ping now or later. Ends the connection of a client that pings too often.
     pub(super) fn handle_ping(&mut self, connection: &mut Connection, payload: [u8; 8], now: Instant) {
-        // Pongs keep the order of their pings.
+        // Flush any delayed pong first, so that pongs go out in the same order as their pings.
         self.end_delay(connection);
         match payload {
             MEASURING_PING => self.delay = Some(Box::pin(tokio::time::sleep(DELAY_MAX))),

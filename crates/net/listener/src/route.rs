@@ -1,4 +1,4 @@
-//! The methods that clients can call, and the search for one by its path.
+//! Maps the path of a gRPC request to the method that it calls.
 
 use api::error::{Code, Status};
 use api::method::{Method, Shape};
@@ -7,7 +7,7 @@ use api::version::ReleaseLine;
 /// The method that a request calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// A method of the member's frontend.
+    /// A method of the core etcd API, such as KV, Watch or Lease.
     Member(Method),
     /// A method of the health service.
     Health(HealthMethod),

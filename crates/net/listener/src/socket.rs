@@ -1,4 +1,4 @@
-//! A client's socket, plain or encrypted, and the detection of its protocol from the first bytes.
+//! Wraps plain and TLS sockets in one type, and peeks at their first bytes to tell HTTP/2 from HTTP/1.1.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -158,14 +158,14 @@ impl Socket {
     }
 }
 
-/// The protocol of a client that sends `first`; `None` if more bytes are needed.
+/// Detects the protocol from a client's first bytes. Returns `None` if more bytes are needed.
 fn protocol_of(first: &[u8]) -> Option<io::Result<Protocol>> {
     let length = first.len().min(PREFACE.len());
     if first[..length] == PREFACE[..length] {
         return (length == PREFACE.len()).then_some(Ok(Protocol::Http2));
     }
-    // A line of text that is no HTTP/1 request may be a broken HTTP/2 preface, whose client could not read an HTTP/1
-    // error. Such a connection has to be closed (RFC 9113, 3.4).
+    // A line of text that isn't an HTTP/1 request may be a corrupt HTTP/2 preface. Such a client couldn't read an
+    // HTTP/1 error, so the connection has to be closed instead (RFC 9113, 3.4).
     let line = first.iter().position(|byte| *byte == b'\n');
     let line = line.and_then(|end| str::from_utf8(&first[..end]).ok());
     match line.filter(|line| line.starts_with(|c: char| c.is_ascii_alphabetic()) && !line.contains("HTTP/1"))

@@ -42,7 +42,7 @@ pub fn put(headers: &mut HeaderMap, result: &Result<(), Status>) {
     }
 }
 
-/// Percent-encodes all bytes except printable ASCII, and the percent sign.
+/// Percent-encodes `%` and every byte that isn't printable ASCII.
 fn encode(message: &str) -> String {
     const HEX: &[u8; 16] = b"0123456789ABCDEF";
     let mut out = String::with_capacity(message.len());

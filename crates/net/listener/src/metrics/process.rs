@@ -43,7 +43,7 @@ impl Process {
         let mut found = Process {
             fds_max: max(Resource::Nofile),
             virtual_bytes_max: max(Resource::As),
-            // Reading the directory opens one more.
+            // Subtract the descriptor that we use to read the directory.
             fds: fs::read_dir("/proc/self/fd")
                 .map_or(0, |fds| fds.count() as u64)
                 .saturating_sub(1),
@@ -72,7 +72,7 @@ impl Process {
     }
 }
 
-/// `InOctets` and `OutOctets` of `IpExt`: one line has the names, the next one the numbers.
+/// Extracts `InOctets` and `OutOctets` from the two `IpExt:` lines, the first of which has names and the second values.
 fn network(netstat: &str) -> [u64; 2] {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let (Some(names), Some(values)) = (lines.next(), lines.next()) else {
@@ -86,7 +86,7 @@ fn network(netstat: &str) -> [u64; 2] {
     [of("InOctets"), of("OutOctets")]
 }
 
-/// Writes a gauge whose labels carry the information.
+/// Writes an info-style gauge, whose value is always 1 and whose labels carry the information.
 pub fn one(text: &mut Text, name: &str, help: &str, labels: &str) {
     text.head(name, "gauge", help);
     text.labelled(name, labels, 1u8);
@@ -108,7 +108,7 @@ pub fn write_process(text: &mut Text, process: &Process) {
     text.gauge("process_virtual_memory_max_bytes", "The limit of virtual memory in bytes.", process.virtual_bytes_max);
 }
 
-/// Writes the metrics of Go's runtime that dashboards read, with the closest values of this process.
+/// Writes the Go runtime metrics that etcd dashboards expect, using the closest equivalents in this process.
 pub fn write_go(text: &mut Text, process: &Process, fronts: usize) {
     const NOT_GO: &str = "Kept for dashboards: this program is not written in Go.";
     const NONE: &str = "Kept for dashboards: always 0, this server has no garbage collector.";

@@ -1,4 +1,5 @@
-//! The alarms that are on, by member: part of the replicated state.
+//! Tracks the active alarms (NOSPACE and CORRUPT) of each member, and decides which requests they block. Alarms are
+//! part of the replicated state, so an alarm raised by one member applies to the whole cluster.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +10,10 @@ use types::MemberId;
 use crate::entry::Request;
 use crate::quota;
 
-/// The alarms that are on. Readers share them through an `Arc`.
+/// The active alarms. Readers share them through an `Arc`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alarms {
-    /// By kind and member, which is the order of lists.
+    /// The active alarms as (kind, member), which is also the order in which they are listed.
     on: BTreeSet<(i32, MemberId)>,
 }
 
@@ -35,7 +36,7 @@ impl Alarms {
         })
     }
 
-    /// The error for a request that an alarm blocks.
+    /// Returns the error for `request` if an active alarm blocks it.
     pub(crate) fn refuse(&self, request: &Request) -> Option<Status> {
         let is_stopped_by_corrupt = matches!(
             request,

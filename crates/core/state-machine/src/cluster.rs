@@ -1,5 +1,8 @@
-//! Applies entries that change the cluster: its version, its members, or a downgrade. Entries that are applied again
-//! after a restart change the membership in memory; `Options::seed` explains when they are also written.
+//! Applies the entries that change the cluster itself: its members, its version and its downgrade state.
+//!
+//! Unlike other entries, these can still have an effect when they are replayed after a restart. Replayed versions,
+//! attributes and downgrades update the membership in memory. Replayed membership changes are only applied, and
+//! replayed entries only written to the data file, if the membership has to be rebuilt (see `Options::seed`).
 
 use std::sync::Arc;
 
@@ -29,7 +32,7 @@ impl Machine {
             Request::ClusterVersionSet(set) => {
                 let to = parse_version(index, &set.ver)?;
                 let from = self.shared.membership.version;
-                // Entries that are applied again may have versions that the cluster has left since.
+                // Don't check replayed entries, because the cluster may since have been downgraded from that version.
                 if !is_replay {
                     self.refuse_version(to)?;
                 }
@@ -84,7 +87,7 @@ impl Machine {
         }
     }
 
-    /// Applies a membership change here, and returns an effect that applies it to raft.
+    /// Applies a membership change to the state machine, and returns an effect that passes it on to raft.
     pub(crate) fn apply_conf_change(
         &mut self,
         entry: &Committed,
@@ -155,7 +158,7 @@ impl Machine {
         storage::put_conf_state(backend, &cluster.conf_state());
     }
 
-    /// The membership for a change. Readers keep the version that they hold.
+    /// Returns the membership for modification. It is copied on write, so readers keep the version that they hold.
     pub(crate) fn cluster_mut(&mut self) -> &mut Membership {
         self.shared_changed = true;
         Arc::make_mut(&mut self.shared.membership)

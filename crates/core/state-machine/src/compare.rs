@@ -1,4 +1,5 @@
-//! The comparisons of a transaction.
+//! Evaluates the comparisons of a transaction. Versions and revisions come from the in-memory index, so stored pairs
+//! are only read to compare values or leases.
 
 use std::cmp::Ordering;
 
@@ -21,8 +22,8 @@ pub fn compare(reader: &Reader<'_>, txn: &TxnRequest, wait: Wait) -> Result<bool
     Ok(true)
 }
 
-/// Whether a comparison is true for each key of its range. If there is none, a comparison of values is false, and
-/// numbers are compared with 0, as for a key that was never written.
+/// Whether a comparison holds for every key in its range. If the range contains no keys, a value comparison is false,
+/// and a numeric comparison treats the missing key's number as 0.
 fn holds(reader: &Reader<'_>, compare: &Compare, wait: Wait) -> Result<bool, mvcc::Error> {
     let target = CompareTarget::try_from(compare.target).ok();
     let now = reader.revision();
@@ -80,8 +81,8 @@ fn record_holds(compare: &Compare, target: Option<CompareTarget>, record: &Recor
     accepts(compare, order)
 }
 
-/// Compares a number of a key with that of the request. The latter counts as 0 if it does not match the target. An
-/// unknown target compares as equal.
+/// Compares a key's version, revision or lease ID with the operand in the request. An operand of the wrong type counts
+/// as 0, and an unknown target compares as equal.
 fn compare_to_number(number: i64, compare: &Compare, target: Option<CompareTarget>) -> Ordering {
     let wanted = match (target, &compare.target_union) {
         (Some(CompareTarget::Version), Some(TargetUnion::Version(wanted))) => *wanted,

@@ -19,11 +19,11 @@ pub struct Applied {
     pub reply: Option<Reply>,
     /// The effects that the member must carry out, in this order.
     pub effects: Vec<Effect>,
-    /// The kind of the request. `None` for an entry that was applied before, or that has no request.
+    /// The kind of request, or `None` if the entry contains no request or was skipped as a replay.
     pub op: Option<OpKind>,
-    /// The error of a refused request, with or without a waiting client.
+    /// The error if the request was refused. This is set even when no client is waiting.
     pub refused: Option<Status>,
-    /// The request ID and the user of a request for keys or leases. The user is empty without authentication.
+    /// The request ID and user name from the entry. The name is empty if authentication is off.
     pub author: (u64, Bytes),
 }
 
@@ -32,11 +32,12 @@ pub struct Applied {
 pub struct Reply {
     /// The ID of the request, which identifies the waiting client.
     pub id: u64,
-    /// The encoded response message with its header, or an error for the client. It is empty for requests that members
-    /// make for themselves. The response to a membership change has the header and the members (fields 1 and 2), like
-    /// those of MemberRemove, MemberUpdate and MemberPromote.
+    /// The encoded response, including its header, or an error for the client.
+    ///
+    /// The response is empty for the members' internal requests. For a membership change it contains the header and the
+    /// member list (fields 1 and 2), which is the format of the MemberRemove, MemberUpdate and MemberPromote responses.
     pub result: Result<Bytes, Status>,
-    /// The reply must not be sent earlier.
+    /// The event that must happen before the reply may be sent.
     pub after: ReplyAfter,
 }
 
@@ -48,7 +49,7 @@ pub enum ReplyAfter {
     Apply,
     /// The compaction up to this revision is finished and committed to the data file (a physical compaction).
     Compaction(Revision),
-    /// The alarm that the entry's effect `RaiseNoSpace` asks for is on, or was refused.
+    /// The alarm requested by the entry's [`Effect::RaiseNoSpace`] has been raised, or its proposal was refused.
     NoSpaceAlarm,
 }
 
@@ -61,12 +62,13 @@ pub enum Effect {
     TermStarted {
         term: Term,
     },
-    /// Pass the membership change to `raft.apply_conf_change`. A change that was refused has node 0, so that raft
-    /// accepts the next one.
+    /// Pass this membership change to `raft.apply_conf_change`. A refused change is passed on too, with node ID 0,
+    /// because otherwise raft would never accept another change.
     ConfChange(raftpb::ConfChange),
     /// The members, their URLs or names, the cluster version or a downgrade have changed.
     MembershipChanged(Arc<Membership>),
-    /// This member was removed. It must stop, but only after the other members had time to receive the entry.
+    /// This member was removed from the cluster. It must stop, but only after the other members have had time to
+    /// receive the entry.
     SelfRemoved,
     /// The cluster version was lowered. Write a snapshot at once, so that older releases need not read the entries
     /// before this one.

@@ -1,4 +1,8 @@
-//! Decodes the entries of the raft log into requests.
+//! Decodes raft log entries into requests.
+//!
+//! Almost every entry holds a header and a single request, so a fast path decodes just those two fields. Auth requests
+//! and unusual encodings are decoded as a whole message, and `go_protobuf` is the last resort for entries that etcd
+//! accepts but prost rejects. `v2_request` converts the legacy requests that etcd 3.5 still writes.
 
 pub(crate) mod v2_request;
 
@@ -58,7 +62,7 @@ pub fn published_attributes(data: &Bytes) -> Option<(MemberId, membershippb::Att
 pub fn cluster_version(data: &Bytes) -> Option<Version> {
     for field in Fields::of(data.clone()) {
         match field.ok()? {
-            // Only requests about authentication and the cluster begin with their header.
+            // Skip a leading header. Fields are in ascending order, so only auth and cluster requests come after it.
             (100, _) => {}
             (1300, Payload::Bytes(set)) => {
                 return membershippb::ClusterVersionSetRequest::decode(set)
@@ -85,8 +89,8 @@ pub fn is_v2_write(data: &Bytes) -> bool {
     matches!(converted, Some(Err(Error::V2Request { method, .. })) if ["PUT", "POST", "DELETE"].contains(&&*method))
 }
 
-/// For the entry of a login, one with the same request ID that has no user and no token. Neither changes the data
-/// file. `None` for other entries.
+/// Strips the user name and token from a login entry, keeping only its request ID. Applying the result is equivalent as
+/// far as the data file is concerned, because logins never change it. Returns `None` for any other entry.
 pub fn without_token(data: &Bytes) -> Option<Vec<u8>> {
     Fields::of(data.clone())
         .find(|field| matches!(field, Ok((1012, _))))?
@@ -218,12 +222,12 @@ fn decode_fast(index: LogIndex, data: &Bytes) -> Result<Decoded, Error> {
                 header = Some(decoded.map_err(|error| undecodable(error.to_string()))?);
             }
             (number, Payload::Bytes(_)) if is_request(number) && found.is_some() => {
-                // The entry has several requests, or one in several parts. No etcd writes that, but protobuf has a rule
-                // for it.
+                // The entry contains several requests, or one request in several parts. etcd never writes that, but
+                // protobuf defines what it means, so use the full decoder.
                 return decode_whole(index, data);
             }
             (number, Payload::Bytes(bytes)) if is_request(number) => found = Some((number, bytes)),
-            // The field is rare, has several parts, or has the wrong type.
+            // Use the full decoder for auth requests, a repeated header, and fields with the wrong wire type.
             (number, _) if number == 1 || number == 100 || is_request(number) || is_auth_request(number) => {
                 return decode_whole(index, data);
             }
@@ -258,7 +262,7 @@ fn caller_of(header: Option<Header>) -> Caller {
     })
 }
 
-/// The requests that are decoded directly, without an [`InternalRequest`].
+/// Whether the fast path can decode the request with this field number, without an [`InternalRequest`].
 fn is_request(number: u32) -> bool {
     matches!(number, 3..=11 | 1300..=1302 | 9900)
 }

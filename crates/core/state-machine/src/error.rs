@@ -1,5 +1,5 @@
-//! The errors after which a member must stop. If it skipped an entry, it would differ from the other members forever.
-//! Errors of clients are a `Status` in the reply instead.
+//! Fatal errors, after which a member must stop. Skipping an entry is not an option, because the member would then
+//! differ from the others forever. Errors caused by clients are returned as a `Status` in the reply instead.
 
 use api::version::Version;
 use types::{LogIndex, MemberId};
@@ -22,10 +22,10 @@ pub enum Error {
     )]
     UnknownRequest {
         index: LogIndex,
-        /// The number of the first unknown field; 0 if there is none.
+        /// The number of the last unknown field, or 0 if none was recorded.
         field: u32,
     },
-    /// A v2 request that is not one of the two that etcd 3.5 writes for itself.
+    /// A v2 request other than the internal ones that etcd 3.5 writes for itself.
     #[error(
         "entry {index}: v2 request {method} {path:?} is not supported; delete all v2 keys with etcd 3.5, and then restart it once with --snapshot-count=1"
     )]
@@ -37,35 +37,37 @@ pub enum Error {
     /// The request has no ID, neither in its own field nor in a header.
     #[error("entry {index}: the request has no header")]
     NoHeader { index: LogIndex },
-    /// A membership change of the second format, which no etcd writes.
+    /// A membership change in raft's `ConfChangeV2` format, which etcd never writes.
     #[error(
         "entry {index}: configuration changes of the second form are not supported by any etcd; the log is not etcd's"
     )]
     ConfChangeV2 { index: LogIndex },
-    /// A membership change with a wrong context.
+    /// A membership change whose type or JSON context is invalid.
     #[error("entry {index}: configuration change of member {node_id:x}: {reason}")]
     ConfChange {
         index: LogIndex,
         node_id: MemberId,
         reason: String,
     },
-    /// The attributes of a member that never existed.
+    /// The entry sets the attributes of a member that was never part of the cluster.
     #[error("entry {index}: attributes of member {id:x}, which was never part of the cluster")]
     UnknownMember { index: LogIndex, id: MemberId },
     /// The cluster version is above that of this member: the data may have a format that this release cannot read.
     #[error("invalid downgrade; server version {server} is lower than determined cluster version {cluster}")]
     ClusterVersionAbove { server: Version, cluster: Version },
-    /// A string that should be a version.
+    /// The entry contains a version that can't be parsed.
     #[error("entry {index}: {text:?} is not a version")]
     BadVersion { index: LogIndex, text: String },
-    /// An operation of a txn failed after others had been executed. Clients cannot propose such a txn: one that keeps
-    /// the value of a key which it has deleted. etcd stops at it, too.
+    /// A transaction failed after it had begun to write. This happens if it deletes a key and then puts it with
+    /// `ignore_value` or `ignore_lease`. Mainstay refuses to propose such a transaction, and etcd also stops when it
+    /// applies one.
     #[error("entry {index}: an operation failed after the txn had begun to write: {status}")]
     PartialTxn {
         index: LogIndex,
         status: api::error::Status,
     },
-    /// A password that is not hashed, as before etcd 3.5. Each member would store another hash of it.
+    /// The entry contains a plaintext password, as written before etcd 3.5. Hashing it here would give each member a
+    /// different hash.
     #[error(
         "entry {index}: {what} has a password that is not hashed, as releases before etcd 3.5 wrote it; start this \
          directory with etcd until a snapshot lies behind the entry"

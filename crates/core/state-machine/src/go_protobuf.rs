@@ -1,11 +1,15 @@
-//! Decodes entries that prost rejects and etcd accepts. Clients can cause three kinds of them, because parts of a
-//! request get into the raft log as they were sent:
+//! A lenient decoder for entries that etcd accepts but prost rejects.
 //!
-//! - A known field has the wrong wire type. etcd 3.7 treats it as an unknown field, and skips it.
-//! - The key or the number of an unknown field is longer than necessary. etcd up to 3.6 accepts that.
-//! - Txns nest deeper than prost allows. The limit depends on the flags of the member that the client used.
+//! etcd copies parts of a client's request into the raft log exactly as they were sent, so clients of an etcd member
+//! can produce three kinds of such entries:
 //!
-//! This decoder is slow, and used only if the normal one fails.
+//! - A known field has the wrong wire type. etcd 3.7 skips it like an unknown field.
+//! - An unknown field has an overlong key or varint. etcd 3.6 and earlier accept that.
+//! - Transactions are nested more deeply than prost allows. etcd's limit depends on the flags of the member that
+//!   received the request.
+//!
+//! We have to apply these entries just as the etcd members do. This decoder is slow, so it is only used when the normal
+//! decoder fails.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -24,7 +28,8 @@ use crate::wire::put_message;
 /// more than the usual stack; see [`APPLY_STACK_BYTES`].
 const TXN_DEPTH_MAX: usize = 10_000;
 
-/// The stack size of a thread that applies entries. Checking, executing, answering and dropping a txn are recursive.
+/// The stack size, in bytes, that a thread needs to apply entries. It is large because nested transactions are checked,
+/// executed, encoded and dropped recursively.
 pub const APPLY_STACK_BYTES: usize = 64 << 20;
 
 /// The txn's field number in an InternalRaftRequest.
@@ -35,7 +40,7 @@ pub(crate) fn decode(data: &[u8]) -> Result<InternalRequest, String> {
     let mut txn: Option<Vec<u8>> = None;
     for field in Walk(data) {
         if let (TXN_FIELD, Payload::Bytes(bytes)) = field? {
-            // Several parts of a message are equivalent to the whole.
+            // Protobuf merges repeated occurrences of a message field, which is the same as concatenating them.
             txn.get_or_insert_default().extend_from_slice(bytes);
         }
     }
@@ -44,7 +49,7 @@ pub(crate) fn decode(data: &[u8]) -> Result<InternalRequest, String> {
     Ok(request)
 }
 
-/// Decodes a txn. Nested txns are on an explicit stack instead of that of the thread.
+/// Decodes a transaction. Nesting is tracked on an explicit stack, so that it can't overflow the thread's stack.
 fn decode_txn(data: &[u8]) -> Result<TxnRequest, String> {
     let mut outer: Vec<Level<'_>> = Vec::new();
     let mut level = Level::new(data, TxnRequest::default());
@@ -127,7 +132,8 @@ impl<'a> Level<'a> {
 }
 
 impl<'a> Op<'a> {
-    /// Reads one field. Several parts of a request are merged; of several requests the last one counts.
+    /// Reads one field of an operation. As in a protobuf oneof, a repeat of the same request type is merged, and a
+    /// different type replaces it.
     fn read(&mut self, field: (u32, Payload<'a>)) -> Result<Step<'a>, String> {
         let (number, Payload::Bytes(bytes)) = field else {
             return Ok(Step::Stay);
@@ -176,8 +182,8 @@ fn merge<M: Message>(name: &str, mut message: M, data: &[u8]) -> Result<M, Strin
     Ok(message)
 }
 
-/// Copies the fields that are known and have the right wire type. Txns are left out, because [`decode_txn`] reads them.
-/// So the recursion is as deep as the other messages nest, which is a fixed depth.
+/// Copies the known fields that have the right wire type to `out`. Transactions are left for [`decode_txn`], so the
+/// recursion here has a small, fixed depth.
 fn keep_known(name: &str, data: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
     let fields = MESSAGES.get(name);
     let fields = fields.ok_or_else(|| format!("there is no message {name}"))?;
@@ -200,14 +206,14 @@ fn keep_known(name: &str, data: &[u8], out: &mut Vec<u8>) -> Result<(), String> 
     Ok(())
 }
 
-/// The type of a known field. Entries have neither numbers of fixed length nor lists of numbers.
+/// The type of a known field. Entries contain no fixed-width or repeated numbers, so those need no variant.
 enum Kind {
     Varint,
     Bytes,
     Message(String),
 }
 
-/// The fields of each message by their numbers. The names of messages begin with a dot.
+/// Maps each message's full name, with a leading dot, to its fields by number.
 type Messages = BTreeMap<String, BTreeMap<u32, Kind>>;
 
 static MESSAGES: LazyLock<Messages> = LazyLock::new(|| {
@@ -306,7 +312,7 @@ impl<'a> Walk<'a> {
         Some(Payload::Other)
     }
 
-    /// At most ten bytes. Bits beyond the 64th are lost, as in etcd up to 3.6.
+    /// Reads a varint of at most ten bytes. Bits beyond the 64th are dropped, as in etcd 3.6 and earlier.
     fn varint(&mut self) -> Option<u64> {
         let mut value = 0;
         for at in 0..10u32 {

@@ -1,5 +1,5 @@
-//! Reads JSON like Go's encoding/json, for documents that are shared with etcd. Writing is up to the owner of each
-//! document.
+//! Reads JSON documents that are shared with etcd by the rules of Go's encoding/json: field names may differ in case,
+//! and missing or null fields get their zero values. The module that owns each document also writes it.
 
 use serde_json::{Map, Value};
 

@@ -10,9 +10,10 @@ fn first_eight_bytes(hash: Sha1) -> u64 {
     u64::from_be_bytes(id)
 }
 
-/// The ID of a member with these peer URLs. A member of a new cluster has the token of the cluster and no time. A
-/// member that is added to a running cluster has an empty token and the time of the addition, in seconds since 1970
-/// (etcd: membership/member.go, computeMemberID).
+/// Computes a member ID from its peer URLs (etcd: membership/member.go, computeMemberID).
+///
+/// For a founding member, pass the cluster token and no time. For a member added to a running cluster, pass an empty
+/// token and the current Unix time in seconds.
 pub fn member_id(peer_urls: &[String], token: &str, added_unix_seconds: Option<i64>) -> MemberId {
     let mut sorted: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
     sorted.sort_unstable();

@@ -1,5 +1,5 @@
-//! Puts, deletes and ranges within a write transaction, and the checks before a put. Reads the data file only if an old
-//! value or lease is needed.
+//! Executes puts, deletes and ranges within a write transaction, and keeps lease attachments up to date. To keep the
+//! apply stage fast, a write only reads the data file when it needs a previous value or lease.
 
 use api::error::{self, Code, Status};
 use api::etcdserverpb as pb;
@@ -70,13 +70,13 @@ pub(crate) fn check_put(
 pub(crate) struct Writer<'a> {
     pub(crate) txn: WriteTxn<'a>,
     pub(crate) leases: &'a mut Leases,
-    /// Whether a client waits for the response. If not, nothing is read for it.
+    /// Whether to build a response. If no client is waiting, we skip the reads that only the response needs.
     pub(crate) answered: bool,
     pub(crate) budget: ResponseBudget,
 }
 
-/// The size of the keys and values in a response, and its maximum. It never decides what is written, because all
-/// members must write the same.
+/// Tracks the size of the key-value pairs in a response against a limit. It must never affect what is written, because
+/// only one member builds the response and all members must write the same data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResponseBudget {
     used: usize,
@@ -108,8 +108,8 @@ impl ResponseBudget {
 }
 
 impl Writer<'_> {
-    /// Puts a pair, or fails without writing anything. In a txn, which was checked before, these checks see the effects
-    /// of its earlier operations.
+    /// Puts a key, or fails without writing anything. A transaction has been checked as a whole beforehand, but the
+    /// checks are repeated here and see the effects of its earlier operations.
     pub(crate) fn put(&mut self, put: &pb::PutRequest) -> Result<Op, Stop> {
         let previous = check_put(&self.txn.reader(), self.leases, put, self.answered)?;
         if put.prev_kv || put.ignore_value || put.ignore_lease {

@@ -1,5 +1,5 @@
-//! The replicated state of leases: their TTLs and the keys that are attached to them. Their expiry is decided
-//! elsewhere, and arrives as an entry.
+//! The replicated state of leases: their TTLs and the keys attached to them. Expiry depends on a clock, so it is
+//! decided by the leader and arrives here as a revocation entry.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -79,8 +79,8 @@ impl Leases {
         Some(lease)
     }
 
-    /// Attaches a key to a lease, and detaches it from its previous one; 0 stands for no lease. A lease that does not
-    /// exist gets no keys: after a restart, a key may still refer to a revoked lease.
+    /// Attaches a key to a lease, or to none if `id` is 0, and detaches it from its previous lease. An unknown lease is
+    /// treated like 0, because a key loaded after a restart may still refer to a revoked lease.
     pub(crate) fn attach(&mut self, key: &[u8], id: LeaseId) {
         if id == LeaseId::NONE && self.by_key.is_empty() {
             return;

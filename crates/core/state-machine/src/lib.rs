@@ -1,14 +1,21 @@
-//! The replicated state machine: applies committed entries to keys, leases, alarms, users and the membership.
+//! The replicated state machine, which applies committed raft entries to the keys, leases, alarms, users and
+//! membership.
 //!
-//! [`Machine::apply`] takes one entry after the other and returns a reply and [`Effect`]s. Members that apply the same
-//! raft log have the same state, byte for byte; this includes members that run etcd. The machine owns the store. It
-//! never reads a clock or a file: decisions that depend on time, such as the expiry of a lease, are made by its caller
-//! and arrive as entries.
+//! [`Machine::apply`] takes one entry at a time, and returns a reply for the waiting client and a list of [`Effect`]s
+//! for the caller to carry out. The machine owns the store, and [`Machine::publish`] exposes its state to readers.
 //!
-//! Start with `machine`, which checks alarms, permissions and the quota, and then dispatches each request: to `kv` for
-//! puts and deletes, `txn` and `compare` for transactions, `leases` for leases, `auth` for users and roles, and
-//! `cluster` and `membership` for changes to the cluster. `entry` decodes the requests, and `effect` describes what the
-//! caller has to do afterwards.
+//! Members that apply the same raft log must reach the same state, byte for byte, even if some of them run etcd. This
+//! is why the crate reproduces etcd's behaviour down to the order of its checks and the quirks of its data structures.
+//! It is also why the machine never reads a clock or opens a file. Decisions that depend on time, such as lease expiry,
+//! are made by the caller and arrive as entries.
+//!
+//! Start with `machine`, which checks alarms, permissions and the quota, and then dispatches each request:
+//!
+//! - `kv` executes puts and deletes, and `txn` and `compare` execute transactions.
+//! - `leases`, `alarms` and `auth` hold the leases, the alarms, and the users and roles.
+//! - `cluster` and `membership` apply changes to the cluster.
+//! - `entry` decodes requests, `reply` encodes responses, and `effect` describes what the caller has to do afterwards.
+//! - `restore` and `storage` load the state from the data file, and [`v2store`] handles etcd's snapshot document.
 //!
 //! ```
 //! # use std::path::Path;

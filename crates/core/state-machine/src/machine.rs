@@ -1,5 +1,8 @@
-//! The [`Machine`]: dispatches entries, checks alarms, permissions and quota, and publishes the state for readers. The
-//! requests themselves are implemented in `kv`, `txn` and `cluster`.
+//! The [`Machine`] applies entries in order and publishes the resulting state to readers.
+//!
+//! Each request is first checked against alarms and permissions, in the same order as in etcd, and is then executed by
+//! `kv`, `txn`, `lease_requests`, `auth` or `cluster`. A response is only built on the member whose client is waiting
+//! for it. That must never affect what is stored, or the members would diverge.
 
 mod lease_requests;
 
@@ -28,11 +31,11 @@ use crate::reply::Header;
 use crate::request::Authenticate;
 use crate::{storage, txn};
 
-/// The options of a machine. All members of a cluster must have the same `min_ttl` and `learners_max`, because both
-/// decide what an entry does.
+/// The settings of a machine. All members of a cluster must use the same `min_ttl` and `learners_max`, because both
+/// affect the outcome of entries.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The release line whose behaviour the member has.
+    /// The etcd release line that this member emulates.
     pub line: ReleaseLine,
     /// Part of every response header.
     pub cluster_id: u64,
@@ -46,9 +49,9 @@ pub struct Options {
     pub checkpoint_persist: bool,
     /// The maximum number of learners.
     pub learners_max: usize,
-    /// The membership from the snapshot file, for a data file without members: one written before etcd 3.5, or not
-    /// written completely. In this case, the machine rebuilds the membership from here: it also applies the membership
-    /// changes up to the consistent index, in memory and in the data file.
+    /// The membership from the raft snapshot file. It is only used if the data file lists no members, because the file
+    /// predates etcd 3.5 or was not written completely. The machine then rebuilds the membership from this seed by also
+    /// applying replayed membership changes, both in memory and in the data file.
     pub seed: Option<Membership>,
 }
 
@@ -76,7 +79,7 @@ pub struct Machine {
     pub(crate) options: Options,
     pub(crate) leases: Leases,
     pub(crate) shared: Shared,
-    /// Whether membership changes are applied although the data file covers them; see `Options::seed`.
+    /// Whether replayed membership changes are applied too, to rebuild the membership from `Options::seed`.
     pub(crate) rebuilds_membership: bool,
     /// Whether `shared` has changed since the last publication.
     pub(crate) shared_changed: bool,
@@ -113,17 +116,17 @@ impl ApplyContext {
 }
 
 impl Machine {
-    /// Applies one entry. `waits` says whether a client of this member waits for the request with an ID; otherwise no
-    /// reply is built.
+    /// Applies one entry. `waits` is called with the entry's request ID, and returns whether a client of this member is
+    /// waiting for it. A reply is only built in that case.
     ///
-    /// Entries must come in the order of their indexes, without a gap. Entries up to the consistent index may come
-    /// again after a restart: they change at most the membership.
+    /// Entries must be passed in index order, without gaps. After a restart, entries up to the consistent index may be
+    /// replayed, and they then change nothing but the membership.
     ///
     /// An error is fatal: the entry was not applied, and no later one may be.
     ///
     /// # Panics
     ///
-    /// If an entry is missing. Its effects would be lost without notice, and this member would differ from the others.
+    /// Panics if an entry is skipped, because this member would otherwise silently diverge from the others.
     pub fn apply(&mut self, entry: &Committed, waits: impl FnOnce(u64) -> bool) -> Result<Applied, Error> {
         let (applied_index, _) = self.store.consistent();
         let is_replay = entry.index <= applied_index;
@@ -190,7 +193,8 @@ impl Machine {
         &self.options
     }
 
-    /// The options for the next entries. A replay follows the settings that the members had at each time.
+    /// Changes the options for the following entries, so that a replay of old entries can use the settings that were in
+    /// force at the time.
     pub fn options_mut(&mut self) -> &mut Options {
         &mut self.options
     }
@@ -276,8 +280,8 @@ impl Machine {
             Err(Stop::Refused(refusal)) => refusal,
             Err(failed) => return Err(failed),
         };
-        // The other members have checked the txn without its ranges, and may have run it. This member must store the
-        // same, although its client is told that the whole txn was refused.
+        // The other members checked this transaction without its ranges, and may have executed it. To store the same
+        // data we must do likewise, even though our client is told that it was refused.
         if let Request::Txn(txn) = &mut request
             && drops_ranges
             && context.waits
@@ -287,7 +291,7 @@ impl Machine {
             let checked = self.check_request(&request, caller);
             let stored = checked.and_then(|path| self.run_request(context, request, &path));
             context.waits = true;
-            // Once it is checked, only the quota can refuse the txn, and then every member has asked for its alarm.
+            // Only a fatal error matters here. A quota error has already requested its alarm, as on every other member.
             if matches!(stored, Err(Stop::Failed(_))) {
                 return stored;
             }
@@ -295,9 +299,9 @@ impl Machine {
         Err(refusal.into())
     }
 
-    /// Checks whether a request may be executed, without writing anything. The order is that of etcd: the role for
-    /// changes of users, the CORRUPT alarm, the NOSPACE alarm, permissions, and the operations of a txn. Returns the
-    /// path through a txn; it is empty for other requests.
+    /// Checks whether a request may be executed, without writing anything. The checks run in etcd's order: the root
+    /// role for auth changes, the CORRUPT alarm, the NOSPACE alarm, key permissions, and finally a transaction's
+    /// operations. Returns the branches that a transaction takes, or an empty path for other requests.
     fn check_request(&mut self, request: &Request, caller: &Caller) -> Result<txn::Path, Stop> {
         self.shared.auth.check_admin(request, caller, self.options.line)?;
         if let Some(refused) = self.shared.alarms.refuse(request) {
@@ -382,7 +386,7 @@ impl Machine {
         context.answer_within_budget(budget, |header| op.response(&header.encode(revision)))
     }
 
-    /// Ranges are no longer proposed, but an old WAL may have one. It gets a response and changes nothing.
+    /// Serves a range entry. Ranges are no longer proposed, but an old WAL may still contain them.
     fn range(&mut self, context: &ApplyContext, range: &pb::RangeRequest) -> Answer {
         if !context.waits {
             return Ok(None);
@@ -411,17 +415,20 @@ impl Machine {
         }
     }
 
-    /// Whether txns are executed without their ranges, even if a range would fail a check, including that of
-    /// permissions. Members up to 3.6 remove the ranges before the checks, unless their own client waits for the
-    /// response (etcd: v3.6 server/etcdserver/server.go, removeNeedlessRangeReqs). So this is what most members store.
+    /// Whether a transaction's ranges are ignored when deciding what to store, even if they would fail a revision or
+    /// permission check.
+    ///
+    /// etcd 3.6 and earlier remove the ranges before the checks, on every member except the one whose client is waiting
+    /// (etcd: v3.6 server/etcdserver/server.go, removeNeedlessRangeReqs). We store what that majority stores.
     fn strips_ranges(&self) -> bool {
         self.version_of_rules() < Version::new(3, 7, 0)
     }
 
-    /// The version whose rules apply where the releases differ. All members must use the same.
+    /// The etcd version whose behaviour we follow where releases differ. It must be the same on all members.
     fn version_of_rules(&self) -> Version {
-        // A new cluster has the lowest version until its leader knows those of the members. The rules of that time must not
-        // depend on the release line, because a member of another line may apply the entry later.
+        // A new cluster has the minimum version until its leader has learned every member's version. Until then we use
+        // fixed rules rather than our own release line's, because a member of another line may apply the same entry
+        // later.
         let version = self.shared.membership.version;
         let decided = version.filter(|version| *version > MIN_CLUSTER_VERSION);
         decided.unwrap_or(ReleaseLine::V3_7.version())
@@ -513,14 +520,15 @@ impl Machine {
         Ok(context.answer(|header| header.response(revision)))
     }
 
-    /// Issues a token for a user. All members make the same one. Its second part is the index before this entry, which
-    /// tells other members how far they must have applied to know the token.
+    /// Issues a simple token, which is the same on every member. Its suffix is the index preceding this entry, so a
+    /// member that doesn't know the token yet can tell how far it has to apply.
     fn authenticate(&self, context: &mut ApplyContext, request: &Authenticate) -> Answer {
         self.shared.auth.password_hash(&request.name)?;
         let prefix = String::from_utf8_lossy(&request.simple_token);
         let token = format!("{prefix}.{}", self.store.consistent().0);
         let answer = context.answer(|header| header.list_response(self.store.revision(), [&token]));
-        // Signed tokens have no prefix. Without one, the token could be guessed, so it is not granted.
+        // Members that use signed tokens propose an empty prefix. Don't grant a simple token then, because the index
+        // alone could be guessed.
         if !prefix.is_empty() {
             let user = request.name.clone();
             context.effects.push(Effect::TokenGranted { user, token });

@@ -1,5 +1,6 @@
-//! The membership: members, removed IDs, cluster version and downgrade, and their encodings in the data file and in
-//! entries. It changes only by entries of the raft log.
+//! The cluster's membership: its members, the IDs of removed members, the cluster version and any downgrade in
+//! progress. This module validates and applies changes, and encodes members as etcd does in the data file and in
+//! entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -231,12 +232,13 @@ impl Change {
     }
 }
 
-/// The context of a membership change, which an entry has in addition to its type and ID.
+/// The JSON context that a membership change carries in addition to its type and member ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChangeContext {
     /// The new member, or the attributes that the change sets.
     pub member: Member,
-    /// Whether the change promotes a learner. Its type is that of an addition.
+    /// Whether the change promotes a learner. Raft sees a promotion as the addition of a voter, so the type alone
+    /// doesn't tell.
     pub is_promote: bool,
 }
 

@@ -1,18 +1,20 @@
-//! Repairs a data file whose members differ from those of raft. Finds the differences; the caller changes the file.
+//! Finds the differences between the members in a data file and the members that raft knows. Some etcd 3.5 releases
+//! left data files in that state, and `Machine::repair_membership` corrects them.
 //!
-//! Some releases of etcd 3.5 have written such files. The members are compared at each start and after a received
-//! snapshot, before the member serves clients. etcd 3.5 keeps them in two stores. It must compare them again after each
-//! membership change (server/etcdserver/server.go, apply; membership/cluster.go, UpdateAttributes), and serves the
-//! other store in the meantime. Here, one repair in memory and in the data file is enough.
+//! The comparison runs at every start and after receiving a snapshot, before the member serves clients. etcd 3.5 keeps
+//! its members in two stores, so it has to compare them again after every membership change
+//! (server/etcdserver/server.go, apply; membership/cluster.go, UpdateAttributes). We have only one store, so a single
+//! repair is enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use types::MemberId;
 
-/// The changes that make the members of a data file the same as those of raft at the same entry.
+/// The changes that bring a data file's members in line with raft's members at the same entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MembershipRepair {
-    /// Learners of the data file that are voters: releases before 3.5.20 did not store promotions (etcd issue 19557).
+    /// Members that the data file lists as learners, although they are voters. etcd before 3.5.20 did not store
+    /// promotions (etcd issue 19557).
     pub promoted: Vec<MemberId>,
     /// Members of the data file that raft does not know. Removals and restorations by some releases of 3.5 left them
     /// there (etcd: membership/cluster.go, CleanupZombieMembersIfNeeded).
@@ -20,9 +22,11 @@ pub struct MembershipRepair {
 }
 
 impl MembershipRepair {
-    /// Compares `members`, given by ID and whether each is a learner, with those of raft at the same entry. If raft has
-    /// a member that the data file lacks, perhaps because an addition was refused, no zombies are reported: the two may
-    /// belong to different clusters.
+    /// Compares the data file's `members`, given as (ID, is learner), with raft's voters and learners at the same
+    /// entry.
+    ///
+    /// If raft knows a member that the data file lacks, no zombies are reported. The cause may just be a refused
+    /// addition, but the two could also belong to different clusters.
     pub fn find(
         members: impl IntoIterator<Item = (MemberId, bool)>,
         voters: &BTreeSet<MemberId>,

@@ -20,8 +20,8 @@ const V3_4: Version = Version::new(3, 4, 0);
 const V3_5: Version = Version::new(3, 5, 0);
 const V3_6: Version = Version::new(3, 6, 0);
 
-/// The oldest version that can read one entry. The elements of lists, such as the operations of a txn, are ignored, as
-/// in etcd.
+/// Returns the oldest etcd version that can read an entry. As in etcd, the elements of repeated fields, such as a
+/// transaction's operations, are not examined.
 pub fn minimal_version(index: LogIndex, kind: EntryKind, data: &Bytes) -> Result<Version, Error> {
     match kind {
         EntryKind::ConfChange => return Ok(V3_0),
@@ -46,7 +46,8 @@ pub fn minimal_version(index: LogIndex, kind: EntryKind, data: &Bytes) -> Result
     Ok(used.map(|(_, since)| since).fold(V3_0.max(test), Version::max))
 }
 
-/// The fields that have a version in etcd's .proto files: whether each is set, and the release that added it.
+/// For each field with a version annotation in etcd's .proto files, whether the request uses it and which release added
+/// it.
 fn uses(request: &InternalRequest) -> Vec<(bool, Version)> {
     let mut uses = vec![
         (request.lease_checkpoint.is_some(), V3_4),

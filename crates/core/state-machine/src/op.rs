@@ -84,7 +84,7 @@ impl OpKind {
         }
     }
 
-    /// Finds the kind of a change of users or roles, whose name may lack the prefix "Auth".
+    /// Looks up the kind of an auth change by its name, which may lack the "Auth" prefix.
     fn of_auth(name: &str) -> OpKind {
         let found = OpKind::ALL.iter().find(|op| {
             let label = op.label();

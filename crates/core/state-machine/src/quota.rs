@@ -1,4 +1,5 @@
-//! The cost of requests, which counts against the quota of the data file (etcd: storage/quota.go).
+//! Estimates how much space each request needs, and checks it against the quota of the data file (etcd:
+//! storage/quota.go).
 
 use api::etcdserverpb::{self as pb, request_op::Request as Op};
 
@@ -25,13 +26,13 @@ impl Quota {
         Quota { bytes_max }
     }
 
-    /// The maximum size of the data file; `None` if there is no limit.
+    /// The quota in bytes, or `None` if there is no limit.
     pub fn bytes_max(self) -> Option<u64> {
         self.bytes_max
     }
 
-    /// Whether a request with this cost may be executed while `size` bytes of the file are in use. A request without cost
-    /// always may.
+    /// Whether a request with this cost fits within the quota while `size` bytes of the file are in use. A request with
+    /// a cost of 0 always fits.
     pub fn available(self, size: u64, cost: u64) -> bool {
         match self.bytes_max {
             Some(bytes_max) if cost > 0 => size.saturating_add(cost) < bytes_max,

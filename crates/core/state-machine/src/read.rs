@@ -1,5 +1,5 @@
-//! The parts of reads that are the same in the raft log and on a published view: options of ranges, comparisons of txns
-//! and errors.
+//! The read logic that is shared between applying entries and serving reads from a published view: range options,
+//! transaction comparisons and error conversion.
 
 use api::error::{self, Status};
 use api::etcdserverpb::{

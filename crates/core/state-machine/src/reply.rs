@@ -1,5 +1,5 @@
-//! Encodes responses around stored pairs, which are copied without decoding. Fields have the same order as in Go, and
-//! default values are omitted.
+//! Encodes the responses to applied requests. The encoding is written by hand so that stored key-value pairs can be
+//! copied in without being decoded. As in Go, fields are written in ascending order and default values are omitted.
 
 use bytes::Bytes;
 use mvcc::RangeResult;
@@ -119,7 +119,8 @@ pub(crate) enum Op {
         succeeded: bool,
         responses: Vec<Op>,
     },
-    /// An operation without a request. No client can propose one, but a WAL might have it.
+    /// No response. Used for a range that nobody is waiting for, and for an operation without a request, which clients
+    /// can't propose but a WAL might contain.
     Nothing,
 }
 
@@ -151,8 +152,8 @@ impl Op {
         out.into()
     }
 
-    /// The revision in the header of an operation within a txn. Such a header has no other field, and that of a nested
-    /// txn is empty (etcd: txn/txn.go, newTxnResp).
+    /// The revision in the header of an operation inside a transaction. These headers have no other fields, and a
+    /// nested transaction's header is empty (etcd: txn/txn.go, newTxnResp).
     fn inner_revision(&self) -> Revision {
         match self {
             Op::Range(range) => range.revision,

@@ -1,6 +1,8 @@
-//! The messages in entries (raft_internal.proto), as etcd reads and writes them up to 3.6: names and passwords are the
-//! bytes that clients sent. Only since 3.7 must protobuf strings be UTF-8, so a WAL or a data file may have other
-//! names. These messages are only read. Proposals use the messages of the API.
+//! The protobuf messages in entries (raft_internal.proto), redefined with byte strings for names and passwords.
+//!
+//! etcd only requires strings to be valid UTF-8 since 3.7, so an older WAL or data file may contain names that the
+//! generated messages would reject. We only use these definitions to decode entries and to store users. Proposals are
+//! encoded with the messages from the `api` crate.
 
 use api::{authpb, etcdserverpb as pb, membershippb};
 use bytes::Bytes;
@@ -169,7 +171,8 @@ pub(crate) struct RoleRevokePermission {
     pub(crate) range_end: Bytes,
 }
 
-/// The row of a user (authpb.User). The row of a role has no strings, so it needs no message here.
+/// A user as stored in the data file (authpb.User). Roles contain no string fields, so they can use the generated
+/// message.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct User {
     #[prost(bytes = "bytes", tag = "1")]

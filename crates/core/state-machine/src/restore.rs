@@ -13,8 +13,8 @@ use crate::membership_repair::MembershipRepair;
 use crate::storage;
 
 impl Machine {
-    /// Restores everything that is not part of the keys. Fails if the cluster version is above that of this member. The
-    /// caller must publish the state before readers use the view.
+    /// Builds a machine on top of `store` by loading the leases, alarms, users and membership. Fails if the cluster
+    /// version is newer than this member's. Call [`Machine::publish`] before readers use the view.
     pub fn restore(mut store: Store, mut options: Options) -> Result<Machine, Error> {
         let attached = store.take_attached();
         let backend = store.backend();

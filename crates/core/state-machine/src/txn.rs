@@ -1,5 +1,6 @@
-//! Transactions: first all comparisons, then all checks, then the operations in their order (etcd:
-//! etcdserver/txn/txn.go). Duplicate keys are rejected before a txn is proposed, not here.
+//! Executes transactions in three phases, like etcd (etcdserver/txn/txn.go): evaluate all comparisons, check all
+//! operations on the chosen branches, and then run them in order. Checking first makes a transaction atomic without any
+//! need for rollback. Duplicate keys are rejected earlier, before a transaction is proposed.
 
 use api::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
 use mvcc::{Reader, Wait};
@@ -10,8 +11,8 @@ use crate::leases::Leases;
 use crate::read::check_range;
 use crate::reply::Op;
 
-/// The branch that the txn takes, followed by those of the nested txns in the branches taken. They are decided by the
-/// state before the first write.
+/// The branches taken by a transaction and by the nested transactions that it reaches, in execution order. All of them
+/// are decided against the state before the first write.
 #[derive(Debug, Default)]
 pub(crate) struct Path {
     succeeded: Vec<bool>,

@@ -1,5 +1,7 @@
-//! The v2 store document in snapshot files. Members of etcd 3.5 restore the membership from it, and 3.6 reads it, too.
-//! It is made from the membership; there is no real v2 store.
+//! Reads and writes the v2 store document in raft snapshot files.
+//!
+//! Mainstay has no v2 store, but etcd 3.5 restores its membership from this document and 3.6 reads it too. We generate
+//! it from the membership, so that etcd can use our snapshots.
 
 use api::version::Version;
 use mvcc::schema::push_go_string;
@@ -13,8 +15,8 @@ use crate::membership::{Member, Membership};
 /// The expiry of a node that never expires (Go's zero time).
 const PERMANENT: &str = "0001-01-01T00:00:00Z";
 
-/// Encodes the document for a membership. It has no event history and no counters: etcd uses its own if they are
-/// absent, but does not start with a history of the wrong length.
+/// Encodes the document for a membership. We omit the event history and the statistics, because etcd uses defaults when
+/// they are absent but fails to start if the history has the wrong length.
 pub fn document(membership: &Membership) -> String {
     let mut writer = Writer { index: 0 };
     let mut members = Vec::new();
@@ -129,7 +131,7 @@ impl Writer {
 pub struct Parsed {
     /// The membership, without a downgrade: the v2 store never had one.
     pub membership: Membership,
-    /// Whether there are keys of v2 clients. Neither this member nor etcd 3.6 starts with them.
+    /// Whether the document contains keys written by v2 clients. Neither Mainstay nor etcd 3.6 will start in that case.
     pub has_user_data: bool,
 }
 

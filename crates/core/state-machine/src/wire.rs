@@ -1,5 +1,5 @@
-//! Protobuf encoding by hand, where generated code would do too much: reads the top level of an entry, and writes
-//! responses around stored bytes. Knows nothing of the meaning of fields.
+//! Low-level protobuf helpers for the places where generated code would do too much work: scanning the top-level fields
+//! of an entry, and writing responses around bytes that are already encoded.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint, encoded_len_varint};

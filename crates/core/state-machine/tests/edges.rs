@@ -208,7 +208,7 @@ fn the_predicted_length_of_a_number_is_exact() {
 #[test]
 fn a_request_without_fields_keeps_its_kind() {
     let mut rig = Rig::new(ReleaseLine::V3_7);
-    // A compaction, and the grant and the revocation of a lease. The second compaction at revision 0 is refused.
+    // Empty requests for two compactions, a lease grant and a revocation. Only the first compaction is accepted.
     let refusals = [7, 7, 8, 9].map(|number| {
         apply(&mut rig, [field(number, &[]), data(|_| ()).to_vec()].concat())
             .refused

@@ -10,11 +10,12 @@ use types::{LogIndex, Revision};
 
 use crate::common::{Rig, TERM};
 
-/// Applies an entry with these bytes as each of the kinds.
+/// Applies these bytes once as each kind of entry.
 fn fuzz(data: &[u8], rig: &mut Rig) {
     let data = Bytes::copy_from_slice(data);
     let id = request_id(&data);
-    // A v2 request of etcd 3.5 has its ID elsewhere. Only those with this method are applied.
+    // A v2 request from etcd 3.5 is laid out differently, so skip the ID check for it. We recognize it by its method,
+    // PUT.
     let is_v2 = data.windows(3).any(|bytes| bytes == b"PUT");
     for kind in [EntryKind::Normal, EntryKind::ConfChange, EntryKind::ConfChangeV2] {
         let _ = minimal_version(LogIndex(1), kind, &data);
@@ -37,7 +38,8 @@ fn fuzz(data: &[u8], rig: &mut Rig) {
                 if kind == EntryKind::Normal && !data.is_empty() && !is_v2 {
                     assert!(id.is_some(), "{data:?}");
                     assert_eq!(asked, id, "{data:?}");
-                    // The errors of prost for messages that some release of etcd accepts.
+                    // If prost rejects an entry that we applied, it must be for a reason that some etcd release
+                    // tolerates.
                     let refused = InternalRaftRequest::decode(data.clone()).err();
                     let known = ["UTF-8", "wire type", "invalid key", "invalid varint", "end group"];
                     let is_known = |error: prost::DecodeError| {

@@ -1,5 +1,5 @@
-//! Restarts, and members without waiting clients. Each entry has its effect exactly once, however often it comes again
-//! after a restart, and whether or not a client waits for it.
+//! Checks that each entry takes effect exactly once, however often it is replayed after a restart, and whether or not a
+//! client is waiting for it.
 
 use api::etcdserverpb::{self as pb, InternalRaftRequest};
 use api::membershippb;
@@ -111,7 +111,7 @@ fn a_restart_anywhere_changes_nothing() {
                 restarted.machine.store().consistent(),
                 (LogIndex(at as u64), TERM)
             );
-            // Entries from before the restart come again, and have no effect.
+            // Replay entries from before the restart, which must have no effect.
             for old in &entries[at.saturating_sub(200)..at] {
                 let replayed = restarted
                     .machine
@@ -241,7 +241,8 @@ fn a_membership_repair_is_stored_in_the_data_file() {
         zombies: zombies.iter().copied().map(MemberId).collect(),
     };
     assert!(find(&rig, &[MEMBER.0, 11], &[10]).is_empty());
-    // A voter in the data file that is a learner for raft stays a voter: no release is known to leave that state.
+    // If raft has a member as a learner and the data file as a voter, we leave it alone. No etcd release is known to
+    // cause that state.
     assert!(find(&rig, &[MEMBER.0], &[10, 11]).is_empty());
     assert!(find(&rig, &[], &[]).is_empty());
     // Raft has a member that the data file lacks.

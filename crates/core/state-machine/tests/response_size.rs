@@ -9,8 +9,8 @@ use crate::common::Rig;
 
 const VALUE_BYTES: usize = 1000;
 
-/// The size of one pair in a response: 3 bytes for the one-letter key, 2 for each of three small numbers, 3 before the
-/// value, and 3 before the whole pair.
+/// The encoded size of one pair in a response: 3 bytes for the one-letter key, 2 for each of three small numbers, and a
+/// 3-byte prefix for both the value and the pair itself.
 const PAIR_BYTES: usize = 3 + 3 * 2 + 3 + VALUE_BYTES + 3;
 
 fn put(key: &str, prev_kv: bool) -> Request {
@@ -56,8 +56,8 @@ fn nested(ops: Vec<Request>) -> Request {
     Request::RequestTxn(txn(ops).txn.unwrap())
 }
 
-/// Applies the request on two members, one of which can return at most `kept` pairs. `answers` says whether it returns
-/// a response.
+/// Applies the request on two members, one of which limits responses to `kept` pairs, and checks that both store the
+/// same data. `answers` says whether the limited member should return a response rather than an error.
 fn check(kept: usize, request: &InternalRaftRequest, answers: bool) {
     let mut limited = Rig::new(ReleaseLine::V3_7);
     let mut other = Rig::new(ReleaseLine::V3_7);
@@ -145,8 +145,8 @@ fn requests_outside_of_txns_have_the_same_limit() {
     check(2, &range, false);
 }
 
-/// Sends a request to a member that has three pairs and this limit. Returns the size of the response, or the size that
-/// was counted until the limit was exceeded.
+/// Sends a request to a member that holds three pairs and limits responses to `bytes_max`. Returns the response size,
+/// or else the size reported in the error.
 fn answer(bytes_max: usize, request: &InternalRaftRequest) -> Result<usize, usize> {
     let mut rig = Rig::new(ReleaseLine::V3_7);
     rig.machine.limit_responses(bytes_max);

@@ -1,5 +1,5 @@
-//! Replays random requests to a real etcd, and compares the responses byte for byte, including IDs and terms.
-//! `golden/gen` made the golden file.
+//! Replays random requests that were recorded against a real etcd, and compares our responses with etcd's byte for
+//! byte, including IDs and terms. The recording was made by `golden/gen`.
 
 use api::error::from_message;
 use api::etcdserverpb::request_op::Request;
@@ -110,7 +110,8 @@ fn read_range(
     })
 }
 
-/// Reads a txn that has only ranges, as a member does, which does not propose it. `None` if it is another txn.
+/// Serves a read-only transaction from a view without proposing it, as a member does. Returns `None` for any other
+/// transaction.
 fn read_txn(rig: &mut Rig, txn: &pb::TxnRequest) -> Option<Result<Bytes, String>> {
     let range_of = |op: &pb::RequestOp| match &op.request {
         Some(Request::RequestRange(range)) => Some(range.clone()),
@@ -160,7 +161,8 @@ fn hash(rig: &mut Rig) -> Bytes {
     response.encode_to_vec().into()
 }
 
-/// A response whose ranges have no leases, if the request has a range with `keys_only`: etcd 3.7.1 omits the leases there.
+/// If the request contains a `keys_only` range, returns the response with its lease IDs cleared, because etcd 3.7.1
+/// omits them there.
 fn without_leases(record: &Record, response: &Result<Bytes, String>) -> Option<pb::TxnResponse> {
     let range_response = |data: Bytes| pb::ResponseOp {
         response: Some(Response::ResponseRange(Message::decode(data).unwrap())),

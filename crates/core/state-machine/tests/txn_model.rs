@@ -281,8 +281,8 @@ impl Dice {
     }
 }
 
-/// Whether a txn never keeps the value of a key that it has deleted. Clients cannot propose others: such a put would
-/// find no value.
+/// Whether a transaction avoids putting a key with `ignore_value` after deleting it. Such a put would find no value, so
+/// members refuse to propose it.
 fn is_sound(model: &Model, txn: &TxnRequest) -> bool {
     fn visit(model: &Model, txn: &TxnRequest, deleted: &mut Vec<(Bytes, Bytes)>) -> bool {
         model
@@ -378,7 +378,8 @@ fn txns_are_atomic_and_do_what_the_model_does() {
     }
 }
 
-/// A client takes a lock in this way. Without the order, two clients would both see themselves as its owner.
+/// Clients take locks with such a transaction. If the range weren't sorted, two clients could both believe that they
+/// hold the lock.
 #[test]
 fn a_txn_that_writes_sorts_its_ranges() {
     use api::etcdserverpb::range_request::{SortOrder, SortTarget};

@@ -152,9 +152,10 @@ fn range(words: &[&str]) -> pb::RangeRequest {
     }
 }
 
-/// Runs a script. Each line is `command => answer`. `~` in a name is a byte that is not valid UTF-8. `USER: command`
-/// comes from a user that authenticates now, `USER@n: command` from one that did at auth revision n. With `restarts`,
-/// the machine restarts before each line.
+/// Runs a script in which each line is `command => answer`. With `restarts`, the machine restarts before each line.
+///
+/// `USER: command` runs as a user who has just logged in, and `USER@n: command` as one who logged in at auth revision
+/// n. In a name, `~` stands for a byte that is not valid UTF-8.
 fn run(script: &str, restarts: bool) -> Rig {
     run_as(ReleaseLine::V3_7, script, restarts)
 }
@@ -267,8 +268,8 @@ fn deleted_roles_disappear_from_their_users() {
     );
     // The remaining roles, sorted.
     assert_eq!(row(&rows, "a"), b"\n\x01a\x12\x01a\x1a\x01r\x22\x00");
-    // `a` to `c` came first and was changed. `a` to `d` came second and is there twice, because etcd looks only at the
-    // first permission with this key.
+    // The permission for `a` to `c` came first, and was updated in place. The one for `a` to `d` appears twice, because
+    // etcd only looks at the first permission with a matching key.
     let expected = [
         &b"\n\x01r"[..],
         b"\x12\x08\x08\x02\x12\x01a\x1a\x01c",
@@ -349,9 +350,8 @@ fn permissions_are_checked_when_an_entry_is_applied() {
     ));
 }
 
-/// For a range that ends before it begins, the result depends on the shape of etcd's interval tree, which differs
-/// between 3.7 and earlier releases. A member must decide as the others do. The tree has the permissions that are
-/// granted now.
+/// For a range that ends before it begins, the result depends on the shape of etcd's interval tree, which changed in
+/// 3.7. All members must decide alike, using a tree built from the current permissions.
 #[test]
 fn ranges_are_permitted_as_by_the_release_of_all_members() {
     check(&format!(

@@ -338,7 +338,6 @@ impl Frontend {
             return Served::Done(Err(status));
         }
         let read = match read {
-            // Leave this variant in the pending request, where it marks the request as coming from a peer.
             Read::DowngradeForPeer => Read::DowngradeForPeer,
             read => std::mem::replace(read, Read::Members),
         };

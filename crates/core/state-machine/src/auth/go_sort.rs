@@ -1,18 +1,19 @@
-//! Sorts like Go's `sort.Sort`, including the order of equal elements.
+//! A sort that gives exactly the same result as Go's `sort.Sort`, including the order of equal elements.
 //!
-//! This order is visible in the data file. etcd sorts the permissions of a role by key alone, and then looks only at
-//! the first one with a key. With another order of equal keys, members would end with different permissions.
+//! That order is visible in the data file. etcd sorts a role's permissions by key alone, and a later grant looks only
+//! at the first permission with a matching key. If we ordered equal keys differently, Mainstay and etcd members would
+//! end up with different permissions.
 //!
-//! The algorithm is a pattern-defeating quicksort (go: src/sort, since 1.19). Up to 12 elements it is an insertion
-//! sort, and so stable.
+//! The algorithm is pattern-defeating quicksort (go: src/sort, since 1.19). It is only stable for up to 12 elements,
+//! where it uses insertion sort.
 
 /// Slices of up to this length are sorted by insertion.
 const INSERTION_MAX: usize = 12;
 
-/// Slices from this length on are repaired if they are nearly sorted, and get their pivot from nine elements.
+/// From this length on, the pivot is chosen from nine elements, and a nearly sorted slice is finished by insertion.
 const LONG: usize = 50;
 
-/// The number of elements that are moved before a nearly sorted slice is sorted from scratch.
+/// How many out-of-order elements we move before giving up on treating a slice as nearly sorted.
 const PARTIAL_STEPS_MAX: usize = 5;
 
 /// Sorts `data` by `less`.
@@ -102,7 +103,8 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
             }
             self.data.swap(at, at - 1);
             if at - from >= 2 {
-                // Down to the very first element, as in Go: no element before `from` is greater.
+                // Like Go, use 0 rather than `from` as the lower bound. This is safe because no element before `from`
+                // is greater.
                 self.sink_left(at - 1, 0);
             }
             let mut right = at + 1;
@@ -160,8 +162,8 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
         (right, was_partitioned)
     }
 
-    /// Moves the elements that are equal to the pivot to the left, and greater ones to the right; none is less. Returns
-    /// where the greater ones begin.
+    /// Moves the elements that equal the pivot to the left and the greater ones to the right, assuming that none is
+    /// smaller. Returns the index of the first greater element.
     fn partition_equal(&mut self, from: usize, to: usize, pivot: usize) -> usize {
         self.data.swap(from, pivot);
         let (mut left, mut right) = (from + 1, to - 1);
@@ -274,8 +276,9 @@ mod tests {
         assert!(lines > 100);
     }
 
-    /// A value of `len` is open: it is chosen during the sort, so that each pivot is bad and the heapsort begins
-    /// (McIlroy, "A Killer Adversary for Quicksort"). tests/golden/go_sort_worst.go.txt prints the digest.
+    /// Elements with the value `len` are undecided. The comparison fixes their values during the sort so that every
+    /// pivot is bad, which forces the fallback to heapsort (McIlroy, "A Killer Adversary for Quicksort"). The expected
+    /// digest is printed by tests/golden/go_sort_worst.go.txt.
     #[test]
     fn the_comparisons_are_those_of_go_for_the_worst_inputs() {
         let mut digest = 0_u64;

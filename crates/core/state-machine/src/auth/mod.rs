@@ -1,7 +1,11 @@
-//! Users and roles, and whether authentication is on: the same rows in the data file as etcd writes. The module
-//! `permissions` checks requests. Passwords never get here: the member that proposes a user hashes them.
+//! Stores the state for role-based access control (RBAC): users, roles, and whether authentication is on. It writes the
+//! same rows to the data file as etcd (server/auth/store.go).
 //!
-//! etcd: server/auth/store.go.
+//! Only password hashes arrive here. The proposing member hashes each password, because hashes are salted and every
+//! member has to store the same one.
+//!
+//! `permissions` checks requests against this state. `ranges` and `go_sort` reproduce details of etcd's data structures
+//! that affect the outcome.
 
 mod go_sort;
 mod permissions;
@@ -26,14 +30,14 @@ use crate::request::{
 };
 use crate::storage;
 
-/// The user that authentication needs, and the role that permits everything.
+/// The name of the user that must exist before authentication can be enabled, and of the role that permits everything.
 const ROOT: &[u8] = b"root";
 
 /// The reason why a change is refused.
 pub(crate) enum Refusal {
     /// The request is invalid.
     Client(Status),
-    /// The password is not hashed. Each member would store another hash of it.
+    /// The entry contains a plaintext password. Hashing it here would give each member a different hash.
     PlainPassword,
 }
 
@@ -52,12 +56,12 @@ pub struct Auth {
     roles: BTreeMap<Bytes, Arc<Role>>,
 }
 
-/// A user, with the ranges that its roles permit. They are computed when they are needed first, and again after one of
-/// the roles has changed.
+/// A user, with a cache of the key ranges that its roles permit. The cache is filled on first use, and discarded when
+/// the user or one of its roles changes.
 #[derive(Debug)]
 struct CachedUser {
     user: User,
-    /// By [`ranges::TieBreak`].
+    /// One cache for each [`ranges::TieBreak`] rule.
     permitted: [OnceLock<permissions::PermittedRanges>; 2],
 }
 
@@ -184,7 +188,7 @@ impl Auth {
         storage::put_auth_revision(backend, self.revision);
     }
 
-    /// Does not change the auth revision, as in etcd.
+    /// Enables authentication. As in etcd, this doesn't change the auth revision.
     fn enable(&mut self, backend: &mut Backend) -> Result<(), Status> {
         if self.enabled {
             return Ok(());
@@ -198,7 +202,8 @@ impl Auth {
         Ok(())
     }
 
-    /// Refuses the name of a new user or role that is too long for a key of the data file. etcd exits at such an entry.
+    /// Rejects a user or role name that is too long to be a key in the data file. etcd exits when it applies such an
+    /// entry.
     pub fn check_name(name: &[u8]) -> Result<(), Status> {
         // bbolt: bucket.go MaxKeySize.
         const NAME_BYTES_MAX: usize = 32 << 10;
@@ -256,7 +261,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Returns whether the user did not have the role before.
+    /// Grants a role to a user. Returns false if the user already had it.
     fn grant_role(&mut self, request: &UserGrantRole, backend: &mut Backend) -> Result<bool, Status> {
         let mut user = self.user(&request.user)?;
         // The role root permits everything, even if it does not exist.
@@ -385,26 +390,26 @@ impl Auth {
     }
 }
 
-/// Returns whether the user had the role.
+/// Removes a role from a user, and returns whether the user had it.
 fn take_role(user: &mut User, role: &[u8]) -> bool {
     let before = user.roles.len();
     user.roles.retain(|there| there != role);
     user.roles.len() < before
 }
 
-/// Go's standard encoding: with padding, and with any value in the bits behind the last byte.
+/// Matches Go's standard base64 encoding, which requires padding but ignores the unused bits after the last byte.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
 );
 
-/// Decodes the hash of a password, which is in base64. Entries of releases before 3.5 have the password itself, and each
-/// member stored a hash with its own salt.
+/// Decodes the base64 password hash in an entry. Entries written before etcd 3.5 contain the plaintext password
+/// instead, and are refused.
 fn hashed(password: &[u8], hashed: &[u8]) -> Result<Vec<u8>, Refusal> {
     if !password.is_empty() && hashed.is_empty() {
         return Err(Refusal::PlainPassword);
     }
-    // Go's decoder passes over line ends.
+    // Go's decoder ignores line breaks.
     let letters: Vec<u8> = hashed
         .iter()
         .copied()

@@ -63,8 +63,8 @@ impl Auth {
             .check_lease_keys(keys, wanted)
     }
 
-    /// Checks that the caller has the role root if the request needs it. This check comes before the alarms. `line` is the
-    /// release line of this member: it decides about requests that change nothing.
+    /// Checks that the caller has the root role if the request needs it. This check runs before the alarm checks.
+    /// `line` is this member's own release line, which may only affect requests that change no state.
     pub(crate) fn check_admin(
         &self,
         request: &Request,
@@ -78,8 +78,8 @@ impl Auth {
         }
     }
 
-    /// Checks that the caller may access the keys of the request. This check comes after the alarms. `rules` is the
-    /// version whose rules all members apply.
+    /// Checks that the caller may access the request's keys. This check runs after the alarm checks. `rules` is the
+    /// etcd version whose behaviour all members follow.
     pub(crate) fn check_keys(
         &self,
         request: &Request,
@@ -257,7 +257,7 @@ pub(super) fn is_root(user: &User) -> bool {
     user.roles.binary_search_by(|role| role[..].cmp(ROOT)).is_ok()
 }
 
-/// Whether a permission may have this range.
+/// Whether `key` and `range_end` form a valid range for a permission.
 pub(super) fn is_range(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (range_end.is_empty() || range_end == [0] || key < range_end)
 }

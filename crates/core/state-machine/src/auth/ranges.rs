@@ -1,15 +1,15 @@
-//! An interval tree of the ranges that a user may read or write. It is a red-black tree with the same shape as etcd's
-//! (pkg/adt/interval_tree.go).
+//! An interval tree of the key ranges that a user may read or write. It is a red-black tree that is built in exactly
+//! the same shape as etcd's (pkg/adt/interval_tree.go).
 //!
-//! For a valid range, the tree only makes the check fast. A request may also have a range that ends before it begins.
-//! Then the result depends on the shape of the tree, and so on the order in which the ranges were inserted. All members
-//! must decide the same, so the tree must have the shape of etcd's.
+//! For a valid range, the shape only affects speed. However, a request may contain a range that ends before it begins,
+//! and then the result of the permission check depends on the shape. All members must reach the same decision,
+//! including members that run etcd.
 
 use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-/// A range of keys that ends before `to`. An empty key counts as greater than all others.
+/// The keys from `from` up to, but not including, `to`. As in etcd's tree, an empty key sorts after all others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Span {
     from: Bytes,
@@ -30,8 +30,8 @@ impl Span {
         }
     }
 
-    /// Returns `Equal` if the ranges overlap. The comparisons have Go's order, which matters for ranges that end before
-    /// they begin.
+    /// Returns `Equal` if the ranges overlap. The comparisons are made in the same order as in etcd, which matters for
+    /// ranges that end before they begin.
     fn compare(&self, other: &Span) -> Ordering {
         if compare(&self.from, &other.from).is_lt() && compare(&self.to, &other.from).is_le() {
             return Ordering::Less;
@@ -47,13 +47,13 @@ fn compare(one: &[u8], other: &[u8]) -> Ordering {
     (one.is_empty(), one).cmp(&(other.is_empty(), other))
 }
 
-/// The side on which a range is inserted if it begins with the same key as one in the tree.
+/// Which side a new range is inserted on when it starts at the same key as an existing node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum TieBreak {
-    /// Always the right one, as up to etcd 3.6.
+    /// Always to the right, as in etcd 3.6 and earlier.
     #[default]
     Right,
-    /// The left one if the new range ends earlier, as from etcd 3.7 on.
+    /// To the left if the new range ends earlier, as in etcd 3.7.
     ByEnd,
 }
 
@@ -67,7 +67,7 @@ pub(super) struct Ranges {
 #[derive(Debug)]
 struct Node {
     span: Span,
-    /// The greatest end of this range and those below it.
+    /// The greatest range end in this subtree.
     max_end: Bytes,
     /// Indexed by `LEFT` and `RIGHT`.
     children: [Option<usize>; 2],
@@ -84,7 +84,7 @@ impl Ranges {
         for span in spans {
             ranges.insert(span, tie_break);
         }
-        // The ends are needed only when the tree is complete.
+        // Insertion doesn't use `max_end`, so compute it once at the end.
         ranges.update_max_ends(ranges.root);
         ranges
     }
@@ -110,8 +110,8 @@ impl Ranges {
         has_no_gap && held.is_some_and(is_in)
     }
 
-    /// Whether any range overlaps this one. For a single key, that means that it is contained. Goes down one path only,
-    /// as etcd does.
+    /// Whether any range overlaps `wanted`, which for a single key means that it is contained. Like etcd, this follows
+    /// only one path down the tree.
     pub(super) fn intersects(&self, wanted: &Span) -> bool {
         let mut at = self.root;
         while let Some(node) = at.map(|at| &self.nodes[at]) {
@@ -125,8 +125,8 @@ impl Ranges {
         false
     }
 
-    /// Visits the ranges below a node that overlap this one, in the order in which they begin. Stops and returns false
-    /// when `show` returns false.
+    /// Calls `show` for each range in the subtree `at` that overlaps `wanted`, in order of their start keys. Stops and
+    /// returns false as soon as `show` returns false.
     fn visit(&self, at: Option<usize>, wanted: &Span, show: &mut dyn FnMut(&Span) -> bool) -> bool {
         let Some(node) = at.map(|at| &self.nodes[at]) else {
             return true;
@@ -187,7 +187,7 @@ impl Ranges {
         }
     }
 
-    /// Links a node to the end of the path.
+    /// Attaches `node` at `above`, which is a (parent, side) pair, or makes it the root if there is no parent.
     fn link(&mut self, above: Option<&(usize, usize)>, node: usize) {
         match above {
             Some((above, side)) => self.nodes[*above].children[*side] = Some(node),
@@ -227,7 +227,8 @@ impl Ranges {
         }
     }
 
-    /// Moves a node below its child on the other side. The caller links the child in its place.
+    /// Rotates the node `at` down towards `side`, so that its child on the other side moves up. The caller must link
+    /// that child to the node's former parent.
     fn rotate(&mut self, at: usize, side: usize) {
         let Some(child) = self.nodes[at].children[1 - side] else {
             return;
@@ -334,7 +335,7 @@ mod tests {
             }
             assert!(lines > 100);
         }
-        // The results differ between the two rules.
+        // Make sure that the golden files really distinguish the two rules.
         assert_ne!(GOLDEN[1].1, GOLDEN[2].1);
     }
 

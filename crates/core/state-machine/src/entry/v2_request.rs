@@ -1,5 +1,5 @@
-//! The v2 requests that etcd 3.5 still writes for itself: attributes of a member, and the cluster version. They are
-//! converted as in 3.6 (etcd 3.6: etcdserver/apply_v2.go).
+//! Converts the v2 requests that etcd 3.5 still writes internally, to publish member attributes and to set the cluster
+//! version. They become the equivalent v3 requests, as in etcd 3.6 (etcdserver/apply_v2.go).
 
 use api::{etcdserverpb as pb, membershippb};
 use bytes::Bytes;
@@ -11,7 +11,8 @@ use crate::error::Error;
 use crate::gojson::Object;
 use crate::wire::{Fields, Payload};
 
-/// The methods of v2 requests. They tell a v2 request from an InternalRaftRequest, which has a message in this field.
+/// The method names of v2 requests. A bare v2 request has its method in field 2, whereas an InternalRaftRequest has a
+/// nested v2 request there.
 const METHODS: [&[u8]; 6] = [b"PUT", b"POST", b"DELETE", b"GET", b"QGET", b"SYNC"];
 
 /// The encoded v2 request in an entry, if it has one.
@@ -77,7 +78,7 @@ fn refused(index: LogIndex, legacy: &pb::Request) -> Error {
     }
 }
 
-/// The ID of the member whose attributes have this path.
+/// Extracts the member ID from a path of the form `/0/members/ID/attributes`.
 fn attributes_path(path: &str) -> Option<MemberId> {
     let id = path.strip_prefix("/0/members/")?.strip_suffix("/attributes")?;
     let hex = (1..=16).contains(&id.len()) && id.bytes().all(|b| b.is_ascii_hexdigit());

@@ -1,4 +1,4 @@
-//! Applies the requests about leases: grant, revoke and checkpoint. A revoked lease takes its keys with it.
+//! Applies lease grants, revocations and checkpoints. Revoking a lease also deletes its keys.
 
 use api::error;
 use api::etcdserverpb as pb;

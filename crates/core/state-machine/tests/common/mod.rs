@@ -11,7 +11,7 @@ use prost::Message;
 use state_machine::{Applied, Committed, EntryKind, Error, Machine, Options, Quota};
 use types::{LogIndex, MemberId, Term};
 
-/// The IDs of a single member with default settings, which made the responses in the golden files.
+/// The member and cluster IDs of a default single-member etcd, which recorded the golden files.
 pub const MEMBER: MemberId = MemberId(0x8e9e_05c5_2164_694d);
 pub const CLUSTER: u64 = 0xcdf8_1819_4e3a_8c32;
 /// The term in which a new single member applies its first requests.
@@ -126,7 +126,8 @@ impl Rig {
         self.machine.apply(&entry, |_| waits)
     }
 
-    /// The rows of a bucket, including those that are not committed. The rows of keys exist only after a commit.
+    /// The rows of a bucket, including uncommitted ones. The key bucket is an exception: its rows only appear after a
+    /// commit.
     pub fn rows(&mut self, bucket: &'static str) -> Vec<(Bytes, Bytes)> {
         self.machine.store().backend().scan(bucket).unwrap()
     }

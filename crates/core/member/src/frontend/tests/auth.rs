@@ -13,7 +13,7 @@ use types::{LeaseId, LogIndex, Revision, Term};
 use super::super::authorize::Rule;
 use super::*;
 
-/// Hashes and signs in a form that a test can read.
+/// Fake password hashes and token signatures that are plain text, so that tests can read and forge them.
 #[derive(Debug, Default)]
 struct Readable {
     signs: bool,
@@ -162,7 +162,7 @@ fn rig(signs: bool) -> Rig {
     )
 }
 
-/// A member with authentication. The token `x.0` belongs to the user `a`, and `y.0` to root.
+/// A member with authentication on, where the token `x.0` belongs to the user `a` and `y.0` to root.
 fn locked() -> (Rig, Users) {
     let (mut rig, mut users) = (rig(false), Users::new());
     users.enable();
@@ -183,7 +183,7 @@ impl Rig {
         self.apply(|_| ());
     }
 
-    /// As `set_auth`, with a write. The front thread does not receive the view.
+    /// Like `set_auth`, but also writes a key, and doesn't deliver the new view to the frontend.
     fn set_auth_unpublished(&mut self, users: &Users) -> mvcc::Published {
         self.store.set_extra(Arc::new(state_machine::Shared {
             auth: users.auth(),
@@ -408,7 +408,7 @@ fn a_pending_read_is_checked_by_the_view_that_it_reads() {
     assert_eq!(rig.reply(3), Some(Err(error::USER_EMPTY)));
 }
 
-/// A read from the disk may take long.
+/// A read from the disk can take long enough for its user to lose permission in the meantime.
 #[test]
 fn a_long_read_is_refused_if_users_change_during_it() {
     let (mut rig, mut users) = locked();
@@ -452,7 +452,7 @@ fn a_request_waits_for_the_entry_that_grants_its_token() {
     assert!(created.created && !created.canceled);
 }
 
-/// The client of a unary call, or of a call with one request, half-closes at once.
+/// A client that sends only one request half-closes its stream immediately afterwards.
 #[test]
 fn a_half_close_does_not_overtake_a_message_that_waits_for_its_token() {
     let (mut rig, _) = locked();
@@ -573,7 +573,7 @@ fn login(rig: &mut Rig, token: u64, name: &str, password: &str) -> Outcome {
     rig.call(token, Method::Authenticate, &request)
 }
 
-/// The entry that authentication has proposed, and its request ID.
+/// Returns the request ID and the contents of the only proposed entry.
 fn proposed(rig: &mut Rig) -> (u64, InternalRaftRequest) {
     let [RaftRequest::Propose { id, data }] = &rig.decided()[..] else {
         panic!();
@@ -628,7 +628,7 @@ fn wrong_passwords_and_unknown_users_get_the_same_error() {
     assert_eq!(rig.decided(), []);
 }
 
-/// Unlike other names, `root` is no secret. etcdctl warns of a lockout when it gets this error.
+/// The name `root` is no secret, so it can have its own error, which etcdctl uses to warn about a lockout.
 #[test]
 fn a_password_for_root_without_one_gets_an_error_of_its_own() {
     let (mut rig, mut users) = (rig(false), Users::new());
@@ -697,7 +697,7 @@ fn passwords_are_hashed_before_they_are_proposed() {
         Outcome::Pending
     );
     let added = proposed(&mut rig).1.auth_user_add.unwrap();
-    // `#secret`.
+    // `#secret` in base64.
     assert_eq!(
         (&added.password[..], &added.hashed_password[..]),
         ("", "I3NlY3JldA==")
@@ -731,7 +731,7 @@ fn login_from(rig: &mut Rig, token: u64, client: &str, name: &str, password: &st
     assert_eq!(outcome, Outcome::Pending);
 }
 
-/// The same holds for another user at the same address, which may be that of a proxy.
+/// This also covers another user at the guesser's own address, which may belong to a proxy.
 #[test]
 fn a_client_that_guesses_passwords_does_not_delay_others() {
     let others = [
@@ -873,7 +873,7 @@ fn watchers_are_cancelled_when_their_user_loses_the_permission() {
     assert_eq!(summary(&rig.responses(2)), expected);
 }
 
-/// A front thread receives the views one by one, while requests already read the newest one.
+/// The frontend receives published views one at a time, whereas new requests already read the newest view.
 #[test]
 fn permissions_of_watchers_are_checked_in_the_newest_view() {
     let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
@@ -983,7 +983,7 @@ fn a_snapshot_needs_a_user_while_authentication_is_on() {
     }
 }
 
-/// Other members have checked the users of their clients.
+/// The forwarding member has already checked its client's user.
 #[test]
 fn other_members_need_no_user() {
     let (mut rig, _) = locked();
@@ -1008,7 +1008,7 @@ fn other_members_need_no_user() {
     assert_eq!(outcome, Outcome::Done(Ok(Bytes::from_static(b"false"))));
 }
 
-/// The member may have been down during `auth enable`.
+/// The member may have been down during `auth enable`, so it can't trust its own auth state yet.
 #[test]
 fn a_member_that_is_not_ready_forwards_no_request_that_only_it_would_check() {
     let mut rig = rig(false);
@@ -1065,7 +1065,7 @@ fn only_a_user_can_raise_the_alarm_nospace() {
     );
 }
 
-/// The member may have been down during `auth enable`.
+/// The member may have been down during `auth enable`, so it can't tell yet whether clients may read its data.
 #[test]
 fn a_member_that_has_not_caught_up_reveals_only_its_status() {
     let mut rig = rig(false);
@@ -1157,7 +1157,7 @@ fn a_signed_token_is_bound_to_its_cluster_and_its_password() {
     };
     assert_eq!(status(&mut rig, 1, b"#pw"), Err(error::INVALID_AUTH_TOKEN));
     assert_eq!(status(&mut rig, 0, b"#other"), Err(error::INVALID_AUTH_TOKEN));
-    // As in etcd, a change of others leaves the token valid for requests without keys.
+    // As in etcd, an unrelated auth change leaves the token valid for requests that involve no keys.
     users.permit("d", "");
     rig.set_auth(&users);
     assert_eq!(status(&mut rig, 0, b"#pw"), Ok(()));

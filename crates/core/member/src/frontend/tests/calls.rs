@@ -74,7 +74,7 @@ fn a_put_is_proposed_and_answered_when_applied() {
     assert_eq!(rig.front.next_tick(), None, "no deadline is left behind");
 }
 
-/// Other versions of protobuf decode a repeated oneof differently, and cannot decode an invalid message at all.
+/// Protobuf libraries disagree about a repeated oneof, so the client's own bytes must not reach the raft log.
 #[test]
 fn a_request_is_encoded_again_before_it_is_proposed() {
     let mut rig = Rig::new();
@@ -150,8 +150,8 @@ fn calls_time_out_at_their_deadline() {
     assert_eq!(rig.reply(3), Some(Err(error::TIMEOUT)));
 }
 
-/// The timeout of the member counts until the entry is applied, and the deadline of the client counts for the
-/// compaction itself.
+/// The member's timeout applies until the entry is applied. After that, only the client's deadline limits the wait for
+/// the compaction.
 #[test]
 fn an_applied_physical_compaction_has_only_the_deadline_of_its_client() {
     let second = Duration::from_secs(1);
@@ -368,7 +368,7 @@ fn a_queued_read_is_skipped_after_its_client_has_given_up() {
     rig.hold_jobs = true;
     assert_eq!(rig.call(1, Method::Range, &all()), Outcome::Pending);
     rig.front.cancel(Token(1));
-    // A failed read of the data file would stop the member.
+    // Make disk reads fail, so that the test panics if the cancelled job reads anything.
     rig.disk.fail_reads(Path::new("/d/db"), 0..u64::MAX).unwrap();
     rig.hold_jobs = false;
     rig.drain();
@@ -470,7 +470,7 @@ fn a_large_txn_is_read_in_a_job() {
     for (what, txn, is_large) in &cases {
         check(&mut rig, what, txn, *is_large);
     }
-    // Changed keys must be visited one by one.
+    // To count at a past revision, the keys that have changed since must be visited one by one.
     rig.apply(|txn| {
         for i in 0..800 {
             txn.put(format!("k{i}").as_bytes(), b"w", LeaseId::NONE);
@@ -780,7 +780,7 @@ fn hashes_are_computed_in_several_jobs() {
     };
     rig.commit();
     let file = rig.views.load().db.stream();
-    // The data file does not have this revision, so the response must not name it.
+    // This write comes after the file was pinned, so the response must not report its revision.
     rig.put("foo", "later");
     rig.front.handle(FrontendEvent::Pinned(id, Ok(file)), rig.now);
     rig.drain();

@@ -1,5 +1,5 @@
-//! Compares the responses to unusual requests, and on watch streams, with those of etcd 3.7.1. A Go client of etcd has
-//! recorded the tables. IDs and the term are 0 in them.
+//! Compares our responses to unusual requests and on watch streams with responses recorded from etcd 3.7.1 by its Go
+//! client. IDs and terms are 0 in the recordings.
 
 use api::etcdserverpb::PutRequest;
 use types::{LeaseId, MemberId, Term};
@@ -27,7 +27,7 @@ fn request(column: &str) -> Bytes {
     }
 }
 
-/// The result of a call before consensus: an error, or none.
+/// Makes a call, and returns the error if it is refused before reaching consensus.
 fn answer(rig: &mut Rig, token: u64, method: Method, message: Bytes) -> Result<(), Status> {
     if method.shape() == Shape::Unary {
         let outcome = rig

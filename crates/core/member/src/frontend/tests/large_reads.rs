@@ -1,4 +1,4 @@
-//! Responses in pieces, and the memory of responses that clients do not read.
+//! Tests of streamed responses, and of the memory held by responses that clients don't read.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,8 @@ use types::LeaseId;
 
 use super::*;
 
-/// 1.5 MB of keys and values. The order of their revisions is not that of their names, and some are not in the file yet.
+/// A store with 1.5 MB of keys and values. The keys are written in random order, and the last ones are not committed to
+/// the data file yet.
 fn filled() -> Rig {
     let (mut rig, mut rng) = (Rig::new(), fastrand::Rng::with_seed(1));
     for number in 0..300 {
@@ -44,7 +45,7 @@ fn read(
         Some(Output::LargeReply {
             outline, mut pieces, ..
         }) => {
-            // The server does this for a client that does not read.
+            // Report a long wait, as the server does for a client that isn't reading, so that the permit is released.
             pieces.note_wait(Duration::from_secs(1));
             (Ok(outline), Some(*pieces))
         }
@@ -241,7 +242,7 @@ fn a_short_response_that_needs_large_values_is_read_in_a_job() {
     );
 }
 
-/// Starts a list of all keys, which must wait.
+/// Starts a read of all keys, and checks that it is left pending.
 fn list(rig: &mut Rig, token: u64, connection: &Context, deadline: Option<Instant>) {
     let context = Context {
         deadline,
@@ -251,7 +252,7 @@ fn list(rig: &mut Rig, token: u64, connection: &Context, deadline: Option<Instan
     assert_eq!(outcome, Outcome::Pending);
 }
 
-/// Takes the responses that have begun, by token.
+/// Takes the streamed responses that have started, by token.
 fn begun(rig: &mut Rig) -> BTreeMap<u64, Box<StreamedResponse>> {
     rig.drain();
     let is_large = |output: &mut Output| matches!(output, Output::LargeReply { .. });

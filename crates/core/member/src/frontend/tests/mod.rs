@@ -1,4 +1,5 @@
-//! Tests of the frontend without sockets or clock. They use a real store on a disk in memory, and play the stages.
+//! Tests of the frontend without sockets or a clock. They use a real store on an in-memory disk, and the [`Rig`] stands
+//! in for the raft and apply stages.
 
 mod auth;
 mod calls;
@@ -234,7 +235,7 @@ impl Rig {
         }
     }
 
-    /// Lets time pass in steps, as a driver does.
+    /// Advances the clock by `span`, calling `tick` whenever it is due, as a front thread would.
     pub(super) fn pass(&mut self, span: Duration) {
         let end = self.now + span;
         while let Some(at) = self.front.next_tick() {
@@ -301,7 +302,7 @@ impl Rig {
         }
     }
 
-    /// Takes the requests for the raft stage, and drops the withdrawals among them.
+    /// Takes the requests sent to the raft stage, leaving out withdrawals.
     pub(super) fn decided(&mut self) -> Vec<RaftRequest> {
         let mut asks = Vec::new();
         self.outputs.retain_mut(|output| match output {

@@ -10,14 +10,14 @@ const WINDOW: usize = 256;
 const ALLOWANCE: usize = 4;
 const REFUSED: Outcome = Outcome::Done(Err(error::REQUEST_TOO_MANY_REQUESTS));
 
-/// A frontend whose apply stage has work.
+/// A frontend whose apply stage is behind, so that the write window never grows because of idleness.
 fn busy() -> Rig {
     let rig = Rig::new();
     rig.shared.raft_status.set_committed(rig.index + 1);
     rig
 }
 
-/// The key is the number of the connection.
+/// Sends a put whose key is the connection number, so that its proposal can be traced back.
 fn put(rig: &mut Rig, token: u64, connection: u8, value_bytes: usize) -> Outcome {
     let request = pb::PutRequest {
         key: vec![connection].into(),
@@ -47,7 +47,7 @@ fn proposed(rig: &mut Rig) -> Vec<(u64, u8)> {
     rig.decided().into_iter().map(describe).collect()
 }
 
-/// Returns the proposals that follow.
+/// Completes these proposals, and returns the new proposals that are released as a result.
 fn acknowledge(rig: &mut Rig, proposals: &[(u64, u8)]) -> Vec<(u64, u8)> {
     for (id, _) in proposals {
         rig.front
@@ -273,7 +273,7 @@ fn many_watchers_catch_up_while_clients_write() {
     for token in 0..1000 {
         ask_for_history(&mut rig, 0, token);
     }
-    // Each batch of writes is followed by one step.
+    // Each batch of writes gives the watchers only one step of catch-up.
     for _ in 0..20 {
         for _ in 0..10 {
             rig.apply_unpublished(|txn| txn.put(b"k", b"v", LeaseId::NONE));
@@ -322,7 +322,7 @@ fn a_step_ends_early_if_the_events_become_dense() {
     assert_eq!(event_count(&rig.responses(999)), 1000);
 }
 
-/// The stream has room for the events of only a few watchers, so most of them catch up.
+/// The stream's queue only has room for a few watchers' events, so most watchers have to catch up from the store.
 #[test]
 fn many_watchers_of_a_large_revision_receive_their_events_in_order() {
     let (mut rig, mut rng) = (Rig::new(), fastrand::Rng::with_seed(1));

@@ -69,7 +69,7 @@ fn a_range_stream_returns_each_key_once_and_the_count_at_the_end() {
     assert_eq!(messages[0].range_response.as_ref().unwrap().count, 500);
 }
 
-/// Each message ends at a key whose next possible key exists.
+/// Every key is the immediate successor of the previous one, which exposes off-by-one errors between chunks.
 #[test]
 fn a_range_stream_skips_no_key_between_two_messages() {
     let mut rig = Rig::new();
@@ -146,7 +146,7 @@ fn a_range_stream_polled_early_waits_for_its_read_index() {
     assert_eq!(answer.kvs[0].value, "2");
 }
 
-/// Tokens are used again. The results of an earlier stream must not reach a later call.
+/// Tokens are reused, so late results of a closed stream must not reach a later call with the same token.
 #[test]
 fn a_closed_stream_frees_its_token() {
     let mut rig = Rig::new();
@@ -194,7 +194,7 @@ fn a_closed_stream_frees_its_token() {
     }
 }
 
-/// Otherwise, a stream with steady events would never end.
+/// If new events were still queued, a busy stream would never drain and end.
 #[test]
 fn an_ending_watch_stream_receives_no_new_events() {
     let mut rig = Rig::new();
@@ -624,7 +624,8 @@ fn etcd_19179_a_watch_from_the_compacted_revision_sees_its_deletion() {
     assert_eq!(events, [(1, 3), (0, 4)]);
 }
 
-/// "From now on" must not include a put that a client has already seen, even if the hub has not received it yet.
+/// "From now on" must not include a put that a client could already have read, even if the hub hasn't received that put
+/// yet.
 #[test]
 fn a_watch_from_now_on_starts_after_the_newest_readable_revision() {
     let mut rig = Rig::new();

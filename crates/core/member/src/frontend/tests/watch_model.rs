@@ -1,6 +1,8 @@
-//! Compares random histories and watchers with a simple model. Each watcher must receive exactly its part of the
-//! history, once and in order: with all options, slow readers, full connections, compactions, and pages on disk. If the rest is
-//! compacted, it receives a prefix and a cancellation.
+//! Checks random histories and watchers against a simple model. The runs cover all watch options, slow readers, full
+//! connections, compactions and pages that have to be read from disk.
+//!
+//! Each watcher must receive exactly its share of the history, once and in order. If a compaction overtakes it, it must
+//! receive a prefix of that share followed by a cancellation.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +37,7 @@ struct Client {
     /// The first revision to receive: the requested one, or the one after the response to its creation.
     from: Option<i64>,
     received: Vec<mvccpb::Event>,
-    /// Whether the last response was a part of a revision.
+    /// Whether the last response was a fragment, so that the next one may continue its revision.
     fragments: bool,
     cancelled: Option<WatchResponse>,
     gone: bool,

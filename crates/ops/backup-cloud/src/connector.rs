@@ -21,14 +21,16 @@ use quick_xml::events::Event;
 use reqwest::redirect::Policy;
 
 const CONNECT_MAX: Duration = Duration::from_secs(10);
-/// A request fails if no byte moves for this time. Its total time has no limit.
+/// A request fails if no data is transferred for this long. There is no limit on its total duration.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// A server sends nothing during an upload, so the wait for its response grows with the size of the request.
+/// The slowest upload speed that we allow for. The server is silent during an upload, so the read timeout has to grow
+/// with the request's size.
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 32 << 10;
-/// The limit of responses that `object_store` reads into memory: listings, tokens and errors.
+/// The size limit for responses that `object_store` reads into memory: listings, tokens and errors.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
-/// `object_store` puts upload IDs and continuation tokens into URLs, where a byte may become three, and panics if a URL
-/// exceeds 64 KiB. Without this limit, a server could stop all members.
+/// The size limit for one value in a response. `object_store` copies upload IDs and continuation tokens into URLs,
+/// where escaping can triple their size, and it panics if a URL exceeds 64 KiB. Without this limit, a server could
+/// crash every member.
 const VALUE_BYTES_MAX: u64 = 16 << 10;
 
 type BoxError = Box<dyn Error + Send + Sync>;
@@ -67,7 +69,7 @@ impl Connector {
         }
         let bytes = request.body().content_length() as u64;
         if [Method::PUT, Method::POST].contains(request.method()) {
-            // hyper leaves out a length of zero, and some services demand it.
+            // hyper omits `Content-Length: 0`, but some services require it.
             request
                 .headers_mut()
                 .entry(CONTENT_LENGTH)
@@ -96,7 +98,8 @@ impl Connector {
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        // The metadata services that give credentials to a virtual machine have no TLS.
+        // `object_store` allows plain HTTP for the metadata services that give a VM its credentials, as they have no
+        // TLS.
         let allowed = options.get_config_value(&ClientConfigKey::AllowHttp);
         let allows_http = self.allows_http || allowed.as_deref() == Some("true");
         Ok(HttpClient::new(Connector {
@@ -121,7 +124,8 @@ impl HttpService for Connector {
                 .query()
                 .is_some_and(|query| query.contains("comp=batch"));
             let is_streamed = request.extensions().get::<Streamed>().is_some();
-            // `object_store` repeats a request after an error of this kind. That is safe, as each name is written once.
+            // `object_store` retries errors of this kind, which is safe because we never write different data to the
+            // same name.
             let response = self
                 .send(request)
                 .await
@@ -164,7 +168,8 @@ fn longest_value(body: &[u8]) -> u64 {
     }
 }
 
-/// Azure deletes objects in batches, and ours have one part. `object_store` panics if the response numbers another one.
+/// Whether an Azure batch response refers to a part that we didn't send, which would make `object_store` panic. Our
+/// delete batches only ever have part 0.
 fn has_unknown_part(body: &[u8]) -> bool {
     let text = String::from_utf8_lossy(body).to_ascii_lowercase();
     text.split("content-id:")

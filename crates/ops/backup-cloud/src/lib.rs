@@ -1,5 +1,11 @@
-//! Blocking access to a bucket of S3, Google Cloud Storage or Azure Blob Storage. `object_store` signs the requests and
-//! renews credentials. They come from the environment or the platform, and never appear in an error.
+//! Blocking access to buckets in Amazon S3, Google Cloud Storage and Azure Blob Storage, for use as backup targets.
+//!
+//! The `object_store` crate implements the protocols, signs requests and renews credentials. It is asynchronous while
+//! the backup code is blocking, so each [`Bucket`] has a small runtime that runs on the calling thread. Credentials
+//! come from the environment or the platform, and never appear in an error message.
+//!
+//! This code runs inside a member, so neither a wrong setting nor a hostile endpoint may crash it. `service` validates
+//! the settings and builds the client, and `connector` sends the HTTP requests and checks the responses.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -16,14 +22,15 @@ use object_store::path::Path;
 use object_store::{GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt};
 use tokio::runtime::Runtime;
 
-/// One part of an upload is in memory at a time. S3 allows 10,000 parts, which is 160 GiB.
+/// The part size for multipart uploads. One part is in memory at a time, and S3's limit of 10,000 parts allows objects
+/// of about 156 GiB.
 const PART_BYTES: usize = 16 << 20;
-/// Ends a listing whose pages never end.
+/// The time limit for a listing, in case the server keeps returning more pages forever.
 const LISTING_MAX: Duration = Duration::from_secs(120);
 const ERROR_CHARS_MAX: usize = 600;
 
-/// The objects below a prefix. The methods do their work on the calling thread, which must not run async code. A missing
-/// object is [`ErrorKind::NotFound`], and a refused request is [`ErrorKind::PermissionDenied`].
+/// The objects under a prefix in a bucket. The methods block, so they must not be called from async code. A missing
+/// object is reported as [`ErrorKind::NotFound`], and a refused request as [`ErrorKind::PermissionDenied`].
 pub struct Bucket {
     store: Box<dyn ObjectStore>,
     prefix: Path,
@@ -31,10 +38,12 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Checks the parts of the URL `scheme://path?options`, where the scheme is `s3`, `gs` or `az`. Sends no request.
+    /// Opens a bucket from the parts of the URL `scheme://path?options`, where the scheme is `s3`, `gs` or `az`. This
+    /// sends no request.
     ///
     /// # Errors
-    /// The text says what is allowed, and does not repeat the URL.
+    /// Fails if the URL is invalid. The message says what is allowed, without quoting the URL, which may contain a
+    /// secret.
     pub fn open(scheme: &str, path: &str, options: &str) -> Result<Bucket, String> {
         let (store, prefix) = service::open(scheme, path, options)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -86,7 +95,7 @@ impl Bucket {
         })
     }
 
-    /// The names in a folder. An object has its size in bytes, and a folder has `None`.
+    /// Lists a folder. Each name comes with the object's size in bytes, or `None` for a subfolder.
     pub fn children(&self, folder: &str) -> io::Result<Vec<(String, Option<u64>)>> {
         let folder = self.path(folder)?;
         let listing =
@@ -144,7 +153,7 @@ fn convert(error: &object_store::Error) -> io::Error {
     let mut text = without_secrets(&error.to_string());
     let kind = match error {
         object_store::Error::NotFound { .. } => ErrorKind::NotFound,
-        // The error of a listing has its status only in the text.
+        // Match on the message, because that is the only place where a failed listing reports its HTTP status.
         _ if text.contains("403 Forbidden") || text.contains("401 Unauthorized") => {
             ErrorKind::PermissionDenied
         }
@@ -156,8 +165,8 @@ fn convert(error: &object_store::Error) -> io::Error {
     io::Error::new(kind, text)
 }
 
-/// Removes the queries of URLs, and all of an XML response except its code. Both may contain tokens: S3 repeats the
-/// headers of a request whose signature is wrong.
+/// Strips URL queries from an error message, and reduces an XML response to its error code. Both may contain tokens.
+/// For example, S3 echoes the headers of a request whose signature is wrong.
 fn without_secrets(text: &str) -> String {
     let (head, xml) = text.split_once('<').unwrap_or((text, ""));
     let head = head

@@ -1,5 +1,5 @@
-//! Makes the client for the URL of a bucket. `object_store` panics on a request with an invalid URL or header, so all
-//! settings that become part of one are checked here.
+//! Builds the `object_store` client for a bucket URL. `object_store` panics on a request with an invalid URL or header,
+//! so every setting that ends up in either is validated here first.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,9 +18,9 @@ const S3_OPTIONS: [&str; 3] = ["region", "path-style", "kms-key"];
 
 const NAME_BYTES_MAX: usize = 255;
 
-/// Repetitions of one request. A member repeats a failed backup as a whole.
+/// Retries per request. A few are enough, because the member also retries a failed backup as a whole.
 const RETRIES_MAX: usize = 3;
-/// This time counts from the start of a request, and must not prevent a long download from resuming.
+/// How long after its start a request may still be retried. It is generous so that a long download can resume.
 const RETRY_SPAN_MAX: Duration = Duration::from_secs(600);
 
 struct Options<'a>(BTreeMap<&'a str, &'a str>);
@@ -87,7 +87,7 @@ fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {
 }
 
 fn s3(bucket: &str, options: &Options<'_>) -> Result<AmazonS3Builder, String> {
-    // Not all services with the API of S3 can delete in bulk.
+    // Not every S3-compatible service supports bulk deletion.
     let mut builder = AmazonS3Builder::from_env()
         .with_bucket_name(bucket)
         .with_disable_bulk_delete(true);
@@ -103,7 +103,7 @@ fn s3(bucket: &str, options: &Options<'_>) -> Result<AmazonS3Builder, String> {
     }
     let variables = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
     let endpoint = options.endpoint(variables.iter().find_map(|key| builder.get_config_value(key)))?;
-    // The certificates of AWS do not cover host names of buckets with dots.
+    // AWS's wildcard certificates don't cover bucket names with dots, so those need path-style URLs too.
     let is_path_style = options
         .flag("path-style")?
         .unwrap_or(endpoint.is_some() || bucket.contains('.'));
@@ -130,7 +130,7 @@ fn check_name<'a>(what: &str, name: &'a str) -> Result<&'a str, String> {
     }
 }
 
-/// Refuses credentials that end with a line break, as those from a file often do.
+/// Rejects credentials that contain control characters, such as the trailing line break that often comes from a file.
 fn check_variables(scheme: &str) -> Result<(), String> {
     let names: &[&str] = match scheme {
         "s3" => &[

@@ -1,4 +1,5 @@
-//! Decides which backups are kept. Reads no clock and no file.
+//! The retention policy, which decides which backups to keep. It is a pure function of the backups and the current
+//! time. docs/concepts/backups.md explains the rules.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +12,10 @@ use crate::schedule::{DAY, parse_seconds};
 /// The retention settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
-    /// All backups of this time span are kept.
+    /// The retention period, within which all backups are kept.
     pub(crate) retention_seconds: u32,
-    /// For how many hours, days and so on one backup is kept. Only those with a backup count.
+    /// For each calendar unit, how many recent hours, days and so on keep one backup each. Those without a backup don't
+    /// count.
     keep: BTreeMap<Unit, u32>,
 }
 
@@ -67,13 +69,14 @@ impl Policy {
         })
     }
 
-    /// The reasons to keep each of the backups, which are ordered by time. One without a reason can be deleted.
+    /// Returns the reasons to keep each backup. `backups` must be sorted by time. A backup with no reasons can be
+    /// deleted.
     pub(crate) fn reasons(&self, backups: &[Candidate], now: i64) -> Vec<Vec<Reason>> {
-        // A backup from the future comes from a wrong clock. It is kept, and does not replace another one.
+        // A backup dated in the future comes from a wrong clock. Keep it, but don't let it displace other backups.
         let past = &backups[..backups.partition_point(|backup| backup.time <= now)];
-        // The time span ends at the newest backup, so nothing expires while backups fail.
+        // Count back from the newest backup, so that nothing expires while backups are failing.
         let start = past.last().map_or(now, |newest| newest.time) - i64::from(self.retention_seconds);
-        // The state at the start of the time span is in the last backup before it.
+        // Also keep the last backup before the retention period, which is needed to restore the period's start.
         let first_recent = past.iter().rposition(|backup| backup.time <= start).unwrap_or(0);
         let last_verified = past.iter().rposition(|backup| backup.is_verified);
         let mut reasons = vec![Vec::new(); backups.len()];
@@ -133,7 +136,8 @@ mod tests {
         backups.retain(|_| !reasons.next().unwrap().is_empty());
     }
 
-    /// The times that must remain of all backups that were ever made, by the rules in docs/guides/backups.md.
+    /// A simple model of the rules in docs/concepts/backups.md. Given every backup ever taken, returns the times of
+    /// those that must remain.
     fn model(all: &[Candidate], retention: i64, counts: [usize; 5]) -> Vec<i64> {
         let times = |wanted: &dyn Fn(&Candidate) -> bool| -> Vec<i64> {
             all.iter()
@@ -186,7 +190,7 @@ mod tests {
                     1..30 => 1200,
                     _ => 12 * 3600,
                 };
-                // The time that passes without a backup must not delete anything.
+                // Time passing without a new backup must not delete anything.
                 let before = kept.clone();
                 prune(&policy, &mut kept, time);
                 assert_eq!(kept, before, "seed {seed}");

@@ -1,19 +1,20 @@
-//! When backups are due, and when each member makes one. Reads no clock.
+//! Defines when backups are due, and in which order the members take their turns.
 //!
-//! Time is divided into periods, and each period needs one backup. The members look at the target one after another,
-//! and a member makes the backup if it finds none. They exchange no messages for this.
+//! Time is divided into periods, each of which needs one backup. The members check the target one after another, and
+//! the first to find the backup missing takes it. Each member works out its own turn from the member IDs, so no
+//! messages are needed.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use types::MemberId;
 
-/// The time that one member has for a backup before the next one begins a duplicate.
+/// The longest turn. If a member's backup takes longer, the next member starts a duplicate.
 const TURN_MAX: Duration = Duration::from_secs(600);
 const SECONDS_MAX: i64 = 100 * 365 * DAY;
 pub(crate) const DAY: i64 = 24 * 3600;
 
-/// The periods of backups.
+/// A division of time into periods of equal length.
 #[derive(Clone, Copy, Debug)]
 pub struct Schedule {
     interval_seconds: i64,
@@ -31,19 +32,20 @@ impl Schedule {
         Duration::from_secs(self.interval_seconds.unsigned_abs())
     }
 
-    /// The period that contains a time. The cluster ID moves it by up to a tenth of its length, so that the clusters of
-    /// one operator do not all begin at midnight.
+    /// The period that contains `time`. Periods are offset by up to a tenth of their length, depending on the cluster
+    /// ID, so that an operator's clusters don't all start their backups at midnight.
     pub fn period(&self, cluster_id: u64, time: i64) -> Range<i64> {
         let offset = (cluster_id % (self.interval().as_secs() / 10).max(1)) as i64;
         let start = time - (time - offset).rem_euclid(self.interval_seconds);
         start..start + self.interval_seconds
     }
 
-    /// The time as of which a member deletes expired backups. `times` are those of the backups, in order; all times are
-    /// in seconds since 1970.
+    /// The time to use as the present when deciding which backups have expired. `times` are the backups' Unix times, in
+    /// ascending order.
     ///
-    /// A long gap between two backups may come from a clock that has jumped ahead, and all earlier backups would expire
-    /// at once. So the time stays at the start of such a gap for a day, in which the clock can be corrected.
+    /// A long gap between two backups may mean that the clock has jumped ahead, which would make all earlier backups
+    /// expire at once. For a day after such a gap we therefore return the gap's start, leaving time to correct the
+    /// clock.
     pub fn prune_time(&self, times: &[i64], now: i64) -> i64 {
         let mut times: Vec<i64> = times.iter().copied().filter(|time| *time <= now).collect();
         times.push(now);
@@ -52,11 +54,11 @@ impl Schedule {
         times.windows(2).find(is_new_gap).map_or(now, |pair| pair[0])
     }
 
-    /// How long the member `own` waits in each period. `running` are the other members that it is connected to. The
-    /// followers are first, by ID, and the leader is last.
+    /// How long the member `own` waits for its turn in each period. `running` lists the other members that it is
+    /// connected to. Followers go first, in order of ID, and the leader goes last.
     pub fn delay(&self, own: MemberId, leader: MemberId, running: &[MemberId]) -> Duration {
         let earlier = Schedule::place(own, leader, running);
-        // The last turn begins in the first half of the period.
+        // Shorten the turns if necessary, so that the last one starts no later than halfway through the period.
         TURN_MAX.min(self.interval() / (2 * running.len().max(1)) as u32) * earlier
     }
 

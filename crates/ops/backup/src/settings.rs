@@ -11,17 +11,17 @@ use crate::location::Location;
 use crate::retention::Policy;
 use crate::schedule::Schedule;
 
-/// The checked settings.
+/// A member's validated backup settings.
 pub struct Settings {
     /// The target.
     pub location: Location,
-    /// Its URL with all options, for another [`Location::open`].
+    /// The target's full URL, including options, as accepted by [`Location::open`].
     pub target: String,
-    /// The periods of backups.
+    /// The schedule for full backups.
     pub schedule: Schedule,
-    /// `None` without a log archive.
+    /// The schedule for log uploads, or `None` if the log archive is turned off.
     pub log_schedule: Option<Schedule>,
-    /// The size up to which WAL segments wait for the log archive.
+    /// How many bytes of WAL segments the member retains while they wait to be archived.
     pub log_hold_bytes: u64,
     /// The options of each backup.
     pub options: StoreOptions,
@@ -34,7 +34,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// `None` without `--backup-target`. A target that cannot be reached is no error.
+    /// Validates the settings, or returns `None` if `--backup-target` isn't set. The target need not be reachable.
     ///
     /// # Errors
     /// [`Error::Settings`] names the invalid flag.

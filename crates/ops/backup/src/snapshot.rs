@@ -1,4 +1,5 @@
-//! A checked snapshot in a local file. The file has no name, so a killed process leaves no unencrypted data behind.
+//! A validated snapshot in a local temporary file. The file has no name in the file system, so a killed process leaves
+//! no unencrypted data behind.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -54,7 +55,7 @@ impl Snapshot {
         let rows = db.snapshot();
         let hash = mvcc::hash_kv_of_file(&rows, Revision::ZERO)?;
         let (index, term) = schema::consistent_index(&rows)?;
-        // The hash covers only keys, and a member cannot start if these rows are invalid.
+        // Decode these buckets too, because the hash only covers keys and a member can't start if they are invalid.
         schema::leases(&rows)?;
         schema::alarms(&rows)?;
         let content = Content {
@@ -69,13 +70,14 @@ impl Snapshot {
         Ok(Snapshot { file, db, content })
     }
 
-    /// Turns the local file into a data file that takes entries.
+    /// Strips the checksum and opens the file for replaying entries.
     pub(crate) fn into_replayer(self, work_dir: &Path) -> Result<Replayer, Error> {
         drop(self.db);
         self.file
             .set_len(self.content.bytes - CHECKSUM_BYTES)
             .map_err(Error::work_dir(work_dir))?;
-        // The leases keep their stored TTLs. Each log file has the rules for its entries.
+        // A minimum TTL of 0 leaves the stored leases unchanged. Each log file later supplies the rules for its own
+        // entries.
         Replayer::open(
             Path::new(&path_of(&self.file)),
             Rules {
@@ -113,7 +115,7 @@ impl Snapshot {
         self.db.snapshot()
     }
 
-    /// The bytes from the start, as `etcdctl snapshot save` writes them.
+    /// Rewinds the file and returns it for reading. The format is that of `etcdctl snapshot save`.
     pub fn reader(&self) -> io::Result<&File> {
         (&self.file).rewind()?;
         Ok(&self.file)

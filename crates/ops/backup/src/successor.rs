@@ -1,5 +1,5 @@
-//! The records of recoveries, in `<cluster ID>/successors/` of a target. Each recovery writes a file of its own, and then
-//! lists the folder. So at least one of two concurrent recoveries notices the other.
+//! Records which clusters were recovered from this one, in `<cluster ID>/successors/` in the target. Each recovery
+//! writes its own file before listing the folder, so if two recoveries run at once, at least one notices the other.
 
 use std::io::Read;
 
@@ -12,7 +12,7 @@ use crate::error::Error;
 const RECORD_BYTES_MAX: u64 = 16 << 10;
 const SUCCESSORS_MAX: usize = 1000;
 
-/// A cluster that `recover` has made from another one.
+/// A cluster that `recover` created from another cluster.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Successor {
     /// The ID of the new cluster. It is the name of the file.
@@ -25,8 +25,8 @@ pub struct Successor {
 }
 
 impl Archive {
-    /// The successors of this cluster, their successors, and so on. A record with invalid content counts, and has only
-    /// its cluster ID.
+    /// Lists this cluster's successors, their successors, and so on. A record that can't be parsed is still listed,
+    /// with only its cluster ID filled in.
     pub fn successors(&self) -> Result<Vec<Successor>, Error> {
         let (mut all, mut pending) = (Vec::<Successor>::new(), vec![self.cluster_id]);
         while let Some(cluster_id) = pending.pop() {

@@ -2,8 +2,8 @@
 
 use std::io::{self, Read};
 
-/// A place for files. Paths are relative, with `/` between their parts. A missing file is
-/// [`io::ErrorKind::NotFound`], and a refused request is [`io::ErrorKind::PermissionDenied`].
+/// Storage for backup files. Paths are relative and separated by `/`. Implementations must report a missing file as
+/// [`io::ErrorKind::NotFound`], and a refused request as [`io::ErrorKind::PermissionDenied`].
 pub trait Target: Send + Sync {
     /// Stores a file durably. The file appears under its path only when it is complete.
     fn write(&self, path: &str, content: &mut dyn Read) -> io::Result<()>;
@@ -17,7 +17,8 @@ pub trait Target: Send + Sync {
     /// Deletes a file.
     fn delete(&self, path: &str) -> io::Result<()>;
 
-    /// Deletes a folder if it is empty. A bucket has no empty folders.
+    /// Deletes a folder if it is empty. The default does nothing, which suits buckets because they have no real
+    /// folders.
     fn delete_empty_folder(&self, _folder: &str) {}
 }
 

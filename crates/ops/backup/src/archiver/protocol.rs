@@ -110,7 +110,7 @@ pub struct Observation {
 }
 
 impl Observation {
-    /// Otherwise the member's data may be old, so it takes no turn.
+    /// Whether the member is ready and has a leader. If not, its data may be stale, so it skips its turns.
     pub(super) fn is_connected(&self) -> bool {
         self.is_ready && self.leader != MemberId::NONE
     }

@@ -1,5 +1,11 @@
-//! Restores a moment: downloads a backup, and replays the log files after it. A moment that the target doesn't cover is
-//! an error, so that nobody gets older data than they asked for.
+//! Point-in-time recovery: downloads a backup and replays the log files that follow it, up to the requested moment.
+//!
+//! If a backup is damaged, the replay starts from an older one and arrives at the same state. If the target doesn't
+//! cover the moment at all, the restore fails and names the closest alternative, so that nobody silently gets older
+//! data than they asked for.
+//!
+//! `replay` applies the log files. `find` uses it to search for the changes to a key, and `verify` to check the
+//! archive.
 
 mod find;
 mod replay;
@@ -34,7 +40,7 @@ pub struct Restorer<'a> {
     pub inventory: &'a Inventory,
     /// The private keys for encrypted files.
     pub identities: &'a [Identity],
-    /// The directory for unnamed files. It needs space for twice the data.
+    /// The directory for temporary files. It needs space for two copies of the data.
     pub work_dir: &'a Path,
     /// Receives the progress of downloads.
     pub progress: OnProgress<'a>,
@@ -48,13 +54,14 @@ pub struct Restored {
     pub time: i64,
     /// The backup at which the replay began.
     pub base: BackupId,
-    /// Sentences that the operator must see, for example about a damaged backup that was skipped.
+    /// Warnings that must be shown to the operator, for example that a damaged backup was skipped.
     pub notes: Vec<String>,
-    /// Whether the target has later data that is damaged. Only [`Moment::Latest`] has such a result.
+    /// Whether the restore stopped short because later data in the target is damaged. This only happens with
+    /// [`Moment::Latest`].
     pub is_partial: bool,
 }
 
-/// Selects one of the states with the same revision. They may differ in leases, users and members.
+/// Whether to stop at the first or the last state with a given revision. These may differ in leases, users and members.
 #[derive(Clone, Copy)]
 enum Stop {
     First,
@@ -65,7 +72,7 @@ impl Restorer<'_> {
     /// Restores a moment. If a backup is damaged, the replay begins at an older one.
     ///
     /// # Errors
-    /// [`Error::Unreachable`] names the reason and the closest moment that can be restored.
+    /// Returns [`Error::Unreachable`] if the moment can't be restored, with the reason and the closest moment that can.
     pub fn restore(&self, moment: &Moment) -> Result<Restored, Error> {
         let (spans, mut notes) = (self.inventory.spans(), Vec::new());
         let mut restored = match moment {
@@ -81,7 +88,7 @@ impl Restorer<'_> {
                     "The last change of the key in the target is revision {revision}, before {}.",
                     format_time(time)
                 ));
-                // A later history may have used the revision again.
+                // Ignore later spans, because a later history may have reused the revision number.
                 let earlier = spans
                     .iter()
                     .rposition(|span| span.from.time <= time)
@@ -104,7 +111,7 @@ impl Restorer<'_> {
     fn latest(&self, spans: &[Span<'_>], notes: &mut Vec<String>) -> Result<Restored, Error> {
         let (inventory, mut spans) = (self.inventory, spans);
         let newest = inventory.catalog.select("latest")?;
-        // The backups alone do not show the loss of data that only log files have.
+        // Check the log archive for a reset too, since comparing backups misses lost data that is only in log files.
         for gap in inventory
             .gaps()
             .iter()
@@ -145,7 +152,7 @@ impl Restorer<'_> {
         }
         let mut best =
             best.ok_or_else(|| Error::Unreachable(format!("no backup is intact. {}", notes.join(" "))))?;
-        // A backup of `backup now` is no base for a replay, but may be later than the damage.
+        // A manual backup can't start a replay, but it may be newer than the damage that stopped ours.
         if best.is_partial
             && let Some(entry) = inventory.backup_after(Some(best.point()), time)
         {
@@ -187,11 +194,11 @@ impl Restorer<'_> {
         }
     }
 
-    /// Refuses a time after `closest`, the last state before it, unless the target proves that the cluster was idle in
-    /// between. Missing log files are no such proof, because uploads may have failed.
+    /// Checks that the cluster was idle between `closest`, the last known state, and `time`. This takes a later backup
+    /// with the same state. The absence of log files proves nothing, because uploads may have failed.
     fn check_unchanged(&self, closest: Point, time: i64) -> Result<(), Error> {
         let inventory = self.inventory;
-        // Changes that the target has lost at its end are missing from all later moments, too.
+        // If the newest log files are lost, the gap also affects every time after them.
         let lost_end = inventory.stranded().filter(|end| end.index > closest.index);
         let gap = inventory.gaps().into_iter().find(|gap| {
             (gap.from.time..gap.to.time).contains(&time) || Some(gap.to) == lost_end && gap.from.time <= time
@@ -321,8 +328,8 @@ impl Restorer<'_> {
         )))
     }
 
-    /// Only applying an entry shows whether it creates a revision. So one replay finds the entry of the next revision,
-    /// and a second one stops before it.
+    /// Restores the last state with this revision. Only applying an entry shows whether it creates a revision, so a
+    /// first replay finds the entry that creates the next revision, and a second replay stops just before that entry.
     fn last_of_revision(
         &self,
         span: &Span<'_>,
@@ -352,14 +359,15 @@ impl Restorer<'_> {
             .rev()
             .filter(|(point, _)| point.index <= goal.index && point.revision <= goal.revision)
             .collect();
-        // A backup whose hash the members have contradicted is the last choice.
+        // Prefer any other backup to an unverified backup for which a member reported a different hash.
         bases.sort_by_key(|(_, entry)| {
             entry
                 .manifest()
                 .is_some_and(|manifest| manifest.comparison.is_contradicted())
         });
         for (point, entry) in bases {
-            // After --force-new-cluster, a chain may continue from an entry before the last backup of the old history.
+            // Check that the log files really continue this backup. After `--force-new-cluster`, a chain may continue
+            // from an entry that precedes the old history's last backup.
             match Entries::new(self.archive, &span.files, *point, |file| self.open(file)).next_entry() {
                 Err(Error::Fork { .. }) => {
                     notes.push(format!(
@@ -445,7 +453,8 @@ impl Restored {
     }
 }
 
-/// Turns damage into a note. A target that fails for a moment must not lead to older data, so other errors stay.
+/// Skips a damaged file with a warning. Other errors propagate, because a transient storage failure must not cause a
+/// fallback to older data.
 fn skip_damage<T>(result: Result<T, Error>, notes: &mut Vec<String>) -> Result<Option<T>, Error> {
     match result {
         Err(error) if error.is_damage() => {

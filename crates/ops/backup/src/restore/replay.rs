@@ -1,4 +1,5 @@
-//! Applies the log files of a span to one of its backups, and compares the revision with each time mark.
+//! Replays a span's log files on top of one of its backups. At each time mark, the store's revision must equal the
+//! revision that the cluster had, so a replay that diverges is caught early.
 
 use mvcc::Event;
 use types::{LogIndex, Revision};
@@ -46,7 +47,7 @@ pub(super) struct Replay<'a> {
 }
 
 impl Restorer<'_> {
-    /// Prepares a replay from a backup. `goal` only gives the progress its total.
+    /// Prepares a replay from a backup. `goal` is only used to compute the total for progress reports.
     pub(super) fn replay<'a>(
         &'a self,
         span: &Span<'a>,
@@ -75,8 +76,8 @@ impl Restorer<'_> {
 }
 
 impl Replay<'_> {
-    /// Applies entries, and passes each event with the time of its mark to `on_event`. After [`Error::Damaged`] and
-    /// [`Error::Fork`], the replayer still has a state that the cluster had.
+    /// Applies entries until `goal` is reached, calling `on_event` with each event and its mark's time. After
+    /// [`Error::Damaged`] or [`Error::Fork`], the replayer still holds a valid earlier state of the cluster.
     pub(super) fn run(&mut self, goal: Goal, on_event: &mut dyn FnMut(i64, &Event)) -> Result<(), Error> {
         while !goal.is_reached(&self.reached) {
             let (batch, mark) = self.next_batch(goal)?;
@@ -108,7 +109,7 @@ impl Replay<'_> {
         Ok(())
     }
 
-    /// The next entries, up to their mark at most.
+    /// Reads the next batch of entries. A batch never extends past a time mark or the goal's index.
     fn next_batch(&mut self, goal: Goal) -> Result<(Vec<wal::Entry>, Mark), Error> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         loop {

@@ -1,5 +1,5 @@
-//! Checks log files by a replay. A quorum has confirmed the hash of each verified backup, so a replay that arrives at
-//! that hash has the keys of the cluster.
+//! Verifies the log archive by replaying it. A quorum has confirmed each verified backup's hash, so a replay that
+//! reproduces that hash has the same keys and values as the cluster had.
 
 use types::Revision;
 
@@ -10,11 +10,12 @@ use crate::inventory::Span;
 use crate::point::Point;
 
 impl Restorer<'_> {
-    /// Replays a span to its end: from its first backup if `is_whole`, and otherwise from the one before its last.
-    /// Returns the first state, and the number of backups whose hash the replay has reproduced.
+    /// Replays a span to its end, starting from its first backup if `is_whole` is set and from its second-to-last
+    /// backup otherwise. Returns the starting point and the number of backups whose hash the replay reproduced.
     ///
     /// # Errors
-    /// After [`Error::NoKey`], the log files are known to match their checksums.
+    /// Fails if a file is damaged or the replay diverges. [`Error::NoKey`] is only returned after the log files'
+    /// checksums have been verified.
     pub fn verify(&self, span: &Span<'_>, is_whole: bool) -> Result<(Point, usize), Error> {
         let skipped = if is_whole {
             0
@@ -38,7 +39,7 @@ impl Restorer<'_> {
         for (point, entry) in &span.bases[skipped + 1..] {
             replay.run(Goal::index(point.index), &mut |_, _| {})?;
             let store = replay.replayer.machine().store();
-            // The hash of a store without keys depends on the progress of its compaction.
+            // Skip the comparison for an empty store, whose hash depends on how far its compaction has progressed.
             let Some(manifest) = entry
                 .manifest()
                 .filter(|manifest| manifest.comparison.verified && store.keys() > 0)

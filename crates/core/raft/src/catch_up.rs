@@ -1,5 +1,6 @@
-//! Reads old entries from the WAL for a follower that was sent a snapshot. Entries that were written while the snapshot
-//! was on its way need neither be kept in memory nor replaced by another snapshot.
+//! Catch-up reads let a leader serve a follower from the WAL after sending it a snapshot. Without them, the entries
+//! written during the transfer would have to stay in memory, or the follower would need yet another snapshot. For
+//! example:
 //!
 //! 1. The leader sends a snapshot at index 100 and drops entries from memory as usual.
 //! 2. The follower installs the snapshot. In the meantime, the leader has written entry 5000 and has only 4000 to 5000
@@ -7,8 +8,8 @@
 //! 3. The core asks the caller for the entries from 101 on ([`Raft::take_catch_up_reads`]) and sends them, until the
 //!    follower has reached entry 3999.
 //!
-//! Go keeps such entries in memory without a bound (etcdserver/server.go, inflightSnapshots). Does nothing unless
-//! [`Raft::enable_catch_up_reads`] was called.
+//! etcd instead keeps these entries in memory, without a limit (etcdserver/server.go, inflightSnapshots). Catch-up
+//! reads are off until [`Raft::enable_catch_up_reads`] is called.
 
 use types::{LogIndex, MemberId, Term};
 
@@ -16,7 +17,8 @@ use crate::core::Raft;
 use crate::message::{Entry, MessageKind};
 use crate::output::{CatchUpRead, PeerState, Role};
 
-/// In-flight messages to one member that hold entries from the WAL. Each of them holds its entries in memory.
+/// The limit on in-flight messages to a follower that is catching up. It bounds the memory used by entries read from
+/// the WAL.
 const CATCH_UP_INFLIGHT_MAX: usize = 4;
 
 impl Raft {
@@ -26,12 +28,13 @@ impl Raft {
         self.catch_up_enabled = true;
     }
 
-    /// Takes the reads that the core wants to be done.
+    /// Takes the pending WAL reads, which the caller must carry out.
     pub fn take_catch_up_reads(&mut self) -> Vec<CatchUpRead> {
         std::mem::take(&mut self.catch_up_reads)
     }
 
-    /// Whether this member is the leader, and the other one still lacks entries that are no longer in memory.
+    /// Whether this member is the leader and `id`, which was sent a snapshot, still needs entries that are no longer in
+    /// memory.
     #[must_use]
     pub fn needs_catch_up_reads(&self, id: MemberId) -> bool {
         let peer = self.position(id).map(|position| &self.peers[position]);
@@ -39,8 +42,8 @@ impl Raft {
             && peer.is_some_and(|peer| peer.catch_up_from.is_some() && peer.next < self.log.first())
     }
 
-    /// The members that were sent a snapshot, each with the oldest entry that it may need from the WAL. Only members count
-    /// that have responded since the leader last checked its quorum.
+    /// Lists the members that were sent a snapshot, each with the oldest index that it may need from the WAL. Members
+    /// that haven't responded since the leader's last quorum check are left out.
     pub fn catch_up_indexes(&self) -> impl Iterator<Item = (MemberId, LogIndex)> {
         let active = self
             .peers
@@ -49,8 +52,8 @@ impl Raft {
         active.filter_map(|peer| Some((peer.id, peer.catch_up_from?.max(peer.matched))))
     }
 
-    /// Takes the entries that follow `read.previous`, in order and without a gap. No entries mean that the WAL no
-    /// longer has them: the follower then gets another snapshot.
+    /// Completes a read. `entries` must be the consecutive entries that follow `read.previous`. Pass an empty list if
+    /// the WAL no longer has them, and the follower will get another snapshot.
     pub fn catch_up_read_done(&mut self, read: CatchUpRead, entries: Vec<Entry>) {
         let Some(position) = self.position(read.id) else {
             return;
@@ -74,8 +77,8 @@ impl Raft {
         self.check();
     }
 
-    /// Asks for a catch-up read if the member's last snapshot covers all entries before it, and sends another snapshot
-    /// otherwise. Returns whether a message was sent.
+    /// Serves a follower whose next entry is no longer in memory. Requests a catch-up read if that entry comes after
+    /// the last snapshot sent to the follower, and sends a new snapshot otherwise. Returns whether a message was sent.
     pub(crate) fn send_catch_up(&mut self, position: usize, even_empty: bool) -> bool {
         let peer = &self.peers[position];
         let previous = peer.next - 1;
@@ -84,7 +87,7 @@ impl Raft {
         }
         let is_busy = peer.state == PeerState::Replicate && peer.inflights.len() >= CATCH_UP_INFLIGHT_MAX;
         if is_busy && even_empty {
-            // If all in-flight messages were lost, the response to an empty message shows it.
+            // Send an empty append, whose response will reveal it if all the in-flight messages were lost.
             self.send_entries(position, self.term, Vec::new());
             self.peers[position].paused = true;
             return true;

@@ -5,17 +5,15 @@ use types::{LogIndex, MemberId, Term};
 use crate::error::{Error, Fatal};
 use crate::message::{ConfState, Entry, EntryKind, HardState};
 
-/// The greatest term and index that a peer may send. Greater numbers are garbage, and smaller ones cannot overflow in
-/// sums.
+/// The highest term or index accepted from a peer. It leaves enough headroom that adding such numbers can't overflow.
 pub(crate) const NUMBER_MAX: u64 = u64::MAX >> 2;
 
-/// The settings of a member. [`Config::new`] gives those of etcd.
+/// A member's Raft settings. [`Config::new`] returns etcd's defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// The ID of this member; never [`MemberId::NONE`].
     pub id: MemberId,
-    /// The number of ticks without a leader after which a member campaigns. The actual number is drawn from `[n, 2n -
-    /// 1]`.
+    /// The election timeout in ticks. A member campaigns after a random `n` to `2n - 1` ticks without a leader.
     pub election_ticks: u32,
     /// The number of ticks between two heartbeats of a leader; less than `election_ticks`.
     pub heartbeat_ticks: u32,
@@ -34,9 +32,9 @@ pub struct Config {
     pub inflight_messages_max: usize,
     /// The maximum size of the in-flight entries to one follower; at least `message_bytes_max`.
     pub inflight_bytes_max: u64,
-    /// The maximum size of the proposals that are not committed yet. The leader drops more.
+    /// The maximum total size of uncommitted proposals. The leader drops proposals beyond it.
     pub uncommitted_bytes_max: u64,
-    /// The maximum number of waiting read requests. The leader drops more.
+    /// The maximum number of waiting read requests. The leader drops requests beyond it.
     pub reads_max: usize,
 }
 
@@ -89,31 +87,33 @@ impl Config {
     }
 }
 
-/// The longest election timeout: one day in milliseconds. Sums of ticks cannot overflow.
+/// The longest election timeout, which is one day at a tick per millisecond. The limit keeps tick arithmetic from
+/// overflowing.
 const ELECTION_TICKS_MAX: u32 = 86_400_000;
 
 /// The state that a member finds on its disk when it starts. All fields are zero for a member that joins a running
 /// cluster.
 ///
-/// The two ways in which etcd restarts a member are both possible:
+/// Both of etcd's ways to restart a member are supported:
 ///
-/// - etcd 3.5 and 3.6 start from the snapshot: `conf_state` is the membership of the snapshot, and `applied` its index.
-///   All entries after the snapshot come out again as committed, and the caller passes each membership change to
+/// - etcd 3.5 and 3.6 start from the snapshot, so `conf_state` is the snapshot's membership and `applied` is its index.
+///   All later committed entries are delivered again, and the caller passes each membership change to
 ///   [`crate::Raft::apply_conf_change`].
-/// - etcd 3.7 starts from the data file: `conf_state` is the membership at the consistent index, and `applied` is that
-///   index. `applied` may also be the index of the snapshot; then the caller passes only those membership changes to
-///   `apply_conf_change` that follow the consistent index.
+/// - etcd 3.7 starts from the data file, so `conf_state` is the membership at the consistent index and `applied` is
+///   that index. `applied` may also be the snapshot's index, in which case the caller must only pass on the membership
+///   changes after the consistent index.
 ///
-/// A new cluster can be described in the same way: entries 1 to n add the members in term 1, `hard_state` is {1, 0, n},
-/// `conf_state` has the n voters, and `applied` is n. [`crate::Raft::bootstrap`] is another way.
+/// This type can also describe a new cluster, as an alternative to [`crate::Raft::bootstrap`]. Entries 1 to n add the
+/// members in term 1, `hard_state` has term 1, no vote and commit index n, `conf_state` has the n voters, and `applied`
+/// is n.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Restored {
-    /// Term, vote and commit index. Values that a crash may have left too low are raised:
+    /// The term, vote and commit index. A crash may have left two of them too low, so they are corrected:
     ///
-    /// - The commit index to `applied` and to the index of the snapshot. It is not synced for its own sake, and applied
-    ///   entries are committed.
-    /// - The term to that of the last entry. A crash may keep the entries of a write and lose its hard state. The
-    ///   member cannot have sent a vote in that term, because a vote leaves only after the hard state is synced.
+    /// - The commit index is raised to `applied` and to the snapshot's index, since applied entries must be committed.
+    ///   It can lag because a change to it alone doesn't trigger a sync.
+    /// - The term is raised to the last entry's term, since a crash can keep a write's entries but lose its hard state.
+    ///   The member can't have sent a vote in that term, because votes are only sent after the hard state is synced.
     pub hard_state: HardState,
     /// The membership at the snapshot or at the consistent index; see above.
     pub conf_state: ConfState,
@@ -123,7 +123,8 @@ pub struct Restored {
     pub snapshot_term: Term,
     /// The entries after the snapshot, without a gap. All of them are durable.
     pub entries: Vec<Entry>,
-    /// The last entry that must not come out as committed again. A value below `snapshot_index` is raised to it.
+    /// The last applied entry. Only later entries are delivered as committed. A value below `snapshot_index` is raised
+    /// to it.
     pub applied: LogIndex,
 }
 

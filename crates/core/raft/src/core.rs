@@ -15,20 +15,21 @@ use crate::read_queue::ReadQueue;
 
 /// The consensus state of one member. The [crate documentation](crate) lists the duties of the caller.
 ///
-/// Several calls may go in before one [`Raft::poll`], and then share its write. No call blocks.
+/// You can make several calls before one [`Raft::poll`], and their changes will share one WAL write. No call blocks.
 #[derive(Debug)]
 pub struct Raft {
     pub(crate) config: Config,
     pub(crate) term: Term,
     pub(crate) vote: MemberId,
-    /// The term of the last durable hard state. The member may be leader only in this term.
+    /// The term of the last durable hard state. A member may only lead once this has caught up with `term`.
     pub(crate) durable_term: Term,
     pub(crate) leader: MemberId,
     pub(crate) role: Role,
     pub(crate) log: Log,
     /// The members, sorted by ID. Those that are not learners are voters.
     pub(crate) peers: Vec<Progress>,
-    /// The index of the received snapshot that the members were last taken from.
+    /// The index of the last snapshot received from a leader, which replaced the membership. Membership changes up to
+    /// this index are ignored.
     pub(crate) members_index: LogIndex,
 
     /// Ticks since the last election timeout, or since the last message of the leader.
@@ -43,10 +44,10 @@ pub struct Raft {
     /// The highest index at which there may be a membership change. The next change must wait until this index is
     /// applied.
     pub(crate) pending_conf_index: LogIndex,
-    /// The size of the proposals that this leader took in its term and that are not committed.
+    /// The total size of the uncommitted proposals that this leader has accepted in its term.
     pub(crate) uncommitted_bytes: u64,
     pub(crate) reads: ReadQueue,
-    /// Memory for [`Raft::reached`], which would allocate otherwise.
+    /// A reusable buffer that saves [`Raft::reached`] from allocating.
     pub(crate) scratch: Vec<u64>,
 
     /// Messages to send. `true` means that the message waits for the disk; see [`Raft::send_durably`].
@@ -56,7 +57,7 @@ pub struct Raft {
     pub(crate) catch_up_enabled: bool,
     /// The catch-up reads that the caller has not taken yet.
     pub(crate) catch_up_reads: Vec<CatchUpRead>,
-    /// The states in the last output, to notice changes.
+    /// The states last reported by `poll`, for detecting changes.
     reported_hard_state: HardState,
     reported_soft_state: SoftState,
 }
@@ -116,10 +117,10 @@ impl Raft {
 
     /// Starts a member of a new cluster. `members` has the ID and the encoded membership change of each member.
     ///
-    /// The raft log begins with these changes, in term 1, as committed entries that are already in effect for the core
-    /// (go: bootstrap.go). The first [`Output`] has them, with the hard state {1, 0, n}. They then come out as
-    /// committed, and may be passed to [`Raft::apply_conf_change`] once more. [`Raft::campaign`] has an effect as soon
-    /// as they are applied.
+    /// The log starts with these changes as committed entries of term 1, and they take effect in the core at once (go:
+    /// bootstrap.go). The first [`Output`] asks the caller to persist them. They are also delivered as committed
+    /// entries, and passing them to [`Raft::apply_conf_change`] again is harmless. [`Raft::campaign`] only works once
+    /// they have been applied.
     pub fn bootstrap(config: Config, members: Vec<(MemberId, Bytes)>) -> Result<Raft, Error> {
         if members.is_empty() {
             return Err(Error::Config("a cluster begins with at least one member"));
@@ -169,8 +170,8 @@ impl Raft {
         self.check();
     }
 
-    /// Proposes entries with these data, in order and as one batch. Followers forward them. Success does not mean that
-    /// the entries will be committed: they can be lost with the leader.
+    /// Proposes one entry for each payload, in order and as a single batch. A follower forwards them to the leader.
+    /// Success doesn't guarantee a commit, because the entries can be lost if the leader fails.
     pub fn propose(&mut self, data: Vec<Bytes>) -> Result<(), Dropped> {
         if data.is_empty() {
             return Ok(());
@@ -187,8 +188,8 @@ impl Raft {
         result
     }
 
-    /// Proposes an encoded membership change. The leader replaces it by an empty entry while another one is not
-    /// applied, as Go does.
+    /// Proposes an encoded membership change. As in Go, the leader replaces it with an empty entry if an earlier change
+    /// hasn't been applied yet.
     pub fn propose_conf_change(&mut self, data: Bytes) -> Result<(), Dropped> {
         let entry = Entry {
             kind: EntryKind::ConfChange,
@@ -200,16 +201,16 @@ impl Raft {
         result
     }
 
-    /// Asks for the read index of a linearizable read. The answer is a [`ReadState`] with the same context. It never
-    /// comes if a message or the leader is lost: ask again, with another context.
+    /// Requests the read index for a linearizable read. The answer is a [`ReadState`] with the same context. If a
+    /// message is lost or the leader fails, no answer arrives, and the caller should retry with a new context.
     pub fn read_index(&mut self, context: u64) -> Result<(), Dropped> {
         let result = self.handle_read_index(self.config.id, Bytes::copy_from_slice(&context.to_be_bytes()));
         self.check();
         result
     }
 
-    /// The commit index, if this member is the leader, is the only voter, and has committed an entry in its term. A
-    /// read at that index is linearizable. `None`: use [`Raft::read_index`].
+    /// A shortcut for linearizable reads in a single-voter cluster. Returns the commit index if this member is the
+    /// leader and only voter, and has committed an entry in its term. If it returns `None`, use [`Raft::read_index`].
     pub fn lone_commit(&self) -> Option<LogIndex> {
         (self.role == Role::Leader && self.is_lone_voter() && self.has_committed_in_term())
             .then(|| self.log.commit())
@@ -240,17 +241,18 @@ impl Raft {
         self.check();
     }
 
-    /// Drops entries up to this index from memory, but none that is not applied and durable. Returns the index before
-    /// the first entry that is left.
+    /// Drops entries up to this index from memory, keeping any that aren't both applied and durable. Returns the index
+    /// just before the first remaining entry.
     pub fn compact(&mut self, index: LogIndex) -> LogIndex {
         let base = self.log.compact(index);
         self.check();
         base
     }
 
-    /// Takes the work that there is now, if any.
+    /// Takes the pending work, if there is any.
     pub fn poll(&mut self) -> Option<Output> {
-        // A lone voter must have its entries on disk before it applies them: no other member could give them back.
+        // A lone voter must persist entries before applying them, because no other member could restore them after a
+        // crash.
         let own_disk = self.is_lone_voter();
         let hard_state = self.hard_state();
         let soft_state = self.soft_state();
@@ -345,7 +347,7 @@ impl Raft {
         self.log.last()
     }
 
-    /// The term of an entry. `None` if it is neither in memory nor the last one that was dropped.
+    /// The term of an entry. It is only known for the entries in memory and the entry just before them.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.log.term(index)
     }
@@ -434,21 +436,21 @@ impl Raft {
         self.election_timeout = self.config.election_ticks + self.jitter.below(self.config.election_ticks);
     }
 
-    /// Sends a message that does not depend on this member's disk.
+    /// Sends a message without waiting for this member's disk.
     ///
-    /// A leader's appends are such messages, because its own copy counts for the quorum only once it is durable.
-    /// Responses to heartbeats are such messages, because they promise nothing that a restart could break.
+    /// This is safe for a leader's appends, because the leader's own copy only counts towards the quorum once it is
+    /// durable. It is also safe for heartbeat responses, which promise nothing that a restart could break.
     pub(crate) fn send(&mut self, message: Message) {
         debug_assert_ne!(message.to, self.config.id, "a member sends no message to itself");
         self.messages.push((message, false));
     }
 
-    /// Sends a message that promises something: that entries are stored, or that this member has voted. The message waits
-    /// until all changes so far to the raft log, the term and the vote are durable. It does not wait for the commit index,
-    /// which is never synced for its own sake. Pre-votes and refusals promise nothing, but wait in the same way.
+    /// Sends a message once all changes so far to the log, the term and the vote are durable. This is required for
+    /// messages that promise that entries are stored or that this member has voted. Pre-votes and refusals promise
+    /// nothing, but are treated the same way. Changes to the commit index alone are never waited for.
     ///
-    /// A request for votes promises "I vote for myself in this term". In Go's asynchronous mode it leaves at once, and
-    /// then one member can lead the same term twice:
+    /// A vote request also makes a promise: "I vote for myself in this term". Go's asynchronous mode sends it at once,
+    /// which lets a member lead the same term twice:
     ///
     /// 1. The candidate asks for votes in term 5 and is elected, before its own vote is durable.
     /// 2. It appends entries in term 5 and sends them to some of the others.
@@ -456,7 +458,7 @@ impl Raft {
     /// 4. It campaigns in term 5 again and wins. Its raft log now has other entries for the same indexes and the same
     ///    term.
     ///
-    /// etcd does not use that mode and writes first.
+    /// etcd isn't affected, because it doesn't use that mode and always writes before sending.
     pub(crate) fn send_durably(&mut self, message: Message) {
         debug_assert_ne!(message.to, self.config.id, "a member sends no message to itself");
         self.messages.push((message, true));
@@ -467,8 +469,8 @@ impl Raft {
         Message::new(kind, to, self.config.id, self.term)
     }
 
-    /// Checks the rules that hold between any two calls. Those that protect data are cheap and checked in release builds,
-    /// too. The others only concern the progress of the members.
+    /// Checks the invariants that hold between any two calls. Those that protect data are cheap, so they are also
+    /// checked in release builds. The rest are only checked in debug builds.
     pub(crate) fn check(&self) {
         self.log.check();
         let (term, durable_term, last_term) = (self.term, self.durable_term, self.log.last_term());

@@ -69,7 +69,7 @@ impl Raft {
         self.peer(self.config.id).is_some_and(|own| !own.learner) && !self.log.is_restoring()
     }
 
-    /// Starts a campaign if this member may. It may not while a committed membership change is not applied: it would
+    /// Starts a campaign if this member is eligible. It must first apply all committed membership changes, or it would
     /// count the votes of the wrong members.
     pub(crate) fn hup(&mut self, transfer: bool) {
         if self.role == Role::Leader || !self.is_promotable() || self.log.has_unapplied_conf_change() {
@@ -107,8 +107,8 @@ impl Raft {
             self.send_durably(message);
         }
         if campaign == Campaign::Pre {
-            // A pre-vote promises nothing, so the member's own one counts at once. Its own vote counts when `persisted`
-            // has reported it.
+            // A pre-vote promises nothing, so the member's own pre-vote counts at once. Its real vote only counts once
+            // `persisted` has reported it as durable.
             self.record_vote(self.config.id, true);
             self.count_votes();
         }
@@ -143,8 +143,8 @@ impl Raft {
         );
         match (result, self.role) {
             (VoteResult::Won, Role::PreCandidate) => self.start(Campaign::Election),
-            // The votes may arrive before `persisted` reports this member's own vote: the requests leave from the
-            // thread that syncs the WAL, as soon as it has.
+            // The other votes can arrive before `persisted` reports our own, because the thread that syncs the WAL
+            // sends the requests right after the sync. Don't lead until that report has arrived.
             (VoteResult::Won, Role::Candidate) if self.durable_term == self.term => {
                 self.become_leader();
                 self.broadcast_append();
@@ -202,7 +202,7 @@ impl Raft {
         self.vote = self.config.id;
     }
 
-    /// Keeps term and vote, unlike a candidacy.
+    /// Unlike a candidate, a pre-candidate keeps its term and vote.
     fn become_pre_candidate(&mut self) {
         debug_assert_ne!(self.role, Role::Leader, "a leader does not campaign");
         self.reset_votes();
@@ -222,10 +222,11 @@ impl Raft {
             own.become_replicate();
             own.recent_active = true;
         }
-        // One of the entries that are not applied yet may be a membership change. Waiting for all of them is cheaper
-        // than searching.
+        // Any unapplied entry could be a membership change. Holding back new changes until all of them are applied is
+        // cheaper than searching the log.
         self.pending_conf_index = self.log.last();
-        // Entries of earlier terms are committed together with the first entry of this term.
+        // Append an empty entry, because entries from earlier terms can only be committed along with an entry of this
+        // term.
         self.append_own(vec![Entry::default()]);
     }
 

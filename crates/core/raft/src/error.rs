@@ -1,9 +1,9 @@
-//! The errors of the core, by what the caller has to do about them.
+//! The core's errors, grouped by how the caller should react.
 
 use thiserror::Error;
 use types::{LogIndex, MemberId};
 
-/// A proposal or read request that was not taken. It had no effect, and the caller may try again later.
+/// Why a proposal or read request was refused. It had no effect, and the caller may try again later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Dropped {
     /// This member knows no leader. Try again after a change of [`crate::SoftState`].
@@ -26,7 +26,7 @@ pub enum Dropped {
 /// An error after which the member must stop. Its raft log and commit index have not changed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Fatal {
-    /// The raft log or a snapshot has a membership change of the second format, which no etcd writes.
+    /// The log or a snapshot uses joint consensus (`ConfChangeV2`), which etcd never writes.
     #[error("a joint configuration or ConfChangeV2 at index {index}: written by something that is not etcd")]
     JointConsensus {
         /// The index of the entry or the snapshot.
@@ -73,7 +73,7 @@ pub enum Error {
     /// The proposal or read request was not taken. The caller may try again later.
     #[error("dropped: {0}")]
     Dropped(#[from] Dropped),
-    /// A response from a member that this one does not know. It was ignored; this is normal after a removal.
+    /// A response came from an unknown member and was ignored. This is normal after a member has been removed.
     #[error("response from {0:x}, which is not a member")]
     UnknownPeer(MemberId),
     /// A message that no correct member sends. It was ignored and changed nothing.

@@ -1,7 +1,7 @@
 //! Assertions that stay on in release builds.
 //!
-//! A member that breaks one of its own rules must stop: it would lose data without notice. Bad input is something else:
-//! no file, message or setting may reach such an assertion. It gets an [`crate::Error`].
+//! A member that breaks one of its own invariants must stop, or it could silently lose data. These assertions are only
+//! for bugs in this crate. A bad file, message or setting must produce a [`crate::Error`] instead.
 
 /// Like [`assert!`], and says what the operator should do.
 macro_rules! invariant {

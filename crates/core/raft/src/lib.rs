@@ -1,37 +1,40 @@
-//! The raft consensus algorithm, without I/O, clocks or threads, by the rules of etcd's raft.
+//! The Raft consensus algorithm as a pure state machine, compatible with etcd's implementation.
 //!
-//! [`Raft`] is a plain struct that decides what one member of a cluster has to do. Events go in by method calls: time
-//! passes ([`Raft::tick`]), a message arrives ([`Raft::step`]), a client wants to write ([`Raft::propose`]) or to read
-//! ([`Raft::read_index`]). The work that follows from them comes out of [`Raft::poll`] as an [`Output`]. The crate
-//! never opens a file or a socket, never reads a clock, and does not know what the entries mean.
+//! [`Raft`] is a plain struct that decides what one member of a cluster has to do. You feed it events by calling
+//! methods when time passes ([`Raft::tick`]), a message arrives ([`Raft::step`]), or a client wants to write
+//! ([`Raft::propose`]) or read ([`Raft::read_index`]). [`Raft::poll`] then returns the resulting work as an [`Output`].
+//!
+//! The crate has no I/O, clocks or threads, and doesn't interpret the entries, so its behaviour is deterministic and
+//! can be simulated. It follows the same rules as etcd's Go library because members of both kinds must work together in
+//! one cluster.
 //!
 //! To read the implementation, start with the public methods in `core`. `step` dispatches incoming messages to the
 //! rules in `election`, `replication` and `read_index`, and `membership` handles changes to the cluster. `log` holds
-//! the entries that are in memory, and `progress` is what a leader knows about each follower.
+//! the entries that are in memory, `progress` tracks what a leader knows about each follower, and `catch_up` serves
+//! lagging followers from the WAL.
 //!
 //! # The caller's duties
 //!
-//! After each batch of calls, call [`Raft::poll`] until it returns `None`. For each [`Output`], in the order in which
-//! they came:
+//! After each batch of calls, call [`Raft::poll`] until it returns `None`, and process the outputs in order:
 //!
-//! 1. **Persist.** Write `snapshot`, then `entries`, then `hard_state` to the WAL. If `write` has a number, sync the
-//!    WAL and report the number by [`Raft::persisted`]. Without a number no sync is needed.
-//! 2. **Send** `messages` in their order. A message whose `after` is not 0 promises something that is in the WAL: it
-//!    may leave only when the write with that number, and all writes before it, are synced. A message of kind
-//!    [`MessageKind::Snapshot`] needs the caller to add the snapshot; report by [`Raft::report_snapshot`] whether it
-//!    arrived.
-//! 3. **Install** `snapshot` in the application, then call [`Raft::snapshot_installed`]. The installed state must not
-//!    become durable before the write with the snapshot is synced, or the member could not restart from its WAL.
-//! 4. **Apply** `committed` in order, each entry once. Pass each membership change to [`Raft::apply_conf_change`], then
-//!    report progress by [`Raft::applied`]. Until [`Raft::durable_index`] has reached an entry, its effects must not
-//!    become durable.
-//! 5. **Serve** the reads in `read_states`, each as soon as its index is applied.
+//! 1. **Persist.** Write `snapshot`, then `entries`, then `hard_state` to the WAL. If `write` is set, sync the WAL
+//!    and pass that write number to [`Raft::persisted`]. Otherwise no sync is needed.
+//! 2. **Send** `messages` in order. If a message's `after` isn't 0, hold it back until the write with that number
+//!    and all earlier writes are synced, because it makes a promise about the WAL. For a
+//!    [`MessageKind::Snapshot`] message, attach the snapshot and report the result with [`Raft::report_snapshot`].
+//! 3. **Install** `snapshot` in the application, then call [`Raft::snapshot_installed`]. The installed state must
+//!    not become durable before the snapshot's WAL write is synced, or the member couldn't restart from its WAL.
+//! 4. **Apply** each entry in `committed` once, in order. Pass membership changes to [`Raft::apply_conf_change`],
+//!    then report progress with [`Raft::applied`]. An entry's effects must not become durable until
+//!    [`Raft::durable_index`] has reached it.
+//! 5. **Serve** each read in `read_states` as soon as its index has been applied.
 //!
-//! Persisting, sending and applying may run at the same time, and the next outputs may be polled while earlier writes
-//! are on their way to the disk. Keep the order within each of them, and the waits for the disk in steps 2 to 4.
+//! Persisting, sending and applying may run concurrently, and you may poll again while earlier writes are still in
+//! progress. Each of the three must stay in order, and must respect the waits for the disk in steps 2 to 4.
 //!
-//! From time to time, call [`Raft::compact`] to free memory. If [`Raft::step`] or [`Raft::apply_conf_change`] returns a
-//! [`Fatal`] error, stop the member. To restart it, pass what is in its WAL to [`Raft::new`] as [`Restored`].
+//! Call [`Raft::compact`] from time to time to free memory. If [`Raft::step`] or [`Raft::apply_conf_change`] returns a
+//! [`Fatal`] error, stop the member. To restart a member, pass the contents of its WAL to [`Raft::new`] as
+//! [`Restored`].
 //!
 //! # Example
 //!
@@ -78,22 +81,21 @@
 //! by step, `tests/interactions.rs` runs the Go module's own test scripts, and `cargo xtask mutants raft` checks that
 //! the tests notice defects. The core differs where Go has a gap or trusts its peers:
 //!
-//! - A request for votes leaves only when the candidate's vote for itself is durable. etcd does the same around Go's
-//!   core.
-//! - Committed entries come out before this member's disk has them, if the disks of a quorum do.
+//! - A vote request is only sent once the candidate's own vote is durable. etcd enforces this outside Go's core.
+//! - Committed entries can be applied before they are on this member's disk, as long as a quorum has stored them.
 //! - A write counts as durable as soon as its number is reported, even if a new term has begun since. Entries that were
-//!   replaced in between do not count.
-//! - A lone voter answers reads only after its first commit in the term, because the commit index on its disk may be
-//!   old.
+//!   replaced in the meantime don't count.
+//! - A lone voter only answers reads after its first commit in the term, because the commit index on its disk may be
+//!   stale.
 //! - A removed leader asks the last remaining voter before it answers a read.
-//! - If a membership change makes the quorum smaller, reads that the new quorum has confirmed are answered at once, not
-//!   with the next heartbeat.
-//! - After a restart, applied entries count as committed, and the term is at least that of the last entry.
-//! - A message that no correct member sends is rejected before it changes anything. A leader that contradicts committed
-//!   entries is a fatal error; Go would acknowledge its entries.
-//! - A follower that received a snapshot gets the entries that were written during the transfer from the leader's WAL
+//! - If a membership change shrinks the quorum, reads that the new quorum has confirmed are answered without waiting
+//!   for the next heartbeat.
+//! - After a restart, applied entries count as committed, and the term is at least the last entry's term.
+//! - A message that no correct member would send is rejected before it changes anything. A leader that contradicts
+//!   committed entries causes a fatal error, whereas Go would acknowledge its entries.
+//! - After receiving a snapshot, a follower gets the entries written during the transfer from the leader's WAL
 //!   ([`Raft::enable_catch_up_reads`]).
-//! - A ConfChangeV2 or a joint configuration is a fatal error: no etcd writes one.
+//! - A `ConfChangeV2` or a joint configuration is a fatal error, since etcd never writes either.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 #[macro_use]

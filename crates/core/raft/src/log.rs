@@ -1,24 +1,24 @@
-//! The part of the raft log that is in memory, and how far disk, commit and application have come.
+//! The in-memory part of the Raft log, and the indexes that track how much of it is persisted, committed and applied.
 //!
-//! Never does I/O: entries to persist go out with the number of a write, and the caller reports which numbers are
-//! durable.
+//! This module does no I/O. Entries to persist are handed to the caller in numbered writes, and the caller reports back
+//! which writes are durable. The indexes always keep this order:
 //!
 //! ```text
 //!   base  <=  applied  <=  handed  <=  commit  <=  last        (while a snapshot is installed, base may exceed applied)
 //!             durable  <=  taken               <=  last
 //! ```
 //!
-//! `base` is the entry before the first in memory. Entries up to `handed` were given to the application, and those up
-//! to `taken` to the disk.
+//! `base` is the entry just before the first entry in memory. Entries up to `handed` have been given to the
+//! application, and entries up to `taken` have been given to the caller to persist.
 //!
-//! A write proves only those of its entries that were not replaced since:
+//! A completed write only makes an entry durable if that entry hasn't been replaced since the write began. For example:
 //!
 //! 1. Entries (1, 2, 3) go to the disk as write 1.
 //! 2. A new leader replaces 2 and 3: (2', 3') go to the disk as write 2.
 //! 3. Another leader brings back the old entries: (2, 3) go to the disk as write 3.
 //!
-//! When write 1 is reported, the disk has 2 and 3, but write 2 is about to overwrite them. Only write 3 proves that
-//! they stay. (Go solves the same with terms: see the comment on newStorageAppendRespMsg in rawnode.go.)
+//! When write 1 completes, entries 2 and 3 are on disk, but write 2 is about to overwrite them, so they only become
+//! durable with write 3. Go solves this problem with terms (see the comment on newStorageAppendRespMsg in rawnode.go).
 
 use std::collections::VecDeque;
 
@@ -41,7 +41,8 @@ enum Pending {
 #[derive(Debug)]
 struct Write {
     number: u64,
-    /// The last entry that the write proves.
+    /// The last entry that will be durable when this write completes. It is lowered if entries are replaced in the
+    /// meantime.
     last: LogIndex,
     /// The term in the hard state that the write covers.
     term: Term,
@@ -63,7 +64,7 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// A raft log that is completely on disk. `base` has index and term of the newest snapshot.
+    /// Creates a log whose entries are all on disk already. `base` is the index and term of the newest snapshot.
     pub(crate) fn new(
         base: (LogIndex, Term),
         entries: Vec<Entry>,
@@ -126,14 +127,14 @@ impl Log {
         self.term(index) == Some(term)
     }
 
-    /// Whether a raft log that ends with (index, term) has at least the entries of this one.
+    /// Whether a log that ends at (`index`, `term`) is at least as up to date as this log (Raft paper, section 5.4.1).
     pub(crate) fn is_up_to_date(&self, index: LogIndex, term: Term) -> bool {
         (term, index) >= (self.last_term(), self.last())
     }
 
-    /// The last index at which another raft log may agree with this one, if only one of its entries is known. This is
-    /// the highest index up to `index` whose term here is at most `term`. Returned with that term, or 0 if the term is
-    /// not in memory.
+    /// Given one entry of another member's log, finds the last index at which the two logs could agree. This is the
+    /// highest index up to `index` whose term in our log is at most `term`. Returns that index and its term, or term 0
+    /// if the entry isn't in memory.
     ///
     /// Terms never decrease along a raft log, so this is a binary search (go: findConflictByTerm).
     pub(crate) fn find_conflict_by_term(&self, index: LogIndex, term: Term) -> (LogIndex, Term) {
@@ -158,7 +159,8 @@ impl Log {
         let found = self.base.0 + low as u64;
         match self.term(found) {
             Some(own) if own <= term => (found, own),
-            // Not even the last compacted entry agrees, and earlier ones are not known. Index 0 always agrees.
+            // Even the entry at `base` has too high a term, and we don't know the earlier terms. Index 0 always
+            // matches.
             _ => (found.saturating_sub(1), Term::ZERO),
         }
     }
@@ -231,8 +233,8 @@ impl Log {
         Ok(())
     }
 
-    /// Takes the leader's entries that follow (index, term), and replaces those that differ. Returns the last index up
-    /// to which the raft log is now that of the leader, or `None` if this one has no entry (index, term).
+    /// Appends the leader's entries after (`index`, `term`), replacing any that conflict. Returns the last index at
+    /// which this log now matches the leader's, or `None` if this log has no entry (`index`, `term`).
     ///
     /// The entries must be consecutive from `index + 1` on, which `step` has checked.
     pub(crate) fn maybe_append(
@@ -258,7 +260,8 @@ impl Log {
         Some(last_new)
     }
 
-    /// Drops the entry at `from` and all after it. Writes in progress no longer prove them.
+    /// Drops the entry at `from` and all later entries. Writes already in progress will no longer make those indexes
+    /// durable.
     fn truncate(&mut self, from: LogIndex) {
         invariant!(
             from > self.commit,
@@ -298,8 +301,8 @@ impl Log {
             snapshot.index,
             self.commit
         );
-        // Committed entries are part of the snapshot, so their writes still prove them. Later entries may differ from
-        // the leader's.
+        // Writes of committed entries still count, because the snapshot includes those entries. Later entries may
+        // differ from the leader's, so forget their writes.
         self.forget_writes_from(self.commit + 1);
         self.base = (snapshot.index, snapshot.term);
         self.entries.clear();
@@ -313,8 +316,8 @@ impl Log {
         !matches!(self.pending, Pending::None)
     }
 
-    /// Records that the application has installed a snapshot. If a newer one has arrived in the meantime, no entries
-    /// are handed out before that is installed, too.
+    /// Records that the application has installed a snapshot. If a newer snapshot has arrived in the meantime, no
+    /// entries are handed out until that has been installed too.
     pub(crate) fn installed(&mut self, index: LogIndex) {
         self.check_applied(index);
         if matches!(self.pending, Pending::Installing(awaited) if awaited == index) {
@@ -360,7 +363,7 @@ impl Log {
             let gone = usize::try_from(index - self.base.0).unwrap_or(usize::MAX);
             self.entries.drain(..gone.min(self.entries.len()));
             self.base = (index, term);
-            // Gives back the memory of a raft log that was long once.
+            // Release spare capacity left over from a time when the log was much longer.
             if self.entries.len() * 4 < self.entries.capacity() {
                 self.entries.shrink_to(self.entries.len() * 2);
             }
@@ -397,7 +400,7 @@ impl Log {
         self.taken < self.last() || matches!(self.pending, Pending::New(_))
     }
 
-    /// Takes the new snapshot, if there is one, and the entries that have not been taken to be persisted.
+    /// Takes the snapshot and entries that haven't yet been handed to the caller to persist.
     pub(crate) fn take_unpersisted(&mut self) -> (Option<Snapshot>, Vec<Entry>) {
         let snapshot = match std::mem::replace(&mut self.pending, Pending::None) {
             Pending::New(snapshot) => {
@@ -431,8 +434,8 @@ impl Log {
         self.writes.back().map_or(0, |write| write.number)
     }
 
-    /// Records that the writes up to this number are durable. Returns the term of the last one, unless they were known
-    /// to be.
+    /// Records that all writes up to this number are durable. Returns the term of the last of them, or `None` if they
+    /// had all been reported before.
     pub(crate) fn persisted(&mut self, number: u64) -> Option<Term> {
         debug_assert!(number <= self.writes_begun, "write {number} was never begun");
         let mut term = None;

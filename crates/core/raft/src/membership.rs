@@ -15,11 +15,11 @@ impl Raft {
     /// [`crate::EntryKind::ConfChange`] entry, with the index of the entry, before [`Raft::applied`] covers it. If the
     /// application refused the change, set its `node_id` to [`MemberId::NONE`].
     ///
-    /// A change that a received snapshot already contains does nothing: the application may still be at an earlier
-    /// entry when the snapshot arrives.
+    /// A change that is already included in a received snapshot is ignored. This happens when the application is still
+    /// applying earlier entries as the snapshot arrives.
     ///
-    /// A leader that is removed stays leader, without counting its own vote, until it is stopped. etcd stops a removed
-    /// member after one second; by then its followers know that the removal is committed.
+    /// A removed leader keeps leading until it is stopped, but no longer counts towards the quorum. etcd stops a
+    /// removed member after one second, by which time its followers know that the removal is committed.
     pub fn apply_conf_change(&mut self, index: LogIndex, change: ConfChange) -> Result<ConfState, Fatal> {
         if index <= self.members_index {
             return Ok(self.conf_state());
@@ -55,7 +55,7 @@ impl Raft {
         }
     }
 
-    /// Adds a member. A member that exists becomes a voter or a learner and keeps its progress.
+    /// Adds a member. If it already exists, only its learner flag changes, and its progress is kept.
     fn add_member(&mut self, id: MemberId, learner: bool) {
         match self.peers.binary_search_by_key(&id, |peer| peer.id) {
             Ok(position) => self.peers[position].learner = learner,
@@ -78,7 +78,7 @@ impl Raft {
             // The new quorum may be smaller, and commit more entries.
             self.after_commit();
         } else {
-            // A new member gets its first message now, and not with the next heartbeat.
+            // Contact a new member now, instead of waiting for the next heartbeat.
             for position in 0..self.peers.len() {
                 if self.peers[position].id != self.config.id {
                     self.send_append(position, false);

@@ -1,7 +1,7 @@
-//! The messages between members, and what a member persists: plain data without rules.
+//! Plain data types for the messages between members and the state that a member persists.
 //!
-//! The fields are those of etcd's raftpb, so that the transport can exchange messages with Go members. The encoding is
-//! not known here. Entry data are [`Bytes`], which are shared and never copied.
+//! The fields mirror etcd's raftpb, so that the transport can exchange messages with etcd members, but the encoding
+//! happens outside this crate. Entry payloads are [`Bytes`], so they are shared instead of copied.
 
 use bytes::Bytes;
 use types::{LogIndex, MemberId, Term};
@@ -14,7 +14,7 @@ pub enum EntryKind {
     Normal,
     /// A membership change. The caller decodes it and passes it to [`crate::Raft::apply_conf_change`].
     ConfChange,
-    /// A membership change in raft's second format. No etcd writes it; meeting one is fatal
+    /// A joint-consensus membership change. etcd never writes these, so encountering one is fatal
     /// ([`crate::Fatal::JointConsensus`]).
     ConfChangeV2,
 }
@@ -75,7 +75,7 @@ pub struct HardState {
     pub term: Term,
     /// The member that it voted for in that term, or [`MemberId::NONE`].
     pub vote: MemberId,
-    /// The commit index. It may be older than the real one: it is written, but never synced for its own sake.
+    /// The commit index. The stored value may lag, because a change to it alone doesn't trigger a sync.
     pub commit: LogIndex,
 }
 
@@ -86,11 +86,11 @@ pub struct ConfState {
     pub voters: Vec<MemberId>,
     /// The IDs of the members that only receive the raft log.
     pub learners: Vec<MemberId>,
-    /// Only in a joint configuration, which no etcd has: must be empty.
+    /// Must be empty. It is only used in joint configurations, which etcd never creates.
     pub voters_outgoing: Vec<MemberId>,
-    /// Only in a joint configuration, which no etcd has: must be empty.
+    /// Must be empty. It is only used in joint configurations, which etcd never creates.
     pub learners_next: Vec<MemberId>,
-    /// Only in a joint configuration, which no etcd has: must be false.
+    /// Must be false. It is only used in joint configurations, which etcd never creates.
     pub auto_leave: bool,
 }
 
@@ -143,8 +143,8 @@ impl ConfChangeKind {
 pub struct ConfChange {
     /// The kind of the change.
     pub kind: ConfChangeKind,
-    /// The member that is changed. [`MemberId::NONE`] makes the change do nothing: the application refused it when it applied the
-    /// entry.
+    /// The member to change. The application sets this to [`MemberId::NONE`] to cancel a change that it refused to
+    /// apply.
     pub node_id: MemberId,
 }
 
@@ -283,7 +283,7 @@ pub struct Message {
     pub to: MemberId,
     /// The ID of the sender; for [`MessageKind::TransferLeader`] the member that is to become leader.
     pub from: MemberId,
-    /// The sender's term. For requests for votes the term of the election; 0 in proposals and read requests.
+    /// The sender's term. In a vote request it is the election's term, and in proposals and read requests it is 0.
     pub term: Term,
     /// The term of the entry at `index`; in a rejected append the term of the entry at `reject_hint`.
     pub log_term: Term,
@@ -293,8 +293,8 @@ pub struct Message {
     pub entries: Vec<Entry>,
     /// The commit index that the receiver may take over.
     pub commit: LogIndex,
-    /// The snapshot of a [`MessageKind::Snapshot`]. The core sets only the lowest index that will do, and no
-    /// membership. The caller replaces it by a snapshot of the application at that index or a later one.
+    /// The snapshot in a [`MessageKind::Snapshot`] message. The core only fills in the lowest acceptable index and its
+    /// term. The caller must replace this with a real snapshot at that index or later.
     pub snapshot: Option<Snapshot>,
     /// Whether the response refuses the request.
     pub reject: bool,

@@ -6,8 +6,8 @@ use crate::message::{Entry, HardState, Message, Snapshot};
 
 /// A read of old entries from the WAL for one follower.
 ///
-/// All of them have the term of the leader that asks. A leader never replaces its own entries, so the WAL has only one
-/// version of them.
+/// All of these entries are from the current leader's term. A leader never replaces its own entries, so the WAL has
+/// only one version of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CatchUpRead {
     /// The ID of the follower.
@@ -16,7 +16,7 @@ pub struct CatchUpRead {
     pub term: Term,
     /// The index before the first entry to read.
     pub previous: LogIndex,
-    /// The last entry to read. Fewer entries are enough.
+    /// The last entry to read. The caller may return fewer entries.
     pub last: LogIndex,
     /// The limit for the size of the entries together. One entry may exceed it.
     pub bytes_max: u64,
@@ -59,18 +59,20 @@ pub struct ReadState {
 pub struct Outgoing {
     /// The message.
     pub message: Message,
-    /// The number of the write that must be durable before the message may leave, with all writes before it; 0 if the
-    /// message may leave at once. The thread that syncs the WAL may send the message itself, without waiting for
+    /// The message must not be sent until the write with this number and all earlier writes are durable. 0 means that
+    /// it can be sent at once. The thread that syncs the WAL may send the message itself, without waiting for
     /// [`crate::Raft::persisted`].
     pub after: u64,
 }
 
-/// Work for the caller, from [`crate::Raft::poll`]. Fields that are empty need nothing to be done.
+/// Work for the caller, returned by [`crate::Raft::poll`]. Empty fields require no action.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Output {
-    /// The number of the write, if it needs a sync: because of `snapshot`, `entries`, or the term or vote in
-    /// `hard_state`. Sync the WAL, then call [`crate::Raft::persisted`] with it. Numbers count up from 1. `None` with a
-    /// `hard_state` means that only the commit index moved: write it in its order, without a sync or a report.
+    /// The write's number, counting from 1, if the WAL must be synced because of `snapshot`, `entries`, or a new term
+    /// or vote. After the sync, pass it to [`crate::Raft::persisted`].
+    ///
+    /// If this is `None` but `hard_state` is set, only the commit index has moved. Write the hard state in order as
+    /// usual, but there is no need to sync or report it.
     pub write: Option<u64>,
     /// A snapshot that replaces the whole raft log. Save it before `entries`, install it in the application, then call
     /// [`crate::Raft::snapshot_installed`].
@@ -82,9 +84,9 @@ pub struct Output {
     pub hard_state: Option<HardState>,
     /// Messages to other members, in the order in which they should leave.
     pub messages: Vec<Outgoing>,
-    /// Entries to apply, in order, each once. A lone voter gets them only after [`crate::Raft::persisted`]. Any other
-    /// member, including a learner, may get them before they are on its own disk: their effects must not become durable
-    /// before [`crate::Raft::durable_index`] has reached them.
+    /// Entries to apply, in order and exactly once. A lone voter only gets them after [`crate::Raft::persisted`]. Any
+    /// other member, including a learner, may get them before they are on its own disk, so their effects must not
+    /// become durable until [`crate::Raft::durable_index`] has reached them.
     pub committed: Vec<Entry>,
     /// Reads whose index is now known.
     pub read_states: Vec<ReadState>,

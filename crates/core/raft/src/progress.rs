@@ -39,8 +39,8 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// The state of a new member. It counts as active at first: the leader must not step down because of a member that
-    /// could not respond yet.
+    /// Creates the state for a new member. It starts out as active, so that the leader doesn't step down because of a
+    /// member that hasn't had time to respond.
     pub(crate) fn new(id: MemberId, learner: bool, last_index: LogIndex, inflights: Inflights) -> Progress {
         Progress {
             id,
@@ -60,7 +60,7 @@ impl Progress {
         }
     }
 
-    /// Starts again for a new term or role. Only ID and kind of the member stay.
+    /// Resets the state for a new term or role, keeping only the member's ID and learner flag.
     pub(crate) fn reset(&mut self, last_index: LogIndex) {
         self.matched = LogIndex::ZERO;
         self.next = last_index + 1;
@@ -131,7 +131,7 @@ impl Progress {
         self.sent_commit = commit;
     }
 
-    /// Records that the raft logs agree up to `index`. Returns whether that is new.
+    /// Records that the member's log matches the leader's up to `index`. Returns whether `matched` advanced.
     pub(crate) fn update(&mut self, index: LogIndex) -> bool {
         if index <= self.matched {
             return false;

@@ -1,4 +1,5 @@
-//! Counts of votes and indexes for a quorum. Pure functions, without joint quorums.
+//! Pure functions for majority quorums, used to decide elections and to find the commit index. Joint quorums aren't
+//! supported.
 
 /// The result of an election so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,8 +39,8 @@ pub(crate) fn vote_result(votes: impl Iterator<Item = Option<bool>>) -> VoteResu
     }
 }
 
-/// The highest number that a quorum has reached. `numbers` has one number for each voter and gets sorted. Without
-/// voters it is 0.
+/// The highest number that a majority of voters has reached, or 0 if there are no voters. `numbers` has one element per
+/// voter, and is sorted in place.
 pub(crate) fn reached(numbers: &mut [u64]) -> u64 {
     if numbers.is_empty() {
         return 0;

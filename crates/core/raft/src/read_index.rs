@@ -1,8 +1,10 @@
-//! Read indexes for linearizable reads, on the leader and on followers.
+//! The read index protocol for linearizable reads. The leader notes its commit index, confirms with a round of
+//! heartbeats that it is still the leader, and then answers with that index. Followers forward their requests to the
+//! leader.
 //!
-//! The rules are those of go.etcd.io/raft/v3 v3.7.0 raft.go (MsgReadIndex, MsgReadIndexResp), with one difference: a
-//! lone voter, too, answers only after its first commit in the term. After a restart, its commit index may be as old as
-//! the last hard state that reached the disk. Acknowledged writes may follow it, and a read at that index would miss them.
+//! The rules follow go.etcd.io/raft/v3 v3.7.0 raft.go (MsgReadIndex, MsgReadIndexResp), except that even a lone voter
+//! waits for its first commit in the term. After a restart its commit index may be stale, because it comes from the
+//! last hard state on disk, and a read at that index could miss acknowledged writes.
 
 use bytes::Bytes;
 use types::{LogIndex, MemberId, Term};

@@ -1,11 +1,11 @@
 //! The read requests that wait until a quorum has confirmed that this member is still the leader.
 //!
-//! Each request gets the commit index of its arrival. Requests are numbered in their order. A heartbeat carries the
-//! number of the newest request, and a response with that number confirms all requests up to it. The numbers begin
-//! again with each leadership; responses of an older term are dropped before they get here.
+//! Each request is numbered, and remembers the commit index at the time it arrived. A heartbeat carries the newest
+//! request's number, so one response confirms all requests up to that number. Numbering restarts whenever the member
+//! becomes leader, which is safe because responses from older terms are dropped before they get here.
 //!
-//! Go works the same way (go.etcd.io/raft/v3 v3.7.0, read_only.go). Followers return the number unchanged, so they may
-//! be of any release.
+//! Go works the same way (go.etcd.io/raft/v3 v3.7.0, read_only.go). Followers just echo the number, so this works with
+//! followers of any version.
 
 use std::collections::VecDeque;
 
@@ -21,7 +21,7 @@ pub(crate) struct ReadRequest {
     pub(crate) context: Bytes,
 }
 
-/// The read requests of one leadership.
+/// The read requests received during one term as leader.
 #[derive(Debug, Default)]
 pub(crate) struct ReadQueue {
     /// Requests that came before the first commit of the term. Until then, the leader does not know the commit index.
@@ -67,7 +67,8 @@ impl ReadQueue {
             .map_or_else(Bytes::new, |number| Bytes::copy_from_slice(&number.to_le_bytes()))
     }
 
-    /// The number that a response confirms. `None` if this leader never sent it: the peer is broken.
+    /// Parses the request number in a heartbeat response. Returns `None` if there is none, or if it is a number that
+    /// this leader never sent.
     pub(crate) fn parse_ack(&self, context: &[u8]) -> Option<u64> {
         let number = u64::from_le_bytes(context.try_into().ok()?);
         (number <= self.confirmed + self.awaiting_quorum.len() as u64).then_some(number)

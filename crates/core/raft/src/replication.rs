@@ -29,7 +29,7 @@ impl Raft {
         if self.transferee != MemberId::NONE {
             return Err(Dropped::Transferring);
         }
-        // Comes before the check of the size: a membership change that must wait becomes an empty entry.
+        // Do this before the size check, because it may replace a membership change with an empty entry.
         let pending_conf_index = self.gate_conf_changes(&mut entries);
         // An entry may have any size if nothing else is uncommitted. Empty entries are always taken.
         let bytes: u64 = entries.iter().map(|entry| entry.data.len() as u64).sum();
@@ -43,8 +43,9 @@ impl Raft {
         Ok(())
     }
 
-    /// Replaces a membership change by an empty entry while an earlier one is not applied. Returns the index of the
-    /// last membership change, provided that the entries are appended. (Go remembers that index even if it drops them.)
+    /// Replaces each membership change with an empty entry if an earlier change hasn't been applied yet. Returns the
+    /// new `pending_conf_index`, which the caller only stores if it appends the entries. (Go stores it even if it drops
+    /// them.)
     fn gate_conf_changes(&self, entries: &mut [Entry]) -> LogIndex {
         let mut pending = self.pending_conf_index;
         for (index, entry) in (self.log.last() + 1).until(LogIndex::MAX).zip(entries) {
@@ -116,8 +117,8 @@ impl Raft {
         }
     }
 
-    /// Sends a member the entries that it lacks, or a snapshot if they are no longer in memory. Without `even_empty`,
-    /// sends only if there are entries. Returns whether a message was sent.
+    /// Sends a member the entries that it lacks, falling back to a catch-up read or a snapshot if they are no longer in
+    /// memory. With `even_empty`, sends an append even if there are no entries. Returns whether a message was sent.
     pub(crate) fn send_append(&mut self, position: usize, even_empty: bool) -> bool {
         let peer = &self.peers[position];
         if peer.is_paused() {
@@ -141,10 +142,11 @@ impl Raft {
         true
     }
 
-    /// Asks the caller to send a snapshot, if the member responds.
+    /// Asks the caller to send a snapshot, unless the member has been unresponsive.
     ///
-    /// The message names only an index: the last one that is applied. The caller adds a snapshot of that index or a
-    /// later one, with the membership at that index. The membership in this core may already be that of a later entry.
+    /// The message only names the last applied index. The caller attaches a snapshot at that index or later, along with
+    /// the matching membership. We can't supply the membership here, because the core's may already reflect a later
+    /// entry.
     pub(crate) fn send_snapshot(&mut self, position: usize) -> bool {
         if !self.peers[position].recent_active {
             return false;
@@ -153,8 +155,8 @@ impl Raft {
         let Some(term) = self.log.term(index) else {
             return false;
         };
-        // Catch-up reads need a snapshot of this term, so a new leader waits for its first entry. The wait is limited,
-        // because the commit of that entry may need this member.
+        // Catch-up reads only work after a snapshot from this term, so a new leader waits until its first entry is
+        // applied. The wait is limited, because committing that entry may require this very follower.
         if self.catch_up_enabled
             && term != self.term
             && self.election_elapsed < self.config.election_ticks / 2
@@ -162,8 +164,8 @@ impl Raft {
             return false;
         }
         self.peers[position].become_snapshot(index);
-        // The WAL has only one version of the entries that this leader appended. Of earlier entries it may have
-        // several.
+        // Only allow catch-up reads within this leader's term. For earlier terms, the WAL may hold several versions of
+        // an entry.
         self.peers[position].catch_up_from = (term == self.term).then_some(index);
         let mut message = self.message(MessageKind::Snapshot, self.peers[position].id);
         message.snapshot = Some(Snapshot {
@@ -212,7 +214,7 @@ impl Raft {
         let first = self.log.first();
         let peer = &mut self.peers[position];
         let news = peer.update(message.index);
-        // A probe that finds no missing entry has ended, too.
+        // A probe also succeeds if it finds that the follower lacks nothing.
         let probed = peer.matched == message.index && peer.state == PeerState::Probe;
         if !news && !probed {
             return Ok(());
@@ -242,8 +244,8 @@ impl Raft {
     }
 
     fn handle_rejection(&mut self, position: usize, message: &Message) {
-        // The follower's entry at the hint has this term. It cannot have any entry up to the hint that has a greater
-        // term here, so those need no probe.
+        // Terms never decrease along a log, so up to the hint, the follower has no entry with a term above `log_term`.
+        // Skip over our entries with higher terms instead of probing each one.
         let hint = if message.log_term > Term::ZERO {
             self.log
                 .find_conflict_by_term(message.reject_hint, message.log_term)
@@ -267,7 +269,8 @@ impl Raft {
         let peer = &mut self.peers[position];
         peer.recent_active = true;
         peer.paused = false;
-        // A member that is probed gets a message even if it lacks nothing: its response ends the probe.
+        // Send an append to a member in the probe state even if it lacks nothing, because its response ends the
+        // probing.
         if peer.matched < self.log.last() || peer.state == PeerState::Probe {
             self.send_append(position, true);
         }
@@ -313,7 +316,8 @@ impl Raft {
 
     pub(crate) fn handle_heartbeat(&mut self, message: Message) -> Result<(), Error> {
         if message.commit > self.log.last() {
-            // The leader sends only a commit index that this member has acknowledged, so entries were lost here.
+            // The leader never sends a commit index beyond what this member has acknowledged, so we must have lost
+            // entries.
             return Err(Fatal::LogLost {
                 commit: message.commit,
                 last: self.log.last(),
@@ -322,7 +326,7 @@ impl Raft {
         }
         self.log.commit_to(message.commit);
         let mut response = self.message(MessageKind::HeartbeatResponse, message.from);
-        // Returned unchanged: leaders of other releases use other contexts.
+        // Echo the context without parsing it, because its format depends on the leader's version.
         response.context = message.context;
         self.send(response);
         Ok(())
@@ -334,7 +338,7 @@ impl Raft {
             .expect("validated: a snapshot message has a snapshot");
         self.restore(snapshot)?;
         let mut response = self.message(MessageKind::AppendResponse, message.from);
-        // If the snapshot was taken, the commit index is its index.
+        // If the snapshot was accepted, the commit index is now the snapshot's index.
         response.index = self.log.commit();
         self.send_durably(response);
         Ok(())
@@ -351,7 +355,7 @@ impl Raft {
             }
             .into());
         }
-        // A member that is not part of the membership could not take part afterwards.
+        // Ignore a snapshot whose membership doesn't include this member, which couldn't take part after installing it.
         if !snapshot.conf_state.contains(self.config.id) {
             return Ok(());
         }
@@ -391,8 +395,8 @@ impl Raft {
                 peer.pending_snapshot = LogIndex::ZERO;
             }
             peer.become_probe();
-            // If the snapshot was sent, the response says where to continue. If not, the next heartbeat is early enough
-            // to try again.
+            // Pause either way. After a success, the follower's response tells us where to continue. After a failure,
+            // we retry with the next heartbeat.
             peer.paused = true;
         }
     }
@@ -403,8 +407,8 @@ impl Raft {
         match self.role {
             Role::Leader => self.begin_transfer(to),
             Role::Follower if self.leader != MemberId::NONE && to != MemberId::NONE => {
-                // `from` is the member that is to become leader, not the sender. It may be the present leader: that
-                // ends a transfer to another member.
+                // In this message, `from` names the future leader instead of the sender. Naming the current leader
+                // cancels a transfer that is in progress.
                 let message = Message::new(MessageKind::TransferLeader, self.leader, to, self.term);
                 self.send(message);
             }

@@ -15,8 +15,8 @@ use crate::output::{ReadState, Role};
 /// The maximum number of members in a snapshot. etcd recommends up to seven; a message with a thousand is broken.
 const MEMBERS_MAX: usize = 1024;
 
-/// The context of a request for votes that the leader has asked for. Members grant it although they hear from a leader
-/// (raft.go, campaignTransfer).
+/// Marks a vote request as part of a leadership transfer, so that members don't ignore it even though they have
+/// recently heard from a leader (raft.go, campaignTransfer).
 pub(crate) const TRANSFER_CONTEXT: &[u8] = b"CampaignTransfer";
 
 impl Message {
@@ -43,7 +43,7 @@ impl Raft {
             return Err(Error::UnknownPeer(message.from));
         }
         match message.kind {
-            // Requests to the leader have no term: the term of the sender does not matter.
+            // Forwarded proposals and reads carry no term, so they skip the term check.
             MessageKind::Propose => {
                 self.handle_propose(message.from, message.entries)?;
                 return Ok(());
@@ -158,7 +158,7 @@ impl Raft {
             if self.ignores_vote_request(message) {
                 return false;
             }
-            // A pre-vote and its grant are about a term that has not begun.
+            // Pre-vote requests and grants refer to a term that hasn't started yet, so they must not raise our term.
             let future =
                 kind == MessageKind::PreVote || (kind == MessageKind::PreVoteResponse && !message.reject);
             if !future {
@@ -174,8 +174,8 @@ impl Raft {
         }
         let guarded = self.config.check_quorum || self.config.pre_vote;
         if guarded && matches!(kind, MessageKind::Append | MessageKind::Heartbeat) {
-            // A leader of an older term must learn of the newer one. With pre-vote or check-quorum no other message
-            // brings it the term, and this member could neither win an election nor follow a leader.
+            // Tell the stale leader about our newer term. With pre-vote or check-quorum, no other message would, and
+            // this member would be stuck, unable either to win an election or to follow that leader.
             let response = self.message(MessageKind::AppendResponse, message.from);
             self.send_durably(response);
         } else if kind == MessageKind::PreVote {
@@ -228,8 +228,8 @@ impl Raft {
             }
             _ => {}
         }
-        // Two kinds of messages may come from this member itself: a request that it forwarded before it became leader,
-        // and a transfer request, whose `from` is the future leader.
+        // A transfer request may name this member in `from`, as the future leader. The only other messages that may do
+        // so are forwarded proposals and reads, which were handled above.
         if message.from == self.config.id && message.kind != MessageKind::TransferLeader {
             return Err("it is from this member itself");
         }
@@ -245,9 +245,9 @@ impl Raft {
             MessageKind::ReadIndexResponse if message.entries.len() != 1 => {
                 Err("a read response without context")
             }
-            // A candidate's last entry may have the term that it asks for, or a later one. A crash can keep the entries
-            // of a write and lose its hard state, and Go restarts in the older term. Such a candidate needs an answer,
-            // or it would ask forever.
+            // Vote requests are deliberately accepted even if the candidate's last entry has the requested term or a
+            // later one. A crash can keep a write's entries but lose its hard state, and Go then restarts in the older
+            // term. Such a candidate needs an answer, or it would keep asking forever.
             _ => Ok(()),
         }
     }

@@ -1,4 +1,5 @@
-//! Compares two values: documents by field, all others by line. A masked part shows only whether it changed.
+//! Compares two values, field by field for structured documents and line by line otherwise. For a masked part, the
+//! result only reveals whether it changed.
 
 use std::collections::BTreeMap;
 
@@ -10,18 +11,18 @@ use crate::text::{shorten, visible};
 use crate::value::Value;
 use crate::yaml;
 
-/// The most fields or lines in a difference, and the most bytes of their texts.
+/// Limits on a difference: the number of fields or lines, and their total size in bytes.
 const ROWS_MAX: usize = 2000;
 const BYTES_MAX: usize = 256 << 10;
 /// The most characters of one line or one side of a field.
 const ROW_CHARS_MAX: usize = 4000;
-/// A field with a longer path is compared as a whole, because each of its parts would need a copy of the path.
+/// A field with a longer path is compared as a whole, because each of its children would need a copy of the path.
 const PATH_BYTES_MAX: usize = 1000;
-/// The most lines of each side, from the first change on, that are aligned. The work grows with their square.
+/// How many lines of each side are diffed, starting near the first change. Diffing takes quadratic time in this number.
 const ALIGNED_LINES_MAX: usize = 3000;
 /// The unchanged lines before and after a change.
 const CONTEXT_LINES: usize = 3;
-/// Kubernetes changes these fields together with most others.
+/// Fields that Kubernetes updates along with most other changes, and that are therefore listed last.
 const NOISE: [&str; 7] = [
     "metadata.managedFields",
     "metadata.generation",
@@ -41,7 +42,7 @@ pub struct Difference {
     pub fields: Vec<FieldChange>,
     /// The changed lines of other values, with some lines around them.
     pub lines: Vec<Line>,
-    /// Whether a limit has left something out.
+    /// Whether the difference was truncated because of a size limit.
     pub cut: bool,
     #[serde(skip)]
     bytes: usize,
@@ -56,7 +57,7 @@ pub struct FieldChange {
     pub before: Option<String>,
     /// The new content as YAML.
     pub after: Option<String>,
-    /// Whether the change only accompanies other ones.
+    /// Whether this is a bookkeeping field that Kubernetes updates along with other changes.
     pub noise: bool,
 }
 
@@ -73,13 +74,13 @@ pub struct Line {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LineOp {
-    /// Both.
+    /// An unchanged line.
     Same,
-    /// The old one.
+    /// A line that is only in the old value.
     Remove,
-    /// The new one.
+    /// A line that is only in the new value.
     Add,
-    /// Neither: the text counts unchanged lines.
+    /// A placeholder whose text says how many unchanged lines were left out.
     Skip,
 }
 
@@ -92,7 +93,8 @@ pub fn compare(old: &Value, new: &Value) -> Difference {
     difference
 }
 
-/// The first change in one line, such as "spec.replicas: 3 → 5". It aligns no lines, so it is cheaper than [`compare`].
+/// Describes the first change in one line, such as "spec.replicas: 3 → 5". It is cheaper than [`compare`] because it
+/// doesn't diff lines.
 pub fn summary(old: &Value, new: &Value) -> String {
     outline(old, new).summary
 }
@@ -146,7 +148,7 @@ impl Difference {
         has_room
     }
 
-    /// Counts a text of a row, and cuts it if it is too long.
+    /// Truncates and escapes a row's text, and charges it to the size limit.
     fn admit(&mut self, text: &str) -> String {
         let end = text
             .char_indices()
@@ -172,7 +174,7 @@ impl Difference {
                 }
             }
             (Some(Node::List(a)), Some(Node::List(b))) if is_open => {
-                // Without the common end, an insertion would appear as a change of all later items.
+                // Skip the common suffix, or an insertion would look like a change to all later items.
                 let same = a
                     .iter()
                     .rev()
@@ -223,7 +225,8 @@ impl Difference {
         let is_cut = a.len().max(b.len()) == ALIGNED_LINES_MAX;
         self.cut |= is_cut;
         let mut operations = similar::capture_diff_slices(Algorithm::Myers, &a, &b);
-        // The limit ends both sides at different places, which would look like a change.
+        // Drop trailing changes, because the limit may have cut the two sides at different places, which looks like a
+        // change.
         while is_cut
             && operations.len() > 2
             && operations.pop_if(|last| last.tag() != DiffTag::Equal).is_some()

@@ -41,9 +41,9 @@ pub fn title(key: &[u8]) -> Option<String> {
         .find_map(|(prefix, kind)| Some((*kind, path.strip_prefix(prefix)?)));
     let (kind, rest) = match irregular {
         Some(found) => found,
-        // A custom resource has its group first, and its kind is only in the value.
+        // A custom resource's key starts with its API group. The kind is only in the value, so show the resource name.
         None if resource.contains('.') => rest.split_once('/')?,
-        // Service registries of other programs use this prefix too.
+        // Other programs also use `/registry/services/`, for service discovery.
         None if resource == "services" => return None,
         None => (schema::kind_of(resource)?, rest),
     };

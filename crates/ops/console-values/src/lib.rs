@@ -1,4 +1,5 @@
-//! Stored values in a form that people can read, with their secrets masked.
+//! Decodes stored values for display in the web console, and masks their secrets. It understands JSON, YAML,
+//! certificates and Kubernetes objects, and can show the difference between two values.
 //!
 //! ```
 //! use console_values::{Mask, Value};
@@ -10,8 +11,13 @@
 //! assert_eq!(console_values::summary(&old, &new), "pool: 3 → 5");
 //! ```
 //!
-//! A [`Value`] has no method that returns a masked part, so its user can neither show nor search one. Any bytes are
-//! accepted, and the work for one value is bounded. The crate does no I/O.
+//! Masking happens when a [`Value`] is created, and no method returns a masked part, so the console can't leak a secret
+//! by displaying or searching it. Values are untrusted input, so any bytes are accepted and the work per value is
+//! bounded. The crate does no I/O.
+//!
+//! `value` detects the format and parses it into a `node` tree, with help from `yaml`, `protobuf` and `schema`. `mask`
+//! decides what is secret, and `compare` computes differences. `key` interprets Kubernetes key names, and `text`
+//! escapes characters that are unsafe to display.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,4 +1,5 @@
-//! Decides which parts of a value are secret. In doubt, a rule masks more. docs/guides/console.md lists the rules.
+//! Decides which parts of a value are secret. The rules are heuristics, mostly based on field and key names, and they
+//! err on the side of masking too much. docs/guides/console.md lists them.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 
@@ -10,7 +11,7 @@ const CBOR_MAGIC: &[u8] = b"\xd9\xd9\xf7";
 /// The first bytes of gzip (RFC 1952).
 pub(crate) const GZIP_MAGIC: &[u8] = b"\x1f\x8b\x08";
 
-/// A name with one of these parts is that of a secret.
+/// A name that contains one of these words denotes a secret.
 const SECRET_WORDS: [&str; 14] = [
     "password",
     "passwd",
@@ -27,7 +28,7 @@ const SECRET_WORDS: [&str; 14] = [
     "credential",
     "authorization",
 ];
-/// A name with one of these endings only describes a secret, such as `secretName`.
+/// A name with one of these endings, such as `secretName`, refers to a secret without containing it.
 const HARMLESS_ENDINGS: [&str; 8] = [
     "name",
     "namespace",
@@ -38,7 +39,7 @@ const HARMLESS_ENDINGS: [&str; 8] = [
     "ttl",
     "seconds",
 ];
-/// The fields with which a Kubernetes object refers to a secret. A reference has one of the first three.
+/// The fields allowed in a Kubernetes reference to a secret. Every reference has at least one of the first three.
 const REFERENCE_FIELDS: [&str; 10] = [
     "name",
     "secretName",
@@ -80,8 +81,8 @@ pub struct Mask {
 }
 
 impl Mask {
-    /// Also masks the whole values below `prefixes`, and the fields with these names. Case and punctuation of field
-    /// names do not count.
+    /// Extends the built-in rules to mask all values under `prefixes`, and all fields named in `fields`. Field names
+    /// are compared without regard to case or punctuation.
     pub fn new(prefixes: &[String], fields: &[String]) -> Mask {
         Mask {
             prefixes: prefixes.to_vec(),
@@ -122,14 +123,15 @@ pub(crate) struct Rules<'a> {
     is_kubernetes: bool,
     /// APISIX calls its private keys and API keys just `key`. Its root prefix is configurable.
     is_apisix: bool,
-    /// The document is inside a string of another one.
+    /// Whether this document was parsed from a string inside another document.
     is_embedded: bool,
 }
 
 impl Rules<'_> {
     /// Whether the name of a key says that its value is a secret.
     pub(crate) fn is_secret_key(self, key: &[u8]) -> bool {
-        // The name and the namespace of an object say nothing about its content.
+        // For Kubernetes objects only the resource type matters, since a name or namespace says nothing about the
+        // content.
         let is_object = self.is_kubernetes && key::title(key).is_some();
         match key::below_root(key).filter(|_| is_object) {
             Some(path) => path.starts_with("secrets/"),
@@ -191,7 +193,8 @@ impl Rules<'_> {
     }
 
     fn apply_to_fields(self, fields: &mut [(String, Node)]) {
-        // Environment variables are pairs of a name and a value. So are the entries of a map without a schema.
+        // Detect name-value pairs, such as environment variables. In protobuf without a schema, a map entry is such a
+        // pair with the fields "1" and "2".
         let is_secret_pair = fields.iter().any(|(name, node)| {
             ["name", "key", "1"]
                 .iter()
@@ -201,7 +204,7 @@ impl Rules<'_> {
         for (name, node) in fields {
             let is_secret = self.is_secret_name(name)
                 || is_secret_pair && (name.eq_ignore_ascii_case("value") || name == "2");
-            // The tag in `external-secrets:1.0` is not a secret.
+            // Exempt image names, or `external-secrets:1.0` would look like a secret name followed by its value.
             let is_image = name == "image" && matches!(node, Node::Text(text) if text::is_name(text));
             if is_secret && has_content(node) && !(self.is_kubernetes && is_reference(node)) {
                 node.mask();
@@ -227,7 +230,8 @@ impl Rules<'_> {
         self.secret_start(text)
     }
 
-    /// The offset at which the first secret of a text may begin. Its end is unknown without the syntax of the text.
+    /// The offset at which the first secret in free-form text may start. Without knowing the syntax we can't tell where
+    /// it ends, so callers mask everything from there on.
     pub(crate) fn secret_start(self, text: &str) -> Option<usize> {
         let may_be_object = text.contains("apiVersion") || text.contains("kind");
         if may_be_object && words(text).any(|(word, _)| matches!(word, "Secret" | "SecretList")) {
@@ -237,12 +241,12 @@ impl Rules<'_> {
             .into_iter()
             .flatten()
             .min();
-        // An alias of YAML takes its content from an earlier anchor.
+        // If the value may be a YAML alias (`*name`), the secret is at an earlier anchor (`&name`), so mask from there.
         let anchor = assignment
             .filter(|start| text[*start..].contains('*'))
             .and_then(|_| text.find('&'));
         let private_key = text.find("PRIVATE KEY").map(|at| {
-            // Without its first line, the key stands before the match.
+            // Without a nearby BEGIN line, this may be the END line with the key before it, so mask everything.
             let header = text[..at].rfind("-----BEGIN").filter(|begin| at - begin < 32);
             header.unwrap_or(0)
         });
@@ -278,7 +282,8 @@ impl Rules<'_> {
         })
     }
 
-    /// The offset of the first field `value` that belongs to a field `name` or `key` with a secret name, in any order.
+    /// The offset of the first `value` field whose sibling `name` or `key` field holds a secret name. The two fields
+    /// may come in either order.
     fn pair(self, text: &str) -> Option<usize> {
         let (mut value, mut expects_name, mut is_secret) = (None, false, false);
         words(text).find_map(|(word, end)| {
@@ -289,7 +294,7 @@ impl Rules<'_> {
                 } else if word.eq_ignore_ascii_case("name") || word.eq_ignore_ascii_case("key") {
                     expects_name = true;
                     let before = &text[..end - word.len()];
-                    // The fields before the start of an item belong to another one.
+                    // A new list item or object starts here, so forget the fields of the previous one.
                     if before.ends_with("- ") || before.trim_end_matches(PADDING).ends_with('{') {
                         (value, is_secret) = (None, false);
                     }
@@ -348,7 +353,7 @@ fn ends_with_pass(name: &str) -> bool {
     })
 }
 
-/// The text from the value on, if the text after a name begins with an assignment.
+/// Given the text after a name, returns the rest from the assigned value on, or `None` if no assignment follows.
 fn assigned(after: &str) -> Option<&str> {
     let value = after
         .trim_start_matches(PADDING)
@@ -356,7 +361,8 @@ fn assigned(after: &str) -> Option<&str> {
     Some(value.trim_start_matches(' '))
 }
 
-/// The text from the value on, in `-name X`, `<name a="b">X`, `f('name', X)`, and a line `password X`.
+/// Recognizes `-name X`, `<name a="b">X`, `f('name', X)` and a line `password X`, and returns the text that follows the
+/// name.
 fn argument<'a>(before: &str, name: &str, after: &'a str) -> Option<&'a str> {
     let rest = after.trim_start_matches(PADDING);
     let is_flag =
@@ -364,7 +370,8 @@ fn argument<'a>(before: &str, name: &str, after: &'a str) -> Option<&'a str> {
     let is_call = before.trim_end_matches(PADDING).ends_with('(')
         && after.starts_with(PADDING)
         && rest.starts_with(',');
-    // Many messages begin with other secret names, such as "secret not found".
+    // Only password names count here, because ordinary messages often start with the other words, as in "secret not
+    // found".
     let is_directive = matches!(
         before.trim_end_matches([' ', '\t']).chars().next_back(),
         None | Some('\n')
@@ -422,7 +429,8 @@ pub(crate) fn is_kubernetes_secret(node: &Node) -> bool {
         })
 }
 
-/// Masks all of a Secret except its public fields. Several tools copy the data into annotations, not only kubectl.
+/// Masks everything in a Secret except its public fields. Annotations are masked too, because kubectl and other tools
+/// copy the data into them.
 fn mask_secret(node: &mut Node) {
     if !node.fields().iter().all(|field| text::is_name(&field.0)) {
         return node.mask();

@@ -20,7 +20,7 @@ pub(crate) enum Node {
     Number(serde_json::Number),
     Text(String),
     List(Vec<Node>),
-    /// Has the stored order, and keeps repeated names: each of them has to pass the mask.
+    /// Fields in their stored order. Duplicate names are kept, so that each occurrence is checked for secrets.
     Map(Vec<(String, Node)>),
     Masked(Masked),
 }

@@ -1,7 +1,8 @@
 //! Decodes the protobuf form of Kubernetes objects into the tree of their JSON form.
 //!
-//! The decoder is stricter than protobuf. Kubernetes writes fields in ascending order, and a single field only once.
-//! Other input is refused, because a damaged tag or length could move a secret into a field that is not masked.
+//! The decoder is deliberately stricter than protobuf requires. Kubernetes writes fields in ascending order and never
+//! repeats a singular field, so we reject anything else. Otherwise a damaged tag or length could move a secret into a
+//! field that isn't masked.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use prost::encoding::decode_varint;
@@ -155,7 +156,7 @@ impl Decoder {
         })
     }
 
-    /// A message that has a JSON form of its own.
+    /// Decodes a type that has a custom JSON form, such as a time or a quantity.
     fn special(&mut self, element: &str, bytes: &[u8]) -> Option<Node> {
         let fields = self.split(bytes)?;
         let int = |number| single(&fields, number).map_or(Some(0), Wire::int);
@@ -188,7 +189,8 @@ impl Decoder {
             Wire::Bytes(bytes) => bytes,
         };
         let text = text::as_text(bytes);
-        // The tag of a string in field 1 is a line feed.
+        // Text that starts with a line feed may really be a message, because that byte is also the tag of a string in
+        // field 1.
         if text.is_none_or(|text| text.starts_with('\n'))
             && let Some(fields) = self.message("", bytes, depth + 1)
         {

@@ -1,4 +1,4 @@
-//! Text that is safe to display, and text forms of other things.
+//! Helpers for displaying untrusted text safely, and for formatting times and binary data.
 
 use std::fmt::Write;
 
@@ -39,7 +39,7 @@ pub(crate) fn visible(text: &str) -> String {
     out
 }
 
-/// The most bytes that a text has after its deceptive characters are escaped.
+/// An upper bound on the text's size in bytes after escaping.
 pub(crate) fn escaped_bytes(text: &str) -> usize {
     text.len() + 9 * text.matches(needs_escape).count()
 }
@@ -52,7 +52,7 @@ pub(crate) fn as_text(bytes: &[u8]) -> Option<&str> {
     std::str::from_utf8(bytes).ok().filter(|_| !is_binary)
 }
 
-/// Whether a text has only the length and the characters of Kubernetes' names, labels and times.
+/// Whether a text could be a Kubernetes name, label or time, judging by its length and characters.
 pub(crate) fn is_name(text: &str) -> bool {
     text.len() <= 320
         && text

@@ -12,7 +12,8 @@ use crate::{key, protobuf, text, yaml};
 
 /// The largest value that is shown, also after decompression. Requests have at most 1.5 MiB by default.
 const DECODED_BYTES_MAX: usize = 2 << 20;
-/// The largest estimated text of a value. Indentation and escapes multiply the size. The hex dump of any value fits.
+/// The limit on a value's estimated size as displayed, which indentation and escapes can multiply. It is large enough
+/// for the hex dump of any value that we decode.
 const RENDERED_BYTES_MAX: usize = HEX_DUMP_FACTOR * DECODED_BYTES_MAX;
 const HEX_DUMP_FACTOR: usize = 5;
 /// The most certificates of one value that are described.
@@ -77,7 +78,8 @@ impl Value {
         value
     }
 
-    /// Adds `resourceVersion` to a Kubernetes object. The API server does not store it, but takes the mod revision.
+    /// Adds `resourceVersion` to a Kubernetes object. The API server doesn't store this field, but derives it from the
+    /// key's mod revision.
     pub fn with_revision(mut self, revision: Revision) -> Value {
         if let Some(metadata) = self.metadata() {
             metadata.retain(|field| field.0 != "resourceVersion");
@@ -127,7 +129,8 @@ impl Value {
         self.is_kubernetes
     }
 
-    /// The bytes that were read and decompressed, or those of the text if they are more, for the caller's budget.
+    /// The work that this value took, for the caller's budget: the bytes read and decompressed, or the size of the
+    /// displayed text if that is larger.
     pub fn cost(&self) -> usize {
         self.cost
     }
@@ -140,7 +143,8 @@ impl Value {
             (_, Some(Node::Masked(masked)), _) => masked.shown.clone(),
             (Format::Json, Some(tree), source) => {
                 let pretty = serde_json::to_string_pretty(tree).unwrap_or_default();
-                // The parser rounds very long numbers. The display must not.
+                // The parser rounds very long numbers, so show the source if pretty-printing changed more than
+                // whitespace.
                 let squeeze = |text: &str| text.split_whitespace().collect::<String>();
                 source
                     .filter(|source| squeeze(source) != squeeze(&pretty))
@@ -161,7 +165,7 @@ impl Value {
         }
     }
 
-    /// The start of a string or a number in a document, unless it is masked.
+    /// The string or number at `path` in a document, shortened for display. Returns `None` if it is missing or masked.
     pub fn field(&self, path: &[&str]) -> Option<String> {
         match path
             .iter()
@@ -187,7 +191,7 @@ impl Value {
             _ => &[],
         };
         let manager = match &self.managed_fields {
-            // The times are in UTC, so their texts have the same order.
+            // The times are all in UTC, so comparing them as strings gives the right order.
             Some(Node::List(entries)) => entries.iter().max_by_key(|entry| entry.text_of("time")),
             _ => None,
         };
@@ -262,7 +266,7 @@ impl Value {
         if rules.is_secret_key(key) && !is_secret && self.format != Format::Encrypted {
             return Err("The name of the key says that the value is a secret.");
         }
-        // An unknown kind in the core group may be a Secret whose name is damaged.
+        // An unknown kind in the core API group could be a Secret whose `kind` field is damaged.
         let is_doubtful = self.note == Some(UNKNOWN_KIND)
             && !self
                 .field(&["apiVersion"])
@@ -271,7 +275,8 @@ impl Value {
             return Err("The value cannot be decoded, and it may contain a secret.");
         }
         self.tree.iter_mut().for_each(|tree| rules.apply(tree));
-        // These formats show their source, which has more than the tree: comments, for example.
+        // These formats are displayed from their source, which can hold secrets that the tree lacks, for example in
+        // comments.
         if matches!(self.format, Format::Text | Format::Yaml | Format::Certificate)
             && self.masked_count() == 0
         {

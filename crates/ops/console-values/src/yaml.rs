@@ -8,7 +8,7 @@ use yaml_rust2::scanner::TScalarStyle;
 use crate::node::{DEPTH_MAX, NODES_MAX, Node};
 use crate::text::{is_deceptive, needs_escape};
 
-/// Longer values count as text. The parser may hold a token for each byte before it returns the first one.
+/// Longer values are treated as plain text, because the parser may buffer a token for every byte before returning any.
 const PARSED_BYTES_MAX: usize = NODES_MAX;
 
 /// Parses one document that is a map or a list. `None` for all else, and for a document with anchors or tags.
@@ -94,7 +94,7 @@ fn pad(out: &mut String, indent: usize) {
 fn write_value(out: &mut String, text: &str, indent: usize) {
     let breaks = text.matches('\n').count();
     let is_block = breaks > 0
-        // The indentation of many short lines must not multiply the size.
+        // Avoid block style if indenting many short lines would multiply the size.
         && breaks * indent <= 4 * text.len()
         && !text.starts_with(char::is_whitespace)
         && !text.ends_with("\n\n")

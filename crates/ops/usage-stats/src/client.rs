@@ -1,4 +1,5 @@
-//! The identity of a client. A connection remembers it, so that a request only compares the name of its user.
+//! Identifies the client behind a request. The identity is cached per connection, so each request only has to compare
+//! the user name.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -11,12 +12,13 @@ use serde::{Deserialize, Serialize};
 /// Names of users and user agents are cut to this length.
 pub(crate) const NAME_BYTES_MAX: usize = 64;
 
-/// All connections with the same user, address and user agent. The client chooses the texts: escape them for display.
+/// A client, meaning all connections with the same user, address and user agent. The client controls these strings, so
+/// escape them before displaying them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Client {
     /// The user, or the common name of the certificate. May be empty.
     pub user: String,
-    /// `None` on a unix socket, or if another member took the request.
+    /// The IP address, or `None` for a Unix socket or a request that another member received.
     pub address: Option<IpAddr>,
     /// The header `user-agent`. May be empty.
     pub agent: String,
@@ -38,7 +40,7 @@ pub(crate) fn cut(bytes: &[u8], bytes_max: usize) -> &[u8] {
     &bytes[..bytes.len().min(bytes_max)]
 }
 
-/// A name of limited length. It ends before the first byte that is not UTF-8.
+/// Converts bytes to a name of limited length, stopping at the first byte that isn't valid UTF-8.
 pub fn name(bytes: &[u8]) -> String {
     let first = cut(bytes, NAME_BYTES_MAX).utf8_chunks().next();
     first.map_or("", |chunk| chunk.valid()).to_owned()
@@ -49,7 +51,7 @@ pub struct Sender {
     pub(crate) client: Arc<Client>,
     /// The user of the requests. Empty without authentication.
     user: Box<[u8]>,
-    /// The number of a batch, and the position of the client in it.
+    /// Caches the client's position in the recorder's batch, as (batch number, position).
     pub(crate) position: Cell<(u64, usize)>,
 }
 
@@ -60,7 +62,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// `common_name` stands for the user in requests without one.
+    /// Creates a connection. The certificate's `common_name` serves as the user name for requests that have no user.
     pub fn new(address: Option<IpAddr>, agent: &str, common_name: &str) -> Connection {
         let client = Client {
             user: name(common_name.as_bytes()),

@@ -38,7 +38,7 @@ impl Counts {
         *self = self.zip(other, u64::saturating_add);
     }
 
-    /// Decides which rows stay in a full table. A request weighs as much as 1 KiB.
+    /// The row's rank when a full table has to drop rows. One request counts as much as 1 KiB of traffic.
     pub fn weight(&self) -> u64 {
         let requests = self.reads.saturating_add(self.writes);
         requests.saturating_add(self.bytes_in.saturating_add(self.bytes_out) >> 10)

@@ -1,5 +1,5 @@
-//! Figures that only the server can count: space and traffic by prefix, traffic by client, slow requests, watchers, and
-//! the authors of revisions.
+//! Usage statistics for the console and the metrics: space and traffic by key prefix, traffic by client, slow requests,
+//! watchers, and who wrote each revision.
 //!
 //! ```text
 //! front threads ── Recorder ──┐  every second
@@ -7,9 +7,16 @@
 //! views of the store ─────────┘
 //! ```
 //!
-//! Requests never wait for [`Usage`]: a front thread counts in its own [`Recorder`], and the stages report once per
-//! batch. Every table and every name has a limit, and together they stay below 16 MiB. The crate reads no clock and
-//! starts no thread: it has a [`Host`] for that. The figures never influence what a member does.
+//! Collecting statistics must not slow down requests, so requests never wait for [`Usage`]. Each front thread (a thread
+//! that serves clients) counts into its own [`Recorder`], and the write pipeline's stages report to the [`Timeline`]
+//! once per batch. Every table and name has a size limit, and together they stay below 16 MiB. The statistics never
+//! influence what a member does.
+//!
+//! The crate reads no clock and starts no thread, and relies on a [`Host`] for both.
+//!
+//! `recorder` counts requests, using `message`, `client` and `prefix` to classify them. `timeline` and `stages` break
+//! down their latency. `windows`, `slow` and `origins` hold the collected results. `space` scans the store in the
+//! background, and `watchers` lists watchers on demand.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -48,14 +55,14 @@ pub use timeline::Timeline;
 pub use watchers::{WatcherGroup, Watchers};
 pub use windows::{Traffic, Window};
 
-/// The time between two calls of [`Usage::tick`] without a count of the store in progress.
+/// The interval between calls to [`Usage::tick`] while no scan of the store is in progress.
 const TICK: Duration = Duration::from_secs(1);
-/// The pause between two steps of a count.
+/// The pause between two steps of a scan.
 const STEP_PAUSE: Duration = Duration::from_millis(20);
-/// Readers collect the batches of the front threads at most this often.
+/// The minimum interval between collections from the front threads, however often the statistics are queried.
 const COLLECT_PAUSE: Duration = Duration::from_millis(250);
 
-/// The server around [`Usage`].
+/// What [`Usage`] needs from the server.
 pub trait Host: Send + Sync {
     /// The member's clock.
     fn now(&self) -> Instant;
@@ -63,14 +70,14 @@ pub trait Host: Send + Sync {
     fn unix_ms(&self, at: Instant) -> u64;
     /// The newest view of the store.
     fn view(&self) -> Arc<mvcc::View>;
-    /// [`Recorder::take`] of each front thread.
+    /// Calls [`Recorder::take`] on each front thread.
     fn batches(&self) -> Vec<Batch>;
-    /// The watchers of each front thread: those of `key`, or all.
+    /// Lists each front thread's watchers, limited to those that watch `key` if it is given.
     fn watchers(&self, key: Option<&[u8]>) -> Vec<Watchers>;
 }
 
-/// The figures of a member. The methods may wait for the front threads, so a front thread must only call
-/// [`Usage::metrics`].
+/// A member's usage statistics. Most methods may wait for the front threads, so a front thread must only call
+/// [`Usage::metrics`], or it could deadlock.
 pub struct Usage {
     host: Box<dyn Host>,
     timeline: Arc<Timeline>,
@@ -92,7 +99,7 @@ struct Tables {
 /// The figures for the metrics page, as of the last tick.
 #[derive(Default)]
 pub struct Metrics {
-    /// Writes and reads since the start.
+    /// The latency of writes and of reads, in that order, since the member started.
     pub latency: [Latency; 2],
     /// Slow or large requests since the start.
     pub slow_requests: u64,
@@ -105,9 +112,9 @@ pub struct Metrics {
 /// The growth of a prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Growth {
-    /// Up to two path segments.
+    /// The prefix, which has up to two path segments.
     pub prefix: Vec<u8>,
-    /// Includes old revisions.
+    /// The growth in bytes, including old revisions.
     pub bytes: u64,
     /// The start of the period in Unix milliseconds: about an hour ago, or the start of the member.
     pub since: u64,
@@ -127,7 +134,7 @@ impl Usage {
         }
     }
 
-    /// Does the background work, and returns the pause until the next call.
+    /// Does the background work, and returns how long to wait before the next call.
     pub fn tick(&self, with_traffic: bool) -> Duration {
         let space = lock(&self.space).step(&self.host.view(), self.host.now(), false);
         let tables = self.collected();
@@ -137,7 +144,7 @@ impl Usage {
             census: space.census,
             traffic: with_traffic.then(|| tables.windows.traffic(Window::Minute, tables.collected_at)),
         });
-        // The old figures are freed outside of the lock, which front threads take.
+        // Free the old metrics after releasing the lock, because front threads take it too.
         let _old = std::mem::replace(&mut *lock(&self.metrics), metrics);
         if space.progress.is_some() {
             STEP_PAUSE
@@ -146,7 +153,7 @@ impl Usage {
         }
     }
 
-    /// The tables, with the recent work of the front threads and the stages.
+    /// Locks the tables, after merging in the latest reports from the front threads and the timeline.
     fn collected(&self) -> MutexGuard<'_, Tables> {
         let mut tables = lock(&self.tables);
         tables.origins.add_applied(&self.timeline.take_authors());
@@ -189,7 +196,7 @@ impl Usage {
         self.collected().slow.newest_first()
     }
 
-    /// The watchers on this member: those of `key`, or all.
+    /// Lists this member's watchers, limited to those that watch `key` if it is given.
     pub fn watchers(&self, key: Option<&[u8]>) -> Watchers {
         Watchers::merge(self.host.watchers(key))
     }
@@ -199,7 +206,8 @@ impl Usage {
         self.collected().origins.get(revision, |at| self.host.unix_ms(at))
     }
 
-    /// The space by prefix. Brings it up to date if the budget allows that; a long count continues in the background.
+    /// Returns the space used by each prefix, refreshing it first if the CPU budget allows. A long scan continues in
+    /// the background.
     pub fn space(&self) -> Space {
         lock(&self.space).step(&self.host.view(), self.host.now(), true)
     }

@@ -12,7 +12,7 @@ use crate::client::cut;
 pub(crate) const KEY_BYTES_MAX: usize = 256;
 /// Transactions are searched up to this depth.
 const DEPTH_MAX: usize = 3;
-/// The keys of a larger response are not counted, because that would delay other requests.
+/// We don't count the keys in responses larger than this, because doing so would delay other requests.
 const COUNTED_BYTES_MAX: usize = 64 << 20;
 
 /// The keys of a request or a watcher. Long keys are cut.
@@ -24,7 +24,7 @@ pub enum KeyRange {
     Prefix(Vec<u8>),
     /// All keys from this one on.
     From(Vec<u8>),
-    /// The keys from the first to before the second.
+    /// A half-open range, from the first key up to but excluding the second.
     Between(Vec<u8>, Vec<u8>),
 }
 
@@ -41,10 +41,11 @@ impl KeyRange {
     }
 }
 
-/// The fields of a message: their number, and a varint or bytes. Ends at the first field of another type.
+/// Iterates over a protobuf message's fields as (field number, varint value or length, bytes). Stops at the first field
+/// that is neither a varint nor length-delimited.
 fn fields(mut rest: &[u8]) -> impl Iterator<Item = (u64, u64, &[u8])> {
     std::iter::from_fn(move || {
-        // An error of the decoder would allocate.
+        // Check for the end first, because the decoder would allocate an error.
         rest.first()?;
         let (tag, number) = (decode_varint(&mut rest).ok()?, decode_varint(&mut rest).ok()?);
         let bytes = match tag & 7 {
@@ -68,7 +69,7 @@ fn number(message: &[u8], field: u64) -> u64 {
         .map_or(0, |found| found.1)
 }
 
-/// The operations in the fields `lists` of a transaction or its response.
+/// The operations in a transaction or its response. `lists` gives the numbers of the fields that hold them.
 fn operations(txn: &[u8], lists: [u64; 2]) -> impl Iterator<Item = (Method, &[u8])> {
     let listed = fields(txn).filter(move |field| lists.contains(&field.0));
     listed.filter_map(|field| match fields(field.2).next()? {
@@ -125,7 +126,7 @@ pub(crate) fn revision(response: &[u8]) -> Revision {
     Revision(number(bytes(response, 1), 3) as i64)
 }
 
-/// Whether the request has created the revision in its response.
+/// Whether the request created the revision in its response header, as opposed to leaving the store unchanged.
 pub(crate) fn has_written(method: Method, response: &[u8], depth: usize) -> bool {
     match method {
         Method::Put => true,

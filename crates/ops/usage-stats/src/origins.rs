@@ -1,7 +1,7 @@
 //! The time, author and cause of recent revisions.
 //!
-//! Every member learns the user from the entry. Only the member that took the request knows the client. Consecutive
-//! revisions with the same facts share one run.
+//! Every member learns the user name from the Raft entry, but only the member that received the request knows the
+//! client's address and user agent. To save memory, consecutive revisions with the same value are stored as one *run*.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -16,7 +16,7 @@ use crate::client::{Client, name};
 use crate::recorder::Batch;
 use crate::timeline::Authored;
 
-/// The length of each list of runs. With one run per minute, it covers 22 days.
+/// The maximum length of each list of runs. At one run per minute, this covers 22 days.
 const RUNS_MAX: usize = 1 << 15;
 /// The number of different clients in all runs.
 const CLIENTS_MAX: usize = 2048;
@@ -26,13 +26,13 @@ const CLIENTS_MAX: usize = 2048;
 pub struct Origin {
     /// When this member applied it, in Unix milliseconds: to within two seconds, or a minute for older revisions.
     pub time: Option<u64>,
-    /// The author. Only the member that took the request knows more than the user.
+    /// The author. The address and user agent are only known on the member that received the request.
     pub by: Option<Client>,
-    /// Set if the end of a lease has deleted the keys.
+    /// Set if the revision deleted keys because their lease expired or was revoked.
     pub cause: Option<&'static str>,
 }
 
-/// The first and last revision of each run, in ascending order, with their fact.
+/// A run-length encoded map from revisions to values, as (first, last, value) in ascending order.
 struct Runs<T>(VecDeque<(Revision, Revision, T)>);
 
 impl<T> Default for Runs<T> {
@@ -63,9 +63,9 @@ impl<T: PartialEq> Runs<T> {
 
 #[derive(Default)]
 pub(crate) struct Origins {
-    /// Seconds of the member's clock.
+    /// When each revision was applied, in seconds on the member's clock.
     seconds: Runs<u64>,
-    /// The same, rounded down to minutes.
+    /// The same times rounded down to minutes, which makes longer runs and so reaches further back.
     minutes: Runs<u64>,
     users: Runs<(Option<Arc<Client>>, Cause)>,
     writers: Runs<Arc<Client>>,
@@ -79,7 +79,7 @@ impl Origins {
                 self.seconds.add(&author.revisions, seconds);
                 self.minutes.add(&author.revisions, seconds / 60 * 60);
             }
-            // The leader revokes expired leases in the name of root.
+            // The leader revokes expired leases as root, who shouldn't be shown as the author.
             let user = match (author.user(), author.cause) {
                 ([], _) | (_, Cause::LeaseExpired | Cause::LeaseEnded) => None,
                 (user, _) => self.shared(&Client {
@@ -112,7 +112,7 @@ impl Origins {
         }
     }
 
-    /// The one copy of a client for all runs. `None` if there are too many.
+    /// Interns a client, so that all runs share one copy. Returns `None` if the table is full.
     fn shared(&mut self, client: &Client) -> Option<Arc<Client>> {
         if self.clients.len() < CLIENTS_MAX && !self.clients.contains(client) {
             self.clients.insert(Arc::new(client.clone()));
@@ -126,7 +126,8 @@ impl Origins {
         Origin {
             time: seconds.map(|seconds| unix_ms(Instant::from_start(Duration::from_secs(*seconds)))),
             by: self.writers.get(revision).or(user.as_ref()).map(|client| Client {
-                // The front thread does not know the user of a request that has waited for its token.
+                // Prefer the entry's user, because the front thread doesn't know the user of a request that had to wait
+                // for its token.
                 user: user.as_ref().unwrap_or(client).user.clone(),
                 ..Client::clone(client)
             }),

@@ -1,6 +1,6 @@
 //! The prefix under which a key is counted. A prefix ends with a slash, or is empty.
 
-/// A path segment that ends after this many bytes is not part of a prefix.
+/// The maximum length of a prefix. A path segment that would exceed it is left out.
 pub(crate) const BYTES_MAX: usize = 128;
 
 /// The roots of Kubernetes and OpenShift.
@@ -46,7 +46,8 @@ fn resource(key: &[u8]) -> Option<(usize, usize)> {
     (end > start).then(|| (start, extend(key, end, usize::from(has_second)).len()))
 }
 
-/// The first `end` bytes of the key, and up to `segments` further segments. A leading slash ends no segment.
+/// Returns the first `end` bytes of the key plus up to `segments` more path segments. A leading slash doesn't count as
+/// a separator.
 fn extend(key: &[u8], mut end: usize, segments: usize) -> &[u8] {
     for _ in 0..segments {
         let from = end.max(1);

@@ -1,5 +1,5 @@
-//! Counts the requests of one front thread. Only the first request of a client to a prefix in each batch allocates, and
-//! only slow or sampled writes take a lock.
+//! Counts the requests of one front thread. This is on the hot path, so it avoids allocations and locks: counting only
+//! allocates for the first request per client and prefix in each batch, and only slow or sampled writes take a lock.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -19,15 +19,16 @@ use crate::slow::SlowRequest;
 use crate::stages::{Latency, Stage, Stages};
 use crate::timeline::Timeline;
 
-/// The rows in the batches of all front threads together. There are half as many clients.
+/// The limit on (client, prefix) rows in a batch, shared between all front threads. The limit on clients is half of
+/// this.
 const ROWS_MAX: usize = 2048;
-/// The changes of the writing client in the batches of all front threads together.
+/// The limit on revision ranges in `Batch::written`, shared between all front threads.
 const WRITTEN_MAX: usize = 8192;
-/// The groups of slow requests in the batches of all front threads together.
+/// The limit on groups of slow requests in a batch, shared between all front threads.
 const SLOW_MAX: usize = 128;
-/// A request and its response of this size are listed with the slow ones.
+/// A call whose request and response together reach this size is listed with the slow requests.
 const LARGE_BYTES: usize = 1 << 20;
-/// The stages of this many requests of a batch are measured, and then those of one request in this many.
+/// Latency is measured for the first this many requests in a batch, and after that for one request in this many.
 const SAMPLE_EVERY: u32 = 61;
 
 /// A call that has ended.
@@ -40,7 +41,7 @@ pub struct Call<'a> {
     pub result: Result<&'a [u8], &'a Status>,
     /// The size of all responses.
     pub bytes_out: usize,
-    /// When the request was complete.
+    /// When the request had been fully received.
     pub start: Instant,
     /// When the response was ready.
     pub end: Instant,
@@ -53,7 +54,7 @@ pub struct Call<'a> {
 pub enum Path {
     /// An entry was applied.
     Applied,
-    /// The store was read, from this time on.
+    /// The request read from the store, starting at this time.
     Read(Instant),
     /// Any other way.
     Other,
@@ -65,27 +66,27 @@ pub struct Recorder {
     fronts: usize,
     slow_after: Duration,
     batch: Batch,
-    /// Counts the batches, from 1.
+    /// The current batch's number, starting at 1.
     number: u64,
     positions: HashMap<Arc<Client>, usize>,
-    /// The writes and reads of the batch that could be sampled.
+    /// The number of writes and of reads in this batch that were eligible for sampling.
     seen: [u32; 2],
 }
 
 /// The requests of a front thread since the last collection.
 #[derive(Default)]
 pub struct Batch {
-    /// The first one stands for all clients that did not fit.
+    /// The clients seen in this batch. Element 0 is a catch-all for clients beyond the limit.
     pub(crate) clients: Vec<ClientRows>,
     pub(crate) rows: Vec<Row>,
-    /// Revisions, and the position of the client that has created them.
+    /// Ranges of revisions, each with the position in `clients` of the client that wrote them.
     pub(crate) written: Vec<(RangeInclusive<Revision>, usize)>,
     pub(crate) slow: Vec<(SlowGroup, SlowRequest)>,
     pub(crate) slow_requests: u64,
     pub(crate) latency: [Latency; 2],
 }
 
-/// The positions of the client and the row, the method, and the error.
+/// The key for grouping slow requests: client position, row position, method and error code.
 type SlowGroup = (usize, Option<usize>, Method, Option<Code>);
 
 #[derive(Default)]
@@ -104,7 +105,8 @@ pub(crate) struct Row {
 }
 
 impl Recorder {
-    /// The recorder of one of `fronts` front threads. Requests that take longer than `slow_after` are listed.
+    /// Creates the recorder for one of `fronts` front threads. Requests that take longer than `slow_after` are listed
+    /// as slow.
     pub fn new(timeline: Arc<Timeline>, fronts: usize, slow_after: Duration) -> Recorder {
         Recorder {
             timeline,
@@ -204,7 +206,7 @@ impl Recorder {
             return known.last_row;
         }
         known.last_row = known.rows.get(prefix).copied();
-        // A client with very many prefixes leaves half of the rows to the others.
+        // Limit each client to half of the rows, so that one with very many prefixes can't crowd out the others.
         if known.last_row.is_none() && rows.len().max(2 * known.rows.len()) * self.fronts < ROWS_MAX {
             let (prefix, counts) = (Arc::<[u8]>::from(prefix), Counts::default());
             known.last_row = Some(rows.len());
@@ -259,7 +261,8 @@ impl Recorder {
         known.unwrap_or_else(|| Stages::of(&[(Stage::Waiting, call.end.saturating_since(call.start))]))
     }
 
-    /// All requests of an overloaded member are slow, so only a clearly slower one replaces the example of its group.
+    /// Records a slow request. Each group keeps one example, which is only replaced by a clearly slower request.
+    /// Otherwise an overloaded member, where every request is slow, would keep rebuilding examples.
     #[cold]
     fn note_slow(&mut self, group: SlowGroup, sender: &Sender, operation: Operation<'_>, call: &Call<'_>) {
         self.batch.slow_requests += 1;

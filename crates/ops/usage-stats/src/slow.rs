@@ -1,4 +1,4 @@
-//! The list of slow or large requests. Never holds a value.
+//! The list of recent slow or large requests. It records keys, but never values.
 
 use std::collections::VecDeque;
 
@@ -9,15 +9,16 @@ use crate::message::KeyRange;
 use crate::prefix;
 use crate::stages::Stages;
 
-/// The list has this many groups.
+/// The maximum number of groups in the list.
 const GROUPS_MAX: usize = 200;
-/// A similar request after a longer pause begins a new group.
+/// A request only joins a similar group if that group's latest request is at most this old.
 const PAUSE_MS_MAX: u64 = 5 * 60_000;
 
-/// Requests with the same client, method, prefix and error. Sizes and times are those of the slowest one.
+/// A group of slow requests with the same client, method, prefix and error. The sizes and times are those of the
+/// slowest request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SlowRequest {
-    /// The end of the latest one in Unix milliseconds, to within a second.
+    /// When the latest request ended, in Unix milliseconds and accurate to about a second.
     pub time: u64,
     /// The number of requests.
     pub count: u64,
@@ -25,9 +26,9 @@ pub struct SlowRequest {
     pub client: Client,
     /// The gRPC method without its service.
     pub method: String,
-    /// `None` if the method has no key.
+    /// The requested keys, or `None` if the method takes no key.
     pub range: Option<KeyRange>,
-    /// The keys that were returned or deleted.
+    /// The number of keys returned or deleted.
     pub keys: Option<u64>,
     /// The size of the request.
     pub bytes_in: u64,

@@ -13,9 +13,9 @@ pub enum Stage {
     Replication,
     /// From the commit until the entry is applied.
     Apply,
-    /// Until the front thread has the response.
+    /// From applying the entry until the front thread has the response.
     Respond,
-    /// A linearizable read waits for the leader, and until its index is applied.
+    /// The time that a linearizable read waits for the leader's read index, and for that index to be applied.
     ReadIndex,
     /// Reading keys and encoding the response.
     Read,

@@ -1,7 +1,8 @@
 //! The times at which recent batches of entries were synced, committed and applied.
 //!
-//! Requests carry no timestamps. The revision in a response leads to its batch, and only slow or sampled requests look
-//! it up. The stages take the lock once per batch.
+//! This lets us break down a write's latency without attaching timestamps to requests. The revision in a response
+//! identifies its batch, and only slow or sampled requests look it up. Each pipeline stage takes the lock once per
+//! batch.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -18,10 +19,10 @@ use crate::stages::{Stage, Stages};
 
 /// This many batches of each stage are remembered.
 const BATCHES_MAX: usize = 512;
-/// The author may change this often between two collections. Further revisions only have a time.
+/// The limit on author records between two collections. Beyond it, revisions are recorded with a time but no author.
 const AUTHORS_MAX: usize = 4096;
 
-/// The reports of the stages.
+/// The recent reports from the WAL, commit and apply stages.
 #[derive(Default)]
 pub struct Timeline(Mutex<Reports>);
 
@@ -86,7 +87,8 @@ impl Timeline {
         push(&mut lock(&self.0).commits, (index, now));
     }
 
-    /// A batch is applied. Before a member is ready, its entries may be of any age, so their revisions get no time.
+    /// Records an applied batch. A member that isn't ready yet may be applying old entries, so their revisions get no
+    /// time.
     pub fn applied(&self, batch: &AppliedBatch<'_>, is_ready: bool, at: Instant) {
         let reports = &mut *lock(&self.0);
         let (index, revision) = (batch.index, batch.revision);
@@ -119,9 +121,11 @@ impl Timeline {
         std::mem::take(&mut lock(&self.0).authors)
     }
 
-    /// The stages of a write whose response has `revision`. `None` if its batch is forgotten.
+    /// Breaks down the latency of a write whose response has `revision`. Returns `None` if its batch is no longer
+    /// remembered.
     ///
-    /// A write that creates no revision could be in any batch that ends with this one. The last of them counts.
+    /// If the write created no revision (`is_new` is false), it could be in any batch that ends at this revision, and
+    /// we assume the last.
     pub(crate) fn stages(
         &self,
         revision: Revision,
@@ -145,13 +149,13 @@ impl Timeline {
         let committed = reports.commits.get(commit)?.1.clamp(start, applied);
         let own = reports.syncs.partition_point(|sync| sync.index < batch.index);
         let wal = match reports.syncs.get(own) {
-            // The entry has also waited for the sync before its own.
+            // The entry may also have waited for the previous sync to finish, so count both.
             Some(sync) if sync.end <= committed => {
                 let both = reports.syncs.range(own.saturating_sub(1)..=own);
                 both.map(|sync| sync.end.saturating_since(sync.start.max(start)))
                     .sum()
             }
-            // The disks of other members have committed the entry.
+            // The other members formed a quorum before our own sync finished, so the WAL added no delay.
             _ => Duration::ZERO,
         };
         Some(Stages::of(&[

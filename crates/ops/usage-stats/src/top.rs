@@ -1,14 +1,15 @@
-//! A table that keeps its heaviest rows, by the algorithm Space-Saving (Metwally, Agrawal and El Abbadi, 2005).
+//! A bounded table that keeps its heaviest rows, using the Space-Saving algorithm (Metwally, Agrawal and El Abbadi,
+//! 2005).
 //!
-//! A new row begins with the rank of the heaviest row that was dropped, so that it can overtake old ones. Its counters
-//! begin at zero: they are never too high.
+//! A new row inherits the rank of the heaviest dropped row, which gives it a chance to overtake older rows. Its
+//! counters still start at zero, so the reported counts are never too high.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use crate::counts::Counts;
 
-/// Up to twice `ROWS` rows, and `ROWS` after [`Top::trim`].
+/// A table that grows to twice `ROWS` rows, and is cut back to `ROWS` by [`Top::trim`].
 pub(crate) struct Top<K, const ROWS: usize> {
     rows: BTreeMap<K, (u64, Counts)>,
     floor: u64,

@@ -1,4 +1,4 @@
-//! Lists watchers on request. Nothing is counted while events are sent.
+//! Lists watchers on demand, so that sending events involves no bookkeeping.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -35,9 +35,9 @@ pub struct WatcherGroup {
     pub range: KeyRange,
     /// The number of watchers.
     pub count: u64,
-    /// The revisions that the slowest one has not been sent yet.
+    /// How many revisions the slowest watcher is behind.
     pub behind: i64,
-    /// The events in the longest queue of their streams.
+    /// The length of the longest event queue among the watchers' streams.
     pub waiting: u64,
 }
 
@@ -50,7 +50,8 @@ impl WatcherGroup {
 }
 
 impl Watchers {
-    /// The watchers of a front thread: those of `key`, or all. `sender` finds the client of a stream.
+    /// Lists a front thread's watchers, limited to those that watch `key` if it is given. `sender` looks up a stream's
+    /// client.
     pub fn of(
         frontend: &Frontend,
         key: Option<&[u8]>,

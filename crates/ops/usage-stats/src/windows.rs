@@ -1,5 +1,5 @@
-//! The traffic of the last seconds, minute, hour and day. Each window consists of a few intervals, and drops the oldest
-//! one as a whole.
+//! Sliding windows of traffic over the last ten seconds, minute, hour and day. Each window is divided into a few
+//! intervals, and slides by dropping its oldest interval.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ pub enum Window {
 
 const SECONDS: [u64; 4] = [10, 60, 3600, 86_400];
 
-/// The requests to one member in a window. The lists have the heaviest rows, in no order.
+/// The requests to one member within a window. The lists contain only the heaviest rows, in no particular order.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Traffic {
     /// The time that the figures cover: at least four fifths of the window, or the time since the start.
@@ -52,7 +52,7 @@ pub struct Traffic {
     pub prefixes: Vec<(Vec<u8>, Counts)>,
     /// By client and prefix.
     pub pairs: Vec<(Client, Vec<u8>, Counts)>,
-    /// The mean of writes and of reads.
+    /// The mean latency of writes and of reads, in that order.
     pub latency: [Stages; 2],
 }
 
@@ -135,7 +135,7 @@ impl Windows {
         }
     }
 
-    /// `end` is the end of the last batches.
+    /// Sums up a window. `end` is when the latest batches were collected.
     pub(crate) fn traffic(&self, window: Window, end: Instant) -> Traffic {
         let intervals = &self.0[window as usize];
         let (mut total, mut latency) = (Counts::default(), <[Latency; 2]>::default());

@@ -1,4 +1,5 @@
-//! The space of each prefix at one revision, and its earlier sizes.
+//! The result of scanning the store: the space used by each prefix at one revision, plus samples of earlier sizes for
+//! computing growth.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,12 +13,13 @@ use crate::prefix;
 
 /// The number of prefixes in the table.
 const PREFIXES_MAX: usize = 4000;
-/// A full table folds the prefixes below one parent into one row, if there are at least this many.
+/// When the table is full, sibling prefixes are folded into their parent's row, provided that there are at least this
+/// many.
 const FOLDED_MIN: usize = 32;
 /// The number of earlier sizes for each period.
 const SAMPLES: usize = 5;
 
-/// The period of a growth.
+/// The period over which growth is measured.
 #[derive(Clone, Copy, Debug)]
 pub enum Period {
     /// At least 60 minutes, usually less than 75.
@@ -27,7 +29,7 @@ pub enum Period {
 }
 
 impl Period {
-    /// The positions of its samples, oldest first.
+    /// The positions of this period's samples in `Tally::earlier`, oldest first.
     fn samples(self) -> Range<usize> {
         self as usize * SAMPLES..(self as usize + 1) * SAMPLES
     }
@@ -37,7 +39,7 @@ impl Period {
     }
 }
 
-/// The space of some keys. Bytes are those of the stored pairs, without the overhead of pages.
+/// The space used by a set of keys. Sizes are those of the stored key-value pairs, without page overhead.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
     /// The keys that exist.
@@ -85,7 +87,7 @@ impl Tally {
     }
 }
 
-/// The result of a count. Each key is in exactly one row.
+/// The result of a scan of the store. Each key is counted in exactly one row.
 #[derive(Clone, Default)]
 pub struct Census {
     /// The revision that was counted.
@@ -172,7 +174,7 @@ impl Census {
         });
     }
 
-    /// Replaces the prefixes below the parent that has the most by their sum.
+    /// Makes room by finding the parent with the most children and merging all its descendants into one row.
     fn fold(&mut self) {
         let mut children = BTreeMap::<&[u8], usize>::new();
         for prefix in self.prefixes.keys() {
@@ -195,7 +197,8 @@ impl Census {
         self.prefixes.insert(parent, sum);
     }
 
-    /// Prepares a count of all rows. The earlier sizes stay, but a full table first drops its smallest quarter.
+    /// Resets the counts for a full scan, keeping the samples of earlier sizes. If the table is full, its smallest
+    /// quarter is dropped first.
     pub(super) fn clear(&mut self) {
         self.prefixes.retain(|_, tally| tally.total() > 0);
         if std::mem::take(&mut self.is_full) {
@@ -212,8 +215,8 @@ impl Census {
         (self.largest, self.most_revised) = Default::default();
     }
 
-    /// Remembers the present sizes for each period whose newest sample is old enough. After a long pause, they replace
-    /// several samples.
+    /// Samples the current sizes for each period that is due. After a long pause, the current sizes also fill in for
+    /// the missed samples.
     pub(super) fn sample(&mut self) {
         for period in [Period::Hour, Period::Day] {
             let Range { start, end } = period.samples();

@@ -1,8 +1,8 @@
-//! Counts the space of each prefix by reading the store in the background. Writes do no work for it.
+//! Measures the space used by each prefix by scanning the store in the background, which adds no work to writes.
 //!
-//! A count reads the rows that are new since the last one, or all rows after a compaction. It proceeds in steps, and
-//! holds no view between them. The work has a budget, in units of about a microsecond of CPU: a store that is too large
-//! or too busy for it is counted less often.
+//! A scan, also called a count, normally reads only the rows added since the last scan, but has to read all rows after
+//! a compaction. It runs in short steps and holds no store view between them. Scans draw on a budget whose unit is
+//! about a microsecond of CPU time, so a very large or busy store is simply scanned less often.
 
 mod census;
 mod ranking;
@@ -19,25 +19,25 @@ pub use census::{Census, Period, Tally};
 pub use ranking::RankedKey;
 use scan::Scan;
 
-/// The budget: about 0.4 % of one core.
+/// The rate at which the budget refills, which is about 0.4% of one core.
 const UNITS_PER_MS: i64 = 4;
-/// The budget at the start, with which a small store is always up to date.
+/// The initial budget, which is enough to keep a small store up to date from the start.
 const UNITS_AT_START: i64 = 100_000;
-/// At most this much budget is saved.
+/// The most budget that can accumulate.
 const UNITS_MAX: i64 = 20_000_000;
-/// The shortest time between two counts for a reader.
+/// The minimum interval between scans while someone is asking for the results.
 const WANTED_PAUSE: Duration = Duration::from_secs(1);
-/// The shortest time between two counts without a reader, and before the first one.
+/// The minimum interval between background scans, and the delay before the first.
 const IDLE_PAUSE: Duration = Duration::from_secs(60);
 
-/// A smaller change of the size in use never outdates a count.
+/// The database's size in use must change by more than this before a scan's results count as outdated.
 const OUTDATED_BYTES_MIN: u64 = 512 << 10;
 
 /// The space by prefix.
 pub struct Space {
     /// The last complete count.
     pub census: Option<Arc<Census>>,
-    /// From 0 to 1, while a count runs.
+    /// The progress of the running scan from 0 to 1, if there is one.
     pub progress: Option<f64>,
     /// Whether the store has grown or shrunk so much since that count that its figures would mislead.
     pub is_outdated: bool,
@@ -47,7 +47,7 @@ pub struct Space {
 pub(crate) struct Counter {
     census: Arc<Census>,
     scan: Option<Scan>,
-    /// Negative after a count that has cost more than was saved.
+    /// The remaining budget. It is negative after a scan that cost more than had accumulated.
     units: i64,
     units_at: Instant,
     /// The size in use when the last complete count began, and when the running one did.
@@ -67,7 +67,8 @@ impl Counter {
         }
     }
 
-    /// Begins a count if one is due, and takes one step. Readers (`is_wanted`) take only the first step of a count.
+    /// Starts a scan if one is due, and runs one step. `is_wanted` means that a user is waiting for the result. Such a
+    /// call may run a new scan's first step, but leaves the rest to the background.
     pub(crate) fn step(&mut self, view: &View, now: Instant, is_wanted: bool) -> Space {
         let earned = now.saturating_since(self.units_at).as_millis() as i64 * UNITS_PER_MS;
         (self.units, self.units_at) = ((self.units + earned).min(UNITS_MAX), now);
@@ -82,7 +83,8 @@ impl Counter {
             match scan.step(view, &mut self.units) {
                 Ok(true) => (self.census, self.counted_bytes) = (Arc::new(scan.finish()), self.scan_bytes),
                 Ok(false) => self.scan = Some(scan),
-                // The next count starts again after a compaction. Requests report a file that cannot be read.
+                // Abandon the scan. After a compaction the next scan starts over, and I/O errors are reported by client
+                // requests.
                 Err(_) => {}
             }
         }
@@ -113,7 +115,7 @@ impl Counter {
             // The budget doesn't apply, because the writes that cause such a change cost far more than the count.
             true if self.is_outdated(view) => true,
             true => self.units > 0 && (!census.is_counted || now >= census.at + pause),
-            // A reader must find some budget left.
+            // Only scan in the background if that leaves enough budget for a scan that a user asks for.
             false => now >= census.at + pause && self.units >= (2 * scan::cost(census, view)).min(UNITS_MAX),
         }
     }

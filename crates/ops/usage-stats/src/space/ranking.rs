@@ -6,7 +6,7 @@ use crate::client::cut;
 use crate::message::KEY_BYTES_MAX;
 
 const SHOWN: usize = 50;
-/// The further keys move up when shown ones are changed or deleted.
+/// We keep more keys than we show, so that there are replacements when shown keys are changed or deleted.
 const KEPT: usize = 2 * SHOWN;
 
 /// A key and its measure.
@@ -58,7 +58,7 @@ impl Ranking {
         self.keys.retain(|known| known.rev != rev);
     }
 
-    /// Whether only a count of all rows can fill the list again.
+    /// Whether so many keys were removed that only a full scan can refill the list.
     pub(super) fn is_exhausted(&self) -> bool {
         self.keys.len() < SHOWN && self.floor > 0
     }

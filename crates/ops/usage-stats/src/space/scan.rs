@@ -1,4 +1,4 @@
-//! One count of the store: reads rows in the order of their revisions, and asks the index which of them are live.
+//! One scan of the store, which reads rows in revision order and asks the key index which of them are still live.
 
 use api::clock::Instant;
 use mvcc::{Error, Reader, Record, Rev, RevKey, View, Wait};
@@ -15,9 +15,9 @@ const REPLACED_UNITS: i64 = 4;
 
 pub(super) struct Scan {
     census: Census,
-    /// The rows up to this revision were counted before. 0 in a count of all rows.
+    /// The previous scan covered the rows up to this revision. It is 0 for a full scan.
     counted: Revision,
-    /// In the first count, the rows up to this revision are the sizes at the start of the member.
+    /// In the first scan, the revision at which the member started. Rows up to it form the baseline for growth.
     initial: Revision,
     next: Rev,
     expected_units: i64,
@@ -31,12 +31,12 @@ pub(super) fn cost(census: &Census, view: &View) -> i64 {
 
 fn cost_of_all(view: &View) -> i64 {
     let bytes = view.db.size_in_use();
-    // A restore can skip revisions, but no row is smaller than 32 bytes.
+    // A restore can skip revisions, so cap the estimate by the file size. No row is smaller than 32 bytes.
     let revisions = (view.revision - view.compact_revision).min(bytes as i64 / 32);
     revisions + (view.keys() + bytes / BYTES_PER_UNIT) as i64
 }
 
-/// `None` if all rows must be counted, or if that is cheaper.
+/// The cost of an incremental scan, or `None` if a full scan is necessary or cheaper.
 fn cost_to_continue(census: &Census, view: &View) -> Option<i64> {
     let is_possible = census.is_counted
         && census.compacted == view.compact_revision
@@ -61,7 +61,7 @@ impl Scan {
         };
         // A store at revision 1 is empty.
         if initial > Revision(1) && view.compact_revision > initial {
-            // The sizes at the start are lost, so growth is measured from now on.
+            // A compaction has removed the rows needed for the baseline, so measure growth from now on.
             census = Census::new(view.revision, now);
             (census.compacted, initial) = (view.compact_revision, view.revision);
         }
@@ -86,7 +86,7 @@ impl Scan {
         })?;
         let (before, mut is_complete) = (self.spent_units, true);
         if before == 0 {
-            // The copy of the table.
+            // Charge the first step for cloning the table.
             self.spent_units += self.census.prefixes().len() as i64 / 8;
         }
         let read = view.rows(self.next, Wait::Block, |row, pair| {
@@ -146,7 +146,7 @@ impl Scan {
         Ok(())
     }
 
-    /// A row that the last count found live is now an old revision.
+    /// Reclassifies a row that was live in the last scan as an old revision.
     fn replace(&mut self, key: &[u8], rev: Rev, bytes: u64) {
         self.spent_units += REPLACED_UNITS + (bytes / BYTES_PER_UNIT) as i64;
         self.census.largest.remove(rev);

@@ -1,4 +1,5 @@
-//! The writes of one commit, in key order. Does no I/O.
+//! Collects the writes for one commit in memory. A batch yields its writes in key order, which lets the commit merge
+//! them into each tree in a single pass.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ pub struct Batch {
 /// A value, or `None` for a delete.
 pub(crate) type Write = Option<Bytes>;
 
-/// The changes to one bucket, in this order: `clear`, `create`, writes.
+/// The changes to one bucket. A commit applies `clear` first, then `create`, and then the writes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BucketBatch {
     /// Removes the bucket with its content first.
@@ -59,9 +60,9 @@ impl Batch {
         self.bucket(bucket).write(key, None);
     }
 
-    /// The change of this batch to a key: `None` leaves it unchanged, `Some(None)` removes it, and
-    /// `Some(Some(value))` writes it. If the batch removes the bucket first, it removes every key that it
-    /// does not write.
+    /// Looks up what this batch does to a key: `None` if it leaves the key alone, `Some(None)` if it deletes the key,
+    /// and `Some(Some(value))` if it writes a value. Deleting a bucket counts as deleting all its keys, except those
+    /// that the batch writes afterwards.
     #[must_use]
     pub fn get(&self, bucket: &[u8], key: &[u8]) -> Option<Option<&Bytes>> {
         let pending = self.buckets.get(bucket)?;
@@ -84,7 +85,7 @@ impl Batch {
             .flatten()
     }
 
-    /// Adds the writes of a later batch, which win over those of this one.
+    /// Merges a later batch into this batch. Where both write the same key, `later` wins.
     pub fn merge(&mut self, later: Batch) {
         for (name, newer) in later.buckets {
             let older = self.buckets.entry(name).or_default();
@@ -127,7 +128,7 @@ impl Batch {
     }
 
     fn bucket(&mut self, name: &[u8]) -> &mut BucketBatch {
-        // Two look-ups, but no allocation if the name exists. This runs for every write.
+        // This runs for every write, so we accept a second lookup to avoid allocating the name when it already exists.
         if !self.buckets.contains_key(name) {
             self.buckets
                 .insert(Bytes::copy_from_slice(name), BucketBatch::default());

@@ -1,5 +1,7 @@
-//! The memory of pages. It is used again for other pages, and only the excess is given back to the allocator. The allocator
-//! would put a small value where a page was, and would need new memory for the next page.
+//! A pool of page-sized buffers.
+//!
+//! Reusing buffers limits heap fragmentation. If every page went back to the allocator, small values would be placed in
+//! the gaps, and the next page would need fresh memory.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex};
@@ -7,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use mutex::lock;
 
-/// The most unused memory. Most commits need less for their new pages.
+/// The maximum number of bytes kept in the pool. This is enough for the new pages of most commits.
 const UNUSED_BYTES_MAX: usize = 2 << 20;
 
 /// The unused buffers, each as long as a page.
@@ -24,7 +26,7 @@ impl PageBuffers {
         })
     }
 
-    /// A buffer of zeros for a page with its overflow pages.
+    /// Returns a zeroed buffer that is `pages` pages long. Only single-page buffers come from the pool.
     pub(crate) fn take(self: &Arc<PageBuffers>, pages: usize) -> PageBuffer {
         let unused = match pages {
             1 => lock(&self.unused).pop(),
@@ -44,14 +46,14 @@ impl PageBuffers {
     }
 }
 
-/// A buffer that can be used again when it is dropped.
+/// A buffer that returns to its pool when it is dropped.
 pub(crate) struct PageBuffer {
     bytes: Vec<u8>,
     origin: Arc<PageBuffers>,
 }
 
 impl PageBuffer {
-    /// Makes the content immutable. The buffer is free when all parts of it are dropped.
+    /// Converts the buffer into immutable `Bytes`. It returns to the pool once every slice of it has been dropped.
     pub(crate) fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }

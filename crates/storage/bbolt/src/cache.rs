@@ -1,5 +1,7 @@
-//! A cache of pages with a limit in bytes. Does no I/O, and holds its locks only for a look-up or an
-//! insertion.
+//! A size-limited cache of validated pages.
+//!
+//! Eviction uses the clock (second-chance) algorithm and favours branch pages, which every lookup passes through. To
+//! keep readers from contending, the cache is split into shards, and a shard's lock is never held during I/O.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -99,8 +101,8 @@ impl Shard {
         }
         self.bytes += cost;
         self.slot_of.insert(id, self.slots.len());
-        // A leaf gets its second chance only when it is read again, so that one long scan does not empty the
-        // cache.
+        // A new leaf starts with no lives and earns one only when it is read again, so that a long scan does not flush
+        // the cache.
         let lives = if page.is_leaf() { 0 } else { BRANCH_LIVES };
         self.slots.push(Slot { id, lives, page });
     }
@@ -111,7 +113,7 @@ impl Shard {
         }
     }
 
-    /// Terminates, because each step decrements a counter or evicts a page. There must be at least one page.
+    /// Evicts one page from a shard that must not be empty. The loop ends because every pass uses up a life.
     fn evict_one(&mut self) {
         loop {
             if self.hand >= self.slots.len() {

@@ -1,6 +1,7 @@
-//! The consistency check: reads every page of a state and reports all violations of the format. It covers the
-//! checks of bbolt's tx_check.go, and also element bounds, equal depth of all leaves, and empty leaves. Never
-//! writes and never uses the cache.
+//! The consistency check, which reads every page of a state and reports violations of the file format.
+//!
+//! In addition to the checks in bbolt's tx_check.go, it looks for elements that are out of bounds, leaves at different
+//! depths and empty leaves. It bypasses the cache in order to see what is really in the file, and it never writes.
 
 use bytes::Bytes;
 
@@ -12,7 +13,7 @@ use crate::space::{PageSet, Run};
 use crate::tree::DEPTH_MAX;
 use crate::{Error, Violation, Wait};
 
-/// A file with more violations than this is not described any better by reporting them all.
+/// The maximum number of violations to report. A longer list would not tell the user anything more.
 const VIOLATIONS_MAX: usize = 1000;
 
 /// One check of one state.
@@ -20,11 +21,11 @@ pub(crate) struct Checker<'a> {
     pager: &'a Pager,
     meta: Meta,
     reached: PageSet,
-    /// Roots of buckets that are still to be checked. They are a list and not a recursion, because a damaged
-    /// file can nest buckets as deep as it has pages.
+    /// The roots of buckets that still have to be checked. We use a work list because a damaged file can nest buckets
+    /// deeply enough for recursion to overflow the stack.
     roots: Vec<u64>,
     violations: Vec<Violation>,
-    /// Receives the size of each page.
+    /// Called with the size in bytes of each page that has been read.
     progress: &'a mut dyn FnMut(u64),
 }
 
@@ -50,9 +51,11 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// `unreached` is what the writer takes for free or soon to be free. Without it, in a file that was
-    /// opened read-only, the stored freelist is used if there is one. `freelist` is the run of pages that
-    /// holds the stored freelist. With `start`, only this page and those below it are checked.
+    /// Runs the check, either on the whole file or on the subtree at page `start`.
+    ///
+    /// `unreached` holds the pages that the writer considers free or about to become free, and `freelist` the pages
+    /// that the stored freelist occupies. If `unreached` is `None`, as for a read-only file, the stored freelist is
+    /// read instead, provided that there is one.
     pub(crate) fn run(
         mut self,
         start: Option<u64>,
@@ -116,7 +119,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// No page may be both reachable and free. If the check began at the root, every page must be one of them.
+    /// Checks that no page is both reachable and free. If the whole file was checked, also reports leaked pages, which
+    /// are neither.
     fn account(&mut self, free: &PageSet, is_whole: bool) {
         for id in 2..self.meta.high_water {
             match (self.reached.contains(id), free.contains(id)) {

@@ -1,9 +1,11 @@
-//! Copies a state into a new file without free pages, by ordinary commits. Never changes the source.
+//! Defragments by copying a snapshot into a new file through ordinary commits, leaving the source unchanged. The
+//! `shrink` module is the alternative that works in place.
 
 use crate::snapshot::{Snapshot, Wait};
 use crate::{Batch, Db, Error};
 
-/// Limits of one commit of the copy. etcd's defragmentation also commits after 10,000 keys.
+/// The copy is committed whenever it reaches one of these limits. etcd's defragmentation also commits every 10,000
+/// keys.
 const KEYS_MAX: usize = 10_000;
 const BYTES_MAX: usize = 16 << 20;
 

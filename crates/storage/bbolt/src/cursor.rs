@@ -1,4 +1,8 @@
-//! Iterates over the keys of a bucket. Never writes.
+//! Iterates over the keys of a bucket in a snapshot.
+//!
+//! Leaves have no links to their neighbours, so a cursor keeps its path from the root and climbs back up to reach the
+//! next leaf. During a long forward scan it reads ahead and bypasses the cache, which saves system calls and keeps the
+//! scan from evicting other readers' pages.
 
 use bytes::Bytes;
 
@@ -9,11 +13,11 @@ use crate::tree::DEPTH_MAX;
 
 /// An iterator over the keys of a bucket, in both directions.
 ///
-/// Keys and values are slices of their pages, and each slice keeps its page in memory. In long iterations,
-/// pages are read up to 64 KiB at a time, and a slice keeps all of that. Copy data that is kept for long.
+/// The returned keys and values are slices that keep their page in memory. During a long scan, a slice can keep a whole
+/// read-ahead buffer of up to 64 KiB alive, so copy any data that you want to hold on to.
 ///
-/// After an error the cursor stays at its position. After the last key it stays there too, so `prev` returns
-/// the last key but one.
+/// A call that fails leaves the cursor where it was. So does calling `next` at the last key, which means that a
+/// following `prev` returns the second-to-last key.
 pub struct Cursor {
     snapshot: Snapshot,
     /// `None` if the bucket does not exist.
@@ -28,15 +32,15 @@ pub struct Cursor {
 /// cache with them.
 #[derive(Default)]
 struct Ahead {
-    /// The number of leaves that the cursor has passed without a jump.
+    /// The number of leaves that the cursor has moved through since it last jumped or moved backwards.
     run: u32,
-    /// The pages with their numbers. The next one is last.
+    /// Page numbers and pages in reverse order, so that `pop` returns the next leaf.
     pages: Vec<(u64, Page)>,
 }
 
 /// Reading ahead starts after this many leaves.
 const AHEAD_AFTER_LEAVES: u32 = 2;
-/// Limits of one read.
+/// Limits on the size of a single read-ahead.
 const AHEAD_PAGES_MAX: u64 = 64;
 const AHEAD_BYTES_MAX: u64 = 64 << 10;
 
@@ -65,7 +69,7 @@ impl Cursor {
         }
     }
 
-    /// Moves to the first key that is not below `key`.
+    /// Moves to the first key that is greater than or equal to `key`.
     pub fn seek(&mut self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
         self.go(Toward::Key(key), true)
     }
@@ -105,7 +109,7 @@ impl Cursor {
             .is_some_and(|frame| frame.at < frame.page.len() && frame.page.is_bucket(frame.at))
     }
 
-    /// A cursor over the keys of the nested bucket where this cursor is. `None` if it is not at a bucket.
+    /// Returns a cursor over the nested bucket at the current position, or `None` if the cursor is not at a bucket.
     pub fn bucket(&self) -> Result<Option<Cursor>, Error> {
         if !self.is_at_bucket() {
             return Ok(None);
@@ -192,7 +196,7 @@ impl Cursor {
         Ok(None)
     }
 
-    /// Returns the leaf that is child `at` of a branch, in an iteration forward.
+    /// Returns the leaf that is child `at` of `branch` during a forward scan, reading ahead where that helps.
     fn leaf_ahead(&mut self, branch: &Page, at: usize) -> Result<Page, Error> {
         let id = branch.child(at);
         self.ahead.run += 1;
@@ -210,8 +214,8 @@ impl Cursor {
         if self.wait == Wait::Refuse || self.ahead.run <= AHEAD_AFTER_LEAVES || pager.cache.contains(id) {
             return self.snapshot.child(branch, at, self.wait);
         }
-        // Reads ahead the children whose page numbers are ascending and close together. After appends, most
-        // are.
+        // Read ahead for as long as the children's page numbers are ascending and close together, as they usually are
+        // when keys were appended.
         let pages_max = AHEAD_PAGES_MAX.min(AHEAD_BYTES_MAX / page_bytes).max(1);
         let mut ids = vec![id];
         for next in (at + 1..branch.len()).map(|at| branch.child(at)) {

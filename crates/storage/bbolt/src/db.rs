@@ -1,4 +1,12 @@
-//! An open data file: the newest state, the snapshots that readers hold, and the writer.
+//! An open data file, shared by one writer and any number of readers.
+//!
+//! Each commit produces a new immutable state, identified by its txid. A reader pins a state by taking a snapshot,
+//! which keeps the allocator in `space` from reusing that state's pages. Readers and the writer use separate locks, so
+//! a reader never waits for a commit's I/O.
+//!
+//! This module also enforces the order that makes commits atomic: sync the new pages, write the meta page, sync again,
+//! and only then show the new state to readers. A failed sync leaves the content of the disk unknown, so it poisons the
+//! `Db`, which refuses all further commits.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,7 +36,7 @@ use crate::{Batch, Error, Violation, Wait};
 const KEY_BYTES_MAX: usize = 32_768;
 /// The longest value: MaxValueSize in bbolt's bucket.go.
 const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
-/// The most bytes that one call cuts off the file. The syncs of other files may wait while the device discards them.
+/// The maximum number of bytes to truncate in one call. Syncs of other files may stall while the device discards them.
 const TRUNCATE_BYTES_MAX: u64 = 4 << 20;
 
 /// Options for opening a data file.
@@ -44,9 +52,8 @@ pub struct Options {
     pub sync: bool,
     /// The file grows in steps of this size. etcd uses 16 MiB.
     pub growth_bytes: u64,
-    /// If the file has no stored freelist, leaves the search for free pages to a later call of
-    /// [`Db::find_free_pages`]. Opening then takes the same time for any file size, and until that call most
-    /// commits let the file grow.
+    /// If the file has no stored freelist, postpones the search for free pages until [`Db::find_free_pages`] is called.
+    /// The time to open the file is then independent of its size, but most commits before that call will grow the file.
     pub find_free_pages_later: bool,
 }
 
@@ -73,7 +80,7 @@ pub struct Db {
 /// The result of a commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Commit {
-    /// The number of the commit: one more than that of the previous commit.
+    /// The commit's transaction ID, which increases by one with each commit.
     pub txid: u64,
     /// The size of all written pages except the meta page.
     pub bytes_written: u64,
@@ -103,7 +110,7 @@ pub(crate) struct State {
     pub(crate) meta: Meta,
     /// The pages that the tree does not use; `None` until they have been searched.
     free_pages: Option<u64>,
-    /// How many of them a reader of an older state needs.
+    /// How many of the free pages cannot be reused yet because a reader of an older state still needs them.
     held_pages: u64,
     /// The root page of the tree. It is kept here because every look-up begins with it.
     pub(crate) root: OnceLock<Page>,
@@ -116,7 +123,7 @@ pub(crate) struct Writer {
     old_freelist: Option<Run>,
     /// The file has no stored freelist, and its free pages have not been searched yet.
     pub(crate) free_pages_unknown: bool,
-    /// The meta page found at open, if it is not known to be durable yet.
+    /// The meta page that was found when the file was opened, for as long as it is not known to be durable.
     unsettled: Option<FoundMeta>,
 }
 
@@ -181,17 +188,21 @@ impl Db {
         }
     }
 
-    /// Whether the state found at open is known to be durable. It is not if the disk was too full to make
-    /// sure. Until a commit succeeds (that of an empty batch counts), the caller must keep everything from
-    /// which this state could be rebuilt, such as WAL entries. With [`Options::read_only`] or without
-    /// [`Options::sync`], nothing is made durable, and this always returns `true`.
+    /// Whether the state that was found when the file was opened is known to be durable. This is `false` if the disk
+    /// was too full to make sure of it.
+    ///
+    /// In that case, the caller must keep everything that is needed to rebuild this state, such as WAL entries, until a
+    /// commit succeeds. Committing an empty batch is enough.
+    ///
+    /// With [`Options::read_only`] or without [`Options::sync`], nothing is made durable and this always returns
+    /// `true`.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.inner.settled.load(Ordering::Acquire)
     }
 
-    /// Writes the batch and makes it durable. Concurrent calls run one after the other. An empty batch writes
-    /// no new state.
+    /// Writes the batch atomically and makes it durable. Concurrent calls are serialised. An empty batch does not
+    /// create a new state.
     pub fn commit(&self, batch: &Batch) -> Result<Commit, Error> {
         let inner = &*self.inner;
         check_sizes(batch)?;
@@ -209,13 +220,13 @@ impl Db {
         })
     }
 
-    /// The file as a commit of `batch` would leave it, without writing anything. This is a way to save a
-    /// commit that a full disk has refused. The new pages stay in memory until the stream is dropped.
+    /// Streams the file as it would look after committing `batch`, without writing anything. Use this to get a complete
+    /// copy when the disk is too full for the commit. The new pages stay in memory until the stream is dropped.
     pub fn stream_with(&self, batch: &Batch) -> Result<Stream, Error> {
         check_sizes(batch)?;
         let snapshot = self.snapshot();
         let before = snapshot.pin.state.meta;
-        // This allocator knows no free pages, so all new pages get numbers behind the existing ones.
+        // A fresh allocator has no free pages, so it places all new pages after the existing ones.
         let mut space = Space::new(before.high_water);
         let (root, dirty) = build_tree(&self.inner.pager, &mut space, &snapshot, batch)?;
         let page_bytes = self.inner.pager.page_size;
@@ -245,8 +256,8 @@ impl Db {
             }
             (self.snapshot(), writer.space.unused())
         };
-        // A page is free if neither this state nor the allocator knows it: it was freed before the file was
-        // opened. No commit can use such a page before it is added below.
+        // A page that is neither reachable from this state nor known to the allocator was freed before the file was
+        // opened. Concurrent commits cannot allocate such a page until we add it below, so the walk needs no lock.
         let high_water = snapshot.pin.state.meta.high_water;
         let reached = free_pages::reached(&self.inner.pager, &snapshot.pin.state.meta)?;
         let mut writer = lock(&self.inner.writer);
@@ -278,15 +289,15 @@ impl Db {
         self.inner.size_in_use(&lock(&self.inner.current).state)
     }
 
-    /// `size` without the pages that later commits can use. Free pages that a reader needs are not among these. `None`
-    /// until the free pages have been searched.
+    /// Like [`Db::size_in_use`], but also counts free pages that cannot be reused yet because a reader needs them.
+    /// Returns `None` until the search for free pages has finished.
     #[must_use]
     pub fn size_occupied(&self) -> Option<u64> {
         self.inner.size_occupied(&lock(&self.inner.current).state)
     }
 
-    /// Updates [`Db::size_occupied`] after readers have ended, which otherwise only a commit does. Returns whether it
-    /// has changed. Does nothing while a commit is under way.
+    /// Updates [`Db::size_occupied`] to account for dropped snapshots, which otherwise happens only during a commit.
+    /// Returns whether the size changed. Does nothing while a commit is in progress.
     pub fn recount_held_pages(&self) -> bool {
         let Ok(writer) = self.inner.writer.try_lock() else {
             return false;
@@ -311,11 +322,11 @@ impl Db {
         lock(&self.inner.current).pins.range(..txid).next().is_some()
     }
 
-    /// Checks that opening `path` would find the newest state. No commit may be under way.
+    /// Checks that reopening `path` would find the newest state. Must not be called while a commit is in progress.
     ///
     /// # Errors
-    /// [`Error::Displaced`] if the file is gone or has other content. A check that cannot be carried out proves
-    /// nothing, and is not an error.
+    /// Returns [`Error::Displaced`] if the file is gone or its content has changed. An I/O error during the check
+    /// proves nothing either way and is ignored.
     pub fn check_in_place(&self, path: &Path) -> Result<(), Error> {
         let (file, own) = (&*self.inner.pager.file, lock(&self.inner.current).state.meta);
         let page_bytes = self.inner.pager.page_size as u64;
@@ -353,8 +364,8 @@ impl Db {
         self.check_from(None, &mut |_| ())
     }
 
-    /// Like `check`. With `start`, checks only this page and those below it. Calls `progress` with the number of
-    /// bytes of each page that it has read.
+    /// Like [`Db::check`], but limited to the subtree at page `start` if that is given. Calls `progress` with the size
+    /// in bytes of each page that it reads.
     #[must_use]
     pub fn check_from(&self, start: Option<u64>, progress: &mut dyn FnMut(u64)) -> Vec<Violation> {
         let writer = lock(&self.inner.writer);
@@ -381,9 +392,10 @@ impl Inner {
         Some((state.meta.high_water - reusable) * self.pager.page_size as u64)
     }
 
-    /// Makes the meta page found at open durable, if the disk was too full for that until now. A commit must
-    /// not come first: it may overwrite pages of the state before the found one, and that older state is the
-    /// only one on the disk if the found meta page is lost.
+    /// Makes the meta page that was found at open durable, if a full disk has prevented that so far.
+    ///
+    /// This must happen before any commit. If the meta page were lost in a crash, the file would fall back to the
+    /// previous state, and a commit may overwrite that state's pages.
     fn settle(&self, writer: &mut Writer) -> Result<(), Error> {
         let Some(found) = &writer.unsettled else {
             return Ok(());
@@ -396,7 +408,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Waits until no commit is under way. The result is the right to write.
+    /// Takes the writer lock, waiting for any commit in progress, and settles the file. Fails if the file is read-only
+    /// or poisoned.
     pub(crate) fn writer(&self) -> Result<MutexGuard<'_, Writer>, Error> {
         let file = || self.pager.path.clone();
         if self.options.read_only {
@@ -467,7 +480,7 @@ impl Inner {
         let roomy = needed.next_multiple_of(self.options.growth_bytes.max(self.pager.page_size as u64));
         let grown = match self.pager.file.allocate(roomy) {
             Ok(()) => Ok(roomy),
-            // The disk cannot hold a whole step, so the file grows by what is necessary.
+            // There may be no room for a whole growth step, so try to grow by only as much as we need.
             Err(_) if roomy > needed => self.pager.file.allocate(needed).map(|()| needed),
             Err(error) => Err(error),
         };
@@ -475,8 +488,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Cuts off the end of the file that no state needs: neither the two that the meta pages describe, nor those of
-    /// readers. `previous` is the state before the newest one.
+    /// Truncates the unused end of the file, keeping every page that a reader or either of the two meta pages may need.
+    /// `previous` is the state before the newest state.
     pub(crate) fn truncate(&self, writer: &mut Writer, previous: &Meta) {
         let current = lock(&self.current);
         // A reader of an older state may need pages above both high-water marks.
@@ -484,7 +497,8 @@ impl Inner {
             return;
         }
         let high_water = current.state.meta.high_water.max(previous.high_water);
-        // The file system may take long, and readers need this lock. A new reader gets the newest state.
+        // Truncating can be slow, so don't block readers meanwhile. This is safe because new readers get the newest
+        // state.
         drop(current);
         let needed = (high_water + 1) * self.pager.page_size as u64;
         let roomy = needed.next_multiple_of(self.options.growth_bytes.max(self.pager.page_size as u64));
@@ -500,17 +514,16 @@ impl Inner {
 
     /// Syncs the new pages, writes the meta page, and syncs again.
     ///
-    /// A failure is final, with one exception: if the disk was too full to write any part of the meta page,
-    /// the commit can be repeated. Copy-on-write file systems fail like this, because there even overwriting
-    /// takes space. A repetition would be wrong if the meta page could still reach the disk:
+    /// Any failure poisons the file, because a retry is unsafe as long as the meta page could still reach the disk:
     ///
-    /// 1. Commit 7 writes its pages and its meta page, and reports an error.
-    /// 2. The next attempt has a different batch, and writes different content to the same pages.
-    /// 3. The machine crashes. The meta page of step 1 is valid, and leads to the pages of step 2.
+    /// 1. Commit 7 writes its pages and its meta page, but reports an error.
+    /// 2. The retry has a different batch, and writes different content to the same pages.
+    /// 3. The machine crashes. The meta page from step 1 is valid, but now points to the pages from step 2.
     ///
-    /// So it is allowed only if the meta page reads the same before and after the failed write.
-    /// Only data that can be read back can still reach the disk. Writes proceed from front to back, and the
-    /// new meta is in the first sector, so a partial write would be visible.
+    /// The one exception is a disk that was too full to write any part of the meta page. This happens on copy-on-write
+    /// file systems, where even overwriting takes space. We allow a retry only if the meta page reads the same before
+    /// and after the failed write, since data that cannot be read back cannot reach the disk later. A partial write
+    /// would be noticed, because writes proceed from front to back and the meta fields are in the first sector.
     fn make_durable(&self, meta: &Meta) -> Result<(), Error> {
         let before = lock(&self.current).state.meta.txid;
         assert!(meta.txid > before, "commit {} follows commit {before}", meta.txid);
@@ -528,7 +541,7 @@ impl Inner {
         }
     }
 
-    /// Refuses all further commits: the state on the disk is unknown.
+    /// Makes all further commits fail, because we no longer know what is on the disk.
     fn poison(&self, source: std::io::Error) -> Error {
         self.poisoned.store(true, Ordering::Release);
         Error::SyncFailed {
@@ -549,7 +562,8 @@ impl Inner {
                 self.pager.cache.remove(id);
             }
             let page = Page::trusted(run.bytes.freeze());
-            // The leaves of a large commit would fill the cache. The kernel has them, too. The root is read after each commit.
+            // Cache only the branches and the root, which is read after every commit. The leaves of a large commit
+            // would flood the cache, and the kernel's page cache has them anyway.
             if !page.is_leaf() || run.id == meta.root {
                 self.pager.cache.insert(run.id, page);
             }
@@ -568,7 +582,7 @@ impl Inner {
         }
     }
 
-    /// Makes writes outside a commit durable. A failure is final.
+    /// Syncs writes that were made outside a commit. A failure poisons the file.
     pub(crate) fn sync_or_poison(&self) -> Result<(), Error> {
         self.sync().map_err(|source| self.poison(source))
     }
@@ -623,8 +637,8 @@ fn build_tree(
     build_top(edit, before.root, &headers)
 }
 
-/// Writes the new headers of buckets into the tree of all buckets. `None` removes a bucket. Returns the root of this
-/// tree and all new pages.
+/// Writes updated bucket headers into the top-level tree, where a header of `None` removes its bucket. Returns the root
+/// of that tree and all new pages of the commit.
 pub(crate) fn build_top(
     mut edit: Edit,
     root: u64,

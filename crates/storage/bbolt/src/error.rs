@@ -1,5 +1,7 @@
-//! The errors of a data file. What to do about damage depends on whether the file belongs to a member or is a backup, so
-//! the caller asks [`Error::is_damage`] and adds the advice.
+//! Errors from a data file.
+//!
+//! The right way to recover from damage depends on whether the file belongs to a member or is a backup. This crate
+//! cannot know that, so callers check [`Error::is_damage`] and add their own advice.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,7 +20,8 @@ pub enum Error {
         /// The error of the operating system.
         source: io::Error,
     },
-    /// Something else has changed the open file, so the next start would not find what was committed to it.
+    /// The file was deleted, moved or modified from outside while it was open, so a restart would not find the commits
+    /// made to it.
     #[error(
         "{}: the data file was {how} while it was in use; if it was only moved or unmounted, put it back and start \
          the member again",
@@ -102,8 +105,8 @@ pub enum Error {
         /// The bucket.
         name: Vec<u8>,
     },
-    /// A key was found in place of a bucket, or a bucket in place of a key. The compacting copy also reports
-    /// nested buckets like this. Either the caller is wrong or the file is damaged.
+    /// A plain key was found where a bucket was expected, or the reverse. Either the caller made a mistake or the file
+    /// is damaged. [`crate::compact()`] also returns this error for a nested bucket.
     #[error("{}: {} is a bucket where a key was meant or a key where a bucket was meant: the file is damaged, or not etcd's",
             file.display(), name.escape_ascii())]
     Incompatible {

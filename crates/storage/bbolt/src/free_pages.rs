@@ -1,5 +1,7 @@
-//! Finds all pages that a state uses, by walking its tree level by level in file order. Bypasses the cache.
-//! Of most leaves it reads only the element headers.
+//! Finds the pages that a state uses, so that the rest can be treated as free when the file has no stored freelist.
+//!
+//! The walk touches every page of the tree, so it goes level by level in file order, combines nearby pages into large
+//! reads, and bypasses the cache. For most leaves it only inspects the element headers, to rule out nested buckets.
 
 use bytes::Bytes;
 
@@ -12,7 +14,7 @@ use crate::pager::Pager;
 use crate::space::PageSet;
 use crate::{Error, Wait};
 
-/// Pages with a smaller gap between them are read together.
+/// Pages that are at most this far apart are fetched with a single read.
 const GAP_BYTES_MAX: u64 = 64 << 10;
 const WINDOW_BYTES_MAX: u64 = 1 << 20;
 
@@ -65,7 +67,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// `first` is the page without its overflow.
+    /// Marks page `id` as reached and queues its children. `first` holds the page without its overflow pages.
     fn page(&mut self, id: u64, first: &[u8]) -> Result<(), Error> {
         if read_u64(first, 0) != id {
             return Err(self.pager.corrupt(id, "it names another page number"));

@@ -1,5 +1,5 @@
-//! A database file in the format of [bbolt](https://github.com/etcd-io/bbolt): buckets of sorted keys, snapshots for
-//! readers, and atomic commits. etcd and this project keep their data in such a file.
+//! A database file in the format of [bbolt](https://github.com/etcd-io/bbolt), with buckets of sorted keys, snapshots
+//! for readers and atomic commits. Both etcd and Mainstay keep their data in such a file.
 //!
 //! ```
 //! use std::path::Path;
@@ -22,12 +22,18 @@
 //! # Ok::<(), bbolt::Error>(())
 //! ```
 //!
-//! The files are compatible with bbolt in both directions; the implementation is independent. It never maps the
-//! file into memory, starts no thread and reads no clock. docs/reference/files.md draws the format.
+//! This is an independent implementation that can exchange files with bbolt in both directions. Unlike bbolt, it never
+//! maps the file into memory. All I/O goes through `disk::Disk`, so a read can decline to wait for the device (see
+//! [`Wait`]) and tests can simulate crashes. The crate starts no threads and reads no clock. The file format is
+//! described in docs/reference/files.md.
 //!
-//! Start with `db`, which owns the file. Reads go through `snapshot` and `cursor`, and get their pages from `pager` and
-//! its `cache`. A commit builds new pages in `tree` and `node`, and allocates them from `space`. `shrink` makes the
-//! file smaller while it is in use, and `check` and `raw` serve the tools that inspect or repair a damaged file.
+//! A good place to start reading is `db`, which owns the file. Reads go through `snapshot` and `cursor`, which get
+//! their pages from `pager` and its `cache`. A commit builds new pages in `tree` and `node`, and allocates them from
+//! `space`. `shrink` makes the file smaller while it is in use, and `check` and `raw` serve the tools that inspect or
+//! repair a damaged file.
+//!
+//! Throughout the crate, a *state* is the content of the file after one commit, numbered by its transaction ID (txid).
+//! A *run* is a sequence of adjacent pages, such as a large page and its overflow pages.
 //!
 //! # How a commit works
 //!
@@ -41,9 +47,13 @@
 //!
 //! # When a page is reused
 //!
-//! Page 20 is written by commit 3 and replaced by commit 6. The states 3, 4 and 5 need it. It becomes free for the
-//! first commit after number 6 that finds no [`Snapshot`] of these three states. A snapshot of state 2 can delay
-//! this too, because commit 3 records which pages it wrote only if it finds a snapshot older than state 2.
+//! A replaced page is reused only when no reader can reach it. Suppose that commit 3 writes a page and commit 6
+//! replaces it, so that states 3, 4 and 5 contain the page. It becomes available to the first commit after commit 6
+//! that finds no [`Snapshot`] of those three states.
+//!
+//! An older snapshot, here of state 2, can delay reuse as well. To save bookkeeping, commit 3 records which pages it
+//! wrote only if it finds a snapshot older than state 2. Without that record, we have to assume that every earlier
+//! state contains the page.
 //!
 //! # Damaged files
 //!

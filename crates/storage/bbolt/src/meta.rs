@@ -1,4 +1,7 @@
-//! Meta pages and the layout of a fresh file. Does no I/O.
+//! Encodes and decodes meta pages, and lays out a new file.
+//!
+//! Pages 0 and 1 are meta pages, each of which points to the root of one state. Commits overwrite them alternately, so
+//! if a crash tears one, its checksum fails and the other still describes the previous state.
 //!
 //! ```text
 //!  0  page header: id u64 | flags u16 = 4 | count u16 | overflow u32
@@ -35,7 +38,8 @@ pub(crate) struct Meta {
     pub(crate) txid: u64,
 }
 
-/// Whether the first 20 bytes of a file are those of a data file. The rest of the page may still be damaged.
+/// Whether `start`, the first 20 or more bytes of a file, has bbolt's magic number. The rest of the page may still be
+/// damaged.
 pub fn is_meta_page(start: &[u8]) -> bool {
     start.len() >= 20 && read_u32(start, 16) == MAGIC
 }

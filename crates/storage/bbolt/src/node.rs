@@ -1,5 +1,8 @@
-//! The content of new pages: elements from old pages and from the batch. Decides where to split, and encodes
-//! pages. Does no I/O and allocates no page numbers.
+//! The content of new pages while a commit is building them.
+//!
+//! A node combines elements from old pages with writes from the batch, and can be of any size. Leaf nodes only refer to
+//! their keys and values, which are not copied until the node is encoded. This module decides where to split a node
+//! into pages and encodes those pages, while `tree` does the reading and allocates the page numbers.
 
 use bytes::Bytes;
 
@@ -7,12 +10,12 @@ use crate::page::{
     BRANCH, BUCKET, BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, LEAF, Page, pages_for, write_header,
 };
 
-/// Pages are filled up to this many tenths when keys arrive in ascending order.
+/// How full pages get, in tenths, when keys arrive in ascending order.
 const APPEND_FILL_TENTHS: usize = 9;
-/// In most other cases, the content is split into equal parts that fill about this many quarters of a page.
+/// The approximate fill, in quarters of a page, when a node is split into equal parts.
 const SPLIT_FILL_QUARTERS: usize = 3;
-/// An element larger than a page may share a run of pages with its neighbours if that saves pages. Longer
-/// runs than this are not shared, since every change of a neighbour rewrites the whole run.
+/// The maximum length in pages of a run that an oversized element shares with its neighbours. Sharing saves space, but
+/// a change to any neighbour rewrites the whole run.
 const SHARED_RUN_PAGES_MAX: usize = 4;
 
 /// One write to a tree. The value of a bucket is its header.
@@ -22,8 +25,8 @@ pub(crate) struct Op<'a> {
     pub(crate) value: Option<&'a Bytes>,
     /// The flags of the leaf element.
     pub(crate) flags: u32,
-    /// Changes no element. The leaf in the range of the key gets a new page, which it shares with its neighbours if
-    /// they are rewritten too.
+    /// If set, no element changes, but the leaf that covers the key is moved to a new page. Adjacent leaves that are
+    /// rewritten in this way are packed together.
     pub(crate) rewrite: bool,
 }
 
@@ -87,8 +90,8 @@ pub(crate) enum Node {
 }
 
 impl Leaf {
-    /// Merges the writes `ops[from..to]` into a leaf. Returns `None` if they change nothing. The error is a
-    /// key that would replace a bucket, or a bucket that would replace a key.
+    /// Merges the writes `ops[from..to]` into a leaf, or returns `None` if they change nothing. If a write would
+    /// replace a bucket with a plain value or the reverse, returns its key as the error.
     pub(crate) fn merge(page: &Page, ops: &[Op], from: usize, to: usize) -> Result<Option<Leaf>, Bytes> {
         let mut leaf = Leaf {
             pages: vec![page.clone()],
@@ -156,7 +159,7 @@ impl Leaf {
         }
     }
 
-    /// Appends the elements of the leaf to the right.
+    /// Appends the elements of this leaf's right-hand neighbour.
     fn join(&mut self, right: Leaf) {
         let base = self.pages.len() as u32;
         self.pages.extend(right.pages);
@@ -288,9 +291,9 @@ impl Node {
         }
     }
 
-    /// Whether the node should be merged with a neighbour: if it fills less than a quarter of a page, as in
-    /// bbolt's node.go rebalance. Nodes that only grew are not merged, because appends start with a small
-    /// node.
+    /// Whether the node should be merged with a neighbour because it fills at most a quarter of a page (bbolt: node.go
+    /// rebalance) or is a branch with fewer than two children. The size rule applies only to nodes that have shrunk,
+    /// because appending naturally starts with a small node.
     pub(crate) fn is_underfull(&self, page_size: usize) -> bool {
         match self {
             Node::Leaf(leaf) => leaf.shrunk && HEADER_BYTES + leaf.bytes <= page_size / 4,
@@ -305,7 +308,7 @@ impl Node {
         matches!(self, Node::Leaf(leaf) if leaf.pack)
     }
 
-    /// Appends the content of the node to the right. Returns `false` if one is a leaf and the other a branch.
+    /// Appends the content of the right-hand neighbour. Returns `false` if one node is a leaf and the other a branch.
     pub(crate) fn join(&mut self, right: Node) -> bool {
         match (self, right) {
             (Node::Leaf(left), Node::Leaf(right)) => left.join(right),
@@ -319,7 +322,7 @@ impl Node {
         true
     }
 
-    /// Where to split: for each new page, the index after its last element.
+    /// Decides where to split the node. Returns the exclusive end index of each new page's elements.
     pub(crate) fn cuts(&self, page_size: usize) -> Vec<usize> {
         match self {
             Node::Leaf(leaf) => {

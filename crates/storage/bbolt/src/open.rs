@@ -1,5 +1,9 @@
-//! Opens a data file: locks it, creates it if necessary, chooses the meta page, and reads a stored freelist.
-//! Never changes the content of an existing file, unless it is empty or a crash has left it half initialised.
+//! Opens a data file: locks it, creates it if necessary, chooses the newest valid meta page and reads the stored
+//! freelist.
+//!
+//! Commits are atomic, so there is no log to replay after a crash. The content of an existing file changes only if the
+//! file is empty or a crash left it half initialised. However, the chosen meta page is rewritten with the same bytes
+//! and synced, because the previous process may not have made it durable.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -109,17 +113,17 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, path: &Path, options: &Options) -> Resu
     Ok(opened)
 }
 
-/// Makes the chosen meta page durable.
+/// Makes the chosen meta page durable by rewriting and syncing it. The pages that it refers to need no such care,
+/// because they were synced before it was written.
 ///
-/// The process that wrote it may have been killed before its sync, or the sync may have failed. Then the page
-/// may exist only in the page cache of the kernel, even marked as clean, so that a sync alone would not write
-/// it. It is therefore written again before the sync. All pages that it refers to were synced before it was
-/// written.
+/// The previous process may have been killed before its sync, or that sync may have failed. After a failed sync, the
+/// page can exist only in the kernel's page cache and yet be marked as clean, so syncing without the rewrite would not
+/// be enough.
 ///
-/// On a full copy-on-write file system this write fails. The sync is enough after a kill. After a failed sync
-/// the file can still be read, but until the page is durable, no commit may build on this state, and the caller
-/// must keep everything from which the state could be rebuilt. So the function returns the meta page, and the next
-/// commit writes it first.
+/// On a full copy-on-write file system the rewrite fails. In that case we still sync, which covers a killed process,
+/// and return the meta page so that the next commit can rewrite it first. The file can be read meanwhile. But until the
+/// page is durable, no commit may build on this state, and the caller must keep everything that is needed to rebuild
+/// it.
 fn make_durable(file: &dyn File, at: u64) -> std::io::Result<Option<FoundMeta>> {
     let found = FoundMeta::read(file, at)?;
     let unsettled = match found.rewrite(file) {
@@ -131,8 +135,8 @@ fn make_durable(file: &dyn File, at: u64) -> std::io::Result<Option<FoundMeta>> 
     Ok(unsettled)
 }
 
-/// Writes the initial content to an empty file, or to one that a crash has left half initialised: each sector
-/// has either its initial content or only zeros. Returns whether it did.
+/// Initialises the file if it is empty or if a crash interrupted its initialisation, which we recognise by every sector
+/// holding either its initial content or zeros. Returns whether the file was initialised.
 fn initialise_if_new(disk: &dyn Disk, file: &dyn File, path: &Path, page_size: u32) -> std::io::Result<bool> {
     const SECTOR_BYTES: usize = 512;
     let fresh = fresh_file(page_size);
@@ -156,9 +160,10 @@ fn initialise_if_new(disk: &dyn Disk, file: &dyn File, path: &Path, page_size: u
     Ok(true)
 }
 
-/// Returns the valid meta page with the higher txid, and its offset. The first meta page contains the page
-/// size. If it is invalid, the second one is searched at the offset of each possible page size, as in
-/// getPageSize of bbolt's db.go.
+/// Returns the offset and content of the valid meta page with the higher txid.
+///
+/// Finding the second meta page requires the page size, which we normally take from the first. If the first is invalid,
+/// we try every possible page size (bbolt: db.go getPageSize).
 fn choose_meta(file: &dyn File, path: &Path, file_bytes: u64) -> Result<(u64, Meta), Error> {
     let read = |offset: u64| -> Result<Vec<u8>, Error> {
         let mut bytes = [0; META_BYTES];
@@ -236,15 +241,17 @@ fn check_meta(opened: &Opened) -> Result<(), Error> {
     {
         return corrupt("the freelist is beyond the high-water mark");
     }
-    // A file can never have so many commits. This keeps the txid of later ones from overflowing.
+    // No real file has this many commits. Rejecting it keeps the txids of later commits from overflowing.
     if meta.txid > u64::MAX / 2 {
         return corrupt("an impossible txid");
     }
     Ok(())
 }
 
-/// Reads the stored freelist: ascending page numbers from byte 16 on. A list with 65,535 or more entries
-/// begins with their number (bbolt: internal/freelist/shared.go).
+/// Reads the stored freelist, and returns the free pages and the run that the list itself occupies.
+///
+/// The page numbers start at byte 16. With 65,535 or more entries the count doesn't fit in the page header, so it is
+/// stored before the first entry (bbolt: internal/freelist/shared.go).
 pub(crate) fn read_freelist(pager: &Pager, id: u64, high_water: u64) -> Result<(Vec<u64>, Run), Error> {
     let page = pager.run(id, high_water, Wait::Block)?;
     if read_u64(&page, 0) != id || read_u16(&page, 8) != FREELIST {

@@ -1,4 +1,5 @@
-//! A validated branch or leaf page. Does no I/O.
+//! The layout of branch and leaf pages. A page is validated once when it is parsed, so its accessors can trust the
+//! offsets in it.
 //!
 //! ```text
 //!  0  id u64 | flags u16 | count u16 | overflow u32
@@ -41,8 +42,8 @@ impl Page {
         }
         let overflow = read_u32(&bytes, 12) as usize;
         let page = Page::parse_body(bytes)?;
-        // At least one byte of the last page must be in use. Older releases of bbolt also wrote pages where
-        // the last but one is exactly full.
+        // Reject overflow pages that the content doesn't need. We tolerate one unused page when the content ends
+        // exactly at a page boundary, because older bbolt releases wrote such pages.
         if overflow > 0 && page.used() < overflow * (page.bytes.len() / (overflow + 1)) {
             return Err("more overflow than it needs");
         }
@@ -126,8 +127,8 @@ impl Page {
                 }
             }
         }
-        // A page with elements has no zero bytes where its first element is. So if the count is zero and
-        // these bytes are not, the count is damaged and would hide the elements.
+        // Detect a count that was corrupted to zero and would hide the elements. In a page that is really empty, the
+        // space for the first element header is all zeros.
         let hidden = data_from..page.bytes.len().min(data_from + ELEMENT_BYTES);
         if page.count == 0 && page.bytes[hidden].iter().any(|byte| *byte != 0) {
             return Err("elements that its count does not tell of");

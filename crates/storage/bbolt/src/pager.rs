@@ -1,4 +1,5 @@
-//! Reads pages through the cache, and writes runs of pages. Knows nothing about trees.
+//! Page-level I/O between the tree code and the file. Reads validate each page and normally go through the cache, while
+//! writes combine adjacent pages into fewer system calls.
 
 use std::io;
 use std::path::PathBuf;
@@ -56,10 +57,11 @@ impl Pager {
         Ok(page)
     }
 
-    /// Checks the keys of a child against the keys of its branch: none may be below the child's own key in
-    /// the branch, or reach the next one. bbolt writes the first key of a child into the branch (node.go
-    /// spill) but accepts any key that separates the children. If the keys differ, the previous child is
-    /// checked as well, because the branch key may be damaged.
+    /// Checks that the keys in `page`, which is child `at` of `branch`, are at or above its branch key and below the
+    /// next branch key.
+    ///
+    /// bbolt uses a child's first key as its branch key (node.go spill), but accepts any key that separates the
+    /// children. If the two differ, the branch key may be damaged, so we check the previous child against it as well.
     pub(crate) fn check_child(
         &self,
         branch: &Page,
@@ -96,9 +98,11 @@ impl Pager {
         Page::parse(run, id, high_water).map_err(|what| self.corrupt(id, what))
     }
 
-    /// Reads several pages with ascending, nearby numbers in one read, without the cache. Returns them in
-    /// reverse order. The result ends before the first page that is damaged or extends beyond the read;
-    /// reading that page alone returns the error.
+    /// Reads several pages with ascending, nearby numbers in a single call, bypassing the cache, and returns them in
+    /// reverse order.
+    ///
+    /// Stops without an error at the first page that is damaged or extends beyond the bytes read. Any damage is
+    /// reported when the caller goes on to read that page by itself.
     pub(crate) fn pages_from_file(&self, ids: &[u64], high_water: u64) -> Result<Vec<(u64, Page)>, Error> {
         let (Some(first), Some(last)) = (ids.first(), ids.last()) else {
             return Ok(Vec::new());
@@ -160,7 +164,7 @@ impl Pager {
         }
     }
 
-    /// Writes all runs in ascending order, adjacent ones with one call.
+    /// Writes all runs in file order, combining adjacent runs into a single write.
     pub(crate) fn write(&self, dirty: &mut [Dirty]) -> Result<(), Error> {
         dirty.sort_unstable_by_key(|run| run.id);
         let mut from = 0;

@@ -1,6 +1,7 @@
-//! Single pages of a file that may be damaged, for tools that show or repair it.
+//! Page-by-page access to a file that may be damaged, for inspection and repair tools.
 //!
-//! [`Db`](crate::Db) refuses a damaged file. Here, every page can be read, shown and replaced, whatever it contains.
+//! [`Db`](crate::Db) rejects invalid pages, which are exactly the pages that such tools need to see. The types here
+//! check only what is needed to stay within bounds, so any page can be read, displayed and replaced.
 
 use std::fmt;
 use std::io;
@@ -28,7 +29,7 @@ pub enum PageError {
     /// The file is too short to have this page.
     #[error("the file ends before page {0}")]
     PastEnd(u64),
-    /// The page names another number. Pages that were never used name page 0.
+    /// The page header contains a different page number. Pages that were never used contain 0.
     #[error("error: invalid value due to unexpected Page id: {found} != {id}")]
     OtherId {
         /// The page number.
@@ -36,7 +37,7 @@ pub enum PageError {
         /// The number in the page.
         found: u64,
     },
-    /// The page claims to continue in more pages than the file has.
+    /// The page claims to have overflow pages beyond the end of the file.
     #[error(
         "error: invalid value, Page claims to have {overflow} overflow pages (>=hwm={pages}). Interrupting to avoid \
          risky OOM"
@@ -50,7 +51,7 @@ pub enum PageError {
     /// A part of the page is not where its header says.
     #[error("{0} is outside of the page")]
     Outside(String),
-    /// The operation does not apply to such a page.
+    /// Elements can only be cleared from branch and leaf pages.
     #[error("can't clear elements in {0:?} page")]
     NotClearable(String),
 }
@@ -91,7 +92,7 @@ pub struct PageHeader {
     pub kind: PageKind,
     /// The number of elements.
     pub count: u16,
-    /// The number of pages in which this one continues.
+    /// The number of overflow pages that follow this page.
     pub overflow: u32,
 }
 
@@ -124,7 +125,7 @@ pub struct Element<'a> {
 /// The part of an element after its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content<'a> {
-    /// The page to which the key of a branch leads.
+    /// The child page that a branch element points to.
     Child(u64),
     /// The value of a key.
     Value(&'a [u8]),
@@ -163,7 +164,7 @@ impl RawPage {
         self.bytes[..8].copy_from_slice(&id.to_le_bytes());
     }
 
-    /// The meta page in this page, whether it is valid or not.
+    /// Interprets this page as a meta page, without validating it.
     #[must_use]
     pub fn meta(&self) -> RawMeta {
         RawMeta::of(&self.bytes)
@@ -215,8 +216,8 @@ impl RawPage {
             .collect())
     }
 
-    /// The page without the elements in `range`, and without the overflow pages that it no longer needs. A branch that
-    /// loses all elements becomes an empty leaf, because no program can read an empty branch.
+    /// Returns a copy of the page without the elements in `range`, dropping any overflow pages that are no longer
+    /// needed. A branch that loses all its elements becomes an empty leaf, because an empty branch would be unreadable.
     pub fn without(&self, range: Range<usize>, page_size: usize) -> Result<RawPage, PageError> {
         let header = self.header();
         let flags = match header.kind {
@@ -255,10 +256,10 @@ impl RawPage {
     }
 }
 
-/// The fields of a meta page that may be invalid.
+/// The fields of a meta page, which have not been validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RawMeta {
-    /// Marks a file of bbolt.
+    /// The magic number that identifies a bbolt file.
     pub magic: u32,
     /// The version of the format.
     pub version: u32,
@@ -276,7 +277,7 @@ pub struct RawMeta {
     pub high_water: u64,
     /// The number of the commit.
     pub txid: u64,
-    /// The checksum of the fields before.
+    /// The checksum of the preceding fields.
     pub checksum: u64,
 }
 
@@ -299,7 +300,7 @@ impl RawMeta {
         }
     }
 
-    /// The fields as a meta page has them from byte 16 on.
+    /// Encodes the fields as they appear in a meta page, starting at byte 16.
     fn encode(&self) -> [u8; META_BYTES - HEADER_BYTES] {
         let mut bytes = [0; META_BYTES - HEADER_BYTES];
         let words = [self.magic, self.version, self.page_size, self.flags];
@@ -327,7 +328,7 @@ impl RawMeta {
         fnv1a(&bytes[..bytes.len() - 8])
     }
 
-    /// The reason why the meta page is not valid, in the words of bbolt.
+    /// Why the meta page is invalid, in bbolt's own wording, or `None` if it is valid.
     #[must_use]
     pub fn defect(&self) -> Option<&'static str> {
         if self.magic != RawMeta::MAGIC {
@@ -356,8 +357,8 @@ pub struct RawFile {
 }
 
 impl RawFile {
-    /// Opens a file for reading, or with [`Open::Write`] also for writing. If no meta page names the page size, it is
-    /// 4,096.
+    /// Opens a file for reading or, with [`Open::Write`], for writing too. The page size is taken from the meta pages,
+    /// and is assumed to be 4,096 bytes if neither provides it.
     pub fn open(disk: &dyn Disk, path: &Path, how: Open) -> Result<RawFile, PageError> {
         let file = disk.open(path, how)?;
         let length = file.len()?;
@@ -379,7 +380,7 @@ impl RawFile {
                 page_size = Some(candidate);
             }
         }
-        // Without a valid meta page, one with the right beginning is the best source.
+        // If neither meta page is valid, fall back on the first as long as its magic number is right.
         let begun = first.filter(|meta| meta.magic == RawMeta::MAGIC);
         let page_size = page_size.or(begun.map(|meta| meta.page_size));
         let page_size = page_size.filter(|size| page_size_is_valid(*size));
@@ -468,7 +469,8 @@ impl RawFile {
         Ok(RawPage { bytes })
     }
 
-    /// Writes a page at the place that its number says. It must not extend beyond the end of the file.
+    /// Writes a page at the position given by the page number in its header, and syncs the file. The page must not
+    /// extend beyond the end of the file.
     pub fn write(&self, page: &RawPage) -> Result<(), PageError> {
         let (id, pages) = (page.header().id, page.bytes.len() as u64 / self.page_size);
         if id >= self.pages || pages > self.pages - id {
@@ -486,8 +488,8 @@ impl RawFile {
     }
 }
 
-/// Searches a file for free pages and stores their list in it, behind all other pages. The file must not have such a
-/// list.
+/// Finds the free pages of a file and stores them as a freelist after all other pages. The file must not already have a
+/// stored freelist.
 pub fn store_freelist(disk: &Arc<dyn Disk>, path: &Path) -> Result<(), Error> {
     let opened = open(disk, path, &Options::default())?;
     let (pager, before) = (&opened.pager, opened.meta);

@@ -1,9 +1,12 @@
-//! Makes the file smaller while it is in use: moves pages from its end into free pages further in front, merges leaves
-//! that are not full, and cuts off the end. Then erases the old values in the remaining free pages.
+//! Online defragmentation, which makes the file smaller while it is in use.
 //!
-//! Each step that moves pages is an ordinary commit with the same keys and values before and after it. So a crash at any
-//! moment leaves a valid file, readers keep their snapshots, and other commits run between two steps. Erasing is not a
-//! commit, so its last step syncs the file.
+//! A pass over the file moves pages from the end into free pages nearer the start, merges partly empty leaves, and then
+//! truncates the file. Passes repeat for as long as they save enough space. Finally, the remaining free pages are
+//! zeroed so that deleted values don't linger in them.
+//!
+//! Each step that moves pages is an ordinary commit that leaves all keys and values unchanged. As a result, a crash at
+//! any moment leaves a valid file, readers keep their snapshots, and other commits can run between steps. Zeroing
+//! happens outside any commit, so its last step syncs the file explicitly.
 
 use std::collections::HashSet;
 
@@ -18,39 +21,39 @@ use crate::snapshot::{Snapshot, Wait};
 use crate::space::Space;
 use crate::tree::{DEPTH_MAX, Edit};
 
-/// Leaves are merged if that frees at least one page of so many.
+/// Leaves are merged only if that frees at least one in this many of their pages.
 const MERGE_FREES_ONE_OF: usize = 10;
-/// A further pass over the file follows if the last one has made it smaller by at least one part in so many.
+/// Another pass follows if the previous pass freed more than the file size divided by this number.
 const PASS_FREES_ONE_OF: u64 = 50;
-/// A step reads at most this many times the number of pages that it may write.
+/// How many pages a step may read for each page that it may write.
 const READS_PER_WRITE: u64 = 4;
-/// The number of commits after a pass. A page that a step has replaced becomes free with the next commit that finds no
-/// reader of it, and the file is cut when both meta pages describe a state without it.
+/// The number of extra commits after a pass. They are needed because a replaced page becomes free only in a later
+/// commit that finds no reader of it, and the file can be truncated only when neither meta page needs its end.
 const LAST_COMMITS: u32 = 4;
 
-/// The work of making a file smaller, in steps.
+/// An online defragmentation in progress. Call [`Shrink::step`] until [`Shrink::is_done`] returns `true`.
 pub struct Shrink {
     db: Db,
     stage: Stage,
     has_begun: bool,
     /// The size of the file when the current pass began.
     size_before: u64,
-    /// The newest commit when the work began or the last pass ended. Readers of older states hold pages that the next
-    /// steps should free and erase.
+    /// The newest txid at the start of the work or at the end of the latest pass. Readers of older states hold on to
+    /// pages that the next steps should free and erase.
     barrier: u64,
 }
 
 enum Stage {
-    /// Moves and merges leaves. Continues at this key of this bucket.
+    /// Moving and merging leaves. The next step resumes at `key` in `bucket`.
     Pass {
         bucket: Bytes,
         key: Bytes,
     },
-    /// All leaves are where they belong, and pages at the end become free.
+    /// The leaves have been moved, and further commits are releasing the pages at the end of the file.
     Cut {
         commits_left: u32,
     },
-    /// Overwrites free pages with zeros, from this one on.
+    /// Overwriting free pages with zeros. The next step resumes at `page`.
     Erase {
         page: u64,
     },
@@ -58,7 +61,7 @@ enum Stage {
 }
 
 impl Shrink {
-    /// Begins with the first key of the file.
+    /// Prepares to shrink `db`. Nothing is written until the first step.
     #[must_use]
     pub fn new(db: &Db) -> Shrink {
         Shrink {
@@ -89,8 +92,8 @@ impl Shrink {
         self.db.has_reader_before(self.barrier)
     }
 
-    /// Takes a step that writes about `pages_max` pages. After an error because the disk is full
-    /// ([`Error::is_out_of_space`]), the step can be repeated.
+    /// Performs one step, which writes about `pages_max` pages. If it fails because the disk is full
+    /// ([`Error::is_out_of_space`]), it can be retried.
     pub fn step(&mut self, pages_max: u64) -> Result<(), Error> {
         if self.is_done() {
             return Ok(());
@@ -141,8 +144,8 @@ impl Shrink {
         }
     }
 
-    /// Erases up to `pages_max` pages. A copy of the file would otherwise have deleted values, unlike after the
-    /// defragmentation of etcd. Returns the stage after this step.
+    /// Zeroes up to `pages_max` free pages and returns the next stage. etcd's defragmentation leaves no deleted values
+    /// in the file, so ours shouldn't either.
     fn erase(&self, from: u64, pages_max: u64) -> Result<Stage, Error> {
         let (writer, pager) = (self.db.inner.writer()?, &self.db.inner.pager);
         let page_bytes = pager.page_size as u64;
@@ -173,13 +176,13 @@ impl Stage {
 /// The leaves that one step rewrites: for each bucket, a key in the range of each leaf.
 type Plan = Vec<(Bytes, Vec<Bytes>)>;
 
-/// One commit.
+/// Plans and builds the commit for one step.
 struct Step<'a> {
     snapshot: &'a Snapshot,
     space: &'a mut Space,
-    /// The first page number that a file without free pages would not have.
+    /// The high-water mark that the file would have without any free pages. We try to move all pages below it.
     limit: u64,
-    /// The number of free pages below the limit that no planned write needs.
+    /// The number of free pages below `limit` that remain after the writes planned so far.
     room: u64,
     writes_left: u64,
     reads_left: u64,
@@ -190,7 +193,7 @@ struct Step<'a> {
 /// Adjacent leaves under one branch.
 struct Group {
     leaves: Vec<Leaf>,
-    /// The branches from the root to the leaves: the page number, and the number behind the last overflow page.
+    /// The branches from the root down to the leaves, each as a range of page numbers with an exclusive end.
     path: Vec<(u64, u64)>,
     /// The key at which the next group begins. `None` at the end of the bucket.
     next: Option<Bytes>,
@@ -218,7 +221,7 @@ impl<'a> Step<'a> {
         }
     }
 
-    /// Chooses leaves from this key of this bucket on. Also returns the stage after this step.
+    /// Chooses the leaves to rewrite, starting at `key` in `bucket`. Also returns the stage that follows this step.
     fn plan(&mut self, bucket: &Bytes, key: &Bytes) -> Result<(Plan, Stage), Error> {
         let mut plan = Plan::new();
         for name in self.snapshot.buckets(Wait::Block)? {
@@ -249,7 +252,7 @@ impl<'a> Step<'a> {
         Ok((plan, Stage::Cut { commits_left }))
     }
 
-    /// Reads the leaves from the one with this key on, up to the end of their branch or the limits of the step.
+    /// Reads the leaf that covers `key` and its following siblings, until their branch or the step's budget ends.
     fn group(&mut self, root: u64, key: &Bytes) -> Result<Group, Error> {
         let mut group = Group {
             leaves: Vec::new(),
@@ -314,7 +317,7 @@ impl<'a> Step<'a> {
         (page.byte_len() / self.snapshot.pin.inner.pager.page_size) as u64
     }
 
-    /// Adds a key of each leaf that should be rewritten.
+    /// Decides which leaves of the group to move or merge, and adds a key from each of them to `keys`.
     fn choose(&mut self, group: &Group, keys: &mut Vec<Bytes>) {
         let before = keys.len();
         let merged = self.merged_pages(group);
@@ -330,7 +333,7 @@ impl<'a> Step<'a> {
                 keys.push(leaf.key.clone());
             }
         }
-        // A branch moves when one of its leaves does.
+        // A branch moves only when a leaf below it is rewritten, so pick a leaf if a branch is above the limit.
         let high = group.path.iter().filter(|(_, end)| *end > self.limit);
         let mut is_new = false;
         for (id, _) in high {
@@ -341,7 +344,7 @@ impl<'a> Step<'a> {
         }
     }
 
-    /// The number of pages that the leaves of one page each would take if they were merged.
+    /// The number of pages that the group's single-page leaves would occupy after merging.
     fn merged_pages(&self, group: &Group) -> usize {
         let page_bytes = self.snapshot.pin.inner.pager.page_size;
         let (mut pages, mut free) = (0, 0);

@@ -1,4 +1,8 @@
-//! Reads keys from one state of the file. Never writes.
+//! Reads from one immutable state of the file.
+//!
+//! A snapshot pins its state, so commits can continue without overwriting the pages that it reads. Lookups take a
+//! [`Wait`] argument, which lets a latency-sensitive thread try a read from memory and hand it to another thread if it
+//! needs the disk.
 
 use std::sync::Arc;
 
@@ -44,9 +48,10 @@ impl Snapshot {
             .map(|at| leaf.value_shared(at)))
     }
 
-    /// Looks up many keys, which should be ascending, in one pass. Calls `found` with the index and the value
-    /// of each existing key, in the order of `keys`, until it returns false. Before an error, `found` may already
-    /// have been called for some keys.
+    /// Looks up many keys in one pass, which is fastest if they are in ascending order.
+    ///
+    /// For each key that exists, calls `found` with its index in `keys` and its value, in the order of `keys`, and
+    /// stops if `found` returns `false`. If an error occurs, `found` may already have been called for earlier keys.
     pub fn get_many<K: AsRef<[u8]>>(
         &self,
         bucket: &[u8],
@@ -140,8 +145,8 @@ impl Snapshot {
         Stream::new(self.clone())
     }
 
-    /// The pages that this state does not use, in ascending order: those of the stored freelist, or those that a search
-    /// of the file finds.
+    /// Lists the free pages of this state in ascending order. They come from the stored freelist if there is one, and
+    /// otherwise from a walk of the whole tree.
     pub fn free_pages(&self) -> Result<Vec<u64>, Error> {
         let (pager, meta) = (&self.pin.inner.pager, &self.pin.state.meta);
         if let Some(id) = meta.freelist {
@@ -227,22 +232,22 @@ impl Snapshot {
     }
 }
 
-/// The position of a look-up of many ascending keys.
+/// The current position in the tree during `get_many`, which saves starting from the root for every key.
 struct Path<'a> {
     snapshot: &'a Snapshot,
     wait: Wait,
     /// The path from the root: each branch with the index of the child that was taken.
     branches: Vec<(Page, usize)>,
     leaf: Page,
-    /// All keys before this element of the leaf were already looked up.
+    /// The index in `leaf` from which the search for the next key starts.
     at: usize,
 }
 
 impl Path<'_> {
     /// Moves to the leaf that can contain the key. The key must not be below the previous one.
     fn advance(&mut self, key: &[u8]) -> Result<(), Error> {
-        // Searches from the leaf upwards, because most keys are in the same leaf as the previous key. A
-        // branch is kept if its next child begins above the key.
+        // Most keys are in the same leaf as the previous key, so climb only as far as necessary. We can stop at a
+        // branch whose next child begins above the key.
         let mut keep = self.branches.len();
         while let Some((page, at)) = keep.checked_sub(1).map(|level| &self.branches[level]) {
             if at + 1 < page.len() && *key < *page.key(at + 1) {

@@ -1,9 +1,12 @@
-//! The page allocator: knows which pages are free, and which will be when their readers are gone. Does no
-//! I/O.
+//! The page allocator, which tracks free pages in memory.
+//!
+//! A page that a commit replaces cannot be reused straight away, because readers of older states may still need it. It
+//! stays pending until a later commit finds that no such reader is left. Allocation always picks the lowest run that
+//! fits, which keeps the data near the start of the file and lets `shrink` truncate the end.
 
 use std::collections::{BTreeMap, HashMap};
 
-/// Adjacent pages: the number of the first, and how many there are.
+/// A run of adjacent pages, as `(first page, number of pages)`.
 pub(crate) type Run = (u64, u64);
 
 /// Runs up to this length have their own search hint.
@@ -14,7 +17,7 @@ const HINTED_MAX: usize = 32;
 pub(crate) struct PageSet {
     words: Vec<u64>,
     count: u64,
-    /// No run of `n` pages begins below `hints[n]`. The last entry is for all longer runs.
+    /// Where to start searching: no run of `n` pages begins below `hints[n]`. The last entry also serves longer runs.
     hints: [u64; HINTED_MAX + 1],
 }
 
@@ -51,7 +54,7 @@ impl PageSet {
         }
         self.words[word] |= bit;
         self.count += 1;
-        // A run that this page completes begins at most its own length before it.
+        // The new page may complete a run that starts up to `length - 1` pages earlier, so lower the hints to match.
         for (length, hint) in self.hints.iter_mut().enumerate() {
             *hint = (*hint).min((id + 1).saturating_sub(length.max(1) as u64));
         }
@@ -95,7 +98,7 @@ impl PageSet {
         }
     }
 
-    /// The lowest page from `from` on that is in the set, or that is not in it.
+    /// The lowest page at or above `from` that is in the set (if `present`) or missing from it (if not).
     fn next(&self, from: u64, present: bool) -> Option<u64> {
         let mut word = (from / 64) as usize;
         let mut mask = u64::MAX << (from % 64);
@@ -121,18 +124,18 @@ impl PageSet {
 pub(crate) struct Space {
     /// Pages that can be allocated now.
     free: PageSet,
-    /// All pages that the newest state does not use: `free`, and those that wait for readers. During a commit, the
-    /// same for the state under construction.
+    /// All pages that the newest state does not use, which are those in `free` and those still pending. During a
+    /// commit, this refers to the state being built.
     unused: PageSet,
     /// The number of pages that readers of older states still needed when the last commit began.
     held: u64,
     /// The first page that was never allocated.
     high_water: u64,
-    /// Freed pages, by the commit that freed them and the commit that wrote them. Readers need them at all
-    /// states from the second up to, but not including, the first.
+    /// Freed pages that are not reusable yet, keyed by the txids `(freed, born)` of the commits that freed and wrote
+    /// them. A reader needs them if its state is in `born..freed`.
     pending: BTreeMap<(u64, u64), Vec<Run>>,
-    /// The commit that wrote each run, as far as it is needed: only while there is a reader of an older
-    /// state. Never iterated, so the order of a `HashMap` does not matter.
+    /// The txid that wrote each run, keyed by its first page. This is tracked only while there is a reader of an older
+    /// state, and a missing run counts as written by txid 0. The map is never iterated, so its order does not matter.
     born: HashMap<u64, u64>,
     /// Whether the current commit records its runs in `born`.
     note_born: bool,
@@ -167,8 +170,8 @@ impl Space {
         }
     }
 
-    /// Starts the commit after state `current`. Pages that no reader needs any more become free. `pins` are
-    /// the states that readers hold, in ascending order.
+    /// Starts the commit that follows state `current`, and releases the pending pages that no reader needs any more.
+    /// `pins` lists the txids of the states that readers hold, in ascending order.
     pub(crate) fn begin(&mut self, current: u64, pins: &[u64]) {
         let reaches = |freed: u64, born: u64| is_needed(pins, freed, born);
         if let Some((freed, _)) = self.pending.keys().next_back() {
@@ -297,8 +300,8 @@ impl Space {
         id >= self.high_water || self.free.contains(id)
     }
 
-    /// The number of pages that the newest state does not use. bbolt counts a page only when the next commit may use it,
-    /// so its size in use falls one write later.
+    /// The number of pages that the newest state does not use. bbolt counts a page as free only once the next commit
+    /// may use it, so the size in use that bbolt reports drops one write later than ours.
     pub(crate) fn free_pages(&self) -> u64 {
         self.unused.len()
     }

@@ -1,4 +1,5 @@
-//! Streams a copy of the whole file in one state.
+//! Streams a consistent copy of the whole file while commits continue. The meta pages are generated from the snapshot,
+//! because those in the file may describe newer states by the time they are read.
 
 use bytes::Bytes;
 
@@ -29,8 +30,8 @@ impl Stream {
         }
     }
 
-    /// A stream of the snapshot with one more commit that was not written. `unwritten` are the pages of that
-    /// commit, from the high-water mark of the snapshot to that of `meta`.
+    /// Streams the snapshot plus one further commit that exists only in memory. `unwritten` holds that commit's pages,
+    /// which lie between the high-water marks of `snapshot` and `meta`.
     pub(crate) fn with_unwritten(snapshot: Snapshot, meta: Meta, unwritten: Bytes) -> Stream {
         Stream {
             meta,
@@ -39,7 +40,8 @@ impl Stream {
         }
     }
 
-    /// Whether the file itself has the whole content of the stream.
+    /// Whether everything in the stream has been committed to the file. This may not hold for a stream from
+    /// [`crate::Db::stream_with`].
     #[must_use]
     pub fn is_written(&self) -> bool {
         self.unwritten.is_empty()
@@ -51,7 +53,7 @@ impl Stream {
         self.snapshot.size() + self.unwritten.len() as u64
     }
 
-    /// The remaining chunks, for a caller that does not know this crate's errors.
+    /// Converts the stream into an iterator over its remaining chunks, with errors wrapped in `std::io::Error`.
     pub fn into_chunks(mut self) -> impl Iterator<Item = std::io::Result<Bytes>> {
         std::iter::from_fn(move || self.next_chunk().map_err(std::io::Error::other).transpose())
     }

@@ -1,5 +1,8 @@
-//! Copy-on-write changes to one tree. Reads the leaves that change, and builds new pages from there up to the
-//! root. Never writes to the file: the new pages are collected in `dirty`.
+//! Applies a commit's writes to a B+ tree by copy-on-write.
+//!
+//! The sorted writes are divided among the children of each branch, so only the paths to affected leaves are visited.
+//! On the way back up, underfull nodes are merged, oversized nodes are split, and every changed node gets a new page.
+//! Nothing is written to the file here: the new pages are collected in `dirty` for `db` to write.
 
 use bytes::Bytes;
 
@@ -77,7 +80,7 @@ impl Edit<'_> {
         let mut pages = vec![root];
         while let Some(id) = pages.pop() {
             let page = self.pager.page_from_file(id, self.high_water, Wait::Block)?;
-            // Ends at a page that was freed before, so a damaged tree causes no endless loop.
+            // This fails for a page that was already freed, so a cycle in a damaged tree cannot cause an endless loop.
             self.free(id, &page)?;
             for at in 0..page.len() {
                 if !page.is_leaf() {
@@ -169,9 +172,9 @@ impl Edit<'_> {
         self.balance(id, pieces).map(Some)
     }
 
-    /// Reads a child. Checks that it can contain the key, by its own keys and those of the next child. In a damaged
-    /// file, the commit could otherwise write the keys of a misplaced page to a wrong position, where they
-    /// would look valid.
+    /// Reads child `at` and verifies that `key` belongs in it, checking the next child too if `key` is past this
+    /// child's last key. Without the check, a commit to a damaged file could rewrite misplaced keys into pages that
+    /// look valid.
     fn child_at(&self, branch: &Page, at: usize, key: &[u8]) -> Result<Page, Error> {
         let child = self.load(branch.child(at))?;
         self.pager
@@ -212,7 +215,7 @@ impl Edit<'_> {
         }
     }
 
-    /// Removes empty pieces, and merges underfull ones with a neighbour. The left neighbour comes first.
+    /// Removes empty pieces and merges each underfull piece with a neighbour, preferring the left neighbour.
     fn balance(&mut self, parent: u64, pieces: Vec<Piece>) -> Result<Vec<Piece>, Error> {
         let mut out: Vec<Piece> = Vec::with_capacity(pieces.len());
         for piece in pieces {
@@ -300,8 +303,8 @@ impl Edit<'_> {
             let mut bytes = self.pager.buffers.take(pages);
             node.encode(from, to, id, &mut bytes, pages - 1, ops);
             self.dirty.push(Dirty { id, bytes });
-            // Only an empty root has no key, and then the key is not used. The key is copied, because a slice would keep
-            // its old page in memory until the end of the commit.
+            // Copy the key, because a slice would keep the old page in memory until the commit ends. Only an empty root
+            // has no first key, and a root's key is never used.
             let key = if to > from {
                 Bytes::copy_from_slice(&node.key(from, ops))
             } else {

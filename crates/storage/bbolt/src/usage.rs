@@ -11,12 +11,12 @@ use crate::{Error, Wait};
 /// A damaged file can nest buckets as deep as it has pages. Real ones have a few levels.
 const NESTING_MAX: usize = 100;
 
-/// A bucket and its pages, without those of nested buckets.
+/// Statistics for one bucket, excluding the pages of its nested buckets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BucketUsage {
-    /// The name. That of the tree of all buckets is empty.
+    /// The bucket's name, which is empty for the top-level tree.
     pub name: Bytes,
-    /// The position of the bucket that contains this one. `None` for the tree of all buckets.
+    /// The index of the parent bucket in the returned list, or `None` for the top-level tree.
     pub parent: Option<usize>,
     /// The number of keys, without nested buckets.
     pub keys: u64,
@@ -24,7 +24,7 @@ pub struct BucketUsage {
     pub buckets: u64,
     /// The number of pages from the root to a leaf.
     pub levels: u64,
-    /// The pages that lead to others.
+    /// The branch pages.
     pub branches: PageUsage,
     /// The pages with keys and values.
     pub leaves: PageUsage,
@@ -35,9 +35,9 @@ pub struct BucketUsage {
 /// The number and size of some pages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PageUsage {
-    /// The number of pages, without those in which another one continues.
+    /// The number of pages, excluding overflow pages.
     pub pages: u64,
-    /// The number of pages in which another one continues.
+    /// The number of overflow pages.
     pub overflow: u64,
     /// The bytes that hold data.
     pub bytes: u64,
@@ -51,7 +51,7 @@ impl PageUsage {
     }
 }
 
-/// All buckets. Each follows the one that contains it, and the buckets of one parent are in the order of their names.
+/// Collects statistics for all buckets. Parents come before their children, and siblings are sorted by name.
 pub(crate) fn of(pager: &Pager, meta: &Meta) -> Result<Vec<BucketUsage>, Error> {
     let mut reached = PageSet::default();
     let mut found = vec![BucketUsage::default()];
@@ -118,7 +118,7 @@ fn tree(
                 usage.buckets += 1;
                 let (root, _) = parse_bucket(&page.value_shared(at), meta.high_water)
                     .map_err(|what| pager.corrupt(id, what))?;
-                // The copy lets go of the page.
+                // Copy the name so that it doesn't keep the whole page in memory.
                 inner.push((Bytes::copy_from_slice(page.key(at)), root));
             }
         }

@@ -1,5 +1,8 @@
-//! Reads committed entries from a WAL that a member is writing. Takes no lock, and never returns an entry that a later
-//! leader has replaced.
+//! Reads committed entries from a WAL while the member is still writing to it.
+//!
+//! The WAL is append-only, so it also contains entries that a later leader has replaced. To avoid returning those, a
+//! read makes two passes: the first works out which term each index has in the committed raft log, and the second
+//! returns the entries with matching terms. The reader takes no lock, so it never delays the writer.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,15 +17,15 @@ use crate::{Entry, Error, Record};
 pub struct CommittedReader {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// The index and the position of the first entry of the last read. It saves a scan from the start of the segment.
+    /// The index and position of the previous read's first entry. Resuming there avoids rescanning the segment.
     bookmark: Option<(LogIndex, Position)>,
 }
 
-/// The first index and the term of each run of entries with one term, ascending.
+/// Maps indexes to terms: the first index of each term together with that term, in ascending order.
 type Terms = Vec<(LogIndex, Term)>;
 
 impl CommittedReader {
-    /// Opens no file yet.
+    /// Creates a reader for the WAL in `dir`. No file is opened until the first read.
     pub fn new(disk: Arc<dyn Disk>, dir: PathBuf) -> CommittedReader {
         CommittedReader {
             disk,
@@ -31,10 +34,11 @@ impl CommittedReader {
         }
     }
 
-    /// The entries from index `first` up to the entry with the index and the term of `last`. The caller must know that
-    /// this entry is committed and synced. The entries that precede it are then committed too (Raft paper, 5.3).
+    /// Returns the entries from index `first` up to and including `last`, which is given as an index and a term.
     ///
-    /// Returns `None` if one of them was purged, or if the member has received a snapshot in its place.
+    /// The caller must know that `last` is committed and synced, which implies that the entries before it are committed
+    /// too (Raft paper, 5.3). Returns `None` if any of the entries is not in the WAL, because it was purged or because
+    /// the member received a snapshot instead.
     pub fn read(
         &mut self,
         first: LogIndex,
@@ -69,8 +73,8 @@ impl CommittedReader {
     }
 }
 
-/// Follows the appends and replacements up to the entry `last`. Returns the position of the entry `first`, and the terms
-/// of the raft log at that moment.
+/// Replays the records up to the entry `last`, taking replaced entries into account. Returns the position of the entry
+/// `first` and the terms that the raft log had when `last` was written.
 fn find_terms(
     mut records: Records,
     first: LogIndex,
@@ -83,7 +87,8 @@ fn find_terms(
             return Ok(None);
         };
         match located.record()? {
-            // This snapshot comes from a leader. The entries before it may never have been committed.
+            // A snapshot that doesn't match our log was sent by a leader, so the entries written before it may never
+            // have been committed.
             Record::Snapshot(at) if at.index >= first && term_of(&terms, at.index) != Some(at.term) => {
                 received = Some(at.index);
             }
@@ -131,7 +136,7 @@ mod tests {
             let (disk, dir) = (disk::mem::MemDisk::new().shared(), PathBuf::from("/wal"));
             let mut wal = Wal::create(&disk, &dir, b"").unwrap();
             let mut reader = CommittedReader::new(disk, dir);
-            // The model has the term of each index.
+            // `log` models the raft log: `log[index]` is the term of that entry.
             let (mut log, mut term, mut commit, mut received) = (vec![Term(0)], Term(1), 0, 0);
             for _ in 0..60 {
                 let step = random.u8(..16);

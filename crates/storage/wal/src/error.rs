@@ -1,5 +1,7 @@
-//! The errors of the WAL and of snapshot files. Each one names the file. What to do about damage depends on the
-//! caller, which asks [`Error::is_damage`].
+//! Errors from the WAL and from snapshot files.
+//!
+//! The messages name the affected file. The right way to recover from damage depends on the caller, which can recognise
+//! such errors with [`Error::is_damage`].
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,21 +11,22 @@ use types::{LogIndex, Term};
 /// An error of the WAL or of a snapshot file.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The system refused an operation. No data is lost, and the operation can be repeated. The cause is in the file
-    /// system: it is full or read-only, denies access, or its device fails.
+    /// A file system operation failed, for example because the disk is full, read-only or faulty, or access was denied.
+    /// No data was lost, and the operation can be retried.
     #[error("{op} {}: {source}", path.display())]
     Io {
         /// The operation.
         op: &'static str,
         /// Its file or directory.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A sync failed, or the rename of a new segment did. Unsynced data may be lost, and no later sync can tell. A
-    /// [`crate::Wal`] that has returned this error refuses further writes: the process has to end, and its next start
-    /// reads what is on the disk. A failed sync in [`crate::purge`] or [`crate::snapfile`] does not stop the `Wal`, so
-    /// the caller has to.
+    /// A sync failed, or a new segment could not be renamed. Unsynced data may have been lost, and a later successful
+    /// sync would not prove otherwise. The process has to exit, so that the next start can read what is really on disk.
+    ///
+    /// A [`crate::Wal`] that has returned this error refuses all further writes. If the error comes from
+    /// [`crate::purge`] or [`crate::snapfile`], the `Wal` doesn't know about it, so the caller has to stop writing.
     #[error("{}: a sync failed ({reason}); nothing more is accepted, restart the member", path.display())]
     Poisoned {
         /// The file or directory whose sync failed.
@@ -31,7 +34,8 @@ pub enum Error {
         /// The error of that sync.
         reason: String,
     },
-    /// Something else has changed a segment of an open WAL, so the next start would not find what was written to it.
+    /// A segment was deleted, moved or modified from outside while the WAL was open, so a restart would not find the
+    /// records written to it.
     #[error(
         "{}: the segment was {how} while the member was running, so further writes would be lost; if it was only \
          moved or unmounted, put it back and start the member again",
@@ -43,10 +47,10 @@ pub enum Error {
         /// What happened to it.
         how: &'static str,
     },
-    /// The directory has [`crate::EXCHANGE_MARKER`].
+    /// The directory contains [`crate::EXCHANGE_MARKER`], which means that `mainstay recover` has not finished.
     #[error("{}: 'mainstay recover' has not finished; run it again", .0.display())]
     Exchanging(PathBuf),
-    /// The directory has [`crate::JOIN_MARKER`].
+    /// The directory contains [`crate::JOIN_MARKER`], which means that the member has to join the cluster again.
     #[error("{}: 'mainstay recover --join' has moved the data away; start the member with --join or ETCD_JOIN", .0.display())]
     MustJoin(PathBuf),
     /// `create` found an existing WAL.
@@ -55,7 +59,8 @@ pub enum Error {
         /// The directory of the WAL.
         dir: PathBuf,
     },
-    /// The segments with the first needed entries are missing: they were removed, or this is the wrong directory.
+    /// No segment contains the first entry that is needed. Either segments were removed, or this is the wrong
+    /// directory.
     #[error("{}: no WAL segment covers index {index}; restore the missing segments if you can", dir.display())]
     NoSegment {
         /// The directory of the WAL.
@@ -70,7 +75,7 @@ pub enum Error {
         dir: PathBuf,
         /// The missing sequence number.
         expected: u64,
-        /// The name of the segment after the missing one.
+        /// The name of the segment that follows the gap.
         found: String,
     },
     /// Another process has opened the WAL for writing, or this process has opened it twice.
@@ -79,7 +84,7 @@ pub enum Error {
         /// The locked segment.
         path: PathBuf,
     },
-    /// The checksum of a record is wrong, and an interrupted write cannot be the reason: the file is damaged.
+    /// A record has the wrong checksum in a way that an interrupted write cannot explain, so the file is damaged.
     #[error("{} at byte {offset}: checksum mismatch (stored {stored:08x}, computed {computed:08x}); the file is damaged", path.display())]
     Checksum {
         /// The damaged segment.
@@ -91,8 +96,8 @@ pub enum Error {
         /// The checksum of the data in the file.
         computed: u32,
     },
-    /// A segment ends within a record, and an interrupted write cannot be the reason: another segment follows, or the
-    /// first records are incomplete.
+    /// A segment ends in the middle of a record. An interrupted write cannot explain this, either because another
+    /// segment follows or because the record is part of the segment's header.
     #[error("{} at byte {offset}: the file is cut short", path.display())]
     Truncated {
         /// The segment.
@@ -154,7 +159,8 @@ pub enum Error {
         /// The first index after the gap.
         found: LogIndex,
     },
-    /// The caller gave a snapshot record above index 0 without the members (etcd: ValidateSnapshotForWrite).
+    /// The caller tried to save a snapshot record above index 0 without a `conf_state` (etcd:
+    /// ValidateSnapshotForWrite).
     #[error("snapshot record {index} does not name the members; this is a bug")]
     SnapshotRecordIncomplete {
         /// The index of the record.
@@ -185,7 +191,7 @@ impl Error {
         )
     }
 
-    /// Whether this is [`Error::Poisoned`], after which repeating the operation does not make the data durable.
+    /// Whether this is [`Error::Poisoned`]. If so, retrying cannot make the data durable.
     pub fn is_poison(&self) -> bool {
         matches!(self, Error::Poisoned { .. })
     }
@@ -209,7 +215,7 @@ pub(crate) fn is_out_of_space(error: &io::Error) -> bool {
     )
 }
 
-/// Adds the operation and the path to an error of the system.
+/// Adds the operation and the path to an I/O error.
 pub(crate) trait At<T> {
     fn at(self, op: &'static str, path: &Path) -> Result<T, Error>;
 }

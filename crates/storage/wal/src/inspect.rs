@@ -1,4 +1,5 @@
-//! Functions on a WAL that is not open: the snapshot records to start from, and a check.
+//! Read-only queries on a WAL directory, such as finding the snapshot records that a member can start from and checking
+//! for damage. Unlike [`crate::Wal::open`], these functions neither lock nor repair the segments.
 
 use std::path::Path;
 
@@ -13,8 +14,9 @@ use crate::scan::{Records, Tail};
 use crate::wire;
 use crate::{Entry, EntryKind, Error, HardState, Record, SnapshotRecord};
 
-/// The snapshot records from which a member can start, oldest first, and the last hard state. A record above the last
-/// commit index is not valid (etcd: server/storage/wal/wal.go ValidSnapshotEntries).
+/// Returns the snapshot records that a member can start from, oldest first, and the last hard state. A snapshot record
+/// is valid only if its index is at or below the last commit index (etcd: server/storage/wal/wal.go
+/// ValidSnapshotEntries).
 ///
 /// Takes no lock and changes nothing. An incomplete last record is ignored.
 pub fn valid_snapshot_records(
@@ -24,7 +26,7 @@ pub fn valid_snapshot_records(
     let mut records = Records::open(disk, dir)?;
     let (mut snapshots, mut state) = (Vec::new(), HardState::default());
     while let Some(located) = records.next()? {
-        // Most records are entries. Their checksums are verified, and decoding them would only take time.
+        // Most records are entries, which we don't need to decode here. `next` has already verified their checksums.
         if located.kind == wire::ENTRY {
             continue;
         }
@@ -38,10 +40,11 @@ pub fn valid_snapshot_records(
     Ok((snapshots, state))
 }
 
-/// The newest valid snapshot record at or below `index` after which the WAL has all entries.
+/// Finds the newest valid snapshot record at or below `index`, provided that the WAL contains every entry after it.
 ///
-/// `None` if there is none: old segments were purged, the member received a snapshot from its leader instead of some
-/// entries, or the data file may have another history because of a restore. Takes no lock and changes nothing.
+/// Returns `None` if there is no such record, for example because old segments were purged or because the leader sent a
+/// snapshot in place of some entries. It also returns `None` if a restore may have given the data file a different
+/// history from the WAL. Takes no lock and changes nothing.
 pub fn snapshot_record_before(
     disk: &dyn Disk,
     dir: &Path,
@@ -58,7 +61,8 @@ pub fn snapshot_record_before(
             Err(Error::Gap { .. }) => return Ok(None),
             result => result?,
         }
-        // If the WAL has the entry at a later snapshot record, in the same term, then it has all entries before it.
+        // A later snapshot record is harmless only if the WAL also has the entry at its index with the same term.
+        // Otherwise the snapshot came from a leader, and the entries before it may be missing or stale.
         if located.kind == wire::SNAPSHOT
             && let Record::Snapshot(snapshot) = located.record()?
             && snapshots.contains(&snapshot)
@@ -68,8 +72,9 @@ pub fn snapshot_record_before(
             return Ok(None);
         }
     }
-    // A restore writes its data file and a snapshot record in term 1 (etcd: etcdutl/snapshot/v3_snapshot.go), and the first
-    // leader has term 2. The restored keys are in no entry, and the files from before a restore can have the same IDs.
+    // A snapshot record in term 1 indicates a restore (etcd: etcdutl/snapshot/v3_snapshot.go), since the first leader
+    // has term 2. Replaying entries cannot reproduce the restored keys, and the IDs don't help us to detect a data file
+    // from before the restore, because they can be the same.
     let is_restored = snapshots
         .iter()
         .any(|record| record.index > LogIndex::ZERO && record.term == Term(1));
@@ -90,13 +95,14 @@ pub fn read(disk: &dyn Disk, dir: &Path, from: &SnapshotRecord) -> Result<Recove
     Ok(replay.recovered)
 }
 
-/// Whether a data file with these members belongs to another cluster than the WAL that has `entries` after `from`.
+/// Whether a data file that lists `members` belongs to a different cluster from the WAL. That is the case if none of
+/// these members appears in the snapshot record `from` or in the membership changes among the `entries` after it.
 pub fn has_other_members(from: &SnapshotRecord, entries: &[Entry], members: &[MemberId]) -> bool {
     let listed = from.conf_state.iter().flat_map(|state| &state.voters).copied();
     let changes = entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
     let changed = changes.filter_map(|entry| Some(ConfChange::decode(entry.data.clone()).ok()?.node_id()));
     let named: Vec<MemberId> = listed.chain(changed).map(MemberId).collect();
-    // Old releases leave the members out of either file, and so does `etcdutl backup` of 3.5.
+    // We can only tell if both files list their members. Old releases omit them, and so does `etcdutl backup` in 3.5.
     let is_complete = from.index == LogIndex::ZERO || from.conf_state.is_some();
     is_complete && !members.is_empty() && !named.is_empty() && !named.iter().any(|id| members.contains(id))
 }

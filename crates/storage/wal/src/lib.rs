@@ -22,11 +22,16 @@
 //! # Ok::<(), wal::Error>(())
 //! ```
 //!
-//! The crate knows nothing of keys and revisions, starts no thread and reads no clock.
+//! A member records raft entries and votes in the WAL before it acknowledges them, so that it can recover them after a
+//! crash. Because the formats are etcd's, either program can continue a WAL that the other has written. Entry payloads
+//! are opaque here: the crate knows nothing about keys or revisions. It also starts no threads and reads no clock, and
+//! all I/O goes through `disk::Disk`, which lets tests simulate crashes and disk faults deterministically.
 //!
-//! Start with `wal`, which appends and syncs, and `open`, which recovers the log at startup with the help of `scan`.
-//! `spare` preallocates the next segment and `purge` deletes old ones. `committed` reads a WAL that is still being
-//! written, `salvage` reads a damaged one, and `snapfile` handles the `.snap` files.
+//! A good place to start reading is `wal`, which appends and syncs, followed by `open`, which recovers the log at
+//! startup. `scan` reads and verifies records, and `wire` encodes and decodes them. `spare` preallocates the next
+//! segment and `purge` deletes old segments. There are three read-only modules: `committed` for a WAL that is still
+//! being written, `inspect` for queries and checks, and `salvage` for a damaged WAL. Finally, `snapfile` handles the
+//! `.snap` files.
 //!
 //! # The format
 //!
@@ -38,15 +43,19 @@
 //! 8 + n   p zero bytes, so that the next frame begins at a multiple of 8
 //! ```
 //!
-//! A length of zero ends the content of a segment, because preallocated space reads as zero. One running CRC-32C
-//! covers the `data` of all records since the WAL was created. Each segment begins with a record of type 4 that holds
-//! the checksum at the end of the previous segment. docs/reference/files.md draws the whole format.
+//! Preallocated space reads as zeros, so a length of zero marks the end of a segment's content. The checksum in each
+//! record is a running CRC-32C over the `data` of all records since the WAL was created. To carry it across files, each
+//! segment begins with a record of type 4 that holds the checksum at the end of the previous segment. See
+//! docs/reference/files.md for the complete format.
 //!
 //! # After a crash
 //!
-//! A write that a crash has interrupted leaves an incomplete record at the end of the last segment. [`Wal::open`]
-//! removes it, as well as any bytes after a length of zero, and keeps a copy of the segment unless the disk is full.
-//! Other defects are damage: they lead to an [`Error`] that names the file and the byte, and the file is left unchanged.
+//! A crash in the middle of a write can leave an incomplete record (a torn write) at the end of the last segment.
+//! [`Wal::open`] removes that record, as well as any stray bytes after the end of the content. Unless the disk is full,
+//! it saves a copy of the segment first.
+//!
+//! Any other defect counts as damage. It is reported as an [`Error`] with the file name and byte offset, and the file
+//! is left unchanged.
 
 mod committed;
 mod error;
@@ -74,6 +83,6 @@ pub use segment_name::{EXCHANGE_MARKER, JOIN_MARKER, awaits_join, exists};
 pub use spare::{Spare, SpareJob};
 pub use wal::{Saved, Wal};
 
-/// The size from which on a segment is full, and to which a new one is preallocated. It is decimal, as in etcd
-/// (server/storage/wal/wal.go SegmentSizeBytes).
+/// The size in bytes to which new segments are preallocated, and at which a segment counts as full. As in etcd, this is
+/// 64 MB rather than 64 MiB (server/storage/wal/wal.go SegmentSizeBytes).
 pub const SEGMENT_BYTES: u64 = 64 * 1000 * 1000;

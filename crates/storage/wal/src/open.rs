@@ -1,5 +1,8 @@
-//! Opens a WAL for appending: reads and verifies all needed records, then removes an interrupted write from the end.
-//! Never changes a damaged file.
+//! Crash recovery: opens an existing WAL for appending.
+//!
+//! Opening locks the segments that are still needed and replays their records to rebuild the raft log and the hard
+//! state. Only when all records have been verified does it remove an interrupted write from the end, so a damaged file
+//! is never modified. Finally it syncs what it found, because the previous process may have died before doing so.
 
 use std::io;
 use std::ops::Range;
@@ -30,15 +33,18 @@ pub struct Recovered {
     /// The entries after the snapshot record, without gaps. A leader may still replace those above
     /// `hard_state.commit`.
     pub entries: Vec<Entry>,
-    /// Whether the WAL has the snapshot record from which it was opened. etcd opens it without the record, too.
+    /// Whether the WAL contains the snapshot record that it was opened from. As in etcd, a missing record is not an
+    /// error.
     pub snapshot_record_found: bool,
     /// Whether an incomplete record was removed from the end.
     pub torn: bool,
-    /// The copy of the last segment as it was before that. `None` if the disk was too full.
+    /// The path of the copy made before the incomplete record was removed. `None` if nothing was removed or the disk
+    /// was too full for a copy.
     pub repaired: Option<PathBuf>,
-    /// Whether bytes after the last record were erased: they were not zero.
+    /// Whether there were non-zero bytes after the last record, which have been erased.
     pub erased: bool,
-    /// The copy of the last segment as it was before that. `None` if the disk was too full.
+    /// The path of the copy made before those bytes were erased. `None` if nothing was erased or the disk was too full
+    /// for a copy.
     pub erased_copy: Option<PathBuf>,
 }
 
@@ -46,17 +52,19 @@ impl Wal {
     /// Opens a WAL for appending, and returns its content after the snapshot record `from`. Locks every segment that
     /// it reads.
     ///
-    /// If there is an incomplete record at the end, or other bytes after the last record, the last segment is first
-    /// copied to `<name>.broken`, unless the disk is full. Then these bytes are removed (etcd:
-    /// server/storage/wal/repair.go; etcd makes a copy only in the first case). An empty last segment gets its first
-    /// records. All other records stay as they are, but those of the last segment are written again and synced. If
-    /// the disk is too full for that, it happens with the next sync of new records.
+    /// An incomplete record or stray bytes at the end of the last segment are removed. Unless the disk is full, the
+    /// segment is first copied to `<name>.broken` (etcd: server/storage/wal/repair.go, which makes a copy only for an
+    /// incomplete record). If the last segment is empty, its header records are written.
+    ///
+    /// Complete records are never changed. However, those in the last segment are rewritten in place and synced,
+    /// because the previous process may have left them only in the page cache. If the disk is too full for the rewrite,
+    /// it is postponed until new records are next synced.
     pub fn open(disk: &Arc<dyn Disk>, dir: &Path, from: &SnapshotRecord) -> Result<(Wal, Recovered), Error> {
         let dir_handle = disk.open_dir(dir).at("open", dir)?;
         let parent = disk::parent(dir);
         let parent_handle = match disk.open_dir(&parent) {
-            // Another user may own the parent directory, and allow access to its subdirectories only. Then that user
-            // has created `dir`, and no rename into the parent directory has to be made durable.
+            // We may not be allowed to open the parent directory if another user owns it. In that case the other user
+            // also created `dir`, so there is no rename of ours to make durable.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => None,
             opened => Some(opened.at("open", &parent)?),
         };
@@ -72,8 +80,9 @@ impl Wal {
 
         let mut wal = Wal::with_segments(disk, dir, dir_handle, segments, &replay.metadata);
         let tail_path = wal.tail().path.clone();
-        // A segment gets its name after its first records are complete. If these are incomplete, the reason is damage
-        // and not an interrupted write. An empty last segment can be repaired, if another one has the metadata.
+        // A segment is renamed into place only after its header records are complete, so an incomplete header means
+        // damage rather than an interrupted write. We can still repair a last segment that is entirely empty, provided
+        // that an earlier segment supplies the metadata.
         let lacks_metadata = replay.metadata_in.as_deref() != Some(&tail_path);
         let end = records.tail().unwrap_or(Tail::Clean(0));
         let (Tail::Clean(offset) | Tail::Torn(offset)) = end;
@@ -102,16 +111,15 @@ impl Wal {
             recovered.torn = true;
             recovered.repaired = wal.cut_torn_end()?;
         } else {
-            // A write may have lost its beginning and kept complete records after it. New records must not make them
-            // reachable again, so they are erased (etcd: ZeroToEnd). The file must not end within a length field
-            // either.
+            // A crash can lose the beginning of a write but keep complete records after it. Erase those leftovers, or
+            // new records could fill the hole and make them readable again (etcd: ZeroToEnd). The file must not end in
+            // the middle of a length field either.
             let file = &wal.tail().file;
             let len = file.len().at("read the length of", &tail_path)?;
             recovered.erased = !zero_from(file, &tail_path, offset)?;
             wal.tail_has_garbage = len % LENGTH_BYTES != 0 || recovered.erased;
             if recovered.erased {
-                // If the disk has lost only the length of one record, the records after it may have been
-                // acknowledged.
+                // Keep a copy, because the erased bytes may be acknowledged records that follow a lost length field.
                 recovered.erased_copy = wal.copy_tail()?;
             }
             wal.clean_tail()?;
@@ -119,7 +127,8 @@ impl Wal {
         if offset == 0 {
             wal.restore_head()?;
         }
-        // The caller relies on the content from now on. A process that was killed may not have synced all of it.
+        // The caller is about to rely on these records, and the previous process may have been killed before it synced
+        // them.
         let to_rewrite = std::mem::take(&mut wal.to_rewrite);
         wal.sync()?;
         wal.to_rewrite = to_rewrite;
@@ -130,13 +139,14 @@ impl Wal {
         Ok((wal, recovered))
     }
 
-    /// Writes the records of the last segment again, unchanged.
+    /// Rewrites the records of the last segment in place, so that the next sync really writes them to disk. Without
+    /// this, the following sequence would lose data:
     ///
-    /// 1. A sync fails in an earlier process. The kernel marks the pages as clean, although they are not on the disk.
-    /// 2. This process reads them from the page cache. A later sync would not write them.
-    /// 3. The machine crashes, and the records are lost.
+    /// 1. A sync fails in an earlier process, and the kernel marks the pages as clean although they are not on disk.
+    /// 2. This process reads the records from the page cache and relies on them, but its syncs skip the clean pages.
+    /// 3. The machine crashes, and the records are gone.
     ///
-    /// Earlier segments need no rewrite: each was synced before the next one was created.
+    /// Earlier segments don't need this, because each was synced before its successor was created.
     pub(crate) fn rewrite_tail(&mut self) -> Result<(), Error> {
         if self.to_rewrite.is_empty() {
             return Ok(());
@@ -161,8 +171,8 @@ impl Wal {
         Ok(copy)
     }
 
-    /// Copies the last segment to `<name>.broken`, durably. Makes no copy if the disk is full, because that must not
-    /// keep the member from starting.
+    /// Copies the last segment to `<name>.broken` and syncs the copy. If the disk is full, returns `None` instead of an
+    /// error so that the member can still start.
     fn copy_tail(&mut self) -> Result<Option<PathBuf>, Error> {
         let (path, file) = (self.tail().path.clone(), self.tail().file.clone());
         let mut copy = path.as_os_str().to_owned();
@@ -226,7 +236,7 @@ fn zero_from(file: &Arc<dyn File>, path: &Path, mut offset: u64) -> Result<bool,
     Ok(true)
 }
 
-/// Applies the records of a WAL in order, and so finds its content (etcd: server/storage/wal/wal.go ReadAll).
+/// Rebuilds the raft log and the hard state by applying WAL records in order (etcd: server/storage/wal/wal.go ReadAll).
 pub(crate) struct Replay {
     /// Index and term of the snapshot record after which the content begins.
     from: (LogIndex, Term),
@@ -236,7 +246,7 @@ pub(crate) struct Replay {
     metadata: Bytes,
     /// The last segment that has a metadata record.
     metadata_in: Option<Arc<Path>>,
-    /// The index of the last entry, or of a snapshot record after it, if that is higher.
+    /// The index of the last entry or of a snapshot record written after it, whichever is higher.
     last_index: LogIndex,
 }
 
@@ -252,7 +262,7 @@ impl Replay {
         }
     }
 
-    /// The term of an entry after the snapshot record, if the records so far have it.
+    /// The term of the entry at `index`, if that entry comes after the starting snapshot and has been replayed.
     pub(crate) fn term_of(&self, index: LogIndex) -> Option<Term> {
         let position = usize::try_from((index > self.from.0).then(|| index - self.from.0 - 1)?).ok()?;
         self.recovered.entries.get(position).map(|entry| entry.term)
@@ -285,8 +295,8 @@ impl Replay {
                 }
                 if snapshot.index == index && !self.recovered.snapshot_record_found {
                     self.recovered.snapshot_record_found = true;
-                    // The member received this snapshot from its leader, because its raft log differed. The entries
-                    // after the snapshot are from the old raft log, and were never committed.
+                    // A different term at this index means that the leader sent the snapshot to replace a conflicting
+                    // log. The entries collected so far belong to that old log and were never committed.
                     if self.term_at_from.is_some_and(|written| written != term) {
                         self.recovered.entries.clear();
                     }
@@ -301,7 +311,8 @@ impl Replay {
     fn apply_entry(&mut self, entry: Entry, located: &Located) -> Result<(), Error> {
         self.last_index = entry.index;
         if entry.index <= self.from.0 {
-            // The entry replaces all later ones, including those after the snapshot record. etcd keeps the latter.
+            // This entry supersedes everything at higher indexes, including the entries that we have collected after
+            // the snapshot record. (etcd keeps those.)
             self.recovered.entries.clear();
             self.term_at_from = (entry.index == self.from.0).then_some(entry.term);
             return Ok(());
@@ -316,7 +327,7 @@ impl Replay {
                 found: entry.index,
             });
         }
-        // The entry of a new leader replaces all earlier entries from its index on.
+        // If a new leader has overwritten this index, drop the old entry and all that follow it.
         entries.truncate(position as usize);
         entries.push(entry);
         Ok(())

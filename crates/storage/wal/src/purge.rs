@@ -1,4 +1,7 @@
-//! Removes old WAL segments.
+//! Deletes old WAL segments to reclaim disk space.
+//!
+//! An open [`crate::Wal`] holds a file lock on every segment that it still needs, so purging needs no other
+//! coordination with the writer: it deletes the oldest segments first and stops at the first locked segment.
 
 use std::path::{Path, PathBuf};
 
@@ -9,10 +12,10 @@ use crate::Error;
 use crate::error::{At, poisoned};
 use crate::segment_name::SegmentName;
 
-/// The segments of a WAL at one moment.
+/// A listing of a WAL's segments at one moment.
 ///
-/// Count the segments to keep and purge the rest with the same listing. If a new segment began between two listings,
-/// the count would be one too small, and the purge would remove a segment that is still needed.
+/// Use the same listing for [`Segments::since`] and [`Segments::purge`]. With two listings, a segment created in
+/// between would make the count too small, and the purge would remove a segment that is still needed.
 pub struct Segments {
     dir: PathBuf,
     /// Oldest first.
@@ -34,7 +37,7 @@ impl Segments {
         })
     }
 
-    /// The number of segments that must stay for the entries from `index` on.
+    /// How many of the newest segments must be kept to preserve the entries from `index` onwards.
     pub fn since(&self, index: LogIndex) -> usize {
         let may_have_it = |name: &String| SegmentName::parse(name).is_some_and(|name| name.index <= index);
         self.names.len() - self.names.iter().rposition(may_have_it).unwrap_or(0)
@@ -61,8 +64,8 @@ impl Segments {
                 break;
             }
             disk.remove_file(&path).at("remove", &path)?;
-            // One sync for each file: a crash must not bring back an older segment without the one after it. etcd reads
-            // all segments, and would refuse the gap.
+            // Sync after every removal. Otherwise a crash could undo the removal of an older segment but not of its
+            // successor, and etcd, which reads all segments, would refuse to start because of the gap.
             dir_handle.sync().map_err(|error| poisoned(dir, &error))?;
             removed.push(path);
         }

@@ -1,4 +1,4 @@
-//! The records of a WAL as values.
+//! The decoded forms of WAL records. The `wire` module converts them to and from bytes.
 
 use bytes::Bytes;
 use types::{LogIndex, MemberId, Term};
@@ -10,11 +10,11 @@ pub type ConfState = api::raftpb::ConfState;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// A request. The first entry of a new leader is empty.
+    /// A client request, or the empty entry with which a new leader begins its term.
     Normal = 0,
-    /// A change of one member.
+    /// A membership change that affects one member.
     ConfChange = 1,
-    /// A change of several members.
+    /// A membership change that can affect several members.
     ConfChangeV2 = 2,
 }
 
@@ -31,7 +31,7 @@ pub struct Entry {
     pub data: Bytes,
 }
 
-/// The state of raft that a member must not forget.
+/// The part of a member's raft state that must survive a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The newest term that the member has seen.
@@ -60,7 +60,7 @@ pub enum Record {
     Metadata(Bytes),
     /// An entry. It replaces all earlier entries from its index on.
     Entry(Entry),
-    /// A hard state. The last one counts.
+    /// A hard state, which supersedes all earlier hard states.
     State(HardState),
     /// The checksum at the end of the previous segment.
     Crc(u32),

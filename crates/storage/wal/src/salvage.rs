@@ -1,7 +1,7 @@
-//! Reads whatever is left of a damaged WAL, for `recover`. A member never starts from such records.
+//! Extracts the intact records from a damaged WAL for `mainstay recover`. A member never starts directly from them.
 //!
-//! Each record stores the running checksum, so the damage of one record doesn't hide the later ones: any complete record
-//! provides the checksum with which its successor can be verified.
+//! Normal reading stops at the first damaged record. It is possible to continue, however, because every record stores
+//! the running checksum: once we find another complete frame, its checksum lets us verify the record after it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,13 +16,14 @@ use crate::segment_name::segments;
 use crate::wire::{self, LENGTH_BYTES, RawRecord};
 use crate::{Error, Record};
 
-/// The unit of reads. A bad sector costs this many bytes.
+/// Segments are read in blocks of this size, so a bad sector makes us lose only one block.
 const BLOCK_BYTES: usize = 4096;
 
-/// More than the default limit for a request.
+/// How many zero bytes to keep after the last non-zero block, in case they belong to a record. This exceeds the default
+/// request size limit.
 const TRAILING_ZEROS_MAX: u64 = 2 << 20;
 
-/// What [`salvage`] finds next.
+/// An item reported by [`salvage`].
 #[derive(Debug)]
 pub enum Salvaged {
     /// A record with a valid checksum.
@@ -31,11 +32,12 @@ pub enum Salvaged {
     Gap,
 }
 
-/// Passes all verifiable records to `found`, in the order in which they were written. Takes no lock and changes nothing.
-/// It holds one segment in memory, plus those of which the caller keeps entries.
+/// Passes every record that can be verified to `found`, in the order of writing. Takes no lock and changes nothing.
+///
+/// Only one segment is loaded at a time, but an entry that the caller keeps holds its whole segment in memory.
 ///
 /// # Errors
-/// If the directory or a segment cannot be opened. Bytes that cannot be read count as damage.
+/// Fails if the directory or a segment cannot be opened. Unreadable bytes within a segment are treated as damage.
 pub fn salvage(disk: &dyn Disk, dir: &Path, found: &mut dyn FnMut(Salvaged)) -> Result<(), Error> {
     let (mut crc, mut last_index) = (Some(0), LogIndex::ZERO);
     for name in segments(disk, dir)? {
@@ -75,14 +77,15 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, found: &mut dyn FnMut(Salvaged)) -> 
                 }
                 _ => found(Salvaged::Gap),
             }
-            // A frame is skipped as a whole even if it is invalid, because a client's value may look like records.
+            // Skip the whole frame even if it is invalid. Searching inside it could mistake a client's value for
+            // records.
             (crc, offset) = (Some(raw.crc), next);
         }
     }
     Ok(())
 }
 
-/// The record at `offset`, with its data as a range of `bytes`, and the offset of the next frame.
+/// Parses the frame at `offset`. Returns its record, whose data range refers to `bytes`, and the next frame's offset.
 fn frame(bytes: &[u8], offset: usize) -> Option<(RawRecord, usize)> {
     let start = offset + LENGTH_BYTES as usize;
     let (len, padding) = wire::frame_size(u64::from_le_bytes(bytes.get(offset..start)?.try_into().ok()?));
@@ -103,7 +106,8 @@ fn frame(bytes: &[u8], offset: usize) -> Option<(RawRecord, usize)> {
         .then_some((raw, next))
 }
 
-/// A segment without the preallocated space at its end. Unreadable blocks are filled with bytes that form no frame.
+/// Reads a segment, leaving out most of the preallocated space at its end. Unreadable blocks are filled with 0xff,
+/// which never parses as a frame.
 fn read_used(disk: &dyn Disk, path: &Path) -> Result<Bytes, Error> {
     let file = disk.open(path, Open::Read).at("open", path)?;
     let len = file.len().at("read the length of", path)?;

@@ -1,5 +1,11 @@
-//! Reads the records of a WAL, verifies their checksums, and distinguishes an interrupted write from damage. Changes
-//! nothing, and never allocates more than the size of a file.
+//! Reads WAL records in order and verifies their checksums.
+//!
+//! The hard part is to tell an interrupted write from damage. An interrupted write was never acknowledged and can be
+//! dropped, whereas dropping a damaged record could lose acknowledged data. A bad record therefore counts as
+//! interrupted only if it is in the last segment and either runs past the end of the file or has a sector that is still
+//! all zeros.
+//!
+//! This module never writes, and a corrupt length cannot make it allocate more than the size of the file.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -56,10 +62,11 @@ impl Located {
         })
     }
 
-    /// Decodes a record that follows the entry `last_index`, and refuses a damaged type.
+    /// Like `record`, but also detects a corrupted type field. `last_index` is the index of the preceding entry.
     ///
-    /// No checksum covers the type of a record, and those of an entry and a hard state differ in one bit. An empty entry
-    /// then reads as a vote in term 0, and a hard state as an empty membership change that replaces entries.
+    /// The checksum doesn't cover the type, and the types for an entry and a hard state differ by a single bit. If that
+    /// bit flips, an empty entry decodes as a vote in term 0, and a hard state decodes as an empty membership change
+    /// that overwrites earlier entries. Neither occurs in a healthy WAL.
     pub(crate) fn record_after(&self, last_index: LogIndex) -> Result<Record, Error> {
         let record = self.record()?;
         let is_damaged = match &record {
@@ -87,13 +94,13 @@ impl Located {
 /// How the last segment ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tail {
-    /// At this offset, after the last record, is a length of zero or the end of the file.
+    /// The last record is complete and ends at this offset. It is followed by a zero length or the end of the file.
     Clean(u64),
-    /// At this offset begins a record whose write was interrupted.
+    /// A record whose write was interrupted begins at this offset.
     Torn(u64),
 }
 
-/// The beginning of a record, with the checksum of all records before it.
+/// A place from which a scan can resume: the start of a record and the running checksum up to that point.
 pub(crate) struct Position {
     pub(crate) path: Arc<Path>,
     pub(crate) offset: u64,
@@ -199,7 +206,7 @@ impl Records {
         self.tail
     }
 
-    /// Fails if the records have ended at a damaged length. Call it after `next` has returned `None`.
+    /// Fails if the scan stopped early because a length field is damaged. Call this after `next` has returned `None`.
     pub(crate) fn check_tail(&self) -> Result<(), Error> {
         if let (Some((path, file)), Some(Tail::Clean(offset) | Tail::Torn(offset))) = (&self.last, self.tail)
             && has_damaged_length(&**file, offset, self.crc).at("read", path)?
@@ -249,7 +256,8 @@ impl Records {
             computed,
         };
         if kind == wire::CRC {
-            // Before the first record, `self.crc` is zero. That record may be in any segment.
+            // `self.crc` is still zero at the start of a scan, which may begin in any segment, so there is nothing to
+            // compare with yet.
             if self.crc != 0 && self.crc != crc {
                 return Err(mismatch(self.crc));
             }
@@ -274,8 +282,8 @@ impl Records {
     }
 }
 
-/// Whether the write of a record was interrupted: the part of the record in some sector is all zeros, like preallocated
-/// space (etcd: server/storage/wal/decoder.go isTornEntry).
+/// Whether a bad record looks like an interrupted write. That is the case if its bytes in some sector are all zeros, as
+/// preallocated space is (etcd: server/storage/wal/decoder.go isTornEntry).
 fn is_torn(mut record: &[u8], mut offset: u64) -> bool {
     while !record.is_empty() {
         let in_sector = (SECTOR_BYTES - offset % SECTOR_BYTES).min(record.len() as u64);
@@ -289,19 +297,21 @@ fn is_torn(mut record: &[u8], mut offset: u64) -> bool {
     false
 }
 
-/// Whether the last segment only seems to end at `offset`, because the length of a frame is damaged. etcd takes that for
-/// an interrupted write, and drops all later records. `crc` is the checksum before `offset`.
+/// Whether the apparent end of the last segment at `offset` is really an intact record with a damaged length field.
+/// etcd mistakes this for an interrupted write and drops all later records. `crc` is the running checksum up to
+/// `offset`.
 fn has_damaged_length(file: &dyn File, offset: u64, crc: u32) -> std::io::Result<bool> {
     if !offset.is_multiple_of(LENGTH_BYTES) {
         return Ok(true);
     }
     let start = offset + LENGTH_BYTES;
-    // A crash can separate a length from its record only at the end of a sector.
+    // If a sector boundary lies between the length and the record, a crash can have persisted only the record.
     if start.is_multiple_of(SECTOR_BYTES) {
         return Ok(false);
     }
     let (mut field, mut head) = ([0; LENGTH_BYTES as usize], [0; 16]);
-    // In the other order, a record that a member appends between the two reads would seem to have no length.
+    // Read the record before its length. In the opposite order, a record that a running member appends between the two
+    // reads would appear to have lost its length.
     file.read_at(&mut head, start)?;
     file.read_at(&mut field, offset)?;
     let Some(record) = wire::decode_record_head(&head) else {

@@ -1,4 +1,5 @@
-//! The names of segments: which files of a directory belong to the WAL, and in which order. Opens no segment.
+//! Parses segment file names and lists the segments of a WAL in order. A name includes the index at which its segment
+//! starts, so we can pick the segments to read without opening any of them.
 
 use std::io;
 use std::path::Path;
@@ -9,8 +10,9 @@ use types::LogIndex;
 use crate::Error;
 use crate::error::At;
 
-/// A directory in the WAL directory that keeps a member from starting while `recover` exchanges its files. etcd takes it
-/// for the newest segment, so it neither creates a WAL nor can read one.
+/// The name of a marker directory that `recover` puts in the WAL directory while it swaps a member's files, to keep the
+/// member from starting. The marker also stops etcd, which takes it for the newest segment and so can neither create a
+/// WAL nor read the existing one.
 pub const EXCHANGE_MARKER: &str = "ffffffffffffffff-0000000000000000.wal";
 
 /// Like [`EXCHANGE_MARKER`], for a member whose data `recover --join` has moved away. A successful join removes it.
@@ -21,7 +23,7 @@ pub const JOIN_MARKER: &str = "fffffffffffffffe-0000000000000000.wal";
 pub(crate) struct SegmentName {
     /// Grows by one with each segment.
     pub(crate) sequence: u64,
-    /// One more than the index of the entry that was written last before this segment.
+    /// The index of the last entry written before this segment began, plus one.
     pub(crate) index: LogIndex,
 }
 
@@ -54,7 +56,8 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, Error> {
     }
 }
 
-/// Whether `dir` has [`JOIN_MARKER`] and no segment. [`crate::Wal::create`] then replaces the marker.
+/// Whether `dir` contains [`JOIN_MARKER`] and no segments. In that case [`crate::Wal::create`] replaces the marker with
+/// a new WAL.
 pub fn awaits_join(disk: &dyn Disk, dir: &Path) -> bool {
     let names = disk.list(dir).into_iter().flatten().map(|entry| entry.name);
     names.filter(|name| name.ends_with(".wal")).eq([JOIN_MARKER])
@@ -79,8 +82,8 @@ pub(crate) fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, 
     Ok(names)
 }
 
-/// The segments that hold everything after `index`: the last one whose name has this index or a lower one, and all
-/// later ones (etcd: server/storage/wal/util.go searchIndex).
+/// Lists the segments needed to read everything after `index`, starting with the last segment whose name has an index
+/// at or below `index` (etcd: server/storage/wal/util.go searchIndex).
 pub(crate) fn segments_from(disk: &dyn Disk, dir: &Path, index: LogIndex) -> Result<Vec<SegmentName>, Error> {
     let mut names = segments(disk, dir)?;
     let first = names.iter().rposition(|name| name.index <= index);
@@ -95,7 +98,7 @@ pub(crate) fn segments_from(disk: &dyn Disk, dir: &Path, index: LogIndex) -> Res
     Ok(names)
 }
 
-/// Checks that no segment is missing between these.
+/// Checks that the segments in `names` have consecutive sequence numbers.
 pub(crate) fn check_sequence(dir: &Path, names: &[SegmentName]) -> Result<(), Error> {
     for pair in names.windows(2) {
         let expected = pair[0].sequence.wrapping_add(1);

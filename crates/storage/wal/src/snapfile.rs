@@ -1,5 +1,7 @@
-//! Snapshot files (`.snap`): index, term and members of a snapshot, with a checksum. The keys are in the data file,
-//! which this module never opens.
+//! Reads, writes and purges snapshot files (`.snap`).
+//!
+//! Despite its name, a snapshot file contains no keys. It holds only the index, term and membership of a raft snapshot,
+//! protected by a checksum. The keys are in the data file, which this module never opens.
 //!
 //! ```text
 //! <term>-<index>.snap = snappb.Snapshot { 1 crc: CRC-32C of data, 2 data: raftpb.Snapshot }
@@ -32,13 +34,16 @@ pub struct Snapshot {
     pub data: Bytes,
 }
 
-/// Writes a snapshot file and makes its content and name durable. After an error, the incomplete file is removed.
-/// The file is written under its final name, so a crash can leave it incomplete: save its snapshot record only afterwards.
+/// Writes a snapshot file and makes both its content and its name durable. If writing fails, the incomplete file is
+/// removed.
+///
+/// The file is written directly under its final name, so a crash can leave it incomplete. For that reason, save the
+/// matching snapshot record in the WAL only after this function has returned successfully.
 pub fn write(disk: &dyn Disk, dir: &Path, snapshot: &Snapshot) -> Result<PathBuf, Error> {
     let path = dir.join(format!("{:016x}-{:016x}.snap", snapshot.term, snapshot.index));
     let dir_handle = disk.open_dir(dir).at("open", dir)?;
-    // An existing file with the same content must not be overwritten: the newest snapshot record may need it, and the
-    // write may fail. For the same reason, a file that cannot be read at the moment is an error.
+    // Never overwrite an existing file with the same content: the newest snapshot record may depend on it, and a failed
+    // write would destroy it. For the same reason, we give up if an I/O error keeps us from reading the file.
     let existing = match disk.metadata(&path).at("look at", &path)? {
         Some(_) => match read(disk, &path) {
             Err(Error::BadSnapshot { .. }) => None,
@@ -75,7 +80,7 @@ fn write_and_sync(
     dir_handle.sync().map_err(|error| poisoned(dir, &error))
 }
 
-/// The snapshot as a file holds it: `auto_leave` is always present.
+/// Fills in `auto_leave`, which is always present in a snapshot file.
 fn complete(snapshot: &Snapshot) -> Snapshot {
     let mut complete = snapshot.clone();
     complete.conf_state.auto_leave.get_or_insert(false);
@@ -138,15 +143,15 @@ fn decode(bytes: Bytes) -> Result<Snapshot, &'static str> {
 /// Removes the oldest snapshot files until at most `max` are left, and returns their paths. With `max` 0, nothing is
 /// removed.
 ///
-/// Only [`release_db`] removes `.snap.db` files. etcd counts them here as well, so it may remove a received data file
-/// that is not installed yet.
+/// `.snap.db` files are left to [`release_db`]. etcd purges them by count as well, and so can remove a received data
+/// file that has not been installed yet.
 pub fn purge(disk: &dyn Disk, dir: &Path, max: usize) -> Result<Vec<PathBuf>, Error> {
     let mut removed = Vec::new();
     if max == 0 {
         return Ok(removed);
     }
     let mut files = names(disk, dir)?;
-    // etcd's filter has no dot either (server/etcdserver/server.go purgeFile).
+    // Like etcd, match the suffix without its dot (server/etcdserver/server.go purgeFile).
     files.retain(|name| name.ends_with("snap"));
     let surplus = files.len().saturating_sub(max);
     for name in &files[..surplus] {

@@ -1,5 +1,5 @@
-//! The preallocated file that becomes the next segment. It is created in advance, so that a new segment does not
-//! delay a save.
+//! Prepares the file for the next segment, which we call the spare. Creating and preallocating a file can be slow, so
+//! doing it in advance keeps a save from stalling when the current segment fills up.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub struct Spare {
     pub(crate) file: Arc<dyn File>,
 }
 
-/// Creates a [`Spare`]. This may take long, so it should run on another thread than the saves.
+/// A job that creates a [`Spare`]. It can be slow, so run it on a different thread from the one that writes the WAL.
 pub struct SpareJob {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -40,8 +40,8 @@ impl SpareJob {
             return Err(Error::Locked { path });
         }
         if let Err(error) = file.allocate(self.segment_bytes) {
-            // The current segment has to grow, and needs the reserved space. If the removal fails too, the next spare
-            // overwrites the file.
+            // Give back any space that we did reserve, because the current segment now needs it to keep growing. If the
+            // removal fails too, the next spare overwrites the file.
             let _ = self.disk.remove_file(&path);
             return Err(error).at("reserve space for", &path);
         }

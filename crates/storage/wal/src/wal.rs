@@ -1,4 +1,9 @@
-//! The WAL that a member appends to. Starts no thread, and never retries a failed sync.
+//! The write path of the WAL: appending records, syncing them and starting new segments.
+//!
+//! Failed writes and failed syncs are handled differently. A failed write can be retried once its partial bytes have
+//! been erased, which lets a member survive a full disk. A failed sync is never retried, because the kernel may already
+//! have dropped the unwritten data, and a second sync would then report success for data that is lost. The WAL becomes
+//! poisoned instead, and refuses all further writes.
 
 use std::io;
 use std::ops::Range;
@@ -21,30 +26,33 @@ const BUFFER_KEPT_BYTES: usize = 4 * 1024 * 1024;
 /// The number of bytes that [`Wal::check_in_place`] reads back from the end of a write.
 const MARK_BYTES: usize = 24;
 
-/// An open WAL, locked and ready to append.
+/// An open WAL, locked and ready for appending.
 ///
-/// [`Wal::append`] writes, [`Wal::sync`] makes durable, and [`Wal::cut_if_full`] begins the next segment.
-/// [`Wal::save`] does all three by etcd's rules. A failed append, for instance on a full disk, can be repeated. The next
-/// write erases what it left in the file, but after a crash before then, some of its records may be read. After a
-/// failed sync, every attempt to append, sync or begin a segment returns [`Error::Poisoned`].
+/// [`Wal::append`] writes records, [`Wal::sync`] makes them durable, and [`Wal::cut_if_full`] starts a new segment when
+/// needed. [`Wal::save`] combines all three according to etcd's rules.
+///
+/// A failed append can be retried, for example after a full disk. The next write erases whatever the failed append left
+/// in the file, but if the member crashes before then, some of those records may be read at the next start.
+///
+/// A failed sync is final: every later attempt to append, sync or start a segment returns [`Error::Poisoned`].
 pub struct Wal {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
-    /// A handle of `dir`. It stays open, so that a new segment can be synced even if the process has no file
-    /// descriptor left.
+    /// An open handle to `dir`, kept so that we can sync the directory even when the process has run out of file
+    /// descriptors.
     pub(crate) dir_handle: Arc<dyn Dir>,
     /// The locked segments, oldest first. Records are appended to the last one. Never empty.
     pub(crate) segments: Vec<Segment>,
     /// The end of the last record in the last segment.
     pub(crate) offset: u64,
-    /// The running checksum after that record.
+    /// The running checksum up to `offset`.
     pub(crate) crc: u32,
     pub(crate) metadata: Bytes,
-    /// The last hard state, including a deferred one.
+    /// The latest hard state, which may not have been written yet (see `state_deferred`).
     pub(crate) state: HardState,
-    /// Whether `state` is not written yet, because only its commit index has changed.
+    /// Whether `state` is still waiting to be written. We defer the write when only the commit index has changed.
     pub(crate) state_deferred: bool,
-    /// The index of the last entry, or of a snapshot record after it, if that is higher.
+    /// The index of the last entry or of a snapshot record written after it, whichever is higher.
     pub(crate) last_index: LogIndex,
     /// Whether something was written since the last sync.
     pub(crate) dirty: bool,
@@ -56,19 +64,21 @@ pub struct Wal {
     pub(crate) no_sync: bool,
     pub(crate) segment_bytes: u64,
     pub(crate) spare: Option<Spare>,
-    /// Whether a job of `spare_job` is not finished. Until then, its file must not be used.
+    /// Whether a job returned by `spare_job` is still outstanding. Its file must not be used until the job has
+    /// finished.
     pub(crate) spare_in_progress: bool,
     /// The number of jobs that `spare_job` has returned.
     pub(crate) spare_jobs: u64,
     pub(crate) buf: Vec<u8>,
     /// The end of the last write to each locked segment, oldest first, for [`Wal::check_in_place`].
     marks: Vec<Mark>,
-    /// The newest mark at the previous check. A segment that was truncated since then has a hole there, even if a later
-    /// write has extended it again.
+    /// The newest mark at the time of the previous check. If the segment has since been truncated and then extended by
+    /// another write, only this older mark reveals the hole.
     checked_mark: Option<Mark>,
 }
 
-/// The last bytes of a write, which normally include the checksum of a hard state record.
+/// The last bytes of a write and their location, which we read back to detect outside changes to a segment. They
+/// normally include the checksum of a hard state record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Mark {
     segment: SegmentName,
@@ -85,7 +95,7 @@ pub(crate) struct Segment {
 /// The result of [`Wal::save`].
 #[derive(Debug, Default)]
 pub struct Saved {
-    /// Whether everything that was given to the WAL is durable.
+    /// Whether everything passed to the WAL so far is durable.
     pub synced: bool,
     /// Whether a new segment has begun.
     pub cut: bool,
@@ -95,17 +105,17 @@ pub struct Saved {
 }
 
 impl Wal {
-    /// Creates a WAL with `metadata` and a snapshot record at index 0, and makes it durable. The caller must make the
-    /// name of the parent directory durable.
+    /// Creates a durable WAL that contains `metadata` and a snapshot record at index 0. The caller is responsible for
+    /// making the parent directory's own name durable.
     ///
-    /// An existing WAL in `dir` is an error. Other files there are removed, unless `dir` has [`JOIN_MARKER`]: then only
-    /// the marker is removed.
+    /// Fails if `dir` already contains a WAL. Any other files in `dir` are removed, except that if it contains
+    /// [`JOIN_MARKER`], only the marker is removed.
     pub fn create(disk: &Arc<dyn Disk>, dir: &Path, metadata: &[u8]) -> Result<Wal, Error> {
         Wal::create_with(disk, dir, metadata, None, &[])
     }
 
-    /// Like [`Wal::create`], with the first entries. A crash leaves either no WAL or one with these entries, so a new
-    /// member never has a WAL without its initial members.
+    /// Like [`Wal::create`], but also writes the first entries atomically. A crash leaves either no WAL or a WAL with
+    /// these entries, so a new member never has a WAL that lacks the initial membership.
     pub fn create_with(
         disk: &Arc<dyn Disk>,
         dir: &Path,
@@ -178,7 +188,7 @@ impl Wal {
         disk.rename(tmp, dir).at("rename to", dir)?;
         if let Err(error) = parent_handle.sync() {
             let error = wal.poison(&parent, &error);
-            // A crash may undo the rename. The next start must not use a WAL that can still disappear.
+            // A crash could still undo the rename, so move the WAL aside to keep the next start from relying on it.
             let mut broken = dir.as_os_str().to_owned();
             broken.push(".broken");
             let _ = disk.rename(dir, Path::new(&broken));
@@ -189,8 +199,8 @@ impl Wal {
         Ok(wal)
     }
 
-    /// Moves the first segment to `dir`, and only then removes the marker. With neither of them, the next start could
-    /// begin an empty cluster.
+    /// Moves the first segment into `dir` and only then removes the join marker. If a crash left `dir` with neither,
+    /// the next start could bootstrap an empty cluster.
     fn replace_marker(mut self, dir: &Path, marker: &Path) -> Result<Wal, Error> {
         let tmp = std::mem::replace(&mut self.dir, dir.to_path_buf());
         self.dir_handle = self.disk.open_dir(dir).at("open", dir)?;
@@ -239,16 +249,19 @@ impl Wal {
         }
     }
 
-    /// Writes entries and a hard state. Returns whether they must be synced before the member acknowledges them
-    /// (etcd: raft/rawnode.go MustSync).
+    /// Writes entries and a hard state without syncing them. Returns whether the caller must call [`Wal::sync`] before
+    /// the member acknowledges them (etcd: raft/rawnode.go MustSync).
     ///
-    /// A hard state with nothing new but its commit index is deferred: it is written with the next records. The
-    /// entries must follow those in the WAL, or replace some of them.
+    /// If there are no entries and only the commit index has changed, the hard state is deferred until the next write
+    /// or sync.
+    ///
+    /// # Panics
+    /// If the entries would leave a gap in the log. They must either continue the log or replace some of its entries.
     pub fn append(&mut self, state: Option<&HardState>, entries: &[Entry]) -> Result<bool, Error> {
         self.check_poison()?;
         let mut last = self.last_index;
         for entry in entries {
-            // The gap would only show at the next start, and the member could not start any more.
+            // Fail now, because a gap would otherwise go unnoticed until it prevented the next start.
             assert!(
                 entry.index <= last.saturating_add(1),
                 "entry {} cannot follow entry {last} in the WAL",
@@ -266,7 +279,7 @@ impl Wal {
             }
             return Ok(false);
         }
-        // Only the last hard state counts, so a new one replaces the deferred one.
+        // Write a deferred hard state first, unless a new hard state supersedes it.
         let before = (state.is_none() && self.state_deferred).then_some(self.state);
         self.encode(|encoder| {
             if let Some(state) = &before {
@@ -292,13 +305,14 @@ impl Wal {
         self.sync_written()
     }
 
-    /// Checks that a restart would find what was written. Writes and syncs still succeed after a segment has been
-    /// deleted or replaced, so call this between a sync and its acknowledgement. It takes a few system calls that the
-    /// kernel answers from memory.
+    /// Checks that a restart would find the records written so far.
+    ///
+    /// Writes and syncs keep succeeding after a segment has been deleted or replaced, so call this after a sync and
+    /// before acknowledging it. The check is cheap, since the kernel answers its few system calls from memory.
     ///
     /// # Errors
-    /// [`Error::Displaced`] if a segment that is still needed is gone or has other content. A check that cannot be
-    /// carried out proves nothing, and is not an error.
+    /// Returns [`Error::Displaced`] if a segment that is still needed is gone or its content has changed. An I/O error
+    /// during the check proves nothing either way and is ignored.
     pub fn check_in_place(&mut self) -> Result<(), Error> {
         let earlier = self.checked_mark.filter(|mark| !self.marks.contains(mark));
         for segment in &self.segments {
@@ -325,8 +339,8 @@ impl Wal {
     /// Appends, syncs if necessary, and begins a new segment if the current one is full (etcd:
     /// server/storage/wal/wal.go Save).
     ///
-    /// An error can come after the append has succeeded. If you repeat the call, check [`Saved::synced`], because a hard
-    /// state that is already written does not cause a sync.
+    /// This can fail after the append has succeeded. If you retry, check [`Saved::synced`], because a hard state that
+    /// the first attempt has already written does not trigger another sync.
     pub fn save(&mut self, state: Option<&HardState>, entries: &[Entry]) -> Result<Saved, Error> {
         let mut saved = Saved::default();
         if self.append(state, entries)? {
@@ -341,8 +355,8 @@ impl Wal {
         Ok(saved)
     }
 
-    /// Writes a snapshot record, and makes it and everything before it durable. This includes a deferred hard state,
-    /// because a snapshot record above the last commit index in the WAL is not valid.
+    /// Writes a snapshot record and makes it durable, along with everything before it. A deferred hard state is written
+    /// first, because a snapshot record is only valid once the commit index in the WAL has reached it.
     pub fn save_snapshot_record(&mut self, snapshot: &SnapshotRecord) -> Result<(), Error> {
         self.check_poison()?;
         if snapshot.index > LogIndex::ZERO && snapshot.conf_state.is_none() {
@@ -375,8 +389,8 @@ impl Wal {
     pub(crate) fn cut(&mut self) -> Result<(), Error> {
         self.check_poison()?;
         self.prepare_spare()?;
-        // Everything in this segment must be durable before the next one exists: a gap between two segments is
-        // damage.
+        // This segment must be fully durable before the next one exists. Otherwise a crash could leave a gap between
+        // them, which the next start would report as damage.
         self.clean_tail()?;
         self.dirty |= !self.to_rewrite.is_empty();
         self.sync_written()?;
@@ -402,7 +416,8 @@ impl Wal {
             if is_out_of_space(&error) {
                 return Err(error).at("rename to", &path);
             }
-            // The new segment may exist. Further records in the old one would then contradict it.
+            // The rename may have taken effect despite the error. If so, appending more records to the old segment
+            // would contradict the new segment's header.
             return Err(self.poison(&path, &error));
         }
         self.sync_dir()?;
@@ -417,8 +432,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Writes the first records of a segment, and makes them durable: the checksum of all earlier records, the
-    /// metadata and the hard state.
+    /// Writes and syncs the header records of a segment: the running checksum, the metadata and the hard state. Returns
+    /// the offset and the checksum after them.
     fn write_head(&mut self, path: &Path, file: &Arc<dyn File>) -> Result<(u64, u32), Error> {
         self.buf.clear();
         let mut encoder = Encoder {
@@ -436,7 +451,7 @@ impl Wal {
         Ok((self.buf.len() as u64, crc))
     }
 
-    /// Writes the first records of the last segment, which is empty.
+    /// Writes the header records into the last segment, which recovery found empty.
     pub(crate) fn restore_head(&mut self) -> Result<(), Error> {
         let (path, file) = (self.tail().path.clone(), self.tail().file.clone());
         (self.offset, self.crc) = self.write_head(&path, &file)?;
@@ -468,7 +483,7 @@ impl Wal {
         Some(SpareJob::new(&self.disk, path, self.segment_bytes))
     }
 
-    /// Takes the result of a job.
+    /// Hands the WAL the spare that a [`SpareJob`] has created.
     pub fn put_spare(&mut self, spare: Spare) {
         self.spare_in_progress = false;
         if self.spare.is_none() {
@@ -481,7 +496,7 @@ impl Wal {
         self.spare_in_progress = false;
     }
 
-    /// Creates the file of the next segment, if there is no spare.
+    /// Creates the file for the next segment on the calling thread, unless a spare is already available.
     pub fn prepare_spare(&mut self) -> Result<(), Error> {
         if self.spare.is_none() {
             let job = SpareJob::new(&self.disk, self.spare_path(), self.segment_bytes);
@@ -490,8 +505,8 @@ impl Wal {
         Ok(())
     }
 
-    /// The path for a new spare. It is never that of an unfinished job: the job truncates its file, which could be
-    /// the next segment by then.
+    /// The path for a new spare. It always differs from the path of an outstanding job, because that job could
+    /// otherwise truncate a file that has meanwhile become the next segment.
     fn spare_path(&self) -> PathBuf {
         self.dir.join(format!("{}.tmp", self.spare_jobs % 2))
     }
@@ -501,7 +516,7 @@ impl Wal {
         &self.metadata
     }
 
-    /// The index of the last entry, or of a snapshot record after it, if that is higher.
+    /// The index of the last entry or of a snapshot record written after it, whichever is higher.
     pub fn last_index(&self) -> LogIndex {
         self.last_index
     }
@@ -516,13 +531,13 @@ impl Wal {
         self.no_sync = true;
     }
 
-    /// Sets another segment size than [`SEGMENT_BYTES`], for tests and the simulator. etcd reads segments of any
-    /// size.
+    /// Overrides the default segment size of [`SEGMENT_BYTES`], for tests and the simulator. etcd can read segments of
+    /// any size.
     pub fn set_segment_bytes(&mut self, bytes: u64) {
         self.segment_bytes = bytes;
     }
 
-    /// Writes a deferred hard state, syncs, and removes the spare and the rest of a failed write.
+    /// Writes any deferred hard state and syncs. Also removes the spare and erases the leftovers of a failed write.
     pub fn close(mut self) -> Result<(), Error> {
         let mut result = self.sync();
         if !matches!(&result, Err(error) if error.is_poison()) {
@@ -565,8 +580,9 @@ impl Wal {
             let result = Err(error).at("write", &tail.path);
             self.tail_has_garbage = true;
             if !is_disk_full {
-                // This may be the last call. An incomplete record at the end could look like damage at the next
-                // start. If the cleaning fails too, the first error is the more useful one.
+                // Clean up now, since there may be no later write to do it, and the partial record could look like
+                // damage at the next start. If the cleanup fails too, the original error is the more useful one to
+                // report.
                 let _ = self.clean_tail();
             }
             return result;
@@ -590,8 +606,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Erases the rest of a failed write, and makes that durable. Otherwise it would follow the next record, if that
-    /// is shorter, and could be read as further records.
+    /// Durably erases whatever a failed write left after `offset`. Otherwise a shorter write would cover only part of
+    /// those bytes, and the rest could be read as further records.
     pub(crate) fn clean_tail(&mut self) -> Result<(), Error> {
         if !self.tail_has_garbage {
             return Ok(());
@@ -602,13 +618,13 @@ impl Wal {
         file.set_len(self.offset).at("shorten", &path)?;
         match file.allocate(len - len % LENGTH_BYTES) {
             Ok(()) => {}
-            // The segment may be shorter than before. It grows with further records.
+            // Doing without the preallocated space is fine, because appends extend the file as needed.
             Err(error) if is_out_of_space(&error) => {}
             Err(error) => return Err(error).at("reserve space for", &path),
         }
         self.sync_file(&file, &path)?;
         self.tail_has_garbage = false;
-        // That sync has covered the appended records too, unless the records before them still have to be rewritten.
+        // The sync also covered any appended records, so the segment is now clean unless a rewrite is still pending.
         self.dirty &= !self.to_rewrite.is_empty();
         Ok(())
     }

@@ -1,7 +1,8 @@
-//! Encodes and decodes records. Decoding copies no payload. Does no I/O.
+//! Converts records to and from their framed protobuf encoding. The codec is mostly hand-written, so that decoded
+//! payloads are slices of the input rather than copies.
 //!
-//! The encoder writes all scalar fields, even those that are zero, as etcd 3.5 and 3.6 do. The decoder reads a
-//! missing field as zero, because etcd 3.7 leaves such fields out.
+//! The encoder writes every scalar field, even if it is zero, as etcd 3.5 and 3.6 do. etcd 3.7 omits such fields, so
+//! the decoder treats a missing field as zero.
 
 use std::ops::Range;
 
@@ -21,7 +22,7 @@ pub(crate) const SNAPSHOT: i64 = 5;
 /// The size of the length field before each record.
 pub(crate) const LENGTH_BYTES: u64 = 8;
 
-/// How deep unknown groups may nest.
+/// The nesting limit for unknown protobuf groups, which keeps a damaged record from overflowing the stack.
 const GROUP_DEPTH_MAX: u32 = 64;
 
 /// The bytes are not a valid message.
@@ -58,7 +59,7 @@ pub(crate) fn decode_record(bytes: &[u8]) -> Result<RawRecord, Malformed> {
     Ok(record)
 }
 
-/// Decodes a record of unknown length from its first bytes. The data may lie beyond them.
+/// Decodes the start of a record whose length is unknown. The returned data range may extend beyond `bytes`.
 pub(crate) fn decode_record_head(bytes: &[u8]) -> Option<RawRecord> {
     let mut fields = Fields::new(bytes);
     let mut field = |key| {
@@ -111,7 +112,8 @@ pub(crate) fn decode_state(bytes: &[u8]) -> Result<HardState, Malformed> {
             (1, Value::Varint(value)) => state.term = Term(value),
             (2, Value::Varint(value)) => state.vote = MemberId(value),
             (3, Value::Varint(value)) => state.commit = LogIndex(value),
-            // Field 4 is the data of an entry whose record type is damaged. No checksum covers the type.
+            // Bytes in field 4 mean that this is really an entry whose record type was corrupted, which the checksum
+            // cannot detect.
             (1..=3, _) | (4, Value::Bytes(_)) => return Err(Malformed),
             _ => {}
         }
@@ -251,7 +253,7 @@ impl Encoder<'_> {
         self.record(SNAPSHOT, head.bytes(), &conf_state.unwrap_or_default());
     }
 
-    /// A record whose data is `head` and then `tail`.
+    /// Appends a record whose data is `head` followed by `tail`.
     fn record(&mut self, kind: i64, head: &[u8], tail: &[u8]) {
         self.crc = crc32c::crc32c_append(self.crc, head);
         self.crc = crc32c::crc32c_append(self.crc, tail);
@@ -279,7 +281,7 @@ impl Encoder<'_> {
     }
 }
 
-/// Encodes the members as etcd does: `auto_leave` is always present.
+/// Encodes a raft configuration as etcd does, which means always including `auto_leave`.
 pub(crate) fn encode_conf_state(conf_state: &ConfState) -> Vec<u8> {
     if conf_state.auto_leave.is_some() {
         return conf_state.encode_to_vec();
@@ -291,7 +293,7 @@ pub(crate) fn encode_conf_state(conf_state: &ConfState) -> Vec<u8> {
     complete.encode_to_vec()
 }
 
-/// The encoded fields before a payload. They are built on the stack.
+/// A small stack buffer for encoding the fields that precede a payload.
 struct FieldBuffer {
     bytes: [u8; 48],
     len: usize,

@@ -1,4 +1,8 @@
-//! The rows of all buckets except `key`: meta, leases, alarms, members and auth. They are few and rarely written.
+//! Access to the buckets other than `key`, which hold metadata, leases, alarms, members and auth data.
+//!
+//! These rows have no revisions and don't appear in the key index. Writes are buffered until the next commit, which
+//! stores them atomically with the key changes. A read therefore checks the buffered writes first, then the commit in
+//! progress, and finally the data file.
 
 use std::sync::Arc;
 
@@ -11,16 +15,16 @@ use crate::schema::{BUCKETS, KEY};
 /// The rows of all buckets except `key`. Reads include the writes that are not committed yet, and may wait for the
 /// disk.
 pub struct Backend {
-    /// The writes that no commit has taken. They include the deletions of compacted rows in the bucket `key`.
+    /// Writes waiting for the next commit. These include the deletions of compacted rows from the `key` bucket.
     pending: Batch,
-    /// The writes of an unfinished commit.
+    /// The writes of the commit in progress.
     in_flight: Option<Arc<Batch>>,
     /// The data file after the last commit.
     snapshot: Snapshot,
 }
 
 impl Backend {
-    /// The rows of a data file. The first commit will create missing buckets.
+    /// Creates a backend on top of a data file snapshot. The first commit will create any missing buckets.
     pub(crate) fn new(snapshot: Snapshot) -> Result<Backend, Error> {
         let existing = snapshot.buckets(Wait::Block)?;
         let mut pending = Batch::new();
@@ -118,7 +122,7 @@ impl Backend {
         self.snapshot = snapshot;
     }
 
-    /// Ends a failed commit. Its writes are pending again. Later writes to the same rows replace them.
+    /// Puts the writes of a failed commit back among the pending writes, where newer writes to the same rows win.
     pub(crate) fn failed(&mut self) {
         if let Some(batch) = self.in_flight.take() {
             let mut merged = Arc::unwrap_or_clone(batch);
@@ -136,7 +140,7 @@ mod tests {
 
     use super::*;
 
-    /// The key index would not know of such a row.
+    /// A row written through the backend would bypass the key index.
     #[test]
     #[should_panic(expected = "only a transaction writes to the bucket `key`")]
     fn writing_to_the_bucket_of_the_keys_is_a_bug() {

@@ -1,4 +1,8 @@
-//! Writes the pending changes to the data file.
+//! Writes the store's pending changes to the data file.
+//!
+//! The store packages a commit as a self-contained job, so it can keep applying entries while another thread waits for
+//! the disk. Each commit stores the index of the last applied raft entry (the consistent index) atomically with the
+//! data, which tells a restarted member exactly where to resume replaying its WAL.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -51,7 +55,8 @@ impl CommitJob {
         }
     }
 
-    /// If the disk is too full for the commit, creates a copy of the data file that includes it.
+    /// Asks for a fallback if the disk is too full for the commit: a stream of the data file as the commit would have
+    /// left it, available from [`CommitDone::take_copy`].
     #[must_use]
     pub fn copying_if_full(self) -> CommitJob {
         CommitJob {
@@ -84,7 +89,7 @@ impl CommitJob {
         }
     }
 
-    /// The writes of the commit, in the order of the rows.
+    /// Builds the batch that this commit writes: the pending rows, the new revisions and the consistent index.
     pub fn batch(&self) -> Batch {
         failpoint!("beforeStartDBTxn");
         let mut batch = Batch::clone(&self.rows);

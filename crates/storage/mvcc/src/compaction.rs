@@ -1,8 +1,11 @@
-//! Removes compacted revisions in steps of limited size. A compaction has three phases:
+//! Discards old revisions after a compaction, in small steps so that the store can apply entries in between.
 //!
-//! 1. It removes old revisions from the index.
-//! 2. It waits until the data file names the compaction. If the member crashes in phase 3, its next start continues.
-//! 3. It scans the rows up to its revision, hashes them, and deletes those that are not in the index any more.
+//! A compaction has three phases:
+//!
+//! 1. Remove the old revisions from the in-memory index.
+//! 2. Wait for a commit to record the compaction in the data file, so that a restart can resume it if the member
+//!    crashes during phase 3.
+//! 3. Scan the rows up to the compaction revision, hashing them and deleting those that are no longer in the index.
 //!
 //! etcd: server/storage/mvcc/kvstore_compaction.go.
 
@@ -47,8 +50,8 @@ pub struct CompactionDone {
     pub revision: Revision,
     /// The hash of the scanned rows.
     pub hash: KeyValueHash,
-    /// Whether the hash covers all rows. It does not if an earlier compaction was unfinished, because that one
-    /// may have deleted some of them.
+    /// Whether the hash covers all rows. This is `false` if an earlier compaction was still unfinished, since it may
+    /// have deleted some of them.
     pub covers_all: bool,
     /// The number of deleted rows.
     pub deleted: u64,
@@ -60,11 +63,11 @@ struct ScanProgress {
     at: Revision,
     batch_rows: usize,
     covers_all: bool,
-    /// The index after the compaction. The first scan replaces it by `kept`.
+    /// The compacted index, which the first scan consumes to fill `kept`.
     index: Option<KeyIndex>,
     /// The revisions up to `at` that are kept, in ascending order.
     kept: Vec<Rev>,
-    /// How many of them the scans have passed.
+    /// The position in `kept` that the scans have reached.
     passed: usize,
     hasher: KvHasher,
     /// The first revision of the next scan.
@@ -129,15 +132,15 @@ enum State {
     Index(Vec<u8>),
     /// The next step is a scan.
     Ready(Box<ScanProgress>),
-    /// A scan is unfinished.
+    /// A scan has been handed out and has not been returned yet.
     Scanning,
 }
 
-/// The unfinished compactions. Only the first one makes progress.
+/// A queue of unfinished compactions, which run one at a time.
 pub(crate) struct Compactor {
     newest: Compactions,
     batch_rows: usize,
-    /// Of each compaction: its revision, that of the compaction before, and whether the hash will cover all rows.
+    /// For each compaction: its revision, the previous compaction's revision, and whether its hash will cover all rows.
     queue: VecDeque<(Revision, Revision, bool)>,
     state: State,
 }
@@ -208,7 +211,7 @@ impl Compactor {
                 };
                 CompactionNext::Again
             }
-            // The data file must name the compaction, and have all its revisions, before the first row is deleted.
+            // Don't delete any rows until the data file records this compaction and contains all revisions up to it.
             State::Ready(progress) if durable_schedule < Some(at) => {
                 self.state = State::Ready(progress);
                 CompactionNext::Waits

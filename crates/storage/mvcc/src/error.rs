@@ -13,7 +13,7 @@ pub enum Error {
     /// the call with `Wait::Block` on a thread that may wait.
     #[error("a page of the data file is not in memory")]
     WouldBlock,
-    /// A reader has used up its [`crate::Reader::with_file_budget`]. Nothing was changed.
+    /// The read exceeded the budget set with [`crate::Reader::with_file_budget`]. Nothing was changed.
     #[error("the read needs more of the data file than its budget allows")]
     OverBudget,
     /// A row of the data file is damaged. The member must stop.

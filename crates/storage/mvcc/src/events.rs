@@ -1,4 +1,8 @@
-//! Events for watchers. An event is encoded at most once, no matter how many watchers receive it.
+//! The events that watchers receive.
+//!
+//! Live events are created by write transactions and handed out in a batch each time the store publishes a view. A
+//! watcher that is behind catches up with [`View::history`], which rebuilds events from the stored rows. An event
+//! caches its protobuf encoding, so all watchers that share the event also share the work of encoding it.
 
 use std::sync::OnceLock;
 
@@ -19,13 +23,13 @@ pub enum EventKind {
     Delete,
 }
 
-/// The revision of the pair that an event replaced.
+/// Where to find the key-value pair that an event replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Previous {
     /// The event created the key.
     None,
     At(Rev),
-    /// Only the index can tell.
+    /// The previous revision has to be looked up in the index.
     Unknown,
 }
 
@@ -33,7 +37,8 @@ impl Previous {
     pub(crate) fn of(info: Option<KeyInfo>, rev: Rev) -> Previous {
         match info {
             None => Previous::None,
-            // The previous pair is the one before the transaction, not another one of the same transaction.
+            // `prev_kv` is the value from before the transaction, so an earlier write in the same transaction doesn't
+            // count.
             Some(info) if info.modified.main == rev.main => Previous::Unknown,
             Some(info) => Previous::At(info.modified),
         }
@@ -72,23 +77,23 @@ impl Event {
         Record::decode(&self.kv).map_or(&[], |record| record.key)
     }
 
-    /// The encoded `mvccpb.KeyValue` of the event. That of a deletion has only the key and the mod revision.
+    /// The event's encoded `mvccpb.KeyValue`. For a deletion, it contains only the key and the mod revision.
     pub fn kv(&self) -> &Bytes {
         &self.kv
     }
 
-    /// Whether the event created the key. Then it has no previous pair.
+    /// Whether the event created the key, in which case there is no previous key-value pair.
     pub fn is_create(&self) -> bool {
         self.is_create
     }
 
-    /// The encoded `mvccpb.Event` without the previous pair.
+    /// The encoded `mvccpb.Event` without `prev_kv`.
     pub fn encoded(&self) -> &Bytes {
         self.encoded.get_or_init(|| self.encode(None))
     }
 
-    /// The encoded `mvccpb.Event` with the previous pair. Only the first call uses `look_up` to get that pair, see
-    /// [`crate::View::previous`].
+    /// The encoded `mvccpb.Event` including `prev_kv`. The result is cached, so `look_up` is only called until it first
+    /// succeeds. It would normally call [`crate::View::previous`].
     pub fn encoded_with_previous<E>(
         &self,
         look_up: impl FnOnce() -> Result<Option<Bytes>, E>,
@@ -108,7 +113,7 @@ impl Event {
         let mut out = BytesMut::with_capacity(2 + field_len(&self.kv) + previous.map_or(0, field_len));
         put_varint_field(&mut out, 1, i64::from(self.kind == EventKind::Delete));
         for (tag, message) in [(0x12, Some(&self.kv)), (0x1a, previous)] {
-            // Protobuf leaves out empty bytes, but not an empty message.
+            // Don't use `put_bytes`, which omits empty fields: protobuf encodes a present message even if it is empty.
             if let Some(message) = message {
                 out.put_u8(tag);
                 encode_varint(message.len() as u64, &mut out);
@@ -140,9 +145,9 @@ impl EventBatch {
 /// Limits for one call of [`View::history`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryLimits {
-    /// Stop after the revision at which the pairs of the events have this size.
+    /// Once the returned key-value pairs add up to this many bytes, stop at the end of the current revision.
     pub bytes_max: usize,
-    /// Stop after the revision at which this many rows were read.
+    /// Once this many rows have been read, stop at the end of the current revision.
     pub rows_max: usize,
 }
 
@@ -246,7 +251,8 @@ pub(crate) fn rows(
     mut found: impl FnMut(RevKey, &Bytes) -> Result<bool, Error>,
 ) -> Result<(), Error> {
     let mut in_memory = start;
-    // The oldest revision in memory may be in the middle of a transaction.
+    // Read the data file unless memory reaches back to before `start`. Reaching exactly `start` is not treated as
+    // enough, because the oldest revision in memory may be in the middle of a transaction.
     if view.recent.oldest().is_none_or(|oldest| oldest >= start) {
         in_memory = start.max(Rev::new(view.committed_revision.saturating_add(1), 0));
         let mut cursor = view.db.cursor(KEY.as_bytes(), wait)?;

@@ -1,4 +1,8 @@
-//! The hashes with which members compare their stores: CRC-32C of the stored rows.
+//! The CRC-32C hashes that members compare to detect corruption.
+//!
+//! [`HashKv`] covers the `key` bucket up to a revision, and [`struct@Hash`] covers all buckets. A cluster can mix etcd
+//! and Mainstay members, so both hashes must include exactly the rows that etcd includes. They are computed in steps,
+//! which lets the caller do other work while a large store is being hashed.
 //!
 //! etcd: server/storage/mvcc/hash.go, server/storage/backend/backend.go.
 
@@ -12,7 +16,7 @@ use crate::restore::restore;
 use crate::schema::{self, KEY, META};
 use crate::{Error, Record, Rev, RevKey, View};
 
-/// How many hashes of compactions are kept.
+/// How many of the most recent compaction hashes the store remembers.
 pub(crate) const HASHES_MAX: usize = 10;
 /// The number of rows per step if the caller does not choose one.
 const STEP_ROWS: usize = 1 << 16;
@@ -28,7 +32,7 @@ pub struct KeyValueHash {
     pub revision: Revision,
 }
 
-/// Hashes the rows that count.
+/// Hashes rows of the `key` bucket, skipping those that etcd leaves out.
 #[derive(Clone, Debug)]
 pub(crate) struct KvHasher {
     crc: u32,
@@ -48,13 +52,14 @@ impl KvHasher {
         }
     }
 
-    /// Hashes a row if it counts. `is_kept` matters only for rows up to the compact revision.
+    /// Adds a row to the hash unless it is compacted or too new. `is_kept` says whether the compaction keeps the row,
+    /// and matters only up to the compact revision.
     pub(crate) fn row(&mut self, at: RevKey, is_kept: bool, key: &[u8], value: &[u8]) {
         let main = at.rev.main;
         if main > self.revision || main <= self.compact_revision && self.keeps_any && !is_kept {
             return;
         }
-        // Releases before 3.5.16 delete a tombstone at exactly the compact revision.
+        // Skip a tombstone at exactly the compact revision, because etcd releases before 3.5.16 delete it.
         if main == self.compact_revision && at.tombstone {
             return;
         }
@@ -78,15 +83,16 @@ pub struct HashKv {
     committed: Revision,
     current: Revision,
     hasher: KvHasher,
-    /// The revisions up to the compact revision that are kept. They are in descending order after the first stage.
+    /// The revisions at or below the compact revision that survive compaction. After the first stage they are sorted in
+    /// descending order, so that they can be popped as the scan advances.
     kept: Vec<Rev>,
     stage: Stage,
 }
 
 enum Stage {
-    /// Collects the kept revisions of the keys from this one on.
+    /// Collecting the surviving revisions from the index, resuming at this key.
     Keys(Vec<u8>),
-    /// Hashes the rows of the data file from this revision on.
+    /// Hashing the rows in the data file, resuming at this revision.
     File(Rev),
     /// Hashes the rows that are not in the data file yet.
     Memory(Rev),
@@ -95,8 +101,8 @@ enum Stage {
 
 impl HashKv {
     pub(crate) fn new(view: &View, revision: Revision) -> Result<HashKv, Error> {
-        // Each compaction has stored the hash at its revision. It leaves out the rows that the compaction before had
-        // deleted, and HashKV must return this one.
+        // If a compaction ran at this revision, HashKV must return the hash that it stored. That hash leaves out only
+        // the rows deleted by the compaction before it.
         let cached = view.hashes.iter().find(|hash| hash.revision == revision);
         if cached.is_none() && revision > Revision::ZERO && revision < view.compact_revision {
             return Err(Error::Compacted);
@@ -126,8 +132,8 @@ impl HashKv {
         self.current
     }
 
-    /// Processes at most `rows_max` rows or keys. Returns the hash after the last one. After [`Error::WouldBlock`],
-    /// repeat the call with `Wait::Block`.
+    /// Processes at most `rows_max` rows or keys, and returns the hash once all of them are done. After
+    /// [`Error::WouldBlock`], repeat the call with `Wait::Block`.
     pub fn step(&mut self, rows_max: usize, wait: Wait) -> Result<Option<KeyValueHash>, Error> {
         match &self.stage {
             Stage::Keys(from) => {
@@ -162,7 +168,7 @@ impl HashKv {
                 // Keep).
                 if !tombstone {
                     self.hasher.keeps_any = true;
-                    // All later revisions are hashed anyway.
+                    // Revisions above the compact revision are always hashed, so we needn't remember them.
                     self.kept.extend((rev.main <= compact_revision).then_some(rev));
                 }
             });
@@ -228,7 +234,8 @@ impl HashKv {
     }
 }
 
-/// Whether `rev` is the next kept revision. Removes those before it.
+/// Whether `rev` is in `kept`, which is sorted in descending order. Pops all lower revisions, so calls must come in
+/// ascending order.
 fn is_next(kept: &mut Vec<Rev>, rev: Rev) -> bool {
     while kept.last().is_some_and(|kept| *kept < rev) {
         kept.pop();
@@ -263,7 +270,7 @@ impl Hash {
         self.revision
     }
 
-    /// Hashes at most `rows_max` rows. Returns the hash after the last one.
+    /// Hashes at most `rows_max` rows, and returns the hash once all rows are done.
     pub fn step(&mut self, rows_max: usize, wait: Wait) -> Result<Option<u32>, Error> {
         let buckets = match &mut self.buckets {
             Some(buckets) => buckets,
@@ -321,7 +328,7 @@ fn is_local(bucket: &[u8], key: &[u8]) -> bool {
 /// one.
 pub fn hash_kv_of_file(db: &Snapshot, revision: Revision) -> Result<KeyValueHash, Error> {
     let restored = restore(db)?;
-    // A store that opens the file would count a scheduled compaction.
+    // Treat a scheduled compaction as being in effect, as a store would after opening this file.
     let scheduled = restored.compactions.scheduled.unwrap_or(Revision(-1));
     let view = View {
         revision: restored.revision,

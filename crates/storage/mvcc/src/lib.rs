@@ -1,4 +1,5 @@
-//! The key-value store of a member: all revisions of all keys, kept in the data file in etcd's schema.
+//! A member's multi-version key-value store, which keeps every revision of every key until it is compacted. The data
+//! file uses etcd's schema.
 //!
 //! ```
 //! use std::path::Path;
@@ -32,16 +33,23 @@
 //! # Ok::<(), mvcc::Error>(())
 //! ```
 //!
-//! One [`Store`] applies all changes. It keeps an index of the keys and the newest revisions in memory, so a write
-//! needs no file access. Readers hold a [`View`], and take no lock.
+//! A single [`Store`] applies all changes. It keeps the key index and the newest revisions in memory, so a write never
+//! has to wait for the data file. Readers work on an immutable [`View`] and take no locks.
 //!
-//! The crate never opens a file, starts a thread or reads a clock. Long work is a value that the caller runs on any
-//! thread: [`CommitJob`], [`CompactionScan`], [`HashKv`] and [`Hash`]. [`schema`] describes the buckets of the data
+//! Making a change visible and making it durable are separate steps. *Publishing* creates a new view for readers, while
+//! a *commit* writes the accumulated changes to the data file. Commits can lag behind, because after a crash the member
+//! replays the missing entries from its WAL.
+//!
+//! The crate never opens a file, starts a thread or reads a clock. Slow work is returned as a job that the caller can
+//! run on any thread: see [`CommitJob`], [`CompactionScan`], [`HashKv`] and [`struct@Hash`].
+//!
+//! To follow a write, read `store` and `txn`, and then `commit`. A read goes from `view` through `reader`, which finds
+//! the key's revision in `index` and its value in `recent` or in the data file. `events` serves watchers, `compaction`
+//! discards old revisions, and `restore` rebuilds the index at startup. [`schema`] describes the buckets of the data
 //! file.
 //!
-//! To follow a write, read `store` and `txn`, and then `commit`, which moves the changes to the data file. A read goes
-//! from `view` through `reader`, which finds the key's revision in `index` and its value in `recent` or in the data
-//! file. `compaction` discards old revisions, and `restore` rebuilds the index at startup.
+//! In these modules, a *pair* is an `mvccpb.KeyValue` as clients see it, and a *row* is an entry in a bucket of the
+//! data file.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

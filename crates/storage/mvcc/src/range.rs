@@ -1,4 +1,7 @@
-//! Range requests and their results.
+//! Executes range requests with etcd's rules for filtering, sorting, limits and counts.
+//!
+//! As much as possible is done on the in-memory index, and values are fetched last, for only those keys that end up in
+//! the response. The exception is sorting by value, which has to read every candidate.
 
 use bytes::Bytes;
 use types::Revision;
@@ -26,7 +29,7 @@ pub enum SortTarget {
 /// The direction in which the pairs are sorted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SortOrder {
-    /// Not sorted, which means in the order of the keys. If the target is not the key: ascending.
+    /// No explicit order. Results are in key order, or in ascending order of the sort target if that is not the key.
     #[default]
     None,
     /// The smallest is first.
@@ -35,13 +38,13 @@ pub enum SortOrder {
     Descend,
 }
 
-/// A range request. With a key and otherwise default values, it reads the current pair of that key.
+/// A range request. If only `key` is set, it reads that key's current value.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RangeOptions<'a> {
     /// The first key.
     pub key: &'a [u8],
-    /// The first key after the range. If empty, the range is only `key`. If it is one zero byte, the range has no
-    /// end.
+    /// The exclusive end of the range. An empty end selects only `key`, and a single zero byte selects all keys from
+    /// `key` onwards.
     pub range_end: &'a [u8],
     /// The maximum number of pairs. 0 or less means no limit.
     pub limit: i64,
@@ -63,10 +66,10 @@ pub struct RangeOptions<'a> {
     pub keys_only: bool,
     /// Returns only the count.
     pub count_only: bool,
-    /// Stops at the limit instead of counting all keys. The chunks of a range stream do this.
+    /// Stops counting at the limit instead of counting the whole range. This is used for the chunks of a range stream.
     pub skip_total: bool,
-    /// Pairs that are estimated to have more bytes together are left in [`RangeResult::unread`]. A single pair is read
-    /// unless this is 0.
+    /// If the result is estimated to exceed this many bytes, only its revisions are returned, in
+    /// [`RangeResult::unread`]. A single full pair is always read, unless the limit is 0.
     pub bytes_max: Option<usize>,
 }
 
@@ -87,9 +90,11 @@ impl RangeOptions<'_> {
         ] != [Revision::ZERO; 4]
     }
 
-    /// How many keys to read from the index. It is one more than the limit, to find out whether there are more.
+    /// How many keys to fetch from the index. Where the limit can be applied early, we fetch one extra key to find out
+    /// whether there are more.
     fn fetch_max(&self) -> usize {
-        // With another target than the key and no order, etcd applies the limit before it sorts.
+        // A sort target without a sort order counts as the default order here, because etcd applies the limit before
+        // sorting in that case.
         if self.limit <= 0 || !self.is_default_order() || self.has_filters() {
             return usize::MAX;
         }
@@ -117,13 +122,14 @@ impl RangeOptions<'_> {
 pub struct RangeResult {
     /// The encoded `mvccpb.KeyValue` messages. A response can embed them.
     pub kvs: Vec<Bytes>,
-    /// The revisions of the pairs, if these exceed [`RangeOptions::bytes_max`]. `kvs` is empty then.
+    /// The revisions of the matching pairs if they were too large to read ([`RangeOptions::bytes_max`]). In that case,
+    /// `kvs` is empty.
     pub unread: Vec<Rev>,
     /// The number of keys in the range, regardless of filters and limit.
     pub count: i64,
     /// Whether the limit has left out some pairs.
     pub more: bool,
-    /// The current revision, for the response header. It is not the revision that was read.
+    /// The store's current revision, for the response header, even if the request read an older revision.
     pub revision: Revision,
 }
 
@@ -138,7 +144,7 @@ pub fn covers(start: &[u8], range_end: &[u8], key: &[u8]) -> bool {
 
 /// A key found in the index.
 struct Found {
-    /// Its position in the buffer with all found keys.
+    /// The key's position in the shared key buffer.
     key: std::ops::Range<usize>,
     info: KeyInfo,
 }
@@ -205,7 +211,8 @@ fn read(
     options: &RangeOptions<'_>,
     wait: Wait,
 ) -> Result<Option<Vec<Bytes>>, Error> {
-    /// The size of all pairs is estimated after this fraction of the limit. An early estimate wastes few reads.
+    /// We start extrapolating the total size after reading `bytes_max` divided by this number, so that little reading
+    /// is wasted on a result that turns out to be too large.
     const SAMPLE_DIVISOR: usize = 16;
     let bytes_max = options.bytes_max.unwrap_or(usize::MAX);
     if let ([one], false, 1..) = (found, options.keys_only, bytes_max) {
@@ -231,8 +238,8 @@ pub(crate) fn without_value(kv: &Bytes) -> Result<Bytes, Error> {
     strip_value(kv).ok_or_else(|| undecodable(kv))
 }
 
-/// Sorts the found keys. Equal ones stay in the order of their keys, even in descending order. etcd's sort is not
-/// stable, but does the same for up to twelve pairs.
+/// Sorts the found keys. Ties stay in ascending key order, even in a descending sort. etcd's sort is not stable, but
+/// gives the same result for up to twelve pairs.
 fn sort(found: &mut [Found], keys: &[u8], order: SortOrder, target: SortTarget) {
     let by = |found: &Found| match target {
         SortTarget::Version => found.info.version,

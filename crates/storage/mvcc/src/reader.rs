@@ -1,4 +1,8 @@
-//! Reads keys and pairs at a revision. Published views and the store's unpublished state use the same code.
+//! Reads keys and their values at a given revision.
+//!
+//! A read first asks the index which revision of the key applies, and then fetches that revision from memory if it is
+//! recent, or otherwise from the data file. A [`Reader`] only borrows these parts, so the same code serves published
+//! views and the store's unpublished state.
 
 use std::cell::Cell;
 
@@ -22,14 +26,15 @@ pub struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Makes reads fail with [`Error::OverBudget`] if they need another pair from the data file after `bytes` of them.
+    /// Limits how much this reader fetches from the data file. Once it has fetched `bytes` bytes of pairs, any read
+    /// that needs another pair from the file fails with [`Error::OverBudget`].
     #[must_use]
     pub fn with_file_budget(self, bytes: usize) -> Self {
         self.file_budget.set(Some(bytes));
         self
     }
 
-    /// Counts a pair from the data file.
+    /// Charges a pair that was read from the data file against the budget.
     fn charge(&self, record: Bytes) -> Result<Bytes, Error> {
         match self.file_budget.get() {
             Some(0) => return Err(Error::OverBudget),
@@ -77,7 +82,7 @@ impl Reader<'_> {
 
     /// The newest put or deletion of a key up to revision `at`, which must not be compacted. Needs no file access.
     pub fn last_change(&self, key: &[u8], at: Revision) -> Option<RevKey> {
-        // The index still has older deletions while a compaction runs.
+        // Hide compacted tombstones, which remain in the index until a running compaction reaches them.
         let is_kept = |found: &RevKey| !found.tombstone || found.rev.main >= self.compact_revision;
         self.index.last_change(key, at).filter(is_kept)
     }
@@ -106,8 +111,8 @@ impl Reader<'_> {
             .walk_len(KeyRange::new(key, range_end), Revision(i64::MIN), keys_max)
     }
 
-    /// The number of keys that [`Reader::count`] has to read, counted up to `keys_max`. Parts of the index without a
-    /// change after `at` cost nothing, because the index stores their sums.
+    /// Estimates how many keys [`Reader::count`] has to examine, up to `keys_max`. Subtrees that have not changed since
+    /// `at` cost nothing, because the index stores their key counts.
     pub fn count_cost(&self, key: &[u8], range_end: &[u8], at: Revision, keys_max: usize) -> usize {
         self.index.walk_len(KeyRange::new(key, range_end), at, keys_max)
     }
@@ -132,8 +137,10 @@ impl Reader<'_> {
         Ok(records)
     }
 
-    /// Calls `visit` with the position in `revs` and the encoded pair of each revision, in any order, until it returns false.
-    /// Returns false in that case. The revisions must be distinct. With `keys_only`, the pairs have no values.
+    /// Calls `visit` for each revision in `revs`, in no particular order, passing its position in `revs` and its
+    /// encoded pair. The revisions must be distinct. With `keys_only`, values are stripped from the pairs.
+    ///
+    /// If `visit` returns `false`, this stops early and returns `false` too.
     pub fn visit_records(
         &self,
         revs: &[Rev],

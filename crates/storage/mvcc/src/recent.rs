@@ -1,8 +1,9 @@
-//! The newest revisions in memory: all that are not in the data file yet, and some older ones.
+//! An in-memory log of the newest revisions. It holds every revision that is not in the data file yet, and keeps some
+//! committed revisions as a cache.
 //!
-//! They are in blocks of slots. A slot is filled once and never changes. The writer fills new slots while readers use
-//! earlier ones: all slots that a view needs were filled before the view was published. So a publication copies
-//! nothing, and readers take no lock.
+//! Revisions are stored in blocks of write-once slots. The writer can fill new slots while readers use earlier slots,
+//! because everything that a view needs was written before the view was published. As a result, publishing copies
+//! nothing and readers take no locks.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
@@ -15,9 +16,10 @@ use crate::{Rev, RevKey};
 /// The most revisions in a block.
 const BLOCK_LEN: usize = 256;
 
-/// A block of this size gets no more revisions, because the last block stays in memory.
+/// A block is closed once it reaches this many bytes. The last block is never dropped, so without a limit a few large
+/// values could pin a lot of memory.
 const BLOCK_BYTES_MAX: usize = 2 << 20;
-/// The lowest number of blocks for which a directory has space.
+/// The minimum capacity of a directory, in blocks.
 const DIRECTORY_LEN_MIN: usize = 128;
 
 /// A row of the bucket `key`.
@@ -46,7 +48,7 @@ impl Block {
     /// The first revision that is not below `rev`.
     fn first_from(&self, rev: Rev) -> Option<&RecentRevision> {
         let at = |position: usize| self.slots.get(position)?.get();
-        // Most transactions change one key. Then the main revision gives the position.
+        // Most transactions change a single key, so try the position implied by the main revision before searching.
         let guess = at((rev.main - self.first.main) as usize).filter(|recent| recent.key.rev == rev);
         guess.or_else(|| at(self.count_below(rev)))
     }
@@ -63,7 +65,7 @@ struct Directory {
 }
 
 impl Directory {
-    /// A directory of these blocks, with space for as many more.
+    /// Creates a directory that holds `blocks` and has room for at least as many again.
     fn new(blocks: impl ExactSizeIterator<Item = Arc<Block>>) -> Arc<Directory> {
         let len = (blocks.len() * 2).max(DIRECTORY_LEN_MIN);
         let cells: Box<[OnceLock<Arc<Block>>]> = (0..len).map(|_| OnceLock::new()).collect();
@@ -74,7 +76,8 @@ impl Directory {
     }
 }
 
-/// The recent revisions for a reader. They may include newer ones than the reader's view, which it must ignore.
+/// A reader's handle on the recent revisions. It can also see revisions newer than the reader's view, which the reader
+/// must ignore.
 #[derive(Clone, Debug)]
 pub(crate) struct RecentRevisions {
     directory: Arc<Directory>,
@@ -127,7 +130,7 @@ impl RecentRevisions {
 #[derive(Debug)]
 pub(crate) struct RecentWriter {
     shared: RecentRevisions,
-    /// The next revision cannot be lower.
+    /// The lowest revision that may be pushed next.
     next_min: Rev,
     /// The first revision and the size of each block.
     blocks: VecDeque<(Rev, usize)>,
@@ -178,12 +181,13 @@ impl RecentWriter {
         self.filled += 1;
     }
 
-    /// Drops the oldest blocks until the rest has at most `bytes_max`. Keeps all revisions above `committed`, because
-    /// the data file does not have them.
+    /// Drops the oldest blocks until at most `bytes_max` bytes remain. Revisions above `committed` are always kept,
+    /// even beyond that limit, because they are not in the data file yet.
     pub(crate) fn trim(&mut self, committed: Revision, bytes_max: usize) {
         let mut bytes: usize = self.blocks.iter().map(|block| block.1).sum();
         let mut dropped = 0;
-        // The last revision of a block is known only from the first one of the next block, so the last block stays.
+        // We know that a block is fully committed only from the first revision of the next block, so the last block is
+        // never dropped.
         while bytes > bytes_max
             && self
                 .blocks

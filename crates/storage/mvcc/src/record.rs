@@ -1,7 +1,7 @@
 //! The value of a row in the bucket `key`: an encoded `mvccpb.KeyValue`.
 //!
-//! Members compare hashes of these bytes, so they must be those that etcd writes: fields in ascending order, without
-//! default values.
+//! Members compare hashes of these bytes, so our encoding must match etcd's exactly: fields are in ascending order, and
+//! default values are omitted.
 
 use bytes::{BufMut, BytesMut};
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};

@@ -1,4 +1,7 @@
-//! Builds the key index from the data file (etcd: server/storage/mvcc/kvstore.go restore).
+//! Rebuilds the store's in-memory state from the data file (etcd: server/storage/mvcc/kvstore.go restore).
+//!
+//! The key index is not stored on disk, so opening a store scans the whole `key` bucket once. The same scan validates
+//! each row and finds the current revision and the keys that are attached to leases.
 
 use bbolt::{Snapshot, Wait};
 use bytes::Bytes;
@@ -8,10 +11,10 @@ use crate::index::{IndexBuilder, KeyIndex, Row, VERSION_LIMIT};
 use crate::schema::{self, Compactions, KEY};
 use crate::{Error, Record, Rev, RevKey};
 
-/// The highest revision that a data file may have. The store can add 2^56 more before a revision overflows.
+/// The highest revision that we accept in a data file. It leaves room for 2^56 further revisions before an overflow.
 pub const REVISION_MAX: Revision = Revision(i64::MAX - (1 << 56));
 
-/// The content of a data file, as far as the store keeps it in memory.
+/// The in-memory state that was rebuilt from a data file.
 pub(crate) struct Restored {
     pub index: KeyIndex,
     /// The main revision of the last change.
@@ -53,7 +56,7 @@ pub(crate) fn restore(db: &Snapshot) -> Result<Restored, Error> {
         next = cursor.next()?;
     }
     let index = builder.finish();
-    // A key has the lease of its newest revision.
+    // A key is attached to a lease only if its newest revision says so.
     let newest = |key: &[u8]| index.get(key, Revision::MAX).map(|info| info.modified);
     let mut attached: Vec<_> = leased
         .into_iter()
@@ -78,7 +81,7 @@ pub(crate) fn restore(db: &Snapshot) -> Result<Restored, Error> {
     })
 }
 
-/// Decodes the value of a row, and checks that etcd can have written it.
+/// Decodes a row's value, rejecting anything that etcd could not have written.
 fn decode<'a>(row_key: &[u8], at: RevKey, value: &'a [u8]) -> Result<Record<'a>, Error> {
     let corrupt = |why: &str| Error::corrupt(KEY, row_key, why);
     if value.is_empty() && !at.tombstone {

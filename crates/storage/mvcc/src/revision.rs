@@ -9,7 +9,7 @@ use types::Revision;
 
 use crate::Error;
 
-/// A revision. All changes of a transaction share `main`, and `sub` counts them.
+/// Identifies a single change. All changes in a transaction share `main`, and `sub` numbers them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Rev {
     /// The revision that clients see.
@@ -53,7 +53,8 @@ impl RevKey {
     /// The size of a row key that is not a tombstone.
     pub const LEN: usize = 17;
 
-    /// Decodes a row key (etcd: server/storage/mvcc/revision.go). An invalid key, at which etcd panics, is an error.
+    /// Decodes a row key (etcd: server/storage/mvcc/revision.go). Returns an error for an invalid key, where etcd would
+    /// panic.
     pub fn decode(key: &[u8]) -> Result<RevKey, Error> {
         let corrupt = |why: &str| Error::corrupt("key", key, why);
         if key.len() != Self::LEN && key.len() != Self::LEN + 1 {
@@ -71,7 +72,7 @@ impl RevKey {
         if rev.main < Revision::ZERO || rev.sub < 0 {
             return Err(corrupt("a revision is not negative"));
         }
-        // etcd never writes another byte than `t` here.
+        // etcd only ever writes `t` as the extra byte, so anything else is damage.
         let tombstone = key.len() > Self::LEN;
         if tombstone && key[Self::LEN] != b't' {
             return Err(corrupt("the last byte of a tombstone is 't'"));

@@ -1,4 +1,9 @@
-//! The store: applies all changes, and holds the state that is not in the data file yet.
+//! The single writer that applies all changes and holds those that are not in the data file yet.
+//!
+//! The owner applies each raft entry through a [`WriteTxn`], records its index with [`Store::set_consistent`], and
+//! calls [`Store::publish`] to show the result to readers. Commits and compaction scans need the disk, so the store
+//! hands them out as jobs and takes their results back later. It can keep applying entries while a job runs, and only
+//! one commit is in progress at a time.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -41,7 +46,7 @@ pub struct Published {
     pub events: Arc<EventBatch>,
 }
 
-/// The amount of changes that are not in the data file yet.
+/// How much is waiting to be committed to the data file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pending {
     /// The number of written or deleted rows.
@@ -52,7 +57,7 @@ pub struct Pending {
     pub urgent: bool,
 }
 
-/// The state that an unfinished commit writes.
+/// What the commit in progress is writing, so that we can record it on success or make it pending again on failure.
 struct InFlight {
     revision: Revision,
     consistent: (LogIndex, Term),
@@ -75,11 +80,12 @@ pub struct Store {
     pub(crate) revision: Revision,
     compact_revision: Revision,
     consistent: (LogIndex, Term),
-    /// The revisions that no commit job includes. Does not include the rows of other buckets.
+    /// Counts the revisions that have not been handed to a commit job yet. Rows of other buckets are counted by
+    /// `backend`.
     pub(crate) pending: Pending,
     in_flight: Option<InFlight>,
     compactor: Compactor,
-    /// The revision of the newest compaction that the data file names.
+    /// The revision of the newest compaction that is recorded in the data file.
     durable_schedule: Option<Revision>,
     hashes: Arc<Vec<KeyValueHash>>,
     pub(crate) events: Vec<Event>,
@@ -91,8 +97,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the store of a data file, and reads its index. The first commit creates missing buckets. An unfinished
-    /// compaction continues.
+    /// Opens a store on a data file, rebuilding the key index and resuming any unfinished compaction. Missing buckets
+    /// are created by the first commit.
     pub fn open(db: bbolt::Db, options: StoreOptions) -> Result<(Store, ViewSource), Error> {
         let mut store = Store::build(db, options, None)?;
         if store.resume_compaction()? {
@@ -102,8 +108,8 @@ impl Store {
         Ok((store, source))
     }
 
-    /// Opens the store of a data file that replaces that of another store. The readers of `source` see the old store
-    /// until this one is published for the first time.
+    /// Opens a store that takes over the readers of an existing store, for when the data file has been replaced.
+    /// Readers of `source` keep seeing the old store until the new store first calls [`Store::publish`].
     pub fn open_replacement(
         db: bbolt::Db,
         options: StoreOptions,
@@ -189,7 +195,7 @@ impl Store {
         self.counts
     }
 
-    /// Counts ranges that were read from a view.
+    /// Adds range reads that were served from a view to the operation counts.
     pub fn count_reads(&mut self, ranges: u64) {
         self.counts.add(OpCounts {
             ranges,
@@ -207,14 +213,15 @@ impl Store {
         self.consistent
     }
 
-    /// The raft index and term that the data file covers. After a crash, the member starts from there, or from an
-    /// earlier entry if the file is not yet known to be durable ([`bbolt::Db::is_settled`]).
+    /// The raft index and term of the last entry committed to the data file. After a crash, the member resumes from
+    /// this entry, or possibly from an earlier entry if the file is not yet known to be durable
+    /// ([`bbolt::Db::is_settled`]).
     pub fn committed_consistent(&self) -> (LogIndex, Term) {
         self.committed_consistent
     }
 
-    /// The keys that had a lease when the store was opened, as `(lease, key)` in ascending order. Further calls
-    /// return nothing.
+    /// Takes the keys that had a lease when the store was opened, as sorted `(lease, key)` pairs. Later calls return an
+    /// empty list.
     pub fn take_attached(&mut self) -> Vec<(LeaseId, Bytes)> {
         std::mem::take(&mut self.attached)
     }
@@ -255,7 +262,7 @@ impl Store {
         self.consistent = (index, term);
     }
 
-    /// Sets the data of the upper layer that the next views contain.
+    /// Sets the caller's own data, which is published with all subsequent views as [`View::extra`].
     pub fn set_extra(&mut self, extra: Extra) {
         self.extra = extra;
     }
@@ -285,7 +292,7 @@ impl Store {
         }
     }
 
-    /// The amount of changes that no commit job includes.
+    /// How much has changed that has not been handed to a commit job yet.
     pub fn pending(&self) -> Pending {
         Pending {
             ops: self.pending.ops + self.backend.pending_len(),
@@ -293,11 +300,11 @@ impl Store {
         }
     }
 
-    /// Returns a job that writes all pending changes to the data file. Call it between two entries, never while one
-    /// is applied.
+    /// Returns a job that writes all pending changes to the data file. Call this only between raft entries, never while
+    /// an entry is partly applied.
     ///
-    /// Returns `None` if a job is unfinished or nothing is pending. With `force`, two more cases need a commit: only
-    /// the consistent index has grown, or the content of the data file may not be durable
+    /// Returns `None` if another commit is in progress or nothing is pending. With `force`, a job is returned even
+    /// without pending changes if the consistent index has advanced or the data file is not yet known to be durable
     /// ([`bbolt::Db::is_settled`]).
     pub fn take_commit(&mut self, force: bool) -> Option<CommitJob> {
         if self.in_flight.is_some() {
@@ -328,8 +335,9 @@ impl Store {
         Some(job)
     }
 
-    /// Ends a commit. After a failure, its changes are pending again, and the error is returned. If
-    /// [`bbolt::Error::is_out_of_space`], the caller can go on and try again later.
+    /// Takes the result of a commit job. If the commit failed, its changes become pending again and the error is
+    /// returned. When the cause is a full disk ([`bbolt::Error::is_out_of_space`]), the caller can carry on and retry
+    /// later.
     pub fn committed(&mut self, done: CommitDone) -> Result<(), Error> {
         let written = self.in_flight.take().expect("each commit job ends once");
         match done.result {
@@ -357,9 +365,11 @@ impl Store {
         self.in_flight.is_some()
     }
 
-    /// Reads from the newest state of the data file from now on. Call it after a commit that changed no keys: the pages
-    /// that it replaced cannot be used again before. While a commit job is unfinished, this does nothing, because the
-    /// end of that job has the same effect.
+    /// Switches to the newest snapshot of the data file.
+    ///
+    /// Call this after a commit that bypassed the store and changed no keys, such as a defragmentation step. Until
+    /// then, the store's old snapshot keeps the replaced pages from being reused. This does nothing while a commit job
+    /// is in progress, because finishing that job renews the snapshot anyway.
     pub fn renew_snapshot(&mut self) {
         if self.in_flight.is_none() {
             self.snapshot = self.db.snapshot();
@@ -388,8 +398,8 @@ impl Store {
         Ok(())
     }
 
-    /// Runs one step of the current compaction, or returns the next one to run. etcd pauses for 10 ms between two
-    /// scans.
+    /// Performs the next in-memory step of the current compaction, or tells the caller what has to happen next. Pacing
+    /// is up to the caller (etcd pauses for 10 ms between scans).
     pub fn compaction_next(&mut self) -> CompactionNext {
         let next = self
             .compactor
@@ -400,9 +410,11 @@ impl Store {
         next
     }
 
-    /// Ends a scan. The next commit deletes its rows. Returns the compaction if it is finished.
+    /// Takes the result of a scan and queues its deletions for the next commit. Returns a summary if this scan finished
+    /// the compaction.
     pub fn compaction_scanned(&mut self, scan: CompactionScan) -> Result<Option<CompactionDone>, Error> {
-        // A commit holds all pages that it changes in memory, so each scan gets its own, as in etcd.
+        // Ask for a commit after each scan, as etcd does, because a commit holds all the pages that it changes in
+        // memory.
         self.pending.urgent |= scan.has_deletions();
         let done = self.compactor.scanned(scan, &mut self.backend);
         if let Some(hash) = done.filter(|done| done.covers_all).map(|done| done.hash) {

@@ -1,4 +1,8 @@
-//! Write transactions: the changes of one raft entry, which share a main revision.
+//! Write transactions, which apply the changes of one raft entry under a single main revision.
+//!
+//! Each put or delete immediately updates the key index, appends a row to the recent revisions and records an event for
+//! watchers, all in memory. There is no rollback, so the caller has to validate a request before applying it. Readers
+//! never see part of a transaction, because the store cannot publish a view while it is borrowed by one.
 
 use std::cell::Cell;
 
@@ -16,8 +20,8 @@ use crate::{
 /// The size of an allocation that many records share.
 const ARENA_BYTES: usize = 32 << 10;
 
-/// A write transaction. Its ranges see its own changes. It ends with [`WriteTxn::end`] or when it is dropped. The
-/// revision of the store grows by one if there was a change.
+/// A write transaction, whose reads see its own changes. It ends when [`WriteTxn::end`] is called or it is dropped, and
+/// advances the store's revision by one if it changed anything.
 pub struct WriteTxn<'a> {
     store: &'a mut Store,
     begin: Revision,
@@ -26,14 +30,14 @@ pub struct WriteTxn<'a> {
     ranges: Cell<u64>,
 }
 
-/// The number of operations. Like etcd, it counts calls and not keys (server/storage/mvcc/metrics_txn.go).
+/// Operation counts for metrics. As in etcd, they count calls rather than keys (server/storage/mvcc/metrics_txn.go).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpCounts {
     /// Read ranges.
     pub ranges: u64,
     /// Puts.
     pub puts: u64,
-    /// Deletions, including those of ranges without a key.
+    /// Range deletions, including those that matched no key.
     pub deletes: u64,
     /// Transactions with more than one operation.
     pub txns: u64,
@@ -84,7 +88,8 @@ impl<'a> WriteTxn<'a> {
         }
     }
 
-    /// The revision for the response header. It is one more than at the beginning if there was a change.
+    /// The revision for the response header: the revision at which the transaction began, plus one if it has changed
+    /// anything.
     pub fn revision(&self) -> Revision {
         self.begin + i64::from(self.changes > 0)
     }
@@ -154,7 +159,8 @@ impl<'a> WriteTxn<'a> {
         let rev = Rev::new(self.begin + 1, self.changes as i64);
         let previous = self.store.index.delete(key, index_rev(rev))?;
         self.next_rev();
-        // The stored tombstone has only the key. The event has the revision as well.
+        // The stored tombstone contains only the key, while the event also needs the mod revision. Since the first is a
+        // prefix of the second, they can share one buffer.
         let arena = reserve(
             &mut self.store.arena,
             key.len() + 2 * (1 + encoded_len_varint(u64::MAX)),
@@ -218,7 +224,7 @@ impl Drop for WriteTxn<'_> {
     }
 }
 
-/// A revision in the form of the index.
+/// Converts a revision to the representation that the index uses.
 fn index_rev(rev: Rev) -> (Revision, u32) {
     let sub = u32::try_from(rev.sub).expect("memory cannot hold a transaction with 2^32 changes");
     (rev.main, sub)

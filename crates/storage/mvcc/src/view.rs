@@ -1,4 +1,8 @@
-//! Views: immutable states of the store, for readers.
+//! Immutable views of the store for readers.
+//!
+//! A view bundles a clone of the key index, the recent revisions and a snapshot of the data file. All three are cheap
+//! to clone, so the store can publish a new view whenever it has applied entries. Readers get the latest view from a
+//! [`ViewSource`] without locking, and see a consistent state for as long as they hold it.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -16,8 +20,8 @@ use crate::{
 /// Data that an upper layer publishes together with a view, such as leases and members.
 pub type Extra = Arc<dyn Any + Send + Sync>;
 
-/// The store at one applied index. Readers should drop a view soon: as long as it exists, the data file cannot reuse
-/// its pages.
+/// The state of the store at one applied index. Don't hold a view for longer than necessary, because it keeps the data
+/// file from reusing the pages of its snapshot.
 pub struct View {
     /// The main revision of the last change.
     pub revision: Revision,
@@ -62,9 +66,9 @@ impl View {
         self.reader().range(options, wait)
     }
 
-    /// The events of the revisions `from..=to` for the keys that are `wanted`, in revision order. Stops early at one
-    /// of the limits, but always returns all events of a revision. If `from` is compacted, returns
-    /// [`Error::Compacted`].
+    /// Returns the events in revisions `from..=to` whose keys `wanted` accepts, in revision order. It stops early when
+    /// it reaches one of the `limits`, but never in the middle of a revision. Fails with [`Error::Compacted`] if `from`
+    /// has been compacted.
     pub fn history(
         &self,
         from: Revision,
@@ -92,14 +96,14 @@ impl View {
         events::previous(self, event, wait)
     }
 
-    /// Begins the hash of all revisions up to `revision`, as `Maintenance.HashKV` returns it. 0 means the current
+    /// Starts computing the `Maintenance.HashKV` hash over all revisions up to `revision`, where 0 means the current
     /// revision.
     pub fn hash_kv(&self, revision: Revision) -> Result<HashKv, Error> {
         HashKv::new(self, revision)
     }
 
-    /// Begins the hash of the whole data file after the last commit, as `Maintenance.Hash` returns it. The caller
-    /// should commit pending changes first.
+    /// Starts computing the `Maintenance.Hash` hash over the whole data file. It covers only committed data, so the
+    /// caller should commit pending changes first.
     pub fn hash(&self) -> Hash {
         Hash::new(self)
     }

@@ -1,4 +1,7 @@
-//! The branches of the index, and the functions that traverse the tree.
+//! The inner nodes of the key index, and the recursive functions behind the methods of `KeyIndex`.
+//!
+//! A branch stores summary `Totals` next to each child, which lets counts, range scans and compactions skip whole
+//! subtrees. Children are shared between clones of the index through `Arc`, and are copied on write.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,7 +14,7 @@ use crate::Rev;
 
 /// The maximum number of children. It is low, because copying a branch updates the reference count of each child.
 pub(super) const CHILDREN_MAX: usize = 24;
-/// The maximum size of the separators. A branch with up to three children may have more.
+/// The maximum total size of a branch's separators. The limit doesn't apply to branches with three children or fewer.
 const SEPARATOR_BYTES_MAX: usize = 64 << 10;
 
 /// A node of the tree. All leaves have the same depth until a compaction removes nodes.
@@ -31,12 +34,12 @@ impl Default for Node {
 struct Child {
     totals: Totals,
     node: Arc<Node>,
-    /// The end of this child's separator in `separators`. That of the first child is empty.
+    /// Where this child's separator ends in `separators`. The first child has an empty separator.
     separator_end: u32,
 }
 
-/// Children in the order of their keys. The separator of a child is above all keys of the previous child, and not
-/// above any key of its own.
+/// An inner node with its children in key order. Each child's separator is greater than every key in the previous
+/// child, and less than or equal to every key in the child itself.
 #[derive(Clone, Debug)]
 pub(super) struct Branch {
     children: Vec<Child>,
@@ -214,13 +217,14 @@ pub(super) struct Split {
     pub node: Arc<Node>,
 }
 
-/// The shortest separator between two keys: it is above `left`, and not above `right`.
+/// Returns the shortest byte string that is greater than `left` and less than or equal to `right`.
 pub(super) fn separator<'a>(left: &[u8], right: &'a [u8]) -> &'a [u8] {
     let common = common_len(left, right);
     &right[..(common + 1).min(right.len())]
 }
 
-/// Changes the leaf of a key. Copies all shared nodes on the path to it.
+/// Calls `change_leaf` on the leaf that covers `key`, first copying any shared nodes on the path to it. If `node` has
+/// to be split as a result, returns its right half.
 pub(super) fn change(
     node: &mut Node,
     key: &[u8],
@@ -243,13 +247,13 @@ pub(super) fn change(
     if !branch.is_overfull() {
         return None;
     }
-    // If the keys arrive in order, the left branch stays full.
+    // When keys are being appended in order, split at the end so that the left branch stays full.
     let len = branch.children.len();
     Some(branch.split(if position + 2 == len { len - 1 } else { len / 2 }))
 }
 
 fn split_leaf(leaf: &mut Leaf, inserted: Result<usize, usize>) -> Split {
-    // If the keys arrive in order, the left leaf stays full.
+    // When keys are being appended in order, split at the end so that the left leaf stays full.
     let at = match inserted {
         Err(position) if position + 1 == leaf.len() => position,
         _ => leaf.len() / 2,
@@ -309,7 +313,8 @@ fn positions(leaf: &Leaf, range: KeyRange<'_>) -> (Range<usize>, bool) {
     (start..end.max(start), end < leaf.len())
 }
 
-/// See [`super::KeyIndex::count`]. The range may begin in this node if `left_open`, and end in it if `right_open`.
+/// See [`super::KeyIndex::count`]. `left_open` and `right_open` say whether the start and the end of the range may fall
+/// inside this node. If neither does, the range covers the whole node.
 pub(super) fn count(
     node: &Node,
     totals: Totals,
@@ -341,7 +346,7 @@ pub(super) fn count(
                     break;
                 }
                 let child = &branch.children[position];
-                // The range includes the end of a child if it includes the separator of the next one.
+                // If the next child's separator is still within the range, the range cannot end inside this child.
                 let ends_inside = position + 1 < len && !range.is_past(branch.separator(position + 1));
                 let child_left = left_open && position == first;
                 sum += count(
@@ -358,7 +363,8 @@ pub(super) fn count(
     }
 }
 
-/// See [`super::KeyIndex::walk_len`]. Subtracts the keys from `left`. Returns `false` at the end of the range.
+/// See [`super::KeyIndex::walk_len`]. Subtracts the number of keys found from the budget `left`, and returns `false`
+/// when the range or the budget ends.
 pub(super) fn walk(
     node: &Node,
     totals: Totals,

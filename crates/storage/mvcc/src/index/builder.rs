@@ -1,8 +1,8 @@
-//! Builds the index from the rows of the data file.
+//! Bulk-loads the key index from the rows of the data file at startup.
 //!
-//! The rows come in the order of their revisions. The builder collects many of them, sorts them by key, and creates
-//! full leaves. To limit the memory, it does this in several runs. Only the first run creates leaves, and the others
-//! insert their rows into the tree.
+//! Rows arrive in revision order, so inserting them one by one would jump all over the tree. Instead, the builder
+//! buffers a run of rows and sorts it by key. The first run is built into a tree from the bottom up. A run is limited
+//! in size to bound memory use, and any further runs are inserted into that tree in key order.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::leaf::{FirstRevision, LEAF_KEYS_MAX, Leaf};
 
 /// The number of rows in a run. A row takes about 70 bytes, including its key.
 const RUN_ROWS_MAX: usize = 1 << 20;
-/// The fill of new leaves and branches. They are not completely full, so that the first changes do not split them.
+/// How many keys or children new nodes get. We leave some room so that the first changes don't split them.
 const LEAF_FILL: usize = LEAF_KEYS_MAX * 7 / 8;
 const BRANCH_FILL: usize = 20;
 
@@ -57,8 +57,8 @@ impl IndexBuilder {
         let rows = std::mem::take(&mut self.rows);
         let keys = std::mem::take(&mut self.keys);
         let key_of = |row: &(u64, u32, Row)| &keys[row.0 as usize..row.0 as usize + row.1 as usize];
-        // The 16 bytes after the common prefix decide nearly all comparisons. Complete keys are compared only if
-        // these are equal.
+        // To speed up the sort, compare the 16 bytes after the common prefix as one integer. That settles nearly all
+        // comparisons, and whole keys are compared only on a tie.
         let shared = rows.split_first().map_or(0, |(first, rest)| {
             let first = key_of(first);
             rest.iter().fold(first.len(), |len, row| {
@@ -103,7 +103,8 @@ fn restore(leaf: &mut Leaf, position: Result<usize, usize>, key: &[u8], row: Row
     let rev = (row.main, row.sub);
     match position {
         Err(position) => {
-            // The revisions before this tombstone are compacted, so it is the only one of its generation.
+            // If a key's first row is a tombstone, its earlier revisions were compacted and its create revision is
+            // unknown.
             let (create, version) = if row.tombstone {
                 (Revision::ZERO, 1)
             } else {
@@ -118,7 +119,7 @@ fn restore(leaf: &mut Leaf, position: Result<usize, usize>, key: &[u8], row: Row
             leaf.insert(position, key, rev, first);
         }
         Ok(position) if !row.tombstone => leaf.put(position, rev, row.leased),
-        // A tombstone after another one changes nothing.
+        // Ignore a tombstone for a key that is already deleted.
         Ok(position) if leaf.current(position).is_some() => leaf.delete(position, rev),
         Ok(_) => {}
     }

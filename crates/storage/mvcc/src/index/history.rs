@@ -1,10 +1,11 @@
-//! The older revisions of one key.
+//! Compact storage for the older revisions of one key.
 //!
-//! Most keys have none, many have one or two, and a few have thousands. The newest of them is stored directly, and
-//! the others in a linked list of chunks. Clones share the chunks, so adding a revision copies at most one.
+//! Most keys have no older revisions, many have one or two, and a few have thousands. A history therefore stores its
+//! newest revision inline and the rest in a linked list of small chunks. Clones share the chunks, so adding a revision
+//! copies at most one chunk.
 //!
-//! A chunk stores each revision as varints, relative to the one before it. A put that follows a put takes two to four
-//! bytes, because its create revision and version follow from the earlier one:
+//! Within a chunk, each revision is delta-encoded as varints in one of the two forms below. The short form, typically
+//! two to four bytes, is for a put that follows another put, whose create revision and version can be derived:
 //!
 //! ```text
 //! | main - previous main | sub * 2 + 0 |
@@ -64,7 +65,7 @@ impl KeyRevision {
         (!self.is_tombstone()).then_some(info)
     }
 
-    /// Whether a compaction at `at` keeps this revision, if it is the newest one up to `at`.
+    /// Whether this revision survives a compaction at `at`, assuming that it is the key's newest revision up to `at`.
     pub(super) fn is_kept_at(&self, at: Revision) -> bool {
         // Since 3.5.16, etcd keeps a tombstone at exactly the compact revision (server/storage/mvcc/key_index.go).
         !self.is_tombstone() || self.main == at
@@ -80,7 +81,7 @@ pub(super) struct History {
 
 #[derive(Clone, Debug)]
 struct Chunk {
-    /// The main revision of the first and oldest revision.
+    /// The main revision of the oldest entry in this chunk.
     first_main: Revision,
     bytes: [u8; CHUNK_BYTES],
     len: u8,
@@ -119,14 +120,15 @@ impl History {
         None
     }
 
-    /// Removes the revisions that a compaction at `at` removes. Returns `false` if none is left.
+    /// Drops the revisions that a compaction at `at` discards. Returns `false` if none are left.
     pub(super) fn compact(&mut self, at: Revision) -> bool {
         if self.newest.main <= at {
             self.older = None;
             return self.newest.is_kept_at(at);
         }
         let mut next = &mut self.older;
-        // Chunks with only newer revisions stay. They are copied if they are shared, because their links change.
+        // Skip the chunks that lie entirely above `at`. Shared chunks have to be copied, because their links will
+        // change.
         while next.as_ref().is_some_and(|chunk| chunk.first_main > at) {
             let chunk = next.as_mut().expect("the loop condition found a chunk");
             next = &mut Arc::make_mut(chunk).older;
@@ -181,7 +183,7 @@ impl Chunk {
     fn try_push(&mut self, revision: KeyRevision) -> bool {
         let previous = self.revisions().last().unwrap_or(self.origin());
         let follows = revision.create == previous.create && revision.version == previous.version + 2;
-        // A damaged data file may have any create revision, so the differences wrap.
+        // Use wrapping arithmetic, because a damaged data file can contain any create revision.
         let numbers = [
             revision.main.0.wrapping_sub(previous.main.0) as u64,
             u64::from(revision.sub) * 2 + u64::from(!follows),
@@ -204,7 +206,8 @@ impl Chunk {
     fn revisions(&self) -> impl Iterator<Item = KeyRevision> {
         let (mut rest, mut revision) = (&self.bytes[..usize::from(self.len)], self.origin());
         std::iter::from_fn(move || {
-            // Checked first, because prost allocates memory for each error.
+            // Check for the end explicitly instead of letting the decoder fail, because prost allocates for every
+            // error.
             if rest.is_empty() {
                 return None;
             }
@@ -230,7 +233,7 @@ impl Chunk {
         })
     }
 
-    /// The first revision is stored relative to this one.
+    /// The base from which the chunk's first revision is delta-encoded.
     fn origin(&self) -> KeyRevision {
         KeyRevision::new((self.first_main, 0), self.first_main, 0, false)
     }

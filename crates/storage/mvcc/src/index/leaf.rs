@@ -1,8 +1,9 @@
-//! The leaves of the index. A leaf holds adjacent keys in a compact form.
+//! The leaves of the key index, which store adjacent keys in a compact form.
 //!
-//! One vector has the bytes of all keys, and another one has 32 bytes for each key. A leaf that a reader shares is
-//! copied before a change, and this needs only a few allocations. Only keys with older revisions have a [`History`],
-//! in a third vector. The common prefix of all keys is stored once:
+//! A leaf that is shared with a reader has to be copied before it changes, so it is laid out to need only a few
+//! allocations. One vector holds the bytes of all keys, and a second holds a 32-byte slot with each key's newest
+//! revision. A third holds a [`History`] for only those keys that have older revisions. The prefix that all keys share
+//! is stored once:
 //!
 //! ```text
 //! keys: | prefix | suffix of key 0 | suffix of key 1 | ...      slots[n].key_end: the end of the suffix of key n
@@ -17,11 +18,11 @@ use super::history::{History, KeyRevision};
 use super::{KeyInfo, Totals};
 use crate::Rev;
 
-/// The maximum number of keys in a leaf. Histories are numbered in 7 bits, so it must be below 127.
+/// The maximum number of keys in a leaf. It must be below 127, because a slot refers to its history with 7 bits.
 pub(super) const LEAF_KEYS_MAX: usize = 64;
 /// The maximum size of the keys in a leaf. A single key may be larger.
 const LEAF_BYTES_MAX: usize = 16 << 10;
-/// The additional capacity of a vector that has to grow. Doubling it, as `Vec` does, would waste memory.
+/// How much spare capacity to add when a vector grows. Doubling, as `Vec` does by default, would waste memory.
 const SPARE_KEYS: usize = 4;
 const SPARE_BYTES: usize = 96;
 
@@ -38,7 +39,8 @@ pub(crate) const VERSION_LIMIT: i64 = 1 << 54;
 struct Slot {
     main: Revision,
     create: Revision,
-    /// The version, whether there is a lease, whether the key is deleted, and the position of the history plus 1.
+    /// Packed fields, from high to low: the version, `LEASED`, `DELETED`, and the index into `histories` plus one (zero
+    /// if the key has no history).
     bits: u64,
     sub: u32,
     key_end: u32,
@@ -123,7 +125,7 @@ impl Leaf {
         self.slots.len() > LEAF_KEYS_MAX || self.keys.len() > LEAF_BYTES_MAX && self.slots.len() > 1
     }
 
-    /// Whether the keys of `other` fill this leaf by half at most.
+    /// Whether this leaf and `other` together would fill at most half a leaf.
     pub(super) fn can_append(&self, other: &Leaf) -> bool {
         self.slots.len() + other.slots.len() <= LEAF_KEYS_MAX / 2
             && self.keys.len() + other.keys.len() <= LEAF_BYTES_MAX / 2
@@ -217,7 +219,7 @@ impl Leaf {
         self.histories[slot.history()?].find(at)
     }
 
-    /// The revision up to `at` that a compaction at `at` keeps, and whether it is a tombstone.
+    /// The key's revision at or below `at` that survives a compaction at `at`, and whether it is a tombstone.
     pub(super) fn kept(&self, position: usize, at: Revision) -> Option<(Rev, bool)> {
         let revision = self.last_change(position, at)?;
         revision
@@ -281,7 +283,7 @@ impl Leaf {
         self.prefix_len = len;
     }
 
-    /// Puts a key that the leaf has. It may be deleted.
+    /// Records a put for a key that is already in the leaf. If the key was deleted, this creates it again.
     pub(super) fn put(&mut self, position: usize, rev: (Revision, u32), leased: bool) {
         self.add_to_history(position);
         let slot = &mut self.slots[position];
@@ -324,7 +326,7 @@ impl Leaf {
         }
     }
 
-    /// Removes the revisions that a compaction at `at` removes.
+    /// Drops the revisions that a compaction at `at` discards, along with any keys that have no revisions left.
     pub(super) fn compact(&mut self, at: Revision) {
         let is_kept = |slot: &Slot| slot.main > at || slot.revision().is_kept_at(at);
         let kept: Vec<usize> = (0..self.len())
@@ -347,7 +349,7 @@ impl Leaf {
         *self = compacted;
     }
 
-    /// An empty leaf for the keys between these two. It has their common prefix.
+    /// Creates an empty leaf with the common prefix of `ends`, which are the first and last keys that it will hold.
     fn with_prefix_of(ends: Option<[(&Leaf, usize); 2]>) -> Leaf {
         let Some([first, last]) = ends.map(|ends| ends.map(|(leaf, position)| leaf.key(position))) else {
             return Leaf::default();

@@ -1,15 +1,14 @@
-//! The key index: the revisions of each key since the last compaction.
+//! The in-memory key index, which maps each key to its revisions since the last compaction.
 //!
-//! The index is a persistent B+-tree. A clone takes constant time and shares all nodes. A change after it copies the
-//! path from the root to one leaf. Each branch has the [`Totals`] of its children, so counting the keys of a range
-//! needs only the nodes at both ends. Generations and compaction have the semantics of etcd
-//! (server/storage/mvcc/key_index.go).
+//! The data file is ordered by revision, so reads need this index to find a key's row. The index is a copy-on-write B+
+//! tree: a clone takes constant time and shares all nodes, and a later change copies only the path from the root to one
+//! leaf. That is what lets every view have its own index without locking. Each branch also stores the [`Totals`] of its
+//! children, so counting the current keys in a range visits only the nodes at its two ends.
 //!
-//! One case differs from etcd:
-//!
-//! 1. A transaction deletes a key and puts it again. etcd allows this only if the deleted range has no end.
-//! 2. A compaction at exactly this revision follows.
-//! 3. etcd drops the put, and panics at the next read of the key. This index keeps the put.
+//! Generations and compaction behave as in etcd (server/storage/mvcc/key_index.go), with one exception. Suppose that a
+//! transaction deletes a key and puts it again, which etcd allows only if the deleted range is open-ended, and that a
+//! compaction at exactly this revision follows. etcd then drops the put and panics on the next read of the key, whereas
+//! this index keeps the put.
 
 mod branch;
 mod builder;
@@ -43,12 +42,12 @@ pub struct KeyInfo {
     pub leased: bool,
 }
 
-/// Sums over the keys of a subtree.
+/// Summary statistics for the keys of a subtree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Totals {
     /// Keys that exist.
     live: u64,
-    /// Keys that a compaction may change: they are deleted, or have older revisions.
+    /// The number of keys that a compaction could affect, because they are deleted or have older revisions.
     compactable: u64,
     /// The highest main revision.
     newest: Revision,
@@ -200,8 +199,9 @@ impl KeyIndex {
         }
     }
 
-    /// The number of keys of the range in leaves with a revision above `newer_than`, counted up to `keys_max`.
-    /// Includes deleted keys. Reads only the sizes of the leaves.
+    /// Estimates the cost of walking a range by counting its keys, including deleted keys, up to `keys_max`. Leaves
+    /// with no revision above `newer_than` are skipped. This is cheap because it adds up leaf sizes without visiting
+    /// each key.
     pub(crate) fn walk_len(&self, range: KeyRange<'_>, newer_than: Revision, keys_max: usize) -> usize {
         if range.end == End::Single {
             return 1.min(keys_max);
@@ -211,9 +211,10 @@ impl KeyIndex {
         keys_max - left
     }
 
-    /// Finds the revisions up to `at` that a compaction at `at` keeps. Calls `kept` with each of them, and with
-    /// whether it is a tombstone. Processes up to `keys_max` keys from `from` on, and returns the key for the next
-    /// call.
+    /// Calls `kept` with each revision at or below `at` that survives a compaction at `at`, and with whether it is a
+    /// tombstone.
+    ///
+    /// Processes up to `keys_max` keys starting at `from`. Returns the key to resume from, or `None` when finished.
     pub(crate) fn visit_kept(
         &self,
         from: &[u8],
@@ -225,8 +226,10 @@ impl KeyIndex {
         branch::visit_kept(&self.root, from, at, &mut budget, &mut kept)
     }
 
-    /// Removes the revisions that a compaction at `at` removes. Processes about `keys_max` keys from `from` on, and
-    /// returns the key for the next call. Leaves without anything to compact are skipped and not counted.
+    /// Drops the revisions that a compaction at `at` discards.
+    ///
+    /// Processes about `keys_max` keys starting at `from`, not counting leaves that have nothing to compact. Returns
+    /// the key to resume from, or `None` when finished.
     pub(crate) fn compact(&mut self, from: &[u8], at: Revision, keys_max: usize) -> Option<Vec<u8>> {
         let mut budget = keys_max.max(1);
         let next = branch::compact(&mut self.root, from, at, &mut budget);

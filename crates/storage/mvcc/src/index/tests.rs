@@ -69,7 +69,8 @@ impl ModelKey {
         )
     }
 
-    /// The revision that a compaction keeps, and the one that counts as kept for the hash.
+    /// The revision that survives a compaction at `at`, twice: as the compaction sees it, and as the hash does, which
+    /// ignores tombstones.
     fn kept(&self, at: Revision) -> (Option<Rev>, Option<Rev>) {
         let (generation, found) = self.cut(at);
         let revs = &self.0[generation].revs;
@@ -244,7 +245,8 @@ fn run(seed: u64, operations: usize, keys: u32) {
                 .get(&key)
                 .is_none_or(|model| model.0.iter().flat_map(|g| &g.revs).all(|r| r.main < main))
             {
-                // The index and etcd differ if a transaction deletes and puts a key: see the module's documentation.
+                // Put only keys that this transaction hasn't touched. We deliberately differ from etcd when a
+                // transaction deletes a key and puts it again (see the documentation of the `index` module).
                 model
                     .0
                     .entry(key.clone())

@@ -42,7 +42,7 @@ fn null_is_empty<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Ve
 }
 
 impl Member {
-    /// The JSON of the member, with the same bytes as in etcd.
+    /// Encodes the member as JSON, byte for byte as etcd does.
     pub fn to_json(&self) -> String {
         let mut out = format!("{{\"id\":{},\"peerURLs\":", self.id.0);
         match &self.peer_urls {
@@ -65,7 +65,7 @@ impl Member {
     }
 }
 
-/// An ID in the form of row keys, URL paths and the server log: lower-case hex without leading zeros.
+/// Formats a member ID as it appears in row keys, URL paths and the server log: lower-case hex without leading zeros.
 pub fn member_id_text(id: MemberId) -> String {
     format!("{id:x}")
 }
@@ -126,7 +126,7 @@ pub fn put_cluster_version(backend: &mut Backend, version: Version) {
     backend.put(CLUSTER, CLUSTER_VERSION, version.to_string().as_bytes());
 }
 
-/// The current downgrade, or the row that a finished one has left.
+/// The cluster's downgrade status. The row remains after a downgrade has finished.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Downgrade {
@@ -137,7 +137,7 @@ pub struct Downgrade {
     pub enabled: bool,
 }
 
-/// The current downgrade, or a finished one.
+/// Reads the downgrade status, or returns `None` if none was ever stored.
 pub fn downgrade(rows: &impl Rows) -> Result<Option<Downgrade>, Error> {
     let Some(value) = rows.row(CLUSTER, DOWNGRADE)? else {
         return Ok(None);
@@ -176,7 +176,7 @@ pub struct Alarm {
 }
 
 impl Alarm {
-    /// The key of the row. The value is empty.
+    /// Encodes the alarm as a row key. The row's value is empty.
     fn encode(self) -> BytesMut {
         let mut out = BytesMut::new();
         if self.member_id != MemberId::NONE {

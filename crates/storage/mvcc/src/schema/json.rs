@@ -2,8 +2,8 @@
 
 use std::fmt::Write;
 
-/// Appends a JSON string. Like Go, it also escapes `<`, `>`, `&` and two line separators, so that rows and files have
-/// the same bytes as those of etcd.
+/// Appends a JSON string. Like Go, this also escapes `<`, `>`, `&`, U+2028 and U+2029, so that our rows and files match
+/// etcd's byte for byte.
 pub fn push_go_string(out: &mut String, text: &str) {
     out.push('"');
     for symbol in text.chars() {

@@ -22,7 +22,7 @@ pub struct ConfState {
     pub voters: Vec<MemberId>,
     /// The learners.
     pub learners: Vec<MemberId>,
-    /// The voters of the old configuration, during a joint one.
+    /// During a joint configuration, the voters of the old configuration.
     pub voters_outgoing: Vec<MemberId>,
     /// The voters that become learners at the end of a joint configuration.
     pub learners_next: Vec<MemberId>,
@@ -39,7 +39,7 @@ pub struct Compactions {
     pub finished: Option<Revision>,
 }
 
-/// The raft index and term of the last entry that the data file covers, or zeros.
+/// Reads the raft index and term of the last entry applied to the data file. Returns zeros if there is none.
 pub fn consistent_index(rows: &impl Rows) -> Result<(LogIndex, Term), Error> {
     let number = |key: &'static [u8]| match rows.row(META, key)? {
         None => Ok(0),

@@ -1,8 +1,8 @@
-//! etcd's schema of the data file: the buckets, and the format of their rows. The rows of the bucket `key` are in
-//! [`crate::RevKey`] and [`crate::Record`]. docs/reference/files.md lists all of them.
+//! etcd's schema for the data file: its buckets and the format of their rows. The `key` bucket is covered separately by
+//! [`crate::RevKey`] and [`crate::Record`], and docs/reference/files.md describes all buckets.
 //!
-//! Functions that read accept any [`Rows`]: the [`Backend`] of a store, or a snapshot of a data file that no member
-//! has open. A row that etcd cannot have written is an [`Error::Corrupt`].
+//! The functions that read accept any [`Rows`], so they work both on the [`Backend`] of a running store and on a
+//! snapshot of an offline data file. A row that etcd could not have written is reported as [`Error::Corrupt`].
 
 mod cluster;
 mod json;

@@ -1,7 +1,8 @@
-//! The storage version: the release line whose schema a data file has, and migrations to other lines.
+//! The storage version, which says which etcd release line's schema a data file uses, and migrations between versions.
 //!
-//! The schemas of 3.5, 3.6 and 3.7 differ only in the row `meta/storageVersion`, which 3.5 does not have. The row is
-//! not replicated, and not hashed. etcd: server/storage/schema/{schema,migration}.go.
+//! Migrations are simple, because the schemas of 3.5, 3.6 and 3.7 differ only in the `meta/storageVersion` row, which
+//! 3.5 lacks. Each member maintains this row for itself, so it is neither replicated nor hashed. etcd:
+//! server/storage/schema/{schema,migration}.go.
 
 use api::version::{ReleaseLine, Version};
 use types::Term;
@@ -13,7 +14,7 @@ pub(crate) const STORAGE_VERSION: &[u8] = b"storageVersion";
 const V3_5: Version = Version::new(3, 5, 0);
 const V3_6: Version = Version::new(3, 6, 0);
 
-/// The error for an impossible migration. It has the text of etcd.
+/// The reason why a migration is impossible. The messages match etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnsupportedVersion {
     /// This release line has no migration from or to the version.
@@ -24,8 +25,10 @@ pub enum UnsupportedVersion {
     Major,
 }
 
-/// The storage version of a data file. A file without this row, but with a raft term, is from 3.5. `None` if both are
-/// missing: then the file is from 3.4 or older, or no entry was applied.
+/// Determines the storage version of a data file.
+///
+/// A file that has a raft term but no version row is from 3.5. If both are missing, this returns `None`, which means
+/// that the file is from 3.4 or older, or that no entry has been applied yet.
 pub fn storage_version(rows: &impl Rows) -> Result<Option<Version>, Error> {
     if let Some(stored) = stored_version(rows)? {
         return Ok(Some(stored));
@@ -34,7 +37,7 @@ pub fn storage_version(rows: &impl Rows) -> Result<Option<Version>, Error> {
     Ok((term != Term::ZERO).then_some(V3_5))
 }
 
-/// The row with the storage version, which 3.6 and later releases write.
+/// Reads the storage version row, which only 3.6 and later releases write.
 pub fn stored_version(rows: &impl Rows) -> Result<Option<Version>, Error> {
     super::version_row(rows, META, STORAGE_VERSION)
 }
@@ -44,8 +47,8 @@ pub fn put_storage_version(backend: &mut Backend, version: Version) {
     backend.put(META, STORAGE_VERSION, version.to_string().as_bytes());
 }
 
-/// The steps of a migration for a member of release line `line`. Each step is a version, and the last one is
-/// `target`. A member knows the steps up to its own version.
+/// Lists the versions that a migration from `current` passes through, ending with `target`. A member of release line
+/// `line` can only migrate between versions up to its own.
 pub fn migration(
     current: Version,
     target: Version,

@@ -1,5 +1,5 @@
-//! Shows how far long work is. Writes only to a terminal, and only to standard error, so the output of a command stays
-//! exact in a pipe.
+//! A progress line for long operations. It is drawn on standard error, and only if that is a terminal, so it never ends
+//! up in piped output.
 
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::Duration;
@@ -8,10 +8,10 @@ use indicatif::{MultiProgress, ProgressBar, ProgressState, ProgressStyle};
 
 use crate::text::{bytes, duration};
 
-/// Short work shows nothing.
+/// The delay before the progress line appears, so that quick operations show none.
 const FIRST_AFTER: Duration = Duration::from_millis(500);
 
-/// Draws on standard error. Unlike a bar that draws itself, it can take a bar off the screen and show it again later.
+/// We use a `MultiProgress` for a single bar because it can take the bar off the screen and show it again later.
 static SCREEN: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 static SHOWN: Mutex<Option<ProgressBar>> = Mutex::new(None);
 

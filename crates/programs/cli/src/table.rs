@@ -1,5 +1,5 @@
-//! The format `-w table`: borders, upper-case headers, and cells aligned to the right. On a terminal that is too narrow
-//! for the table, its rows become columns, or if that is still too wide, lists.
+//! The `-w table` format, with borders, upper-case headers and right-aligned cells. If the terminal is too narrow, the
+//! table is transposed, and if it still doesn't fit, each row is printed as a separate list.
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{Cell, CellAlignment, ContentLineStyle, LineStyle, Table, TableStyle};
@@ -38,7 +38,7 @@ fn without_borders(rows: impl IntoIterator<Item = Vec<String>>) -> String {
     table.trim_fmt()
 }
 
-/// The rows as columns if `width` is enough for them. Otherwise each row is a list, with an empty line in between.
+/// The layout for narrow terminals: the transposed table if it fits in `width`, otherwise one list per row.
 fn narrow(head: &[&str], rows: &[Vec<String>], width: usize) -> String {
     let turned = columns(head, rows);
     if turned.lines().all(|line| line.chars().count() <= width) {
@@ -51,7 +51,7 @@ fn narrow(head: &[&str], rows: &[Vec<String>], width: usize) -> String {
     lists.join("\n\n")
 }
 
-/// A line for each title, with the cells of all rows.
+/// Transposes the table, so that each line has a column title followed by that column's cells.
 fn columns(head: &[&str], rows: &[Vec<String>]) -> String {
     without_borders(head.iter().enumerate().map(|(at, name)| {
         let cells = rows.iter().map(|row| row[at].clone());

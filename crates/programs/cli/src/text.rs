@@ -34,7 +34,7 @@ pub(crate) fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
                     }
                     'u' => char::from_u32(number(4, 16)?)?,
                     'U' => char::from_u32(number(8, 16)?)?,
-                    // The characters from 7 on: BEL, BS, HT, LF, VT, FF, CR.
+                    // The escapes `\a` to `\r` stand for the consecutive ASCII codes 7 to 13.
                     _ => char::from(7 + u8::try_from("abtnvfr".find(escape)?).ok()?),
                 };
                 out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());

@@ -1,5 +1,6 @@
-//! `member replace`: exchanges a voter for a new member. The decisions are in `membership::plan`. The command keeps no
-//! state, so a second run continues the first.
+//! `member replace`, which replaces a voter with a new member. `membership::plan` decides each step from the current
+//! state of the cluster. The command stores no state of its own, so running it again resumes an interrupted
+//! replacement.
 
 use std::time::{Duration, Instant};
 
@@ -34,7 +35,7 @@ pub(crate) const REPLACE: Command = command(
     ),
 ]);
 
-/// The shortest time between two lines about waiting.
+/// The minimum time between two "waiting" messages.
 const REPORT_PAUSE: Duration = Duration::from_secs(2);
 
 pub(crate) async fn replace(context: &Context) -> Result<(), Failure> {
@@ -76,7 +77,7 @@ pub(crate) async fn replace(context: &Context) -> Result<(), Failure> {
 struct Run<'a> {
     context: &'a Context,
     admin: Admin,
-    /// Time limits count from here.
+    /// When the replacement last made progress. The `--wait` limit counts from here.
     last_change: Instant,
     /// The last reason for waiting that was printed, and when.
     reported: Option<(String, Instant)>,
@@ -149,7 +150,7 @@ impl Run<'_> {
         tokio::time::sleep(PAUSE).await;
     }
 
-    /// With `-w json`, standard output has only the result.
+    /// Prints a progress message. With `-w json` it goes to standard error, leaving standard output for the result.
     fn print(&self, line: &str) {
         match self.context.printer.format {
             Format::Json => note!("{line}"),

@@ -1,5 +1,5 @@
-//! The command `top`: the pages Traffic and Space of the console, for a terminal. It uses the console's API, so it works
-//! without a leader.
+//! The `top` command, a terminal version of the console's Traffic and Space pages. It uses the console's API, so it
+//! works even without a leader.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -113,7 +113,7 @@ pub(crate) async fn top(context: &Context) -> Result<(), Failure> {
     let mut session = Session::open(context).await?;
     let shown = show(&mut session, view, &columns).await;
     if !session.cookie.is_empty() {
-        // Otherwise the session ends after its idle time.
+        // Errors don't matter, because the session will expire anyway.
         let _ = session.call("sign-out", &json!({})).await;
     }
     shown
@@ -131,7 +131,8 @@ async fn show(session: &mut Session<'_>, view: &str, columns: &[Column]) -> Resu
         ),
     };
     let (interval, mut has_waited) = (parsed.duration("interval"), false);
-    // A store that keeps growing outdates each count, so any count that began after the first response will do.
+    // Accept any count that started after our first request. If the store keeps growing, every count is marked as
+    // outdated, and we would wait forever.
     let mut first_ms = None;
     let mut is_outdated = |response: &Value| {
         let first_ms = *first_ms.get_or_insert(response["at"].as_u64());
@@ -235,7 +236,7 @@ impl Session<'_> {
         if !page.is_ok() {
             let error = &response["error"];
             let text = format!("{} {}", plain(&error["message"]), plain(&error["detail"]));
-            // The user has given flags, so a position in the JSON of the request does not help.
+            // Drop the position in the request's JSON, which means nothing to a user who typed flags.
             let text = text.split(" at line ").next().unwrap_or_default();
             return Err(Failure::new(EXIT_ERROR, text.trim_end()));
         }
@@ -356,7 +357,7 @@ fn stages(value: &Value) -> String {
     list(value).iter().map(part).collect::<Vec<_>>().join(", ")
 }
 
-/// The time between two Unix milliseconds, in whole seconds.
+/// Formats the time between two Unix timestamps in milliseconds, rounded down to whole seconds.
 fn between(start: &Value, end: &Value) -> String {
     let [start, end] = [start, end].map(|time| time.as_u64().unwrap_or_default());
     text::duration(Duration::from_secs(end.saturating_sub(start) / 1000))

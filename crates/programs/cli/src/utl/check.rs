@@ -1,4 +1,6 @@
-//! The command `check`: reads all files of a stopped member, and says what is wrong and how to repair it. Changes nothing.
+//! The `check` command, which reads all files of a stopped member and reports what is wrong and how to repair it. It
+//! verifies the WAL, the snapshot files and the data file separately, and then checks that they belong together. It
+//! never changes a file. `doctor --offline` runs the same checks.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,13 +40,13 @@ pub(super) const REPAIR: &str =
 /// The result of a check. Each text is a sentence for the operator.
 #[derive(Default)]
 struct Report {
-    /// They keep the member from starting, or from serving the right data.
+    /// Problems that keep the member from starting, or from serving correct data.
     problems: Vec<String>,
-    /// Problems of intact files, for which replacing the member is the wrong remedy.
+    /// Reasons why Mainstay would refuse files that are intact. Replacing the member wouldn't help with these.
     refusals: Vec<String>,
-    /// They need no repair.
+    /// Observations that need no repair.
     notes: Vec<String>,
-    /// Names and values that the files contain.
+    /// Facts read from the files, such as the member ID and revision.
     facts: Vec<(&'static str, serde_json::Value)>,
 }
 
@@ -106,7 +108,7 @@ pub(crate) fn for_doctor(dir: &str, wal_dir: &str) -> Result<doctor::Files, Fail
 pub(crate) fn for_preflight(data_dir: &Path, wal_dir: &Path, joins: bool) -> doctor::Files {
     let (disk, mut files) = (RealDisk::shared(), doctor::Files::default());
     if !matches!(wal::exists(&*disk, wal_dir), Ok(false)) {
-        // A running member can change its WAL while we read it.
+        // Try twice, because a running member may change its WAL while we read it.
         let look = || v2_data(&*disk, &data_dir.join("member/snap"), wal_dir);
         let found = look().or_else(|_| look());
         files.refusals.extend(found.unwrap_or_else(|error| match error {
@@ -121,7 +123,8 @@ pub(crate) fn for_preflight(data_dir: &Path, wal_dir: &Path, joins: bool) -> doc
     files
 }
 
-/// Whether the member has stopped because a leader had another history. It leaves a marker file then.
+/// Whether the member left the marker file which says that it stopped because the leader's history diverged from its
+/// own.
 pub(crate) fn has_met_other_history(data_dir: &Path) -> bool {
     data_dir.join("member/other-history").exists()
 }
@@ -203,7 +206,7 @@ impl Report {
 /// Checks the files. An error means that no check was possible.
 fn examine(dir: &str, files: &Files) -> Result<Report, Failure> {
     let mut report = Report::default();
-    // A running member holds the lock of its data file. While this process holds it, no member can start.
+    // A running member holds the data file's lock, so taking it also keeps a member from starting during the check.
     let options = Options {
         read_only: true,
         ..Options::default()
@@ -224,7 +227,8 @@ fn examine(dir: &str, files: &Files) -> Result<Report, Failure> {
         },
         Ok(_) => {
             let db = files.db.display();
-            // A member has no snapshot record before its first entry, unless its WAL still begins there.
+            // If the WAL still has its initial snapshot record at index 0, it is complete and can recreate the data
+            // file.
             match wal::snapshot_record_before(&*files.disk, &files.wal_dir, LogIndex::ZERO) {
                 Ok(Some(_)) if wal::awaits_join(&*files.disk, &files.snap_dir.with_file_name("wal")) => {
                     report.problems.push(format!(
@@ -496,7 +500,7 @@ fn compare(
     }
 }
 
-/// Checks the pages of a data file from the leader.
+/// Checks the pages of a data file that was received from the leader as a snapshot.
 fn check_received(files: &Files, path: &Path) -> Result<(), String> {
     let options = bbolt::Options {
         read_only: true,
@@ -594,7 +598,7 @@ mod tests {
         let file = RawFile::open(&*files.disk, &files.db, Open::Write).unwrap();
         let (_, meta) = file.newest_meta().unwrap().unwrap();
         let is_wanted = |id: &u64| file.header(*id).is_ok_and(|header| header.kind == kind);
-        // Pages with low numbers are those of the new file, and free by now.
+        // Search from the end, because the low pages date from the file's creation and have been freed since.
         let id = (4..meta.high_water).rev().find(is_wanted).unwrap();
         let mut bytes = fs::read(&files.db).unwrap();
         bytes[id as usize * file.page_size() + 10] ^= 1;
@@ -700,7 +704,7 @@ mod tests {
     #[test]
     fn damage_of_the_wal_is_reported() {
         check(|files| cut(files, offset_of(files, 3)), "ends at entry 2");
-        // An interrupted write of an entry that the data file does not have.
+        // A torn write at the end of the WAL is fine, as long as the data file hasn't applied that entry.
         check(|files| cut(files, offset_of(files, 5) + 600), "");
         check(
             |files| fs::remove_dir_all(&files.wal_dir).unwrap(),

@@ -123,7 +123,8 @@ enum Plan {
     Schema(Failure),
 }
 
-/// The versions of all steps. Entries that the target version cannot read must be covered by the last snapshot.
+/// Returns the storage versions to step through. Refuses a downgrade if the WAL has entries after the last snapshot
+/// that the target version can't read.
 fn plan(disk: &dyn Disk, dir: &Path, current: Version, target: Version) -> Result<Vec<Version>, Plan> {
     let schema = |text: String| Plan::Schema(failed(text));
     let needed = oldest_reader(disk, &dir.join("member").join("wal")).map_err(Plan::Log)?;
@@ -150,7 +151,7 @@ fn oldest_reader(disk: &dyn Disk, dir: &Path) -> Result<Option<Version>, Failure
         let Record::Entry(entry) = located.record().map_err(|error| unreadable(&error))? else {
             continue;
         };
-        // An entry replaces all earlier entries from its index on.
+        // A rewritten entry truncates the log, so forget everything from its index on.
         needed.split_off(&entry.index);
         if entry.index > start {
             let kind = match entry.kind {
@@ -178,7 +179,7 @@ fn store(db: &Db, steps: &[Version]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Data files of 3.5 do not have a version.
+/// Stores the storage version, or deletes it for 3.5, whose data files don't record one.
 fn write(db: &Db, version: Version) -> Result<(), Failure> {
     let (bucket, key) = (schema::META.as_bytes(), Bytes::from_static(STORAGE_VERSION));
     let mut batch = Batch::new();

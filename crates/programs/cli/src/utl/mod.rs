@@ -1,4 +1,6 @@
-//! etcdutl: works on the files of a stopped member.
+//! `etcdutl`, which works directly on snapshots and on the files of a stopped member. This module has the command
+//! table, the small commands (`snapshot status`, `hashkv` and `defrag`) and the shared code for opening a data file.
+//! The larger commands are in the submodules.
 
 pub(crate) mod check;
 mod data_file;
@@ -133,7 +135,7 @@ pub(crate) fn run(program: &str, args: &[String]) -> Result<(), Failure> {
     execute(program, &TOOL.parse(program, args)?)
 }
 
-/// Runs a command, also one that `etcdctl` has parsed.
+/// Runs a parsed command. `etcdctl` also calls this, for the offline commands that it had in 3.5.
 pub(crate) fn execute(program: &str, parsed: &Parsed) -> Result<(), Failure> {
     let done = match parsed.command.path {
         ["snapshot", "status"] => status(parsed),
@@ -152,7 +154,7 @@ pub(crate) fn execute(program: &str, parsed: &Parsed) -> Result<(), Failure> {
     done.map_err(|failure| failure.with_help(program, &parsed.command))
 }
 
-/// Converts an error of the crates below. The text stays the same.
+/// Turns any error into a `Failure` with the same message.
 fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::new(EXIT_ERROR, error.to_string())
 }
@@ -250,7 +252,7 @@ fn exactly<const N: usize>(parsed: &Parsed) -> Result<&[String; N], Failure> {
     args.map_err(|_| failed(format!("accepts {N} arg(s), received {}", parsed.args.len())))
 }
 
-/// Checks that these flags are set. The names must be in ascending order.
+/// Fails unless all these flags are set. Pass the names sorted, since the error lists them in that order as etcd does.
 fn require(parsed: &Parsed, names: &[&str]) -> Result<(), Failure> {
     let missing = names.iter().filter(|name| !parsed.given(name));
     let missing: Vec<String> = missing.map(|name| format!("{name:?}")).collect();
@@ -374,8 +376,8 @@ fn defrag_dir(parsed: &Parsed, dir: &Path) -> Result<(), Failure> {
         return Err(failed(format!("stat {path}: no such file or directory")));
     }
     let db = open_waiting(parsed, &path, Options::default())?;
-    // The lock is held, so no member uses files with these names. If a killed run had left a copy, its rows would end
-    // up in the new one.
+    // Remove temporary files from a killed run, whose rows would otherwise end up in our copy. This is safe because we
+    // hold the lock, so no member is using them.
     wal::snapfile::remove_leftovers(&*disk, &snap_dir).map_err(failed)?;
     let start = Instant::now();
     let before = (db.size(), db.size_in_use());

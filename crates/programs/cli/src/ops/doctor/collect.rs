@@ -1,7 +1,8 @@
-//! Collects the facts about a running cluster. Changes nothing.
+//! Collects the facts about a running cluster for `doctor`, without changing anything.
 //!
-//! The command first contacts the endpoints and every URL that their member lists reveal, all at the same time, so that
-//! members that hang cost one timeout in total. It then reads the metrics a second time to see what is happening now.
+//! The first phase, the *sweep*, contacts the endpoints and every URL that their member lists reveal. It does so
+//! concurrently, so that several hanging members cost only one timeout. After an observation window, the second phase
+//! reads each member's metrics again, which lets the checks see what is happening right now.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,20 +24,22 @@ use crate::ctl::print::Format;
 use crate::ctl::{Context, within};
 use crate::{Cause, EXIT_ERROR, Failure};
 
-/// How long a member may take to respond, unless `--command-timeout` is given. An outage costs this time little more than twice.
+/// How long a member may take to respond, unless `--command-timeout` is given. During an outage, the whole command
+/// takes a little over twice this long.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long the installed member may take before its peers are contacted as well.
+/// How long to wait for the locally installed member before contacting its peers as well.
 const HEAD_START: Duration = Duration::from_millis(200);
-/// The time between the two readings during an outage. It is long enough for a running member's heartbeats to show.
+/// The observation window during an outage, when the operator is in a hurry. It is just long enough for a running
+/// member's heartbeats to show up in the metrics.
 const SHORT_WINDOW: Duration = Duration::from_secs(1);
-/// How often a URL is tried again while members are missing, in case it is a load balancer.
+/// How many times to retry a URL while some members haven't been found, in case it is a load balancer.
 const REPEATS: usize = 6;
-/// The same once the URL is known to be shared.
+/// The higher retry limit for a URL that is known to lead to several members.
 const SHARED_REPEATS: usize = 40;
-/// A longer member list is cut, because each member causes connections.
+/// Longer member lists are truncated, to bound the number of connections that a response can make us open.
 const MEMBERS_MAX: usize = 256;
 
-/// What the URLs have led to.
+/// The results of contacting all known URLs.
 #[derive(Default)]
 struct Sweep {
     contacts: Vec<Contact>,
@@ -45,7 +48,7 @@ struct Sweep {
     failures: BTreeMap<String, Failure>,
 }
 
-/// Also returns the settings that have led to the cluster.
+/// Collects the facts. Also returns the connection settings that reached the cluster.
 pub(super) async fn cluster(context: &Context) -> Result<(Context, Cluster), Failure> {
     let patience = match context.parsed.given("command-timeout") {
         true => context.timeout(),
@@ -61,8 +64,8 @@ pub(super) async fn cluster(context: &Context) -> Result<(Context, Cluster), Fai
     Ok((context, cluster))
 }
 
-/// Contacts the given endpoints, or else the installed member. If that member is down, its peers take its place,
-/// and it is returned too.
+/// Sweeps the given endpoints, or else those of the locally installed member. If the installed member is down, sweeps
+/// its peers instead, and also returns its installation.
 async fn find_cluster(
     context: &Context,
     start: Instant,
@@ -154,7 +157,8 @@ async fn examine(
         .members
         .iter()
         .all(|member| member.status.is_some() || member.name.is_empty());
-    // While members are missing, a silent endpoint probably belongs to one of them, and the findings cover it.
+    // Mention silent endpoints only if all members responded. Otherwise a silent endpoint probably belongs to a missing
+    // member, which the findings already report.
     for url in context.endpoints.iter().filter(|_| is_whole) {
         let is_advertised = cluster
             .members
@@ -174,7 +178,7 @@ async fn examine(
         true => context.parsed.duration("window"),
         false => SHORT_WINDOW,
     };
-    // The remaining requests share what is left of this time, so that several members that hang don't add up.
+    // All remaining requests share one deadline, so that the timeouts of hanging members don't add up.
     let deadline = start + window.saturating_sub(SHORT_WINDOW) + patience * 2;
     let limited = |wanted: Duration| {
         wanted
@@ -190,7 +194,8 @@ async fn examine(
     let observations = join_all(observed).await;
     let has_quorum = observations.iter().any(|seen| seen.has_quorum);
     for (contact, seen) in contacts.iter().zip(&observations) {
-        // Raft guarantees that this index covers every status, because the linearizable read came after all of them.
+        // We read this commit index after a linearizable read that followed all status requests, so Raft guarantees
+        // that it is at least as high as any commit index in those statuses.
         let commit = seen
             .after
             .as_ref()
@@ -221,7 +226,7 @@ async fn examine(
         .find(|(contact, seen)| seen.has_quorum && contact.client.is_some());
     if let Some((contact, _)) = usable {
         let asked = within(limited(patience), ask_cluster(context, contact, &mut cluster)).await;
-        // A member's own obstacle already explains a missing login.
+        // Don't report a failed login twice: the member's own obstacle already explains it.
         if let Some(failure) = asked.err().filter(|_| contact.obstacle.is_none()) {
             cluster.obstacles.push(format!(
                 "The alarms or leases were not checked: {}.",
@@ -254,11 +259,11 @@ async fn examine(
     Ok(cluster)
 }
 
-/// Reads what even a member of etcd reveals about its certificate and settings.
+/// Reads a member's certificate expiry and, if it runs etcd, its unsafe flags. Neither needs Mainstay's own API.
 async fn ask_pages(context: &Context, member: &mut Member, sweep: &Sweep, limit: Duration) {
     let advertised = context.config(member.client_urls.clone());
     let switches = async {
-        // The page doesn't say whose it is, so a URL that leads to several members is of no use.
+        // The page doesn't identify its member, so use only URLs that have led to this member and no other.
         let own = sweep
             .responders
             .iter()
@@ -279,10 +284,11 @@ async fn ask_pages(context: &Context, member: &mut Member, sweep: &Sweep, limit:
 }
 
 impl Sweep {
-    /// `began` is when the command began to contact members, which may be before this sweep.
+    /// Contacts the endpoints and all URLs that they reveal. Deadlines are capped relative to `began`, the time when
+    /// the command first contacted a member, which may have been in an earlier sweep.
     async fn run(context: &Context, began: Instant, patience: Duration) -> Sweep {
         let (mut sweep, start) = (Sweep::default(), Instant::now());
-        // The members of which everything is known, so that further URLs only have to be identified.
+        // Members whose facts we already have. If another URL leads to such a member, we only record its ID.
         let complete = &RefCell::new(BTreeSet::new());
         let visit = |url: String, deadline: Instant| async move {
             let deadline = deadline.min(began + patience * 3 / 2);
@@ -349,7 +355,7 @@ impl Sweep {
         sweep
     }
 
-    /// The cluster that the endpoints lead to. `None` if they serve only HTTP, which doesn't tell.
+    /// The ID of the cluster behind the endpoints, or `None` if they serve only HTTP, which doesn't reveal it.
     fn cluster_id(&mut self, context: &Context) -> Result<Option<u64>, Failure> {
         let is_given = |contact: &&Contact| {
             context.endpoints.iter().any(|url| {
@@ -364,7 +370,8 @@ impl Sweep {
                 "first start the stopped members, or give the client URLs of all members in --endpoints",
             ));
         }
-        // A report about one of them would hide that a cluster has split, as it does after restores with different settings.
+        // Fail if the endpoints lead to two clusters that both have a leader, as happens after restoring members with
+        // different settings. A report on just one cluster would hide the split.
         let led = given
             .iter()
             .filter(|contact| contact.status.as_ref().is_some_and(|status| status.leader != 0));
@@ -386,7 +393,7 @@ impl Sweep {
         }
     }
 
-    /// The error if no member has responded. `tip` is for the case that no failure has a better one.
+    /// Builds the error for when no member has responded. `tip` is the fallback if no failure has a tip of its own.
     fn failure(&mut self, tip: &str) -> Failure {
         let mut failures: Vec<Failure> = std::mem::take(&mut self.failures).into_values().collect();
         if let Some(at) = failures
@@ -406,7 +413,7 @@ impl Sweep {
         .with_tip(tip)
     }
 
-    /// Why the member's advertised URLs have not led to it.
+    /// Explains why the member couldn't be reached at its advertised URLs.
     fn error_of(&self, member: &Member, foreign: &[Contact]) -> String {
         let error = member.client_urls.iter().find_map(|url| {
             if let Some(id) = foreign.iter().find(|contact| contact.url == *url).and_then(|contact| contact.cluster_id) {
@@ -438,7 +445,8 @@ fn members_of(contact: &Contact) -> &[Listed] {
         .map_or(&contact.members, |facts| &facts.members)
 }
 
-/// The member list of the most current member. If none shows its list, the IDs in the metrics take the place of names.
+/// Builds the cluster from the member list of the most up-to-date member. If no member reveals its list, falls back to
+/// the member IDs found in the metrics.
 fn listed(contacts: &[Contact]) -> Cluster {
     let newest = contacts
         .iter()
@@ -486,7 +494,7 @@ fn listed(contacts: &[Contact]) -> Cluster {
     cluster
 }
 
-/// The second look at a member.
+/// The second reading of a member, taken at the end of the observation window.
 struct Observation {
     /// Whether a linearizable read has succeeded just before `after` was read.
     has_quorum: bool,
@@ -518,7 +526,7 @@ async fn observe(
             Ok(_) => true,
             // The URL may serve only HTTP, and the health page needs no login.
             Err(_) if pages::has_quorum(context, &config).await => true,
-            // Permissions are checked after the read has been confirmed.
+            // A permission error also proves a quorum, because permissions are checked after the read is confirmed.
             Err(failure) => reach::is_refusal(&failure),
         }
     };
@@ -529,7 +537,8 @@ async fn observe(
     }
 }
 
-/// A member may have several contacts, such as its gRPC port and its HTTP port. The one with the most facts counts.
+/// Copies a contact's facts into its member. A member may have been reached in several ways, such as on its gRPC and
+/// HTTP ports, in which case the contact with the most facts wins.
 fn add_facts(member: &mut Member, contact: &Contact, seen: &Observation) {
     let host = contact.facts.as_ref().and_then(|facts| facts.host.clone());
     let metrics = contact.metrics.clone().zip(seen.after.as_ref().ok().cloned());
@@ -542,7 +551,7 @@ fn add_facts(member: &mut Member, contact: &Contact, seen: &Observation) {
             "it stopped responding during the checks: {}",
             failure.text
         )),
-        // The gRPC port of this member has responded elsewhere.
+        // This is only an HTTP port, but that's no obstacle, since the member's gRPC port answered at another URL.
         (Some(_), Ok(after))
             if !after.is_mainstay()
                 && contact.cluster_id.is_none()
@@ -555,7 +564,7 @@ fn add_facts(member: &mut Member, contact: &Contact, seen: &Observation) {
     (member.host, member.metrics) = (host, metrics.map(|(before, after)| Window { before, after }));
 }
 
-/// Tells the members that are down from those that only the operator can't reach.
+/// Decides, for each member that didn't respond, whether it is down or merely unreachable from this machine.
 fn judge_silent_members(cluster: &mut Cluster, sweep: &Sweep, contacts: &[Contact], has_quorum: bool) {
     let windows: Vec<Window> = cluster
         .members
@@ -581,8 +590,8 @@ fn judge_silent_members(cluster: &mut Cluster, sweep: &Sweep, contacts: &[Contac
         let is_heard = windows
             .iter()
             .any(|window| window.after.received_from(id) > window.before.received_from(id));
-        // The connections of a frozen process stay open for a while. Followers don't talk to each other, so only the
-        // leader's silence counts against it.
+        // An open peer connection isn't enough, because a frozen process keeps its connections for a while. But
+        // followers don't talk to each other, so silence only counts if we can see the leader's metrics.
         member.is_connected =
             is_active && (is_heard || !sweep.has_timed_out(member) || (has_quorum && !sees_leader));
         if member.is_connected && !member.name.is_empty() {
@@ -625,7 +634,7 @@ async fn compare_data(context: &Context, contacts: &mut [Contact], cluster: &mut
         .voters()
         .filter_map(|member| Some(member.status.as_ref()?.header.as_ref()?.revision));
     let Some(revision) = revisions.min() else { return };
-    // One after the other, because etcd accepts no writes in the meantime.
+    // Hash one member at a time, because etcd accepts no writes while it computes a hash.
     for member in cluster.members.iter_mut().filter(|member| !member.is_learner) {
         let own = contacts.iter_mut().filter(|contact| contact.id == member.id);
         let Some(contact) = own.max_by_key(|contact| contact.cluster_id) else {

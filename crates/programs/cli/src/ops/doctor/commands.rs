@@ -1,4 +1,4 @@
-//! Turns the commands in findings into ones that work in the shell from which `doctor` was run.
+//! Adapts the commands that findings suggest, so that the operator can paste them into the shell that ran `doctor`.
 
 use client::Identity;
 use installation::quote;
@@ -48,7 +48,8 @@ pub(super) fn complete(context: &Context, command: &str) -> String {
             continue;
         }
         let value = quote(&value);
-        // A flag is refused while its variable is set, and a variable may have been set for this one command only.
+        // If the setting came from a variable, repeat the variable. A flag would conflict with it, and we can't omit
+        // it, since it may have been set for this one command only.
         let variable = format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"));
         match is_set(&variable) {
             true => variables += &format!("{variable}={value} "),
@@ -56,7 +57,7 @@ pub(super) fn complete(context: &Context, command: &str) -> String {
         }
     }
     match &context.identity {
-        // The variable may hold the password too, so it is kept if it is still set.
+        // The variable may also contain the password, so let the shell reuse it if it is still set.
         Some(Identity::User(name, _)) if is_set("ETCDCTL_USER") => {
             variables += &format!("ETCDCTL_USER=${{ETCDCTL_USER:-{}}} ", quote(name))
         }

@@ -1,4 +1,4 @@
-//! Fills in what the operator has left out from the member that is installed on this machine.
+//! Supplies the connection settings that the operator left out, using the member installed on this machine.
 
 use config::Config;
 use doctor::Cluster;
@@ -11,7 +11,7 @@ use super::preflight;
 use crate::ctl::Context;
 use crate::{EXIT_ERROR, Failure};
 
-/// The installed member, if there is one. Says where its settings were found.
+/// Finds the member installed on this machine, if any, and tells the operator where its settings came from.
 pub(super) fn find() -> Result<Option<Installation>, Failure> {
     match installation::find(&Search::new(&[], doctor_host::default_host)) {
         Ok(member) => {
@@ -59,7 +59,8 @@ pub(super) fn reaching(context: &Context, config: &Config) -> Context {
     else {
         return context;
     };
-    // The advertised URL may lead to a service or exist only in a container network. The first scheme decides for all.
+    // Add the loopback listeners too, because an advertised URL may point to a service or exist only inside a container
+    // network. Only URLs with the same scheme as the first advertised URL are used.
     let loopback = config
         .listen_client_urls
         .iter()
@@ -80,14 +81,14 @@ pub(super) fn reaching(context: &Context, config: &Config) -> Context {
     }
     if scheme.is_tls() && !has_tls_flags {
         context.security.info = config.join.tls(&config.client_tls, &config.peer_tls);
-        // Nobody can verify a certificate that the member has made for itself.
+        // With `--auto-tls` the certificate is self-signed, so it can't be verified.
         context.security.info.insecure_skip_verify = config.client_auto_tls && config.client_tls.is_empty();
     }
     context
 }
 
-/// The client URLs of the other members, for when the installed one doesn't respond. Its data file names them, but a
-/// member that hangs keeps that file locked, and a lost disk has none. The peers in `--initial-cluster` are asked then.
+/// Finds the other members' client URLs, for when the installed member doesn't respond. They normally come from its
+/// data file. If that file is lost, or locked by a hanging member, we ask the peers in `--initial-cluster`.
 pub(super) async fn other_endpoints(context: &Context, config: &Config) -> Vec<String> {
     let rows = preflight::data_file(config).and_then(|db| mvcc::schema::members(&db.snapshot()).ok());
     let mut members: Vec<Member> = rows.into_iter().flatten().map(Member::from_row).collect();
@@ -122,8 +123,8 @@ pub(super) async fn other_endpoints(context: &Context, config: &Config) -> Vec<S
     urls
 }
 
-/// Reports an installed member that doesn't respond and that its peers no longer list, as after a recovery or a removal.
-/// No check would miss it, because the checks go by the member list.
+/// Reports an installed member that is down and no longer in the cluster's member list, as after a recovery or removal.
+/// The checks wouldn't notice it, because they only look at listed members.
 pub(super) fn note_if_unlisted(cluster: &mut Cluster, installed: &Installation) {
     let config = &installed.config;
     let has_list = cluster.members.iter().any(|member| !member.peer_urls.is_empty());
@@ -136,13 +137,14 @@ pub(super) fn note_if_unlisted(cluster: &mut Cluster, installed: &Installation) 
     }
 }
 
-/// A member that has never started in this cluster has no name there, so its peer URLs count too.
+/// Whether `member` is the installed member. Also compares peer URLs, since a member has no name until it first starts.
 fn is_installed(member: &doctor::Member, config: &Config) -> bool {
     let mut own = config.initial_advertise_peer_urls.iter();
     member.name == config.name || own.any(|url| member.peer_urls.contains(&url.to_string()))
 }
 
-/// Marks the installed member if it has stopped because the others have lost their data. They can't know that themselves.
+/// Marks the installed member if it stopped itself because the other members have lost data that it still has. Only its
+/// local marker file reveals this.
 pub(super) fn note_other_history(cluster: &mut Cluster) {
     let mut stopped = cluster
         .members

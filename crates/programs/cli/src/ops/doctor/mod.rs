@@ -1,4 +1,8 @@
-//! The command `doctor`: collects facts about all members, and prints the problems that they show.
+//! The `doctor` command, which diagnoses a cluster and suggests fixes.
+//!
+//! The checks themselves are in the `doctor` crate. This module gathers the facts that they examine, and prints the
+//! findings. `collect` gathers facts from a running cluster with the help of `reach` and `pages`, `preflight` tries out
+//! a member's settings before it starts, and `--offline` uses `utl::check` on a stopped member's files.
 
 mod bundle;
 mod collect;
@@ -60,7 +64,7 @@ pub(crate) const DOCTOR: Command = command(
     text_flag("wal-dir", "With --offline, the member's WAL directory if it has a separate one"),
 ]);
 
-/// There are findings of the severity in `--fail-on`.
+/// The exit code when a finding is at least as severe as `--fail-on`.
 const EXIT_FINDINGS: u8 = 7;
 
 /// How the user selects each scope.
@@ -107,7 +111,7 @@ pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
         _ => print(&cluster, &report, scope),
     }
     if parsed.given("bundle") {
-        // The printed report may name key prefixes and the user, which a bundle must not.
+        // Build a separate report for the bundle, because the printed report may name key prefixes and the user.
         cluster.space = None;
         bundle::write(
             Path::new(parsed.text("bundle")),
@@ -237,7 +241,7 @@ fn print(cluster: &Cluster, report: &Report, scope: Scope) {
             Vec::from_iter(checks).join(", ")
         );
     }
-    // This line stays even if the operator has accepted the gap.
+    // Always list the members that weren't fully checked, even if the operator has chosen to ignore that finding.
     let unchecked = cluster
         .members
         .iter()

@@ -13,12 +13,12 @@ use types::{LogIndex, MemberId};
 use crate::Failure;
 use crate::ctl::{Context, within};
 
-/// The `Date` header has whole seconds. This many readings within a second show when it changes.
+/// The `Date` header has a resolution of one second, so we read it this many times to find when it ticks over.
 const CLOCK_READINGS: u32 = 10;
 
-/// `None` without TLS.
+/// Reads when the server's certificate expires, or returns `None` if the endpoint doesn't use TLS.
 pub(super) async fn certificate(context: &Context, config: &Config) -> Result<Option<Certificate>, Failure> {
-    // For an endpoint without a scheme, the setting below would turn TLS on.
+    // Check for TLS first, because `insecure_skip_verify` below would turn it on for an endpoint without a scheme.
     if config
         .security
         .for_endpoints(&config.endpoints, "http/1.1")?
@@ -26,7 +26,7 @@ pub(super) async fn certificate(context: &Context, config: &Config) -> Result<Op
     {
         return Ok(None);
     }
-    // A handshake that checks the certificate fails if it has expired. This connection sends nothing.
+    // Skip verification, since it would fail for an expired certificate. This is safe because we send nothing.
     let mut unchecked = config.clone();
     unchecked.security.info.insecure_skip_verify = true;
     let connection = within(context.timeout(), async { Ok(client::open(&unchecked).await?) }).await?;
@@ -53,8 +53,9 @@ pub(crate) async fn has_quorum(context: &Context, config: &Config) -> bool {
     page.is_ok_and(|page| page.is_ok())
 }
 
-/// The commit index of the leader among these members. It includes all entries that were committed before the call: the
-/// linearizable read fails on a deposed leader, and waits for the first commit of a new one.
+/// Returns the commit index of the leader, if it is among these members. The index covers everything committed before
+/// this call, because the preceding linearizable read fails on a deposed leader and waits for a new leader's first
+/// commit.
 pub(crate) async fn leader_commit(context: &Context, members: Vec<Config>) -> Option<LogIndex> {
     let asked = members.into_iter().map(|config| async move {
         if !has_quorum(context, &config).await {
@@ -65,7 +66,7 @@ pub(crate) async fn leader_commit(context: &Context, members: Vec<Config>) -> Op
     join_all(asked).await.into_iter().flatten().max()
 }
 
-/// Measures the clock of a server. `None` if it sends no date, or if a clock was set during the measurement.
+/// Measures a server's clock offset. Returns `None` if it sends no date, or if a clock jumped during the measurement.
 pub(super) async fn clock(context: &Context, config: &Config) -> Result<Option<ClockOffset>, Failure> {
     const SECOND: Duration = Duration::from_secs(1);
     let mut known: Option<ClockOffset> = None;
@@ -89,15 +90,15 @@ async fn metrics(context: &Context, config: &Config) -> Result<Metrics, Failure>
     .await
 }
 
-/// `None` for a member of etcd.
+/// Fetches the facts from the member's `/doctor` page. Returns `None` if that fails, as it does for etcd.
 pub(super) async fn facts(context: &Context, config: &Config) -> Option<PageFacts> {
     let page = fetch(context, config, "/doctor").await.ok()?;
     let mut page: serde_json::Value = serde_json::from_str(&page.body).ok()?;
     serde_json::from_value(page.get_mut("facts")?.take()).ok()
 }
 
-/// The unsafe switches on the command line of a member of etcd, which it publishes with Go's other debugging variables.
-/// The rest of the command line may hold secrets, and is dropped.
+/// Extracts the safety-related flags from an etcd member's command line, which Go publishes at `/debug/vars`. The rest
+/// of the command line is discarded, because it may contain secrets.
 pub(super) async fn switches(context: &Context, config: &Config) -> Option<BTreeMap<String, String>> {
     let page: serde_json::Value =
         serde_json::from_str(&fetch(context, config, "/debug/vars").await.ok()?.body).ok()?;

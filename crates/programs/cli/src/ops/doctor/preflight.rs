@@ -1,5 +1,7 @@
-//! `doctor --preflight`: tries out the settings of a member on this machine. It creates no directory, and writes only a temporary
-//! file to the WAL disk and to the bucket. The member may still be running, as it is before etcd is replaced.
+//! `doctor --preflight`, which tries out a member's settings on this machine before the member is started with them.
+//!
+//! It has to be harmless, because the member may still be running, for example just before etcd is replaced with
+//! Mainstay. So it creates no directories, and writes only a temporary file to the WAL disk and to the backup bucket.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -20,16 +22,16 @@ use crate::ctl::Context;
 use crate::progress::Progress;
 use crate::{EXIT_ERROR, Failure};
 
-/// The size and the number of the writes in the `fio` test that is usual for etcd: 22 MiB in all.
+/// The size and number of writes in the usual `fio` disk benchmark for etcd, 22 MiB in total.
 const WRITE_BYTES: usize = 2300;
 const WRITES: usize = 10_000;
-/// The test of a slow disk ends early.
+/// Time limit for the disk test, so that a slow disk doesn't keep the operator waiting.
 const DISK_TEST_MAX: Duration = Duration::from_secs(5);
-/// The name is fixed, so that the next run removes the file of an interrupted one.
+/// The disk test's file. Its name is fixed so that the next run can clean up after an interrupted run.
 const TEST_FILE: &str = ".mainstay-preflight";
 
-/// Collects the facts. The first member is the one on this machine. The others have only a name and a clock. Also
-/// returns the settings with which printed commands reach the member.
+/// Collects the facts for the preflight checks. The first member in the result is the local one, and its peers have
+/// only a name and a clock offset. Also returns the connection settings for the suggested commands.
 pub(super) async fn collect(context: &Context) -> Result<(Context, Cluster), Failure> {
     let installed = match context.args() {
         [] => super::installed::find()?,
@@ -50,7 +52,8 @@ pub(super) async fn collect(context: &Context) -> Result<(Context, Cluster), Fai
         Some(_) => running_versions(context, &config).await,
         None => None,
     };
-    // A process that doesn't tell its release can't be vouched for, so its ports and files are reported as being in use.
+    // Accept the running process as this member's predecessor only if it reports its version. Otherwise its ports and
+    // files are reported as being in use.
     let predecessor = process.filter(|_| running.is_some());
     let (release, cluster_version) = match running {
         Some((release, cluster_version)) => (Some(release), cluster_version),
@@ -85,7 +88,7 @@ pub(super) async fn collect(context: &Context) -> Result<(Context, Cluster), Fai
     let urls = advertised.chain(listed.iter().map(|(_, url)| url)).filter(is_tcp);
     let unresolved = urls.filter_map(|url| Some((url.to_string(), addresses(url).err()?.to_string())));
     found.unresolved_urls = BTreeSet::from_iter(unresolved).into_iter().collect();
-    // A bucket has a runtime of its own, which cannot run on this thread.
+    // Bucket access blocks on its own Tokio runtime, which isn't allowed on this runtime's thread.
     let backups = std::thread::scope(|scope| scope.spawn(|| try_backups(&config)).join());
     let backups = backups.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     found
@@ -171,7 +174,8 @@ pub(super) fn data_file(config: &Config) -> Option<bbolt::Db> {
     .ok()
 }
 
-/// The process that still runs this member. One that has the data directory but not the peer port is another member.
+/// The process that is currently running this member. It must hold both the data file and the peer port, because a
+/// process with only the data file is a different member.
 fn predecessor(config: &Config) -> Option<String> {
     let is_taken = |url| bind(url).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
     let has_port = config.listen_peer_urls.iter().filter(is_tcp).any(is_taken);
@@ -302,7 +306,7 @@ fn try_listeners(config: &Config, is_running: bool) -> Vec<(String, String)> {
 }
 
 fn bind(url: &Url) -> io::Result<TcpListener> {
-    // The server uses only IPv4 for this name.
+    // The server binds `localhost` to IPv4 only, so do the same.
     TcpListener::bind(url.address().replace("localhost", "127.0.0.1"))
 }
 
@@ -365,7 +369,8 @@ fn try_backups(config: &Config) -> Result<Vec<String>, backup::Error> {
         .collect())
 }
 
-/// Checks the permissions, and then tests the WAL disk. The test would slow down a running member, so it is left out in that case.
+/// Checks directory permissions, and then benchmarks the WAL disk. The benchmark is skipped while the member is
+/// running, because it would slow the member down.
 fn try_directories(config: &Config, found: &mut Preflight) {
     let failed = &mut found.unusable_directories;
     let data_file = config.data_dir.join("member/snap/db");
@@ -393,11 +398,12 @@ fn try_directories(config: &Config, found: &mut Preflight) {
     }
 }
 
-/// Returns the 99th percentile. The file keeps its name during the test, because some file systems do not sync a deleted file.
+/// Measures the 99th percentile of `fdatasync` latency. The file isn't unlinked until afterwards, because some file
+/// systems skip syncing a deleted file.
 fn time_syncs(path: &Path) -> io::Result<Duration> {
     let total = (WRITES * WRITE_BYTES) as u64;
     let mut file = File::create_new(path)?;
-    // WAL segments are preallocated, too, where the file system can do that.
+    // Preallocate the file where possible, as the member does with WAL segments.
     let _ = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, total);
     let mut progress = Progress::of_bytes("testing the disk", total);
     let (start, mut times, mut bytes) = (Instant::now(), Vec::new(), [0; WRITE_BYTES]);

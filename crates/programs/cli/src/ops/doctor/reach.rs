@@ -1,5 +1,5 @@
-//! Finds out who responds at a URL. Published ports, load balancers and stale addresses all break the link between a
-//! member and the URL that it advertises, so every fact is filed under the member ID that came with it.
+//! Contacts one URL and finds out which member answers there. With port mappings, load balancers and stale addresses,
+//! that may not be the member that advertises the URL, so every fact is filed under the member ID that came with it.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -36,15 +36,16 @@ pub(super) struct Contact {
     pub facts: Option<PageFacts>,
     pub metrics: Option<Metrics>,
     pub clock: Option<ClockOffset>,
-    /// Why some facts are missing, as the end of a sentence.
+    /// Why some facts are missing, phrased to complete a sentence.
     pub obstacle: Option<String>,
     pub client: Option<Client>,
     token: Option<String>,
-    /// Whether the member has [`EXAMINE_METHOD`].
+    /// Whether the member supports [`EXAMINE_METHOD`].
     has_call: bool,
 }
 
-/// Asks whoever responds at `url`. If `is_known` accepts the member's ID, the contact has nothing but its IDs.
+/// Gathers facts from whichever member answers at `url`. If `is_known` returns true for its member ID, stops after
+/// identifying it.
 pub(super) async fn contact(
     context: &Context,
     url: &str,
@@ -89,7 +90,7 @@ impl Contact {
         is_known: impl Fn(MemberId) -> bool,
     ) -> Result<(), Failure> {
         let mut config = context.config(vec![self.url.clone()]);
-        // A login would hang without a quorum, and the deadline covers the connection attempt.
+        // Don't log in, which would hang without a quorum. We need no dial timeout, since `deadline` covers that.
         (config.identity, config.dial_timeout) = (None, Duration::ZERO);
         let mut failure = None;
         match Client::connect(&config, None).await.map_err(Failure::from) {
@@ -182,7 +183,7 @@ impl Contact {
         Ok(())
     }
 
-    /// Uses the requests that etcd and Mainstay 1.0 have.
+    /// Gathers facts through etcd's standard API, for members that run etcd or Mainstay 1.0.
     async fn ask_as_etcd(&mut self, context: &Context, deadline: Instant) -> Result<(), Failure> {
         let mut login_failure = None;
         match &context.identity {
@@ -192,7 +193,7 @@ impl Contact {
                     name: name.clone(),
                     password: password.clone(),
                 };
-                // Half of the time is left for the requests that may work without a login.
+                // Give the login only half of the remaining time, to leave some for requests that may work without it.
                 let now = Instant::now();
                 let login = self.ask::<pb::AuthenticateResponse>("Auth/Authenticate", &request, true);
                 match timeout_at(now + (deadline - now) / 2, login).await {
@@ -293,7 +294,8 @@ impl Contact {
         )
     }
 
-    /// Logs in for the requests that only etcd's API offers. The call of `doctor` needs no token, so there may be none yet.
+    /// Logs in before using etcd's standard API. We may not have a token yet, because [`EXAMINE_METHOD`] doesn't need
+    /// one.
     pub(super) async fn log_in(&mut self, context: &Context) {
         match &context.identity {
             Some(Identity::User(name, password)) if self.token.is_none() => {

@@ -1,4 +1,5 @@
-//! The texts of `recover`, and its question. With `-w json`, the texts go to standard error.
+//! Everything that `recover` tells the operator, and its confirmation prompt. With `-w json`, this text goes to
+//! standard error, so that standard output carries only the JSON result.
 
 use std::fmt::Display;
 use std::io::stdin;
@@ -103,7 +104,7 @@ impl Recovery<'_> {
 
     pub(super) fn show_observations(&self) {
         let (seen, sources) = (&self.seen, &self.sources);
-        // An expired certificate or a full disk here is often the reason why the other members have stopped, too.
+        // Check this machine too: an expired certificate or full disk here often explains why the others stopped.
         let host = Some(doctor_host::of_settings(&self.config));
         let members = vec![doctor::Member {
             name: self.config.name.clone(),
@@ -159,7 +160,7 @@ impl Recovery<'_> {
         self.show("");
     }
 
-    /// Returns the plan as JSON.
+    /// Prints the plan, and returns it as JSON for the final report.
     pub(super) fn show_plan(&self, plan: &Plan) -> Value {
         let (old, others) = (
             format!("{:x}", plan.cluster_id),
@@ -237,7 +238,7 @@ impl Recovery<'_> {
         json!({"cluster_id": old, "source": source, "gone": plan.others, "successors": plan.successors})
     }
 
-    /// What the damage of the WAL costs.
+    /// Describes which writes are lost because of the damaged WAL.
     fn loss(&self, remains: &Remains) -> String {
         let archived = self.sources.newest.map(|newest| newest.index).unwrap_or_default();
         let (reached, end) = (remains.reached, remains.end.max(archived));
@@ -257,8 +258,8 @@ impl Recovery<'_> {
         }
     }
 
-    /// Repeats the last words of an earlier run, which may have been killed before it could print them. A cluster is in
-    /// term 1 only until its first start.
+    /// If an earlier recovery has finished but its cluster hasn't started yet, prints the next steps again, since that
+    /// run may have been killed before printing them. We recognize such a cluster because it is still in term 1.
     pub(super) fn show_finished_recovery(&self) {
         let local = &self.seen.local;
         let is_new = matches!(&local.files, Files::Intact(survivor) if survivor.last().1 == Term(1));
@@ -429,7 +430,7 @@ impl Recovery<'_> {
     }
 }
 
-/// Reads the store as a starting member does, and returns the advice for the clients whose keys it has.
+/// Opens the store as a starting member would, and returns advice for the well-known clients whose keys it contains.
 pub(super) fn advice_for_clients(db: &Db) -> Result<Vec<&'static str>, Failure> {
     let (store, _) = Store::open(db.clone(), StoreOptions::default()).map_err(failed)?;
     let has = |prefix: &[u8]| {

@@ -99,11 +99,12 @@ struct Recovery<'a> {
     /// The locked data directory, once it exists. The lock keeps out other runs of this command.
     lock: Option<File>,
     seen: Situation,
-    /// The member IDs of other clusters that respond at a URL of the old one, or of a successor that the target records.
+    /// Member IDs of successor clusters: other clusters that answer at the old cluster's URLs, or that the backup
+    /// target records as having been recovered from it.
     successor_members: Vec<MemberId>,
     /// The client URLs in the member lists of all peers that respond.
     listed_urls: Vec<String>,
-    /// Whether the member's own cluster runs, and its member list lacks this member.
+    /// Whether this member's cluster is running but no longer lists it.
     is_unlisted: bool,
     sources: Sources,
 }
@@ -190,7 +191,7 @@ impl Recovery<'_> {
     }
 
     fn plan(&mut self) -> Result<Plan, Failure> {
-        // A running cluster is noticed before any download.
+        // Probe first, so that we notice a running cluster before downloading anything.
         self.probe();
         self.seen
             .check_stopped()
@@ -200,7 +201,8 @@ impl Recovery<'_> {
         self.seen.plan().map_err(|refusal| self.refuse(refusal))
     }
 
-    /// Records the new cluster in the target, and commits the exchange if the plan still holds.
+    /// Records the new cluster in the backup target as the successor, and commits the file swap if the plan still
+    /// holds.
     fn commit_as(&mut self, successor: &Successor, plan: &Plan) -> Result<(), Failure> {
         if let Some(archive) = &self.sources.archive
             && let Err(error) = archive.add_successor(successor)
@@ -216,7 +218,7 @@ impl Recovery<'_> {
         committed
     }
 
-    /// Repeats the observations. Members may have returned during the question or the copy.
+    /// Checks that the plan still holds, because members may have come back while we were prompting or copying.
     fn check_again(&mut self, new_id: u64, plan: &Plan) -> Result<(), Failure> {
         self.check_target_again(new_id)?;
         self.seen.probes.clear();
@@ -291,7 +293,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// The URLs in `--join`, or else those in the member's settings, or else those of the other members that are known.
+    /// The URLs to join: from `--join`, or else from the member's settings, or else those of the other known members.
     fn urls_to_join(&mut self) -> Result<String, Failure> {
         if let Some(urls) = self.configured_urls_to_join() {
             return Ok(urls);
@@ -332,8 +334,8 @@ impl Recovery<'_> {
             .find(|urls| !urls.is_empty())
     }
 
-    /// The cluster of the local files may run only if this member is repaired from it. `joined` is the response of the
-    /// URL in `--join`.
+    /// Checks that it is safe to discard the local files and join the cluster that responded with `joined`. If the
+    /// member's old cluster is still running, that is the only cluster it may join.
     fn check_old_cluster(&self, joined: &Response) -> Result<(), Failure> {
         let seen = &self.seen;
         let id = format!("{:x}", seen.cluster_id.unwrap_or_default());
@@ -357,7 +359,8 @@ impl Recovery<'_> {
             }
             return Ok(());
         }
-        // Valid files can have wrong rows, as after the alarm CORRUPT. Those of a removed member can never start again.
+        // Intact files may still hold wrong data, as after a CORRUPT alarm, so the operator can confirm replacing them.
+        // A removed member needs no confirmation, because its files can never be used again.
         if needs_confirmation && !self.is_removed() {
             self.show_observations();
             return Err(self.refuse(Refusal::HasLeader).with_tip(format!(
@@ -373,7 +376,7 @@ impl Recovery<'_> {
         seen.local.member_id.is_some_and(|id| seen.members.is_removed(id))
     }
 
-    /// Finishes an exchange that an earlier run has committed.
+    /// Finishes a file swap that an interrupted run had already committed.
     fn resume(&mut self) -> Result<(), Failure> {
         if self.context.parsed.is("plan") {
             return Err(failed("an earlier recovery was interrupted")
@@ -437,7 +440,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Notices a missing `--wal-dir`. The old WAL has writes that the data file lacks, and would bring the old member back.
+    /// Catches a forgotten `--wal-dir`. The overlooked WAL would have writes that the data file lacks, and could later
+    /// bring the old member back.
     fn check_wal_dir(&self) -> Result<(), Failure> {
         let wal_dir = self.dirs.wal_dir();
         if self.seen.local.files != Files::InUse && self.dirs.data_file().exists() && !wal_dir.exists() {
@@ -451,7 +455,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Notices the parent or a part of the data directory. The old member would keep its data, and could be part of an old quorum.
+    /// Catches a `--data-dir` that is one level too high or too low. The old member would keep its data, and could
+    /// later form a quorum with other old members.
     fn check_data_dir(&self) -> Result<(), Failure> {
         if self.seen.local.files != Files::Empty {
             return Ok(());
@@ -476,7 +481,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Notices a command without the settings of the member. It would use a wrong directory, or store a wrong peer URL.
+    /// Catches a run without the member's settings, which would use the wrong directory or store a wrong peer URL. Also
+    /// rejects `--force-new-cluster`.
     fn check_settings(&self) -> Result<(), Failure> {
         let urls = &self.seen.peer_urls;
         if self.config.force_new_cluster {

@@ -16,11 +16,11 @@ use crate::ctl::within;
 use crate::ops::doctor::{pages, preflight};
 use crate::text::of_system;
 
-/// A longer member list in a response is cut, because each member causes connections.
+/// Longer member lists are truncated, to bound the number of connections that a response can make us open.
 const MEMBERS_MAX: usize = 64;
-/// The second round is for the members that the responses of the first one name.
+/// The second round probes the members that we learned about in the first.
 const ROUNDS: usize = 2;
-/// The origins of URLs that the operator has typed.
+/// Labels for URLs that came from the operator's flags, shown in place of a member name.
 const JOIN: &str = "--join";
 const ENDPOINTS: &str = "--endpoints";
 
@@ -102,7 +102,7 @@ impl Recovery<'_> {
         }
     }
 
-    /// The URLs in the member lists, the settings and the target, each with the name of its origin.
+    /// All URLs worth probing, from member lists, settings and the backup target, each with a label for its origin.
     fn urls(&self) -> BTreeMap<String, (String, Port)> {
         let (config, mut all) = (&self.config, BTreeMap::new());
         let mut add = |name: &str, urls: &[String], port| {
@@ -116,7 +116,7 @@ impl Recovery<'_> {
         }
         add(&config.name, &self.seen.peer_urls, Port::Peer);
         let initial = preflight::initial_cluster(&config.initial_cluster).unwrap_or_default();
-        // Without the flag, the list has this member with a default URL.
+        // Skip ourselves, because without `--initial-cluster` the list has this member with a default URL.
         for (name, url) in initial.iter().filter(|(name, _)| *name != config.name) {
             add(name, &[url.to_string()], Port::Peer);
         }
@@ -130,7 +130,7 @@ impl Recovery<'_> {
         all
     }
 
-    /// Also returns the member list of the peer.
+    /// Probes a peer URL. Returns the result and that peer's member list.
     async fn ask_peer(&self, url: &str) -> Result<(Response, Vec<Member>), Response> {
         let config = preflight::as_peer(self.context, &self.config, url);
         let Page { cluster_id, body, .. } = self.fetch(&config, "/members").await?;
@@ -167,7 +167,7 @@ impl Recovery<'_> {
         config
     }
 
-    /// A command such as `doctor` that reaches these client URLs with the certificates that we use.
+    /// Builds a command line, such as for `doctor`, that reaches these client URLs with our certificates.
     pub(super) fn client_command(&self, endpoints: Vec<String>, words: &str) -> String {
         let config = client::Config {
             endpoints,
@@ -194,7 +194,8 @@ impl Recovery<'_> {
             })
     }
 
-    /// Only the failure of a bare connection counts as no response. A bad certificate must not hide a running member.
+    /// Fetches a page. Only a failure to open a plain connection counts as "no response", so that a certificate problem
+    /// can't make a running member look stopped.
     async fn fetch(&self, config: &client::Config, path: &str) -> Result<Page, Response> {
         let connected = timeout(config.dial_timeout, connect(&config.endpoints[0])).await;
         let connected = connected.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed)));

@@ -1,5 +1,5 @@
-//! Repairs a member whose data file or `.snap` file is damaged while its WAL is usable. The member keeps its identity and
-//! no new cluster is made, so there is no question to answer unless entries would be lost.
+//! Repairs a member whose data file or `.snap` file is damaged but whose WAL is usable. The member keeps its identity
+//! and stays in its cluster, so the operator only has to confirm if entries would be lost.
 
 use std::path::PathBuf;
 
@@ -11,7 +11,7 @@ use super::{Recovery, staging};
 use crate::Failure;
 use crate::ops::backup::failed;
 
-/// The state to which the member applies its WAL.
+/// The starting point for the rebuilt data file, on top of which the member replays its WAL.
 enum Base {
     Empty,
     Received(PathBuf),
@@ -19,7 +19,8 @@ enum Base {
 }
 
 impl Recovery<'_> {
-    /// Returns false if the data file cannot be rebuilt, or if the operator has chosen other data.
+    /// Rebuilds a damaged data file. Returns `false` if that is unnecessary or impossible, or if the operator selected
+    /// a backup instead.
     pub(super) fn rebuild(&mut self) -> Result<bool, Failure> {
         if !self.seen.local.has_damaged_data_file || self.seen.backup_is_selected {
             return Ok(false);
@@ -137,7 +138,7 @@ impl Recovery<'_> {
             return Ok(Some(Base::Received(path)));
         }
         self.read_sources()?;
-        // Reading the target selects its backup if it belongs to another cluster.
+        // `read_sources` sets `backup_is_selected` if the backup is from another cluster, which is no use as a base.
         let own_backup = self.seen.backup.filter(|_| !self.seen.backup_is_selected);
         Ok(match own_backup {
             Some(end) if self.seen.successors.is_empty() && self.dirs.wal_continues(end)? => {

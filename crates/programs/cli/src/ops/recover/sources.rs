@@ -1,5 +1,5 @@
-//! The sources of data other than the local member: a backup target, or a snapshot file. A backup is restored to a file
-//! without a name, so a run that ends before the question leaves nothing behind.
+//! The data sources for a recovery besides the local member: a backup target or a snapshot file. A backup is restored
+//! into an unnamed temporary file, so a run that ends before the confirmation leaves nothing behind.
 
 use std::path::{Path, PathBuf};
 
@@ -18,21 +18,21 @@ use crate::{Failure, moment};
 const OTHER_CLUSTER: &str =
     "--cluster-id selects the cluster from before an earlier recovery; 'mainstay backup list' shows it";
 
-/// The findings in the target or the snapshot file.
+/// What we found in the backup target or snapshot file.
 #[derive(Default)]
 pub(super) struct Sources {
     is_read: bool,
     pub archive: Option<Archive>,
-    /// The end of the data in the target.
+    /// The latest restorable point in the target.
     pub newest: Option<Point>,
     pub successors: Vec<Successor>,
     /// The restored backup. `None` with `--snapshot`.
     pub snapshot: Option<Snapshot>,
     /// The entries that continue the restored backup, if the local files are damaged.
     pub remains: Option<Remains>,
-    /// The backup or the snapshot file, for the plan.
+    /// A description of the backup or snapshot file, shown in the plan.
     pub description: String,
-    /// Whether authentication is on in the local data file, and off in that data.
+    /// Whether restoring this data would turn off authentication, which is on in the local data file.
     pub loses_authentication: bool,
 }
 
@@ -85,7 +85,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Adds `--no-backup` to the advice, together with what it would cost.
+    /// Extends a failure's tip to suggest `--no-backup`, and says what data that would give up.
     fn offer_no_backup(&self, failure: Failure) -> Failure {
         let own = self.seen.local.survivor().map(|survivor| survivor.last().0);
         let offer = match (self.sources.newest, own) {
@@ -130,7 +130,8 @@ impl Recovery<'_> {
         let Some(archive) = self.open_archive()? else {
             return Ok(());
         };
-        // Indexes of different clusters cannot be compared.
+        // Log indexes of different clusters can't be compared, so another cluster's backup counts as an explicit
+        // choice.
         self.seen.backup_is_selected |=
             *self.seen.cluster_id.get_or_insert(archive.cluster_id) != archive.cluster_id;
         let inventory = archive.inventory()?;
@@ -179,7 +180,8 @@ impl Recovery<'_> {
         restored
     }
 
-    /// Refuses a moment that may be among the changes which the members had not uploaded when they stopped.
+    /// Refuses a point in time that may lie beyond the end of the archive, if the local member has writes that were
+    /// never uploaded.
     fn check_archived(&self, cluster_id: u64) -> Result<(), Failure> {
         let local = &self.seen.local;
         let Some(end) = self
@@ -208,7 +210,8 @@ impl Recovery<'_> {
         )))
     }
 
-    /// The target of a recovered cluster lacks the moments before the recovery.
+    /// Adds advice to a restore error. For example, a point in time from before an earlier recovery is stored under the
+    /// old cluster's ID.
     fn not_restored(&self, error: backup::Error) -> Failure {
         let may_be_older = self.seen.backup_is_selected && !self.context.parsed.given(CLUSTER_ID.name);
         match error {
@@ -221,7 +224,8 @@ impl Recovery<'_> {
         }
     }
 
-    /// Whether the local WAL has an archived entry. The commit index in the WAL often lags behind.
+    /// Whether the local WAL contains this archived entry. We look for the entry itself, because the commit index in
+    /// the WAL often lags behind.
     fn has_entry(&self, point: &Point) -> bool {
         let is_same = |entry: &wal::Entry| {
             entry.index == point.index && backup::fingerprint(entry) == point.fingerprint
@@ -325,7 +329,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// The refusal of a target that can be restored only up to `restored`.
+    /// The error for a damaged target that can only be restored up to `restored`.
     fn damaged_target(&self, restored: &Snapshot) -> Failure {
         let (revision, own) = (restored.content.revision, self.seen.local.survivor());
         failed(
@@ -340,7 +344,7 @@ impl Recovery<'_> {
         )
     }
 
-    /// Members may have been added after the selected moment.
+    /// Adds the members from the end of the archive, since some may have joined after the selected point in time.
     fn add_newest_members(&mut self, restorer: &Restorer<'_>) -> Result<(), Failure> {
         match restorer.restore(&Moment::Latest) {
             Ok(latest) => self
@@ -368,7 +372,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Reads the successors again. New data in the target reveals a cluster that this machine cannot reach.
+    /// Checks the target again for new successors and new data. New data means that the old cluster is still running
+    /// somewhere that this machine can't reach.
     pub(super) fn check_target_again(&mut self, new_id: u64) -> Result<(), Failure> {
         let Some(archive) = &self.sources.archive else {
             return Ok(());

@@ -1,4 +1,5 @@
-//! Writes and checks the files of the new member, and commits their exchange. The old files are only read.
+//! Writes and checks the new member's files in staging directories, and then commits the swap with the old files. Up to
+//! that point, the old files are only read.
 
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
@@ -19,8 +20,8 @@ use crate::{Failure, text};
 
 const BATCH_ENTRIES: usize = 1000;
 
-/// An etcd that was started during the recovery has opened the old data file, and tries to lock it every 50 ms. Within
-/// this time it succeeds, so that the exchange notices it.
+/// How long to wait after releasing the old data file. An etcd that was started during the recovery retries its lock
+/// every 50 ms, so it will have the lock by then, and the file swap can detect it.
 const LOCK_PAUSE: Duration = Duration::from_millis(300);
 
 impl Recovery<'_> {
@@ -74,7 +75,7 @@ impl Recovery<'_> {
             return Err(failed(format!("the data is invalid at {violation}")).with_tip(self.other_sources()));
         }
         let alarms = mvcc::schema::alarms(&db.snapshot()).map_err(failed)?;
-        // The member ID is 0 if the comparison could not say which member is corrupt.
+        // The alarm has member ID 0 if the corruption check couldn't tell which member is wrong, so it may be this one.
         let mut own = alarms.iter().filter(|alarm| {
             [Some(MemberId::NONE), self.seen.local.member_id].contains(&Some(alarm.member_id))
         });
@@ -106,7 +107,7 @@ impl Recovery<'_> {
 
     fn replay(&self, entries: &[wal::Entry], path: &Path) -> Result<(), Failure> {
         let replay = || {
-            // The member applies its minimum to the TTLs of leases when it starts.
+            // No minimum TTL is needed here, because the member applies its own when it starts.
             let rules = Rules {
                 min_ttl: 0,
                 checkpoint_persist: self.config.gates.is_on("LeaseCheckpointPersist"),
@@ -156,8 +157,9 @@ impl Recovery<'_> {
         let highest = local
             .max(self.sources.newest.as_ref().map(|newest| newest.revision))
             .unwrap_or(Revision::ZERO);
-        // Members that have lost all data and started again have their old cluster ID, and use the same indexes again.
-        // If the WAL continues the backup, both have one history, and the plan has named the entries that are lost.
+        // A higher log index doesn't prove that our data is newer: a cluster that lost all its data and restarted keeps
+        // its ID and reuses the same indexes. So compare revisions too, unless the WAL continues the backup, in which
+        // case there is only one history and the plan has already named the lost entries.
         if staged < highest && !self.seen.backup_is_selected && !self.seen.wal_continues_backup {
             let text = format!(
                 "this member and the backup have different histories, with revisions {staged} and {highest}"
@@ -167,7 +169,8 @@ impl Recovery<'_> {
         }
         let successors = self.sources.successors.iter().map(|successor| successor.revision);
         let known = successors.fold(highest.max(staged), Revision::max);
-        // A cluster that begins close to the maximum would soon refuse its own data file.
+        // Reject an absurd revision, because a cluster that starts near the maximum would soon refuse its own data
+        // file.
         if known > staged.max(Revision(mvcc::REVISION_MAX.0 / 2)) {
             let text = format!(
                 "a file claims the revision {known}, which no cluster can reach; nothing was changed"
@@ -180,7 +183,7 @@ impl Recovery<'_> {
         Ok(new_cluster::first_revision(known, backup::now()))
     }
 
-    /// Gives the new files to the owner of the old ones, and commits the exchange.
+    /// Gives the staged files the same owner as the old files, and commits the swap.
     pub(super) fn commit(&mut self) -> Result<(), Failure> {
         let dirs = &self.dirs;
         for dir in [dirs.staged_snap_dir(), dirs.staged_wal_dir()] {
@@ -197,7 +200,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Gives a file to the owner of the old ones.
+    /// Gives a file the same owner as the old data file, or as the data directory if that file is missing.
     pub(super) fn set_owner(&self, path: &Path) -> Result<(), Error> {
         let old = self.dirs.data_file();
         copy_owner(if old.exists() { &old } else { &self.dirs.data }, path)
@@ -211,7 +214,7 @@ pub(super) fn name_for_old_files() -> String {
     format!("before-{time}")
 }
 
-/// The command usually runs as root, and the member does not.
+/// Copies a file's owner when we run as root, so that the unprivileged member can use the files we create.
 fn copy_owner(from: &Path, to: &Path) -> Result<(), Error> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());

@@ -155,7 +155,7 @@ fn check_exists(path: &str) -> Result<(), Failure> {
     }
 }
 
-/// Opens a sound file. Changes nothing.
+/// Opens a data file read-only. This needs a valid meta page, unlike reading raw pages.
 fn open(parsed: &Parsed, path: &str) -> Result<bbolt::Db, Failure> {
     check_exists(path)?;
     open_for_reading(parsed, path)

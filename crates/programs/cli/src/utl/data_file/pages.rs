@@ -14,7 +14,7 @@ use crate::text::quote;
 
 const SEPARATOR: &str = "===============================================";
 
-/// The text between two pages in the output.
+/// Prints a separator before every page but the first.
 fn separate(at: usize) {
     if at > 0 {
         say!("{SEPARATOR}");
@@ -66,7 +66,7 @@ fn high_water(file: &RawFile) -> Result<u64, PageError> {
     })
 }
 
-/// Lists the pages. The file may be damaged: then free pages are shown by the kind that they had.
+/// Lists all pages. If the free pages can't be determined in a damaged file, they are shown with their former type.
 pub(super) fn list(parsed: &Parsed) -> Result<(), Failure> {
     let [path] = exactly(parsed)?;
     let db = open(parsed, path)?;

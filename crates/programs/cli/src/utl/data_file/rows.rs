@@ -103,7 +103,7 @@ pub(super) fn inspect(parsed: &Parsed) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A bucket and those in it as indented JSON.
+/// Formats a bucket and its nested buckets as indented JSON.
 fn describe(usage: &[BucketUsage], inner: &[Vec<usize>], at: usize, depth: usize) -> String {
     let indent = "    ".repeat(depth);
     let name = match at {
@@ -139,7 +139,7 @@ struct Sums {
 
 fn sum(usage: &[BucketUsage], prefix: &str) -> (usize, Sums) {
     let (mut count, mut sums) = (0, Sums::default());
-    // The levels from the top-level bucket to the leaves of each bucket that counts.
+    // Each selected bucket's depth in tree levels, counted from its top-level bucket. `None` if it isn't selected.
     let mut levels: Vec<Option<u64>> = vec![None; usage.len()];
     for (at, bucket) in usage.iter().enumerate() {
         let above = match bucket.parent {
@@ -261,7 +261,7 @@ fn copy(source: &Db, output: &Path, sync: bool) -> Result<(), Failure> {
     let options = Options {
         page_size: Some(source.page_size()),
         sync,
-        // The copy is not written to again, so it needs no room.
+        // Nothing more is written to the copy, so don't preallocate space for growth.
         growth_bytes: 0,
         ..Options::default()
     };

@@ -119,8 +119,8 @@ pub(super) fn run(words: &[&str], parsed: &Parsed) -> Result<(), Failure> {
     }
 }
 
-/// Copies the file to `--output` and changes the copy. Removes the copy if that fails. `names` are those of the command
-/// in the errors about the copy and about the change.
+/// Copies the file to `--output` and applies `change` to the copy, which is removed again on failure. `names` holds the
+/// command's name as it appears in errors about copying and about changing.
 fn on_copy<T>(
     parsed: &Parsed,
     source: &str,
@@ -145,7 +145,7 @@ fn on_copy<T>(
     let file = disk
         .open(source, Open::Read)
         .map_err(|error| not_copied(Failure::of_file(source, &error)))?;
-    // A member that writes to the file would leave a copy of several states.
+    // Lock the source, because a member that writes to it during the copy would make the copy inconsistent.
     wait_for_lock(parsed, || match file.try_lock(Lock::Shared) {
         Ok(false) => Err(bbolt::Error::Locked {
             file: source.to_path_buf(),
@@ -198,7 +198,7 @@ fn revert_meta(parsed: &Parsed, path: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whether the file has a stored freelist, which a change may have made wrong.
+/// Whether the file has a stored freelist, which surgery may have invalidated.
 fn has_freelist(file: &RawFile) -> Result<bool, Failure> {
     let newest = file.newest_meta().map_err(failed)?;
     Ok(newest.is_none_or(|(_, meta)| meta.freelist != RawMeta::NO_FREELIST))
@@ -243,7 +243,8 @@ fn clear_elements(parsed: &Parsed, path: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Removes elements of the page `--pageId`, and returns its number. An end of -1 is that of the page.
+/// Removes the elements `start..end` from page `--pageId`, where an `end` of -1 means all the rest. Returns the page
+/// ID.
 fn clear(parsed: &Parsed, path: &str, names: (&str, &str), start: i64, end: i64) -> Result<u64, Failure> {
     let id = parsed.int("pageId");
     if id < 2 {
@@ -262,7 +263,7 @@ fn clear(parsed: &Parsed, path: &str, names: (&str, &str), start: i64, end: i64)
             let lost_pages = before.kind == PageKind::Branch || left.header().overflow != before.overflow;
             return Ok(lost_pages && has_freelist(copy)?);
         }
-        // A page without elements stays as it is, if it is one that can have some.
+        // The page is already empty. This call only checks that it is a kind of page that can hold elements.
         page.without(0..0, copy.page_size()).map_err(failed)?;
         Ok(false)
     })?;
@@ -302,7 +303,7 @@ fn abandon_freelist(parsed: &Parsed, path: &str) -> Result<(), Failure> {
         let mut changed = 0;
         for id in 0..2 {
             let mut meta = copy.meta(id).map_err(failed)?;
-            // A new checksum would turn an invalid page into a valid one.
+            // Skip an invalid meta page, because a fresh checksum would make it look valid.
             if meta.defect().is_none() {
                 meta.freelist = RawMeta::NO_FREELIST;
                 meta.checksum = meta.sum();

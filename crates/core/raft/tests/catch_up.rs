@@ -7,7 +7,7 @@ use types::{LogIndex, MemberId, Term};
 
 use crate::harness::{incoming, voters};
 
-/// A leader that is the lone voter, with learner 2 and all entries that it ever wrote.
+/// A leader that is the only voter, with member 2 as its learner. `disk` holds every entry that it has written.
 struct Leader {
     raft: Raft,
     disk: Vec<Entry>,
@@ -123,7 +123,7 @@ fn entries_written_during_a_snapshot_transfer_come_from_the_wal() {
     let wanted = leader.fetch(20);
     assert_eq!((wanted.id.0, wanted.previous.0, wanted.last.0), (2, 10, 28));
     assert_eq!(leader.sent(), [(MessageKind::Append, 10, (11..=20).collect())]);
-    // The next read follows at once. After it, the entries in memory continue.
+    // The next read is requested at once, and reaches up to the entries that are still in memory.
     let wanted = leader.fetch(28);
     assert_eq!(wanted.previous, LogIndex(20));
     assert_eq!(
@@ -160,7 +160,7 @@ fn catch_up_reads_end_where_the_entries_in_memory_begin() {
 #[test]
 fn lost_catch_up_entries_are_sent_again() {
     let mut leader = behind_a_snapshot();
-    // All messages that may be in flight, and all of them are lost.
+    // Fill the in-flight window, and then lose all those messages.
     for upto in 11..=14 {
         leader.fetch(upto);
     }

@@ -1,5 +1,5 @@
-//! Random and malformed messages: a member neither panics nor takes back what it has persisted. Debug assertions are
-//! on.
+//! Feeds a member random and malformed messages, with debug assertions on. It must neither panic nor go back on
+//! anything that it has persisted.
 //!
 //! `RAFT_SEEDS` sets the number of seeds.
 

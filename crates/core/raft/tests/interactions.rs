@@ -83,7 +83,7 @@ struct Stage {
 /// The reason why a file stopped.
 #[derive(Debug, PartialEq)]
 enum Stop {
-    /// The seed gives other election timeouts than the file sets. Another one may fit.
+    /// The seed produced different election timeouts than the file asks for, so try another seed.
     Seed,
     Differs(String),
 }
@@ -96,12 +96,12 @@ fn member_id(text: &str) -> MemberId {
     MemberId(number(text))
 }
 
-/// The term of a member in Go.
+/// Converts our term to the corresponding member term in Go (see the module documentation).
 fn term(ours: Term) -> u64 {
     ours.0 - 1
 }
 
-/// The term of an entry in Go.
+/// Converts our term to the corresponding entry term in Go.
 fn log_term(ours: Term) -> u64 {
     if ours == Term::ZERO {
         0
@@ -393,7 +393,7 @@ impl Member {
             if peer.pending_snapshot > LogIndex::ZERO {
                 write!(text, " pendingSnap={}", peer.pending_snapshot).unwrap();
             }
-            // Go counts a leader as active. Our core does so without storing it.
+            // Go shows the leader itself as active. Our core treats it that way too, but doesn't store the flag.
             text += if peer.recent_active || peer.id == status.id {
                 ""
             } else {

@@ -1,47 +1,49 @@
-//! Compares our core with go.etcd.io/raft/v3. Both get the same random commands; after each command their messages,
-//! reads and states must be the same. One test runs the module that etcd 3.6 requires, the other one that of etcd 3.7.
+//! Differential tests against go.etcd.io/raft/v3. Both cores get the same random commands, and after each command their
+//! messages, reads and states must match. One test uses the module version from etcd 3.6, and the other the version
+//! from etcd 3.7.
 //!
-//! The Go side is in `go-oracle/`. It is built from a copy of the module with one file added, which lets the test set
-//! election timeouts. The tests need Go, so they are ignored by default. `ORACLE_SEEDS` and `ORACLE_STEPS` make them
-//! longer, `ORACLE_FIRST` sets the first seed, and `ORACLE_SEED` replays one. `cargo xtask oracle` runs the long form.
+//! The Go side is in `go-oracle/`. It is built from a copy of the module with one extra file, called the *patch* below,
+//! which lets the test set election timeouts and evens out some differences. The tests need Go, so they are ignored by
+//! default. `ORACLE_SEEDS` and `ORACLE_STEPS` make them longer, `ORACLE_FIRST` sets the first seed, and `ORACLE_SEED`
+//! replays a single seed. `cargo xtask oracle` runs the long version.
 //!
-//! Intended differences, and how the test handles them:
+//! These differences are intentional, and the test allows for them:
 //!
-//! - **Requests for votes**: ours leave after the candidate's own vote is durable, Go's asynchronous mode sends them at
-//!   once. They are compared when they come out, and delivered when ours leave.
-//! - **Own pre-vote**: ours counts at once, Go's after the writes that are under way. The Go program does not let it
-//!   wait.
-//! - **Committed entries**: ours come out before this member's disk has them, Go's do not. Entries are applied when
-//!   both cores have handed them out; commit indexes are compared.
-//! - **Durable writes**: after a change of term, Go does not count a write of the old term as durable until a later one
-//!   is. Ours does. This has no other effect.
-//! - **Reads before the first commit of a term**: ours confirms all of them with one round of heartbeats, Go each with
-//!   its own. If one step sends several heartbeats to a member, the last one is compared. When the leadership ends,
-//!   ours forgets these reads and Go keeps them; the added file makes Go forget them.
-//! - **Reads after a membership change**: if the quorum becomes smaller, ours answers the reads that are confirmed now,
-//!   and starts those that waited for the first commit. The added file makes Go do the same, except that raft 3.6 waits
-//!   for the next confirmation.
-//! - **Confirmations of removed members**: ours forgets them, Go does not. The added file makes Go forget them.
-//! - **Reads of a lone voter**: ours waits for a commit in the term, and a removed leader asks that voter. Go answers
-//!   at once. Clusters that may shrink to one voter get no reads.
-//! - **Torn writes**: if a crash keeps the entries of a write and loses its hard state, ours takes the term from the
-//!   entries. Writes are not torn here.
-//! - **Confirmations in raft 3.6**: Go confirms a read when a quorum has returned the context of that read or of one
-//!   later read. Ours, like 3.7, also accepts different later reads. Go's heartbeats carry the context of the request
-//!   and ours a number; the test checks that they correspond. Go drops repeated requests, so none are repeated. Answers
-//!   are compared in their order, and Go's must not come before ours.
-//! - **Entry sizes**: raft 3.6 counts fields that are zero, ours and 3.7 do not. Raft 3.7 counts 2 bytes more for the
-//!   empty entry that replaces a refused membership change. So messages have either one entry or all of them; with 3.7,
-//!   other limits are possible in runs without membership changes.
-//! - **Uncommitted bytes**: Go's count goes down when entries are applied, ours when they are committed. The added file
-//!   makes Go count as ours does.
-//! - **Membership changes that are too large**: if one is dropped for its size, Go holds back the next one. The added
-//!   file makes Go forget the dropped one.
-//! - **Snapshots that a membership change needs**: Go's is of the state before the change. The caller takes ours when
-//!   it polls, after the change. It is compared as if it was taken before.
-//! - **Second snapshot during an installation**: Go reports the first one as applied. Such messages are lost here.
-//! - **Panics**: our core rejects messages that make Go panic (`garbage.rs`). They do not occur here. Neither does a
-//!   transfer request to a follower without a leader, which makes Go panic when it forwards the request.
+//! - **Vote requests**: we send them once the candidate's own vote is durable, while Go's asynchronous mode sends them
+//!   at once. They are compared when they are produced, and delivered when we would send them.
+//! - **Own pre-vote**: we count it at once, while Go waits for pending writes. The Go program skips that wait.
+//! - **Committed entries**: unlike Go, we hand them out before they are on this member's disk. The test compares commit
+//!   indexes, and applies entries once both cores have handed them out.
+//! - **Durable writes**: after a term change, Go doesn't count a write from the old term as durable until a later write
+//!   completes, while we count it at once. This has no other effect.
+//! - **Reads before a term's first commit**: we confirm them all with one round of heartbeats, while Go uses a round
+//!   for each, so only a step's last heartbeat to each member is compared. We also drop these reads when leadership
+//!   ends, and the patch makes Go do the same.
+//! - **Reads after a membership change**: if the quorum shrinks, we answer the reads that are now confirmed, and start
+//!   those that were waiting for the first commit. The patch makes Go do the same, except that raft 3.6 waits for the
+//!   next confirmation.
+//! - **Confirmations from removed members**: we discard them, and the patch makes Go do the same.
+//! - **Reads with a lone voter**: we wait for a commit in the term, and a removed leader asks the remaining voter,
+//!   while Go answers at once. The test sends no reads to clusters that may shrink to one voter.
+//! - **Torn writes**: if a crash keeps a write's entries but loses its hard state, we take the term from the entries.
+//!   This test doesn't tear writes.
+//! - **Confirmations in raft 3.6**: Go confirms a read when a quorum has echoed the same context, from that read or a
+//!   later one. Like 3.7, we also accept a mix of later contexts, so answers are compared in order and Go's must not
+//!   come before ours. Go's heartbeats carry the request's context where ours carry a number, and the test checks that
+//!   they correspond. Go drops duplicate requests, so the test sends none.
+//! - **Entry sizes**: raft 3.6 counts fields that are zero, while we and 3.7 don't. Raft 3.7 counts 2 more bytes for
+//!   the empty entry that replaces a refused membership change. The test therefore limits messages to either one entry
+//!   or all of them, except in 3.7 runs without membership changes.
+//! - **Uncommitted bytes**: Go lowers the count when entries are applied, and we lower it when they are committed. The
+//!   patch makes Go count as we do.
+//! - **Oversized membership changes**: after dropping a change for its size, Go also holds back the next change. The
+//!   patch makes Go forget the dropped change.
+//! - **Snapshots triggered by a membership change**: Go takes the snapshot before the change, while our caller takes it
+//!   afterwards, when it polls. The test compares ours as if it had been taken before.
+//! - **A second snapshot during an installation**: Go reports the first snapshot as applied. The test drops such
+//!   messages.
+//! - **Panics**: we reject messages that make Go panic (see `garbage.rs`), so the test doesn't send them. Nor does it
+//!   send a transfer request to a follower without a leader, which makes Go panic while forwarding it.
 #![allow(clippy::print_stdout)]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -108,7 +110,7 @@ struct Pair {
     removed: BTreeSet<MemberId>,
     next_data: u64,
     old_reads: OldReads,
-    /// The snapshot before a membership change, as text, while the change is applied.
+    /// While a membership change is being applied, the text form of the snapshot from before the change.
     before_change: Option<String>,
     history: VecDeque<String>,
     seen: BTreeMap<&'static str, u64>,
@@ -162,7 +164,7 @@ impl Pair {
         pair
     }
 
-    /// Small limits, so that the test reaches them. All members of a cluster have the same.
+    /// Uses small limits so that the test reaches them. All members of a cluster get the same limits.
     fn config(&mut self) -> Config {
         self.changes = self.line == ReleaseLine::V3_6 || self.rng.u8(..3) > 0;
         let rng = &mut self.rng;
@@ -247,7 +249,7 @@ impl Pair {
         let (state, index) = handed.rsplit_once(' ').unwrap();
         self.handed.insert(id, LogIndex(index.parse().unwrap()));
         *handed = state.to_owned();
-        // The response to a forwarded read is the same on both sides. The answers of a leader may differ.
+        // Leave responses to forwarded reads alone, since only a leader's own answers can differ in timing.
         let raft = self.nodes[&id].raft.as_ref().unwrap();
         if self.line == ReleaseLine::V3_6 && !command.starts_with(&format!("step {id:?} 16 ")) {
             self.old_reads.answers(raft, &mut own, &mut other);
@@ -592,7 +594,7 @@ impl Pair {
             }
             991 => self.split(),
             992..=995 => self.cut.clear(),
-            // etcd stops removed members, so that a removed leader does not stay.
+            // Stop removed members as etcd does, or a removed leader would keep leading.
             996..=999 => {
                 let gone =
                     |node: &&Node| !node.app.members.contains(node.id()) && node.app.index > LogIndex::ZERO;

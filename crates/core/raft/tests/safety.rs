@@ -1,7 +1,11 @@
-//! Random faults in a simulated cluster, checked against raft's safety properties after each step: one leader per term,
-//! raft logs that match, leaders that have all committed entries, one committed history, votes that never change,
-//! commits that are on the disks of a quorum, and reads that miss no acknowledged write. When the faults stop, the
-//! cluster must serve again.
+//! Injects random faults into a simulated cluster, and checks Raft's safety properties after each step:
+//!
+//! - Each term has at most one leader, and votes never change.
+//! - Logs match, and leaders have all committed entries.
+//! - There is a single committed history, which is on the disks of a quorum.
+//! - Reads never miss an acknowledged write.
+//!
+//! Once the faults stop, the cluster must become available again.
 //!
 //! `RAFT_SEEDS` (number of seeds) and `RAFT_STEPS` make the test longer.
 //! `RAFT_SEED=N cargo test -p raft safety::` replays one seed.
@@ -23,8 +27,7 @@ struct Cluster {
     step: u64,
     nodes: BTreeMap<MemberId, Node>,
     network: Vec<Message>,
-    /// Results of snapshot transfers that are to be reported to their senders: (from, to, arrived). Each transfer needs
-    /// a report.
+    /// Snapshot transfer results that have yet to be reported to the sender, as (from, to, arrived).
     reports: Vec<(MemberId, MemberId, bool)>,
     /// Pairs (from, to) whose messages are lost.
     cut: BTreeSet<(MemberId, MemberId)>,
@@ -88,7 +91,7 @@ impl Cluster {
         cluster
     }
 
-    /// Small limits, so that the test reaches them. All members of a cluster have the same.
+    /// Uses small limits so that the test reaches them. All members of a cluster get the same limits.
     fn config(&self, id: MemberId, profile: u64) -> Config {
         let mut rng = Rng::with_seed(profile);
         let mut config = Config::new(id, self.seed.wrapping_mul(31).wrapping_add(id.0));
@@ -376,7 +379,8 @@ impl Cluster {
         let (from, kind) = (message.from, message.kind);
         match node.raft().step(message) {
             Err(error) if error.is_fatal() => self.fail(&format!("{to:?}: {error}")),
-            // A member that has restarted may get responses to messages from before. No other message may look wrong.
+            // A restarted member may get responses to its earlier messages, but no message may ever be rejected as
+            // malformed.
             Err(raft::Error::PeerMisbehaved { what, .. }) => {
                 self.fail(&format!("{kind:?} {from:?}->{to:?}: {what}"))
             }
@@ -451,7 +455,7 @@ impl Cluster {
         };
         match self.rng.u32(..1000) {
             0..=429 if !self.network.is_empty() => {
-                // The oldest message in half of all cases, so that the cluster makes progress.
+                // Pick the oldest message half of the time, so that the cluster makes progress.
                 let place = if self.rng.bool() {
                     0
                 } else {
@@ -479,7 +483,7 @@ impl Cluster {
             790..=859 => self.propose(id),
             860..=879 => self.propose_change(id),
             880..=909 => {
-                // A wrong read is most likely on a member that believes to be the leader.
+                // A stale read is most likely on a member that believes it is the leader.
                 let leads = |node: &&Node| node.raft.is_some() && node.soft_state.role == Role::Leader;
                 let leaders: Vec<MemberId> = self.nodes.values().filter(leads).map(Node::id).collect();
                 if self.rng.bool() && !leaders.is_empty() {
@@ -525,7 +529,7 @@ impl Cluster {
         }
         if self.nodes[&id].raft.is_some() {
             self.observe(id);
-            // Sometimes several inputs share an output.
+            // Sometimes skip the poll, so that several inputs share one output.
             if self.rng.u8(..3) > 0 {
                 self.poll(id);
             }
@@ -652,7 +656,7 @@ impl Cluster {
         }
     }
 
-    /// A limit of raft itself, which can leave a cluster without a leader:
+    /// Detects a known limitation of Raft itself, which can leave a cluster without a leader:
     ///
     /// 1. A leader removes itself, and commits the removal with the last quorum that it needs.
     /// 2. It crashes before any other member learns of the commit.

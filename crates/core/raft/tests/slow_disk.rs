@@ -1,6 +1,5 @@
-//! A leader with a slow disk. Entries on the disks of a quorum are committed and applied all the same, `durable_index`
-//! reports the state of the leader's own disk, and no acknowledged entry is lost if the leader crashes before its disk
-//! has caught up.
+//! Tests a leader with a slow disk. Entries that a quorum has stored are still committed and applied, `durable_index`
+//! tracks the leader's own disk, and no acknowledged entry is lost if the leader crashes before its disk catches up.
 
 use bytes::Bytes;
 use fastrand::Rng;

@@ -346,7 +346,7 @@ impl Stage {
     }
 }
 
-/// 6/3 or 6/3v2
+/// Parses `INDEX/TERM`, such as `6/3`. The suffix `v2` makes the entry a `ConfChangeV2`.
 fn parse_entry(text: &str) -> Entry {
     let (index, term) = text.split_once('/').unwrap();
     let (term, kind) = match term.strip_suffix("v2") {

@@ -22,13 +22,13 @@ const ALL: KeyRange<'_> = (&[0], &[0]);
 /// The stores of the voters, and a target. The first store is the source.
 struct Fixture {
     stores: Vec<Option<RefCell<Store>>>,
-    /// Changes of all stores right after the next copy.
+    /// A script to apply to all stores right after the next copy is taken.
     after_copy: Cell<&'static str>,
     archive: Archive,
     dir: tempfile::TempDir,
 }
 
-/// Applies words such as `key=value`, `-key` and `compact`.
+/// Runs a script of commands such as `key=value`, `-key` and `compact`.
 fn apply(store: &mut Store, script: &str) {
     let commit = |store: &mut Store| {
         store.publish();
@@ -171,7 +171,7 @@ fn replace(path: &Path, from: &str, to: &str) {
 }
 
 impl Files {
-    /// Changes the manifest, and makes its checksums fit the files, so that only later checks can find the damage.
+    /// Changes the manifest and fixes up its checksums, so that only the later checks can detect the damage.
     fn forge(&self, change: fn(&mut Manifest)) {
         let snapshot = fs::read(&self.snapshot).unwrap();
         let mut manifest = Manifest::decode(&fs::read(&self.manifest).unwrap()).unwrap();
@@ -180,7 +180,7 @@ impl Files {
         fs::write(&self.manifest, manifest.encode()).unwrap();
     }
 
-    /// Also makes the checksum at the end of the snapshot fit.
+    /// Also fixes up the checksum at the end of the snapshot.
     fn forge_all(&self) {
         edit(&self.snapshot, |bytes| {
             let (data, end) = bytes.split_last_chunk_mut::<32>().unwrap();
@@ -221,7 +221,7 @@ fn a_backup_is_verified_only_if_a_quorum_has_its_hash() {
     }
 }
 
-/// Words of the error, and the damage.
+/// Text that the error message must contain, and a function that causes the damage.
 type Damage = (&'static str, fn(&Files));
 
 #[rustfmt::skip]
@@ -408,7 +408,7 @@ fn each_change_names_a_revision_with_its_value_also_after_compactions() {
     assert_eq!(found.join(" "), "a=1 b=2 c=3 d=4 -a=1 d=5 -b=2 c=6 -c=6");
 }
 
-/// A target that changes the files with this ending while it stores them, and cannot delete them.
+/// A target that corrupts files with the given suffix as it stores them, and fails to delete them.
 struct Faulty(Arc<dyn Target>, &'static str);
 
 impl Target for Faulty {

@@ -140,7 +140,7 @@ fn damaged_secret_shows_nothing_in_any_encoding() {
         for key in [SECRET_KEY, "/copy"] {
             for at in 0..whole.len() {
                 check_masked(key, &whole[..=at]);
-                // Each bit of a tag or a length has another effect.
+                // In protobuf, flip every bit, because each bit of a tag or a length has a different effect.
                 for bit in (0..8).filter(|bit| whole.starts_with(protobuf::MAGIC) || *bit == at % 8) {
                     let mut damaged = whole.clone();
                     damaged[at] ^= 1 << bit;

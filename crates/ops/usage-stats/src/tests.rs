@@ -188,7 +188,7 @@ fn hostile_clients_cannot_exceed_the_memory_budget_or_hide_a_busy_client() {
             rig.wait(seconds);
         }
     });
-    // The rest of 16 MiB is for the allocator, and for the responses in the console's cache.
+    // Stay under 12 MiB, which leaves the rest of the 16 MiB for allocator overhead and the console's response cache.
     assert!((4 << 20..12 << 20).contains(&memory.bytes_max), "{memory:?}");
     let traffic = rig.usage.traffic(Window::Day);
     let (client, prefix, counts) = traffic.pairs.iter().max_by_key(|pair| pair.2.writes).unwrap();
@@ -232,7 +232,7 @@ fn each_window_has_the_exact_rate_and_forgets_old_requests() {
 
 #[test]
 fn a_slow_write_names_the_stage_that_delayed_it() {
-    // The ends of the sync before its own, of its own sync, of the commit and of the apply.
+    // The times at which the previous sync, the write's own sync, the commit and the apply finish.
     for (times, expected) in [
         ([1, 900, 901, 902], Stage::Wal),
         ([900, 901, 902, 903], Stage::Wal),

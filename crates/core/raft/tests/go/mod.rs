@@ -1,4 +1,5 @@
-//! Builds and runs the Go programs that tests compare with, on the module go.etcd.io/raft/v3 of a release line of etcd.
+//! Builds and runs the Go programs that the tests compare against, using the go.etcd.io/raft/v3 version of a given etcd
+//! release line.
 #![allow(dead_code, clippy::unwrap_used, clippy::print_stdout)]
 
 pub mod reads;
@@ -41,8 +42,8 @@ fn go(folder: &Path, arguments: &[&str]) -> Result<String, String> {
     }
 }
 
-/// Prepares a folder with the oracle's sources for this release line, and downloads the module if necessary. Returns
-/// both folders. `purpose` separates tests that run at the same time.
+/// Copies the oracle's sources into a build directory, and downloads the Go module if necessary. Returns the build
+/// directory and the module's directory. `purpose` keeps concurrent tests apart.
 fn prepare(line: ReleaseLine, purpose: &str) -> (PathBuf, PathBuf) {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/go-oracle");
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("go-{purpose}-{}", line.name()));
@@ -106,7 +107,7 @@ pub struct Go {
 impl Go {
     pub fn start(program: &Path) -> Go {
         let mut child = Command::new(program)
-            // The program runs for a short time, and never at the same time as the test.
+            // Tuned for a short-lived program that takes turns with the test, so it needs one thread and little GC.
             .env("GOMAXPROCS", "1")
             .env("GOGC", "800")
             .stdin(Stdio::piped())

@@ -1,4 +1,4 @@
-//! Makes the reads of raft 3.6 comparable with ours: the contexts of heartbeats, and answers that Go gives later.
+//! Adapts raft 3.6's reads for comparison with ours. It uses different heartbeat contexts, and may answer a read later.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -15,14 +15,14 @@ pub struct OldReads {
     /// Go's heartbeat contexts by (leader, term, our context), and the reverse.
     contexts: BTreeMap<(MemberId, Term, String), String>,
     numbers: BTreeMap<(MemberId, Term, String), String>,
-    /// By leader: its term, and the answers that our core has already given and Go has not. The first queue has its own
-    /// reads ("r"), the second those of followers ("m").
+    /// For each leader, its term and the answers that our core has given but Go hasn't yet. The first queue holds the
+    /// leader's own reads ("r"), and the second holds its followers' reads ("m").
     ahead: BTreeMap<MemberId, (Term, [VecDeque<String>; 2])>,
 }
 
 impl OldReads {
-    /// Removes our answers that Go has not given yet, and later Go's answers to the same reads, if they come in the
-    /// same order.
+    /// Removes from the comparison any answers that our core gives before Go does. Go's matching answers are removed
+    /// when they arrive, provided that they come in the same order.
     pub fn answers(&mut self, raft: &raft::Raft, own: &mut Vec<String>, other: &mut Vec<String>) {
         let answer = |line: &String| line.starts_with("r ") || line.starts_with("m 16 ");
         let (id, term) = (raft.id(), raft.term());
@@ -45,8 +45,8 @@ impl OldReads {
         });
     }
 
-    /// Replaces the contexts of Go's heartbeats by ours, if both mean the same request. Requests that our core has
-    /// answered do not matter.
+    /// Rewrites Go's heartbeat contexts to ours where both refer to the same request, ignoring requests that our core
+    /// has already answered.
     pub fn heartbeats(&mut self, own: &[String], other: &mut [String]) {
         for line in own.iter().filter(|line| line.starts_with("m 8 ")) {
             let fields: Vec<&str> = line.split(' ').collect();

@@ -127,7 +127,7 @@ pub fn state_text(raft: &raft::Raft) -> Vec<String> {
     lines
 }
 
-/// Sorts lines by kind and keeps the order of messages. Of several heartbeats to one member only the last one stays.
+/// Sorts lines by kind while preserving the order of messages, and keeps only the last heartbeat to each member.
 pub fn normalize(mut lines: Vec<String>) -> Vec<String> {
     let heartbeat = |line: &str| {
         let fields: Vec<&str> = line.split(' ').collect();

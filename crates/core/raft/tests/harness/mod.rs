@@ -1,5 +1,5 @@
-//! The environment of the core in tests: a disk that is slow and loses data that was not synced, an application that
-//! applies late, and a process that can crash. Nothing happens on its own: each test decides what happens next.
+//! A simulated environment for the core, with a slow disk that loses unsynced data, an application that lags, and a
+//! process that can crash. Nothing happens on its own, so each test controls the order of events.
 
 pub mod history;
 pub mod show;
@@ -238,8 +238,8 @@ impl Node {
         self.raft = Some(raft);
     }
 
-    /// Stops the process. The first `whole` writes that are under way still reach the disk, and of the next one the
-    /// first `torn` entries.
+    /// Crashes the process. The first `whole` pending writes still reach the disk, followed by the first `torn` entries
+    /// of the next write.
     pub fn crash(&mut self, whole: usize, torn: usize) {
         self.raft = None;
         for _ in 0..whole.min(self.writes.len()) {
@@ -376,7 +376,7 @@ impl Node {
         if self.raft().durable_index() < self.app.index || self.app.index <= self.disk.mark.index {
             return;
         }
-        // The data file must not be behind the snapshot. The commit index on disk may be: `start` raises it.
+        // The data file must not be behind the snapshot. The commit index on disk may lag, because `start` raises it.
         self.disk.app = self.app.clone();
         self.disk
             .entries

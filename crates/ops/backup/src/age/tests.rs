@@ -1,4 +1,4 @@
-//! The golden files were written by `age-keygen` and `age`, for two recipients.
+//! Tests encryption against golden files, which the real `age-keygen` and `age` tools wrote for two recipients.
 
 use super::*;
 
@@ -57,7 +57,7 @@ fn changed_shortened_and_extended_files_are_refused() {
 
 #[test]
 fn a_file_that_ends_between_two_chunks_counts_as_damaged() {
-    // The last chunk has one byte and a tag of 16 bytes.
+    // Cut off exactly the last chunk, which is one byte plus a 16-byte tag.
     let (file, keys) = (
         &GOLDEN[..GOLDEN.len() - 17],
         Identity::read_file(KEY_FILE).unwrap(),

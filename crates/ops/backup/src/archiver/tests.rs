@@ -1,4 +1,5 @@
-//! The decisions that the simulator does not measure or reach: when turns come, and what follows a start without the data.
+//! Tests the archiver decisions that the simulator doesn't cover: the timing of turns, and what happens after a member
+//! starts without its data.
 
 use std::time::Duration;
 
@@ -56,7 +57,8 @@ impl Leader {
         (seen.applied_term, seen.revision) = (Term(2), Revision(revision));
     }
 
-    /// Answers all actions at once, and returns the seconds until the first one that gets no answer, with that action.
+    /// Runs the archiver until it requests an action that `answer` doesn't handle. Returns the elapsed seconds and that
+    /// action.
     fn until(
         &mut self,
         seconds_max: u64,
@@ -91,7 +93,7 @@ fn entry(index: LogIndex, data: &'static [u8]) -> wal::Entry {
     }
 }
 
-/// A log file from entry 8 with this content to entry 10, which is the first of a term.
+/// A log file that goes from entry 8, which contains `data`, to entry 10, which is the first entry of a term.
 fn file(data: &'static [u8], revision: i64) -> LogFile {
     let point = |entry: wal::Entry| Point {
         index: entry.index,
@@ -118,7 +120,7 @@ fn file(data: &'static [u8], revision: i64) -> LogFile {
     }
 }
 
-/// An entry with the request ID 1, as the WAL of the leader has it at index 8.
+/// The data of entry 8 in the leader's own WAL: a request with ID 1.
 const OWN: &[u8] = &[8, 1];
 
 /// Answers everything except uploads and pruning. Backups succeed, but never show up in the target.
@@ -175,7 +177,7 @@ fn a_large_backlog_is_uploaded_before_the_interval_ends() {
 
 #[test]
 fn a_member_with_another_history_neither_extends_the_chain_nor_prunes() {
-    // In all three, entry 10 has the fingerprint that the member's own entry has.
+    // In all three cases, the fingerprint of entry 10 matches the member's own entry, so it can't reveal the fork.
     for (end, is_own) in [
         (file(OWN, 5), true),
         (file(&[8, 2], 5), false),

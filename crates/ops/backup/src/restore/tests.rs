@@ -295,7 +295,7 @@ impl Run {
         Moment::Time(self.steps[step].0.time)
     }
 
-    /// Checks that a moment has the state of a step. Returns whether it is partial, and its notes.
+    /// Checks that restoring `moment` gives the state at `step`. Returns whether the result is partial, and its notes.
     #[track_caller]
     fn expect(&self, moment: &Moment, step: usize) -> (bool, String) {
         let restored = self.read(|restorer| restorer.restore(moment)).unwrap();
@@ -359,7 +359,7 @@ fn alter(path: &PathBuf) {
     fs::write(path, bytes).unwrap();
 }
 
-/// Each seed has 25 times and 25 revisions. `cargo xtask archive` runs 40 seeds.
+/// Restores 25 times and 25 revisions per seed. `cargo xtask archive` runs 40 seeds.
 #[test]
 fn random_moments_equal_the_model_despite_overlaps_and_failed_uploads() {
     for seed in 0..std::env::var("MAINSTAY_ARCHIVE_MINUTES").map_or(2, |_| 40) {
@@ -555,7 +555,8 @@ fn log_files_have_no_tokens_and_any_bytes_in_them_cause_no_panic() {
 
 #[test]
 fn pruning_for_a_year_keeps_exactly_the_log_files_that_the_retention_needs() {
-    // A step is three days, so the retention has ten. A log file has two, and every sixth has a scheduled backup.
+    // Each step is three days, so the retention period covers ten steps. A log file covers two steps, and every sixth
+    // step has a scheduled backup.
     let mut run = Run {
         step_seconds: 3 * DAY,
         ..Run::new(0)
@@ -571,7 +572,7 @@ fn pruning_for_a_year_keeps_exactly_the_log_files_that_the_retention_needs() {
         run.folder.part = step as u32 / 20;
         files.push((step, run.upload(step - 2, step)));
         run.back_up(step, step % 6 == 0);
-        // The time that passes without a backup must not delete anything.
+        // Time passing without a new backup must not delete anything.
         let (inventory, now) = (
             run.archive.inventory().unwrap(),
             run.time + run.random.i64(0..99) * DAY,
@@ -644,7 +645,7 @@ fn missing_last_log_files_are_damage() {
 #[test]
 fn missing_first_log_files_are_damage_unless_they_have_expired() {
     for (is_pruned, is_cut) in [(false, false), (false, true), (true, false)] {
-        // A step is three days, so the retention has ten.
+        // Each step is three days, so the retention period covers ten steps.
         let mut run = Run {
             step_seconds: 3 * DAY,
             ..Run::new(0)

@@ -1,8 +1,8 @@
 //! Simulates the archivers of a cluster that goes back to an earlier state and keeps its ID, as after a restore with the
 //! old token or a start without the data. The cluster simulator cannot do that, because its checkers assume one history.
 //!
-//! Members restart and the target fails at random. A second must then restore to the state that the cluster had at that
-//! time, or be refused, and retention must keep what the discarded histories had archived.
+//! Members restart and the target fails at random. Restoring any second must either give the state that the cluster had
+//! at that time or be refused, and retention must keep everything that the discarded histories had archived.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> World {
-        // The names of backups have random parts.
+        // Seed the global generator too, because backup names contain random numbers.
         fastrand::seed(seed);
         let mut world = World {
             random: fastrand::Rng::with_seed(seed),
@@ -82,7 +82,7 @@ impl World {
         }
     }
 
-    /// Stops all members, and starts them again with the first steps of their history.
+    /// Stops all members, and restarts them with only a random prefix of their history.
     fn fork(&mut self) {
         self.end_second();
         let kept = self.random.usize(..self.run.steps.len()) * usize::from(self.random.u8(..4) > 0);
@@ -91,7 +91,7 @@ impl World {
         run.steps = self.run.steps[..kept].to_vec();
         let index = run.steps.last().map_or(LogIndex::ZERO, |(point, _)| point.index);
         run.entries = self.run.entries[..index.0 as usize].to_vec();
-        // The first directory has the target.
+        // Keep the original directory, because it contains the target.
         std::mem::swap(&mut run.dir, &mut self.run.dir);
         self.run = run;
         self.discarded.extend(

@@ -1,6 +1,6 @@
 //! Catch-up reads let a leader serve a follower from the WAL after sending it a snapshot. Without them, the entries
-//! written during the transfer would have to stay in memory, or the follower would need yet another snapshot. For
-//! example:
+//! written during the transfer would have to stay in memory, or the follower would need yet another snapshot.
+//! A catch-up goes like this:
 //!
 //! 1. The leader sends a snapshot at index 100 and drops entries from memory as usual.
 //! 2. The follower installs the snapshot. In the meantime, the leader has written entry 5000 and has only 4000 to 5000

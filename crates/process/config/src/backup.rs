@@ -1,6 +1,6 @@
-//! The settings of backups, as text. The crate `backup` checks them when the server starts.
+//! The backup settings, still unparsed. The `backup` crate validates them when the server starts.
 
-/// Each field is the flag of the same name after `--backup-`.
+/// Each field holds the `--backup-*` flag of the same name.
 #[derive(Clone)]
 #[allow(missing_docs)]
 pub struct Backup {

@@ -37,8 +37,8 @@ impl Discovery {
     }
 }
 
-/// Checks that only one source names the initial members, and that the flags of the service are complete:
-/// embed/config.go Validate.
+/// Checks that only one way of finding the initial members is configured, and that the discovery flags are complete
+/// (embed/config.go Validate).
 pub fn check(config: &Config) -> Result<(), ConfigError> {
     let invalid = |text: &str| Err(ConfigError::Invalid(text.to_owned()));
     let discovery = &config.discovery;

@@ -1,4 +1,5 @@
-//! Settings in `ETCD_*` variables, by etcd's rules (pkg/flags/flag.go). The environment is an argument.
+//! Reads settings from `ETCD_*` environment variables, following etcd's rules (pkg/flags/flag.go). The caller passes
+//! the environment in, so that tests can supply their own.
 
 use gocompat::quote;
 
@@ -12,7 +13,7 @@ pub fn variable(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// Variables for etcd that are not flags. They cause no warning.
+/// Variables that etcd reads although they aren't flags, so they don't cause a warning.
 const KNOWN: [&str; 2] = ["ETCD_VERIFY", "ETCD_UNSUPPORTED_ARCH"];
 
 /// Reads settings from variables. Like in etcd, it is an error to set both a flag and its variable, and an unknown
@@ -29,7 +30,7 @@ pub fn apply(
     }
     let mut used = Vec::new();
     let mut failure = None;
-    // Images set ETCD_VERSION to the number of a release, and etcd ignores it.
+    // Container images set `ETCD_VERSION` to a release number. Like etcd, don't mistake it for `--version`.
     for flag in Target::all().filter(|flag| *flag != "version") {
         let name = variable(flag);
         let found = env.iter().find(|(key, value)| *key == name && !value.is_empty());
@@ -60,7 +61,8 @@ pub fn apply(
     for (name, value) in env {
         let known = used.contains(name) || KNOWN.contains(&name.as_str());
         if name.starts_with("ETCD_") && !known {
-            // Images keep settings for their scripts in such variables, and no name tells us which hold a password.
+            // Hide the value. Container images keep their own settings in `ETCD_*` variables, and any may be a
+            // password.
             let variable = format!("{name}={}", if value.is_empty() { "" } else { HIDDEN });
             notices.push(
                 Notice::warn("unrecognized environment variable").with("environment-variable", &variable),

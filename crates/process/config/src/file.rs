@@ -1,5 +1,8 @@
-//! The YAML file of `--config-file`, whose keys are the names of flags (server/embed/config.go, `Config` and
-//! `configYAML`). The text of the file is an argument.
+//! Reads the YAML file of `--config-file` (server/embed/config.go, `Config` and `configYAML`).
+//!
+//! Most keys are simply flag names, but TLS, socket and discovery settings live in nested maps, which we translate to
+//! flags. A file must mean the same to Mainstay as to etcd, so that swapping the binary changes nothing. That is why
+//! this module reproduces the quirks of etcd's parser, such as case-insensitive keys and YAML 1.1 booleans.
 
 use yaml_rust2::Yaml;
 use yaml_rust2::yaml::Hash;
@@ -20,7 +23,7 @@ const MAPS: [(&str, &str); 6] = [
 
 const CLIENT_TLS: &str = "client-transport-security";
 const PEER_TLS: &str = "peer-transport-security";
-/// The keys of these two maps that are the names of flags, without the prefix of the map.
+/// The keys of the two `*-transport-security` maps that match a flag name once the map's prefix is added.
 const TLS_KEYS: [&str; 9] = [
     "auto-tls",
     "cert-file",
@@ -32,10 +35,12 @@ const TLS_KEYS: [&str; 9] = [
     "skip-client-san-verification",
     "trusted-ca-file",
 ];
-/// A setting without a flag: listeners for metrics accept a client certificate that names another address.
+/// A setting that exists only in the file. It makes metrics listeners accept a client certificate whose SAN doesn't
+/// match the client's address.
 pub const SKIP_METRICS_SAN: &str = "client-skip-client-san-verification";
 
-/// etcd also reads `ClientTLSInfo` and `PeerTLSInfo`, by the names of their Go fields. It has no other keys for revocation lists.
+/// etcd also accepts its Go structs `ClientTLSInfo` and `PeerTLSInfo` as maps, keyed by Go field name. That is the only
+/// way to set a revocation list in etcd's configuration file.
 const CLIENT_INFO: &str = "clienttlsinfo";
 const PEER_INFO: &str = "peertlsinfo";
 
@@ -78,7 +83,8 @@ pub fn apply(text: &str, given: &mut Given, notices: &mut Vec<Notice>) -> Result
     Ok(())
 }
 
-/// The map from which etcd reads this flag. A key at the top level has no effect there, so it must have none after a swap.
+/// The nested map in which a TLS flag belongs. etcd ignores such a key at the top level, so we must ignore it too, or
+/// swapping the binary would change the member's TLS settings.
 fn map_of_tls_flag(flag: &str) -> Option<&'static str> {
     let (map, name) = match flag.strip_prefix("peer-") {
         Some(name) => (PEER_TLS, name),
@@ -96,8 +102,8 @@ fn flag_of(key: &str) -> &str {
     }
 }
 
-/// The entries of a map with their keys in lower case, because etcd ignores the case. As there, a key that was written in lower
-/// case wins, so it comes last.
+/// A map's entries with lower-cased keys, because etcd ignores case. If two keys differ only in case, etcd prefers the
+/// lower-case spelling, so we sort that one last.
 fn entries_of(map: &Hash) -> Vec<(String, &Yaml)> {
     let mut entries = Vec::new();
     merge(map, &mut entries);
@@ -108,8 +114,8 @@ fn entries_of(map: &Hash) -> Vec<(String, &Yaml)> {
         .collect()
 }
 
-/// Adds the entries of a map, and of the maps under its merge key `<<`. As in etcd, the later one of two equal keys wins, except
-/// in a list of merged maps.
+/// Collects a map's entries, expanding YAML merge keys (`<<`). As in etcd, a later duplicate key overrides an earlier
+/// one, except that in a list of merged maps the first map wins.
 fn merge<'a>(map: &'a Hash, entries: &mut Vec<(&'a str, &'a Yaml)>) {
     for (key, value) in map {
         match key.as_str() {
@@ -154,14 +160,14 @@ fn apply_map(
             || value.as_vec().is_some_and(Vec::is_empty);
         match (map, key) {
             (CLIENT_INFO | PEER_INFO, _) if is_unset => {}
-            // In the file, an empty list allows all names. An empty flag allows only the empty name.
+            // An empty list in the file allows all names, so don't set the flag, which would allow only "".
             (_, "allowed-cn" | "allowed-hostname") if is_unset && value.as_vec().is_some() => {}
             (CLIENT_INFO | PEER_INFO, "servername" | "insecureskipverify" | "ciphersuites") => {
                 return Err(ConfigError::Invalid(format!(
                     "{map}.{key} in the configuration file is not supported; see docs/reference/differences.md"
                 )));
             }
-            // A name may contain a comma.
+            // Wrap the name in a list, so that it isn't split at commas.
             (CLIENT_INFO | PEER_INFO, "allowedcn" | "allowedhostname") => {
                 let flag = format!("{prefix}cert-allowed-{}", key.trim_start_matches("allowed"));
                 apply_one(key, &flag, &Yaml::Array(vec![Yaml::clone(value)]), given, notices)?;
@@ -179,7 +185,7 @@ fn apply_map(
     Ok(())
 }
 
-/// The flag for a key of a nested map. `None` if the key has no effect there, for example after a wrong indentation.
+/// The flag for a key in a nested map, or `None` if the key has no effect there, as with wrong indentation.
 fn flag_in(map: &str, prefix: &str, key: &str) -> Option<String> {
     Some(match (map, key) {
         (CLIENT_INFO | PEER_INFO, "crlfile") => format!("{prefix}crl-file"),
@@ -216,9 +222,9 @@ fn apply_one(
     let value = match (target.kind, &as_in_etcd(flag, target.kind, value)) {
         (_, Yaml::Null) => return Ok(()),
         (Kind::Span, Yaml::Integer(nanos)) => Value::Span(*nanos),
-        // Only the command line can change this flag, as in etcd.
+        // As in etcd, the file can't change this flag, so it keeps its first choice whatever the value is.
         (Kind::SomeOf(choices), _) => Value::Text(choices.first().copied().unwrap_or_default().to_string()),
-        // A name may contain a comma.
+        // Keep the list as it is. Joining and splitting it would break names that contain a comma.
         (_, Yaml::Array(items)) if flag.contains("cert-allowed-") => Value::List(
             items
                 .iter()
@@ -247,7 +253,7 @@ fn apply_one(
     Ok(())
 }
 
-/// Converts the forms that only etcd's parser knows, which follows YAML 1.1.
+/// Converts values that etcd's YAML 1.1 parser reads differently from ours, such as `yes` for true.
 fn as_in_etcd(flag: &str, kind: Kind, value: &Yaml) -> Yaml {
     match (kind, value) {
         (Kind::Bool, Yaml::String(text)) => match text.to_lowercase().as_str() {

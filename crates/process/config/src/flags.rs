@@ -1,4 +1,6 @@
-//! Parses the command line by the rules of Go's `flag` package.
+//! Parses the server's command line by the rules of Go's `flag` package. We don't use clap here, because existing
+//! command lines rely on Go's syntax, such as long flags with a single dash. This module also maps flags that etcd 3.7
+//! removed to their replacements.
 
 use api::url;
 use gocompat::quote;
@@ -54,7 +56,7 @@ impl Target {
         self.replacement.is_some()
     }
 
-    /// Stores a value. The replacement of a removed flag gets it from [`set_replacements`].
+    /// Stores a value for this flag. A removed flag's value is set aside until [`set_replacements`] passes it on.
     pub fn give(self, value: Value, given: &mut Given, notices: &mut Vec<Notice>) {
         match self.replacement {
             None => {
@@ -126,7 +128,7 @@ fn set_replacement(
     }
 }
 
-/// Returns `None` unless the value of a removed flag asks for a feature that Mainstay lacks.
+/// Returns a `Leftover` if this value of a removed flag asks for a feature that Mainstay lacks.
 pub fn leftover(name: &str, replacement: Replacement, value: &Value) -> Option<Leftover> {
     let Replacement::Removed {
         harmless,
@@ -211,7 +213,7 @@ fn unknown(name: &str) -> String {
     }
 }
 
-/// The URLs with `http://` wherever the scheme is missing. `None` if they would still be invalid.
+/// Suggests a fix for URLs without a scheme by adding `http://`. Returns `None` if they would still be invalid.
 fn with_scheme(kind: Kind, text: &str) -> Option<String> {
     if !matches!(kind, Kind::Urls | Kind::Origins) {
         return None;
@@ -228,8 +230,8 @@ fn with_scheme(kind: Kind, text: &str) -> Option<String> {
     url::check_host(&parsed).is_ok().then_some(urls)
 }
 
-/// Parses a value. On the command line, two flags do not accept an empty text (etcd: pkg/flags). In variables and
-/// files they do.
+/// Parses a value from the command line, where etcd treats an empty `--cors` or `--cipher-suites` as invalid, unlike in
+/// variables and files (etcd: pkg/flags).
 fn parse_given(target: Target, text: &str) -> Result<Value, String> {
     match (target.name, text) {
         ("cors", "") => Err(format!("URL scheme must be http, https, unix, or unixs: {text}")),

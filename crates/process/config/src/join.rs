@@ -15,7 +15,8 @@ pub struct Join {
     pub cert: String,
     pub key: String,
     pub user: String,
-    /// The password has no variable of its own, because etcd logs the values of variables that it does not know.
+    /// The password is read from a file. An environment variable would leak it after a swap back to etcd, which logs
+    /// the values of variables that it doesn't recognize.
     pub password_file: String,
 }
 
@@ -25,9 +26,10 @@ impl Join {
         !self.endpoints.is_empty()
     }
 
-    /// The TLS settings for client URLs of other members. The arguments are those of this member's listeners.
-    /// Without `--join-cert`, it uses the peer certificate, or the certificate of the client port if that port has a CA of
-    /// its own and accepts only the latter.
+    /// The TLS settings for connecting to other members' client URLs, given this member's own listener settings.
+    ///
+    /// Without `--join-cert`, we present the peer certificate. The exception is when the client port's CA would reject
+    /// that certificate but accept the client port's own, which we then use instead.
     pub fn tls(&self, client_tls: &tls::Info, peer_tls: &tls::Info) -> tls::Info {
         let is_accepted = |(cert, key): (&str, &str)| {
             let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -63,7 +65,7 @@ impl Join {
         }
     }
 
-    /// Refuses flags that lack their counterpart.
+    /// Rejects flags that were given without the flag that they depend on.
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
         let text = if !self.replaces.is_empty() && !self.is_asked_for() {
             "--join-replaces needs --join with the client URLs of the cluster"

@@ -6,10 +6,10 @@ use api::version::ReleaseLine;
 
 use crate::Config;
 
-/// When a setting of a missing feature would have an effect in etcd.
+/// When etcd would act on a setting for a feature that Mainstay lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Whenever the member serves as 3.5.
+    /// Whenever the member acts as etcd 3.5.
     In3_5,
     /// Only at the first start, and only up to this release line.
     AtFirstStart(ReleaseLine),
@@ -23,11 +23,13 @@ pub struct Leftover {
 }
 
 impl Config {
-    /// Checks that the member can do without the missing features that its settings ask for.
+    /// Checks that it is safe to ignore the settings that ask for features Mainstay lacks.
     ///
     /// # Errors
-    /// The reason, if etcd would act on such a setting. A new member without `--emulated-version` may be meant to
-    /// replace any release, and ignoring its `--discovery` would start a cluster of its own.
+    ///
+    /// Returns the reason for refusing to start if etcd would act on such a setting. A new member without
+    /// `--emulated-version` gets the strictest treatment, because it may be replacing any release of etcd, and ignoring
+    /// its `--discovery` would make it start a separate cluster.
     pub fn check_leftovers(&self, line: ReleaseLine, has_data: bool) -> Result<(), String> {
         let matters = |leftover: &&Leftover| match leftover.effect {
             Effect::In3_5 => line == ReleaseLine::V3_5,

@@ -50,7 +50,7 @@ pub use usage::{USAGE, arch, command};
 pub use value::ALL_GATES;
 use value::Value;
 
-/// The checked settings of a server. Values that select a default are replaced by it.
+/// The server's validated settings, with all defaults filled in.
 #[derive(Clone, Debug)]
 #[allow(missing_docs)] // Each field is the flag of the same name: see `table`.
 pub struct Config {
@@ -118,7 +118,8 @@ pub struct Config {
     pub auto_shrink: bool,
     pub auto_disarm: bool,
     pub serve_before_ready: bool,
-    /// False if `--auto-compaction-retention` was given, even as 0.
+    /// Whether the member may compact on its own to stay within its quota. False if `--auto-compaction-retention` was
+    /// given, even as 0.
     pub auto_compaction_guard: bool,
     pub console: ConsoleSettings,
     pub doctor_ignore: Vec<String>,
@@ -247,7 +248,7 @@ impl Config {
         self.client_tls.demands_certificates() && !(self.client_auto_tls && self.client_tls.is_empty())
     }
 
-    /// The same for peers.
+    /// Like [`Config::demands_client_certificates`], but for peers.
     pub fn demands_peer_certificates(&self) -> bool {
         self.peer_tls.demands_certificates() && !(self.peer_auto_tls && self.peer_tls.is_empty())
     }
@@ -327,7 +328,7 @@ fn read_sources(sources: &Sources<'_>, notices: &mut Vec<Notice>) -> Result<Load
         let line = resolve::line(emulated.as_deref().unwrap_or_default());
         return Ok(Loaded::Print(usage::version(line)));
     }
-    // Without `--emulated-version`, the data directory may turn out to be one of 3.5.
+    // Without `--emulated-version`, we may still turn out to be 3.5 once we have seen the data directory.
     let may_be_3_5 = matches!(emulated.as_deref(), None | Some("" | "3.5"));
     if let (Some(error), false) = (not_yet(&given), may_be_3_5) {
         let error = format!("invalid value \"not-yet\" for flag -v2-deprecation: {error}");
@@ -338,7 +339,7 @@ fn read_sources(sources: &Sources<'_>, notices: &mut Vec<Notice>) -> Result<Load
         _ => variable("config-file"),
     };
     let from_file = path.is_some();
-    // Only etcd 3.5 starts with these flags, so on a command line they can't be leftovers.
+    // Newer etcd releases reject these flags, so on a command line they must be intentional. Refuse them right away.
     for (name, (replacement, value)) in given
         .retired
         .iter()
@@ -357,8 +358,8 @@ fn read_sources(sources: &Sources<'_>, notices: &mut Vec<Notice>) -> Result<Load
             }
         }
         Some(path) => {
-            // etcd does not know this variable. A service file that can start both programs may set it, so it also
-            // applies when there is a configuration file.
+            // The file replaces all flags and variables, except for `emulated-version`. etcd doesn't know that setting,
+            // so a service file that can start either program may pass it in the environment.
             given = Given::default();
             let text = (sources.read_file)(&path)
                 .map_err(|error| ConfigError::Invalid(format!("open {path}: {}", of_system(&error))))?;
@@ -408,7 +409,7 @@ pub fn parse_size(text: &str) -> Option<u64> {
         .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes))
 }
 
-/// The least client memory with which a member can serve requests of `max_request_bytes`, also as JSON.
+/// The smallest `--client-memory-limit`, in bytes, that can serve requests of `max_request_bytes`, even as JSON.
 pub fn client_memory_min(max_request_bytes: usize) -> usize {
     max_request_bytes.saturating_mul(16).max(16 << 20)
 }

@@ -1,5 +1,5 @@
-//! Turns the given settings into those of a server: adds defaults, checks values, and refuses unsupported flags
-//! (server/embed/config.go `Validate`, `UpdateDefaultClusterFromName`).
+//! Turns the settings that the operator gave into a `Config`. It fills in defaults, validates the values against each
+//! other, and rejects unsupported flags (server/embed/config.go `Validate`, `UpdateDefaultClusterFromName`).
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,11 +21,11 @@ use api::url::{self, Url};
 /// The mode of automatic compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// Nothing.
+    /// No automatic compaction.
     Off,
-    /// Revisions that are older than this.
+    /// Compacts revisions that are older than this duration.
     Periodic(Duration),
-    /// All revisions except the newest ones, whose number is given.
+    /// Keeps this many of the newest revisions, and compacts the rest.
     Revision(i64),
 }
 
@@ -137,7 +137,7 @@ impl Settings<'_> {
     }
 }
 
-/// Makes the settings of a server from the given ones.
+/// Builds and validates the server's `Config`. `from_file` matters because etcd applies some checks only to flags.
 pub fn resolve(
     given: &Given,
     from_file: bool,
@@ -330,7 +330,7 @@ fn tracing(s: &Settings<'_>) -> Result<Option<Tracing>, ConfigError> {
 fn discovery_of(s: &Settings<'_>) -> Discovery {
     let text = |name: &str| s.text(&format!("discovery-{name}"));
     let span = |name: &str| s.span(&format!("discovery-{name}"));
-    // The default of this flag would be a list with one empty text.
+    // Don't use this flag's default, which would parse as a list with one empty string.
     let endpoints = match s.0.get("discovery-endpoints") {
         Some(_) => s.list("discovery-endpoints"),
         None => Vec::new(),
@@ -397,7 +397,7 @@ fn tls_info(s: &Settings<'_>, prefix: &str) -> Result<tls::Info, ConfigError> {
     let allowed = |what: &str| {
         let flag = format!("{who}cert-allowed-{what}");
         match s.list(&flag) {
-            // Like in etcd, an empty flag is a list with one empty name. It does not permit all names.
+            // As in etcd, an empty flag allows only the empty name, instead of allowing all names.
             names if names.is_empty() && s.0.get(&flag).is_some() => vec![String::new()],
             names => names,
         }
@@ -624,7 +624,7 @@ fn check_tls(config: &Config) -> Result<(), ConfigError> {
             max.name()
         )));
     }
-    // In Go the suites of TLS 1.3 cannot be configured. The text is etcd's.
+    // etcd rejects this, because Go can't configure TLS 1.3 cipher suites. The message is etcd's.
     if info.min_version == Some(tls::Version::Tls13) && info.cipher_suites.given {
         return Err(invalid(
             "cipher suites cannot be configured when only TLS1.3 is enabled",

@@ -5,12 +5,12 @@ use logging::Rotation;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// etcd: embed.ErrLogRotationInvalidLogOutput. The wrong name of the flag is etcd's.
+/// etcd's embed.ErrLogRotationInvalidLogOutput, including its misspelling of the flag.
 const ONE_FILE: &str = "--log-outputs requires a single file path when --log-rotate-config-json is defined";
 /// The default size limit in megabytes, as in lumberjack.
 const MEGABYTES_DEFAULT: u64 = 100;
 
-/// There is no `localtime`: the times in file names are always UTC.
+/// The lumberjack settings that we support. `localtime` is left out, because our file names always use UTC.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Settings {

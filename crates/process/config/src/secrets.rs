@@ -1,10 +1,10 @@
 //! Removes secrets from settings before they are logged or published.
 
-/// Replaces a secret.
+/// The placeholder shown instead of a secret.
 pub(crate) const HIDDEN: &str = "********";
 
-/// The value of a flag as it may be shown. Some of the hidden flags aren't meant to take a secret, but operators
-/// put a password or a private key into them by mistake.
+/// A flag's value with its secrets hidden. Some of the hidden flags aren't meant to take a secret, but operators put a
+/// password or private key into them by mistake.
 pub fn shown_value(flag: &str, value: &str) -> String {
     let hidden = [
         "password",
@@ -17,7 +17,7 @@ pub fn shown_value(flag: &str, value: &str) -> String {
     match value.split_once(':') {
         _ if hidden.iter().any(|name| flag.ends_with(name)) => HIDDEN.to_owned(),
         Some((name, _)) if flag.ends_with("user") => format!("{name}:{HIDDEN}"),
-        // An address needs no scheme, so its credentials can't be recognized by one.
+        // An address may have no scheme, in which case `without_credentials` wouldn't find its password.
         _ if flag.ends_with("address") => match value.rfind('@') {
             Some(end) => format!("{HIDDEN}{}", &value[end..]),
             None => value.to_owned(),
@@ -26,7 +26,7 @@ pub fn shown_value(flag: &str, value: &str) -> String {
     }
 }
 
-/// A command line as it may be shown.
+/// A command line with its secrets hidden.
 pub fn shown_arguments(args: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut flag_before = String::new();
     let show = |word: String| {

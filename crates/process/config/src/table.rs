@@ -1,5 +1,6 @@
-//! All flags of etcd 3.7 with their defaults (server/embed/config.go, etcdmain/config.go), and how far this server
-//! supports them.
+//! The table of all server flags, with their defaults, help texts and level of support. It covers every flag of etcd
+//! 3.7 (server/embed/config.go, etcdmain/config.go), the retired flags of 3.5 and 3.6, and Mainstay's own. The parsers,
+//! `--help` and docs/reference/flags.md are all driven by this table.
 
 use api::version::ReleaseLine;
 
@@ -9,7 +10,7 @@ use super::value::Kind;
 /// How far a flag is supported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlagSupport {
-    /// It has its effect, or the behaviour that it selects is always active.
+    /// The flag works, or the behaviour that it selects is always on.
     Used,
     /// It is accepted but has no effect. If its value differs from the default, a warning is logged.
     NoEffect,
@@ -48,13 +49,13 @@ pub enum Replacement {
     Gate(&'static str),
     /// There is no replacement, and the flag has no effect.
     None,
-    /// There is no replacement. One value has no effect, the others are refused.
+    /// The feature is gone. Only the value that turns it off is accepted unconditionally.
     Removed {
-        /// The value without effect.
+        /// The value that turns the feature off.
         harmless: &'static str,
         /// Why other values are refused, and what to do instead.
         advice: &'static str,
-        /// When they are refused.
+        /// The situations in which other values are refused.
         effect: Effect,
     },
 }

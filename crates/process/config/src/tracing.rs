@@ -1,4 +1,4 @@
-//! The settings of traces (server/embed/config_tracing.go).
+//! The OpenTelemetry tracing settings (server/embed/config_tracing.go).
 
 use super::ConfigError;
 
@@ -14,7 +14,7 @@ pub struct Tracing {
     pub service_name: String,
     /// The name of this member in traces. Empty for none.
     pub instance_id: String,
-    /// How many of a million requests are traced, if their client does not decide it.
+    /// How many requests per million are traced, among those whose client hasn't made a sampling decision.
     pub sampled_per_million: u32,
 }
 

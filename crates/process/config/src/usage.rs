@@ -58,7 +58,7 @@ pub fn command() -> clap::Command {
         .args(flags)
 }
 
-/// The flag whose name is most like that of an unknown one, such as `--data-dir`.
+/// Suggests the flag that the user probably meant by an unknown name, such as `--data-dir` for `data-dirr`.
 pub fn similar_flag(unknown: &str) -> Option<String> {
     if unknown == "port" {
         return Some("--listen-client-urls".to_string());

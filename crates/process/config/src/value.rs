@@ -22,7 +22,7 @@ pub enum Kind {
     Span,
     /// Comma-separated URLs, sorted and without duplicates.
     Urls,
-    /// The same, or `*`, or empty.
+    /// A list of URLs like `Urls`, or `*`, or an empty string.
     Origins,
     /// Comma-separated texts, sorted and without duplicates.
     Set,
@@ -131,7 +131,7 @@ impl NumberError {
     }
 }
 
-/// Unlike the others, this kind of flag returns the errors of Go's `strconv`: pkg/flags/uint32.go.
+/// Formats an error for a `Kind::Uint32` flag, for which etcd passes on Go's `strconv` message (pkg/flags/uint32.go).
 fn uint32_error(text: &str, error: NumberError) -> String {
     let words = match error {
         NumberError::Syntax => "invalid syntax".to_string(),

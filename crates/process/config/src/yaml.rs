@@ -16,7 +16,7 @@ pub fn first_document(text: &str) -> Result<Option<Yaml>, ScanError> {
 
 #[derive(Default)]
 struct Builder {
-    /// The lists and maps that have begun and not ended, the innermost last.
+    /// The stack of lists and maps that are still being parsed, with the innermost last.
     open: Vec<Collection>,
     anchors: BTreeMap<usize, Yaml>,
     document: Option<Yaml>,

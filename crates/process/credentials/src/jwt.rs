@@ -1,5 +1,7 @@
-//! Signed tokens: JSON Web Tokens with the claims of etcd (server/auth/jwt.go). The flags of the member choose the
-//! signing method. A token that could choose it could be forged.
+//! JSON Web Tokens with etcd's claims (server/auth/jwt.go).
+//!
+//! The signing method always comes from the member's flags, and a token whose `alg` header names another method is
+//! rejected. Trusting that header would let an attacker forge tokens.
 
 use api::auth::Claims;
 use aws_lc_rs::digest;
@@ -49,7 +51,7 @@ impl Jwt {
             .saturating_mul(1_000_000);
         let expires = now.saturating_add(self.ttl_nanos).div_euclid(1_000_000_000);
         let header = json!({"alg": self.method.name, "typ": "JWT"});
-        // In the order of Go, whichever order `serde_json` keeps in this build.
+        // List the claims in Go's alphabetical order, so the token is the same whether or not `serde_json` sorts keys.
         let mut payload = json!({"exp": expires, "revision": claims.revision, "username": claims.user});
         if let Some(binding) = &claims.binding {
             payload[BINDING] = binding.as_str().into();
@@ -102,8 +104,8 @@ fn whole(value: &Value) -> Option<u64> {
         .or_else(|| value.as_f64().map(|number| number as u64))
 }
 
-/// Checks when a token begins and expires. Both times may be absent, as in golang-jwt: operators make tokens for
-/// programs that never expire.
+/// Checks the `nbf` and `exp` claims. As in golang-jwt, both are optional, and operators rely on that to give programs
+/// tokens that never expire.
 fn check_times(payload: &Map<String, Value>, unix_ms: u64) -> Result<(), Refusal> {
     let time = |name: &'static str| match payload.get(name) {
         None => Ok(None),

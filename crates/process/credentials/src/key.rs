@@ -154,7 +154,7 @@ impl Key {
         }
     }
 
-    /// Whether the signature was made of this text with this key.
+    /// Whether `signature` is a valid signature of `text` under this key.
     pub fn has_signed(&self, text: &[u8], signature: &[u8]) -> bool {
         match self {
             Key::Shared(key) => hmac::verify(key, text, signature).is_ok(),
@@ -169,7 +169,7 @@ fn first_block(pem: &[u8]) -> Option<Vec<u8>> {
     Some(block.contents)
 }
 
-/// Decodes a private key. Returns the bytes of its public key, the function that signs, and the key that verifies.
+/// Decodes a private key. Returns the raw public key, a signing function and the verification key.
 fn key_pair(family: Family, pem: &[u8]) -> Option<(Vec<u8>, Sign, ParsedPublicKey)> {
     let der = first_block(pem)?;
     let (public, sign): (Vec<u8>, Sign) = match family {
@@ -203,7 +203,7 @@ fn key_pair(family: Family, pem: &[u8]) -> Option<(Vec<u8>, Sign, ParsedPublicKe
     Some((public, sign, check))
 }
 
-/// Decodes a public key, or that of a certificate. Returns its bytes, and the key that verifies.
+/// Decodes a public key, which may be inside a certificate. Returns the raw key and the verification key.
 fn public_key(family: Family, pem: &[u8]) -> Option<(Vec<u8>, ParsedPublicKey)> {
     let der = first_block(pem)?;
     let info = match SubjectPublicKeyInfo::from_der(&der) {

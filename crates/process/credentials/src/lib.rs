@@ -1,6 +1,13 @@
-//! The cryptography of authentication: password hashes, signed tokens, and the random part of simple tokens (etcd:
-//! server/auth). [`open`] returns them as the [`Secrets`] of a member. Users and tokens are stored elsewhere. The
-//! server log never gets a password, a key or a token.
+//! The cryptography behind authentication: password hashes, JWTs and the random part of simple tokens (etcd:
+//! server/auth).
+//!
+//! Users, roles and issued tokens are stored elsewhere. The rest of the member reaches this crate through the
+//! [`Secrets`] trait, which [`open`] implements according to `--auth-token` and `--bcrypt-cost`. Hashes and tokens have
+//! etcd's formats, so that members running either program accept each other's. Passwords, keys and tokens are never
+//! logged.
+//!
+//! `options` parses `--auth-token`, `jwt` signs and verifies tokens with the keys that `key` loads, `simple` generates
+//! the prefix of simple tokens, and `password` wraps bcrypt.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -32,13 +39,13 @@ pub struct Settings<'a> {
 /// The reason why `--auth-token` cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The server log has the details.
+    /// The options are invalid. The details are in the server log.
     #[error("auth: invalid auth options")]
     InvalidOptions,
     /// No key is given, or its file is empty.
     #[error("auth: missing key data")]
     MissingKey,
-    /// The other members would reject the tokens of this member.
+    /// The private and public keys aren't a pair, so other members would reject this member's tokens.
     #[error("auth: public and private keys don't match")]
     KeyMismatch,
     /// A key file has no key that fits the signing method.
@@ -58,7 +65,8 @@ pub enum Error {
 /// The server log, for use from any thread.
 pub type SharedLog = Arc<dyn Log + Send + Sync>;
 
-/// Reads the key files, if there are any. `unix_ms` returns the time of day, which decides whether a token has expired.
+/// Builds a member's `Secrets`, reading the key files if there are any. `unix_ms` is the wall clock, in milliseconds
+/// since 1970, against which token expiry is checked.
 pub fn open(settings: Settings<'_>, unix_ms: fn() -> u64, log: SharedLog) -> Result<Arc<dyn Secrets>, Error> {
     let tokens = options::read(settings.auth_token, &*log)?;
     let bcrypt_cost = password::cost(settings.bcrypt_cost, &*log);

@@ -1,5 +1,5 @@
-//! Password hashes in the format of golang.org/x/crypto/bcrypt. Only the `bcrypt` crate copies a password, and wipes
-//! its copy.
+//! Password hashes in the format of golang.org/x/crypto/bcrypt. This module never copies a password, and the `bcrypt`
+//! crate wipes the one copy that it makes.
 
 use api::error::{Code, Status};
 use bcrypt::Version;
@@ -37,7 +37,7 @@ pub fn hash(password: &str, cost: u32) -> Result<String, Status> {
     }
     let parts = bcrypt::hash_with_result(password, cost)
         .map_err(|error| Status::with(Code::Unknown, format!("bcrypt: {error}")))?;
-    // Go writes version 2a. Later versions differ only in the letter.
+    // Write version `2a`, as Go does. Later versions differ only in that letter.
     Ok(parts.format_for_version(Version::TwoA))
 }
 

@@ -1,4 +1,4 @@
-//! The random prefix of a simple token. The state machine appends an index of the raft log.
+//! Generates the random prefix of a simple token, to which the state machine appends a Raft log index.
 
 use aws_lc_rs::rand;
 
@@ -18,8 +18,7 @@ pub fn prefix() -> String {
     prefix
 }
 
-/// Maps a random byte to a letter. The 48 highest bytes give `None`, because they would make the first letters more
-/// likely than the others.
+/// Maps a random byte to a letter. The 48 highest byte values give `None`, to avoid modulo bias.
 fn letter(byte: u8) -> Option<char> {
     let byte = usize::from(byte);
     let fair = 256 - 256 % LETTERS.len();

@@ -105,7 +105,7 @@ fn tokens_of_go_are_valid_with_either_key() {
     }
 }
 
-/// The signatures of some methods are random. All other tokens must be the same as those of Go.
+/// PS and ES signatures are randomized, but all other tokens must be byte-identical to Go's.
 #[test]
 fn signed_tokens_are_the_same_as_those_of_go() {
     let log = Arc::new(Lines::default());

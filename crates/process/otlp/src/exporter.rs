@@ -24,7 +24,7 @@ use crate::tracer::{Tracer, sampler};
 const QUEUE_MAX: usize = 2048;
 /// The largest number of spans in a request.
 const BATCH_MAX: usize = 512;
-/// How long a span may wait for others.
+/// How long a span may wait for its batch to fill up.
 const BATCH_DELAY: Duration = Duration::from_secs(5);
 /// How long the collector may take for a request: exporters/otlp/otlptrace/otlptracegrpc, DefaultTimeout.
 const EXPORT_MAX: Duration = Duration::from_secs(10);
@@ -59,7 +59,7 @@ pub fn start(settings: &Tracing, log: &Log) -> io::Result<(Arc<Tracer>, Exporter
 }
 
 impl Exporter {
-    /// Sends the spans that are left. Later ones are lost. Gives up after `limit`.
+    /// Flushes the queued spans, waiting for at most `limit`. Spans that end later are lost.
     pub fn stop(&self, limit: Duration) {
         let _ = self.0.shutdown_with_timeout(limit);
     }
@@ -72,7 +72,7 @@ impl Drop for Exporter {
     }
 }
 
-/// The SDK's queue, with our own count of its spans, because the SDK would drop them without telling us.
+/// Wraps the SDK's queue and counts its spans, so that we can log an overflow. The SDK would drop spans silently.
 #[derive(Debug)]
 struct Queue {
     batches: BatchSpanProcessor,
@@ -116,9 +116,10 @@ impl SpanProcessor for Queue {
 
 /// Gives the OTLP exporter the tokio runtime that it needs, and reports its failures in the server log.
 struct Collector {
-    /// For messages, without credentials.
+    /// The collector's address for log messages, with any credentials hidden.
     address: String,
-    /// An invalid address or `OTEL_` variable makes each export fail, but does not keep the member from starting.
+    /// Holds the error if the address or an `OTEL_` variable is invalid. Every export then fails, but the member still
+    /// starts.
     exporter: Result<opentelemetry_otlp::SpanExporter, String>,
     runtime: Handle,
     /// The runtime's thread ends when this is dropped.

@@ -8,7 +8,7 @@ use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider};
 
 /// The longest `tracestate` that is passed on. The specification asks for at least 512 bytes.
 const STATE_BYTES_MAX: usize = 512;
-/// Longer keys are cut off, so that the queue of spans takes little memory.
+/// Longer attribute values, such as huge keys, are truncated to keep the span queue small.
 const TEXT_BYTES_MAX: usize = 1024;
 
 /// Samples as etcd does. A client that sends a parent span decides for itself, and the rate applies to other requests.
@@ -94,7 +94,7 @@ impl Span {
     }
 }
 
-/// The value of an attribute. A text is valid UTF-8 and has a limited length, even if it comes from a client's key.
+/// An attribute value. Strings are truncated and made valid UTF-8, because they may come from a client's key.
 #[derive(Debug, PartialEq)]
 pub struct Value(opentelemetry::Value);
 

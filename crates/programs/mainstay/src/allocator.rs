@@ -1,6 +1,7 @@
-//! Settings of the allocator, which is that of the system. docs/decisions/libraries.md has the measurements.
+//! Tunes the system allocator, so that glibc returns unused memory to the kernel. The measurements behind these
+//! settings are in docs/decisions/libraries.md.
 
-/// Keeps the memory of a server close to the memory that it uses. This must be called before other threads start.
+/// Keeps the server's resident memory close to what it really uses. Must be called before other threads start.
 pub fn configure() {
     #[cfg(target_env = "gnu")]
     {
@@ -15,15 +16,15 @@ mod glibc {
     use std::thread;
     use std::time::{Duration, Instant};
 
-    /// The least time between two releases.
+    /// The minimum time between two releases of free memory.
     const TICK: Duration = Duration::from_secs(2);
-    /// A release locks one arena after the other. The pause after it is at least this many times as long.
+    /// A release locks each arena in turn, so we normally pause for this many times as long as the last release took.
     const PAUSE_PER_RELEASE: u32 = 500;
-    /// The most time between two releases.
+    /// The maximum time between two releases.
     const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-    /// Lets threads share arenas. By default, almost each thread has its own, and free memory in one is of no use to
-    /// the others.
+    /// Makes threads share arenas. By default nearly every thread gets its own arena, whose free memory other threads
+    /// can't use.
     pub fn limit_arenas() {
         let processors = thread::available_parallelism().map_or(1, usize::from);
         let arenas = i32::try_from(processors / 2).unwrap_or(i32::MAX).max(2);
@@ -35,7 +36,7 @@ mod glibc {
     /// Returns free pages to the kernel. By itself, glibc returns only the end of an arena, so one small allocation
     /// keeps all the memory of a past compaction or watch storm.
     pub fn release_free_pages_periodically() {
-        // Without the thread, the server only needs more memory.
+        // Ignore a failure to spawn the thread, since the only consequence is higher memory use.
         let _ = thread::Builder::new().name("allocator".into()).spawn(|| {
             let mut schedule = Schedule::default();
             loop {
@@ -68,8 +69,8 @@ mod glibc {
     }
 
     impl Schedule {
-        /// Whether a release is due. Releases are slowest during an overload, and their long pause must not outlast it,
-        /// because the end of an overload is when there is most to give back.
+        /// Whether a release is due. Releases are slow during an overload, which leads to a long pause. We cut that
+        /// pause short when the load drops, because that is when there is the most memory to give back.
         fn tick(&mut self, load: Duration) -> bool {
             self.pause = self.pause.saturating_sub(TICK);
             self.pause.is_zero() || load < self.load_at_release / 4

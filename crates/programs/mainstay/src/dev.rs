@@ -1,4 +1,6 @@
-//! `mainstay dev`: a cluster on this machine that is deleted when it ends, for trying things and for tests.
+//! `mainstay dev`, which runs a throwaway cluster on this machine for experiments and tests. Each member is a child
+//! process with its data in a temporary directory. A member that exits is restarted after a delay, so that users can
+//! kill one to watch a failover.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,24 +14,25 @@ use clap::{Arg, value_parser};
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 
-/// The ports of member 7 would be above 65,535. Larger clusters than 5 are rare.
+/// Clusters of more than five members are rare, and our port scheme would run out at the seventh member.
 const MEMBERS_MAX: u16 = 5;
 
-/// Long enough to try the cluster without a member. A cluster of one starts again at once.
+/// How long a killed member stays down, giving the user time to try the cluster without it. A single-member cluster is
+/// restarted at once.
 const RESTART_AFTER: Duration = Duration::from_secs(30);
 
-/// Marks the processes of members.
+/// An environment variable that tells a server that it was started by `mainstay dev`.
 const MEMBER_VARIABLE: &str = "MAINSTAY_DEV_MEMBER";
 
-/// Has the kernel kill this process when `mainstay dev` ends, if that has started it. Otherwise, members would survive
-/// a parent that is killed itself.
+/// If `mainstay dev` started this process, asks the kernel to kill it when the parent exits. Otherwise the members
+/// would keep running if the parent were killed with SIGKILL.
 pub fn end_with_parent() {
     if std::env::var_os(MEMBER_VARIABLE).is_some() {
         let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL));
     }
 }
 
-/// The command line of this part.
+/// The `dev` subcommand's definition.
 pub fn command() -> clap::Command {
     clap::Command::new("dev")
         .about("Runs a temporary cluster on this machine. Ctrl-C stops it and deletes its data")
@@ -115,7 +118,7 @@ fn serve(members: u16) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the program was started by `nohup`.
+/// Whether SIGHUP is being ignored, as it is under `nohup`.
 fn ignores_hangup() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -242,7 +245,7 @@ impl Cluster {
         Ok(ended)
     }
 
-    /// Whether the cluster still works, and how to reach it.
+    /// A message that tells the user whether the cluster still has a quorum, and how to reach it.
     fn state(&self) -> String {
         let (running, members) = (self.running.len(), usize::from(self.members));
         if running <= members / 2 {

@@ -79,7 +79,7 @@ fn main() -> ExitCode {
 
 fn serve(program: &str, args: &[String]) -> ExitCode {
     allocator::configure();
-    // Go programs ignore these signals, and scripts that rotate logs may send them.
+    // Ignore these signals as Go programs do, because log rotation scripts written for etcd may send them.
     for signal in [SIGUSR1, SIGUSR2, SIGALRM, SIGXFSZ] {
         signal_hook::flag::register(signal, Arc::default()).expect("these signals may have a handler");
     }
@@ -128,7 +128,7 @@ fn parts() -> Command {
         .max_term_width(100)
 }
 
-/// Prints help, or which part has the command that `args` begin with.
+/// Handles the remaining command lines: runs `dev` and `man`, prints help, or suggests the right command for a mistake.
 fn explain(args: &[String]) -> ExitCode {
     let parts = parts();
     let mut tips: Vec<StyledStr> = parts
@@ -162,7 +162,7 @@ fn explain(args: &[String]) -> ExitCode {
                 let directory: &PathBuf = options.get_one("directory").expect("the argument is required");
                 man::run(parts, directory)
             }
-            // All other parts were run before.
+            // `main` has already dispatched all other subcommands.
             _ => ExitCode::SUCCESS,
         },
     }

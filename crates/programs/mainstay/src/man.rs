@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::{Arg, Command, value_parser};
 
-/// The command line of this part.
+/// The `man` subcommand's definition.
 pub fn command() -> Command {
     Command::new("man")
         .about("Writes the man pages for all commands to a directory")

@@ -1,8 +1,8 @@
-//! The sources of host names in a static binary. docs/decisions/static-binary.md has the reasons.
+//! Configures host name resolution in the statically linked binary. docs/decisions/static-binary.md explains why.
 
-/// Restricts a static glibc to `/etc/hosts` and DNS, which it contains since version 2.34. For another source in
-/// `/etc/nsswitch.conf`, it would load a library of this machine that was built for another glibc, and could crash.
-/// This must be called before other threads start.
+/// Restricts a static glibc to `/etc/hosts` and DNS, which are built in since glibc 2.34. For any other source in
+/// `/etc/nsswitch.conf`, it would load one of the machine's NSS libraries, which may be built for a different glibc and
+/// crash. Must be called before other threads start.
 #[allow(unsafe_code)]
 pub fn configure() {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]

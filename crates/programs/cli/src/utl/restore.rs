@@ -1,5 +1,6 @@
-//! The command `snapshot restore`: creates the data directory of a new member from a snapshot. Refuses a directory that
-//! is not empty.
+//! The `snapshot restore` command, which creates the data directory of a new member from a snapshot. It copies the data
+//! file while verifying its digest, replaces the old membership with `--initial-cluster`, and writes a matching WAL. To
+//! avoid destroying data, it refuses a directory that isn't empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -104,7 +105,7 @@ pub(super) fn restore(parsed: &Parsed) -> Result<(), Failure> {
     log::info("restoring snapshot", &fields);
     let had_dir = plan.data_dir.exists();
     let disk: Arc<dyn Disk> = RealDisk::shared();
-    // Only one of two restores that run at the same time can create this directory.
+    // Creating this directory acts as a lock: of two concurrent restores, only one can succeed.
     let member_dir = plan.data_dir.join("member");
     disk::create_dir_synced(&*disk, &plan.data_dir)
         .and_then(|()| DirBuilder::new().mode(0o700).create(&member_dir))
@@ -169,7 +170,7 @@ fn fields(
     snap_dir: &Path,
     map_bytes: i64,
 ) -> [(&'static str, serde_json::Value); 5] {
-    /// The size that etcd uses instead of 0. Mainstay does not map the file.
+    /// The size that etcd logs when the flag is 0. We only repeat it in the log, since Mainstay doesn't map the file.
     const MAP_BYTES: i64 = 10 << 30;
     let path = |path: &Path| json!(path.display().to_string());
     [
@@ -294,8 +295,8 @@ impl Plan {
     }
 }
 
-/// Why a directory cannot take a member, and the next step; `None` if it is empty. A new ext4 file system has the
-/// directory `lost+found`.
+/// Explains why a member can't be restored into `dir`, or returns `None` if it is empty. `lost+found` is ignored,
+/// because every new ext4 file system has it.
 fn unusable(dir: &Path) -> Option<String> {
     let names = fs::read_dir(dir).and_then(|entries| {
         let names = entries.map(|entry| Ok(entry?.file_name()));
@@ -309,12 +310,12 @@ fn unusable(dir: &Path) -> Option<String> {
     }
 }
 
-/// Whether a file of this size ends with a digest. The size of a data file is a multiple of a sector.
+/// Whether a file of this size ends with a digest. A data file is a whole number of sectors, so the remainder tells.
 pub(crate) fn has_digest(bytes: u64) -> bool {
     bytes % SECTOR_BYTES == DIGEST_BYTES
 }
 
-/// Copies the file and checks the digest at its end. The copy does not have the digest.
+/// Copies a snapshot without its trailing digest, and verifies the digest unless `skip_check` is set.
 pub(crate) fn copy_verified(source: &Path, target: &Path, skip_check: bool) -> Result<(), Failure> {
     let file = SnapshotFile::open(source, target.parent().unwrap_or(target))?;
     let of_source = |error| Failure::of_file(source, &error);
@@ -362,8 +363,8 @@ pub(super) fn verify(source: &Path, file: &SnapshotFile) -> Result<(), Failure> 
     }
 }
 
-/// The error for a snapshot that doesn't end with a digest. Its data is often whole, for example if a script has appended
-/// a message to the file.
+/// The error for a snapshot that doesn't end with a digest. It checks whether the data is still complete, which it
+/// often is, for example when a script has appended a message to the file.
 fn without_digest(subject: &str, file: &SnapshotFile) -> Failure {
     let options = Options {
         read_only: true,
@@ -452,7 +453,8 @@ fn bump_revision(db: &Db, batch: &mut Batch, bump: i64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whether two lists of URLs lead to the same addresses, although one may have names (etcd: pkg/netutil, URLStringsEqual).
+/// Whether two lists of URLs resolve to the same addresses, so that a host name matches its IP address (etcd:
+/// pkg/netutil, URLStringsEqual).
 fn resolve_to_same(one: &[String], other: &[&str]) -> bool {
     let resolve = |url: &str| {
         let (scheme, address) = url.split_once("://")?;
@@ -494,7 +496,7 @@ mod tests {
         );
     }
 
-    /// The bump that leads to the highest revision that a member accepts is valid, and the next one is not.
+    /// A bump may reach the highest revision that a member accepts, but not exceed it.
     #[test]
     fn a_revision_grows_only_as_far_as_members_accept_it() {
         let dir = tempfile::tempdir().unwrap();

@@ -591,7 +591,7 @@ fn judge_silent_members(cluster: &mut Cluster, sweep: &Sweep, contacts: &[Contac
             .iter()
             .any(|window| window.after.received_from(id) > window.before.received_from(id));
         // An open peer connection isn't enough, because a frozen process keeps its connections for a while. But
-        // followers don't talk to each other, so silence only counts if we can see the leader's metrics.
+        // followers don't talk to each other, so if there is a leader, we need its metrics to judge silence.
         member.is_connected =
             is_active && (is_heard || !sweep.has_timed_out(member) || (has_quorum && !sees_leader));
         if member.is_connected && !member.name.is_empty() {

@@ -1,4 +1,4 @@
-//! Calls that must not disturb each other, and clients that disturb the proxy.
+//! Tests that a stalled or misbehaving client can't disturb other calls through the proxy.
 
 use api::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, RangeResponse};
 use api::method::Method;
@@ -28,7 +28,7 @@ async fn check_read(members: &Members, member: &mut FakeMember) {
     assert_eq!(read.count, 7);
 }
 
-/// The proxy reads as slowly as its client.
+/// Backpressure from a slow client makes the proxy stop reading the member's response.
 #[test]
 fn a_response_that_is_not_read_stalls_no_other_call() {
     run(async {
@@ -185,7 +185,7 @@ fn a_client_that_pings_too_often_is_disconnected() {
     });
 }
 
-/// All clients of a proxy share its connection to a member.
+/// Losing the connection to the member would affect every client, since they all share it.
 #[test]
 fn responses_to_canceled_calls_do_not_end_the_connection() {
     run(async {

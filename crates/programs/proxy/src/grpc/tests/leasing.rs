@@ -58,7 +58,7 @@ fn range(value: &'static str, revision: i64) -> pb::RangeResponse {
     }
 }
 
-/// The response to a transaction with one operation that counts.
+/// A transaction response that contains the result of one operation.
 fn txn(succeeded: bool, response: Response, revision: i64) -> pb::TxnResponse {
     pb::TxnResponse {
         header: header(revision),
@@ -69,7 +69,7 @@ fn txn(succeeded: bool, response: Response, revision: i64) -> pb::TxnResponse {
     }
 }
 
-/// A read that also creates the leasing key.
+/// The response to a read that acquired the key by creating its leasing key.
 fn acquired(value: &'static str, revision: i64) -> pb::TxnResponse {
     txn(true, Response::ResponseRange(range(value, revision)), revision)
 }
@@ -78,7 +78,7 @@ fn written(revision: i64) -> pb::TxnResponse {
     txn(true, Response::ResponsePut(pb::PutResponse::default()), revision)
 }
 
-/// The refusal of a write because of the owner of its key.
+/// The response to a write that was refused because `lease` owns the key.
 fn owned_by(lease: i64, created: i64) -> pb::TxnResponse {
     let kv = KeyValue {
         key: LEASING_KEY.into(),
@@ -166,7 +166,7 @@ fn delete_leasing_key(owners: &mut Call, revision: i64) {
     });
 }
 
-/// The member may apply such a write at any later time.
+/// The member may still apply an unanswered write at any time, so the cached value can't be trusted again.
 #[test]
 fn a_write_without_a_response_gives_up_its_key() {
     run(async {
@@ -262,7 +262,7 @@ fn a_late_response_does_not_bring_back_a_key() {
             result.unwrap();
             late.respond(&acquired("old", 5));
             late.end(Ok(()));
-            // The proxy deletes the leasing key again, in case that it exists.
+            // The proxy deletes the leasing key once more, in case the late read created it.
             answer_txn(&mut member, &pb::TxnResponse::default()).await;
         };
         let (concurrent, ()) = tokio::join!(read(&proxy), member_side);

@@ -1,5 +1,5 @@
-//! A member that does only what a test says, and a proxy in front of it. Tests wait for calls and responses, never for a
-//! time.
+//! Test support: a fake member whose every response is scripted by the test, and a proxy in front of it. Tests
+//! synchronize on calls and responses instead of sleeping.
 
 mod calls;
 mod leasing;
@@ -161,7 +161,7 @@ impl Call {
         self.responses.send_data(framed, false).unwrap();
     }
 
-    /// Sends bytes as far as the proxy permits it, until all are sent.
+    /// Sends `count` bytes, as fast as the proxy's flow control allows.
     pub async fn send_all(&mut self, mut count: usize) {
         while count > 0 {
             self.responses.reserve_capacity(count);

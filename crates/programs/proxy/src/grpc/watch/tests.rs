@@ -1,4 +1,4 @@
-//! Tests of watches: first the decisions of groups, then watches of a whole proxy.
+//! Tests for watch coalescing, first of `Group` on its own and then through a whole proxy.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -177,7 +177,7 @@ fn a_progress_response_waits_for_all_watchers_of_the_client() {
         .collect();
     assert_eq!(ids, [1]);
 
-    // A client that has the event 11 would receive it again after a response with the revision 10.
+    // No progress response here: a client that has event 11 would get it again if it resumed from revision 10.
     stream.request_progress();
     groups[0].progress(&header(10), true);
     put(&groups[0], 11, 1);
@@ -185,7 +185,7 @@ fn a_progress_response_waits_for_all_watchers_of_the_client() {
     groups[1].progress(&header(11), true);
     assert_eq!(client.responses(), []);
 
-    // A watcher that was created after the request would miss its events, or get some from before its start.
+    // Nor if a watcher was created after the request, since resuming would skip its events or precede its start.
     for start in [1, 100] {
         stream.request_progress();
         let permit = Reservation::default();
@@ -196,7 +196,7 @@ fn a_progress_response_waits_for_all_watchers_of_the_client() {
         stream.watchers.borrow_mut().remove(&2);
     }
 
-    // The progress does not hold for a watcher that is canceled, so the client learns of that first.
+    // The progress doesn't apply to a canceled watcher, so the client must see the cancellation first.
     stream.request_progress();
     groups[0].progress(&header(12), true);
     stream.end_watcher(&WatchResponse {
@@ -318,7 +318,7 @@ fn past_events_of_all_groups_share_a_limit() {
         Purpose::Events,
         memory.limit() / 16 - memory.total_for(Purpose::Events),
     );
-    // The group forgets its own events for the new one.
+    // With the history budget used up, a group drops its own old events to make room for a new one.
     put(&groups[0], 3, 1);
     assert_eq!([2, 3].map(|next| groups[0].covers(Revision(next))), [false, true]);
     put(&groups[0], 4, 1000);
@@ -333,7 +333,7 @@ fn past_events_of_all_groups_share_a_limit() {
 struct Client(client::Stream);
 
 impl Client {
-    /// Watches from `start_revision` on. The current revision is 5. `member` sees the check of the permission.
+    /// Starts a watch at `start_revision`, while the current revision is 5. `member` answers the permission check.
     async fn watch(
         proxy: &TestProxy,
         member: &mut FakeMember,
@@ -382,7 +382,8 @@ fn header(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
-/// Waits until the proxy watches the key from a revision, and returns that. The member is too far ahead for a watch "from now".
+/// Waits for the proxy to open a watch with an explicit start revision, and returns the call and that revision. If the
+/// proxy first tries "from now", the member claims to be too far ahead for that.
 async fn watched(member: &mut FakeMember) -> (Call, i64) {
     match next_watch(member).await {
         (mut call, 0) => {
@@ -531,7 +532,7 @@ fn an_expired_token_ends_only_the_watches_of_its_clients() {
             cancel_reason: reason.to_owned(),
             ..WatchResponse::default()
         });
-        // Clients connect again after this code, and get a new token for that.
+        // `Unavailable` makes the client reconnect and fetch a new token.
         let ended = expired.next().await.unwrap_err();
         assert_eq!((ended.code, &*ended.message), (Code::Unavailable, reason));
         let (mut watch, start) = watched(&mut member).await;
@@ -551,7 +552,7 @@ fn a_watcher_with_another_token_than_its_group_is_checked_again() {
         let mut deleted = Client::watch(&proxy, &mut member, &[("token", "deleted")], 0).await;
         let check = member.call(Method::Range).await;
         assert_eq!(check.token.as_deref(), Some("deleted"));
-        // Any failure ends the stream, because an attacker could cause this one.
+        // Even an overload error must end the stream, because an attacker could provoke it to keep watching.
         check.end(Err(api::error::REQUEST_TOO_MANY_REQUESTS));
         assert_eq!(deleted.next().await.unwrap_err().code, Code::Unavailable);
         send_event(&mut watch, 6);
@@ -655,7 +656,7 @@ fn new_watches_are_refused_without_memory_for_them() {
         let mut client = Client::watch(&proxy, &mut member, &[], 0).await;
         let (mut watch, _) = watched(&mut member).await;
         let watches = &proxy.services.watches;
-        // Only small connections get memory now, and no new group does.
+        // Use up enough memory that a new group can't be created, while small client connections still work.
         let rest = watches
             .memory
             .reserve(Purpose::Events, watches.memory.limit() / 4 * 3);

@@ -108,7 +108,7 @@ struct Current {
 /// The file after one commit.
 pub(crate) struct State {
     pub(crate) meta: Meta,
-    /// The pages that the tree does not use; `None` until they have been searched.
+    /// The number of pages that the tree does not use, or `None` until the search for free pages has run.
     free_pages: Option<u64>,
     /// How many of the free pages cannot be reused yet because a reader of an older state still needs them.
     held_pages: u64,
@@ -423,8 +423,8 @@ impl Inner {
         Ok(writer)
     }
 
-    /// Makes a new state durable and publishes it. `build` allocates the new pages, and returns them with the root of
-    /// the new tree. `snapshot` must be of the newest state.
+    /// Makes a new state durable and publishes it. `build` allocates the new pages and returns them along with the new
+    /// root. `snapshot` must be a snapshot of the newest state.
     pub(crate) fn write_state(
         &self,
         writer: &mut Writer,
@@ -471,7 +471,7 @@ impl Inner {
         Ok((meta, dirty))
     }
 
-    /// Extends the file to hold all pages and, as bbolt does, one more (tx.go Commit).
+    /// Grows the file to hold all pages plus one extra page, as bbolt does (tx.go Commit).
     fn grow(&self, writer: &mut Writer) -> Result<(), Error> {
         let needed = (writer.space.high_water() + 1) * self.pager.page_size as u64;
         if needed <= writer.file_bytes {

@@ -85,8 +85,8 @@ impl Shrink {
         matches!(self.stage, Stage::Done)
     }
 
-    /// Whether a reader still holds pages that the next step should free. Taking the step anyway is safe, but the file
-    /// may then keep its size and its deleted values.
+    /// Whether a reader still holds pages that the next step should free. It is safe to take the step anyway, but the
+    /// file may then fail to shrink and may keep deleted values.
     #[must_use]
     pub fn is_blocked(&self) -> bool {
         self.db.has_reader_before(self.barrier)

@@ -139,7 +139,7 @@ fn stop_at_every_step(prepare: impl Fn(&MemDisk)) -> Result<(), String> {
     stop_runs(prepare, run)
 }
 
-/// Like `stop_at_every_step`, for this way to run the workload.
+/// Like `stop_at_every_step`, but runs the workload with the given function.
 fn stop_runs(prepare: impl Fn(&MemDisk), run: impl Fn(&MemDisk, &[Batch]) -> usize) -> Result<(), String> {
     let (batches, models) = workload();
     let whole = new_disk();
@@ -248,8 +248,8 @@ fn errors_before_the_meta_page_can_be_retried_and_a_failed_sync_is_final() {
     fail_everywhere(ENOSPC);
 }
 
-/// If a file was opened and showed a state, a later crash does not lose that state, even if its commit had
-/// reported a failed sync.
+/// Once reopening the file has exposed a state, a later crash must not lose that state, even if its commit originally
+/// failed to sync.
 #[test]
 fn a_state_found_after_a_failed_sync_survives_a_crash() {
     let (batches, models) = workload();
@@ -287,8 +287,8 @@ fn open_on_full_disk(sync: u64, batches: &[Batch]) -> (MemDisk, Db, usize) {
     (disk, db, acknowledged)
 }
 
-/// The state found at open becomes durable with the next commit. While the disk is full, no commit builds on
-/// it.
+/// A state that could not be made durable at open must become durable with the next commit. No commit may build on it
+/// while the disk is still full.
 #[test]
 fn a_state_opened_on_a_full_disk_becomes_durable_with_the_next_commit() {
     let (batches, models) = workload();
@@ -373,7 +373,7 @@ fn db_with_commits(disk: &MemDisk, batches: &[Batch]) -> Db {
     db
 }
 
-/// The step that writes the meta page of the last commit. Only a sync follows it.
+/// The number of the disk step that writes the last commit's meta page, which is followed only by a sync.
 fn meta_step(batches: &[Batch]) -> u64 {
     let disk = new_disk();
     db_with_commits(&disk, batches);
@@ -451,8 +451,8 @@ fn a_failed_open_can_be_repeated() {
     }
 }
 
-/// Copy-on-write file systems fail like this. The next commit reuses the same pages, so a crash must not find
-/// the meta page of the failed commit.
+/// On a full copy-on-write file system, even overwriting the meta page can fail. The next commit reuses the failed
+/// commit's pages, so the failed commit's meta page must never appear after a crash.
 #[test]
 fn a_commit_whose_meta_page_found_no_space_can_be_repeated() {
     let (batches, models) = workload();

@@ -1,5 +1,5 @@
-//! Damaged files: every operation returns a result or an error. It never panics, never loops forever, and
-//! never allocates more than the size of the file.
+//! Runs all operations on damaged files. They may return errors, but must never panic, loop forever or allocate more
+//! than the size of the file.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +11,7 @@ use disk::{Dir, Disk, Entry, File, Lock, Metadata, Open};
 
 use crate::common;
 
-/// A file in memory. It checks the size of each read, since the buffer of a read is allocated first.
+/// An in-memory file that rejects oversized reads, which is how we detect an oversized buffer allocation.
 #[derive(Clone)]
 struct OneFile(Arc<Mutex<Vec<u8>>>);
 
@@ -62,7 +62,7 @@ impl File for OneFile {
     }
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         let bytes = self.0.lock().unwrap();
-        // A meta page is read into a buffer of fixed size.
+        // Always allow 80 bytes, because a meta page is read into a buffer of that size however short the file is.
         assert!(
             buf.len() <= bytes.len().max(80),
             "{} bytes are read from a file of {}",
@@ -262,8 +262,8 @@ fn branches_that_point_to_the_wrong_page_are_detected() {
     );
 }
 
-/// The keys of a branch decide in which child a key is searched. After a bit flip in such a key, an iteration
-/// either fails or still finds every row, even after a further commit.
+/// Branch keys decide which child is searched for a key. After a bit flip in a branch key, an iteration must either
+/// fail or still find every row, even after another commit.
 #[test]
 fn a_bit_flip_in_a_branch_key_never_hides_a_row() {
     const PAGE: usize = 1024;
@@ -302,7 +302,7 @@ fn a_bit_flip_in_a_branch_key_never_hides_a_row() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1 << bit;
             let db = open(damaged).unwrap();
-            // An iteration returns all rows up to an error, if there is one, in the right order.
+            // The iteration must return rows in order without skipping any, until it ends or fails.
             let check = |rows: &[Vec<u8>]| {
                 let mut cursor = db.snapshot().cursor(b"b", Wait::Block).unwrap();
                 let mut row = cursor.first();
@@ -336,7 +336,7 @@ fn a_bit_flip_in_a_branch_key_never_hides_a_row() {
     assert!(found * 2 > flips, "{found} of {flips}");
 }
 
-/// The headers of two buckets name the same root page, so removing both buckets would free its pages twice.
+/// Corrupts the file so that two buckets share a root page. Removing both would then free the same pages twice.
 #[test]
 fn a_commit_never_frees_a_page_twice() {
     const PAGE: usize = 1024;
@@ -364,7 +364,8 @@ fn a_commit_never_frees_a_page_twice() {
     {
         let mut bytes = file.0.lock().unwrap();
         let root = u64::from_le_bytes(bytes[32..40].try_into().unwrap()) as usize * PAGE;
-        // Page header, two element headers, then: a, its bucket header, b, its bucket header.
+        // The root page holds its header, two element headers, and then each one-byte name followed by its bucket
+        // header.
         let (header_of_a, header_of_b) = (root + 48 + 1, root + 48 + 1 + 16 + 1);
         bytes.copy_within(header_of_a..header_of_a + 8, header_of_b);
     }

@@ -242,7 +242,8 @@ fn errors_name_the_file() {
     refuse("neither meta page is valid");
 }
 
-/// The real bbolt tool reads files of this crate, for every page size.
+/// Writes and checks files of every page size. `the_real_bbolt_tool_accepts_our_files` repeats this with the real bbolt
+/// tool as the judge.
 #[test]
 fn bbolt_reads_our_files() {
     write_new_files(|_| ());
@@ -288,7 +289,8 @@ fn write_new_files(judge: fn(&Path)) {
     }
 }
 
-/// This is a single test because a child process briefly inherits the file locks of all tests that run next to it.
+/// All checks that run the bbolt tool are in one test, because a child process briefly inherits the file locks of any
+/// tests running in parallel.
 #[test]
 #[ignore = "needs the bbolt tool: run `cargo xtask interop`"]
 fn the_real_bbolt_tool_accepts_our_files() {

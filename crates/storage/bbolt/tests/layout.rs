@@ -1,4 +1,4 @@
-//! Files whose pages are written by hand, and the pages that commits write.
+//! Tests at the level of single pages, using hand-built files and inspecting the pages that commits produce.
 
 use bbolt::raw::{Content, PageError, PageKind, RawFile, RawMeta};
 use bbolt::{Batch, BucketUsage, Db, Error, Options, Shrink, Wait};
@@ -25,8 +25,11 @@ fn raw(disk: &MemDisk) -> RawFile {
     RawFile::open(disk, PATH.as_ref(), Open::Write).unwrap()
 }
 
-/// A page without its number. `leaf a b=5` has a key and a bucket with the root 5, `branch a=4` has a child, and
-/// `free 2 6 7` is a freelist with its count and its entries.
+/// Builds a page, apart from its number, from a short description:
+///
+/// - `leaf a b=5` is a leaf with the key `a` and a bucket `b` whose root is page 5.
+/// - `branch a=4` is a branch whose key `a` points to page 4.
+/// - `free 2 6 7` is a freelist with a count of 2 and the entries 6 and 7.
 fn page(text: &str) -> Vec<u8> {
     let words: Vec<&str> = text.split(' ').collect();
     let number = |word: &str| word.parse::<u64>().unwrap();
@@ -60,7 +63,7 @@ fn page(text: &str) -> Vec<u8> {
         .collect()
 }
 
-/// A file with these pages from number 3 on. The first is the root of the bucket `b`.
+/// Builds a file from comma-separated page descriptions, numbered from 3. Page 3 is the root of the bucket `b`.
 fn file(pages: &str) -> MemDisk {
     let disk = MemDisk::new();
     drop(open(&disk).unwrap());
@@ -91,7 +94,8 @@ fn put(key: &'static str) -> Batch {
     batch
 }
 
-/// Puts keys of 100 bytes with values of this length, or deletes them.
+/// Commits 100-byte keys with values of `len` bytes, or deletes the keys if `len` is `None`. Returns the bucket's
+/// usage.
 fn write(db: &Db, keys: impl IntoIterator<Item = u32>, len: Option<usize>) -> BucketUsage {
     let mut batch = Batch::new();
     batch.create_bucket(b"b");
@@ -316,7 +320,7 @@ fn an_io_error_is_never_taken_for_a_full_disk() {
 fn a_failed_write_of_the_meta_page_stops_all_commits() {
     let [trial, disk] = ["leaf a"; 2].map(file);
     open(&trial).unwrap().commit(&put("c")).unwrap();
-    // Only a sync follows that write.
+    // Fail the second-to-last step, which writes the meta page.
     disk.fail_at(trial.steps() - 1, EIO);
     let db = open(&disk).unwrap();
     assert!(db.commit(&put("c")).is_err() && db.commit(&put("d")).is_err());

@@ -328,7 +328,7 @@ fn open_without_sync(dir: &std::path::Path) -> Db {
     open(&dir.join("db"), options)
 }
 
-/// A commit of one key. It reclaims the pages that the previous commit has freed.
+/// A batch with a single key. Committing it reclaims the pages that the previous commit freed.
 fn batch_of_one() -> Batch {
     let mut batch = Batch::new();
     batch.put(b"key", Bytes::from_static(b"one more"), Bytes::new());
@@ -408,7 +408,8 @@ fn a_late_search_for_free_pages_keeps_the_pages_of_readers() {
     common::assert_sound(&db, "at the end");
 }
 
-/// Pages that a reader needs are free for later readers, but commits cannot use them yet.
+/// Pages that only an old reader needs don't count as in use, but do count as occupied, since commits cannot reuse them
+/// yet.
 #[test]
 fn pages_held_by_a_reader_count_as_occupied() {
     let dir = tempfile::tempdir().unwrap();
@@ -444,7 +445,7 @@ fn shrink_whole(db: &Db) {
     panic!("it does not end");
 }
 
-/// Deletes most keys of a file. Shrinking it must then give nearly the same size as a copy.
+/// Deletes most keys of a file, and checks that shrinking it in place gives nearly the same size as a compacted copy.
 fn check_shrunk(value_bytes: usize, keep: impl Fn(u64) -> bool) {
     let dir = tempfile::tempdir().unwrap();
     let options = Options {

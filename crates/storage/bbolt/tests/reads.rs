@@ -205,7 +205,7 @@ fn invalid_sizes_buckets_and_options_are_refused() {
     ));
 }
 
-/// Long runs forward (which read ahead), short runs backward, and jumps.
+/// Mixes forward scans that are long enough to trigger read-ahead with backward scans and seeks.
 #[test]
 fn a_cursor_moves_in_both_directions() {
     const ROWS: u64 = 3000;

@@ -1,4 +1,5 @@
-//! The single steps of a defragmentation, on a file whose data is at its end. No page stays in the cache.
+//! Tests the individual steps of an online defragmentation, using a file whose live data is at its end. The cache is
+//! disabled so that every read sees what is really in the file.
 
 use bbolt::{Batch, Db, Options, Shrink};
 use disk::mem::{CrashMode, MemDisk};
@@ -51,7 +52,8 @@ fn both_meta_pages_lead_to_all_data_after_each_step() {
     }
 }
 
-/// A copy reads all pages up to the end of its state, also the free ones.
+/// Streaming a snapshot reads every page below its high-water mark, including free pages, so truncation must spare
+/// them.
 #[test]
 fn a_snapshot_from_between_two_steps_can_be_copied_after_the_last_step() {
     for steps_before in 0..4 {

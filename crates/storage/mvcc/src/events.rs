@@ -156,8 +156,8 @@ pub struct HistoryLimits {
 pub struct History {
     /// The events of the requested keys, in revision order.
     pub events: Vec<Event>,
-    /// The first revision that was not read. The next call can begin with it. If it is above the requested range,
-    /// everything was read.
+    /// The first revision that was not read, where the next call should start. It is above the requested range once
+    /// everything has been read.
     pub next: Revision,
 }
 
@@ -251,8 +251,8 @@ pub(crate) fn rows(
     mut found: impl FnMut(RevKey, &Bytes) -> Result<bool, Error>,
 ) -> Result<(), Error> {
     let mut in_memory = start;
-    // Read the data file unless memory reaches back to before `start`. Reaching exactly `start` is not treated as
-    // enough, because the oldest revision in memory may be in the middle of a transaction.
+    // Start with the data file unless memory reaches back to before `start`. The comparison includes the sub revision,
+    // because the oldest revision in memory may be in the middle of a transaction.
     if view.recent.oldest().is_none_or(|oldest| oldest >= start) {
         in_memory = start.max(Rev::new(view.committed_revision.saturating_add(1), 0));
         let mut cursor = view.db.cursor(KEY.as_bytes(), wait)?;

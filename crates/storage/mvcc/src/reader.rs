@@ -105,7 +105,7 @@ impl Reader<'_> {
         self.index.count(KeyRange::new(key, range_end), at) as i64
     }
 
-    /// An upper limit for the number of keys that [`Reader::visit`] has to read, counted up to `keys_max`.
+    /// An upper bound on the number of keys that [`Reader::visit`] has to examine. Counting stops at `keys_max`.
     pub fn visit_cost(&self, key: &[u8], range_end: &[u8], keys_max: usize) -> usize {
         self.index
             .walk_len(KeyRange::new(key, range_end), Revision(i64::MIN), keys_max)

@@ -1,8 +1,8 @@
 //! Write transactions, which apply the changes of one raft entry under a single main revision.
 //!
 //! Each put or delete immediately updates the key index, appends a row to the recent revisions and records an event for
-//! watchers, all in memory. There is no rollback, so the caller has to validate a request before applying it. Readers
-//! never see part of a transaction, because the store cannot publish a view while it is borrowed by one.
+//! watchers, all in memory. There is no rollback, so the caller has to validate a request before applying it. A
+//! transaction borrows the store mutably, so no view can be published until it ends and readers never see half of it.
 
 use std::cell::Cell;
 

@@ -1,4 +1,4 @@
-//! Opens data files that a running store does not leave behind: compacted, interrupted, restored and damaged ones.
+//! Opens hand-built data files in unusual states: compacted, interrupted during a compaction, restored and damaged.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use disk::mem::MemDisk;
 use mvcc::{CompactionNext, Error, RangeOptions, Record, Rev, Store, StoreOptions, ViewSource, Wait};
 use types::{LeaseId, LogIndex, Revision, Term};
 
-/// A data file with these rows in the bucket `key`, and these revisions of compactions.
+/// Builds a data file with `rows` in the `key` bucket and the given scheduled and finished compaction revisions.
 fn file(rows: &[(Vec<u8>, Vec<u8>)], scheduled: Option<i64>, finished: Option<i64>) -> Db {
     let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
     disk.create_dir_all(Path::new("/d")).unwrap();
@@ -108,7 +108,7 @@ fn an_empty_file_is_at_revision_one() {
         (store.revision(), store.compact_revision(), store.consistent()),
         (Revision(1), Revision(-1), (LogIndex::ZERO, Term::ZERO))
     );
-    // The first commit creates the eight missing buckets. No second one is needed.
+    // The first commit creates the eight missing buckets, after which nothing is left to commit.
     let job = store.take_commit(false).unwrap();
     store.committed(job.run()).unwrap();
     store.publish();
@@ -403,7 +403,7 @@ fn a_read_that_refuses_to_wait_fails_if_a_page_is_not_in_memory() {
     );
 }
 
-/// A restart would apply the entries between the two indexes again.
+/// If the index could move backwards, a restart would apply some entries twice.
 #[test]
 #[should_panic(expected = "consistent index 6 is below 7")]
 fn a_consistent_index_that_falls_is_a_bug() {

@@ -1,4 +1,4 @@
-//! The parts of the store that the model does not see: counters, limits of steps, failed commits, and rows of the schema.
+//! Tests what the model test cannot observe: counters, step limits, failed commits and schema rows.
 
 use api::version::{ReleaseLine, Version};
 use disk::mem::MemDisk;
@@ -26,7 +26,8 @@ fn commit(store: &mut Store) {
     assert!(!store.is_committing());
 }
 
-/// Runs one transaction. `a` puts a key, `-a` deletes it, and `?` counts a range.
+/// Runs one transaction from a space-separated script, in which `a` puts the key `a`, `-a` deletes it, and `?` counts a
+/// range read.
 fn write(store: &mut Store, ops: &str) {
     let mut txn = store.begin();
     for op in ops.split(' ') {
@@ -45,7 +46,7 @@ fn with(txns: &[&str]) -> Store {
     store
 }
 
-/// Compacts at the current revision. Returns for each scan whether it asks for a commit.
+/// Compacts at the current revision. Returns whether each scan asked for an urgent commit.
 fn compact(store: &mut Store) -> Vec<bool> {
     store.schedule_compaction(store.revision()).unwrap();
     let mut urgent = Vec::new();
@@ -246,7 +247,7 @@ fn hashes_name_the_revisions_of_the_store_and_of_the_file() {
 
 #[test]
 fn keys_stay_intact_when_leaves_split_and_merge() {
-    // Long keys fill a leaf alone, and a branch with their separators.
+    // The last case has keys so long that each fills a leaf, and their separators force branches to split.
     for (count, prefix_len, kept_each) in [(600, 0, 9), (600, 0, 1), (12, 70_000, 2)] {
         let keys = Vec::from_iter((0..count).map(|number| format!("{}{number:03}", "k".repeat(prefix_len))));
         let mut store = with(&[&keys.join(" "), &keys.join(" ")]);

@@ -26,7 +26,7 @@ pub enum Error {
     /// sync would not prove otherwise. The process has to exit, so that the next start can read what is really on disk.
     ///
     /// A [`crate::Wal`] that has returned this error refuses all further writes. If the error comes from
-    /// [`crate::purge`] or [`crate::snapfile`], the `Wal` doesn't know about it, so the caller has to stop writing.
+    /// [`crate::purge()`] or [`crate::snapfile`], the `Wal` doesn't know about it, so the caller has to stop writing.
     #[error("{}: a sync failed ({reason}); nothing more is accepted, restart the member", path.display())]
     Poisoned {
         /// The file or directory whose sync failed.

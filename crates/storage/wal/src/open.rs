@@ -56,7 +56,7 @@ impl Wal {
     /// segment is first copied to `<name>.broken` (etcd: server/storage/wal/repair.go, which makes a copy only for an
     /// incomplete record). If the last segment is empty, its header records are written.
     ///
-    /// Complete records are never changed. However, those in the last segment are rewritten in place and synced,
+    /// All other records stay as they are. However, those in the last segment are rewritten in place and synced,
     /// because the previous process may have left them only in the page cache. If the disk is too full for the rewrite,
     /// it is postponed until new records are next synced.
     pub fn open(disk: &Arc<dyn Disk>, dir: &Path, from: &SnapshotRecord) -> Result<(Wal, Recovered), Error> {

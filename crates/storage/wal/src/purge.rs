@@ -47,8 +47,9 @@ impl Segments {
     /// that an open WAL still holds. With `max` 0, nothing is removed.
     ///
     /// # Errors
-    /// After [`Error::Poisoned`], the process must end. The failed sync may have dropped other changes to the directory,
-    /// such as the name of a new segment, and a further purge could leave a gap between the segments after a crash.
+    /// After [`Error::Poisoned`], the process must exit. The failed sync may have dropped other changes to the
+    /// directory, such as the name of a new segment, and purging again could leave a gap between segments after a
+    /// crash.
     pub fn purge(&self, disk: &dyn Disk, max: usize) -> Result<Vec<PathBuf>, Error> {
         let Segments { dir, names } = self;
         let mut removed = Vec::new();

@@ -458,7 +458,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Unlocks the segments that hold only entries below `index`, so that [`crate::purge`] may remove them (etcd:
+    /// Unlocks the segments that hold only entries below `index`, so that [`crate::purge()`] may remove them (etcd:
     /// server/storage/wal/wal.go ReleaseLockTo).
     pub fn release_to(&mut self, index: LogIndex) {
         let first_after = self

@@ -1,5 +1,8 @@
-//! Crash tests: the disk stops at every step of a series of operations, and a crash loses, tears or keeps unsynced
-//! writes. All synced records must survive. For each kind of sync, leaving one out must make a test fail.
+//! Checks that synced records survive a crash at any point.
+//!
+//! The tests stop the simulated disk at every step of a workload, and then crash it in ways that lose, tear or keep the
+//! unsynced writes. To prove that they can detect a missing sync, they also skip each kind of sync in turn and expect
+//! data to be lost.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +15,10 @@ use crate::common::*;
 
 /// The number of random crashes at each step.
 const SEEDS: u64 = 6;
-/// The same if a sync was left out and the data loss must show.
+/// The number of random crashes at each step when a sync has been skipped and we are looking for the resulting data
+/// loss.
 const SEEDS_WITHOUT_SYNC: u64 = 40;
-/// A crash at most this many steps later shows the missing sync.
+/// How many steps after a skipped sync we keep looking for data loss.
 const STEPS_AFTER: u64 = 40;
 
 /// Runs the operations of a test case. Only [`RANDOM_OPERATIONS`] uses the seed.
@@ -28,7 +32,8 @@ struct Case {
 }
 
 impl Case {
-    /// Runs until the disk stops at step `stop`. The sync with the number `skip` does nothing.
+    /// Runs the workload until the disk stops at step `stop`. If `skip` is given, the sync with that number has no
+    /// effect.
     fn stopped(&self, stop: u64, skip: Option<u64>) -> (MemDisk, CheckedWal) {
         let (memory, mut wal) = (self.prepare)();
         let first = memory.steps();
@@ -103,8 +108,8 @@ fn crashes(seeds: u64) -> impl Iterator<Item = (u64, CrashMode)> {
         .chain(random)
 }
 
-/// Whether a sync covers the writes of an earlier process that was killed. For these syncs, see
-/// [`lost_after_a_kill`].
+/// Whether this kind of sync exists to protect the writes of a previous process that was killed. Such syncs are tested
+/// by [`lost_after_a_kill`] instead.
 fn is_for_killed_processes(kind: &str) -> bool {
     [
         "open: content after open",
@@ -114,7 +119,7 @@ fn is_for_killed_processes(kind: &str) -> bool {
     .contains(&kind)
 }
 
-/// Opens the WAL after a crash, and crashes again at every step of that.
+/// Recovers the WAL from a crash image, crashing a second time at every step of the recovery.
 fn crash_again(wal: &CheckedWal, image: &MemDisk, seed: u64) {
     for stop in 1.. {
         let again = image.crash(0, CrashMode::KeepAll);
@@ -136,7 +141,8 @@ fn crash_again(wal: &CheckedWal, image: &MemDisk, seed: u64) {
     }
 }
 
-/// The syncs of a trace. Each has a number, its step, and its kind: the operation, the target, and the step before.
+/// Lists the syncs in a trace as `(number, step, kind)`. The kind names the operation, what was synced and the
+/// preceding step, for example "save: content after write".
 fn syncs(trace: &[String]) -> Vec<(u64, u64, String)> {
     let (mut found, mut op, mut step) = (Vec::new(), "", 0);
     let verb = |line: Option<&String>| -> String {
@@ -212,7 +218,7 @@ fn synced_records_survive_a_crash_at_any_step() {
     ALL_OPERATIONS.check_every_step();
 }
 
-/// The number of random test cases. `MAINSTAY_CRASH_CASES` sets another one.
+/// The default number of random test cases, which `MAINSTAY_CRASH_CASES` overrides.
 const RANDOM_CASES: u64 = 1;
 
 const RANDOM_OPERATIONS: Case = Case {
@@ -297,9 +303,10 @@ fn leaving_out_any_sync_loses_data() {
     ]);
 }
 
-/// A payload that looks like damage if a part of it stays in the file after a shorter record: each aligned group of
-/// eight bytes reads as the length of a record of 16 bytes, which is not valid. `len` must be between 128 and 16,383,
-/// so that the payload begins 28 bytes after its frame.
+/// A payload whose leftovers look like damage if a shorter record only partly overwrites it.
+///
+/// Every aligned group of eight bytes reads as the length field of a 16-byte record, which then fails to decode. For
+/// the alignment to work, the payload must start 28 bytes into its frame, so `len` must be between 128 and 16,383.
 fn payload_of_lengths(len: usize) -> Vec<u8> {
     let frame = [0, 0, 0, 0, 16, 0, 0, 0];
     frame.iter().copied().cycle().take(len).collect()
@@ -313,7 +320,7 @@ const FULL_DISK: Case = Case {
         wal.create(disk)?;
         wal.save(disk, Some(state(1, 1, 0)), &batch(1, 1, &[100]))?;
         for (index, len) in [(2, 2000), (3, 900), (4, 90)] {
-            // The first half is written, and then overwritten by less.
+            // The failing write gets halfway, and the next save overwrites only part of what it left.
             disk.fail_at(disk.steps() + 1, libc::ENOSPC);
             let long = [
                 entry(1, index, payload_of_lengths(len)),
@@ -384,7 +391,7 @@ fn a_crash_at_any_step_of_a_repair_loses_no_synced_record() {
     REPAIR.check_every_step();
 }
 
-/// Complete records after a length of zero: the first sector of a write was lost.
+/// Simulates losing the start of a write, which leaves its remaining bytes after a zero length.
 const GARBAGE: Case = Case {
     seed: 0,
     prepare: || {
@@ -409,7 +416,7 @@ fn bytes_after_the_last_record_are_never_read_as_records() {
 
 #[test]
 fn leaving_out_any_sync_of_a_repair_loses_data() {
-    // Once the segment is truncated, the copy must be complete.
+    // The original may only be truncated once its `.broken` copy is complete and durable.
     let (before, _) = torn();
     let original = read(&before, &segment(FIRST));
     let lost = |memory: &MemDisk, wal: &CheckedWal| {
@@ -439,7 +446,7 @@ fn leaving_out_any_sync_of_a_repair_loses_data() {
         let (memory, wal) = REPAIR.stopped(stop, None);
         assert!(!lost(&memory, &wal), "stop {stop}");
     }
-    // The fourth and fifth sync are for killed processes: see the next test.
+    // The fourth and fifth syncs only matter after a killed process, which the next test covers.
     for (nth, at, kind) in all.iter().filter(|(nth, _, _)| ![4, 5].contains(nth)) {
         let seen = (at + 1..=steps + 1).any(|stop| {
             let (memory, wal) = REPAIR.stopped(stop, Some(*nth));
@@ -449,7 +456,7 @@ fn leaving_out_any_sync_of_a_repair_loses_data() {
     }
 }
 
-/// Describes the data that is lost in these steps, if any:
+/// Runs the following scenario, and returns a description of any data that was lost:
 ///
 /// 1. A process is killed at step `stop`. Its writes reach the kernel, but some are not synced.
 /// 2. The next process opens the WAL, and relies on the content. The sync with the number `skip` does nothing.
@@ -477,7 +484,7 @@ fn lost_after_a_kill(case: &Case, stop: u64, skip: Option<u64>) -> Option<String
         })
     };
     let at_once = lost(&read);
-    // The next entry must survive too: the name of its segment must be durable.
+    // A newly appended entry must survive too, which requires the segment's file name to be durable.
     let next = read.entries.last().map_or(newest.index, |last| last.index).0 + 1;
     read.entries.push(entry(9, next, "next"));
     wal.save(None, &[entry(9, next, "next")]).unwrap();
@@ -512,13 +519,14 @@ fn records_that_an_earlier_process_failed_to_sync_are_durable_after_the_next_ope
         memory.fail_sync(memory.syncs() + 1, 5);
         assert!(wal.save(None, &[entry(1, 3, "lost".repeat(4096))]).is_err());
         drop(wal);
-        // If the disk is full at the start, the records are only written again by the next sync.
+        // If the disk is full during `open`, rewriting the records is postponed until the next sync.
         memory.set_copy_on_write(true);
         memory.set_space((failed_appends > 0).then_some(0));
         let (mut wal, read) = open(&memory.shared()).unwrap();
         memory.set_space(None);
         wal.append(None, &[entry(1, 4, "kept")]).unwrap();
-        // The second failure makes the WAL erase the remains of the first, which includes a sync.
+        // The second failed append erases the leftovers of the first and syncs. That sync must not be mistaken for the
+        // postponed rewrite.
         for _ in 0..failed_appends {
             memory.set_space(Some(0));
             assert!(

@@ -80,7 +80,7 @@ fn a_replay_cannot_start_before_a_received_snapshot() {
     )
     .unwrap();
     wal.save_snapshot_record(&snapshot_record(2, 2)).unwrap();
-    // A data file of term 1 may come from a restore.
+    // Index 1 is refused because its entry has term 1, so a data file at that index could come from a restore.
     assert_eq!([0, 1, 2, 3].map(start), [Some(0), None, Some(2), Some(2)]);
     wal.save_snapshot_record(&snapshot_record(4, 9)).unwrap();
     wal.save(Some(&state(4, 1, 9)), &[]).unwrap();
@@ -121,7 +121,7 @@ fn an_index_needs_its_segment_and_the_later_ones() {
         [9, 10, 25].map(|index| segments.since(LogIndex(index))),
         [3, 2, 1]
     );
-    // A segment that begins between the count and the purge must not push out one that is needed.
+    // A segment created after the listing must not cause a needed segment to be purged.
     put(&memory, &segment(&format!("{:016x}-{:016x}.wal", 3, 30)), b"");
     let removed = segments.purge(&memory, segments.since(LogIndex(10)));
     assert_eq!(removed.unwrap().len(), 1);

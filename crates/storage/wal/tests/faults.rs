@@ -1,4 +1,5 @@
-//! A WAL on a full or failing disk, without file descriptors, or locked by another process.
+//! Tests how the WAL copes with a full or failing disk, a shortage of file descriptors, and locks held by another
+//! process.
 
 use disk::RealDisk;
 use disk::mem::MemDisk;
@@ -51,7 +52,7 @@ fn after_a_failed_sync_nothing_is_accepted() {
         wal.sync()
     };
     check_poison(1, append_and_sync);
-    // The syncs are those of the entry, of the first records of the new segment, and of its name.
+    // This save syncs three times: the entry, the new segment's header, and the directory.
     let cut = |wal: &mut Wal| wal.save(None, &[entry(1, 1, payload(1, 3000))]).map(drop);
     for nth in 1..=3 {
         check_poison(nth, cut);
@@ -84,8 +85,8 @@ fn records_read_after_a_failed_sync_are_durable() {
     }
 }
 
-/// On a copy-on-write file system, the disk may be too full to write these records again at the start. They must then
-/// become durable with the next entry.
+/// On a full copy-on-write file system, `Wal::open` cannot rewrite records whose sync failed earlier. They must become
+/// durable with the next entry instead.
 #[test]
 fn records_read_after_a_failed_sync_on_a_full_disk_are_durable_with_the_next_entry() {
     let (memory, mut wal) = created();
@@ -150,7 +151,7 @@ fn a_full_disk_is_an_error_and_loses_no_data() {
         assert_eq!(wal.last_index(), LogIndex(2));
         assert_eq!(wal.hard_state(), state(1, 1, 0));
     }
-    // A smaller entry still fits, and overwrites the rest of the larger one.
+    // A smaller entry still fits, and replaces the leftovers of the failed write.
     wal.save(None, &[entry(1, 3, "c")]).unwrap();
     let (_, recovered) = Wal::open(
         &memory.crash(0, disk::mem::CrashMode::LoseUnsynced).shared(),
@@ -185,8 +186,8 @@ fn without_space_for_a_new_segment_the_current_one_grows() {
     assert_eq!(open(&memory.shared()).unwrap().1.entries.len(), 4);
 }
 
-/// Any single step of a save that begins a new segment fails. The next save succeeds, unless the step was a sync, or
-/// the rename failed for another reason than a full disk.
+/// Fails each step of a save that starts a new segment. The next save must succeed, unless the failed step was a sync,
+/// or a rename that failed for a reason other than a full disk.
 #[test]
 fn a_save_can_be_repeated_after_any_failure_except_a_failed_sync() {
     let first = [entry(1, 1, payload(1, 700))];
@@ -226,7 +227,7 @@ fn a_save_can_be_repeated_after_any_failure_except_a_failed_sync() {
     assert_eq!(poisoned, 7);
 }
 
-/// The WAL keeps its directory open, and the spare was created in advance.
+/// This works because the WAL keeps its directory open and the spare was created in advance.
 #[test]
 fn a_new_segment_needs_no_file_descriptor() {
     for errno in [libc::EMFILE, libc::ENFILE] {
@@ -245,7 +246,7 @@ fn a_new_segment_needs_no_file_descriptor() {
     }
 }
 
-/// Each attempt to open a file fails once.
+/// Makes each file open within an operation fail in turn, and checks that a retry succeeds.
 #[test]
 fn operations_that_lack_a_file_descriptor_can_be_repeated() {
     let check = |what: &str, prepare: &dyn Fn() -> MemDisk, run: &dyn Fn(&MemDisk) -> Result<(), Error>| {

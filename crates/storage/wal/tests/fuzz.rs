@@ -1,4 +1,5 @@
-//! Opens golden files and random mutations of them. `MAINSTAY_FUZZ_ROUNDS` sets the number of mutations.
+//! Feeds golden files and random mutations of them to the readers, which must not panic. `MAINSTAY_FUZZ_ROUNDS` sets
+//! the number of mutations.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -73,8 +74,8 @@ fn check(corpus: &[Vec<u8>], body: fn(&[u8])) {
 
 const FIRST_SEGMENT: &str = "w/0000000000000000-0000000000000000.wal";
 
-/// Uses the bytes as the only segment of a WAL. If the WAL can be opened, it accepts an entry, and the next opening
-/// finds that entry and all earlier ones.
+/// Uses `data` as the only segment of a WAL. If that WAL opens, it must accept a new entry, and reopening it must find
+/// the new entry and all earlier entries.
 fn check_segment(data: &[u8]) {
     let memory = MemDisk::new();
     let disk = memory.shared();

@@ -1,6 +1,7 @@
-//! etcd's own WAL package on the same directories. `MAINSTAY_GO_WALTOOL` names one or more builds of the program in
-//! `go/`, separated by colons. `cargo xtask interop` sets it. `MAINSTAY_WALTOOL_ROUNDS` sets the number of random
-//! cases.
+//! Checks compatibility by running etcd's own WAL package on the same directories as ours.
+//!
+//! Run these tests with `cargo xtask interop`, which sets `MAINSTAY_GO_WALTOOL` to a colon-separated list of builds of
+//! the program in `go/`. `MAINSTAY_WALTOOL_ROUNDS` sets the number of random cases.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,8 +16,8 @@ use crate::common::*;
 
 const ROUNDS: u64 = 40;
 
-/// Makes the tests run one at a time. Between `fork` and `exec`, a new process holds the file locks of all tests, so
-/// another test could find its own WAL locked.
+/// Serialises the tests. Between `fork` and `exec`, a child process shares the file locks of every running test, so a
+/// concurrent test could find its own WAL locked.
 fn one_at_a_time() -> MutexGuard<'static, ()> {
     static RUNNING: Mutex<()> = Mutex::new(());
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
@@ -282,7 +283,7 @@ fn check_same_outcome(
                 assert!(same(last) && same(&broken), "seed {seed}");
             }
         }
-        // etcd drops or misreads such records: docs/reference/differences.md.
+        // A deliberate difference: etcd drops or misreads these records (see docs/reference/differences.md).
         Err(wal::Error::Undecodable {
             what: "the length of the record" | "the type of the record" | "the hard state",
             ..

@@ -1,4 +1,4 @@
-//! The operations of a WAL on a working disk: written records, read records, and files.
+//! Tests normal WAL operations on a healthy disk, checking both the records that are read back and the files on disk.
 
 use disk::Disk;
 use disk::mem::MemDisk;
@@ -7,7 +7,7 @@ use wal::{Error, HardState, Record, Records, SEGMENT_BYTES, SnapshotRecord, Tail
 
 use crate::common::*;
 
-/// The first records of member 8e9e05c52164694d in cluster cdf818194e3a8c32, as etcd writes them.
+/// The metadata and initial records that etcd writes for member 8e9e05c52164694d in cluster cdf818194e3a8c32.
 const METADATA: &[u8] =
     b"\x08\xcd\xd2\x91\x8b\xd2\xb8\x81\xcf\x8e\x01\x10\xb2\x98\xea\xf1\x94\x83\x86\xfc\xcd\x01";
 const FIRST_RECORDS: &[u8] = b"\x04\0\0\0\0\0\0\x84\x08\x04\x10\0\0\0\0\0\
@@ -53,7 +53,7 @@ fn saved_records_are_read_back() {
     assert_eq!(recovered.entries, entries);
     assert_eq!(recovered.hard_state, state(2, 7, 1));
     assert_eq!(recovered.repaired, None);
-    // New records follow the last one, and an entry of a new leader replaces those after it.
+    // Writing continues after reopening, and a new leader's entry replaces the entries from its index onwards.
     wal.save(None, &[entry(3, 3, "new")]).unwrap();
     drop(wal);
     let (_, recovered) = open(&disk).unwrap();
@@ -189,7 +189,8 @@ fn a_spare_makes_a_new_segment_cheap() {
     assert_eq!(entries.len(), 3);
 }
 
-/// An unfinished job truncates its file. If that were the file of the next segment, its records would be lost.
+/// An outstanding spare job will truncate its file when it runs. If that file had become a segment in the meantime, the
+/// segment's records would be lost.
 #[test]
 fn a_new_segment_does_not_use_the_file_of_an_unfinished_job() {
     let memory = memory();
@@ -255,8 +256,8 @@ fn snapshot_records_are_valid_up_to_the_commit_index() {
     ));
 }
 
-/// The entries after the snapshot were written before a new leader replaced the entry at the snapshot's index, so
-/// they are replaced too.
+/// When a new leader replaces the entry at the snapshot's index, the old entries after that index become invalid too,
+/// and must not be returned.
 #[test]
 fn replaced_entries_are_not_returned_after_a_snapshot_record() {
     let check = |replaced: &[wal::Entry], wanted: &[u64]| {
@@ -278,7 +279,7 @@ fn replaced_entries_are_not_returned_after_a_snapshot_record() {
     check(&[], &[]);
 }
 
-/// The failed write may be the last one, so it must not leave an incomplete record.
+/// There may be no later write to clean up after a failed write, so it must not leave an incomplete record behind.
 #[test]
 fn after_a_failed_write_the_wal_ends_with_a_complete_record() {
     const EIO: i32 = 5;
@@ -395,7 +396,7 @@ fn a_check_summarizes_the_records() {
     assert_eq!(summary.tail, Tail::Clean(end));
 }
 
-/// The member could not start again with such a WAL.
+/// A member would be unable to restart from a WAL with a gap.
 #[test]
 #[should_panic(expected = "entry 3 cannot follow entry 1 in the WAL")]
 fn a_gap_between_entries_is_a_bug() {

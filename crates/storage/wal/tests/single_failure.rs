@@ -1,5 +1,5 @@
-//! One step of a long series of operations fails. No acknowledged data is lost, and the WAL continues, at once or
-//! after it was opened again.
+//! Injects a single failure at each step of a long workload. No acknowledged data may be lost, and the WAL must keep
+//! working, either straight away or after being reopened.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -40,7 +40,7 @@ enum Op {
 }
 
 impl Op {
-    /// The possible contents if the operation is interrupted. The last one is the content after it.
+    /// The states that the WAL may be in if this operation is interrupted. The last is the state after it completes.
     fn outcomes(&self, before: &Model) -> Vec<Model> {
         let mut all = vec![before.clone()];
         let mut now = before.clone();
@@ -125,10 +125,10 @@ fn open_newest(memory: &MemDisk) -> Result<(Wal, Model), Error> {
 
 struct Run<'a> {
     memory: &'a MemDisk,
-    /// `None` after a failure that ended the WAL.
+    /// `None` while the WAL is closed or after a failure has made it unusable.
     wal: Option<Wal>,
     failures: usize,
-    /// How many of the failures were final for the open WAL.
+    /// How many of the failures poisoned the WAL.
     poisoned: usize,
 }
 
@@ -147,7 +147,7 @@ impl Run<'_> {
         match op {
             Op::Save(state, entries) => {
                 let saved = wal.save(Some(state), entries)?;
-                // The WAL continues in the current segment.
+                // Failing to start a new segment counts as a failure, although the save itself succeeded.
                 self.failures += usize::from(saved.cut_failed.is_some());
             }
             Op::LocalSnapshot(term, index) => {
@@ -197,7 +197,8 @@ fn check_crashes(memory: &MemDisk, expected: &[Model], context: &str) {
             let found = open_newest(&after).map(|(_, found)| found);
             let found = found.unwrap_or_else(|error| panic!("{context}, {mode:?} {seed}: {error}"));
             let is_expected = expected.iter().any(|model| {
-                // The hard state of a received snapshot is written after the snapshot record.
+                // Check the vote separately from the entries, because a received snapshot's hard state is written after
+                // its snapshot record.
                 (&model.entries, model.snapshot) == (&found.entries, found.snapshot)
                     && expected
                         .iter()
@@ -213,8 +214,8 @@ fn check_crashes(memory: &MemDisk, expected: &[Model], context: &str) {
     }
 }
 
-/// Runs all operations, and repeats those that fail. With `reopen`, closes and opens the WAL before it repeats one.
-/// Returns the number of failures, and how many of them were final for the open WAL.
+/// Runs all operations, retrying any that fail. With `reopen`, the WAL is closed and reopened before each retry.
+/// Returns the number of failures and how many of them poisoned the WAL.
 fn run_all(memory: &MemDisk, reopen: bool, context: &str) -> (usize, usize) {
     let shared = memory.shared();
     let mut run = Run {
@@ -326,14 +327,14 @@ fn opening_any_single_file_may_fail() {
                 let memory = empty_disk();
                 memory.fail_open(nth, errno);
                 let context = format!("opening {nth}, errno {errno}, reopen {reopen}");
-                // The failure comes before any sync, so it is not final.
+                // Files are opened before anything is synced, so this failure must not poison the WAL.
                 assert_eq!(run_all(&memory, reopen, &context), (1, 0), "{context}");
             }
         }
     }
 }
 
-/// A member with neither would begin an empty cluster.
+/// If a crash left neither the marker nor a WAL, the member would bootstrap an empty cluster.
 #[test]
 fn a_crash_leaves_the_join_marker_or_the_new_wal() {
     let dir = Path::new("/data/wal");

@@ -148,7 +148,7 @@ fn a_write_that_lacks_a_file_descriptor_can_be_repeated() {
     }
 }
 
-/// The newest snapshot record may need the existing file, and the new write may fail.
+/// The newest snapshot record may depend on the existing file, which a failed overwrite would destroy.
 #[test]
 fn a_file_that_cannot_be_read_is_not_overwritten() {
     let memory = written(&[(1, 1)]);
@@ -157,7 +157,7 @@ fn a_file_that_cannot_be_read_is_not_overwritten() {
     let error = snapfile::write(&memory, dir(), &snapshot(1, 1, "{}")).unwrap_err();
     assert!(matches!(error, Error::Io { .. }), "{error}");
     memory.heal_reads();
-    // The first open is that of the directory, and the second that of the file.
+    // Fail the second open, which is for the existing file (the first is for the directory).
     memory.fail_open(memory.opens() + 2, libc::EMFILE);
     memory.fail_at(memory.steps() + 2, libc::ENOSPC);
     snapfile::write(&memory, dir(), &snapshot(1, 1, "{}")).unwrap_err();

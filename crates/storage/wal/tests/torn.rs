@@ -39,7 +39,7 @@ fn check(what: &str, damage: impl Fn(&MemDisk, u64, u64), want: Outcome) {
     let (memory, start, end) = sample();
     damage(&memory, start, end);
     let before = read(&memory, &segment(FIRST));
-    // These two accept a WAL without its first records.
+    // `check` and `read` accept a WAL with missing header records, so skip them in that case.
     if want != Outcome::Refused("truncated") {
         let checked = wal::check(&memory, dir());
         let entries = wal::read(&memory, dir(), &Default::default());
@@ -313,7 +313,8 @@ fn a_segment_in_the_middle_is_never_repaired() {
     };
     check_middle(shorten(5), &format!("{second} at byte"));
     check_middle(shorten(5), "cut short");
-    // Without its last record, the segment itself is valid. The checksum at the start of the next one shows the loss.
+    // The segment is still valid without its last record, so only the checksum at the start of the next segment reveals
+    // the loss.
     check_middle(shorten(24), "checksum mismatch");
     let foreign = |memory: &MemDisk, path: &std::path::Path| {
         let bytes = read(memory, path);
@@ -367,7 +368,7 @@ fn a_segment_of_another_member_is_refused() {
         &segment(name),
     )
     .unwrap();
-    // The running checksum differs, and is checked before the metadata.
+    // The error is a checksum mismatch because the running checksum is verified before the metadata.
     let error = open(&disk).map(drop).unwrap_err();
     assert!(matches!(error, Error::Checksum { .. }), "{error}");
 }
@@ -392,7 +393,7 @@ fn a_gap_between_entries_is_refused() {
         ),
         "{error}"
     );
-    // After the snapshot record, no entry is missing.
+    // Opening from the snapshot record succeeds, because the gap lies before it.
     assert_eq!(
         Wal::open(&disk, dir(), &snapshot_record(1, 2)).unwrap().1.entries,
         [entry(1, 3, "c")]
@@ -444,7 +445,7 @@ fn errors_name_the_file_and_the_byte() {
 /// The checksum in the last record.
 fn running_crc(memory: &MemDisk) -> u32 {
     let bytes = content(memory, &segment(FIRST));
-    // The field follows the length and the type, and has up to five bytes.
+    // Find the last record. Its checksum is a varint of up to five bytes that follows the length and the type.
     let mut records = wal::Records::open(memory, dir()).unwrap();
     let mut last = 0;
     while let Some(located) = records.next().unwrap() {

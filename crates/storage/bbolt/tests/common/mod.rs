@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bbolt::{Db, Options, Snapshot, Wait};
 
-/// Buckets, keys, values.
+/// The expected content of a file: a map from bucket names to their keys and values.
 pub type Model = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 pub fn open(path: &Path, options: Options) -> Db {
@@ -55,8 +55,8 @@ pub fn stream(snapshot: &Snapshot) -> Vec<u8> {
     bytes
 }
 
-/// Two streams of one snapshot, taken at different times, are sound files with the same content. Unused pages
-/// may differ.
+/// Asserts that `before`, an earlier stream of `snapshot`, and a fresh stream are both valid files with the same
+/// content. Their free pages may differ.
 pub fn assert_reachable_unchanged(snapshot: &Snapshot, before: &[u8]) {
     let dir = tempfile::tempdir().unwrap();
     let mut dumps = Vec::new();

@@ -17,7 +17,7 @@ pub(super) const CHILDREN_MAX: usize = 24;
 /// The maximum total size of a branch's separators. The limit doesn't apply to branches with three children or fewer.
 const SEPARATOR_BYTES_MAX: usize = 64 << 10;
 
-/// A node of the tree. All leaves have the same depth until a compaction removes nodes.
+/// A node of the tree. All leaves are at the same depth, except where a compaction has removed nodes.
 #[derive(Clone, Debug)]
 pub(super) enum Node {
     Leaf(Leaf),

@@ -20,7 +20,7 @@ use crate::Rev;
 
 /// The maximum number of keys in a leaf. It must be below 127, because a slot refers to its history with 7 bits.
 pub(super) const LEAF_KEYS_MAX: usize = 64;
-/// The maximum size of the keys in a leaf. A single key may be larger.
+/// The maximum total size of the keys in a leaf, unless it holds only one key.
 const LEAF_BYTES_MAX: usize = 16 << 10;
 /// How much spare capacity to add when a vector grows. Doubling, as `Vec` does by default, would waste memory.
 const SPARE_KEYS: usize = 4;
@@ -418,7 +418,7 @@ impl Leaf {
         self.histories.shrink_to_fit();
     }
 
-    /// The approximate memory use. Only the newest revision of each history is counted.
+    /// The approximate memory use, not counting the chunks of histories.
     pub(super) fn heap_bytes(&self) -> usize {
         self.keys.capacity()
             + self.slots.capacity() * size_of::<Slot>()

@@ -1,5 +1,5 @@
-//! Compares the store with a list of all revisions. Random steps write, read, compact, restart, and commit; some
-//! commits are late or fail.
+//! Compares the store with a simple model through random writes, reads, compactions, restarts and commits. Some of the
+//! commits are delayed or fail.
 //!
 //! `MVCC_MODEL_STEPS` sets the number of steps, and `MVCC_MODEL_SEED` another seed.
 
@@ -33,7 +33,7 @@ struct Run {
     durable: Model,
     job: Option<(CommitJob, Model)>,
     scan: Option<Box<CompactionScan>>,
-    /// The revision and the expected hash of each unfinished compaction. `None` if its hash is not kept.
+    /// The revision and expected hash of each unfinished compaction. The hash is `None` if the store won't remember it.
     expected_hashes: Vec<(Revision, Option<mvcc::KeyValueHash>)>,
     hashes: Vec<mvcc::KeyValueHash>,
     views: Vec<(Arc<View>, Model, Vec<mvcc::KeyValueHash>)>,
@@ -418,7 +418,8 @@ impl Run {
         (self.job, self.scan) = (None, None);
         self.views.clear();
         self.model = self.durable.clone();
-        // The crash keeps some of the unsynced writes. The lock of the old store stays on the old disk.
+        // `crash` returns a new disk with some of the unsynced writes, so the old store's file lock doesn't get in the
+        // way.
         self.disk = self.disk.crash(self.random.u64(..), CrashMode::Any);
         let (store, source) = open(&self.disk, &self.options);
         (self.store, self.source) = (store, source);
@@ -438,7 +439,7 @@ impl Run {
         attached.retain(|(lease, _)| *lease != LeaseId::NONE);
         attached.sort();
         assert_eq!(self.store.take_attached(), attached);
-        // The hash of a compaction that continues after a restart is not kept.
+        // The store doesn't remember the hash of a compaction that it resumes after a restart.
         self.expected_hashes = self
             .store
             .compactions()
@@ -501,7 +502,7 @@ impl Run {
     }
 }
 
-/// The hash of all buckets and rows. With `for_members`, without those that may differ between members.
+/// Hashes all buckets and rows. With `for_members`, skips the rows that may legitimately differ between members.
 fn whole_file_hash(db: &bbolt::Snapshot, for_members: bool) -> u32 {
     let mut all = Vec::new();
     for bucket in db.buckets(Wait::Block).unwrap() {

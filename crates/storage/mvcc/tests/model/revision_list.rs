@@ -103,8 +103,7 @@ impl Model {
             .collect()
     }
 
-    /// The pairs, the count, and whether there are more pairs; or the name of the error. Follows
-    /// server/etcdserver/txn/range.go.
+    /// Returns `(pairs, count, more)` or the name of the error, following etcd's server/etcdserver/txn/range.go.
     pub fn range(&self, ask: &RangeOptions<'_>) -> Result<(Vec<KeyValue>, i64, bool), &'static str> {
         if ask.revision > self.revision {
             return Err("future");
@@ -169,8 +168,8 @@ impl Model {
         Ok((kvs, count, more))
     }
 
-    /// The revisions up to `at` that a compaction at `at` keeps. With `tombstones`, it keeps those at exactly this
-    /// revision.
+    /// The revisions at or below `at` that survive a compaction at `at`. With `tombstones`, this includes tombstones at
+    /// exactly `at`.
     pub fn kept(&self, at: Revision, tombstones: bool) -> Vec<Rev> {
         let mut newest: BTreeMap<&[u8], &Row> = BTreeMap::new();
         for row in self.rows.iter().filter(|row| row.rev.main <= at) {

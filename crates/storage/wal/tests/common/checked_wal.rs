@@ -1,5 +1,5 @@
-//! A WAL together with a model of it. After a crash, the WAL must hold all synced records, and may hold the first of
-//! the later ones.
+//! Runs a WAL alongside a model of the records written to it. After a crash, the WAL must contain every synced record,
+//! optionally followed by a prefix of the unsynced records.
 
 use disk::Disk;
 use disk::mem::MemDisk;
@@ -54,9 +54,10 @@ pub struct CheckedWal {
     records: Vec<WrittenRecord>,
     /// How many of them are durable.
     synced: usize,
-    /// The records of failed writes, and how many of `records` come before them. A crash may keep them.
+    /// The records of each failed write, paired with the position in `records` where the write began. They may still be
+    /// found after a crash.
     failed_writes: Vec<(usize, Vec<WrittenRecord>)>,
-    /// The hard state that the WAL writes with the next records.
+    /// The deferred hard state, which the WAL will write along with its next records.
     deferred: Option<HardState>,
     state: HardState,
     created: bool,
@@ -84,7 +85,7 @@ impl CheckedWal {
             (recovered.entries, recovered.hard_state),
             (want.entries, want.state)
         );
-        // The deferred state was lost with the process. Everything that was read is durable.
+        // Any deferred state was lost with the old process, and opening has made everything else durable.
         (self.deferred, self.state) = (None, recovered.hard_state);
         self.all_synced();
         self.wal = Some(wal);
@@ -92,7 +93,7 @@ impl CheckedWal {
         Ok(())
     }
 
-    /// Ends the process, but not the machine.
+    /// Simulates killing the process while the machine keeps running, so unsynced writes are not lost.
     pub fn kill(&mut self) {
         self.wal = None;
     }
@@ -113,7 +114,7 @@ impl CheckedWal {
         }
     }
 
-    /// Adds to the model what an append writes. Returns what `take_back` needs if the append fails.
+    /// Updates the model for an upcoming append. Returns the previous state, for `take_back` in case the append fails.
     fn before_append(
         &mut self,
         state: Option<HardState>,
@@ -310,8 +311,8 @@ impl CheckedWal {
     }
 }
 
-/// Checks that each segment has its first records. `Wal::open` would restore them, but etcd does not: it fails as
-/// soon as the earlier segments are purged.
+/// Checks that every segment has its header records. `Wal::open` would restore a missing header, but etcd would not,
+/// and would fail as soon as the earlier segments were purged.
 fn check_first_records(disk: &dyn Disk) -> Result<(), String> {
     for name in names(disk, dir()) {
         let bytes = content(disk, &segment(&name));
@@ -331,7 +332,7 @@ pub fn newest_snapshot_record(disk: &dyn Disk) -> Result<SnapshotRecord, Error> 
 }
 
 impl CheckedWal {
-    /// Adds a state and entries to the model that are already durable in the WAL.
+    /// Tells the model about a hard state and entries that are already durable in the WAL.
     pub fn written_before(&mut self, state: Option<HardState>, entries: &[Entry]) {
         self.before_append(state, entries);
         self.all_synced();

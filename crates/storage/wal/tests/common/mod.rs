@@ -41,7 +41,7 @@ pub fn entry(term: u64, index: u64, data: impl Into<Vec<u8>>) -> Entry {
     }
 }
 
-/// Random bytes, none of which is zero. Each `n` gives different ones.
+/// Returns `len` non-zero pseudo-random bytes, seeded by `n`.
 pub fn payload(n: u64, len: usize) -> Vec<u8> {
     let mut random = fastrand::Rng::with_seed(n);
     (0..len).map(|_| random.u8(1..)).collect()
@@ -116,7 +116,7 @@ pub fn names(disk: &dyn Disk, dir: &Path) -> Vec<String> {
     entries.into_iter().map(|entry| entry.name).collect()
 }
 
-/// Describes the content of a WAL as `tests/go` does.
+/// Formats the content of a WAL in the same way as the Go tool in `tests/go`, so that the two can be compared.
 pub fn describe(recovered: &Recovered) -> String {
     let hex: String = recovered.metadata.iter().map(|b| format!("{b:02x}")).collect();
     let HardState { term, vote, commit } = recovered.hard_state;
@@ -153,7 +153,7 @@ fn list(ids: &[u64]) -> String {
     format!("[{}]", ids.join(" "))
 }
 
-/// The payload of the entry at `index` in a WAL of `tests/go`.
+/// The payload that the Go tool in `tests/go` generates for the entry at `index`.
 pub fn go_payload(index: u64, len: usize) -> Vec<u8> {
     let mut x = index.wrapping_mul(2654435761).wrapping_add(1);
     let mut next = || {

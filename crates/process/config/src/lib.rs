@@ -118,8 +118,7 @@ pub struct Config {
     pub auto_shrink: bool,
     pub auto_disarm: bool,
     pub serve_before_ready: bool,
-    /// Whether the member may compact on its own to stay within its quota. False if `--auto-compaction-retention` was
-    /// given, even as 0.
+    /// `--auto-compaction-guard`, except that it is false if `--auto-compaction-retention` was given, even as 0.
     pub auto_compaction_guard: bool,
     pub console: ConsoleSettings,
     pub doctor_ignore: Vec<String>,

@@ -18,7 +18,7 @@ use signal_hook::iterator::Signals;
 const MEMBERS_MAX: u16 = 5;
 
 /// How long a killed member stays down, giving the user time to try the cluster without it. A single-member cluster is
-/// restarted at once.
+/// restarted after a second instead.
 const RESTART_AFTER: Duration = Duration::from_secs(30);
 
 /// An environment variable that tells a server that it was started by `mainstay dev`.

@@ -156,8 +156,8 @@ fn write_member(
         ..plan.membership.clone()
     };
     new_cluster::write_wal(disk, &membership, plan.own_id, &plan.wal_dir, &snap_dir).map_err(failed)?;
-    // These keys are written last. If the restore is interrupted, the directory has no consistent index and is not
-    // mistaken for a complete one.
+    // Commit the members and the new consistent index last, once the WAL exists. Until then the data file has no
+    // members, and still has the snapshot's consistent index.
     new_cluster::put_members(&mut batch, &plan.membership);
     db.commit(&batch).map_err(failed)?;
     Ok(())

@@ -20,7 +20,7 @@ use crate::dial::{CONNECTION_WINDOW_BYTES, DialError, SMALL_WINDOW_BYTES, WINDOW
 use crate::error::Error;
 use crate::stream::Stream;
 
-/// How long a failed endpoint is left alone.
+/// How long to wait after a failed connection attempt before dialing that endpoint again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The maximum number of calls per connection with [`WhenFull::Connect`]. Their windows add up to half of the
 /// connection's window, so calls whose responses go unread can never block the others.

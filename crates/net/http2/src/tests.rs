@@ -342,7 +342,7 @@ fn only_streams_that_keep_waiting_for_their_clients_are_reset_as_stalled() {
         widen(trickling, 100),
         widen(reading, 20_000),
         frame(DATA, 0, uploading, &[0; 1 << 14]),
-        // This stream uses up the window of the connection, and then waits for that.
+        // This stream exhausts the connection's window, so it is blocked by the connection and not by its client.
         widen(queued, 1 << 20),
     ];
     assert_eq!(search(&progress), [frozen, trickling, incomplete]);

@@ -1,5 +1,5 @@
-//! The bodies of HTTP requests and responses. Each body has a limit on its size, and a sender that is too slow is cut
-//! off.
+//! Reading and writing HTTP bodies. Incoming bodies are subject to a size limit and a minimum transfer rate, so that a
+//! slow or hostile sender can't tie up this member's resources.
 
 use std::io;
 use std::pin::Pin;
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::io::READ_TIMEOUT;
 use crate::receive_budget::{ReceiveBudget, Reservation, Sender};
 
-/// The body of a stream, which has no end.
+/// The never-ending response body that carries a raft message stream.
 pub(crate) type StreamBody = Pin<Box<dyn Body<Data = Bytes, Error = io::Error>>>;
 
 /// The body of a request or response that this member sends.
@@ -62,7 +62,7 @@ impl Body for Outbound {
     }
 }
 
-/// Why a body cannot be read any further. The first three texts are Go's.
+/// Why reading a body failed. The messages of the first three variants match Go's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ReadError {
     #[error("i/o timeout")]
@@ -88,8 +88,8 @@ impl From<hyper::Error> for ReadError {
     }
 }
 
-/// The minimum speed of a body. A slower sender would occupy memory, a permit or a thread for too long. Time in which
-/// this member writes to its own disk does not count.
+/// The minimum transfer rate for a body, because a slower sender would tie up memory, a permit or a thread for too
+/// long. Only time spent waiting for the sender counts, so our own slow disk can't trigger it.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
 /// The time over which the speed is measured.
 const PACE_SPAN: Duration = Duration::from_secs(20);
@@ -135,7 +135,7 @@ where
     }
 }
 
-/// Reads the next chunk of a body that is no stream, so its sender must keep the minimum speed.
+/// Like [`next_chunk`], but also enforces the minimum transfer rate. Not for streams, which may be idle.
 pub(crate) async fn next_chunk_in_time<B>(body: &mut B, pace: &mut Pace) -> Result<Option<Bytes>, ReadError>
 where
     B: Body<Data = Bytes> + Unpin,

@@ -1,4 +1,4 @@
-//! The callbacks by which the transport reaches the rest of the member, and their types. No sockets here.
+//! The interface through which the transport calls back into the rest of the member, and the types that it uses.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -8,18 +8,18 @@ use raft::Message;
 use tokio::sync::oneshot;
 use types::MemberId;
 
-/// The member that the transport belongs to. Only [`RaftHandler::accept_snapshot`] may block.
+/// The member's side of the transport. Callbacks must not block, except for [`RaftHandler::accept_snapshot`].
 pub trait RaftHandler: gocompat::log::Log + Send + Sync {
-    /// Hands messages to raft, in the order in which they arrived. Takes out of `messages` those that raft's queue has
-    /// room for; the transport drops the others.
+    /// Passes messages to raft in arrival order. The implementation removes the messages that fit into raft's queue
+    /// from `messages`, and the transport drops whatever is left.
     fn deliver(&self, messages: &mut Vec<Message>);
     /// Reports that a message to a member was dropped, or that a connection to it broke.
     fn unreachable(&self, id: MemberId);
-    /// Gives back a proposal that was for a member. No part of it was sent.
+    /// Returns a proposal that couldn't be forwarded. None of it was sent, so it is safe to propose it again.
     fn unsent(&self, proposal: Message);
     /// Reports whether a snapshot arrived. Called once for each snapshot.
     fn snapshot_sent(&self, id: MemberId, arrived: bool);
-    /// Takes over a data file that was received as a whole and synced, and hands the message to raft.
+    /// Takes ownership of a fully received and synced data file, and passes its snapshot message to raft.
     ///
     /// # Errors
     /// If the file does not match the message, or the snapshot has keys of the v2 API. The file is removed then.
@@ -44,14 +44,14 @@ pub struct HttpRequest {
     pub path: String,
     /// The query, without the question mark.
     pub query: String,
-    /// Names in lower case, and values.
+    /// Header names, in lower case, and their values.
     pub headers: Vec<(String, String)>,
     /// The whole body.
     pub body: Bytes,
 }
 
 impl HttpRequest {
-    /// The first header with this name, in lower case.
+    /// The value of the first header called `name`, which must be given in lower case.
     pub fn header(&self, name: &str) -> Option<&str> {
         find(&self.headers, name)
     }
@@ -62,14 +62,14 @@ impl HttpRequest {
 pub struct HttpResponse {
     /// The status code.
     pub status: u16,
-    /// Names in lower case, and values.
+    /// Header names, in lower case, and their values.
     pub headers: Vec<(String, String)>,
     /// The whole body.
     pub body: Bytes,
 }
 
 impl HttpResponse {
-    /// The first header with this name, in lower case.
+    /// The value of the first header called `name`, which must be given in lower case.
     pub fn header(&self, name: &str) -> Option<&str> {
         find(&self.headers, name)
     }
@@ -127,11 +127,11 @@ pub enum Count {
     Received(MemberId, u64),
     /// `peer_sent_failures_total`.
     SendFailed(MemberId),
-    /// A failure by the sender's address or member ID: `peer_received_failures_total`.
+    /// Receiving failed, labelled with the sender's address or member ID: `peer_received_failures_total`.
     ReceiveFailed(String),
     /// `peer_round_trip_time_seconds`.
     RoundTrip(MemberId, Duration),
-    /// A probe has read the clock of a peer: the local time before, the time of the peer, and the local time after.
+    /// A clock sample from a probe: the local time before it, the peer's time, and the local time after it.
     Clock(MemberId, [SystemTime; 3]),
     /// The transfer of a snapshot to a peer began or ended: `snapshot_send_inflights_total`.
     SnapshotSending(MemberId, bool),
@@ -149,6 +149,6 @@ pub enum Count {
     SnapshotFileSynced(Duration),
     /// A received data file was written and synced: `etcd_snap_db_save_total_duration_seconds`.
     SnapshotFileSaved(Duration),
-    /// A failure by the sender, if it is known: `snapshot_receive_failures`.
+    /// Receiving a snapshot failed, with the sender if known: `snapshot_receive_failures`.
     SnapshotReceiveFailed(Option<MemberId>),
 }

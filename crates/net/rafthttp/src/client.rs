@@ -1,4 +1,4 @@
-//! HTTP requests to other members, one at a time on a connection. They follow no redirects and use no proxy.
+//! A minimal HTTP/1.1 client for requests to other members. It doesn't follow redirects or use a proxy.
 
 use std::error::Error as _;
 use std::time::{Duration, Instant};
@@ -17,15 +17,15 @@ use crate::dial::{Dialer, io_error_text};
 use crate::headers::to_texts;
 use crate::io::with_deadline;
 
-/// How long an unused connection is kept. Go's server closes it after five seconds.
+/// How long an idle connection is kept for reuse. This stays below the five seconds after which etcd would close it.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The largest response to a [`Call`].
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
-/// The purpose of a request. Each purpose has its own limits, so that requests of one cannot block those of another.
+/// Why a request is being made. Each purpose has separate limits, so that one kind of request can't starve another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
-    /// Renews the lease of a client. The lease expires if this takes too long.
+    /// A lease renewal forwarded for a client. The lease will expire if it is delayed too long.
     Renewal,
     /// Another request on behalf of a client.
     ClientRequest,
@@ -42,7 +42,7 @@ pub struct Call {
     pub method: &'static str,
     /// The path, with the query if there is one.
     pub path: String,
-    /// Names in lower case, and values.
+    /// Header names, in lower case, and their values.
     pub headers: Vec<(String, String)>,
     /// The body. A `GET` may have one, too.
     pub body: Bytes,
@@ -81,7 +81,7 @@ pub enum CallError {
 /// A response whose body has not been read yet.
 pub(crate) type ResponseHead = Response<Incoming>;
 
-/// A request without a response.
+/// A request that failed before any response arrived.
 pub(crate) struct SendError {
     pub(crate) reason: String,
     /// The request, if no byte of it was sent.
@@ -161,13 +161,13 @@ impl HttpConnection {
         }
     }
 
-    /// As [`HttpConnection::try_send`], for requests that are not repeated.
+    /// Like [`HttpConnection::try_send`], for requests that won't be retried.
     pub(crate) async fn send(&mut self, request: Request<Outbound>) -> Result<ResponseHead, String> {
         let sent = self.try_send(request).await;
         sent.map_err(|error| error.reason)
     }
 
-    /// As [`HttpConnection::send`], with a limit on the time until the head of the response.
+    /// Like [`HttpConnection::send`], but fails if the response headers don't arrive within `timeout`.
     pub(crate) async fn send_within(
         &mut self,
         request: Request<Outbound>,
@@ -197,7 +197,7 @@ pub(crate) fn request(
     Ok(request)
 }
 
-/// Makes the request of a call.
+/// Builds the HTTP request for a [`Call`].
 pub(crate) fn request_for(url: &Url, call: Call) -> Result<Request<Outbound>, String> {
     let mut headers = HeaderMap::new();
     for (name, value) in &call.headers {

@@ -1,4 +1,4 @@
-//! Opens connections to other members. Errors have the texts of Go.
+//! Opens TCP, Unix socket and TLS connections to other members. Error messages match Go's.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -24,11 +24,11 @@ const KEEPALIVE: Duration = Duration::from_secs(30);
 /// Opens connections to other members.
 #[derive(Clone, Debug)]
 pub struct Dialer {
-    /// Certificates and trusted authorities. Without them, the authorities of this machine are trusted.
+    /// The TLS settings. With `None`, the system's root CAs are trusted.
     pub tls: Option<Arc<ClientSide>>,
     /// The timeout of a connection attempt: one second more than the election timeout.
     pub timeout: Duration,
-    /// The local address of connections, if a certain one is required.
+    /// The local address to connect from, if it matters.
     pub local_address: Option<IpAddr>,
     resolver: Resolver,
 }
@@ -133,14 +133,14 @@ impl Dialer {
     }
 }
 
-/// The settings without certificates. The authorities of the machine are read once, when they are first needed.
+/// The TLS settings to use when none are configured. The system's root CAs are loaded once, on first use.
 fn default_tls() -> Result<Arc<ClientSide>, String> {
     static SIDE: OnceLock<Result<Arc<ClientSide>, String>> = OnceLock::new();
     let make = || ClientSide::new(&tls::Info::default(), &[]).map_err(|error| error.to_string());
     SIDE.get_or_init(|| make().map(Arc::new)).clone()
 }
 
-/// The text of a TLS alert or an error of the operating system, as in Go.
+/// Formats a TLS or operating system error as Go would.
 pub(crate) fn io_error_text(error: &io::Error) -> String {
     let inner = error
         .get_ref()

@@ -13,9 +13,9 @@ pub(crate) const CLUSTER_ID: &str = "x-etcd-cluster-id";
 pub(crate) const PEER_URLS: &str = "x-peerurls";
 pub(crate) const TO: &str = "x-raft-to";
 
-/// Go's text if the versions of two members are not compatible.
+/// etcd's error message when two members have incompatible versions.
 pub(crate) const INCOMPATIBLE_VERSION: &str = "incompatible version";
-/// Go's text for a member of another cluster.
+/// etcd's error message for a request from a different cluster.
 pub(crate) const CLUSTER_MISMATCH: &str = "cluster ID mismatch";
 
 /// The identity of this member, as other members see it.
@@ -89,7 +89,7 @@ impl Identity {
     }
 }
 
-/// Parses a member ID. Go's parser accepts no sign either.
+/// Parses a hexadecimal member ID. A leading `+` is rejected, as it is in Go.
 pub(crate) fn parse_id(text: &str) -> Option<MemberId> {
     u64::from_str_radix(text, 16)
         .ok()

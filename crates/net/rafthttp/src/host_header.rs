@@ -1,9 +1,9 @@
-//! Checks the Host header of HTTP/1.1 requests, which RFC 9112 demands.
+//! Validates the `Host` header of HTTP/1.1 requests, as RFC 9112 requires.
 
 use http::header::HOST;
 use http::{Method, Request, Version};
 
-/// The reason to refuse a request for its Host header, to be added to "400 Bad Request". `None` means that it is valid.
+/// Returns `None` if the request's `Host` header is valid, and otherwise the text to append to "400 Bad Request".
 pub fn host_refusal<B>(request: &Request<B>) -> Option<&'static str> {
     let mut hosts = request.headers().get_all(HOST).iter();
     match (hosts.next(), hosts.next()) {
@@ -16,7 +16,7 @@ pub fn host_refusal<B>(request: &Request<B>) -> Option<&'static str> {
     }
 }
 
-/// The characters of names, addresses and ports in RFC 3986.
+/// Whether RFC 3986 allows this byte in a host name, address or port.
 fn is_of_host(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!$%&'()*+,-.:;=[]_~".contains(&byte)
 }

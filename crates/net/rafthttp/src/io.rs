@@ -7,7 +7,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_io_timeout::TimeoutWriter;
 
-/// How long the other side may send nothing: rafthttp/peer.go, ConnReadTimeout.
+/// How long to wait for data from a peer before giving up (etcd: rafthttp/peer.go, ConnReadTimeout).
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection to or from another member: TCP or a Unix socket, with or without TLS.

@@ -1,4 +1,10 @@
-//! The connections between members. They are compatible with rafthttp in etcd 3.5 to 3.7.
+//! The peer transport, which carries raft messages and snapshots between members. It speaks the same HTTP/1.1 protocol
+//! as the rafthttp package in etcd 3.5 to 3.7, so that Mainstay and etcd members can share a cluster.
+//!
+//! Most messages travel on *streams*. A member sends a GET request to each peer, and the peer keeps writing messages
+//! into the never-ending response. There are two streams in each direction, one for log appends and one for everything
+//! else. While no stream is open, messages fall back to the *pipeline*, which sends each in its own POST request.
+//! Snapshots always get a request of their own.
 //!
 //! ```text
 //!  raft ──▶ StreamQueue ──────▶ streams that peers have opened to this member ──▶ their raft
@@ -7,14 +13,15 @@
 //!  raft ◀── streams that this member has opened to its peers, and the POST requests of peers
 //! ```
 //!
-//! One thread serves all connections, so that heartbeats and appends never wait for clients. Each snapshot has a thread
-//! of its own, which reads or writes the data file. The crate takes no decisions: it hands received messages to raft,
-//! which checks them. It drops messages that it cannot send, and reports the peer as unreachable. The codecs
-//! ([`protobuf`], [`message_codec`], [`msgappv2_codec`]) do no I/O.
+//! A dedicated thread serves all peer connections, so that heartbeats and appends never wait behind client traffic.
+//! Each snapshot gets an extra thread to read or write its data file. The transport makes no raft decisions and doesn't
+//! guarantee delivery. If it can't send a message, it drops it and reports the peer as unreachable through
+//! [`RaftHandler`].
 //!
 //! Start with `transport`, which owns the thread, and `peer`, which chooses the connection for each message. `serve`
-//! answers the peer port, `stream_writer` and `stream_reader` are the two ends of a stream, and `prober` measures
-//! round-trip times and clock differences.
+//! handles requests on the peer port, `stream_writer` and `stream_reader` are the two ends of a stream, and `prober`
+//! measures round-trip times and clock drift. `pool` sends other HTTP requests to peers, such as forwarded lease
+//! renewals. The wire formats are in [`protobuf`], [`message_codec`] and [`msgappv2_codec`], which do no I/O.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod body;

@@ -1,5 +1,5 @@
-//! The codec of the stream "message", which carries messages of all kinds, and of the message in front of a snapshot's
-//! data file. It does no I/O (rafthttp/msg_codec.go).
+//! The general-purpose wire format for raft messages (etcd: rafthttp/msg_codec.go). It is used on the "message" stream,
+//! and for the message that precedes a snapshot's data file. Each frame is a length-prefixed protobuf:
 //!
 //! ```text
 //! | u64, big endian: size of the message | message, protobuf |
@@ -19,10 +19,10 @@ pub const SNAPSHOT_MESSAGE_BYTES_MAX: u64 = 64 << 20;
 /// Why a stream cannot be read any further.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The frame is longer than any that members send. The text is Go's.
+    /// The frame is longer than any member would send. The error message matches etcd's.
     #[error("rafthttp: error limit exceeded")]
     TooLong,
-    /// A frame of an unknown kind. The text is Go's.
+    /// The frame has an unknown type. The error message matches etcd's.
     #[error("failed to parse type {0} in msgappv2 stream")]
     Kind(u8),
     /// The frame does not contain a valid message.
@@ -37,14 +37,14 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
     out.put_slice(&bytes);
 }
 
-/// Adds a heartbeat of the connection to the end of `out`, as 3.7 writes it.
+/// Appends a link heartbeat, which keeps an idle connection alive, encoded as etcd 3.7 does.
 pub fn encode_heartbeat(out: &mut BytesMut) {
     const HEARTBEAT: [u8; 2] = [0x08, 0x08];
     out.put_u64(HEARTBEAT.len() as u64);
     out.put_slice(&HEARTBEAT);
 }
 
-/// Reads a stream, in chunks of any size.
+/// An incremental decoder, which accepts the stream in chunks of any size.
 #[derive(Debug)]
 pub struct Decoder {
     buffer: ReceiveBuffer,

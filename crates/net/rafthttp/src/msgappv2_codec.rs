@@ -1,5 +1,6 @@
-//! The codec of the stream "msgappv2", which carries only appends. It leaves out the fields that the receiver can work
-//! out itself. It does no I/O (rafthttp/msgappv2_codec.go, the same in 3.5 to 3.7).
+//! The compact wire format of the "msgappv2" stream, which carries only log appends. When an append directly follows
+//! the previous one, the fields that the receiver can infer are omitted (etcd: rafthttp/msgappv2_codec.go, unchanged
+//! from 3.5 to 3.7).
 //!
 //! ```text
 //! | 0 |                                                           heartbeat of the connection
@@ -48,7 +49,7 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// Adds an append to the end of `out`.
+    /// Encodes an append message at the end of `out`.
     pub fn encode(&mut self, message: &Message, out: &mut BytesMut) {
         let position = Position {
             term: message.log_term,
@@ -73,7 +74,7 @@ impl Encoder {
         }
     }
 
-    /// Adds a heartbeat of the connection to the end of `out`.
+    /// Appends a link heartbeat, which keeps an idle connection alive.
     pub fn encode_heartbeat(out: &mut BytesMut) {
         out.put_u8(HEARTBEAT);
     }
@@ -91,11 +92,11 @@ enum Expected {
     Message { len: usize },
 }
 
-/// Reads a stream, in chunks of any size.
+/// An incremental decoder, which accepts the stream in chunks of any size.
 #[derive(Debug)]
 pub struct Decoder {
     buffer: ReceiveBuffer,
-    /// Sender and receiver. Frames of entries do not contain them.
+    /// The sender and receiver, which compact frames omit.
     route: (MemberId, MemberId),
     position: Position,
     expected: Expected,
@@ -219,8 +220,8 @@ fn entry_or_commit(left: u64) -> Expected {
     }
 }
 
-/// The length of a field as a `usize`, if the frame stays below the limit. Go has no limit here; this is the limit of
-/// its other stream.
+/// Converts the length `field` to a `usize`, provided that the frame's total size `all` is within the limit. etcd has
+/// no limit on this stream, so we borrow the one from the "message" stream.
 fn length(all: u64, field: u64) -> Result<usize, FrameError> {
     let len = usize::try_from(field).ok().filter(|_| all <= MESSAGE_BYTES_MAX);
     len.ok_or(FrameError::TooLong)

@@ -1,4 +1,5 @@
-//! Another member as this one reaches it: its URLs, the queues of messages to it, and whether it is active.
+//! This member's view of another member: its URLs, its outgoing message queues, and whether it is currently reachable
+//! ("active"). This is also where each outgoing message is assigned to a stream or to the pipeline.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -53,7 +54,7 @@ impl StreamKind {
 /// Another member.
 pub(crate) struct Peer {
     pub(crate) id: MemberId,
-    /// Whether it is not known as a member of the cluster (yet). A remote gets its messages by the pipeline alone.
+    /// Whether this is a *remote*, a sender that we don't yet know as a cluster member. Remotes only use the pipeline.
     pub(crate) is_remote: bool,
     local_id: MemberId,
     handler: Arc<dyn RaftHandler>,
@@ -61,7 +62,7 @@ pub(crate) struct Peer {
     message_queue: StreamQueue,
     pub(crate) pipeline: PipelineQueue,
     urls: Mutex<Urls>,
-    /// The handler is notified under this lock, so that it gets the changes in order.
+    /// The handler is notified while this lock is held, so that it sees the changes in order.
     activity: Mutex<Activity>,
     /// Messages that were dropped because a queue was full.
     dropped: AtomicU64,
@@ -70,7 +71,7 @@ pub(crate) struct Peer {
 #[derive(Default)]
 struct Activity {
     since: Option<Instant>,
-    /// The peer was replaced or removed. Its last requests must not change what the handler knows about its ID.
+    /// Set once the peer has been replaced or removed, so that requests still in flight can't mark its ID active again.
     is_forgotten: bool,
 }
 
@@ -138,7 +139,7 @@ impl Peer {
         lock(&self.urls).all.clone()
     }
 
-    /// Since when the peer is active; `None` if it is not.
+    /// When the peer became active, or `None` if it is inactive.
     pub(crate) fn active_since(&self) -> Option<Instant> {
         lock(&self.activity).since
     }
@@ -155,7 +156,7 @@ impl Peer {
         self.handler.count(Count::Active(self.id, true));
     }
 
-    /// Marks the peer as inactive: `action` on `source` failed.
+    /// Marks the peer as inactive. The arguments describe the failure for the log, such as a "write" on the "pipeline".
     pub(crate) fn deactivate(&self, source: &str, action: &str, reason: &str) {
         let mut activity = lock(&self.activity);
         if activity.since.take().is_none() {
@@ -171,7 +172,7 @@ impl Peer {
         self.handler.count(Count::Disconnected(self.id));
     }
 
-    /// Removes the peer from the number of active peers, because it is no longer a peer.
+    /// Permanently stops counting this peer as active, because it has been removed or replaced.
     pub(crate) fn forget(&self) {
         let mut activity = lock(&self.activity);
         activity.is_forgotten = true;
@@ -180,7 +181,7 @@ impl Peer {
         }
     }
 
-    /// Gives proposals back to raft, because no part of them was sent. Drops other messages.
+    /// Disposes of messages that were never sent: proposals go back to raft, and everything else is dropped.
     pub(crate) fn give_back(&self, messages: impl IntoIterator<Item = Message>) {
         for message in messages {
             if message.kind == MessageKind::Propose {

@@ -1,4 +1,5 @@
-//! The peers whose tasks run. Requests to start and stop them come from two threads, and can overtake each other.
+//! Tracks which peers have running tasks. Start and stop commands come from two threads and can arrive out of order, so
+//! each command is checked against the current `Peer` instance rather than just its ID.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,8 +14,8 @@ use crate::shared::Shared;
 pub(crate) struct PeerTasks<Handles>(BTreeMap<MemberId, (Arc<Peer>, Handles)>);
 
 impl<Handles> PeerTasks<Handles> {
-    /// Calls `start`, unless the peer has been replaced or removed: its start would stop its successor. Returns the earlier
-    /// peer with this ID, whose tasks the caller must stop.
+    /// Starts the tasks for `peer`, and returns the previous peer with the same ID, whose tasks the caller must stop.
+    /// Does nothing if `peer` has since been replaced or removed, because starting it would displace its successor.
     pub(crate) fn start(
         &mut self,
         shared: &Shared,
@@ -27,7 +28,7 @@ impl<Handles> PeerTasks<Handles> {
         self.0.insert(peer.id, (peer.clone(), start()))
     }
 
-    /// Takes the handles of a peer. Returns `None` if it was never started, or if its successor was.
+    /// Takes the task handles of `peer`. Returns `None` if it was never started, or if a successor has taken its place.
     pub(crate) fn remove(&mut self, peer: &Arc<Peer>) -> Option<Handles> {
         self.0
             .get(&peer.id)

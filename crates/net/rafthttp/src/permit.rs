@@ -1,4 +1,4 @@
-//! Permits that several threads share.
+//! A non-blocking counting semaphore built on an atomic counter.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

@@ -1,4 +1,5 @@
-//! Sends each message as a POST request of its own, while a peer has no stream open (rafthttp/pipeline.go).
+//! The fallback channel for when no stream to a peer is open: each message is sent in its own POST request (etcd:
+//! rafthttp/pipeline.go).
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use crate::shared::Shared;
 
 /// Connections of one pipeline: rafthttp/pipeline.go, connPerPipeline.
 pub(crate) const CONNECTIONS: usize = 4;
-/// The largest response.
+/// The maximum size of a response body.
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 /// The path for messages.
 pub(crate) const PATH: &str = "/raft";
@@ -31,14 +32,13 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
         let len = bytes.len() as u64;
         let url = peer.url();
         if message.kind == MessageKind::Propose {
-            // A proposal that is sent twice may be applied twice. It gets a new connection, because a request on a
-            // reused one is repeated if it fails. Go repeats no request of which a part was sent.
+            // A request that fails on a reused connection is retried, and a proposal sent twice could be applied twice,
+            // so proposals always get a new connection. Go doesn't retry partly sent requests either.
             connection = None;
         }
         match post(&shared, &peer, &url, bytes, &mut connection).await {
             Ok(()) => {
-                // If the queue is closed, a new peer has replaced this one, and that peer records whether the member is
-                // active.
+                // A closed queue means that this `Peer` has been replaced, and its successor now tracks activity.
                 if !peer.pipeline.is_closed() {
                     peer.activate();
                 }
@@ -95,8 +95,7 @@ async fn post(
         let text = text.map_err(|error| error.to_string())?;
         Ok::<_, String>((response, text))
     };
-    // The peer closes idle connections, perhaps just now. If the request fails on a reused connection, a new one is
-    // tried.
+    // The peer may have just closed an idle connection, so if a reused connection fails, retry on a new one.
     let mut progress = Progress::Nothing;
     let reused = match kept.take().filter(HttpConnection::is_fresh) {
         Some(mut connection) => {
@@ -127,8 +126,8 @@ pub(crate) fn identity_headers(shared: &Shared) -> HeaderMap {
     headers
 }
 
-/// Checks the response to a POST request (rafthttp/util.go, checkPostResponse). A 403 does not mean that this member
-/// was removed: it learns that from its streams.
+/// Checks the response to a POST request (etcd: rafthttp/util.go, checkPostResponse). We don't take a 403 to mean that
+/// this member was removed, and rely on the streams to find that out.
 pub(crate) fn check_response(
     shared: &Shared,
     peer: &Peer,

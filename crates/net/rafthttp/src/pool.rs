@@ -1,5 +1,9 @@
-//! Calls to other members: keeps idle connections for the next call, and limits the calls in flight. A call goes to one
-//! URL. It is sent again only if no byte of it was sent.
+//! A connection pool for HTTP calls to other members, such as the lease renewals that a follower forwards to the
+//! leader.
+//!
+//! HTTP/1.1 needs a connection for each call in flight, so concurrency is limited per purpose and URL. For calls made
+//! on behalf of clients, the limit grows gradually while calls are queueing. A call is retried only if none of it was
+//! sent.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -18,28 +22,30 @@ use crate::dial::Dialer;
 use crate::io::READ_TIMEOUT;
 use crate::permit::Permit;
 
-/// The most calls in flight for one purpose and URL, and so the most connections for them. Calls for clients begin with this limit.
+/// The limit on concurrent calls, and so on connections, per purpose and URL. For client calls it is only the initial
+/// limit.
 const IN_FLIGHT_MAX: usize = 16;
-/// While calls for clients wait, their limit rises by one in this time. A distant leader needs hundreds of connections, and as many
-/// TLS handshakes at once would delay the heartbeats on this thread.
+/// While client calls are queueing, their limit grows by one per interval. A distant leader may need hundreds of
+/// connections, but doing that many TLS handshakes at once would delay the heartbeats on this thread.
 const GROWTH_INTERVAL: Duration = Duration::from_millis(10);
-/// A leader responds in batches, so one response may make up for this many intervals.
+/// The most that a limit grows at once. Growth happens on responses, which arrive in batches, so it has to catch up.
 const GROWTH_STEP_MAX: usize = 32;
-/// The most idle connections, to all members together, in addition to those of a risen limit.
+/// How many idle connections to keep across all members, on top of those allowed for a limit that has grown.
 const IDLE_CONNECTIONS_MAX: usize = 64;
-/// The most lease renewals for one URL, in flight or waiting. A member may have as many of them waiting for its leader.
+/// The maximum number of lease renewals in flight or queued per URL. It matches how many renewals a member lets wait
+/// for its leader.
 const RENEWALS_MAX: usize = 10_000;
-/// The same limit for calls of another purpose.
+/// The maximum number of calls in flight or queued per URL, for each of the other purposes.
 const OTHER_CALLS_MAX: usize = 256;
 
-/// See the module. It is used on the transport's thread only.
+/// The idle connections and concurrency limits for calls. Only used on the transport's thread.
 #[derive(Default)]
 pub(crate) struct Pool {
     idle: Rc<IdleConnections>,
     limiters: RefCell<BTreeMap<(Purpose, Url), Rc<Limiter>>>,
 }
 
-/// Limits the calls of one purpose to one URL, so that a member that does not respond blocks only these.
+/// Limits the calls for one purpose and URL, so that an unresponsive member doesn't hold up any other calls.
 struct Limiter {
     in_flight: Semaphore,
     /// Calls that are in flight or wait for a permit.
@@ -79,7 +85,7 @@ impl Limiter {
         }
     }
 
-    /// A risen limit stays for as long as its connections do.
+    /// Whether to keep this limiter. It lives as long as its idle connections, so a grown limit survives short pauses.
     fn is_in_use(&self) -> bool {
         self.admitted.load(Ordering::SeqCst) > 0 || self.used_at.get().elapsed() < IDLE_TIMEOUT
     }
@@ -88,7 +94,7 @@ impl Limiter {
 /// Connections that wait for the next call.
 #[derive(Default)]
 struct IdleConnections {
-    /// The connection that was used last is at the end.
+    /// Ordered from least to most recently used.
     connections: RefCell<VecDeque<(Url, HttpConnection)>>,
     is_sweeping: Cell<bool>,
     /// How many connections the calls of one purpose may have above [`IN_FLIGHT_MAX`].
@@ -178,7 +184,7 @@ impl Pool {
         };
         let (may_grow, wait_max) = (call.purpose != Purpose::Internal, call.timeout * 3 / 4);
         let response = timeout(call.timeout, async {
-            // A call that begins just before its timeout would only close a connection.
+            // Give up queueing well before the timeout. A call that starts too late would only waste a connection.
             let permit = timeout(wait_max, limiter.in_flight.acquire()).await;
             let _permit = permit.map_err(|_| CallError::Timeout)?;
             self.exchange(dialer, url, call).await.map_err(CallError::Failed)
@@ -219,7 +225,7 @@ impl Pool {
     }
 }
 
-/// Sends a call to `url` and blocks until it has a response. A member uses this before it has a transport.
+/// Sends a call to `url` and blocks until the response arrives. This is for start-up, before the transport exists.
 ///
 /// # Errors
 /// If there is no response.

@@ -26,10 +26,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 const UNHEALTHY_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The prober logs a warning if the clocks differ by more than this.
 const DRIFT_MAX: Duration = Duration::from_secs(1);
-/// The largest response.
+/// The maximum size of a response body.
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
-/// The names of the two probers of each peer in the server log.
+/// The names under which each peer's two probers appear in the log.
 pub(crate) const ROUND_TRIPPERS: [&str; 2] = ["ROUND_TRIPPER_SNAPSHOT", "ROUND_TRIPPER_RAFT_MESSAGE"];
 
 /// The results of the probes so far.
@@ -37,7 +37,7 @@ pub(crate) const ROUND_TRIPPERS: [&str; 2] = ["ROUND_TRIPPER_SNAPSHOT", "ROUND_T
 struct Status {
     healthy: bool,
     error: Option<String>,
-    /// A moving average: a new measurement counts for an eighth.
+    /// An exponential moving average, in which each new sample has a weight of 1/8.
     round_trip: Duration,
     /// How far the local clock is ahead.
     drift: Option<Duration>,
@@ -160,7 +160,8 @@ fn report(shared: &Shared, peer: &Peer, round_tripper: &'static str, status: &St
     shared.count(Count::RoundTrip(peer.id, status.round_trip));
 }
 
-/// The response to a probe. Go does not set the content type, and its server guesses this one.
+/// The response to a probe. It is JSON labelled as plain text, because etcd leaves Go's server to guess the content
+/// type.
 pub(crate) fn respond() -> HttpResponse {
     let now = rfc3339::format(SystemTime::now());
     HttpResponse {

@@ -1,7 +1,7 @@
-//! Converts raft messages to and from the protobuf messages of raftpb. It looks into a message
-//! only to recognise heartbeats of the connection.
+//! Converts raft messages to and from etcd's `raftpb` protobuf format. Validating their meaning is left to raft, but
+//! messages that would take far more memory than their encoded size are rejected before decoding.
 //!
-//! etcd 3.5 and 3.6 write fields that are zero, and 3.7 leaves them out. Each release line reads both.
+//! etcd 3.5 and 3.6 write fields whose value is zero, while 3.7 omits them. All versions can read both forms.
 
 use api::raftpb;
 use bytes::Bytes;
@@ -10,16 +10,16 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use raft::{ConfState, Entry, EntryKind, Message, MessageKind, Snapshot};
 use types::{LogIndex, MemberId, Term};
 
-/// The most entries in one message. Go sends at most 1 MiB of entries and one more, and an entry has at least four
-/// bytes.
+/// The maximum number of entries in a message. etcd stays well below it, since it sends at most 1 MiB of entries plus
+/// one more, and each entry takes at least four bytes.
 const ENTRIES_MAX: usize = 1 << 20;
-/// The largest membership in a snapshot message, in bytes. In memory each member ID in it takes more than that.
+/// The maximum encoded size of a snapshot's metadata, in bytes. Its member IDs take more space once decoded.
 const METADATA_BYTES_MAX: usize = 1 << 20;
 
 /// Why bytes are not a valid message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// They are not protobuf, or a field has another type than in raftpb.
+    /// The bytes aren't valid protobuf, or a field has the wrong type.
     #[error("the bytes are not a raft message")]
     Bytes,
     /// There are more entries than any member sends.
@@ -42,7 +42,7 @@ pub enum Malformed {
 pub enum Received {
     /// A message for raft.
     Message(Message),
-    /// A heartbeat of the connection: rafthttp/stream.go, linkHeartbeatMessage.
+    /// A link heartbeat, which only keeps the connection alive (etcd: rafthttp/stream.go, linkHeartbeatMessage).
     LinkHeartbeat,
     /// A message of an unknown kind, or of a kind that members send only to themselves. Go drops these, too.
     Ignored(i32),
@@ -178,7 +178,7 @@ fn snapshot_from_wire(wire: raftpb::Snapshot) -> Snapshot {
     }
 }
 
-/// Counts the fields that take more memory than they have bytes, before any memory is allocated for them.
+/// Checks the fields that expand when decoded against their limits, before any memory is allocated for them.
 fn check_fields(mut bytes: &[u8]) -> Result<(), Malformed> {
     const ENTRIES: u32 = 7;
     const SNAPSHOT: u32 = 9;
@@ -210,8 +210,8 @@ fn check_fields(mut bytes: &[u8]) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// Reads the number of a field, and its content if the field has a length. It uses prost's own functions, so that it
-/// sees the same fields as prost's decoder.
+/// Reads the next field's number, and its content if it is length-delimited. This uses prost's own primitives so that
+/// it can't disagree with prost's decoder about where fields are.
 fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     let (number, wire_type) = decode_key(bytes).ok()?;
     if wire_type != WireType::LengthDelimited {

@@ -1,5 +1,6 @@
-//! Limits the memory for requests that have not arrived as a whole. Each sender has its own budget, so that a sender
-//! that never finishes its requests cannot block the others. This module only does the accounting.
+//! Limits the memory held by partially received requests on the peer port. Each sender has its own budget, so one that
+//! never finishes its requests can't block the others. Senders that aren't known members also share an overall budget,
+//! because anyone can pose as many of them. This module only does the accounting.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,19 +9,19 @@ use std::sync::Mutex;
 use mutex::lock;
 use types::MemberId;
 
-/// The sender of a request. The header that names a member is believed, as in Go. Client certificates are the way to
-/// check it.
+/// Who sent a request. Like etcd, we trust the header that names the member. Use client certificates to keep impostors
+/// out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Sender {
     /// A known member of the cluster.
     Member(MemberId),
-    /// A sender that claims to belong to this cluster, and is not known as a member.
+    /// A sender that claims to belong to this cluster, but isn't a member as far as we know.
     UnknownMember(Option<IpAddr>),
     /// The sender of a request to a path outside of `/raft`. Such requests do not name their sender.
     Unidentified(Option<IpAddr>),
 }
 
-/// Senders that also share a budget.
+/// A group of senders that share a combined budget on top of their individual ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
     Member(MemberId),
@@ -56,11 +57,11 @@ impl Class {
     }
 }
 
-/// A request with more bytes is large. Each class may have one large request at a time, outside of its budget, because
-/// a single message may have up to 512 MiB.
+/// Requests above this size count as large. A single message can be up to 512 MiB, so each class is allowed one large
+/// request at a time outside its budget.
 const NORMAL_REQUEST_BYTES_MAX: u64 = 32 << 20;
 
-/// See the module.
+/// Tracks the bytes that each sender has reserved for partially received requests.
 #[derive(Debug, Default)]
 pub(crate) struct ReceiveBudget(Mutex<Reserved>);
 
@@ -84,7 +85,7 @@ pub(crate) struct Reservation<'a> {
     sender: Sender,
     /// Bytes of the request so far.
     request_bytes: u64,
-    /// Bytes of the budget that are reserved. Fewer than the request has if it is large.
+    /// Bytes charged to the budget. This stops growing once the request counts as large.
     reserved_bytes: u64,
     is_large: bool,
 }
@@ -156,7 +157,7 @@ mod tests {
         Some(Ipv4Addr::new(10, 0, 0, last).into())
     }
 
-    /// Opens requests of `each` bytes until one is refused, and returns the number of the others.
+    /// Opens requests of `each` bytes until one is refused, and returns how many were accepted.
     fn fill<'a>(
         budget: &'a ReceiveBudget,
         sender: Sender,

@@ -1,5 +1,5 @@
-//! Collects the bytes of a connection until a frame is complete. It allocates no memory for bytes that have not
-//! arrived.
+//! Buffers incoming bytes until a frame is complete. Memory is only allocated for bytes that have actually arrived, so
+//! a forged length field can't cause a large allocation.
 
 use bytes::{Buf, Bytes, BytesMut};
 

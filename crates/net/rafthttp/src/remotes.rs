@@ -1,5 +1,6 @@
-//! Remotes: senders of requests that this member does not know as members of the cluster yet (rafthttp/remote.go). It
-//! sends its responses to the URLs in the headers of their requests.
+//! A *remote* is a sender that we don't know as a cluster member yet, typically because we haven't applied the log
+//! entry that added it. To be able to reply anyway, we use the URLs from its request headers (etcd:
+//! rafthttp/remote.go).
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use types::MemberId;
 use crate::peer::Peer;
 use crate::shared::Shared;
 
-/// The most remotes at a time. Each has a few tasks, and any sender of a request can add one.
+/// The maximum number of remotes. Each one costs a few tasks, and anyone who can send a request can add one.
 const REMOTES_MAX: usize = 32;
 
 /// Adds remotes, from any thread.

@@ -1,5 +1,5 @@
-//! Looks up host names. Each name has a thread of its own, one look-up at a time: a name server that does not respond
-//! delays only connections to the names that it serves. A failed look-up is not repeated here; the dialer does that.
+//! Resolves the host names of peers. Each lookup runs on its own thread, with at most one per name, so an unresponsive
+//! name server only delays the peers whose names it serves. Retrying a failed lookup is left to the caller.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,17 +11,17 @@ use std::time::{Duration, Instant};
 use mutex::lock;
 use tokio::sync::watch;
 
-/// The most look-ups at a time. Members have few names each; a look-up that hangs counts until it ends.
+/// The maximum number of concurrent lookups, including hung ones. Each member has only a few names.
 const LOOKUPS_MAX: usize = 64;
-/// How long a result is cached. Simultaneous connection attempts share one look-up, and a member that has moved is
-/// found after at most a few attempts.
+/// How long a result is cached: long enough for simultaneous connection attempts to share a lookup, and short enough to
+/// find a member soon after its address changes.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// The addresses of a name; `None` if the look-up failed.
 type Addresses = Option<Arc<[IpAddr]>>;
 type Lookup = Arc<dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync>;
 
-/// See the module.
+/// A host name resolver with a short-lived cache.
 #[derive(Clone)]
 pub(crate) struct Resolver {
     lookup: Lookup,

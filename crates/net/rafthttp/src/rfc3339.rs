@@ -1,4 +1,4 @@
-//! Timestamps as members send them to each other: RFC 3339 in UTC, with up to nine digits of a second.
+//! Timestamps as members exchange them: RFC 3339 in UTC, with up to nine fractional digits.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

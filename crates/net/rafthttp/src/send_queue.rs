@@ -1,5 +1,5 @@
-//! The queues of messages to a peer: one for each stream, and one for the pipeline. The stages of this member fill them
-//! and the transport's thread empties them. A push never blocks.
+//! The outgoing message queues for a peer: one per stream, and one for the pipeline. Other threads push messages and
+//! the transport's thread sends them. Pushing never blocks, so a slow peer can't hold up raft.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -14,19 +14,19 @@ use tokio::sync::Notify;
 pub(crate) enum Pushed {
     /// The message is in the queue.
     Queued,
-    /// The queue is full. The message comes back.
+    /// The queue is full, so the message is handed back.
     Full(Box<Message>),
-    /// The queue is closed. The message comes back, so that it can go another way.
+    /// The queue is closed, so the message is handed back to be sent over another channel.
     Closed(Box<Message>),
 }
 
-/// The next step of a stream.
+/// What a stream should do next.
 pub(crate) enum Taken {
     /// Send these messages.
     Messages(Vec<Message>),
     /// Wait for messages.
     Empty,
-    /// End: another stream has replaced this one, or the peer was removed.
+    /// Stop, because another stream has replaced this one or the peer was removed.
     Replaced,
 }
 
@@ -135,7 +135,7 @@ impl StreamQueue {
     }
 }
 
-/// The queue of the pipeline. It is open until it is closed.
+/// The pipeline's queue. Unlike a stream's queue, it accepts messages from the start, even without a connection.
 #[derive(Debug)]
 pub(crate) struct PipelineQueue {
     max: usize,
@@ -179,7 +179,7 @@ impl PipelineQueue {
                     return Some(message);
                 }
                 if state.is_closed {
-                    // `notify_one` wakes one waiting connection. Each passes the end on to the next.
+                    // `notify_one` wakes only one waiter, so each waiter passes the news of the close on to the next.
                     self.changed.notify_one();
                     return None;
                 }

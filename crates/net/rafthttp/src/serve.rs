@@ -33,7 +33,7 @@ use crate::{pipeline, prober, snapshot_receiver, snapshot_sender, stream_reader}
 
 /// How long a write may make no progress: rafthttp/peer.go, ConnWriteTimeout.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The largest body of a request for another path. Requests about leases and promotions are far smaller.
+/// The maximum request body for paths outside `/raft`. Real lease and promotion requests are far smaller.
 const REQUEST_BYTES_MAX: u64 = 1 << 20;
 
 /// Serves a connection until it ends.
@@ -62,7 +62,7 @@ pub(crate) async fn serve(
     let _ = connection.await;
 }
 
-/// The request has no response, so the connection ends.
+/// Makes hyper close the connection without sending a response.
 #[derive(Debug, thiserror::Error)]
 #[error("there is no response")]
 struct NoResponse;
@@ -85,7 +85,7 @@ async fn respond(
             &format!("400 Bad Request{reason}"),
         )));
     }
-    // Browsers add this header to each request of another website that can change something, and members never send it.
+    // Guard against cross-site requests. Browsers add `Origin` to any that could change state, and members never do.
     if request.headers().contains_key(http::header::ORIGIN) {
         return Some(response_from(HttpResponse::error(
             403,
@@ -159,7 +159,7 @@ async fn raft_message(
         }
     };
     shared.count(Count::Received(message.from, len));
-    // The status is 500, as in Go. A 403 would stop a healthy member.
+    // Reply with 500, as etcd does. A 403 would make a healthy sender think it had been removed, and stop.
     if !stream_reader::accepts(shared, &message) {
         return HttpResponse::error(500, "error processing raft message")
             .with(CLUSTER_ID, &cluster)
@@ -250,7 +250,7 @@ fn admit_stream(
     }
     let cluster = format!("{:x}", shared.identity.cluster_id);
     let Some(peer) = shared.peer(from).filter(|peer| !peer.is_remote) else {
-        // This is normal for a short time, if the peer was added and this member has not applied the entry yet.
+        // This happens briefly when the peer has just been added and we haven't applied that entry yet.
         add_remote_with(shared, remotes, from, request.headers());
         shared.log(line("failed to find remote peer in cluster").with("cluster-id", cluster));
         return Err(HttpResponse::error(404, "error sender not found"));
@@ -272,7 +272,7 @@ fn address_text(address: Option<SocketAddr>) -> String {
     address.map_or_else(|| "@".to_owned(), |address| address.to_string())
 }
 
-/// The sender whose budget a message uses.
+/// Determines which sender's budget a request is charged to.
 fn sender(shared: &Shared, headers: &HeaderMap, address: Option<SocketAddr>) -> Sender {
     let from = headers::get(headers, FROM).and_then(headers::parse_id);
     let peer = from.and_then(|from| shared.peer(from));
@@ -296,7 +296,7 @@ fn add_remote_with(shared: &Shared, remotes: &Remotes, from: MemberId, headers: 
     if known || texts.is_empty() {
         return;
     }
-    // Go refuses the request if the URLs are invalid. Here they are ignored.
+    // Invalid URLs are ignored here, whereas etcd refuses the request.
     if let Ok(urls) = url::parse_all(texts.split(',')) {
         remotes.add(from, urls);
     }

@@ -17,7 +17,7 @@ use crate::headers::Identity;
 use crate::peer::Peer;
 use crate::receive_budget::ReceiveBudget;
 
-/// See the module.
+/// The transport's configuration, peers and counters, shared between threads.
 pub(crate) struct Shared {
     pub(crate) handler: Arc<dyn RaftHandler>,
     pub(crate) identity: Identity,
@@ -27,12 +27,12 @@ pub(crate) struct Shared {
     peers: RwLock<BTreeMap<MemberId, Arc<Peer>>>,
     /// Received messages that were dropped because raft's queue was full.
     dropped: AtomicU64,
-    /// The last ID of a stream or a received file.
+    /// The most recent ID handed out by `next_id`.
     last_id: AtomicU64,
     pub(crate) budget: ReceiveBudget,
     /// Snapshots that are being sent.
     pub(crate) sending: AtomicUsize,
-    /// The senders of snapshots that are being received, and whether each is unknown as a member.
+    /// The senders whose snapshots are being received. The value is true if the sender isn't a known member.
     pub(crate) receiving: Mutex<BTreeMap<MemberId, bool>>,
 }
 
@@ -93,7 +93,7 @@ impl Shared {
         }
     }
 
-    /// Whether this member may take the message: it is addressed to it, and the sender was not removed.
+    /// Whether to accept a message: it must be addressed to this member, and its sender must not have been removed.
     pub(crate) fn is_for_this_member(&self, message: &Message) -> bool {
         let (text, name, id) = if self.handler.is_removed(message.from) {
             let text = "rejected Raft message from removed member";
@@ -129,7 +129,7 @@ impl Shared {
     pub(crate) fn add_member(&self, member: Arc<Peer>) -> Option<Arc<Peer>> {
         let mut peers = self.peers_mut();
         let remote = peers.insert(member.id, member)?;
-        // Both report their activity under one ID, so the remote must end its reports before the member is visible.
+        // Both report activity under the same ID, so silence the remote before the new member becomes visible.
         remote.forget();
         Some(remote)
     }

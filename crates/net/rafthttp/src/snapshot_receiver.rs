@@ -1,5 +1,6 @@
-//! Receives snapshots. It reads the message, and then writes the data file to the disk as it arrives (rafthttp/http.go,
-//! snapshotHandler; snap/db.go, SaveDBFrom). An incomplete file is removed.
+//! Receives snapshots (etcd: rafthttp/http.go, snapshotHandler; snap/db.go, SaveDBFrom). The request body is a raft
+//! message followed by the data file. A separate thread writes the file to disk as it arrives, so that a slow disk
+//! doesn't block the transport, and removes the file if the transfer is cut short.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,8 +26,8 @@ use crate::protobuf::Received;
 use crate::receive_budget::Reservation;
 use crate::shared::Shared;
 
-/// The most snapshots at a time from senders that are not known as members. Known members have no such limit, but each
-/// may send one snapshot at a time: only a leader sends any.
+/// The maximum number of concurrent snapshots from senders that aren't known members. Known members don't count towards
+/// it, but every sender is limited to one snapshot at a time.
 const UNKNOWN_SENDERS_MAX: usize = 4;
 /// The most received chunks that wait to be written.
 const CHUNKS_MAX: usize = 16;
@@ -140,7 +141,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Reads the message in front of the file. Returns `None` if it is of a kind that members send only to themselves.
+/// Reads the raft message that precedes the data file. Returns `None` for a link heartbeat or a kind that we ignore.
 async fn read_message(
     decoder: &mut Decoder,
     body: &mut Incoming,
@@ -196,7 +197,7 @@ async fn receive(
         })
         .map_err(|error| error.to_string())?;
     let forwarded = forward_body(shared, from, &mut decoder, body, &sender).await;
-    // The thread treats the file as cut off, unless it has received `ToFile::End`.
+    // Closing the channel without `ToFile::End` tells the writer thread that the file is incomplete.
     drop(sender);
     let result = accepted
         .await
@@ -204,7 +205,7 @@ async fn receive(
     forwarded.and(result)
 }
 
-/// Passes the rest of the body to the thread.
+/// Forwards the rest of the body to the thread that writes the file.
 async fn forward_body(
     shared: &Shared,
     from: MemberId,
@@ -218,7 +219,7 @@ async fn forward_body(
     while let Some(chunk) = next {
         shared.count(Count::Received(from, chunk.len() as u64));
         if sender.send(ToFile::Chunk(chunk)).await.is_err() {
-            // The thread has failed, and returns the reason itself.
+            // The writer thread has failed, and reports the error itself.
             return Ok(());
         }
         next = body::next_chunk_in_time(body, &mut pace)

@@ -31,7 +31,7 @@ const CHUNKS_MAX: usize = 4;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the peer may take to check the received file before it responds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The largest response.
+/// The maximum size of a response body.
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 /// The path for snapshots.
 pub(crate) const PATH: &str = "/raft/snapshot";
@@ -48,7 +48,7 @@ pub struct SnapshotTransfer {
     pub chunks: Chunks,
 }
 
-/// Reports the end of a transfer when it is dropped, so that no return can miss it.
+/// A guard that reports the outcome of a transfer when dropped, so that no early return can skip the report.
 struct Report<'a> {
     shared: &'a Shared,
     id: MemberId,
@@ -157,8 +157,8 @@ async fn post(
     pipeline::check_response(shared, peer, url, PATH, &response, &text)
 }
 
-/// Reads the file until its end, or until the connection breaks. A read error breaks the connection, because the peer
-/// would otherwise take the beginning for the whole file.
+/// Feeds the message and then the file into the request body. A read error must abort the connection, or the peer would
+/// mistake the truncated file for a complete one.
 fn read_file(message: Bytes, chunks: Chunks, sender: &Sender<io::Result<Bytes>>) {
     if sender.blocking_send(Ok(message)).is_err() {
         return;

@@ -1,5 +1,5 @@
-//! The receiving side of a stream. It opens the stream by a request to the peer, opens it again whenever it ends, and
-//! hands the messages to raft (rafthttp/stream.go, streamReader).
+//! The receiving end of a stream. It opens the stream with a GET request to the peer, passes the messages to raft, and
+//! reconnects whenever the stream ends (etcd: rafthttp/stream.go, streamReader).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,7 @@ const DIAL_INTERVAL: Duration = Duration::from_millis(100);
 /// The largest body of a response that refuses a stream.
 const REFUSAL_BYTES_MAX: u64 = 64 << 10;
 
-/// The size of a heartbeat of the connection: a message with nothing but its kind.
+/// The encoded size of a link heartbeat, which is a message with only its type set.
 const LINK_HEARTBEAT_BYTES: u64 = 2;
 
 /// An open stream. Dropping it closes the connection.
@@ -127,7 +127,7 @@ async fn dial(shared: &Shared, peer: &Peer, kind: StreamKind) -> Result<Stream, 
     opened.await.inspect_err(|_| peer.failed(&url))
 }
 
-/// Acts on a response that refuses the stream. Returns the reason in Go's words.
+/// Handles a peer's refusal to open a stream, and returns the reason as etcd would word it.
 fn refusal(shared: &Shared, peer: &Peer, status: StatusCode, headers: &HeaderMap, text: &str) -> String {
     let own = format!("{:x}", shared.identity.id);
     let other = format!("{:x}", peer.id);
@@ -188,7 +188,7 @@ async fn read(shared: &Shared, peer: &Peer, kind: StreamKind, body: &mut Incomin
         let failed = loop {
             match decoder.next_message() {
                 Ok(Some(Received::Message(message))) if accepts(shared, &message) => messages.push(message),
-                // As in Go, heartbeats count for the sender that they name, which is 0.
+                // As in etcd, link heartbeats are counted under sender ID 0, since they name no sender.
                 Ok(Some(Received::LinkHeartbeat)) => {
                     shared.count(Count::Received(MemberId::NONE, LINK_HEARTBEAT_BYTES))
                 }

@@ -46,7 +46,7 @@ impl Encoder {
     }
 }
 
-/// The body of the response.
+/// The response body of a stream, which encodes queued messages as hyper polls it.
 pub(crate) struct StreamWriter {
     shared: Arc<Shared>,
     peer: Arc<Peer>,

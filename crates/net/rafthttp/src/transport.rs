@@ -1,4 +1,7 @@
-//! The transport: its thread, and the commands of other threads to it. Only [`Transport::stop`] blocks.
+//! [`Transport`], the handle through which the rest of the member uses this crate.
+//!
+//! All connections live on one thread with a single-threaded tokio runtime. Other threads put raft messages straight
+//! into the peers' queues, and send everything else to that thread as commands, so only [`Transport::stop`] blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -39,24 +42,25 @@ pub struct Options {
     pub member_id: MemberId,
     /// The ID of its cluster.
     pub cluster_id: u64,
-    /// The release that it reports to its peers.
+    /// The version that this member reports to its peers.
     pub version: Version,
-    /// The URLs at which its peers reach it.
+    /// This member's advertised peer URLs.
     pub peer_urls: Vec<String>,
     /// Opens connections to its peers.
     pub dialer: Dialer,
-    /// The disk with its files.
+    /// The disk that received snapshots are written to.
     pub disk: Arc<dyn Disk>,
     /// The directory for received snapshots.
     pub snap_dir: PathBuf,
-    /// The most calls for clients in flight, for each [`Purpose`](crate::Purpose) and URL. Each needs a connection.
+    /// The maximum number of concurrent calls made on behalf of clients, per [`Purpose`](crate::Purpose) and URL. Each
+    /// call needs its own connection.
     pub calls_in_flight_max: usize,
 }
 
 /// The connections of a member to its peers. They end when it is dropped.
 pub struct Transport {
     shared: Arc<Shared>,
-    /// Members of the cluster that this member joins, until its raft log has added them.
+    /// Peers given to `join` that haven't appeared in the raft log yet. `set_members` must not remove them.
     joined: Mutex<BTreeSet<MemberId>>,
     commands: UnboundedSender<Command>,
     thread: Mutex<Option<thread::JoinHandle<()>>>,
@@ -218,7 +222,7 @@ impl Transport {
         self.shared
             .log(LogLine::info("starting remote peer").with_id("remote-peer-id", id));
         if let Some(remote) = self.shared.add_member(peer.clone()) {
-            // Its responses to the leader may still be in the queue. In etcd a remote also stays when it becomes a member.
+            // Let the remote drain its queue, which may hold replies to the leader. etcd keeps the remote here too.
             let _ = self.commands.send(Command::Retire(remote));
         }
         let _ = self.commands.send(Command::Start(peer));
@@ -240,15 +244,16 @@ impl Transport {
         );
     }
 
-    /// Connects to the members of the cluster that this member joins. They stay until its raft log has added them, which
-    /// is when [`Transport::set_members`] names them, or has removed them.
+    /// Connects to the existing members of a cluster that this member is joining. Its raft log doesn't list them yet,
+    /// so [`Transport::set_members`] keeps them until it has seen them named, or until they are removed from the
+    /// cluster.
     pub fn join<'a>(&self, members: impl IntoIterator<Item = (MemberId, &'a [String])>) {
         let members: Vec<_> = members.into_iter().collect();
         self.set_members(members.iter().copied());
         lock(&self.joined).extend(members.iter().map(|(id, _)| *id));
     }
 
-    /// Since when a peer is active; `None` if it is not.
+    /// When the peer became active, or `None` if it is inactive or unknown.
     pub fn active_since(&self, id: MemberId) -> Option<Instant> {
         self.shared.peer(id).and_then(|peer| peer.active_since())
     }
@@ -307,7 +312,7 @@ async fn run(acceptor: PeerAcceptor, mut queue: UnboundedReceiver<Command>, pool
                 }
             }
             Command::Retire(remote) => {
-                // Its tasks end when the queue is empty. If it was never started, the messages in the queue need them now.
+                // The remote's tasks exit once its queue is drained. If they never started, start them to drain it.
                 remote.pipeline.close();
                 if tasks.remove(&remote).is_none() {
                     drop(start_pipeline(&shared, &remote));

@@ -57,7 +57,7 @@ fn consecutive_calls_share_a_connection() {
             read_head(&mut reader).unwrap();
             respond(&mut stream, &number.to_string());
         }
-        // The server closes the connection without a response, as one does that finds it idle.
+        // Close the connection without a response, as a server does with a connection that it considers idle.
         drop((stream, reader));
         let (mut stream, _) = listener.accept().unwrap();
         let mut reader = BufReader::new(stream.try_clone().unwrap());
@@ -192,7 +192,7 @@ fn read_whole(reader: &mut BufReader<TcpStream>) -> Option<Vec<u8>> {
     Some(body)
 }
 
-/// These servers never close a connection.
+/// The test servers never close a connection, so only the client can have closed it.
 #[test]
 fn idle_connections_are_closed() {
     let (listener, url) = listen();
@@ -215,7 +215,8 @@ fn idle_connections_are_closed() {
     is_closed(None, "204 No Content");
 }
 
-/// The sender cannot know whether a message arrived before its connection broke. Other messages may be sent twice.
+/// When a connection breaks, the sender can't know whether the message arrived. That makes a retry unsafe for
+/// proposals, although other messages may be sent twice.
 #[test]
 fn a_proposal_is_sent_only_once() {
     let (listener, url) = listen();

@@ -1,7 +1,8 @@
-//! Decodes bytes that real etcd members sent to each other, and encodes the messages again. `golden/<release line>/`
-//! was recorded between two members of etcd 3.5.33, 3.6.14 and 3.7.1. It has the streams of a leader and its follower
-//! while clients wrote keys and one client read through the follower, and the snapshot by which the follower had
-//! joined, up to the beginning of the data file.
+//! Decodes and re-encodes traffic captured between real etcd members.
+//!
+//! Each `golden/<release line>/` directory was recorded from a two-member cluster of etcd 3.5.33, 3.6.14 or 3.7.1. It
+//! holds the leader's and follower's streams while clients were writing keys and one was reading through the follower.
+//! It also holds the snapshot that the follower joined with, cut off shortly after the data file begins.
 
 use bytes::BytesMut;
 use raft::{Message, MessageKind};
@@ -60,8 +61,8 @@ fn append_streams_of_all_release_lines_are_read_and_written() {
                     encoder.encode(message, &mut written);
                     assert_eq!(written[0], frame[0], "{line}: {message:?}");
                     short += usize::from(frame[0] == 1);
-                    // Only these frames are the same byte for byte. 3.7 leaves out fields that are zero. 3.5 and 3.6 write
-                    // them in whole messages as well, where this member leaves them out.
+                    // Only compact frames from 3.5 and 3.6 match ours byte for byte. The other frames differ in whether
+                    // zero-valued fields are written.
                     if frame[0] == 1 && line != "3.7" {
                         assert_eq!(written, frame, "{line}: {message:?}");
                     }

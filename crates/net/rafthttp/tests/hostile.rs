@@ -1,4 +1,5 @@
-//! Requests and streams that no correct member sends. Each gets its response, and none disturbs the other members.
+//! Requests and streams that no well-behaved member would send. Each must get the right response without disturbing the
+//! other members.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
@@ -298,7 +299,7 @@ fn unfinished_requests_of_unknown_senders_do_not_block_a_member() {
     let mut held = [open(), open()];
     let garbage = vec![0xff; 32 << 10];
     let post = |from: u64, body: &[u8]| raw(one.address, &request("POST", "/raft", &identity(from), body));
-    // The requests have used the whole budget of unknown members at their address when the next one is refused.
+    // Once a further request is refused, the held requests have used up this address's budget for unknown members.
     let mut found = String::new();
     for _ in 0..4000 {
         found = post(9, &garbage);
@@ -306,7 +307,7 @@ fn unfinished_requests_of_unknown_senders_do_not_block_a_member() {
             break;
         }
         assert!(found.contains("error unmarshalling raft message"), "{found}");
-        // A held request is refused instead if its last bytes arrive together with the garbage.
+        // A held request can be the one that is refused, if its last bytes arrive with the garbage. Reopen it.
         for stream in &mut held {
             if stream.write_all(&[7]).is_err() {
                 *stream = open();

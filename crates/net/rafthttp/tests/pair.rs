@@ -120,7 +120,7 @@ fn messages_to_a_remote_are_sent_after_it_becomes_a_member() {
     }
 }
 
-/// A leader connects to a new member before that member has read in the raft log that the leader is a member.
+/// The leader connects to a new member before that member's raft log has told it who the leader is.
 #[test]
 fn the_members_of_a_joined_cluster_may_connect_at_once() {
     let (one, other) = (Member::start(1), Member::start(2));
@@ -128,7 +128,7 @@ fn the_members_of_a_joined_cluster_may_connect_at_once() {
     one.transport.set_members([]);
     other.transport.set_members([(MemberId(1), &[one.url()][..])]);
     one.wait_for_streams(&other);
-    // From the time when the log has added the member, it is one like others.
+    // Once the log has named the member, it can be removed like any other.
     one.transport.set_members([(MemberId(2), &[other.url()][..])]);
     one.transport.set_members([]);
     assert!(one.transport.urls_of(MemberId(2)).is_empty());

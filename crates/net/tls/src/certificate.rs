@@ -1,4 +1,5 @@
-//! Reads certificates: names, addresses, validity and use. It does not decide whether to trust them.
+//! Extracts the names, addresses, validity period and key usage from certificates. Trust decisions are made in
+//! `verify`.
 
 use core::net::IpAddr;
 
@@ -36,7 +37,8 @@ impl Names {
         names
     }
 
-    /// Whether a host has one of the names, by Go's rule. webpki refuses `*.etcd`, and names that end with a dot.
+    /// Whether `host` matches one of the DNS names by Go's rules. These are looser than webpki's, which rejects
+    /// `*.etcd` and names with a trailing dot.
     pub(crate) fn has_host(&self, host: &str) -> bool {
         let bare = host.strip_suffix('.').unwrap_or(host);
         self.dns.iter().any(|name| match name.strip_prefix("*.") {
@@ -100,16 +102,16 @@ fn ip(bytes: &[u8]) -> Option<IpAddr> {
     }
 }
 
-/// The use of a certificate.
+/// The role that a certificate is used in, which its extended key usage must allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Use {
-    /// It is presented by the side that connects.
+    /// Client authentication.
     Client,
-    /// It is presented by the side that accepts.
+    /// Server authentication.
     Server,
 }
 
-/// Whether a certificate is valid now and for this use. An invalid certificate is not.
+/// Whether a certificate is within its validity period and allows the `wanted` use. False if it can't be parsed.
 pub(crate) fn is_good_for(der: &CertificateDer<'_>, wanted: Use, now: UnixTime) -> bool {
     let Ok((_, cert)) = X509Certificate::from_der(der) else {
         return false;

@@ -1,4 +1,4 @@
-//! The side that connects. It makes a new configuration when its files have changed.
+//! Builds the rustls configuration for outgoing connections.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ use crate::reload::TlsFiles;
 use crate::side::Side;
 use crate::verify::{CertificateRules, ServerVerifier};
 
-/// The side that connects (transport/listener.go `ClientConfig`).
+/// The TLS configuration for outgoing connections (etcd: transport/listener.go, `ClientConfig`).
 pub type ClientSide = Side<ClientConfig>;
 
 impl Side<ClientConfig> {
-    /// Reads all files. Without a certificate and a key, this side presents none.
+    /// Loads the files named in `info`. If it has no certificate and key, no client certificate is presented.
     pub fn new(info: &Info, alpn: &[&str]) -> Result<ClientSide, Error> {
         if !info.is_empty() {
             info.check()?;
@@ -31,7 +31,7 @@ impl Side<ClientConfig> {
     }
 }
 
-/// The name that the server's certificate must have, in place of the name of the host.
+/// The configured override for the name that the server's certificate must match, if any.
 fn server_name(info: &Info) -> Result<Option<ServerName<'static>>, Error> {
     match info.server_name.as_str() {
         "" => Ok(None),

@@ -1,8 +1,8 @@
-//! The errors of settings and files, with the texts of etcd and of Go's library.
+//! Errors in TLS settings and files, worded like those of etcd and Go's standard library.
 
 use std::path::{Path, PathBuf};
 
-/// Why a configuration cannot be made.
+/// Why a TLS configuration could not be built.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// There is a certificate without a key, or a key without a certificate.
@@ -13,7 +13,7 @@ pub enum Error {
         /// The certificate's file.
         cert: String,
     },
-    /// The same for the certificate that this side presents to servers. The unmatched bracket is etcd's.
+    /// The client certificate has no key, or the reverse. The stray bracket in the message is copied from etcd.
     #[error(
         "ClientKeyFile and ClientCertFile must both be present or both absent: key: {key}, cert: {cert}]"
     )]
@@ -26,7 +26,7 @@ pub enum Error {
     /// A file cannot be read.
     #[error("{operation} {}: {reason}", path.display())]
     File {
-        /// The operation that failed. A directory can be opened, but not read.
+        /// The operation that failed: "read" if the path is a directory, and otherwise "open".
         operation: &'static str,
         /// The file.
         path: PathBuf,

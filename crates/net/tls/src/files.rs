@@ -15,10 +15,10 @@ use rustls::{Error as RustlsError, InconsistentKeys};
 use crate::error::Error;
 use crate::webpki_gaps;
 
-/// The largest PEM file. A bundle with all public authorities has a quarter of this size.
+/// The maximum size of a PEM file, about four times that of a bundle of all public CAs.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The metadata by which a changed file is recognised without reading it.
+/// File metadata that reveals whether a file has changed, without reading it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamp {
     inode: u64,
@@ -117,7 +117,7 @@ fn is_key(kind: &SectionKind) -> bool {
 }
 
 fn key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
-    // Go takes each label that ends with these words, and tries all formats.
+    // Go accepts any PEM label that ends in "PRIVATE KEY" and tries every key format, so normalise the label.
     let relabel = |line: &str| match line.trim_end().strip_suffix(" PRIVATE KEY-----") {
         Some(start) if !start.contains("ENCRYPTED") => {
             format!(
@@ -139,11 +139,11 @@ fn key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
     Err(Error::Content(text.into()))
 }
 
-/// Reads all certificates of a file; the list may be empty, as in etcd. Go takes every section for a certificate, so a
-/// key in place of the authorities is an error.
+/// Reads all CA certificates from a PEM file. As in etcd, an empty file is fine, but any other kind of section (such as
+/// a key) is an error.
 ///
-/// With `must_be_complete`, a file without certificates or with an incomplete one is an error, too. Otherwise a file
-/// that is being written would remove authorities for a moment.
+/// With `must_be_complete`, an empty or truncated file is an error too. Reloads need this, because reading a
+/// half-written file would otherwise drop trusted CAs for a moment.
 pub(crate) fn authorities(file: &str, must_be_complete: bool) -> Result<Vec<CertificateDer<'static>>, Error> {
     let pem = read(Path::new(file), FILE_BYTES_MAX)?;
     if kinds(&pem).iter().any(|kind| *kind != SectionKind::Certificate) {

@@ -1,5 +1,5 @@
-//! The texts of handshake errors. The errors that people and scripts search logs for have the texts of Go's
-//! `crypto/tls` and `crypto/x509`. The others have those of rustls.
+//! Translates rustls handshake errors into the wording of Go's `crypto/tls` and `crypto/x509`, because that is what
+//! people and scripts search their logs for. Uncommon errors keep rustls's wording.
 
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, OtherError, PeerIncompatible};
@@ -77,7 +77,7 @@ fn date(time: &UnixTime) -> String {
         .unwrap_or_default()
 }
 
-/// Go's texts for alerts are the names of rustls in words: `CertificateRequired` is "certificate required".
+/// Go's name for an alert. Usually that is rustls's name spelled out, such as "certificate required".
 fn alert_text(alert: AlertDescription) -> String {
     match alert {
         AlertDescription::CertificateExpired => "expired certificate".to_owned(),

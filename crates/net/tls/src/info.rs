@@ -1,4 +1,4 @@
-//! The TLS settings of one side, which are etcd's `transport.TLSInfo`. This module reads no files.
+//! TLS settings, equivalent to etcd's `transport.TLSInfo`. They only name the files, which are loaded elsewhere.
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ pub enum Version {
 }
 
 impl Version {
-    /// The name in flags.
+    /// The version as it is spelled in command-line flags.
     pub fn name(self) -> &'static str {
         match self {
             Version::Tls12 => "TLS1.2",
@@ -39,16 +39,16 @@ impl Version {
     }
 }
 
-/// The settings for clients, or for the connections between members.
+/// The TLS settings for either client traffic or peer traffic.
 #[derive(Clone, Debug, Default)]
 pub struct Info {
     /// The file with this side's certificate.
     pub cert_file: String,
-    /// Its key.
+    /// The private key for `cert_file`.
     pub key_file: String,
-    /// The file with the certificate for connections to servers, if it is another one.
+    /// A separate certificate for outgoing connections. If empty, `cert_file` is used.
     pub client_cert_file: String,
-    /// Its key.
+    /// The private key for `client_cert_file`.
     pub client_key_file: String,
     /// The file with the trusted authorities, one of which must have issued the other side's certificate.
     pub trusted_ca_file: String,
@@ -60,13 +60,13 @@ pub struct Info {
     pub allowed_hostnames: Vec<String>,
     /// Whether clients must present a certificate.
     pub client_cert_auth: bool,
-    /// Whether a client may present a certificate for another address than its own.
+    /// Whether to accept a client certificate whose SANs don't match the address that the client connects from.
     pub skip_client_san_verify: bool,
-    /// Whether this side accepts any server.
+    /// Whether to skip verifying the server's certificate.
     pub insecure_skip_verify: bool,
-    /// The name that a server's certificate must have, in place of the name of the host.
+    /// If not empty, the server's certificate is checked against this name instead of the host name.
     pub server_name: String,
-    /// Whether this program made the certificate itself. Peers cannot verify such a certificate.
+    /// Whether the certificate was generated automatically. It is then self-signed, so peers can't verify it.
     pub self_cert: bool,
     /// The allowed cipher suites of TLS 1.2. By default all are allowed.
     pub cipher_suites: CipherSuites,
@@ -82,7 +82,7 @@ impl Info {
         self.cert_file.is_empty() && self.key_file.is_empty()
     }
 
-    /// Whether clients must present a certificate. Either of the two settings is enough.
+    /// Whether clients must present a certificate. As in etcd, setting a trusted CA file implies this.
     pub fn demands_certificates(&self) -> bool {
         !self.trusted_ca_file.is_empty() || self.client_cert_auth
     }
@@ -136,7 +136,7 @@ impl Info {
 }
 
 impl fmt::Display for Info {
-    /// The form in etcd's server log.
+    /// Formats the settings as they appear in etcd's log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,

@@ -1,4 +1,4 @@
-//! Reads certificate files as a member does, in order to describe them. It keeps no private key.
+//! Inspects certificate files for diagnostics, loading them exactly as a member would. Private keys are not retained.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::error::Error;
 use crate::info::Info;
 use crate::{files, provider, verify};
 
-/// A certificate file that can be used.
+/// The certificates from a file that loaded successfully.
 #[derive(Debug)]
 pub struct Inspected {
     /// When the file stops working, in seconds since 1970.
@@ -34,7 +34,8 @@ impl Inspected {
         })
     }
 
-    /// Reads authorities. The last expiry counts, because an authority often stays in the file after its replacement.
+    /// Reads a CA bundle. Its expiry is that of the longest-lived CA, because old CAs often stay in the file after
+    /// being replaced.
     ///
     /// # Errors
     /// If the file cannot be read, or has no complete certificate.
@@ -46,9 +47,10 @@ impl Inspected {
         })
     }
 
-    /// Whether a member that trusts `ca_file` refuses this chain for a use. The chain is verified for the last second of
-    /// its own validity or for `now`, whichever is earlier, because expiry is reported separately. Likewise, a CA file
-    /// that cannot be read does not count as a refusal.
+    /// Whether a member that trusts `ca_file` would reject this chain for the `wanted` use.
+    ///
+    /// Expiry is reported separately, so an expired chain is verified as of its last valid second instead of `now`.
+    /// Likewise, an unreadable CA file doesn't count as a rejection.
     pub fn is_refused(&self, ca_file: &str, wanted: Use, now: Duration) -> bool {
         let (Ok(authorities), [leaf, intermediates @ ..]) =
             (verify::Authorities::load(ca_file, true), &self.certificates[..])
@@ -69,7 +71,7 @@ impl Inspected {
             .any(|ca| parsed(&self.certificates).any(|cert| cert.issuer().as_raw() == ca.subject().as_raw()))
     }
 
-    /// Describes the first thing in these certificates that works with Go and not with us, whatever the rest of the chain.
+    /// Describes the first feature of these certificates that etcd accepts but Mainstay doesn't, if there is one.
     pub fn unsupported(&self) -> Option<&'static str> {
         parsed(&self.certificates).find_map(|cert| {
             let constraints = cert.name_constraints().ok().flatten().map(|found| found.value);

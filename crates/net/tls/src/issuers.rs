@@ -1,7 +1,8 @@
 //! Checks the issuers of a chain by Go's rules (crypto/x509: `CheckSignatureFrom`, `isValid`, `checkChainForKeyUsage`).
 //!
-//! webpki reads only the name, the key and the name constraints of a trusted certificate, and ignores the key usage of all
-//! issuers. Without these checks, a trusted certificate of one client could sign a certificate for `root`.
+//! webpki only looks at the name, key and name constraints of a trust anchor, and ignores the key usage of every
+//! issuer. Without these extra checks, a client whose own certificate is in the trusted CA file could use it to sign a
+//! certificate for the `root` user.
 
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate, X509Version};
 use crate::certificate::{Use, is_good_for};
 use crate::provider;
 
-/// Searches a chain from `leaf` over `intermediates` to one of `anchors` in which each issuer may sign. `trusted` has the
-/// certificates of the anchors.
+/// Looks for a chain from `leaf` through `intermediates` to one of `anchors` in which every issuer is allowed to sign.
+/// `trusted` holds the full certificates that the anchors were made from.
 pub(crate) fn check_chain(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -27,7 +28,7 @@ pub(crate) fn check_chain(
         for (below, issuer) in path.intermediate_certificates().enumerate() {
             check_issuer(&issuer.der(), below, wanted, now)?;
         }
-        // A renewed authority can have the name and the key of an expired one.
+        // Several certificates can match the anchor, such as an expired CA and its renewal. One valid match is enough.
         let below = path.intermediate_certificates().count();
         trusted
             .iter()
@@ -113,7 +114,7 @@ fn check_dates(cert: &X509Certificate<'_>, time: UnixTime) -> Result<(), Error> 
     }
 }
 
-/// Whether a certificate may sign others. Those of version 1 cannot say so, and may.
+/// Whether a certificate is allowed to sign others. X.509 version 1 has no CA flag, so those certificates always are.
 fn may_sign(cert: &X509Certificate<'_>) -> bool {
     let signs = cert
         .key_usage()

@@ -1,10 +1,17 @@
-//! TLS by etcd's rules (client/pkg/transport, client/pkg/tlsutil): the settings of one side, their files, the
-//! verification of certificates, and the error texts of Go. It opens no socket and writes no log line; it makes
-//! configurations for rustls.
+//! Builds rustls configurations that follow etcd's TLS rules (client/pkg/transport, client/pkg/tlsutil).
 //!
-//! Start with [`Info`], which holds the settings. [`ServerSide`] and [`ClientSide`] turn it into rustls configurations,
-//! and `reload` refreshes those when a certificate file changes. `verify` decides which certificates to trust, with
-//! `issuers` and `webpki_gaps` covering the cases where Go and webpki disagree, and `revocation_list` checks CRLs.
+//! Mainstay has to work with the certificates that a cluster already has, but rustls and Go disagree about which ones
+//! are acceptable. This crate closes that gap in both directions, and words its errors as Go does. It also reloads
+//! certificate files when they change. It opens no sockets and writes no logs, which is left to its callers.
+//!
+//! Start with [`Info`], which holds the settings. [`ServerSide`] and [`ClientSide`] turn it into rustls configurations
+//! for incoming and outgoing connections. Behind them:
+//!
+//! - `files` parses PEM files, and `reload` notices when they change.
+//! - `verify` decides which certificates to trust. `issuers` rejects chains that only webpki would accept, and
+//!   `webpki_gaps` accepts chains that only Go would accept.
+//! - `revocation_list` checks certificate revocation lists (CRLs).
+//! - `self_signed` generates certificates for `--auto-tls`, and `inspect` examines files for diagnostics.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

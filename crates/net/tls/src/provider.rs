@@ -1,4 +1,4 @@
-//! The cryptography of rustls, by AWS-LC.
+//! Configures AWS-LC as the crypto provider for rustls.
 
 use std::sync::Arc;
 

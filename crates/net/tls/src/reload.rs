@@ -1,5 +1,6 @@
-//! Values that are read from files, and read again when the files have changed. If the new files cannot be used, the
-//! old value stays. Changes are recognised by the metadata of the files, without a clock.
+//! Reloads certificates, keys, CAs and revocation lists when their files change, so they can be rotated without a
+//! restart. Changes are detected by comparing file metadata whenever a configuration is requested, so no timer is
+//! needed. If the new files are unusable, for example in the middle of an update, the previous value stays in use.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use crate::info::Info;
 use crate::revocation_list::{Revocations, RevokedSerials};
 use crate::verify::Authorities;
 
-/// Reads the files. The flag says whether the result replaces an older value.
+/// A function that loads a value from its files. The flag is true for a reload and false for the initial load.
 type Read<T> = fn(&[String], &CryptoProvider, bool) -> Result<T, Error>;
 
 /// A value, and the files that it was read from.
@@ -22,8 +23,7 @@ pub(crate) struct FileBacked<T> {
     files: Vec<String>,
     read: Read<T>,
     value: T,
-    /// The metadata of the files when they were last read, with or without success. `None` means that they must be read
-    /// again.
+    /// The files' metadata at the last attempt to read them. `None` forces another attempt.
     stamps: Option<Vec<Option<Stamp>>>,
     /// The last error, so that it is reported only once.
     failure: Option<Error>,
@@ -32,7 +32,7 @@ pub(crate) struct FileBacked<T> {
 impl<T> FileBacked<T> {
     fn new(files: &[&str], read: Read<T>, provider: &CryptoProvider) -> Result<FileBacked<T>, Error> {
         let files: Vec<String> = files.iter().map(|file| (*file).to_owned()).collect();
-        // The metadata is read first. A file that changes while it is read is then read again.
+        // Take the metadata first, so that a file that changes while we read it is reloaded next time.
         let stamps = stamps(&files);
         Ok(FileBacked {
             value: read(&files, provider, false)?,
@@ -62,8 +62,8 @@ impl<T> FileBacked<T> {
                 Ok(true)
             }
             Err(error) => {
-                // Invalid content stays invalid until the file changes. Reading may succeed the next time, for example
-                // when there are free file descriptors again.
+                // Bad content won't improve until the file changes, but an I/O error may be transient (such as running
+                // out of file descriptors), so that is retried.
                 let is_content = matches!(error, Error::Content(_));
                 self.stamps = is_content.then_some(stamps);
                 if !is_content && self.failure.as_ref() == Some(&error) {
@@ -94,7 +94,7 @@ pub enum Part {
 /// Receives the errors of files that cannot be used while the program runs. The values that were read before stay in
 /// use.
 pub trait ReloadObserver: std::fmt::Debug + Send + Sync {
-    /// Reports an error. Called once for each.
+    /// Reports that `part` couldn't be reloaded. The same error is not reported again until something changes.
     fn cannot_use(&self, part: Part, error: &Error);
 }
 
@@ -111,8 +111,9 @@ impl TlsFiles {
         self.revocations.as_ref().map(|list| list.value().clone())
     }
 
-    /// Reads certificate and key, if there are names for them, and the authorities, if the other side is `verified`. It
-    /// is no error if the revocation list cannot be read: all certificates are refused until there is one.
+    /// Loads the certificate and key in `pair` if they are named, and the CAs and revocation list if the other side is
+    /// to be `verified`. An unreadable revocation list is not an error here, but every certificate is rejected until it
+    /// can be read.
     pub(crate) fn new(
         pair: (&str, &str),
         verified: bool,
@@ -132,7 +133,7 @@ impl TlsFiles {
             Ok(Ok(Arc::new(RevokedSerials::read(file)?)))
         };
         let ca_files: &[&str] = match info.trusted_ca_file.as_str() {
-            // The authorities of this machine, which are read once.
+            // Without a CA file, use the system's root CAs, which are never reloaded.
             "" => &[],
             file => &[file],
         };

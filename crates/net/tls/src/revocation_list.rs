@@ -13,8 +13,8 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 use crate::error::Error;
 use crate::files;
 
-/// The largest file, enough for about 200,000 certificates. It is read on a front thread, which serves other clients as
-/// well.
+/// The maximum size of a CRL file, enough for about 200,000 certificates. It is limited because the file is parsed on a
+/// thread that also serves clients.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// The revocation list, or the error that kept it from being read at the start.
@@ -67,7 +67,7 @@ impl RevokedSerials {
     }
 }
 
-/// Removes the zeros that DER may put before an integer.
+/// Strips the leading zeros that DER may add to an integer.
 fn without_zeros(raw: &[u8]) -> &[u8] {
     let zeros = raw.iter().take_while(|byte| **byte == 0).count();
     &raw[zeros..]

@@ -17,7 +17,7 @@ pub struct SelfSigned {
     pub cert: String,
     /// Its key.
     pub key: String,
-    /// The end of the validity, since 1970.
+    /// When the certificate expires, as time since the Unix epoch.
     pub not_after: Duration,
 }
 

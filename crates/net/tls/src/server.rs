@@ -1,4 +1,4 @@
-//! The side that accepts connections. It makes a new configuration when its files have changed.
+//! Builds the rustls configuration for incoming connections.
 
 use std::sync::Arc;
 
@@ -14,13 +14,13 @@ use crate::reload::TlsFiles;
 use crate::side::Side;
 use crate::verify::{CertificateRules, ClientVerifier};
 
-/// The side that accepts connections. etcd reads the certificate, key and revocation list at each handshake, and the
-/// authorities only at the start. This side checks at each handshake whether any of these files has changed.
+/// The TLS configuration for incoming connections. Every handshake checks whether the certificate, key, CAs or
+/// revocation list have changed on disk. etcd reloads these too, except for the CAs, which it only reads at start-up.
 pub type ServerSide = Side<ServerConfig>;
 
 impl Side<ServerConfig> {
-    /// Reads all files, so that errors in them stop the start. The revocation list may be missing, as in etcd: all
-    /// clients are refused until there is one.
+    /// Loads all files up front, so that a mistake in any of them prevents start-up. The exception, as in etcd, is a
+    /// missing revocation list, which causes all clients to be rejected until it appears.
     pub fn new(info: &Info, alpn: &[&str]) -> Result<ServerSide, Error> {
         info.check()?;
         let provider = provider::allowed(info)?;
@@ -59,7 +59,7 @@ fn make(
     let pair = pair.value().clone();
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
     config.alpn_protocols = alpn.to_vec();
-    // Clients of etcd keep no sessions. A resumed session would also stay valid after its certificate was replaced.
+    // Disable session resumption. etcd clients don't use it, and a session would outlive a replaced certificate.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))

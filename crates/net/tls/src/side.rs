@@ -1,4 +1,4 @@
-//! The configuration of one side of a connection. It is made again when its files have changed.
+//! Caches the rustls configuration for one side (client or server), and rebuilds it when its files change.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,7 +12,8 @@ use crate::reload::{ReloadObserver, TlsFiles};
 /// Makes the configuration of one side from the settings, the protocols for ALPN and the files.
 pub(crate) type Make<C> = fn(&Info, &[Vec<u8>], &Arc<CryptoProvider>, &TlsFiles) -> Result<Arc<C>, Error>;
 
-/// One side of connections: [`ClientSide`](crate::ClientSide) or [`ServerSide`](crate::ServerSide).
+/// A TLS configuration that follows changes to its files. Use it as [`ClientSide`](crate::ClientSide) or
+/// [`ServerSide`](crate::ServerSide).
 #[derive(Debug)]
 pub struct Side<C> {
     info: Info,
@@ -43,7 +44,7 @@ impl<C> Side<C> {
         })
     }
 
-    /// Reports files that cannot be used to `observer`, beginning with a revocation list that is missing now.
+    /// Sets an observer for reload errors. If the revocation list is already missing, that is reported straight away.
     #[must_use]
     pub fn with_observer(mut self, observer: Arc<dyn ReloadObserver>) -> Side<C> {
         self.observer = Some(observer);
@@ -64,7 +65,8 @@ impl<C> Side<C> {
         matches!(list, Some(Ok(revoked)) if revoked.find(&shown).is_some())
     }
 
-    /// The configuration with the current files. If these cannot be used, it is the last one that could.
+    /// Returns the configuration, first reloading any changed files. If they are unusable, the last good one is
+    /// returned.
     pub fn config(&self) -> Arc<C> {
         let mut current = mutex::lock(&self.current);
         let (files, config) = &mut *current;

@@ -16,7 +16,7 @@ pub struct CipherSuites {
     pub absent: Vec<String>,
 }
 
-/// The suite that rustls supports under this name. etcd still accepts two names of older releases.
+/// Looks up a rustls cipher suite by its Go name. Like etcd, this accepts the two legacy names without `_SHA256`.
 fn supported(name: &str) -> Option<CipherSuite> {
     let name = match name.ends_with("_WITH_CHACHA20_POLY1305") {
         true => format!("{name}_SHA256"),

@@ -1,7 +1,10 @@
-//! Verifies certificates by Go's rules: a certificate is trusted if one of the authorities has issued it, or if it is
-//! one of them itself. rustls refuses the second kind if the certificate is marked as an authority's, which self-signed
-//! certificates usually are. It also refuses some certificates of the first kind (see `webpki_gaps`), and accepts
-//! some issuers that may not sign (see `issuers`).
+//! Certificate verifiers that make rustls follow Go's rules, under which a certificate is trusted if a trusted CA
+//! issued it or if it is in the CA file itself.
+//!
+//! rustls differs in three ways. It rejects a directly trusted certificate that is marked as a CA, as self-signed
+//! certificates usually are. It rejects some certificate formats that Go accepts (see `webpki_gaps`). And it accepts
+//! some issuers that aren't allowed to sign (see `issuers`). Once a chain is trusted, the allowed names and the
+//! revocation list are checked as well.
 
 use std::iter;
 use std::sync::Arc;
@@ -76,7 +79,7 @@ impl Authorities {
         )?)
     }
 
-    /// Whether a chain is trusted for this use, whatever its names. This includes the chains that only Go's rules allow.
+    /// Whether a chain is trusted for this use under Go's rules. Host names are not checked.
     pub(crate) fn accepts(
         &self,
         cert: &CertificateDer<'_>,
@@ -95,8 +98,8 @@ impl Authorities {
     }
 }
 
-/// The reason that Go gives for a refusal. Go checks the dates of a certificate first, whereas rustls does not get that far
-/// with one of version 1. And rustls has no error of its own for an untrusted certificate that is marked as a CA's.
+/// Replaces a rustls error with the one that Go would report. Go checks the validity dates first, which rustls never
+/// reaches for a version 1 certificate. rustls also has no specific error for an untrusted leaf that is marked as a CA.
 fn with_go_reason(error: RustlsError, cert: &CertificateDer<'_>, now: UnixTime) -> RustlsError {
     match (issuers::date_error(cert, now), error) {
         (Some(error), _) => error.into(),
@@ -109,7 +112,7 @@ fn unknown_issuer() -> RustlsError {
     RustlsError::InvalidCertificate(CertificateError::UnknownIssuer)
 }
 
-/// The conditions that a trusted certificate must meet in addition.
+/// Extra conditions that a certificate must meet after its chain has been verified.
 #[derive(Debug)]
 pub(crate) struct CertificateRules {
     revocations: Option<Revocations>,
@@ -132,7 +135,7 @@ impl CertificateRules {
         intermediates: &[CertificateDer<'_>],
     ) -> Result<(), RustlsError> {
         if !self.allows_names_of(end_entity) {
-            // rustls itself uses another variant, `NotValidForNameContext`, for the name of the host.
+            // This variant is safe to use as our marker, since rustls reports host names as `NotValidForNameContext`.
             return Err(RustlsError::InvalidCertificate(CertificateError::NotValidForName));
         }
         let refusal = match &self.revocations {
@@ -191,7 +194,7 @@ pub(crate) struct Refusal(String);
 pub(crate) struct ClientVerifier {
     authorities: Arc<Authorities>,
     rules: CertificateRules,
-    /// `None` if there are no authorities, so that rustls cannot make a verifier.
+    /// `None` if there are no trusted CAs, because rustls can't build a verifier without any.
     inner: Option<Arc<dyn ClientCertVerifier>>,
 }
 
@@ -267,7 +270,7 @@ pub(crate) struct ServerVerifier {
     /// `None` accepts any server.
     authorities: Option<(Arc<Authorities>, CertificateRules)>,
     inner: Option<Arc<WebPkiServerVerifier>>,
-    /// The name that the certificate must have, in place of the name of the host.
+    /// Overrides the host name that the certificate must match.
     name: Option<ServerName<'static>>,
 }
 
@@ -287,7 +290,7 @@ impl ServerVerifier {
         })
     }
 
-    /// Accepts any server that has the key of its certificate.
+    /// A verifier that accepts any certificate, although the server must still prove that it holds the key.
     pub(crate) fn accept_any() -> Arc<ServerVerifier> {
         Arc::new(ServerVerifier {
             authorities: None,
@@ -313,7 +316,7 @@ impl ServerCertVerifier for ServerVerifier {
         let verified = match &self.inner {
             Some(inner) => {
                 match inner.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
-                    // rustls checks the name after the chain.
+                    // rustls checks the name last, so the chain is fine. Check the name again by Go's looser rules.
                     Err(RustlsError::InvalidCertificate(CertificateError::NotValidForNameContext {
                         ..
                     })) => check_name(end_entity, name),

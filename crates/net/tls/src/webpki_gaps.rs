@@ -1,6 +1,6 @@
-//! Accepts the chains that Go accepts and webpki refuses because of a certificate's form. openssl makes two such forms by
-//! default: X.509 version 1 (`openssl x509 -req`), and a leaf that is marked as a CA (`openssl req -x509 -CA`). Company
-//! PKIs add critical certificate policies and unique IDs.
+//! A fallback verifier for chains that Go accepts but webpki rejects because of their format. OpenSSL produces two such
+//! formats by default: X.509 version 1 (`openssl x509 -req`), and a leaf that is marked as a CA
+//! (`openssl req -x509 -CA`). Corporate PKIs add others, with critical certificate policies or unique IDs.
 //!
 //! Every chain that webpki refuses arrives here, so this module must refuse whatever it doesn't fully understand. That
 //! includes all constraints on names and policies, and certificates that Go would not parse.
@@ -20,11 +20,12 @@ use crate::{issuers, provider};
 
 /// The most intermediate CAs in a chain, as in webpki.
 const INTERMEDIATES_MAX: usize = 6;
-/// The most issuers that one search tries. The other side chooses the intermediates, and could make the search explode.
+/// The maximum number of issuers to try. The other side supplies the intermediates, and could otherwise make the search
+/// take exponential time.
 const TRIES_MAX: usize = 32;
 
-/// Whether a chain leads from a certificate over `intermediates` to one of the authorities, and each of its certificates
-/// is valid now and for this use.
+/// Whether a chain leads from `der` through `intermediates` to one of `authorities`, with every certificate in it
+/// currently valid for the `wanted` use.
 pub(crate) fn is_signed_by_authority(
     der: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -84,7 +85,7 @@ impl Search<'_> {
     }
 }
 
-/// Parses a certificate, unless more bytes follow it.
+/// Parses a certificate, rejecting trailing bytes.
 fn parse<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     let (rest, cert) = X509Certificate::from_der(der).ok()?;
     rest.is_empty().then_some(cert)
@@ -106,10 +107,10 @@ fn is_understood(cert: &X509Certificate<'_>) -> bool {
             .all(|extension| may_have_extensions && is_harmless(extension))
 }
 
-/// Whether an extension is well-formed, and either checked by us or without effect in Go.
+/// Whether an extension is safe to accept: it is well-formed, and either we check it or Go ignores it.
 fn is_harmless(extension: &X509Extension<'_>) -> bool {
     match extension.parsed_extension() {
-        // Names that we can't read would count as none, and a peer without names may connect from any address.
+        // Reject names that we can't parse. They would count as no names, which lets a peer connect from any address.
         ParsedExtension::SubjectAlternativeName(names) => {
             let mut has_usable_name = false;
             for name in &names.general_names {
@@ -145,8 +146,8 @@ fn is_harmless(extension: &X509Extension<'_>) -> bool {
     }
 }
 
-/// Whether the part after the signed one has the canonical DER encoding. The parser accepts other encodings as well,
-/// and no signature covers this part.
+/// Whether the signature fields at the end of the certificate are in canonical DER. They need a separate check because
+/// the signature doesn't cover them, and our parser accepts other encodings too.
 fn has_canonical_end(der: &[u8], cert: &X509Certificate<'_>) -> bool {
     let Some(algorithm) = identifier(&cert.signature_algorithm) else {
         return false;
@@ -191,7 +192,7 @@ fn is_signed_with(key: &SubjectPublicKeyInfo<'_>, cert: &X509Certificate<'_>) ->
     })
 }
 
-/// The identifier of an algorithm as rustls has it: the content of the SEQUENCE.
+/// Encodes an algorithm identifier in the form that rustls uses, which is the content of its DER SEQUENCE.
 fn identifier(algorithm: &AlgorithmIdentifier<'_>) -> Option<Vec<u8>> {
     let oid = algorithm.algorithm.as_bytes();
     // No supported algorithm has a longer OID.
@@ -219,7 +220,7 @@ fn parse_unusual<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>>
         .and_then(|_| parse(der))
 }
 
-/// The public key of a certificate. `None` means that rustls can read the certificate itself, or that nobody can.
+/// The public key of a certificate that rustls can't parse. Returns `None` if rustls can, or if we can't either.
 pub(crate) fn public_key<'a>(der: &'a CertificateDer<'_>) -> Option<SubjectPublicKeyInfoDer<'a>> {
     let cert = parse_unusual(der)?;
     Some(SubjectPublicKeyInfoDer::from(
@@ -315,7 +316,7 @@ mod tests {
         assert!(!good(&stranger, &ca, 2030));
     }
 
-    /// All but the first have exactly one fault.
+    /// The first case is valid, and each of the others has exactly one fault.
     #[test]
     fn an_authority_or_certificate_with_any_fault_is_refused() {
         use rcgen::{

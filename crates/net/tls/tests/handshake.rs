@@ -1,4 +1,4 @@
-//! Handshakes between both sides, in memory: which certificates are accepted, and which errors the others cause.
+//! In-memory handshakes that check which certificates are accepted, and which errors the rejected ones produce.
 
 #![allow(clippy::unwrap_used)]
 
@@ -16,7 +16,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
 use tls::{ClientSide, Info, Part, ReloadObserver, ServerSide, Version, go_error_text, rustls};
 
-/// A folder with the authority `ca`, its certificates `server` and `client` with their keys, and others with faults.
+/// A temporary directory with a CA (`ca`), the `server` and `client` certificates that it issued, and some faulty ones.
 struct Folder(tempfile::TempDir);
 
 impl Folder {
@@ -341,7 +341,7 @@ fn only_a_valid_authority_may_sign_certificates() {
     let signs_nothing: Change = |params| params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     let for_mail: Change =
         |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::EmailProtection];
-    // The trusted certificates, which have one name and key; the intermediate authority; the error.
+    // Columns: the trusted certificates (which share a name and key), the intermediate CA, and the expected error.
     let cases: [(&[Change], Option<Change>, &str); 13] = [
         (&[valid], Some(valid), ""),
         (&[valid], Some(only_leaves), ""),
@@ -387,7 +387,7 @@ fn only_a_valid_authority_may_sign_certificates() {
         }
     }
 
-    // A trusted certificate that may sign no others is still valid itself.
+    // A trusted certificate that isn't allowed to sign others can still be presented itself.
     let mut pinned = params();
     pinned.is_ca = IsCa::ExplicitNoCa;
     folder.self_signed("pinned", pinned);
@@ -491,7 +491,7 @@ fn any_server_is_accepted_if_verification_is_off() {
         change(&mut client);
         outcome(&folder.info(pair, ""), &client, "anywhere").unwrap();
     }
-    // `server_name` counts, not the name of the host.
+    // `server_name` overrides the host name.
     let mut client = folder.info("", "ca.crt");
     client.server_name = "localhost".into();
     outcome(&folder.info("server", ""), &client, "elsewhere").unwrap();
@@ -595,7 +595,7 @@ fn changed_files_are_used_at_the_next_handshake_unless_they_are_invalid() {
     copy("stranger-ca.crt", "trusted.crt");
     cert(&stranger).unwrap();
     cert(&client).unwrap_err();
-    // The side that connects.
+    // Outgoing connections reload their CAs too.
     copy("ca.crt", "trusted.crt");
     let dialling = ClientSide::new(&folder.info("client", "trusted.crt"), &[]).unwrap();
     cert(&dialling).unwrap();
@@ -679,7 +679,7 @@ fn revoked_certificates_are_refused_on_both_sides() {
         let error = outcome(&server, &client, "localhost").unwrap_err();
         assert!(error.contains("revoked"), "{pair}: {error}");
     }
-    // The side that connects.
+    // Outgoing connections check the revocation list too.
     folder.write("list.crl", &revocations(&[[0x22]]));
     let error = outcome(&info("bad", ""), &info("good", "list.crl"), "localhost").unwrap_err();
     assert_eq!(error, "client: transport: certificate serial 22 revoked");

@@ -1,4 +1,4 @@
-//! Look-ups at name servers of the tests.
+//! Tests SRV lookups against fake name servers.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -70,7 +70,7 @@ fn name_server(replies: Replies) -> SocketAddr {
             let question = &mut buffer[..length];
             let response = respond(question, replies, true);
             question[0] ^= 1;
-            // Before each response, the server sends one with another ID.
+            // Send a decoy with the wrong ID before each real response.
             for datagram in [respond(question, |_| MISSING, true), response] {
                 udp.send_to(&datagram, from).unwrap();
             }

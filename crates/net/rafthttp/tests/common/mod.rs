@@ -45,7 +45,7 @@ impl Recorder {
         self.changed.notify_all();
     }
 
-    /// Changes the record, and so what the callbacks return.
+    /// Modifies the record, which also determines what the callbacks return.
     pub fn set(&self, change: impl FnOnce(&mut Record)) {
         self.note(change);
     }
@@ -253,7 +253,7 @@ pub fn introduce(one: &Member, other: &Member) {
     }
 }
 
-/// Makes a remote known to a member: a sender that is no member, with its URL in a header.
+/// Registers a remote with `member`, by sending it a message from a non-member whose URL is in the headers.
 pub fn add_remote(member: &Member, id: u64, url: &str) {
     let message = rafthttp::protobuf::encode(&Message::new(
         MessageKind::HeartbeatResponse,

@@ -1,4 +1,5 @@
-//! Passwords and signed tokens. Both need cryptography and randomness, which the `credentials` crate provides.
+//! The interface for hashing passwords and signing auth tokens. It is a trait so that the code that uses it doesn't
+//! depend on cryptography or randomness. The `credentials` crate has the real implementation.
 
 use std::fmt::Debug;
 
@@ -17,22 +18,23 @@ pub struct Claims {
 
 /// Makes and checks passwords and tokens.
 pub trait Secrets: Debug + Send + Sync {
-    /// A salted password hash in bcrypt's text form (`$2a$...`). It is slow on purpose, so only jobs call this.
+    /// Returns a salted bcrypt hash (`$2a$...`). Hashing is deliberately slow, so only call this from a background job.
     fn hash_password(&self, password: &str) -> Result<String, Status>;
 
-    /// Whether the password has this hash. As slow as `hash_password`.
+    /// Whether `password` matches `hash`. This is as slow as `hash_password`.
     fn is_password(&self, password: &str, hash: &[u8]) -> bool;
 
-    /// The random letters at the beginning of a simple token. `None` if tokens are signed.
+    /// Generates the random prefix for a simple token. Returns `None` if signed (JWT) tokens are configured instead.
     fn token_prefix(&self) -> Option<String>;
 
-    /// Signs a token that expires after the configured time. May take a millisecond, so only jobs call this.
+    /// Signs a token that expires after the configured TTL. This can take a millisecond, so only call it from a
+    /// background job.
     fn sign(&self, claims: &Claims) -> Result<String, Status>;
 
     /// The content of a signed token. `None` if the signature is wrong or the token has expired.
     fn verify(&self, token: &str) -> Option<Claims>;
 
-    /// A request with this token was refused. The implementation may log it, but never the token itself.
+    /// Called when a request with this token is rejected. Implementations may log the event, but never the token.
     fn on_refused(&self, _token: &str) {}
 }
 

@@ -1,20 +1,21 @@
-//! Time as an argument. The crates below `server` never read a clock: their callers pass the current [`Instant`].
+//! A monotonic timestamp that is passed in as an argument. The crates below `server` never read a clock, and take the
+//! current [`Instant`] from their callers instead, which lets tests and the simulator control time.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// A moment on a monotonic clock, which starts with the process or with a simulation. Only the driver reads a real
+/// A point on a monotonic clock that starts with the process or simulation. Only the server's driver reads the real
 /// clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instant(Duration);
 
 impl Instant {
-    /// The moment at which the clock has run for `since_start`.
+    /// The instant that lies `since_start` after the clock started.
     pub const fn from_start(since_start: Duration) -> Instant {
         Instant(since_start)
     }
 
-    /// The time for which the clock has run.
+    /// The time elapsed between the start of the clock and this instant.
     pub const fn since_start(self) -> Duration {
         self.0
     }

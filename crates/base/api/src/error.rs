@@ -1,5 +1,5 @@
-//! The errors of the client API: the texts of etcd with their gRPC codes. Clients recognise an error by its exact text,
-//! so a text must never change.
+//! The errors of the client API, with etcd's messages and gRPC codes. Clients identify an error by its exact message,
+//! so the messages must never change.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -36,7 +36,7 @@ impl Code {
         self as u8
     }
 
-    /// The name of the code in Go, which metrics have in their label `grpc_code`.
+    /// Go's name for the code, as used in the `grpc_code` metric label.
     pub fn name(self) -> &'static str {
         match self {
             Code::Ok => "OK",
@@ -89,7 +89,7 @@ impl Code {
 pub struct Status {
     /// The gRPC code.
     pub code: Code,
-    /// One of the texts in this module, or one that was made at run time.
+    /// The error message.
     pub message: Cow<'static, str>,
 }
 
@@ -236,7 +236,8 @@ pub const AUTH_FAILED: Status = Status::new(
     Code::InvalidArgument,
     "etcdserver: authentication failed, invalid user ID or password",
 );
-/// `auth: authentication failed, password was given for no password user`. Clients do not know this error.
+/// `auth: authentication failed, password was given for no password user`. This is not in [`TABLE`], because etcd's
+/// clients don't recognise it.
 pub const NO_PASSWORD_USER: Status = Status::new(
     Code::Unknown,
     "auth: authentication failed, password was given for no password user",
@@ -337,8 +338,8 @@ pub const CANCELED: Status = Status::new(Code::Canceled, "etcdserver: request ca
 pub const DEADLINE_EXCEEDED: Status =
     Status::new(Code::DeadlineExceeded, "etcdserver: context deadline exceeded");
 
-/// The error for a request that cannot be decoded, with the texts of grpc-go and Go's protobuf library. `error` is the
-/// text of our own decoder.
+/// The error for a request that can't be decoded, worded like grpc-go and Go's protobuf library. `error` is the message
+/// from our own decoder, and selects the closest Go message.
 pub fn undecodable(shape: Shape, error: &str) -> Status {
     let what = match shape {
         Shape::Unary => "grpc: error unmarshalling request",
@@ -351,7 +352,7 @@ pub fn undecodable(shape: Shape, error: &str) -> Status {
     Status::with(Code::Internal, format!("{what}: {reason}"))
 }
 
-/// All errors that clients know.
+/// All the errors that etcd's clients recognise by their message.
 pub const TABLE: &[Status] = &[
     EMPTY_KEY,
     KEY_NOT_FOUND,
@@ -418,7 +419,8 @@ pub const TABLE: &[Status] = &[
     DEADLINE_EXCEEDED,
 ];
 
-/// Mainstay's refusal while a member has not caught up since its start. Clients try another member after this code.
+/// Returned by a member that hasn't caught up with the cluster since it started. This error is specific to Mainstay,
+/// and uses the `Unavailable` code so that clients try another member.
 pub const NOT_CAUGHT_UP: Status = Status::new(
     Code::Unavailable,
     "mainstay: no leader has brought this member up to date since it started, so its users and roles may be outdated. \

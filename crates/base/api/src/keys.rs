@@ -1,7 +1,7 @@
 //! Key ranges as requests express them.
 
-/// The end of the range of all keys with a prefix. It is `\0`, which means no end, if no key is greater than the
-/// prefix (etcd: clientv3/op.go, getPrefix).
+/// Returns the `range_end` that selects all keys with `prefix`. If the prefix is empty or all `0xff`, that is `\0`,
+/// which means "no upper bound" (etcd: clientv3/op.go, getPrefix).
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     match prefix.iter().rposition(|byte| *byte < 0xff) {
         Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),

@@ -1,5 +1,11 @@
-//! Types that the other crates share: the protobuf messages of clients, peers and files, the errors of the client API,
-//! versions, URLs of members, and time as an argument. Never does I/O.
+//! The shared vocabulary of the etcd API, which the server, the client and the tools all build on. It does no I/O.
+//!
+//! The protobuf messages for clients, peers and on-disk files are generated from `proto/` at build time, with one
+//! module per protobuf package. The hand-written modules cover the rest of the contract with etcd:
+//!
+//! - `error` has the API's errors, `method` lists its gRPC methods, and `keys` computes key ranges.
+//! - `url` and `version` parse member URLs and version numbers by etcd's rules.
+//! - `clock` and `auth` let callers supply time and cryptography, so that the core logic stays deterministic.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

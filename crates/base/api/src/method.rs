@@ -1,4 +1,4 @@
-//! The methods of the client API. Never looks at a message.
+//! The gRPC methods of the client API, with their paths and whether they stream.
 
 /// How many messages each side of a call sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -73,7 +73,7 @@ impl fmt::Display for Url {
     }
 }
 
-/// Parses URLs that are separated by commas. The result is sorted and has no duplicates. Errors have Go's texts.
+/// Parses a comma-separated list of URLs, and returns them sorted and deduplicated. Error messages match etcd's.
 pub fn parse_list(text: &str) -> Result<Vec<Url>, String> {
     let mut urls = parse_all(text.split(','))?;
     urls.dedup();
@@ -98,7 +98,7 @@ fn parse(text: &str) -> Result<Url, String> {
     let text = text.trim();
     let unknown_scheme = || format!("URL scheme must be http, https, unix, or unixs: {text}");
     let (scheme, rest) = text.split_once(':').ok_or_else(unknown_scheme)?;
-    // For Go's net/url, text that cannot be a scheme is the first segment of a path.
+    // Go's net/url treats an invalid scheme as the first segment of a path, and words its error accordingly.
     let in_scheme = |c: char| c.is_ascii_alphanumeric() || "+-.".contains(c);
     let can_be_scheme =
         scheme.starts_with(|c: char| c.is_ascii_alphabetic()) && scheme.chars().all(in_scheme);

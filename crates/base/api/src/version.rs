@@ -1,4 +1,4 @@
-//! Versions of releases, of the cluster and of the storage, and the release lines of etcd.
+//! Version numbers, and the etcd release lines that Mainstay can emulate.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,11 +6,11 @@ use std::str::FromStr;
 /// A version `X.Y.Z`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
-    /// X.
+    /// The major version.
     pub major: u32,
-    /// Y.
+    /// The minor version.
     pub minor: u32,
-    /// Z; 0 in cluster and storage versions.
+    /// The patch version, which is always 0 in cluster and storage versions.
     pub patch: u32,
 }
 
@@ -66,7 +66,7 @@ impl FromStr for Version {
     }
 }
 
-/// The release line of etcd whose behaviour a member has (`--emulated-version`).
+/// The etcd release line that a member emulates (`--emulated-version`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ReleaseLine {
     /// etcd 3.5.
@@ -79,7 +79,7 @@ pub enum ReleaseLine {
 }
 
 impl ReleaseLine {
-    /// The line that serves a cluster of this version: the nearest one that exists here.
+    /// The release line to emulate in a cluster of this version, clamped to the lines that we support.
     pub fn of(cluster: Version) -> ReleaseLine {
         let lines = [ReleaseLine::V3_6, ReleaseLine::V3_7];
         let reached = lines.into_iter().rfind(|line| line.version() <= cluster);

@@ -1,12 +1,13 @@
-//! Accounts for the memory that clients make a server hold, and decides who must do without when it runs short.
+//! Tracks the memory that a server holds on behalf of its clients, and decides who is refused when it runs short.
 //!
-//! The server has one root [`Budget`], and each connection has a child. Whatever a client makes the server hold is
-//! covered by a [`Reservation`], which counts for both until it is dropped. Nothing here allocates that memory or
-//! waits for it.
+//! The server has one root [`Budget`], and each connection has a child. Any memory held for a client is covered by a
+//! [`Reservation`], which counts against both budgets until it is dropped. This crate only does the accounting, and
+//! never allocates that memory or waits for it.
 //!
-//! The more a connection holds, the sooner it is refused, so a hog always leaves room for the others. (Network switches
-//! share their packet buffers in the same way, under the name of dynamic thresholds.) With `total` for the bytes of all
-//! connections and `own` for those of the one that asks, the thresholds are:
+//! The more a connection already holds, the sooner it is refused, so a greedy client always leaves room for the others.
+//! (Network switches share their packet buffers this way, and call it dynamic thresholds.) A connection counts as
+//! *large* once it holds more than roughly 1/256 of the limit. In the table, `total` is the memory held by all
+//! connections, and `own` is the memory held by the connection that is asking for more.
 //!
 //! | share of the limit | compared with | what happens beyond it |
 //! |---|---|---|
@@ -16,9 +17,9 @@
 //! | 15/16 | `total` | The largest connections are evicted, until the others hold at most 13/16. |
 //! | 16/16 | `total` | Small connections are refused too. |
 //!
-//! Eviction is the answer to a client that spreads its load over many small connections. Connections without a login
-//! are held to the same rules a second time, among themselves and with a quarter of the limit, so they cannot take the
-//! memory of those that have logged in. docs/decisions/memory.md gives the reasons.
+//! Eviction handles a client that spreads its load over many small connections. The same rules are applied a second
+//! time to the connections that haven't logged in, using a quarter of the limit, so that anonymous clients can't crowd
+//! out authenticated ones. docs/decisions/memory.md explains the design.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -37,7 +38,7 @@ use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use mutex::lock;
 
-/// The thresholds of the table above, in sixteenths of the limit.
+/// The thresholds from the table in the crate documentation, in sixteenths of the limit.
 const BULK: usize = 10;
 const LARGE_CONNECTION: usize = 12;
 const AFTER_EVICTION: usize = 13;
@@ -49,16 +50,17 @@ const FULL: usize = 16;
 const UNLIMITED: usize = usize::MAX / 16;
 /// A reservation counts as large once it grows beyond this many bytes.
 const SMALL_RESERVATION_BYTES: usize = 16 << 10;
-/// A connection needs this much for a few calls, so it still counts as small where 1/256 of its pool is less.
+/// Connections up to this size count as small even if that exceeds 1/256 of the pool, since a few calls need this much.
 const SMALL_CONNECTION_BYTES: usize = 64 << 10;
-/// A connection of this size is crowded under any limit, because stalled watchers would soon hold up its other ones.
+/// A connection above this size always counts as crowded, however high the limit is, because its stalled watchers would
+/// soon hold up its healthy ones.
 const CROWDED_BYTES: usize = 192 << 20;
 /// The top bit of [`Connection::state`].
 const HAS_LOGIN: usize = 1 << (usize::BITS - 1);
 
-/// The memory of a server, or the part that one connection holds. A clone refers to the same budget.
+/// A handle to the memory budget of a whole server, or of one connection. Clones refer to the same budget.
 ///
-/// The default value counts and refuses nothing. It is meant for the server's own work, such as health checks.
+/// The default value tracks nothing and never refuses. It is meant for the server's own work, such as health checks.
 #[derive(Clone, Debug, Default)]
 pub struct Budget(Option<Arc<Account>>);
 
@@ -99,7 +101,7 @@ pub struct Refused;
 #[derive(Debug)]
 struct Account {
     root: Arc<Root>,
-    /// What is reserved directly at the root counts as one more connection, which has the ID 0 and is never evicted.
+    /// The root budget has a dummy connection here for its own reservations, which has ID 0 and is never evicted.
     connection: Arc<Connection>,
 }
 
@@ -135,8 +137,9 @@ struct Pool {
     is_anonymous: bool,
 }
 
-/// The default limit for a process that may use `memory_bytes`: a quarter, because the index, the data file's cache and
-/// the Raft log need the rest. Beyond 1 GiB it grows more slowly, since few sound workloads need that much.
+/// The default limit for a process that may use `memory_bytes`. It is normally a quarter, because the index, the data
+/// file's cache and the Raft log need the rest. The result is at least 32 MiB, and exceeds 1 GiB only when 1/32 of the
+/// memory does, since few healthy workloads need more.
 pub fn default_limit(memory_bytes: usize) -> usize {
     (memory_bytes / 4).clamp(32 << 20, 1 << 30).max(memory_bytes / 32)
 }
@@ -171,7 +174,8 @@ impl Budget {
         self.connection().map_or(0, |connection| connection.id)
     }
 
-    /// Frees the connection from the stricter limit for anonymous clients. Call it too if the server needs no login.
+    /// Exempts the connection from the stricter limit for anonymous clients. Also call this if authentication is
+    /// disabled.
     pub fn log_in(&self) {
         let Some(account) = &self.0 else { return };
         let state = account.connection.state.fetch_or(HAS_LOGIN, Relaxed);
@@ -185,7 +189,7 @@ impl Budget {
         self.connection().is_some_and(Connection::is_anonymous)
     }
 
-    /// Counts memory that cannot be refused, for example because it is already allocated. This may evict connections.
+    /// Reserves memory unconditionally, for example because it is already allocated. This may evict connections.
     pub fn reserve(&self, purpose: Purpose, bytes: usize) -> Reservation {
         let mut reservation = Reservation {
             budget: self.clone(),
@@ -196,7 +200,8 @@ impl Budget {
         reservation
     }
 
-    /// Counts memory if the connection is entitled to it. Threads that ask at the same moment may all succeed.
+    /// Reserves memory if the connection's share allows it. The check isn't atomic, so concurrent callers may
+    /// overshoot.
     pub fn try_reserve(&self, purpose: Purpose, bytes: usize) -> Result<Reservation, Refused> {
         let mut reservation = self.reserve(purpose, 0);
         reservation.try_set(bytes)?;
@@ -221,13 +226,13 @@ impl Budget {
         Ok(self.try_reserve(Purpose::Responses, bytes)?.attach(response))
     }
 
-    /// Responses shorter than this are not worth counting one by one, so the fixed charge for a stream must cover them.
+    /// The size below which responses aren't counted individually. The fixed charge for a stream must cover them.
     pub fn negligible_bytes(&self) -> usize {
         (self.limit() / 1024).min(4 << 10)
     }
 
-    /// Returns the charge for a message that cannot be divided. It is at most an eighth of the connection's pool,
-    /// because a larger message could otherwise never be sent.
+    /// Caps the amount charged for an indivisible message at an eighth of the connection's pool. Without the cap, a
+    /// very large message could never be sent.
     pub fn cap(&self, bytes: usize) -> usize {
         bytes.min(self.limit() / if self.is_anonymous() { 32 } else { 8 })
     }
@@ -237,8 +242,8 @@ impl Budget {
         self.allows(0, SHORTAGE, BULK)
     }
 
-    /// Whether the connection is large and has used half of its [room](Self::has_room). This is the time to reset its
-    /// stalled streams, before its other calls are refused because of them.
+    /// Whether the connection is large and has used half of its [room](Self::has_room). The caller should then reset
+    /// the connection's stalled streams, before they cause its other calls to be refused.
     pub fn is_crowded(&self) -> bool {
         let own = self.own();
         let is_crowded = |pool: Pool| !pool.is_small(own) && !pool.is_within(3 * own, BULK);
@@ -330,7 +335,8 @@ impl Budget {
         anonymous.into_iter().chain(all)
     }
 
-    /// Whether the connection may grow by `more` bytes, given the thresholds for small and for large connections.
+    /// Whether the connection may grow by `more` bytes. `if_small` and `if_large` are the thresholds, in sixteenths,
+    /// that apply if it would then be a small or a large connection.
     fn allows(&self, more: usize, if_small: usize, if_large: usize) -> bool {
         let own = self.own() + more;
         self.pools().all(|pool| match pool.is_small(own) {
@@ -442,7 +448,7 @@ impl Reservation {
         self.bytes
     }
 
-    /// The budget that counts them.
+    /// The budget that this reservation counts against.
     pub fn budget(&self) -> &Budget {
         &self.budget
     }
@@ -456,7 +462,7 @@ impl Reservation {
         }
     }
 
-    /// Changes the size. Growth is refused if the connection is not entitled to it, and the old size then stays.
+    /// Resizes the reservation if the budget allows it, and otherwise leaves it unchanged. Shrinking always succeeds.
     pub fn try_set(&mut self, bytes: usize) -> Result<(), Refused> {
         let more = bytes.min(UNLIMITED).saturating_sub(self.bytes);
         let is_bulk = bytes > SMALL_RESERVATION_BYTES;
@@ -469,7 +475,7 @@ impl Reservation {
         Ok(())
     }
 
-    /// Returns the same bytes, which keep this reservation until their last slice is dropped.
+    /// Ties this reservation to `bytes`, so that it is released when the last slice of the returned buffer is dropped.
     pub fn attach(self, bytes: Bytes) -> Bytes {
         struct Attached(Bytes, #[allow(dead_code)] Reservation);
 

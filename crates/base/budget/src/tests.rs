@@ -64,7 +64,7 @@ fn anonymous_connections_cannot_take_the_memory_of_users() {
         assert!(root.used() <= (100 + 256) * MIB);
     }
     assert!(!user.is_evicted() && user.try_reserve(Purpose::Requests, 50 * MIB).is_ok());
-    // A new client can still send its login, and then leaves the pool with all that it holds.
+    // A new client can still send its login request, after which its memory no longer counts as anonymous.
     let new = root.child();
     let login = new.try_reserve(Purpose::Requests, 10 << 10).unwrap();
     assert!(new.try_reserve(Purpose::Requests, 20 * MIB).is_err());

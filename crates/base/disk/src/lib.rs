@@ -1,8 +1,12 @@
-//! File access for all other crates: open, read, write, sync, lock and rename.
+//! A file system abstraction that makes crash safety testable. Storage code opens, reads, writes, syncs, locks and
+//! renames files through the [`Disk`] and [`File`] traits instead of calling the operating system directly.
 //!
-//! [`RealDisk`] is the operating system's file system. [`mem::MemDisk`] is a file system in memory for tests and
-//! for the simulator: it crashes, tears writes, runs out of space and ignores syncs when a test asks for it. This
-//! is the only crate with `unsafe` code.
+//! [`RealDisk`] is the operating system's file system. [`mem::MemDisk`] is an in-memory one for tests and the
+//! simulator, which can crash, tear writes, run out of space and ignore syncs on demand. This is the only crate with
+//! `unsafe` code.
+//!
+//! Durability is always explicit. A file's content survives a crash only after the file has been synced, and its name
+//! only after its directory has been synced:
 //!
 //! ```
 //! use std::path::Path;
@@ -103,11 +107,11 @@ pub trait Disk: Send + Sync {
     fn remove_file(&self, path: &Path) -> io::Result<()>;
     /// Removes a directory with its content. A missing directory is not an error.
     fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
-    /// Opens a directory, so that changed names in it can be made durable later. A caller that opens the
-    /// directory before it changes a name cannot run out of file descriptors between the change and the sync.
+    /// Opens a directory so that it can be synced later. Open it before creating or renaming a file, so that running
+    /// out of file descriptors can't prevent the sync afterwards.
     fn open_dir(&self, dir: &Path) -> io::Result<Arc<dyn Dir>>;
-    /// Makes the names in a directory durable. If the error comes from opening the directory, no sync was
-    /// tried.
+    /// Makes the directory's entries durable. An error may also come from opening the directory, in which case no sync
+    /// was attempted.
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.open_dir(dir)?.sync()
     }
@@ -129,10 +133,11 @@ pub trait File: Send + Sync {
     fn is_at(&self, path: &Path) -> io::Result<bool>;
     /// Reads until `buf` is full or the file ends. Returns the number of bytes read. May wait for the device.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
-    /// Like `read_at`, but never waits for the device: returns `None` if a part is not in memory.
+    /// Like `read_at`, but never waits for the device. Returns `None` if any of the data isn't in the page cache.
     fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<Option<usize>>;
-    /// Returns an offset at or after `offset` before which all bytes are zero, or `None` if the rest of the
-    /// file is zero. Where the file system supports it, this skips preallocated space without reading it.
+    /// Skips a hole in a sparse file, like `SEEK_DATA`. All bytes between `offset` and the returned offset are zero,
+    /// and `None` means that the whole rest of the file is. This avoids reading preallocated space where the file
+    /// system supports it.
     fn next_data(&self, offset: u64) -> io::Result<Option<u64>>;
     /// Writes all of `buf`.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;

@@ -1,4 +1,5 @@
-//! The file system of the operating system. Never buffers a write and never retries a sync.
+//! The `Disk` implementation for the real file system. It never buffers writes, and never retries a failed sync because
+//! the kernel may already have discarded the data.
 
 use std::cell::Cell;
 use std::fs;
@@ -19,7 +20,7 @@ thread_local! {
     static BEFORE_READ: Cell<fn()> = const { Cell::new(|| {}) };
 }
 
-/// Makes the present thread call `hook` before each later read that may wait for the device. Long work can pause there.
+/// Registers `hook` to run on this thread before every read that may block, which gives long jobs a place to pause.
 pub fn call_before_reads(hook: fn()) {
     BEFORE_READ.set(hook);
 }
@@ -29,7 +30,7 @@ pub fn call_before_reads(hook: fn()) {
 pub struct RealDisk;
 
 impl RealDisk {
-    /// A shared handle, as other crates take it.
+    /// Returns the real disk as the `Arc<dyn Disk>` that other crates expect.
     pub fn shared() -> Arc<dyn Disk> {
         Arc::new(RealDisk)
     }
@@ -168,7 +169,7 @@ impl File for RealFile {
     }
 
     fn next_data(&self, offset: u64) -> io::Result<Option<u64>> {
-        // The seek moves the cursor of the file. All other operations here take an offset.
+        // Moving the file cursor is harmless, because all other operations use explicit offsets.
         match seek_data(&self.0, offset) {
             Ok(found) => Ok(Some(found)),
             Err(Errno::NXIO) => Ok(None),
@@ -223,8 +224,8 @@ impl File for RealFile {
     }
 }
 
-/// Compares the inodes without asking for their timestamps. Since Linux 6.13, reading a timestamp makes the next write
-/// update it, and that journal entry would be paid for with every sync of the WAL.
+/// Compares inodes without requesting their timestamps. Since Linux 6.13, reading a timestamp forces the next write to
+/// update it, which would add a file system journal entry to every WAL sync.
 #[cfg(target_os = "linux")]
 fn is_same_inode(file: &fs::File, path: &Path) -> Result<bool, Errno> {
     use rustix::fs::{AtFlags, CWD, Statx, StatxFlags, statx};
@@ -238,8 +239,8 @@ fn is_same_inode(_file: &fs::File, _path: &Path) -> Result<bool, Errno> {
     Err(Errno::NOSYS)
 }
 
-/// Even with `relatime`, the first read after each write would update the inode. Only a file's owner may turn that off,
-/// and it merely saves time, so a failure is ignored.
+/// Turns off access time updates, since even with `relatime` the first read after each write would dirty the inode.
+/// This is only an optimisation and only the file's owner may do it, so failure is ignored.
 #[cfg(target_os = "linux")]
 fn skip_access_times(file: &fs::File) {
     let _ = rustix::fs::fcntl_setfl(file, rustix::fs::OFlags::NOATIME);
@@ -274,8 +275,8 @@ fn read_nowait(_file: &fs::File, _buf: &mut [u8], _offset: u64) -> Result<usize,
     Err(Errno::OPNOTSUPP)
 }
 
-/// Takes a write lock on the whole file for the open file description. Two handles in one process exclude
-/// each other as well, so the purge cannot remove a segment that the same process still uses.
+/// Takes an open file description (OFD) write lock on the whole file. These locks also conflict within one process,
+/// which stops the WAL purge from removing a segment that this process is still using.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 fn lock_description(file: &fs::File) -> io::Result<bool> {

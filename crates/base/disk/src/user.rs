@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-/// Another process that has opened the file: its name and ID. The system shows only processes of the same user, or all
-/// to root.
+/// Returns the name and PID of another process that has `path` open. Unless we are root, only processes of the same
+/// user are visible.
 pub fn user_of(path: &Path) -> Option<String> {
     let path = path.canonicalize().ok()?;
     fs::read_dir("/proc").ok()?.flatten().find_map(|process| {

@@ -1,5 +1,9 @@
-//! Failpoints: named places in the code where a test can stop, delay or fail a member. The names and the HTTP interface
-//! are those of gofail, which etcd's own tests use. Without the feature `enabled`, a failpoint compiles to nothing.
+//! Failpoints are named places in the code where a test can make a member crash, pause or return an error, in order to
+//! hit timing windows that are otherwise very rare.
+//!
+//! The names and the HTTP interface match gofail, so etcd's own tests can drive them. `points` holds the list of
+//! failpoints and their settings, and `http` serves the interface. Without the `enabled` feature, failpoints compile to
+//! nothing.
 
 #[cfg(any(test, feature = "enabled"))]
 mod http;
@@ -12,7 +16,7 @@ pub use points::{delay, hit};
 /// Whether this build has failpoints.
 pub const ENABLED: bool = cfg!(feature = "enabled");
 
-/// Sets the failpoints of `GOFAIL_FAILPOINTS`, and lets tests set others over HTTP at the address `GOFAIL_HTTP`.
+/// Activates the failpoints listed in `GOFAIL_FAILPOINTS`, and serves the HTTP interface on `GOFAIL_HTTP` if it is set.
 #[cfg(any(test, feature = "enabled"))]
 pub fn start(env: &[(String, String)]) -> Result<(), String> {
     for (name, value) in env {
@@ -33,10 +37,12 @@ pub fn start(_env: &[(String, String)]) -> Result<(), String> {
 
 /// A failpoint. It has these forms:
 ///
-/// - `failpoint!("name")`
-/// - `failpoint!("name" if condition)`
-/// - `failpoint!("name", error)`: for `return("text")`, the caller returns `Err(error(&"text"))`.
-/// - `failpoint!("name" if condition, time => code)`: for a `sleep`, the code runs and has to cause the delay.
+/// - `failpoint!("name")` performs whatever action the test has set.
+/// - `failpoint!("name" if condition)` does so only if `condition` holds.
+/// - `failpoint!("name", error)` makes the enclosing function return `Err(error(&"text"))` if the action is
+///   `return("text")`.
+/// - `failpoint!("name" if condition, time => code)` runs `code` instead of blocking if the action is `sleep`. The code
+///   must then delay by `time` itself.
 #[cfg(feature = "enabled")]
 #[macro_export]
 macro_rules! failpoint {
@@ -60,7 +66,7 @@ macro_rules! failpoint {
     }};
 }
 
-/// A failpoint, which is nothing in this build.
+/// A failpoint. It expands to nothing, because this build has failpoints disabled.
 #[cfg(not(feature = "enabled"))]
 #[macro_export]
 macro_rules! failpoint {

@@ -1,11 +1,12 @@
-//! The failpoints and their terms.
+//! The registry of failpoints. A test activates one with a *term*, gofail's word for an action such as `sleep(100)`.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-/// The failpoints of etcd 3.7 and of its main branch, in ascending order. docs/contributing/testing.md lists those without effect.
+/// The failpoints of etcd 3.7 and its main branch, sorted by name. Some have no effect in Mainstay, and
+/// docs/contributing/testing.md lists which.
 pub(crate) const NAMES: [&str; 48] = [
     "afterCommit",
     "afterIsMemberExist",
@@ -70,12 +71,12 @@ pub(crate) struct Points(BTreeMap<&'static str, (String, Action)>);
 
 static POINTS: Mutex<Points> = Mutex::new(Points(BTreeMap::new()));
 
-/// While the lock is held, no failpoint begins.
+/// Locks the registry. No failpoint can trigger while the lock is held.
 pub(crate) fn lock() -> MutexGuard<'static, Points> {
     POINTS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Does what the failpoint `name` is set to. Returns the text of `return("text")`.
+/// Performs the action set for failpoint `name`. If the action is `return("text")`, returns the text.
 pub fn hit(name: &str) -> Option<String> {
     match action(name)? {
         Action::Return(text) => return Some(text),
@@ -85,7 +86,7 @@ pub fn hit(name: &str) -> Option<String> {
     None
 }
 
-/// As [`hit`], but returns the time of a `sleep` to a caller that must not wait itself.
+/// Like [`hit`], but returns the duration of a `sleep` instead of sleeping, for callers that must not block.
 pub fn delay(name: &str) -> Option<Duration> {
     match action(name)? {
         Action::Return(_) => None,
@@ -147,7 +148,7 @@ fn known(name: &str) -> Result<&'static str, String> {
         .ok_or_else(|| "failpoint: failpoint does not exist".to_owned())
 }
 
-/// `panic`, `sleep("1s")`, `sleep(100)` with milliseconds, or `return("text")`.
+/// Parses a term: `panic`, `sleep("1s")`, `sleep(100)` in milliseconds, or `return("text")`.
 fn parse(term: &str) -> Option<Action> {
     let (word, value) = match term.split_once('(') {
         Some((word, rest)) => (word, rest.strip_suffix(')')?),

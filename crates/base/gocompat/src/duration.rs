@@ -45,7 +45,7 @@ fn nanos_of(number: &str, unit: &str) -> Option<i128> {
     if (whole.is_empty() && fraction.is_empty()) || whole.len() > 19 {
         return None;
     }
-    // Further digits are less than a nanosecond, even of an hour.
+    // Digits beyond the 18th amount to less than a nanosecond, even if the unit is hours.
     let (fraction, below) = fraction.split_at(fraction.len().min(18));
     if below.contains('.') {
         return None;

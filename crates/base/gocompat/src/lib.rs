@@ -1,5 +1,9 @@
-//! Texts in the forms that users and their scripts know from etcd: durations, quoted strings and system errors as in
-//! Go, and log lines as in [`zap`]. It does no I/O and reads no clock.
+//! Parses and formats text the way Go does, because etcd's users and their scripts depend on those formats in flags,
+//! error messages and logs.
+//!
+//! The functions at the top level handle durations, quoted strings, sizes and system errors. `log` defines log lines as
+//! plain data, and [`zap`] renders them in the formats of etcd's logger. The crate does no I/O and reads no clock, so
+//! deterministic code can use it. Writing the log is the job of the `logging` crate.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod duration;

@@ -1,4 +1,4 @@
-//! The lines that a member writes to the server log. Never formats or writes them itself.
+//! Log lines as plain data, so that code without I/O can produce them and leave formatting and writing to a [`Log`].
 
 use std::borrow::Cow;
 use std::panic::Location;
@@ -12,7 +12,7 @@ pub enum Level {
     Debug,
     /// Normal operation.
     Info,
-    /// A warning that a terminal does not show: advice for servers in production, or the details of other warnings.
+    /// A warning that is hidden when logging to a terminal, such as production advice or details of another warning.
     MinorWarn,
     /// Needs the attention of an operator, but not at once.
     Warn,
@@ -39,7 +39,7 @@ pub enum LogValue {
     Span(std::time::Duration),
 }
 
-/// A line of the server log. It has etcd's text if scripts may look for it.
+/// A line for the server log. Use etcd's exact message wherever scripts might search for it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogLine {
     /// The severity.
@@ -90,9 +90,9 @@ impl LogLine {
     }
 }
 
-/// Takes lines. It must not wait: a line that does not fit into the queue is counted and dropped.
+/// A destination for log lines. Implementations must never block, and should count and drop lines when overloaded.
 pub trait Log {
-    /// Takes one line.
+    /// Logs one line.
     fn log(&self, line: LogLine);
 }
 

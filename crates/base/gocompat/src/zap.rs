@@ -1,4 +1,4 @@
-//! Log lines in the two forms of zap, etcd's logger, and in a short one for terminals.
+//! Renders log lines in the JSON and console formats of zap (etcd's logger), or in a short format for terminals.
 
 use std::io;
 use std::num::NonZeroU8;
@@ -18,7 +18,7 @@ pub enum Style {
     Json,
     /// zap's text form: tabs separate time, level, source location, message and fields.
     Console,
-    /// Level, message and fields, for a terminal. Not a form of zap.
+    /// Just the level, message and fields, for reading in a terminal. zap has no such format.
     Short,
 }
 
@@ -74,7 +74,7 @@ impl Line {
             Style::Json => serde_json::to_writer(&mut self.out, value),
             Style::Console => value.serialize(&mut Serializer::with_formatter(&mut self.out, Spaced)),
             Style::Short => match serde_json::to_value(value) {
-                // Control characters could change what the terminal shows.
+                // Strings with control characters fall through to be escaped, since they could manipulate the terminal.
                 Ok(Value::String(text)) if !text.contains(char::is_control) => {
                     self.out.extend_from_slice(text.as_bytes());
                     Ok(())
@@ -106,7 +106,7 @@ impl Formatter for Spaced {
     }
 }
 
-/// The name of the file and its directory.
+/// Shortens a source path to its last directory and file name, as zap does.
 fn short(path: &str) -> &str {
     path.rmatch_indices('/')
         .nth(1)

@@ -11,7 +11,7 @@ pub fn for_names(time: SystemTime) -> String {
     text[..text.len().saturating_sub(4)].to_string()
 }
 
-/// Whether a text has the form of such a time.
+/// Whether `text` looks like a timestamp from [`for_names`].
 pub fn is_for_names(text: &str) -> bool {
     const SHAPE: &[u8] = b"0000-00-00T00-00-00.000";
     let fits = |(byte, shape): (u8, &u8)| match shape {

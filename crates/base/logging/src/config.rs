@@ -36,7 +36,7 @@ pub fn parse_level(name: &str) -> Option<Level> {
         "info" | "INFO" | "" => Level::Info,
         "warn" | "WARN" | "warning" | "WARNING" => Level::MinorWarn,
         "error" | "ERROR" => Level::Error,
-        // The server writes no lines of zap's levels between error and fatal.
+        // We never log at zap's dpanic or panic levels, so they are equivalent to fatal.
         "dpanic" | "DPANIC" | "panic" | "PANIC" | "fatal" | "FATAL" => Level::Fatal,
         _ => return None,
     })

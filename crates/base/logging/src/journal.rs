@@ -43,7 +43,7 @@ impl Journal {
     }
 }
 
-/// etcd: client/pkg/logutil/zap_journal.go.
+/// Encodes a log line as a journal datagram (etcd: client/pkg/logutil/zap_journal.go).
 fn message(level: Level, line: &[u8], identifier: &str) -> Vec<u8> {
     let priority = match level {
         Level::Debug => 7,

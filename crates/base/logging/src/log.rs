@@ -19,7 +19,7 @@ use crate::sink::Sink;
 /// The length of the queue in lines.
 const LINES_MAX: usize = 8192;
 
-/// How long `Log::flush` waits. An output may be a pipe that no process reads.
+/// The longest that `Log::flush` waits. It needs a limit because an output may be a pipe that nobody reads.
 const FLUSH_MAX: Duration = Duration::from_secs(2);
 const FLUSH_RETRY: Duration = Duration::from_millis(5);
 
@@ -134,7 +134,7 @@ impl Log {
         self.line_from(level, text, Location::caller())
     }
 
-    /// Starts a line with the source location of its origin.
+    /// Starts a line that is attributed to the given source location instead of the caller's.
     pub fn line_from(&self, level: Level, text: &str, caller: &Location<'_>) -> Line<'_> {
         Line::new(self, level, SystemTime::now(), caller, text)
     }

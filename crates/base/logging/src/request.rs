@@ -9,7 +9,7 @@ use api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use api::etcdserverpb::request_op::Request;
 use prost::Message;
 
-/// The longest text. Longer ones are cut.
+/// Formatted requests are truncated to this many bytes.
 const TEXT_BYTES_MAX: usize = 8 << 10;
 
 /// The parts of an `InternalRaftRequest` that we print. The API's own type would fail to decode a user name that isn't
@@ -279,7 +279,7 @@ mod tests {
         assert!(!text.contains("secret"), "{text}");
     }
 
-    /// etcd 3.7.1 logged the first two.
+    /// The first two expected strings were copied from the log of etcd 3.7.1.
     #[test]
     fn entries_are_printed_like_in_etcd() {
         let header = Some(pb::RequestHeader {

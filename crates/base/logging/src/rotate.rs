@@ -146,7 +146,7 @@ fn affixes(path: &Path) -> (String, String) {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Old {
     path: PathBuf,
-    /// The time in its name. Its text order is the order in time.
+    /// The timestamp from the file name, which sorts chronologically as text.
     time: String,
     compressed: bool,
 }

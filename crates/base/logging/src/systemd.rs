@@ -20,11 +20,11 @@ pub fn notify_systemd(log: &Log) {
     }
 }
 
-/// Shows a text in `systemctl status`. With `more_time`, systemd waits that much longer for the service to be ready.
-/// Otherwise it would stop a member that waits for the others.
+/// Sets the text that `systemctl status` shows. `more_time` extends the start-up timeout, so that systemd doesn't kill
+/// a member that is still waiting for its peers.
 pub fn notify_systemd_status(text: &str, more_time: Option<Duration>) {
     let time = more_time.map(|time| format!("\nEXTEND_TIMEOUT_USEC={}", time.as_micros()));
-    // Without this message, systemd uses its own limit.
+    // Errors are ignored: the worst outcome is that systemd applies its normal timeout.
     let _ = notify(&format!("STATUS={text}{}", time.unwrap_or_default()));
 }
 

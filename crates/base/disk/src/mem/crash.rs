@@ -1,4 +1,4 @@
-//! Computes what a crash leaves of a disk in memory.
+//! Computes the state that an in-memory disk is left in after a simulated crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use super::{CrashMode, Rng};
 /// Devices write a sector completely or not at all.
 const SECTOR_BYTES: u64 = 512;
 
-/// The disk after a crash at this moment. Its whole content is durable; it has no locks and no faults.
+/// Returns the disk as it would be after crashing now. Everything on it is durable, with no locks or injected faults.
 pub(super) fn crash(state: &State, seed: u64, mode: CrashMode) -> State {
     let mut rng = Rng::new(seed);
     let mut after = State::new();
@@ -48,7 +48,7 @@ fn keep_name(rng: &mut Rng, mode: CrashMode) -> bool {
     }
 }
 
-/// The nodes that are reachable by durable names, each with its number of names.
+/// Finds the nodes that can be reached through durable directory entries, with the link count of each.
 fn reachable(nodes: &BTreeMap<u64, Node>) -> BTreeMap<u64, usize> {
     let mut reached = BTreeMap::from([(ROOT, 1)]);
     let mut todo = vec![ROOT];
@@ -100,11 +100,11 @@ fn apply(content: &mut Content, op: &Op) {
     }
 }
 
-/// Keeps, for each sector, a prefix of the writes that touched it. A device writes what is in memory at that
-/// moment, so a later write never survives without the earlier ones of the same sector.
+/// Simulates torn writes by keeping, for each sector, only the first few writes that touched it. The kernel flushes a
+/// sector's current content, so a later write can never survive without the earlier ones to that sector.
 fn tear(rng: &mut Rng, content: &mut Content, pending: &[Op]) {
-    // Some crashes must lose nearly everything and some nearly nothing. An even chance for each sector would
-    // produce neither in a long write.
+    // Vary the survival rate, so that some crashes lose almost everything and others almost nothing. With even odds for
+    // each sector, a long write would never show either extreme.
     let kept_of_16 = [1, 8, 15][rng.below(3) as usize];
     let mut frozen: BTreeSet<u64> = BTreeSet::new();
     for op in pending {

@@ -27,11 +27,12 @@ pub enum CrashMode {
     LoseUnsynced,
     /// Keeps all of them.
     KeepAll,
-    /// Keeps or loses each write and each name as a whole.
+    /// Keeps or loses each write and each directory change as a whole, at random.
     Subset,
-    /// Each 512-byte sector has the content of some moment since the last sync. Each name is kept or lost.
+    /// Tears writes: each 512-byte sector ends up with its content from some moment since the last sync. Directory
+    /// changes are kept or lost at random.
     Torn,
-    /// Picks one of the modes above for each file, by the seed. Each name is kept or lost.
+    /// Picks one of the other modes at random for each file. Directory changes are kept or lost at random.
     Any,
 }
 
@@ -72,7 +73,7 @@ impl MemDisk {
         MemDisk(Arc::new(Mutex::new(State::new())))
     }
 
-    /// A shared handle, as other crates take it.
+    /// Returns this disk as the `Arc<dyn Disk>` that other crates expect.
     pub fn shared(&self) -> Arc<dyn Disk> {
         Arc::new(self.clone())
     }
@@ -139,13 +140,13 @@ impl MemDisk {
         self.state().all_opens_fail = errno;
     }
 
-    /// Makes one change fail with ENOSPC: the first one from this step on that can take space. A failing
-    /// write still writes the full pages of its first half.
+    /// Injects one ENOSPC error, into the first change at or after `step` that can allocate space. If that is a write,
+    /// the whole pages in its first half are still written.
     pub fn lack_room_from(&self, step: u64) {
         self.state().enospc_from.insert(step);
     }
 
-    /// Cancels the failures ordered by [`MemDisk::lack_room_from`] that have not happened yet.
+    /// Cancels any pending failures from [`MemDisk::lack_room_from`].
     pub fn lack_no_room(&self) {
         self.state().enospc_from.clear();
     }
@@ -207,18 +208,18 @@ impl MemDisk {
         Ok(())
     }
 
-    /// Ends the failures ordered by `fail_reads`.
+    /// Clears the read failures injected by `fail_reads`.
     pub fn heal_reads(&self) {
         self.state().bad_reads.clear();
     }
 
-    /// Ends the failures of reads and of changes. Failures of syncs remain.
+    /// Clears the failures injected by `fail_reads`, `fail_at` and `refuse_at`. Other faults remain.
     pub fn heal(&self) {
         self.heal_reads();
         self.state().failures.clear();
     }
 
-    /// Makes every read that refuses to wait behave as if no page were in memory.
+    /// Simulates a cold page cache, so that `try_read_at` reports that it would have to wait.
     pub fn set_cold(&self, cold: bool) {
         self.state().cold = cold;
     }
@@ -256,7 +257,7 @@ impl MemDisk {
         self.state().trace = Some(Vec::new());
     }
 
-    /// Adds a line of the test's own to the recorded steps.
+    /// Adds a comment line to the trace.
     pub fn note(&self, text: &str) {
         if let Some(trace) = &mut self.state().trace {
             trace.push(format!("# {text}"));
@@ -587,7 +588,7 @@ impl File for MemFile {
         let mut state = self.disk.state();
         state.check_running()?;
         let file = state.file_mut(self.id)?;
-        // The two kinds of lock ignore each other, as on Linux.
+        // As on Linux, `fcntl` locks and `flock` locks don't conflict with each other.
         let conflict = |held: Lock| match (held, lock) {
             (Lock::Segment, Lock::Segment) => true,
             (Lock::Segment, _) | (_, Lock::Segment) => false,

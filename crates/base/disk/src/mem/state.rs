@@ -1,4 +1,5 @@
-//! The directory tree of a disk in memory: current state, durable state, and the changes between the two.
+//! The state of an in-memory disk. Every file and directory has a live version that reads see, a durable version that
+//! survives a crash, and a list of unsynced changes that lead from the durable version to the live one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -11,14 +12,14 @@ use crate::Lock;
 
 pub(super) const ROOT: u64 = 0;
 
-/// A change of a file that is not synced yet.
+/// A change to a file that hasn't been synced yet.
 #[derive(Clone)]
 pub(super) enum Op {
     Write { offset: u64, data: Vec<u8> },
     SetLen(u64),
 }
 
-/// A change of a name whose directory is not synced yet.
+/// A change to a directory entry that hasn't been synced yet.
 #[derive(Clone)]
 pub(super) enum NameOp {
     Link {
@@ -45,7 +46,7 @@ impl NameOp {
         }
     }
 
-    /// Applies the change to the durable names, as far as the crash has left the directories that it needs.
+    /// Applies the change to the durable directory entries, skipping directories that no longer exist.
     pub(super) fn apply(&self, nodes: &mut BTreeMap<u64, Node>) {
         match self {
             NameOp::Link { dir, name, id } => {
@@ -144,7 +145,7 @@ pub(super) struct State {
     pub(super) stop_at: Option<u64>,
     pub(super) stopped: bool,
     pub(super) failures: BTreeMap<u64, Failure>,
-    /// Errors of single opens, by their number.
+    /// The errno to inject into specific opens, keyed by the open's sequence number.
     pub(super) failed_opens: BTreeMap<u64, i32>,
     pub(super) all_opens_fail: Option<i32>,
     /// For each of these steps, the first allocating change from that step on fails with ENOSPC.
@@ -214,8 +215,8 @@ impl State {
         Ok(())
     }
 
-    /// Counts a change. Stops the disk or fails if a test has asked for it. `Some(error)` means: do the first
-    /// half and then return this error.
+    /// Counts a change as one step, and applies any stop or failure that the test scheduled for it. `Ok(Some(error))`
+    /// tells the caller to perform half of the change and then return `error`.
     pub(super) fn step(&mut self, what: impl FnOnce() -> String) -> io::Result<Option<io::Error>> {
         self.check_running()?;
         if self.stop_at == Some(self.steps + 1) {
@@ -233,7 +234,7 @@ impl State {
         }
     }
 
-    /// Counts an open. It is not a change.
+    /// Counts an open and applies any injected failure. Opens don't count as steps.
     pub(super) fn take_descriptor(&mut self) -> io::Result<()> {
         self.check_running()?;
         self.opens += 1;
@@ -272,7 +273,7 @@ impl State {
         self.step(what)?.map_or(Ok(()), Err)
     }
 
-    /// Counts a sync. `Ok(false)` means: return success without a sync.
+    /// Counts a sync. `Ok(false)` tells the caller to report success without actually syncing.
     pub(super) fn sync_step(&mut self, what: impl FnOnce() -> String) -> io::Result<bool> {
         let nth = self.syncs + 1;
         let failed = self.step(|| format!("{} (sync {nth})", what()));

@@ -2,8 +2,7 @@
 //! renames files through the [`Disk`] and [`File`] traits instead of calling the operating system directly.
 //!
 //! [`RealDisk`] is the operating system's file system. [`mem::MemDisk`] is an in-memory one for tests and the
-//! simulator, which can crash, tear writes, run out of space and ignore syncs on demand. This is the only crate with
-//! `unsafe` code.
+//! simulator, which can crash, tear writes, run out of space and ignore syncs on demand.
 //!
 //! Durability is always explicit. A file's content survives a crash only after the file has been synced, and its name
 //! only after its directory has been synced:

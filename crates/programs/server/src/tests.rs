@@ -547,7 +547,8 @@ fn a_lock_goes_to_the_next_waiting_client_and_skips_cancelled_ones() {
     };
     let held: LockResponse = client.unary(LOCK, &request).unwrap();
     assert!(held.key.starts_with(b"l/"));
-    // One client waits through the gateway. Two more queue up over gRPC, and then cancel.
+    // One client waits through the gateway. Two more queue up and then cancel, the first over gRPC and the second
+    // through the gateway.
     let waiter = {
         let address = running.client.clone();
         std::thread::spawn(move || post(&address, "/v3/lock/lock", r#"{"name":"bA=="}"#))

@@ -283,7 +283,8 @@ impl Front {
         self.frontend.borrow().note_login(context, now);
     }
 
-    /// Reports that a connection was closed to free its memory. Many can be evicted at once, so only one line a second is logged.
+    /// Logs that a connection was closed to free its memory. Many connections can be evicted at once, so this logs at
+    /// most one line per second.
     pub fn log_eviction(&self, remote: Option<std::net::IpAddr>) {
         let second = self.now().since_start().as_secs();
         if self.eviction_logged_at.replace(Some(second)) != Some(second) {

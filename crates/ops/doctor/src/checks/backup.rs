@@ -55,7 +55,7 @@ pub(super) const STARTED_EMPTY: Check = Check {
                     mounted.")
                 .advise("If the data is gone, restore the last backup from before the loss. See \
                     docs/guides/restore.md.")
-                .run("if you discarded the data on purpose", "if you have discarded the data on purpose"))
+                .run("mainstay ctl doctor --ignore=backup-ahead", "if you discarded the data on purpose"))
         });
         let worst = findings.min_by_key(|finding| std::cmp::Reverse(finding.severity));
         Some(worst.into_iter().collect())

@@ -258,7 +258,7 @@ pub(super) const BEHIND: Check = Check {
                 let text = format!("{} is {behind} entries behind, so its serializable reads return stale data and \
                     its watch events arrive late.", member.label());
                 Finding::new(Severity::Warning, &member.name, text)
-                .run("shows whether it is catching up", "shows whether it catches up")
+                .run("etcdctl endpoint status --cluster -w table", "shows whether it is catching up")
                 .advise("If it isn't catching up, its disk, CPU or network is too slow. Look for other findings about \
                     this member.")
             })

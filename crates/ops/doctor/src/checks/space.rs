@@ -118,11 +118,11 @@ fn no_space(cluster: &Cluster, name: &str, member: Option<&Member>) -> Finding {
         .iter()
         .any(|member| member.is_mainstay() != Some(true));
     let defragmented = match runs_etcd {
-        true => compacted.run("shrinks the data files", "gives the space back"),
+        true => compacted.run("etcdctl defrag --cluster", "shrinks the data files"),
         false => compacted,
     };
     defragmented
-        .run("once there is space again", "after that")
+        .run("etcdctl alarm disarm", "once there is space again")
         .advise(PREVENT)
 }
 
@@ -225,7 +225,7 @@ pub(super) const QUOTA: Check = Check {
                 };
             Some(
                 with_contents(finding, cluster)
-                    .run("shows the database sizes", "shows the sizes")
+                    .run("etcdctl endpoint status -w table", "shows the database sizes")
                     .advise(PREVENT),
             )
         })

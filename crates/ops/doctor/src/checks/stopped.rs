@@ -89,7 +89,8 @@ pub(super) const DIRECTORY: Check = Check {
             let text = format!(
                 "The member is still running ({process}), so its ports and disk speed were not tested."
             );
-            Finding::new(Severity::Note, "", text).advise("Stop it before you start Mainstay.")
+            Finding::new(Severity::Note, "", text)
+                .advise("Mainstay can only take over once that process has stopped.")
         });
         Some(findings.chain(running).collect())
     },

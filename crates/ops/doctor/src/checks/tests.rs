@@ -685,6 +685,10 @@ fn a_healthy_cluster_has_no_findings_and_no_check_lacks_facts() {
     }
 }
 
+/// The programs that findings may ask the operator to run.
+const PROGRAMS: &str = "cat chmod df dmesg etcdctl findmnt iostat ip kubeadm mainstay namei openssl ping rm ss \
+    timedatectl";
+
 #[test]
 fn each_problem_is_found() {
     for check in CHECKS {
@@ -710,6 +714,15 @@ fn each_problem_is_found() {
             *name == "unchecked" || finding.steps.iter().any(|step| !step.command.is_empty()),
             "{name} has no command"
         );
+        // A command and its explanation are both strings, so nothing else would notice if they changed places.
+        for step in found.iter().flat_map(|finding| &finding.steps) {
+            let program = step.command.split(' ').next().unwrap_or_default();
+            assert!(
+                program.is_empty() || PROGRAMS.split(' ').any(|known| known == program),
+                "{name}: `{}` does not look like a command",
+                step.command
+            );
+        }
     }
 }
 

@@ -294,7 +294,10 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         tracing: tracing(s)?,
         backup: backup(s),
         log: log_config(s)?,
-        log_is_given: s.0.names().any(|name| name.contains("log")),
+        log_is_given: s
+            .0
+            .names()
+            .any(|name| name.contains("log") && !name.starts_with("backup-")),
         name,
     })
 }

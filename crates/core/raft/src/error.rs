@@ -33,7 +33,7 @@ pub enum Fatal {
         index: LogIndex,
     },
     /// The leader knows that this member had entries that are missing now: the disk lost acknowledged writes, or the
-    /// data directory is an old copy. The member must be replaced: see docs/runbooks/quorum-loss.md.
+    /// data directory is an old copy. The member must be replaced: see docs/runbooks/lost-member.md.
     #[error(
         "commit {commit} is beyond the last entry {last}: the log was damaged, truncated or lost; replace the member \
          (mainstay recover --join)"

@@ -32,8 +32,7 @@ const GROWTH_INTERVAL: Duration = Duration::from_millis(10);
 const GROWTH_STEP_MAX: usize = 32;
 /// How many idle connections to keep across all members, on top of those allowed for a limit that has grown.
 const IDLE_CONNECTIONS_MAX: usize = 64;
-/// The maximum number of lease renewals in flight or queued per URL. It matches how many renewals a member lets wait
-/// for its leader.
+/// The maximum number of lease renewals in flight or queued per URL.
 const RENEWALS_MAX: usize = 10_000;
 /// The maximum number of calls in flight or queued per URL, for each of the other purposes.
 const OTHER_CALLS_MAX: usize = 256;

@@ -160,7 +160,8 @@ fn convert(error: &object_store::Error) -> io::Error {
         _ => ErrorKind::Other,
     };
     if text.contains("//169.254.169.254") {
-        text += "; the environment has no credentials, and the platform gave none: see docs/guides/backups.md";
+        text +=
+            "; the environment has no credentials, and the platform gave none: see docs/guides/backups.md";
     }
     io::Error::new(kind, text)
 }

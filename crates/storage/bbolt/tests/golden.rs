@@ -245,7 +245,7 @@ fn errors_name_the_file() {
 /// Writes and checks files of every page size. `the_real_bbolt_tool_accepts_our_files` repeats this with the real bbolt
 /// tool as the judge.
 #[test]
-fn bbolt_reads_our_files() {
+fn new_files_of_every_page_size_are_valid() {
     write_new_files(|_| ());
 }
 

@@ -69,7 +69,10 @@ impl Differences {
     /// Compares the differences that a test found with the page. `found` has the texts of etcd and Mainstay by name.
     pub fn check(&self, found: &BTreeMap<String, (String, String)>) {
         let text = self.violations(found);
-        assert!(text.is_empty(), "docs/reference/differences.md is outdated:\n{text}");
+        assert!(
+            text.is_empty(),
+            "docs/reference/differences.md is outdated:\n{text}"
+        );
     }
 
     fn violations(&self, found: &BTreeMap<String, (String, String)>) -> String {
@@ -101,7 +104,10 @@ fn patterns(page: &str, kind: &str) -> Vec<String> {
             let (row_kind, pattern) = name.split_once(' ')?;
             (row_kind == kind).then(|| {
                 let reason = columns.last().unwrap_or_default().trim_end_matches('|').trim();
-                assert!(!reason.is_empty(), "docs/reference/differences.md: `{name}` has no reason");
+                assert!(
+                    !reason.is_empty(),
+                    "docs/reference/differences.md: `{name}` has no reason"
+                );
                 pattern.to_string()
             })
         })

@@ -223,7 +223,9 @@ impl Recovery<'_> {
         if others.is_empty() {
             self.show("  - The old cluster has no other members.");
         } else {
-            self.show(format!("  - The old cluster has no other members than {others}."));
+            self.show(format!(
+                "  - The old cluster has no further members besides {others}."
+            ));
             self.show("  - Each of them is destroyed, or stays stopped until 'recover --join' has run on its machine.");
         }
         for successor in &plan.successors {

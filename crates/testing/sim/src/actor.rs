@@ -1,8 +1,8 @@
-//! Everything that acts on its own in a run, and its connections to members.
+//! The actors of a run (clients and fault injectors that schedule their own actions), and their connections to members.
 
 use member::frontend::Token;
 
-/// Something that acts on its own.
+/// A client or fault injector that schedules its own actions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Actor {
     /// A client with one request at a time.
@@ -15,13 +15,13 @@ pub enum Actor {
     StreamClient(usize),
     /// Adds, promotes and removes members.
     Operator,
-    /// Makes a follower fall behind, time and again.
+    /// Repeatedly makes a follower fall behind.
     SlowMember,
-    /// Cuts the leader off, time and again.
+    /// Repeatedly partitions the leader from the other members.
     LeaderIsolation,
 }
 
-/// The receiver of what a front thread returns for a token.
+/// The caller that is waiting for a front thread's response to a call or stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caller {
     /// A client.
@@ -35,7 +35,7 @@ pub enum Caller {
 pub struct Connection {
     pub node_index: usize,
     pub front: usize,
-    /// The process. A later one does not know the token.
+    /// Identifies the process. The token means nothing to a later process on the same node.
     pub incarnation: u64,
     pub token: Token,
 }

@@ -1,5 +1,5 @@
-//! Checks the backups of a run once the faults have ended. The log archive must catch up with the cluster, and each of
-//! its seconds must restore to the state that the model had at about that time.
+//! Checks point-in-time recovery once the faults have ended. The log archive must catch up with the cluster, and a
+//! restore to any second that it covers must produce the state that the model had at about that time.
 
 use std::error::Error;
 use std::io::Read;
@@ -19,7 +19,8 @@ use crate::coverage::Counter;
 use crate::simulation::Simulation;
 use crate::state_checker::StateChecker;
 
-/// Each round has a write and five seconds. That is enough for several rounds of patience, turns and retries.
+/// How many rounds the archive gets to catch up. Each round makes one write and lasts five seconds, which leaves the
+/// archivers time to wait for each other and retry several times.
 const CATCH_UP_ROUNDS_MAX: usize = 24;
 
 pub(crate) fn check(sim: &mut Simulation) {
@@ -62,8 +63,8 @@ fn check_seconds(
     model: &StateChecker,
 ) -> Result<u64, Box<dyn Error>> {
     let inventory = &archive.inventory()?;
-    // The run has one history, and its target loses no file. Retention goes by the clock, so it can leave a gap if a clock
-    // is wrong by more than the retention.
+    // A run never forks its history and the target never loses a file, so neither can explain a gap. The exception is a
+    // large clock error, which can make retention delete a file too early.
     let is_wrong = |cause| cause == "fork" || cause == "lost-file" && archiving.skew_seconds_max < 10;
     if let Some(gap) = inventory.gaps().iter().find(|gap| is_wrong(gap.cause)) {
         return Err(format!("there is a gap {gap}").into());
@@ -77,7 +78,7 @@ fn check_seconds(
     };
     let (spans, mut count) = (inventory.spans(), 0);
     for &second in &archiving.seconds {
-        // If wrong clocks have made spans overlap, the later one counts.
+        // Clock errors can make spans overlap, in which case the later span wins.
         let span = spans.iter().rfind(|span| span.from.time <= second);
         if span.is_some_and(|span| second <= span.to.time) {
             let checked = restorer
@@ -98,7 +99,8 @@ fn check_seconds(
     Ok(count)
 }
 
-/// A restored second has no later change, and lacks no earlier one without saying so, as far as the clocks allow.
+/// Checks that a restore to `second` contains no later change, and that it reports a note if it lacks an earlier
+/// change. Both bounds allow for the run's clock skew.
 fn check_time(archiving: &Archiving, second: i64, restored: &Restored) -> Result<(), String> {
     let progress_at = |second: i64| -> Option<&Progress> {
         let tick = usize::try_from((second - EPOCH_SECONDS) * 1000 / TICK.as_millis() as i64).ok()?;

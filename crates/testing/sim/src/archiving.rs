@@ -1,6 +1,8 @@
-//! Runs the backups and the log archive of the members in some runs. Each process has the real [`Archiver`], whose actions
-//! read the member's WAL and write the real formats to a target in memory. On top of the other faults, the target fails
-//! and hangs, and the members' times of day differ and step. `archive_checker` restores the result.
+//! Runs backups and log archiving in a fraction of the runs.
+//!
+//! Each process gets the real [`Archiver`], which reads the member's WAL and writes the real file formats to an
+//! in-memory target. In addition to the usual faults, the target fails and hangs, and the members' wall clocks disagree
+//! and jump. At the end of the run, `archive_checker` restores from the target and checks the result.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -31,19 +33,19 @@ pub(crate) struct Archiving {
     rng: fastrand::Rng,
     pub(crate) target: Arc<MemTarget>,
     pub(crate) settings: Settings,
-    /// Known once a member has started.
+    /// `None` until a member has started, because the archive needs the cluster ID.
     pub(crate) archive: Option<Archive>,
     backlog_bytes: u64,
-    /// By node.
+    /// Indexed by node.
     pub(crate) machines: Vec<Machine>,
-    /// No time of day is wrong by more than this.
+    /// Upper bound on the error of any member's wall clock.
     pub(crate) skew_seconds_max: i64,
     has_target_faults: bool,
     /// Actions hang until this time.
     hangs_until: Instant,
     /// The progress of the cluster at each tick.
     pub(crate) progress: Vec<Progress>,
-    /// Every second that a member's clock has been about to show.
+    /// The Unix seconds that the members' clocks have passed through, which the checker tries to restore.
     pub(crate) seconds: BTreeSet<i64>,
     /// The highest index that a member has uploaded or found in the target.
     archived: LogIndex,
@@ -52,7 +54,7 @@ pub(crate) struct Archiving {
 #[derive(Clone, Copy)]
 pub(crate) struct Progress {
     pub(crate) committed: LogIndex,
-    /// The index that every archiver has seen, or 0 if one of them is down.
+    /// The highest index that all archivers have seen, or 0 if any of them is down.
     pub(crate) seen_by_all: LogIndex,
 }
 
@@ -90,7 +92,7 @@ pub(crate) fn set_up(sim: &mut Simulation) {
         target: String::new(),
         schedule: Schedule::parse(interval).expect("a valid interval"),
         log_schedule: Schedule::parse(log_interval),
-        // The member counts in segments of the default size.
+        // The member measures this limit in default-sized segments, although the run uses smaller ones.
         log_hold_bytes: wal::SEGMENT_BYTES << rng.u32(..7),
         options: StoreOptions {
             policy: Some(policy),
@@ -102,7 +104,7 @@ pub(crate) fn set_up(sim: &mut Simulation) {
     };
     let all_have_target = rng.u8(..4) > 0;
     let machine = |node: &mut Node| {
-        // Small segments give the purge something to do.
+        // Use small segments, so that the member has old segments to purge.
         node.config.segment_bytes = 16 << 10;
         Machine {
             has_target: all_have_target || rng.bool(),
@@ -167,7 +169,7 @@ pub(crate) fn on_start(sim: &mut Simulation, node_index: usize) {
     });
 }
 
-/// Lets a member that has stopped in order upload its last changes, as far as it gets without waiting.
+/// After a graceful stop, lets the member upload as many of its last changes as it can without waiting.
 pub(crate) fn on_stop(sim: &mut Simulation, node_index: usize) {
     with(sim, |archiving, sim| {
         archiving.handle(sim, node_index, Input::Stop);
@@ -399,7 +401,8 @@ fn observe(shared: &member::Shared, view: &mvcc::View) -> Observation {
     }
 }
 
-/// A member as the source of a backup. It confirms its own hash, since other checkers compare the members.
+/// A member acting as the source of a backup. It verifies the backup's hash only against itself, because other checkers
+/// already compare the members with each other.
 struct Source<'a> {
     node: &'a Node,
     view: Arc<mvcc::View>,

@@ -1,6 +1,9 @@
-//! Checks that clients get what their users' roles permit, and nothing else. A member resolves the user of a request
-//! with the users that it has applied at that moment, and checks the permission at the same entry or a later one. So
-//! some entry between the request and its response must explain the result.
+//! Checks that clients can do exactly what their roles permit.
+//!
+//! Users and roles change while requests are in flight, so there is often more than one correct result. A member
+//! identifies the caller from the auth state that it has applied when the request arrives, and checks permissions at
+//! that log entry or a later one. The checker therefore accepts a result if the model's state at any entry between the
+//! request and its response explains it.
 
 use api::error::{self, Status};
 use api::etcdserverpb as pb;
@@ -46,12 +49,12 @@ pub struct RequestOrigin {
     pub committed: LogIndex,
 }
 
-/// Whether a request was rejected because of its user, and so had no effect.
+/// Whether the status is an authentication or permission error, which means that the request had no effect.
 pub fn is_refusal(status: &Status) -> bool {
     REFUSALS.contains(status)
 }
 
-/// The result of the permission check on a member with the users and leases of one entry.
+/// The result that the permission check should give, for the users and leases in `cluster`.
 fn check(op: &Op, caller: &Caller, cluster: &ClusterState) -> Result<(), Status> {
     let (users, mut keys) = (&cluster.users, pb::InternalRaftRequest::default());
     match op {
@@ -113,13 +116,14 @@ impl Simulation {
         })
     }
 
-    /// Each caller that the member may have resolved from the identity, with the state that resolves it so.
+    /// Each caller that the member could have resolved the request's identity to, with the cluster state that gives
+    /// that caller.
     fn callers<'a>(
         &'a self,
         pending: &'a PendingRequest,
     ) -> impl Iterator<Item = (&'a ClusterState, Caller)> {
         let origin = &pending.origin;
-        // The user of these requests is resolved again after a read index.
+        // For these requests, the member resolves the user a second time after a read index.
         let is_confirmed = matches!(
             pending.op,
             Op::Compact(_) | Op::Members(..) | Op::Alarm(_) | Op::Users(..)
@@ -153,8 +157,8 @@ impl Simulation {
         let applied = self.applied(origin.node_index);
         let mut callers = self.callers(pending);
         let checked = match op {
-            // The permission is checked before the read. Afterwards the auth revision must be unchanged, or that of a
-            // signed token.
+            // The member checks the permission before the read. After the read, its auth revision must either be
+            // unchanged or match the revision in the caller's signed token.
             Op::Read(read) if read.serializable => {
                 let now = model
                     .cluster_state_at(applied)
@@ -181,7 +185,7 @@ impl Simulation {
         })
     }
 
-    /// Checks that a rejection for the user's sake was justified.
+    /// Checks that an authentication or permission error was justified.
     pub(crate) fn check_refusal(&mut self, pending: &PendingRequest, status: &Status) {
         let (origin, op_text) = (&pending.origin, pending.op.describe());
         let (node_index, identity) = (origin.node_index, &origin.identity);
@@ -221,8 +225,8 @@ impl Simulation {
         })
     }
 
-    /// A process knows the simple tokens of the entries that it applied itself, after it had caught up and after its last
-    /// snapshot.
+    /// Whether the member was entitled to reject a token. Simple tokens live only in memory, so a process is only
+    /// required to know those granted after it caught up and after it last installed a snapshot.
     fn may_refuse_token(&self, origin: &RequestOrigin) -> bool {
         let (granted, applied) = (origin.identity.granted_at(), self.applied(origin.node_index));
         let running = self.nodes[origin.node_index].running.as_ref();
@@ -238,7 +242,8 @@ impl Simulation {
             || cluster_states.any(|cluster| origin.identity.caller(&cluster.users).is_err())
     }
 
-    /// Whether the user of a watcher may read its range after an entry. The watcher's token no longer matters.
+    /// Whether a watcher's user may read the watched range in this state. The token is ignored, because it only matters
+    /// when the watch is created.
     fn may_watch(&self, watcher: usize, cluster: &ClusterState) -> bool {
         let user = self.watchers[watcher].origin.identity.user.clone();
         let revision = if user.is_empty() {

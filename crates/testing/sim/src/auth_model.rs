@@ -1,5 +1,6 @@
-//! A model of users, roles and permissions, applied from the raft log. It shares no code with the members and is as
-//! simple as possible. All ranges here are non-empty, so all releases of etcd compare them alike.
+//! A model of users, roles and permissions, built by applying the raft log. It is kept as simple as possible and shares
+//! no code with the members, so that it cannot share their bugs. The simulation uses only non-empty key ranges, which
+//! all etcd releases treat alike.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +26,8 @@ pub struct Caller {
     pub revision: u64,
 }
 
-/// The permissions of a role by key, with type and range end. No role here has two ranges with the same key.
+/// A role's permissions, as a map from start key to permission type and range end. This works because no two ranges in
+/// the simulation start at the same key.
 type Permissions = BTreeMap<Bytes, (i32, Bytes)>;
 
 #[derive(Clone, Debug, Default)]
@@ -69,7 +71,7 @@ impl Users {
         self.tokens.retain(|_, of| of != user);
     }
 
-    /// Applies a change of users, roles or permissions. Returns `false` if the request is none.
+    /// Applies a change to users, roles or permissions. Returns `false` if the request is of another kind.
     pub fn change(&mut self, request: &pb::InternalRaftRequest, caller: &Caller) -> Result<bool, Status> {
         let mut next = self.clone();
         let made = next.make(request);
@@ -254,7 +256,7 @@ impl Range {
     fn new(kind: Type, key: &[u8], end: &[u8]) -> Range {
         let to = match end {
             [] => [key, &[0]].concat(),
-            // No key here is as high.
+            // This is above every key that the simulation uses.
             [0] => vec![0xff],
             _ => end.to_vec(),
         };
@@ -273,9 +275,10 @@ impl ClusterState {
         }
     }
 
-    /// The ranges that a request needs. It needs write permission for the keys of its leases. A txn here reads only
-    /// ranges that it also compares, so the result is the same for members that skip its reads in the check (etcd issue
-    /// 18667).
+    /// The ranges that a request needs permission for, including write permission for the keys attached to its leases.
+    ///
+    /// Some members skip a transaction's reads in the permission check (etcd issue 18667). That makes no difference
+    /// here, because simulated transactions only read ranges that they also compare.
     fn ranges(&self, request: &pb::InternalRaftRequest) -> Vec<Range> {
         let txn = request.txn.clone().unwrap_or_default();
         let ops = txn.success.into_iter().chain(txn.failure);

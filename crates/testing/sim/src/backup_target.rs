@@ -11,7 +11,7 @@ pub struct MemTarget(Mutex<State>);
 
 struct State {
     files: BTreeMap<String, Vec<u8>>,
-    /// Writes that have timed out, and are still on their way.
+    /// Writes that have timed out for the caller but may still take effect.
     late: Vec<(String, Vec<u8>)>,
     failure_percent: u8,
     rng: fastrand::Rng,

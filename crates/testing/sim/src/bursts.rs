@@ -1,18 +1,18 @@
-//! Busy runs: many more clients send a burst of requests around each fault, on fast disks and a fast network. Only such
-//! runs make a leader gather proposals.
+//! Busy runs, in which many extra clients send a burst of requests around each fault, with fast disks and a fast
+//! network. Only these runs put enough load on a leader to make it batch proposals.
 
 use std::time::Duration;
 
 use api::clock::Instant;
 
-/// The first seed of a campaign. Every second seed is busy from here on, and every thirtieth before it.
+/// The first seed of a campaign. From here on every second seed is a busy run, compared with one in thirty below it.
 pub const CAMPAIGN_SEED_MIN: u64 = 1_000_000;
 
 /// A burst begins this long before a fault.
 const BEFORE_FAULT: Duration = Duration::from_millis(15);
 /// A burst ends this long after a fault.
 const AFTER_FAULT: Duration = Duration::from_millis(5);
-/// A sync or a message that takes longer than this is delayed by a fault.
+/// The longest normal sync or message latency. Anything slower is due to a fault and is not sped up.
 const NORMAL_LATENCY_MAX: Duration = Duration::from_millis(2);
 /// Disks and network are this many times as fast as in other runs.
 const SPEEDUP: u32 = 5;
@@ -51,7 +51,7 @@ impl Bursts {
         }
     }
 
-    /// The duration in this run of a sync or a message that takes `usual` in other runs.
+    /// Scales a sync or message latency for this run, given its `usual` value.
     pub fn latency(&self, usual: Duration) -> Duration {
         match self.clients > 0 && usual <= NORMAL_LATENCY_MAX {
             true => usual / SPEEDUP,

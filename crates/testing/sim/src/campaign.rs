@@ -1,4 +1,5 @@
-//! The record of a campaign: the sums over many seeds, as text from which a later process continues.
+//! Progress of a campaign, which is a long series of seeds. The totals are saved as text, so that a later process can
+//! resume where this one stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,7 +10,7 @@ use crate::bursts::CAMPAIGN_SEED_MIN;
 use crate::coverage::Counter;
 use crate::simulation::Report;
 
-/// A campaign is complete after this many requests of clients.
+/// A campaign is complete after this many client requests.
 const REQUESTS_GOAL: u64 = 100_000_000;
 
 const SEEDS: &str = "Seeds";

@@ -23,7 +23,7 @@ use crate::state_checker::{StateChecker, text};
 /// The number of keys that clients use.
 const KEYS: u8 = 12;
 
-/// More than the number of clients that use leases.
+/// An upper bound on the number of clients that use leases, so that each client can have its own TTL values.
 const CLIENTS_MAX: i64 = 8;
 
 /// The prefix of keys whose histories are checked for linearizability.
@@ -43,7 +43,7 @@ pub struct Client {
     rng: fastrand::Rng,
 }
 
-/// A request without a response so far.
+/// A request that is still waiting for its response.
 #[derive(Clone)]
 pub struct PendingRequest {
     /// How long the client waits for a response.
@@ -57,11 +57,11 @@ pub struct PendingRequest {
     pub origin: RequestOrigin,
     /// The newest revision that any client had seen when the request was sent. The response must be at least as new.
     pub floor: Revision,
-    /// The newest revision that serializable reads of that process had shown when the request was sent.
+    /// The newest revision that the process had returned for a serializable read when this request was sent.
     pub serializable_floor: Revision,
     /// The call in the key's history, if its linearizability is checked.
     pub open: Option<OpenCall>,
-    /// A response in pieces has begun, and its permission was checked then.
+    /// Whether a streamed response has started, in which case its permission has already been checked.
     pub has_begun: bool,
 }
 
@@ -104,7 +104,7 @@ impl Op {
         }
     }
 
-    /// The put itself, or the first one of a transaction.
+    /// The request's put, or the first put of a transaction.
     pub fn first_put(&self) -> Option<&pb::PutRequest> {
         match self {
             Op::Put(put) => Some(put),
@@ -127,7 +127,7 @@ impl Op {
         key.starts_with(REGISTER.as_bytes()).then_some(key)
     }
 
-    /// The call in the history of that key. `answer` is `None` if there was no response.
+    /// This request as a call in the key's linearizability history. `answer` is `None` if there was no response.
     pub fn register_call(&self, answer: Option<&Bytes>) -> Option<Call> {
         match (self, answer) {
             (Op::Put(put), _) => Some(Call::Write(Some(put.value.clone()))),
@@ -172,8 +172,8 @@ fn key(rng: &mut fastrand::Rng) -> Bytes {
     format!("k{:02}", rng.u8(0..KEYS)).into_bytes().into()
 }
 
-/// A rare request of an operator: an alarm, or an update of a member with its present URLs, which is a membership
-/// change for raft.
+/// Draws an occasional operator request: either an alarm, or a member update that keeps the member's URLs. The update
+/// changes nothing, but raft still treats it as a membership change.
 fn operator(state_checker: &StateChecker, rng: &mut fastrand::Rng) -> Op {
     let members = &state_checker.model.cluster.membership.members;
     let Some((id, member)) = rng.choice(members.iter()) else {
@@ -260,7 +260,8 @@ impl Client {
         op
     }
 
-    /// A request for a key that is only used for two seconds, so that its history stays short enough for the search.
+    /// Draws a request for the linearizability check. Each key is used for only two seconds, which keeps its history
+    /// short enough to search.
     fn draw_register(&mut self, now: Instant, rng: &mut fastrand::Rng) -> Op {
         let epoch = now.since_start().as_secs() / 2;
         let key = Bytes::from(format!("{REGISTER}{epoch:04}-{}", rng.u8(0..2)));
@@ -383,8 +384,8 @@ impl Client {
         })
     }
 
-    /// Checks a successful response. `serial` is the newest revision that serializable reads of the process have shown.
-    /// Returns the revision of a write.
+    /// Checks a successful response, and returns its revision if the request was a write. `serializable_revisions`
+    /// tracks the newest revision that the process has returned for a serializable read.
     pub fn check_response(
         &mut self,
         pending: &PendingRequest,

@@ -18,9 +18,9 @@ use crate::simulation::{Event, Simulation};
 
 /// One in this many acknowledged writes is checked on the disks.
 const DURABILITY_CHECK_ONE_IN: u8 = 16;
-/// The writes of bursts are checked this many times less often, because a check reads every WAL.
+/// Writes from bursts are checked this many times less often, because each check reads every member's WAL.
 const BURST_SAMPLE_ONE_IN: u8 = 64;
-/// The largest distance between a membership change and a later entry that was committed together with it.
+/// How many entries to look back for a membership change that may have been committed together with a write.
 const COMMITTED_TOGETHER_MAX: usize = 16;
 
 impl Simulation {
@@ -37,10 +37,11 @@ impl Simulation {
                     self.read_renewals(client, node_index, front, token);
                 }
                 Caller::Actor(Actor::Watcher(watcher)) => self.read_watch(watcher, node_index, front, token),
-                // A stream client reads in its own time.
+                // Stream clients poll on their own schedule.
                 _ => {}
             },
-            // The member decides before the first piece. Users may change while the others are sent.
+            // Check the permission now, because the member checks it before the first chunk and users may change while
+            // the rest is sent.
             FromFront::Begun(outline) => {
                 if let Caller::Actor(Actor::Client(client)) = caller
                     && let Some(pending) = &mut self.clients[client].pending
@@ -117,7 +118,8 @@ impl Simulation {
         }
     }
 
-    /// Records a write that must never be applied. The puts of the liveness check repeat their values.
+    /// Records a refused write, which must never be applied. Writes made while settling are skipped, because the
+    /// liveness check reuses its values.
     fn record_refused(&mut self, op: &Op) {
         if let Some(put) = op.first_put().filter(|_| !self.settling) {
             self.trace.count(Counter::WritesRefused);
@@ -125,7 +127,7 @@ impl Simulation {
         }
     }
 
-    /// Takes the results of the write checkers of a process.
+    /// Collects the counters and violations from a process's write checkers.
     pub(crate) fn check_proposals(&mut self, node_index: usize) {
         let running = self.nodes[node_index].running.iter_mut();
         let mut violation = None;
@@ -347,16 +349,16 @@ impl Simulation {
         let holders = |id: &MemberId| match self.node_of_member.get(id) {
             Some(&node_index) => {
                 let node = &self.nodes[node_index];
-                // A damaged disk belongs to the minority that a quorum tolerates.
+                // Count a damaged disk as holding the entry, because a quorum is allowed to lose a minority.
                 !node.health.is_healthy()
                     || crate::durability_checker::is_durable(&node.disk, &node.config, index, term)
             }
             // The disk of a removed member is gone. It may have had the entry.
             None => true,
         };
-        // The quorum is that of the membership before the entry, at the entry, or now: the membership may change
-        // between an entry and its commit, and the old members commit a membership change together with the entries
-        // after it.
+        // Accept a quorum of any of three memberships: the previous one, the one at this entry, or the current one. The
+        // membership can change before an entry commits, and the old members can commit a membership change together
+        // with the entries that follow it.
         let model = &self.state_checker.model;
         let then = model.cluster_state_at(index).map(|cluster| &cluster.membership);
         let before = LogIndex(1)
@@ -394,7 +396,7 @@ impl Simulation {
             return;
         }
         let (node_index, front) = (self.rng.usize(0..self.nodes.len()), self.rng.usize(0..FRONTS));
-        // The watcher has the user of a client. After the faults have ended, each watcher may read everything.
+        // A watcher borrows the identity of a client. Once the faults have ended it uses root, so that it can catch up.
         let owner = watcher % self.clients.len();
         let identity = match self.settling {
             true => Identity::certificate(ROOT),
@@ -406,7 +408,8 @@ impl Simulation {
         let Some(running) = &mut node.running else { return };
         let front = running.front(front);
         let token = running.token(front, Caller::Actor(Actor::Watcher(watcher)));
-        // The smallest budgets have no room for all watchers on one connection, but in the end each must be served.
+        // The smallest budgets cannot fit all watchers on one connection. Every watcher must catch up at the end of the
+        // run, so each then gets its own connection.
         let connection = if self.settling { 1000 + watcher as u64 } else { 1 };
         let context = Context {
             connection,

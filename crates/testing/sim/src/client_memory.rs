@@ -1,5 +1,5 @@
-//! The memory budgets of the simulated connections. This module plays the server's part: it sends large responses piece
-//! by piece and closes evicted connections. It also checks that the budget holds, and that nothing stays reserved.
+//! Memory budgets for the simulated connections. This module stands in for the server by streaming large responses in
+//! chunks and closing evicted connections. It also checks that members stay within the budget and leak no reservations.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,7 +11,7 @@ use crate::coverage::Counter;
 use crate::node::{FromFront, Running};
 use crate::simulation::Simulation;
 
-/// The charge for a watcher with the short keys of the simulation.
+/// The most bytes that a watcher is charged, given the simulation's short keys.
 const WATCHER_BYTES_MAX: u64 = 576;
 
 /// The connections of one process.
@@ -19,10 +19,10 @@ pub struct ClientMemory {
     root: Budget,
     /// By front thread and connection number.
     connections: BTreeMap<(usize, u64), Budget>,
-    /// The front thread and the connection of each call or stream. Ended ones are removed later.
+    /// The front thread and connection budget of each call or stream. Finished calls are removed lazily.
     calls: BTreeMap<Token, (usize, Budget)>,
     pub responses: VecDeque<LargeResponse>,
-    /// The evictions that were handled.
+    /// The number of evictions handled so far.
     evictions: u64,
 }
 
@@ -101,7 +101,7 @@ impl Running {
         self.drain_front(front);
     }
 
-    /// Checks that each kind of memory is only held while there is something to hold it for.
+    /// Checks for leaks, such as memory that is still reserved for watchers or calls that no longer exist.
     pub fn check_memory_released(&self) -> Result<(), String> {
         let counters = &self.member.shared.front_counters;
         let is_reading = (0..self.fronts.len()).any(|front| self.has_jobs(front));
@@ -145,8 +145,8 @@ impl Simulation {
                 .calls
                 .retain(|token, (front, _)| running.callers[*front].contains_key(token));
         }
-        // What can be refused never exceeds the limit. Watch events and the responses to writes cannot be refused, and
-        // are the slack that evictions take care of.
+        // Writes and watchers can be refused, so they must stay within the limit. Watch events and write responses
+        // cannot be refused, so the total may overshoot until evictions bring it down.
         let refusable = [Purpose::Writes, Purpose::Watchers].map(|purpose| memory.root.total_for(purpose));
         let (used, limit) = (memory.root.used(), memory.root.limit());
         if refusable.iter().sum::<usize>() > limit || used > 2 * limit {

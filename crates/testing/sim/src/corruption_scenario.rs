@@ -1,11 +1,13 @@
-//! Damaged disks: selects the nodes whose disks may be damaged, checks what such a member does, and replaces it.
-//! Damaged, lost and replaced members together are always a minority.
+//! Disk corruption scenarios: chooses which nodes may be damaged, checks how their members react, and replaces them.
+//! The damaged, lost and not yet replaced members together always remain a minority, so the cluster must survive.
 //!
-//! A damaged member may refuse to start, or stop with an error that names a file. It may also continue, but must still
-//! give no wrong answer and honour its votes and the entries that it acknowledged. The exception is damage that the
-//! file format cannot detect (`Corruption::undetectable`, or a device that ignores syncs). The simulator removes such a
-//! member before it sends a message: like a member that restarts with an empty disk under its old ID, it could vote
-//! twice in one term. The operator then wipes the disk and adds a new member.
+//! A damaged member may refuse to start or may stop, as long as its error names the file. It may also keep running, but
+//! then it must give no wrong answers and must honour its promises, meaning its votes and the entries that it
+//! acknowledged.
+//!
+//! The exception is damage that the file format cannot detect (`Corruption::undetectable`, or a device that ignores
+//! syncs). A member that has forgotten a promise in this way could vote twice in one term, so the simulator removes it
+//! before it sends any message. The simulated operator then wipes the disk and adds a new member.
 
 use std::time::Duration;
 
@@ -56,7 +58,7 @@ impl DiskHealth {
 #[derive(Debug)]
 pub struct Damage {
     id: MemberId,
-    /// The WAL before the damage. `None` if unsynced records may be missing for another reason.
+    /// The WAL before the damage, for comparison. `None` if a crash may also have lost unsynced records.
     before: Option<WalContent>,
     undetectable: bool,
 }
@@ -73,7 +75,8 @@ pub(crate) fn may_corrupt(sim: &Simulation, node_index: usize) -> bool {
     // Up to two of five members may be damaged, unless others are removed at the same time.
     let removes_members = sim.faults.removes_members() || sim.actors.contains(&Actor::Operator);
     let allowed = if voters >= 5 && !removes_members { 2 } else { 1 };
-    // A member that still counts a removed member as a voter needs more votes than the others have.
+    // Wait until all members agree on the membership. A member that still counts a removed voter needs a larger quorum
+    // than the healthy members could provide.
     let mut running = sim.nodes.iter().filter_map(|node| node.running.as_ref());
     let agree = running.all(|running| {
         let (counted, _) = running.member.raft.members();
@@ -140,7 +143,7 @@ pub(crate) fn corrupt_running_disk(sim: &mut Simulation, node_index: usize) {
     let mut before = None;
     let corruption = match rng.u8(0..5) {
         4 => {
-            // A member without its last segment must stop before it promises anything more.
+            // If its last WAL segment is deleted, the member must stop before it votes or acknowledges more entries.
             before = Some(WalContent::read(&node.disk, &node.config.wal_dir()));
             disk_corruption::lose_file(&node.disk, &node.config, rng)
         }
@@ -222,8 +225,8 @@ pub(crate) fn fail_a_write(sim: &mut Simulation, node_index: usize) -> bool {
     true
 }
 
-/// Ends failures of reads and writes. A running member has repaired its WAL; another one shows at its next start
-/// whether it can.
+/// Ends injected read and write failures. A member that is still running has repaired its WAL and counts as healthy.
+/// For a stopped member, the next start decides.
 pub(crate) fn end_failures(sim: &mut Simulation, node_index: usize) {
     let node = &mut sim.nodes[node_index];
     node.disk.heal();
@@ -251,18 +254,18 @@ pub(crate) fn before_crash(sim: &mut Simulation, node_index: usize, mode: Option
                 None => DiskHealth::Healthy,
             };
         }
-        // A crash may lose unsynced records, so the old content no longer counts.
+        // A machine crash may legitimately lose unsynced records, so the earlier WAL content can't be compared.
         DiskHealth::Damaged(damage) if machine_dies && !damage.undetectable => damage.before = None,
         _ => {}
     }
 }
 
-/// Checks the promises of a damaged member after its start and before it sends a message. Returns `false` if it must
-/// not run.
+/// Checks that a damaged member still has its votes and acknowledged entries. Called after it starts and before it
+/// sends any message. Returns `false` if the member must not run.
 pub(crate) fn may_run(sim: &mut Simulation, node_index: usize) -> bool {
     let node = &mut sim.nodes[node_index];
     if matches!(node.health, DiskHealth::Failing(_)) {
-        // The previous process may have ended before the write that was to fail.
+        // The previous process may have ended before it reached the injected write failure.
         node.disk.heal();
         node.health = DiskHealth::Healthy;
     }
@@ -387,7 +390,7 @@ fn replace(sim: &mut Simulation, node_index: usize) {
     let url = sim.nodes[node_index].config.advertise_peer_urls.clone();
     let member = members.into_iter().find(|member| member.peer_urls == url);
     match member {
-        // The member that reported the removal had not applied the addition yet.
+        // The earlier report that the member was gone came from a member that had not yet applied its addition.
         Some(member) if sim.lost_members.contains(&member.id) => {
             sim.nodes[node_index].health = DiskHealth::Lost(member.id)
         }
@@ -431,7 +434,7 @@ pub(crate) fn repair_all(sim: &mut Simulation) {
     for node_index in 0..sim.nodes.len() {
         end_lying_syncs(sim, node_index);
         if matches!(sim.nodes[node_index].health, DiskHealth::Damaged(_)) {
-            // A restart reads everything that the running process may not have read.
+            // Restart the member, so that it reads any damaged data that the running process never touched.
             sim.crash(node_index, None);
             sim.after(Duration::from_millis(10), Event::Start(node_index));
             sim.after(Duration::from_secs(1), Event::Repair(node_index));

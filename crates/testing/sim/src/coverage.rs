@@ -1,5 +1,5 @@
-//! Counts what happens in a run. The counters in `Counter::GOALS` are coverage goals: the simulation says nothing about
-//! a situation that it never reaches.
+//! Counts the events in a run. The counters in `Counter::GOALS` are coverage goals, which the tests require to be
+//! non-zero, because a passing simulation proves nothing about a situation that it never reached.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ macro_rules! counters {
     };
 }
 
-// One in thirty runs reaches each goal at least once. Rarer situations are counted among the others.
+// Each goal is reached by at least one run in thirty. Rarer events are counted too, but are not goals.
 counters! {
 goals {
     TermsWithLeader => "terms with a leader",

@@ -1,5 +1,5 @@
-//! Finds the parts of a data file: pages, element tables, references and stored values. It reads bbolt's format without
-//! the crate under test.
+//! Locates the pages, element tables, page references and values in a data file, so that corruption can be aimed at
+//! them. It parses bbolt's format itself, to stay independent of the crate under test.
 
 use std::ops::Range;
 
@@ -24,11 +24,11 @@ pub struct Layout {
     pub branch_keys: Vec<Range<usize>>,
     /// The root page numbers of buckets.
     pub roots: Vec<Range<usize>>,
-    /// The values, without the rest of the pairs, in the bucket `key`.
+    /// The user values in the `key` bucket, excluding the rest of each key-value record.
     pub values: Vec<Range<usize>>,
 }
 
-/// Reads the layout of a file. Of a damaged file it returns what can be read.
+/// Reads a file's layout. If the file is damaged, returns the parts that are readable.
 pub fn layout(file: &[u8]) -> Layout {
     let mut layout = Layout::default();
     let Some(page_bytes) = number(file, 24, 4).or_else(|| number(file, 4096 + 24, 4)) else {
@@ -55,7 +55,7 @@ struct Walk<'a> {
     file: &'a [u8],
     page_bytes: usize,
     layout: Layout,
-    /// The number of visited pages. References in a damaged file may form a cycle.
+    /// The number of pages visited, which bounds the walk in case a damaged file contains a cycle.
     steps: usize,
 }
 

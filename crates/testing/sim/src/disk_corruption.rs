@@ -15,24 +15,24 @@ use crate::data_file_layout::{Layout, layout};
 /// Devices write a sector completely or not at all.
 const SECTOR_BYTES: usize = 512;
 
-/// How often a bit flip is tried until a check of the file detects it.
+/// How many bit flips to try in search of one that the file's consistency check detects.
 const TRIES_MAX: usize = 8;
 
 /// Damage to one file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Corruption {
     pub path: PathBuf,
-    /// A description.
+    /// What was damaged, for the timeline.
     pub description: String,
-    /// The file format cannot distinguish the damage from an interrupted write or from another valid record. The member
-    /// may start and have less than it promised.
+    /// Whether the damage looks like an interrupted write or a valid record. If so, the member may start without
+    /// noticing that it has lost a vote or an acknowledged entry.
     pub undetectable: bool,
 }
 
 /// The segments of the WAL that may be damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// All segments: no process writes to them.
+    /// All segments, for use when the member is not running.
     All,
     /// All segments except the last, which is being written.
     Sealed,
@@ -63,7 +63,8 @@ pub fn flip_wal(disk: &MemDisk, wal_dir: &Path, part: Part, rng: &mut fastrand::
     );
     let record = offset + 8..offset + 8 + len;
     let mask = 1 << rng.u8(0..8);
-    // A record begins with tag, type and tag, then follow checksum and data. The last byte is always data.
+    // A record starts with a tag, its type and another tag, followed by the checksum and the data. Its last byte is
+    // always data.
     let in_head = len < 16 || rng.u8(0..4) == 0;
     let at = match in_head {
         true => rng.usize(offset..offset + 10),
@@ -109,7 +110,7 @@ pub fn flip_snapshot_file(disk: &MemDisk, snap_dir: &Path, rng: &mut fastrand::R
     })
 }
 
-/// Flips a bit in the structure of the data file that a check of the file detects.
+/// Flips a bit in the data file's structure, choosing one that the consistency check detects.
 pub fn flip_structure(disk: &MemDisk, db: &Path, rng: &mut fastrand::Rng) -> Option<Corruption> {
     for _ in 0..TRIES_MAX {
         let file = content(disk, db)?;
@@ -143,7 +144,7 @@ fn structure(layout: &Layout, rng: &mut fastrand::Rng) -> Option<(&'static str, 
 
 /// Whether a check of the data file reports an error.
 pub fn is_detected(disk: &MemDisk, db: &Path) -> bool {
-    // The member may hold the lock of the original.
+    // Check a copy, because the member may hold the lock on the original.
     let copy = disk.crash(0, CrashMode::KeepAll).shared();
     let options = bbolt::Options {
         read_only: true,
@@ -155,8 +156,8 @@ pub fn is_detected(disk: &MemDisk, db: &Path) -> bool {
     }
 }
 
-/// Flips a bit in a value that a client stored. No file format detects it, only the comparison of hashes between
-/// members.
+/// Flips a bit in a value that a client stored. The file format cannot detect this, so only comparing hashes between
+/// members will find it.
 pub fn flip_value(disk: &MemDisk, db: &Path, rng: &mut fastrand::Rng) -> Option<Corruption> {
     let layout = layout(&content(disk, db)?);
     let value = rng.choice(layout.values)?;

@@ -1,5 +1,5 @@
-//! Actors that disrupt the cluster throughout a run: an operator who adds, promotes and removes members, the leader
-//! too, and a partition that isolates the leader, so that it still believes that it leads.
+//! Two actors that disrupt the cluster throughout a run. The operator adds, promotes and removes members, including the
+//! leader. The other actor partitions the leader from its followers while it still believes that it is the leader.
 
 use std::time::Duration;
 

@@ -15,7 +15,7 @@ pub fn is_durable(disk: &MemDisk, config: &Config, index: LogIndex, term: Term) 
     while let Ok(Some(located)) = records.next() {
         match located.record() {
             Ok(Record::Entry(entry)) if entry.index <= index => {
-                // An entry replaces the entries from its index on.
+                // A WAL entry overwrites all earlier records with the same or a higher index.
                 let is_it = entry.index == index && entry.term == term;
                 found = is_it && entry.kind != EntryKind::ConfChangeV2;
             }

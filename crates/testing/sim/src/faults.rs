@@ -1,4 +1,6 @@
-//! Faults. Each seed draws the kinds of faults that occur in its run, and how often.
+//! Fault injection. Each seed chooses a subset of the fault kinds and how often they occur, so that different runs
+//! stress different combinations. This module schedules the faults and implements the simple ones. The more involved
+//! faults have their own modules, such as `corruption_scenario` and `restart`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -31,8 +33,8 @@ pub enum Fault {
     PacketLoss,
     /// Nodes cannot reach each other.
     Partition,
-    /// Messages to a node queue up for at most this long. When the fault ends, the node is cut off for as long and only
-    /// receives the queued messages.
+    /// Messages to a node are delayed by up to this duration. When the fault ends, the node is partitioned for the same
+    /// duration and receives only the delayed messages.
     Backlog(usize, Duration),
     Full(usize),
     Slow(usize),
@@ -124,7 +126,7 @@ const KINDS: [Kind; 34] = [
 pub struct Faults {
     kinds: Vec<Kind>,
     mean: Duration,
-    /// Whether reads that must not block never find their pages in the cache.
+    /// Whether the page cache is always cold, so that every non-blocking read misses.
     pub cold: bool,
     /// Whether a member is too slow to keep up, and receives one snapshot after the other.
     pub has_slow_member: bool,
@@ -199,7 +201,7 @@ impl Faults {
         self.mean.mul_f64(0.2 + 1.6 * rng.f64())
     }
 
-    /// `None` kills only the process.
+    /// Draws how the machine crashes. `None` means that only the process is killed.
     pub fn crash_mode(&self, rng: &mut fastrand::Rng) -> Option<CrashMode> {
         rng.choice(CrashMode::ALL)
     }
@@ -284,7 +286,7 @@ pub(crate) fn next(sim: &mut Simulation) {
             sim.nodes[node_index].jumped += jump;
         }
         Kind::TransferLeadership => transfer(sim, node_index),
-        // The operator first replaces damaged members.
+        // Hold off membership changes until the damaged members have been replaced.
         Kind::AddLearner | Kind::Promote | Kind::Remove if corruption_scenario::is_busy(sim) => {}
         Kind::AddLearner => add_learner(sim),
         Kind::Promote => promote(sim),
@@ -361,8 +363,8 @@ fn stall(sim: &mut Simulation, node_index: usize) {
     sim.stall(node_index, stage, span);
 }
 
-/// Some single writes find no space, while the writes before and after them succeed. A running member must survive
-/// each.
+/// Makes a few isolated writes fail with ENOSPC while the writes around them succeed. A running member must survive
+/// these failures.
 fn no_space(sim: &mut Simulation, node_index: usize) {
     let disk = &sim.nodes[node_index].disk;
     for _ in 0..sim.rng.u8(1..5) {
@@ -423,8 +425,8 @@ fn partial_partition(sim: &mut Simulation) {
     sim.after(span, Event::EndFault(Fault::Partition));
 }
 
-/// Cuts the leader off while old messages to it are still queued. A leader that takes an old response for a response to
-/// a new request fails now.
+/// Partitions the leader while old messages to it are still in flight. This catches a leader that mistakes a stale
+/// response for the answer to a newer request.
 fn backlog_then_partition(sim: &mut Simulation, node_index: usize) {
     let node_index = leader(sim).unwrap_or(node_index);
     let most = Duration::from_millis(sim.rng.u64(1000..6000));
@@ -450,7 +452,7 @@ fn reset(sim: &mut Simulation, node_index: usize) {
     }
 }
 
-/// Sets another clock rate and another time of day for the next process.
+/// Changes the clock rate and the wall clock for the node's next process.
 fn drift(node: &mut Node, rng: &mut fastrand::Rng) {
     node.next_rate = 0.75 + 0.6 * rng.f64();
     node.wall_clock = WallClock::Off(rng.i64(0..7_200_000));
@@ -570,9 +572,9 @@ pub(crate) fn add_learner(sim: &mut Simulation) {
     let Some((_, members)) = members(sim) else {
         return;
     };
-    // An earlier request may have added the member although its response was lost. A member that once ran must not
-    // start with an empty disk, even if no running member knows of its removal yet (etcd: "has already been
-    // bootstrapped").
+    // An earlier request may have added the member even though its response was lost. Only start that member if it has
+    // never run, because a member must not come back with an empty disk (etcd: "has already been bootstrapped"). Ask
+    // the model about removals, since the running members may not know of them yet.
     let removed = &sim.state_checker.model.cluster.membership.removed;
     let added = |member: &&member::MemberInfo| {
         let is_new = member.client_urls.is_empty() && !removed.contains(&member.id);

@@ -97,7 +97,7 @@ impl Simulation {
         }
     }
 
-    /// The calls to each key must be linearizable.
+    /// Checks that the history of each key is linearizable.
     fn check_histories(&mut self) {
         let mut wrong = None;
         for (key, found) in self.histories.check() {
@@ -116,7 +116,7 @@ impl Simulation {
         }
     }
 
-    /// No refused write was applied, and a member without open calls has its whole window and memory again.
+    /// Checks that no refused write was applied, and that idle members have released their write window and memory.
     fn check_write_queues(&self) -> Result<(), String> {
         let was_applied = |(key, value): &&(Bytes, Bytes)| self.state_checker.model.ever_had(key, value);
         if let Some((_, value)) = self.refused_writes.iter().find(was_applied) {
@@ -153,7 +153,7 @@ impl Simulation {
         }
     }
 
-    /// With a small quota the cluster would reject writes. The operator restarts each member without one.
+    /// Restarts a member without its quota, since a small quota would make the final writes fail.
     fn lift_quota(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
         if node.config.quota_backend_bytes > 0 {
@@ -220,7 +220,7 @@ impl Simulation {
             }
             cluster_info.push((node_index, shared.cluster_info()));
         }
-        // No fault so far changes what a store holds.
+        // No fault up to this point changes stored values, so a CORRUPT alarm would be a false alarm.
         let corrupt = |alarm: &&api::etcdserverpb::AlarmMember| alarm.alarm == AlarmType::Corrupt as i32;
         let mut alarms = cluster_info
             .iter()

@@ -1,6 +1,6 @@
-//! `--force-new-cluster`: all machines crash, and one member starts a new cluster from its disk. It may have been the
-//! only member, or the others are lost. The survivor has the most up-to-date raft log, so it has every acknowledged
-//! write and must keep them.
+//! Disaster recovery with `--force-new-cluster`: all machines crash, and one survivor starts a new cluster from its
+//! disk. The survivor is the member with the most up-to-date raft log, so it has every acknowledged write and must keep
+//! them all.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ pub(crate) fn begin(sim: &mut Simulation) {
         sim.lost_members.extend(sim.member_id_at(node_index));
         sim.vacate(node_index);
     }
-    // Messages of the other members no longer exist, and only the survivor knows its uncommitted entries.
+    // Drop the messages in flight and forget uncommitted entries, which the survivor is now free to replace.
     sim.event_queue
         .retain(|_, event| !matches!(event, Event::Deliver { .. } | Event::SnapshotArrival(_)));
     sim.state_checker.leaders.clear();
@@ -59,7 +59,7 @@ fn last(disk: &MemDisk, config: &Config) -> (Term, LogIndex) {
     if let Ok(mut records) = Records::open(&disk, &config.wal_dir()) {
         while let Ok(Some(located)) = records.next() {
             match located.record() {
-                // An entry replaces the entries from its index on.
+                // A WAL entry overwrites all earlier records with the same or a higher index.
                 Ok(Record::Entry(found)) => entry = (found.term, found.index),
                 Ok(Record::Snapshot(found)) => snapshot = snapshot.max((found.term, found.index)),
                 _ => {}

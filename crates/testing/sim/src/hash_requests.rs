@@ -1,5 +1,5 @@
-//! Requests for the hash of another member's store, and their responses. An unreachable member gives no hash after a
-//! timeout, as in the server's transport.
+//! Simulates the requests by which members compare their store hashes. As in the server's transport, a request to an
+//! unreachable member times out and yields no hash.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub(crate) struct HashRequest {
     pub(crate) from: (usize, u64),
     /// The node that receives the request. `None` if the simulator does not know the member.
     pub(crate) to: Option<usize>,
-    /// The response. It has no hash until there is one.
+    /// The response, whose hash is `None` until the receiver fills it in.
     pub(crate) response: PeerHashResponse,
     pub(crate) is_response: bool,
 }

@@ -1,6 +1,6 @@
-//! The users of clients, and how they authenticate: with the name in a certificate, with a token of any member, or not
-//! at all. An administrator changes users, roles and permissions throughout the run, and sometimes disables
-//! authentication.
+//! The users that clients act as. A client authenticates with a certificate's common name, with a token issued by any
+//! member, or not at all. An administrator client changes users, roles and permissions throughout the run, and
+//! sometimes disables authentication.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::secrets;
 /// The number of users and of roles besides root.
 const NAMES: u8 = 3;
 
-/// The ranges of permissions. Each begins with another key.
+/// The key ranges used in permissions. The model requires each to start at a different key.
 const RANGES: [(&str, &str); 6] = [
     ("k", "l"),
     ("k00", "k06"),
@@ -70,7 +70,7 @@ impl Identity {
         LogIndex(before.map_or(0, |before: u64| before + 1))
     }
 
-    /// The caller that a member with these users resolves.
+    /// The caller that a member should resolve this identity to, given these users.
     pub fn caller(&self, users: &Users) -> Result<Caller, Status> {
         if !users.enabled || self.user.is_empty() {
             return Ok(Caller::default());
@@ -193,7 +193,7 @@ fn user(rng: &mut fastrand::Rng) -> String {
     format!("u{}", rng.u8(0..NAMES))
 }
 
-/// A request of the Auth service, and its field in an entry.
+/// Builds the `Op` for an Auth request, along with the raft log entry that the request should produce.
 macro_rules! op {
     ($method:ident, $field:ident, $request:expr) => {{
         let request = $request;

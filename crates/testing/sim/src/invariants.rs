@@ -62,14 +62,15 @@ impl Simulation {
         Ok(())
     }
 
-    /// The voters and learners that raft counts must be the members after one of the entries that may have decided
-    /// about them.
+    /// Checks that raft's voters and learners match the model's membership at one of the entries that raft may have
+    /// taken them from.
     pub(crate) fn check_members(&self, node_index: usize) -> Result<(), String> {
         let Some(running) = &self.nodes[node_index].running else {
             return Ok(());
         };
         let (raft_members, entries) = running.member.raft.members();
-        // The first members know each other before the raft log has an entry. A joining member has no voters at first.
+        // The initial members know each other before the raft log has any entries, whereas a joining member starts with
+        // no voters.
         let first = LogIndex(self.nodes.len() as u64 - 1);
         let (from, to) = (*entries.start(), first.max(*entries.end()));
         if raft_members.voters.is_empty() || self.state_checker.entries() < self.nodes.len() {

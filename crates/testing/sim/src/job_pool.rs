@@ -1,5 +1,5 @@
-//! The thread pool of a member. Jobs may finish in any order, and their results may arrive long after the work is done.
-//! The pool makes no random choices.
+//! A member's simulated thread pool. Jobs may finish in any order, and their results may arrive long after the work is
+//! done. The caller supplies the timing, so the pool itself makes no random choices.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,9 +19,9 @@ pub struct JobPool {
 /// The duration of a job.
 #[derive(Clone, Copy, Debug)]
 pub struct JobTiming {
-    /// Until the work is done.
+    /// The time until the work is done.
     pub run: Duration,
-    /// From then until its messages are delivered.
+    /// The further delay until the job's messages are delivered.
     pub report: Duration,
 }
 
@@ -43,7 +43,7 @@ impl JobPool {
         Some(at)
     }
 
-    /// Performs the next step, even before its time.
+    /// Performs the next step, whether or not it is due.
     pub fn step(&mut self, now: Instant, router: &dyn Router) {
         let Some((_, step)) = self.steps.pop_first() else {
             return;

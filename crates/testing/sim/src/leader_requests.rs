@@ -1,5 +1,5 @@
-//! Calls to the leader for clients of other members: lease renewals, remaining TTLs and promotions. An unreachable
-//! leader gives no response until a timeout, as in the server's transport.
+//! Simulates the calls that a follower forwards to the leader: lease renewals, TTL queries and learner promotions. As
+//! in the server's transport, a call to an unreachable leader times out.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Clients that keep a lease alive and at some time crash. A lease must not expire while its client renews it in time,
-//! and must expire after the client has crashed.
+//! Clients that keep a lease alive for a while and then crash. A lease must not expire while its client renews it on
+//! time, and must expire after the client has crashed.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,14 +19,14 @@ use crate::node::FRONTS;
 use crate::plan::Plan;
 use crate::simulation::{Event, Simulation};
 
-/// Any user may have leases without keys.
+/// The user for lease clients. It needs no permissions, because its leases have no keys.
 const USER: &str = "lessee";
 
 #[derive(Clone, Copy, Debug)]
 pub struct HeldLease {
     id: LeaseId,
     ttl: Duration,
-    /// When the client sent the last renewal that was answered. The TTL starts no earlier.
+    /// When the client sent its last acknowledged renewal. The TTL cannot have restarted before this time.
     pub since: Instant,
     /// The number of clock jumps in the run at that time.
     jumps: u64,
@@ -40,10 +40,10 @@ pub struct LeaseClient {
     rng: fastrand::Rng,
     held: Option<HeldLease>,
     grants: i64,
-    /// A grant without a response so far.
+    /// A grant request that is still waiting for its response.
     pending_grant: Option<(Connection, HeldLease)>,
     stream: Option<Connection>,
-    /// The time of each renewal without a response, and the number of clock jumps at that time.
+    /// For each unanswered renewal, when it was sent and how many clock jumps had happened by then.
     renewals: VecDeque<(Instant, u64)>,
 }
 
@@ -87,7 +87,7 @@ impl Simulation {
             .map_or(Term::ZERO, |(term, _)| *term)
     }
 
-    /// The node whose member believes that it leads, in the newest term. Without such a member, a random node.
+    /// The node that believes it is the leader in the newest term, or a random node if there is none.
     pub(crate) fn leader_node(&mut self) -> usize {
         let leads = |node_index: &usize| {
             let running = self.nodes[*node_index].running.as_ref();
@@ -255,7 +255,7 @@ impl Simulation {
     }
 
     fn open_stream(&mut self, lease_client: usize) {
-        // A follower forwards renewals to the leader.
+        // Use followers too, to exercise forwarding of renewals to the leader.
         let node_index = match self.lease_clients[lease_client].rng.bool() {
             true => self.leader_node(),
             false => self.rng.usize(0..self.nodes.len()),

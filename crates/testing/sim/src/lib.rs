@@ -1,7 +1,25 @@
-//! Simulates a whole cluster in one thread. The stages of [`member`] are connected as in the server, but time, network
-//! and disks are virtual. Clients send requests while faults occur, and checkers compare every result with a model. One
-//! seed decides everything, so a seed repeats a failure exactly. The simulator opens no socket and reads no real clock.
-//! Its only real files are the temporary copies that backups and restores make.
+//! Deterministic simulation testing for a whole cluster.
+//!
+//! The worst bugs in a replicated store need an unlucky combination of events, such as a crash between a write and its
+//! sync during a leader change. Real clusters rarely hit these combinations and cannot repeat them. This crate
+//! therefore runs the real stages of [`member`], connected as in the server, on a single thread with virtual clocks,
+//! network and disks. Clients send requests while faults are injected, and checkers compare every result with a simple
+//! model.
+//!
+//! One seed determines every random choice, so running a failing seed again reproduces the failure exactly. To keep it
+//! that way, the simulator opens no sockets and reads no real clock. Its only real files are the temporary copies made
+//! by backups and restores. Use `cargo xtask sim` to run many seeds.
+//!
+//! The modules fall into these groups:
+//!
+//! - The engine: `simulation` holds the event loop, `node` a machine and its process, and `network` and `transport` the
+//!   links between machines. `plan` describes a run, and `shrink` minimises a failing run.
+//! - The workload: `client`, `watcher`, `lease_client`, `stream_client` and `identity`.
+//! - Fault injection: `faults` picks each fault, helped by modules such as `corruption_scenario` and `restart`.
+//! - The expected behaviour: `model`, `auth_model` and `membership_model`, which the `*_checker` modules, `invariants`
+//!   and `final_checks` compare with the members. `linearizability` is an independent second check.
+//! - Extra scenarios: `archiving` for backups, and `locks` for the lock and election services.
+//! - Reporting: `trace`, `coverage` and `campaign`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,6 +1,6 @@
-//! Checks that the calls to one key are linearizable: the search of Wing and Gong with Lowe's memory of visited states.
-//! It works on short histories and knows nothing of revisions and the raft log, so it does not share the errors of the
-//! other checkers.
+//! Checks that the history of a key is linearizable, using the Wing and Gong search with Lowe's memoisation of visited
+//! states. The search is only practical for short histories. Its advantage is that it knows nothing about revisions or
+//! the raft log, so it cannot share a mistake with the model-based checkers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ pub enum Call {
     Read(Option<Bytes>),
 }
 
-/// A call with its begin and end. Both are counters that rise with time.
+/// A call with its start and end times, taken from a logical clock.
 #[derive(Clone, Debug)]
 struct TimedCall {
     call: Call,
@@ -47,7 +47,7 @@ pub struct Histories {
     keys: BTreeMap<Bytes, Vec<TimedCall>>,
 }
 
-/// A call without a response so far.
+/// A call that is still waiting for its response.
 #[derive(Clone, Debug)]
 pub struct OpenCall {
     key: Bytes,
@@ -71,7 +71,7 @@ impl Histories {
         self.push(open, call, ended);
     }
 
-    /// Ends a call without a response. Reads without a response explain nothing and can be left out.
+    /// Ends a call that got no response. Unanswered reads constrain nothing, so callers can leave them out.
     pub fn unknown(&mut self, open: OpenCall, call: Call) {
         self.push(open, call, None);
     }

@@ -1,4 +1,5 @@
-//! The store under the simulated lock service: the real state machine, with the history of one queue for watchers.
+//! The store behind the simulated lock service. It wraps the real state machine and records the history of one lock's
+//! queue, from which it serves watchers.
 
 use std::path::Path;
 
@@ -122,7 +123,7 @@ impl Store {
         applied.reply.expect("a client waits").result
     }
 
-    /// Each lease has one key, so a request changes at most one.
+    /// Records and returns the key that the last request changed. Each lease has one key, so there is at most one.
     fn note_change(&mut self) -> Option<KeyValue> {
         let revision = self.machine.store().revision().0;
         if std::mem::replace(&mut self.revision, revision) == revision {

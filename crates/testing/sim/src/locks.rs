@@ -1,15 +1,16 @@
-//! Simulates the lock and election services: the state machines of `recipes` on top of the real store.
+//! Simulates the lock and election services by running the state machines of `recipes` on the real store.
 //!
-//! The rest of the simulator checks that a cluster behaves like one store, so this scenario uses a single store and
-//! spends its time on the order of requests. Clients give up and repeat their calls with the same lease, cancellations
-//! arrive late, requests are delayed, lost, or applied after their timeout, leases expire, and members crash.
+//! The rest of the simulator already checks that a cluster behaves like a single store, so this scenario uses one store
+//! and concentrates on the order of requests. Clients give up and retry with the same lease, cancellations arrive late,
+//! leases expire and members crash. Requests are delayed, lost, or applied after they have timed out.
 //!
-//! A client that holds the lock with a live lease must always have the oldest key, so there are never two holders. Once
-//! the faults have ended, every call must finish and every key must go, unless a client might hold that key.
+//! For mutual exclusion, a client that holds the lock with a live lease must always own the oldest key. For liveness,
+//! once the faults have ended, every call must finish and every key must be deleted unless a client might still hold
+//! it.
 //!
-//! In an election, leaders also proclaim values, which may arrive after their turn, and one client observes. A
-//! proclamation must change only the key of its own leadership. The observer must see nothing but values that a leader
-//! has had, in their order, and must end up with the last one.
+//! In an election, leaders also proclaim values, and a proclamation may arrive after its leader has resigned. It must
+//! then not change the key of a later leadership. An observer must see only values that a leader really had, in order,
+//! and must eventually see the latest value.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -33,7 +34,7 @@ use crate::trace::Trace;
 
 const CLIENTS: usize = 3;
 const MEMBERS: u8 = 3;
-/// Time is counted in ticks, of which a request normally takes a few.
+/// How long faults are injected. Time is counted in ticks, and a request normally takes a few ticks.
 const FAULTY_TICKS: u64 = 4_000;
 const CALM_TICKS: u64 = 2_000;
 /// The time for the last campaign of an election, and for its observer to learn of it.
@@ -80,17 +81,17 @@ struct World<'a> {
     store: Store,
     clients: [Client; CLIENTS],
     calls: BTreeMap<u64, Running>,
-    /// The keys that may stay until their lease ends, because no member can know that nobody holds them.
+    /// Keys that are allowed to remain until their lease ends, because no member can know that they are abandoned.
     excused: BTreeSet<Bytes>,
     /// The sequence number at which the oldest key became the oldest.
     oldest_since: u64,
-    /// The calls of `Proclaim`, each with the revision that has created its leader's key.
+    /// Maps each `Proclaim` call to the create revision of its leader's key.
     proclamations: BTreeMap<u64, i64>,
-    /// The call of `Observe`.
+    /// The running `Observe` call.
     observer: Option<u64>,
     /// The messages for the observer that have not been checked yet.
     reports: Vec<Bytes>,
-    /// The states of the oldest key, beginning with the one that was observed last.
+    /// The successive states of the leader's key, starting with the state that the observer saw last.
     unobserved: VecDeque<KeyValue>,
 }
 
@@ -98,7 +99,8 @@ struct World<'a> {
 struct Client {
     lease: i64,
     state: State,
-    /// Whether a deletion of its key may still be on its way. etcd does not protect a later call from that.
+    /// Whether a failed release may still delete the client's key. etcd doesn't protect a later call from such a
+    /// delayed deletion either.
     has_failed_release: bool,
 }
 
@@ -116,7 +118,7 @@ struct Running {
     call: Call,
     member: u8,
     key: Bytes,
-    /// The request, watch or pause in progress. Results of earlier ones are dropped.
+    /// Identifies the request, watch or pause in progress, so that results of earlier waits can be dropped.
     wait: u64,
     has_started: bool,
     has_ended: bool,
@@ -194,7 +196,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// After a compaction or a new call, the observer may get the same value again.
+    /// Checks that the observer sees the leader's values in order. A value may repeat after a compaction or a new call.
     fn check_reports(&mut self) -> Result<(), String> {
         for report in std::mem::take(&mut self.reports) {
             let kv = LeaderResponse::decode(report)
@@ -237,7 +239,7 @@ impl World<'_> {
         self.events.insert(order, event);
     }
 
-    /// True once in so many times, until the faults end.
+    /// Returns `true` with a probability of 1 in `one_in`, and never once the faults have ended.
     fn fault(&mut self, one_in: u16) -> bool {
         self.now < FAULTY_TICKS && self.rng.u16(0..one_in) == 0
     }
@@ -270,7 +272,8 @@ impl World<'_> {
             }
             State::Holding(held) if self.is_election && self.fault(4) => self.proclaim(held),
             State::Holding(held) if !self.fault(2) => self.release(client, held),
-            // If the member learned of this later, it could not tell the call from a release of the next turn.
+            // Deliver this cancellation at once. If it were delayed, the member could not tell this call from a release
+            // of the client's next acquisition.
             State::Releasing(call, _) if self.fault(3) => {
                 self.deliver(call, None, Input::Cancelled);
                 self.finish(call, Err(error::CANCELED));
@@ -295,7 +298,8 @@ impl World<'_> {
                 self.finish(call, Err(error::STOPPED));
             }
         }
-        // The lease of an excused key ends at last. Other leases live on, so a key that is stuck for no reason shows.
+        // Eventually revoke the lease of an excused key. Other leases stay alive, so that a key which is stuck without
+        // an excuse is detected.
         let is_excused = |key| self.cluster == Cluster::Mixed || self.excused.contains(key);
         let stuck = self
             .store
@@ -335,7 +339,7 @@ impl World<'_> {
         let is_at_etcd =
             self.cluster == Cluster::Mixed && !self.clients[client].has_failed_release && self.rng.bool();
         if let Some(kv) = self.store.oldest().filter(|kv| is_at_etcd && kv.key == key) {
-            // etcd grants a repeated call without a write.
+            // When a client repeats its call, etcd grants the lock without another write.
             self.clients[client].state = State::Holding(LeaderKey {
                 key,
                 rev: kv.create_revision,
@@ -372,7 +376,7 @@ impl World<'_> {
             leader: Some(held),
             value,
         });
-        // A proclamation is no reason for a key to stay, so this call has no key that it could excuse.
+        // Pass an empty key, because a failed proclamation must not excuse the leader's key from being deleted.
         let call = self.add_call(call.expect("the request names a leader"), Bytes::new());
         self.proclamations.insert(call, created);
         self.send(call, None, Input::Start);
@@ -444,13 +448,13 @@ impl World<'_> {
             let result = end.map(|()| step.messages.concat().into());
             let is_success = result.is_ok();
             if !self.finish(call, result) && is_success {
-                // The member cannot know that its response reaches nobody.
+                // The member cannot know that the client has stopped waiting, so it cannot clean up the key.
                 self.excused.insert(key);
             }
         }
     }
 
-    /// Gives a result to the client that waits for it. Returns whether there is one.
+    /// Delivers a result to the waiting client. Returns `false` if no client is waiting.
     fn finish(&mut self, call: u64, result: Result<Bytes, Status>) -> bool {
         let waits = |client: &&mut Client| matches!(client.state, State::Acquiring(id) | State::Releasing(id, _) if id == call);
         let Some(client) = self.clients.iter_mut().find(waits) else {
@@ -538,7 +542,8 @@ impl World<'_> {
             running.has_unknown_write |= !is_answered;
         }
         let before = before.filter(|before| before.key == kv.key);
-        // A call cannot undo a write that comes after it has given up, or one to a key that may be held.
+        // Excuse the key if the call cannot clean it up: either the write landed after the call gave up, or the key
+        // already existed and may be held.
         if is_late || before.is_some() {
             self.excused.insert(kv.key.clone());
         }
@@ -583,7 +588,7 @@ impl World<'_> {
                 input,
             },
         );
-        // The watch goes on if the call keeps waiting, and its responses never overtake each other.
+        // Poll the watch again only after this response has arrived, so that responses stay in order.
         self.after(delay + 1, Event::Watch { call, wait, watchers });
     }
 }
@@ -600,7 +605,7 @@ mod tests {
         }
     }
 
-    /// Random runs meet this order of events too rarely to rely on them.
+    /// Scripted by hand, because random runs produce this order of events too rarely.
     #[test]
     fn a_late_campaign_keeps_the_value_of_the_leader() {
         fn drive(store: &mut Store, call: &mut Call, mut input: Input) -> Next {
@@ -626,7 +631,7 @@ mod tests {
             panic!("the second candidate does not wait");
         };
 
-        // The late call finds the key of its repetition. Its next write is delayed until the repetition has won.
+        // The client's retry has already created the key. Delay the late call's next write until the retry has won.
         let Next::Request(join) = late.step(Input::Start, Cluster::Uniform).next else {
             panic!("the late call sends nothing");
         };

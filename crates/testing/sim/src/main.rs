@@ -1,5 +1,5 @@
-//! Runs seeds for some minutes on all processors, or one seed with its timeline. Shrinks failing runs on request.
-//! With `--record`, it continues a campaign.
+//! The simulator's command line. It runs many seeds on all cores, or a single seed with its timeline, and can shrink a
+//! failing run. With `--record`, it resumes a campaign from a file.
 
 #![allow(clippy::print_stdout)] // A command-line tool prints.
 
@@ -113,7 +113,7 @@ fn run(options: &Options) -> Result<bool, String> {
     Ok(totals.failed.is_empty())
 }
 
-/// Continues the campaign of a record. Its failed seeds run again first. Returns whether all seeds have passed.
+/// Resumes the campaign recorded at `path`, first retrying its failed seeds. Returns whether all seeds passed.
 fn run_campaign(path: &Path, options: &Options) -> std::io::Result<bool> {
     let begin = Instant::now();
     let mut campaign: Campaign = match path.try_exists()? {

@@ -1,5 +1,5 @@
-//! A model of the cluster membership, applied from the raft log. It shares no code with the members and is as simple as
-//! possible.
+//! A model of the cluster membership, built by applying the raft log. It is kept as simple as possible and shares no
+//! code with the members, so that it cannot share their bugs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +46,7 @@ impl Membership {
         voting.map(|(id, _)| *id)
     }
 
-    /// Whether raft counts the same voters and learners.
+    /// Whether raft's configuration has the same voters and learners as the model.
     pub fn counts(&self, counted: &raft::ConfState) -> bool {
         let learners = self.members.iter().filter(|(_, member)| member.is_learner);
         let learners = learners.map(|(id, _)| *id);

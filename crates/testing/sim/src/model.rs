@@ -1,5 +1,8 @@
-//! A model of the store, applied from the raft log. It shares no code with the members and is as simple as possible. It
-//! keeps every version of every key, even after a compaction.
+//! The reference model of the store, built by applying the committed raft log. The checkers compare members and
+//! responses with it.
+//!
+//! The model is kept as simple as possible and shares no code with the members, so that it cannot share their bugs. It
+//! keeps every version of every key, even after a compaction, which lets a checker ask about any past revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -45,7 +48,7 @@ pub struct Lease {
     pub keys: BTreeSet<Vec<u8>>,
 }
 
-/// The state besides the keys. Versions of it share the parts that did not change.
+/// All state other than the keys. A copy is kept for every entry, so unchanged parts are shared through `Rc`.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterState {
     pub leases: Rc<BTreeMap<LeaseId, Lease>>,
@@ -67,7 +70,7 @@ pub struct Effect {
     pub alarm: Option<(i32, bool)>,
     /// Whether users, roles or permissions changed.
     pub users: bool,
-    /// The error, if the entry had no effect because of its user.
+    /// The error, if the entry failed authentication or a permission check.
     pub refused: Option<Status>,
 }
 
@@ -338,7 +341,7 @@ impl Model {
         visible.collect()
     }
 
-    /// The newest revision with a deletion of a key that does not exist now.
+    /// The revision of the most recent deletion among the keys that are still deleted.
     pub fn newest_deletion(&self) -> Option<Revision> {
         let newest = self.keys.values().filter_map(|versions| versions.last());
         let deleted = newest.filter(|version| version.value.is_none());
@@ -436,7 +439,7 @@ impl Change<'_> {
     }
 }
 
-/// Whether a key is in a range of etcd's requests.
+/// Whether `found` is in the range `key..end`, using etcd's conventions for an empty or `\0` range end.
 pub fn within(found: &[u8], key: &[u8], end: &[u8]) -> bool {
     match end {
         [] => found == key,

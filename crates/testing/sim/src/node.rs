@@ -1,5 +1,6 @@
-//! A node of the cluster: a disk, a clock, and a process whose stages are connected as in the server. The simulation
-//! gives each stage its turns, and nothing here waits.
+//! A simulated machine, with a disk, a clock and a member process. The process consists of the same stages as in the
+//! server, but they have no threads and never block. Instead, the simulation runs one stage at a time for a "turn", in
+//! which the stage handles its queued input.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -29,7 +30,7 @@ use crate::old_data_file::OldDataFile;
 use crate::wall_clock::WallClock;
 use crate::write_checker::WriteChecker;
 
-/// The front threads of a member that have clients. The others are idle and get no turns.
+/// How many of a member's front threads get clients. The others stay idle and get no turns.
 pub const FRONTS: usize = 2;
 
 /// A part of a process that runs on its own thread.
@@ -160,7 +161,7 @@ pub struct Running {
     front_jobs: Vec<VecDeque<member::frontend::FrontendJob>>,
     /// The caller of each token, by front thread.
     pub callers: Vec<BTreeMap<Token, Caller>>,
-    /// By front thread.
+    /// One checker per front thread.
     pub write_checkers: [WriteChecker; FRONTS],
     pub memory: ClientMemory,
     next_token: u64,
@@ -178,7 +179,7 @@ pub struct Running {
 pub enum FromFront {
     /// The response of a call.
     Reply(Result<bytes::Bytes, api::error::Status>),
-    /// The outline of a response whose pieces follow.
+    /// The start of a streamed response, containing only its outline. The chunks follow.
     Begun(bytes::Bytes),
     /// A stream has new messages.
     Wake,
@@ -226,7 +227,7 @@ impl Running {
         })
     }
 
-    /// Maps a client's choice to a front thread, because the member may have fewer.
+    /// Maps a client's choice to an existing front thread, since a member may have fewer than `FRONTS`.
     pub fn front(&self, choice: usize) -> usize {
         choice % self.fronts.len()
     }
@@ -264,7 +265,7 @@ impl Running {
         outcome
     }
 
-    /// Whether a stage has input, and otherwise the local time at which it wants its next turn.
+    /// Returns whether a stage has input, and the local time at which its timer is due, if any.
     pub fn wants(&self, stage: Stage) -> (bool, Option<Instant>) {
         let queues = &self.queues;
         match stage {
@@ -276,7 +277,7 @@ impl Running {
             Stage::Job => (false, None),
             Stage::Front(front) | Stage::FrontJob(front) if front >= self.fronts.len() => (false, None),
             Stage::Front(front) => (
-                // The read of a watch stream can wake another one.
+                // Reading one watch stream can wake another, so pending replies also count as input.
                 !queues.fronts[front].borrow().is_empty() || self.replies.iter().any(|(of, ..)| *of == front),
                 self.fronts[front].next_tick(),
             ),
@@ -397,7 +398,7 @@ impl Running {
 pub struct Node {
     pub disk: MemDisk,
     pub config: Config,
-    /// The number of the process. Events for an earlier process are dropped.
+    /// Identifies the current process. Events addressed to an earlier process are dropped.
     pub incarnation: u64,
     /// The global time at which the process started.
     pub started: Instant,
@@ -423,13 +424,13 @@ pub struct Node {
     pub old_data_file: Option<OldDataFile>,
     /// The member may exit or refuse to start until this time, because of a disk fault.
     pub may_fail_until: Instant,
-    /// The release line before a change that has not been confirmed by a start.
+    /// The release line to go back to if the member refuses to start after an upgrade or downgrade.
     pub previous_line: Option<ReleaseLine>,
     pub wall_clock: WallClock,
 }
 
 impl Node {
-    /// A node with an empty disk. The first members of the cluster are the nodes `0..first`.
+    /// Creates a node with an empty disk. The cluster's initial members are the nodes `0..first`.
     pub fn new(node_index: usize, first: usize) -> Node {
         let url = |node_index: usize| vec![format!("http://10.0.0.{}:2380", node_index + 1)];
         let name = |node_index: usize| format!("m{node_index}");
@@ -476,8 +477,8 @@ impl Node {
         Instant::from_start(now.saturating_since(self.started).mul_f64(self.rate) + self.jumped)
     }
 
-    /// Lets the clock run at the global rate from now on. If members tick at different rates, without pre-votes and
-    /// with raft logs of different lengths, they may disturb each other's elections for minutes.
+    /// Ends clock drift. Without pre-vote, members that tick at different rates and have raft logs of different lengths
+    /// can disrupt each other's elections for minutes, which would fail the liveness check.
     pub fn keep_time(&mut self, now: Instant) {
         self.jumped = self.local(now).since_start();
         self.started = now;

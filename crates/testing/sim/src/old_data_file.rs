@@ -37,7 +37,7 @@ pub(crate) fn begin(sim: &mut Simulation, node_index: usize) {
         return;
     };
     let path = node.config.db_path();
-    // Unsynced pages may belong to different commits.
+    // Copy only synced data, because unsynced pages may come from different commits.
     let synced = node.disk.crash(0, CrashMode::LoseUnsynced);
     let Some((content, applied)) = disk_corruption::content(&synced, &path).zip(applied(&synced, &path))
     else {
@@ -126,13 +126,14 @@ fn applied(disk: &MemDisk, path: &Path) -> Option<LogIndex> {
 
 /// The part of the WAL between an old data file and the newest snapshot record.
 struct Gap {
-    /// The newest snapshot record that is not after the file's applied index. The member reads the WAL from there.
+    /// The newest snapshot record at or before the file's applied index. The member replays the WAL from there.
     from: Option<LogIndex>,
     /// The index of the newest snapshot record.
     snapshot: LogIndex,
     /// The terms of the entries in the WAL, by index.
     terms: BTreeMap<LogIndex, Term>,
-    /// A snapshot record or the data file is of term 1, as after a restore. The member then does not bridge a gap.
+    /// Whether a snapshot record or the data file has term 1, as it would after a restore. In that case the member
+    /// doesn't use the WAL to bring an old file up to date.
     looks_restored: bool,
 }
 
@@ -170,8 +171,8 @@ impl Gap {
         }
     }
 
-    /// Whether the WAL has each entry in between as it was committed. A follower that received a snapshot may have
-    /// uncommitted entries there.
+    /// Whether the WAL holds the committed version of every entry in the gap. It may not, because a follower that
+    /// received a snapshot can still have uncommitted entries in that range.
     fn is_filled(&self, state_checker: &StateChecker) -> bool {
         let is_right = |index: LogIndex| {
             let committed = state_checker.entry_terms(index).map(|(term, _)| term);

@@ -1,6 +1,7 @@
-//! Overloaded runs: the write window and the client memory are tiny, so writes wait, overtake those of other connections, are
-//! cancelled while they wait, and are refused. Reads are sent in pieces, and connections are evicted.
-//! Watchers wait for the other watchers of their connection.
+//! Overloaded runs, which exercise backpressure by making the write window and client memory tiny.
+//!
+//! Writes then queue up, overtake writes from other connections, and are cancelled or refused. Large reads are streamed
+//! in chunks, connections are evicted, and watchers have to wait for others on the same connection.
 
 use std::time::Duration;
 
@@ -13,11 +14,11 @@ pub fn is_overloaded(seed: u64) -> bool {
 
 /// The write queues and the connections of a run.
 pub struct Overload {
-    /// The cost of the writes in flight. `None` unless the run is overloaded.
+    /// The limit on the total cost of writes in flight. `None` unless the run is overloaded.
     pub write_window: Option<u64>,
     /// The client memory of each member.
     pub memory_bytes: usize,
-    /// The unsent bytes of the watchers of a connection. `None` unless the run is overloaded.
+    /// The limit on unsent watch bytes per connection. `None` unless the run is overloaded.
     pub watch_bytes_max: Option<usize>,
     /// The clients share this many connections to each front thread.
     connections: u64,
@@ -47,7 +48,7 @@ impl Overload {
         client as u64 % self.connections
     }
 
-    /// The deadline in this run of a request of a burst. Some end while the write is queued.
+    /// The deadline for a burst request. In overloaded runs, some are short enough to expire in the write queue.
     pub fn deadline(&mut self, usual: Duration) -> Duration {
         match self.write_window.is_some() && self.rng.u8(0..4) == 0 {
             true => Duration::from_micros(self.rng.u64(50..3000)),

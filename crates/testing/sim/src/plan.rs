@@ -14,7 +14,7 @@ pub struct Plan {
     pub span: Duration,
     /// The kinds of faults that are left out.
     pub without_kinds: BTreeSet<String>,
-    /// The numbers of single faults that are left out, from 1.
+    /// The individual faults that are left out, by sequence number starting at 1.
     pub without_faults: BTreeSet<u64>,
     /// The actors that are left out.
     pub without_actors: BTreeSet<Actor>,
@@ -35,8 +35,8 @@ impl Plan {
         }
     }
 
-    /// A random number generator for one actor or fault. It does not depend on what else the run contains. The name is
-    /// part of the seed: renaming an actor changes all of its choices.
+    /// Returns a separate random number generator for one actor or fault, so that leaving out other parts of the run
+    /// doesn't change its choices. The name is hashed into the seed, so renaming an actor does change them.
     pub fn rng(&self, actor: &str) -> fastrand::Rng {
         // FNV-1a.
         let mut sum = 0xcbf2_9ce4_8422_2325 ^ self.seed;

@@ -1,6 +1,9 @@
-//! Checks the guarantees of raft in every message that leaves a member: one vote per term, also over restarts; raft
-//! logs that match where they share an entry; leaders that have all committed entries; and one membership change at a
-//! time.
+//! Checks every outgoing message against raft's safety properties:
+//!
+//! - A member votes at most once per term, even across restarts.
+//! - Logs that share an entry agree on everything before it (log matching).
+//! - A leader has all committed entries (leader completeness).
+//! - Only one membership change is in progress at a time.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +27,7 @@ pub struct RaftChecker {
     membership_changes: BTreeMap<(MemberId, Term), LogIndex>,
 }
 
-/// The counter of a message, if it has one.
+/// The coverage counter that this message increments, if any.
 pub fn counter_of(message: &Message) -> Option<Counter> {
     match message.kind {
         MessageKind::PreVoteResponse if message.reject => Some(Counter::PreVotesRejected),

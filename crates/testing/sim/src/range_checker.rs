@@ -26,7 +26,7 @@ pub fn add_random_options(
         0 => read.count_only = true,
         1 => read.keys_only = true,
         2 | 3 => {
-            // Without a sort order, etcd applies the limit before it sorts by the target.
+            // Always set a sort order, because without one etcd applies the limit before sorting.
             read.set_sort_order(match rng.bool() {
                 true => SortOrder::Ascend,
                 false => SortOrder::Descend,
@@ -127,7 +127,7 @@ pub fn check(
     }
     let mut before: Option<&[u8]> = None;
     for (kv, (key, version)) in answer.kvs.iter().zip(&expected) {
-        // Keys with equal values may come in any order, but each only once.
+        // Keys that tie in the sort may come in any order, but none may repeat.
         let found = expected.iter().find(|(key, _)| *key == kv.key.as_ref());
         let fits = found.is_some_and(|(own, made)| {
             by(target, own, made) == by(target, key, version) && same(kv, made, read.keys_only)
@@ -144,7 +144,7 @@ fn same(kv: &KeyValue, version: &Version, keys_only: bool) -> bool {
     let numbers = (kv.mod_revision, kv.create_revision, kv.version)
         == (version.revision.0, version.create.0, version.version);
     match keys_only {
-        // etcd 3.7 leaves out the lease as well.
+        // With `keys_only`, etcd 3.7 omits the lease as well as the value.
         true => numbers && kv.value.is_empty() && (kv.lease == 0 || kv.lease == version.lease.0),
         false => {
             numbers && kv.lease == version.lease.0 && version.value.as_deref() == Some(kv.value.as_ref())

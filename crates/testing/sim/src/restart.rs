@@ -1,5 +1,5 @@
-//! Restarts members with other settings or as another release line, as an operator would: by one minor version at a
-//! time, and never below the cluster version.
+//! Restarts members with different settings or as a different release line. Upgrades and downgrades follow the rules
+//! that an operator would: one minor version at a time, and never below the cluster version.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +20,8 @@ const LINES: [ReleaseLine; 3] = [ReleaseLine::V3_5, ReleaseLine::V3_6, ReleaseLi
 /// How often the leader learns the versions of the other members.
 const VERSIONS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Draws settings that make much happen in a short time. Any two members may have different ones.
+/// Draws small limits and short intervals, so that snapshots, compactions and purges happen often in a short run.
+/// Members don't need to agree on these settings.
 pub fn draw(config: &mut Config, rng: &mut fastrand::Rng) {
     config.snapshot_count = rng.u64(5..400);
     config.snapshot_catchup_entries = rng.u64(1..100);
@@ -80,8 +81,8 @@ pub(crate) fn change_release(sim: &mut Simulation, node_index: usize) {
         step == if up { 1 } else { -1 }
     });
     let Some(target) = target else { return };
-    // At most one minor version above the cluster version and never below it. A downgrade needs another member that
-    // keeps the cluster version from rising.
+    // The target must be the cluster version or one minor version above it. A downgrade also needs another running
+    // member at the cluster version, which stops that version from rising in the meantime.
     let minor = target.version().minor;
     let held_down = sim.nodes.iter().enumerate().any(|(other, node)| {
         other != node_index && node.is_up() && node.config.line.version().minor == cluster.minor
@@ -121,7 +122,7 @@ fn restart(sim: &mut Simulation, node_index: usize) {
     }
 }
 
-/// Whether a member refused to start because of its new release line. The operator then starts the old one again.
+/// If a member refused to start because of its new release line, reverts to the old line and returns `true`.
 pub(crate) fn reverts_release_change(sim: &mut Simulation, node_index: usize, reason: &str) -> bool {
     let known = [
         "is a v2 request of etcd 3.5",

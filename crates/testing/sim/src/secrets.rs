@@ -1,4 +1,4 @@
-//! Passwords and tokens for simulated members. They need no CPU time, and a seed decides the random parts.
+//! Stand-ins for password hashing and token signing. Unlike the real algorithms, they are cheap and deterministic.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use crate::plan::Plan;
 /// No token expires within a run, even if clocks jump.
 const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// The hash of a password is the password itself. No password is used twice.
+/// Uses each password as its own hash. Hashes still differ, because the simulation never reuses a password.
 #[derive(Debug)]
 struct PlainSecrets {
     signs: bool,

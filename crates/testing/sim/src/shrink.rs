@@ -1,5 +1,5 @@
-//! Reduces a failing run: leaves out parts of it one by one, as long as the same violation occurs. The order of the
-//! attempts is fixed.
+//! Minimises a failing run to make it easier to debug. The shrinker shortens the run and removes faults and actors,
+//! keeping each change that still produces the same violation. The search is deterministic.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::simulation::{Report, run_plan};
 /// The maximum number of runs.
 const ATTEMPTS_MAX: usize = 160;
 
-/// The text of a violation without its numbers. The same defect has other indexes and members in a smaller run.
+/// Strips the numbers from a violation, because the same bug shows different indexes and members in a smaller run.
 fn class(violation: &str) -> String {
     let word = |word: &str| {
         let has_digit = word.bytes().any(|byte| byte.is_ascii_digit());
@@ -97,7 +97,7 @@ impl Search {
         }
     }
 
-    /// Leaves out halves of the remaining faults, then quarters, and at last single faults.
+    /// Tries to remove the remaining faults in halves, then in quarters, and so on down to single faults.
     fn drop_faults(&mut self) {
         let mut parts = 2;
         loop {

@@ -1,4 +1,9 @@
-//! The simulation: the nodes, the clients, the time, and the queue of events. One seed decides every step.
+//! The event loop, which owns the nodes, the clients and virtual time.
+//!
+//! Everything that happens is an event in one queue, ordered by time and then by insertion. The loop takes the next
+//! event, advances the clock to it and handles it. After each turn of a member's stage, it runs the checkers on the
+//! output and schedules the resulting events. Random delays vary the interleaving, and all of them derive from the
+//! seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,7 +42,7 @@ use crate::watcher::Watcher;
 /// The minimum duration of a turn.
 const TURN_MIN: Duration = Duration::from_micros(5);
 
-/// The number of turns of one stage within a second that counts as an endless loop.
+/// A stage that takes more turns than this in one simulated second is considered to be in an endless loop.
 const TURNS_MAX: u32 = 60_000;
 
 /// If crashes within WAL writes are enabled, one in this many turns of the WAL stage ends between the write and its
@@ -127,8 +132,8 @@ pub struct Simulation {
     pub(crate) peer_calls: BTreeMap<(usize, u64, Token), LeaderCall>,
     pub(crate) lease_clients: Vec<LeaseClient>,
     pub(crate) stream_clients: Vec<StreamClient>,
-    /// The maximum delay of views and jobs for a front thread, in microseconds. The thread accepts requests in the
-    /// meantime.
+    /// The longest delay before a front thread sees a new view or job result, in microseconds. The thread keeps
+    /// accepting requests during the delay.
     front_delay_us_max: u64,
     /// The calls to keys whose linearizability is checked.
     pub(crate) histories: Histories,
@@ -146,9 +151,9 @@ pub struct Simulation {
     pub(crate) trace: Trace,
     /// The newest revision that serializable reads have shown, by node and process.
     pub(crate) serializable_revisions: BTreeMap<(usize, u64), Revision>,
-    /// The turns of each stage in the present second: the second and the number.
+    /// For each node and stage, the current second and the number of turns taken in it.
     pub(crate) turns: BTreeMap<(usize, Stage), (u64, u32)>,
-    /// Whether faults and clients have ended.
+    /// Whether the run is in its final phase, in which faults and the client workload have stopped.
     pub(crate) settling: bool,
     /// Members with lost disks. Their IDs must not be used again.
     pub(crate) lost_members: BTreeSet<MemberId>,
@@ -232,7 +237,7 @@ pub(crate) struct CrashPoints {
     in_wal_write: bool,
     /// While a received snapshot is installed.
     pub(crate) in_snapshot_install: bool,
-    /// No crash, but a write of the installation finds no space.
+    /// Instead of a crash, a write fails with ENOSPC while a snapshot is installed.
     pub(crate) no_space_in_install: bool,
     /// During the transfer of a snapshot, which is cut off.
     pub(crate) in_snapshot_transfer: bool,
@@ -406,7 +411,8 @@ impl Simulation {
         comes
     }
 
-    /// Each fault has its own random numbers, so that leaving one out does not change the others.
+    /// Injects the next fault with its own random number generator, so that the shrinker can remove a fault without
+    /// changing the others.
     fn next_fault(&mut self) {
         self.faults_drawn += 1;
         let chance = self.plan.rng(&format!("fault {}", self.faults_drawn));
@@ -441,7 +447,7 @@ impl Simulation {
 
     pub(crate) fn fail(&mut self, violation: String) {
         if self.flipped_node.is_some() {
-            // Only the comparison of hashes has to find a flipped bit. Wrong answers that follow from it are expected.
+            // Wrong answers are expected after a bit flip in a value. All we require is that the hash check finds it.
             return self
                 .trace
                 .log(self.now, format!("a consequence of the flipped bit: {violation}"));
@@ -728,7 +734,7 @@ impl Simulation {
         }
         let span = node.config.tick.div_f64(node.rate);
         let (now, until) = (self.now, node.paused_until);
-        // The other members refuse the streams of a removed member, even if it sends no messages.
+        // A removed member learns of its removal even if it sends nothing, because its peers refuse its streams.
         let id = node
             .running
             .as_ref()
@@ -774,7 +780,7 @@ impl Simulation {
         for stage in Stage::ALL {
             let Some(running) = &node.running else { return };
             let (ready, wake) = running.wants(stage);
-            // A turn takes time, so a stage that is always due cannot stop the simulation.
+            // Every turn advances the clock, so that a stage which is always due cannot freeze virtual time.
             let wake = match stage {
                 Stage::Job => running.pool.next(),
                 _ => wake.map(|wake| node.global(wake)),
@@ -796,7 +802,7 @@ impl Simulation {
             };
             let held = node.held_until(stage);
             if at < held {
-                // The stages continue in any order.
+                // Add jitter, so that the stages resume in a random order after a pause.
                 at = held + Duration::from_micros(self.rng.u64(0..100));
             }
             let running = node.running.as_mut().expect("checked at the beginning");
@@ -889,7 +895,7 @@ impl Simulation {
                 self.snapshot_installed(node_index, view.applied_index);
             }
             self.trace.log_member_line(self.now, node_index, &line);
-            // All members of a simulated cluster share one history, whatever the faults do to them.
+            // No simulated fault forks the cluster's history, so this warning is always a false alarm.
             if line.msg.contains("another history") {
                 self.fail(format!("m{node_index} raises a false alarm: {line:?}"));
             }
@@ -980,8 +986,8 @@ impl Simulation {
         }
     }
 
-    /// Handles a failed check of a store. If the store could not be read, the member would exit, so this is not a wrong
-    /// answer. The store does not know its file: the reader adds the name, as in `Frontend::fail`.
+    /// Handles a failed store check. A read error is treated as the member exiting, since that is what a real read
+    /// would cause. The store's errors don't name the file, so we add the name as `Frontend::fail` does.
     fn check_failed(&mut self, node_index: usize, violation: String) {
         let file = self.nodes[node_index].config.db_path();
         match violation.contains("cannot read") {

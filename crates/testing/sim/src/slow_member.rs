@@ -1,6 +1,6 @@
-//! A member that cannot keep up. Its stages are blocked in turn while it is cut off and reconnected, so that the next
-//! snapshot arrives before the last one is installed. The other members continue. This module also delays jobs of the
-//! thread pools.
+//! Simulates a follower that cannot keep up. It is repeatedly partitioned and reconnected while some of its stages are
+//! stalled, so a new snapshot arrives before the previous one is installed. This module also injects delays into thread
+//! pool jobs.
 
 use std::time::Duration;
 
@@ -127,7 +127,7 @@ impl Simulation {
         self.after(span, Event::EndFault(Fault::Partition));
     }
 
-    /// Whether a start failed because a single write found no space. A running member must survive that.
+    /// Whether an injected ENOSPC explains a failed start. It never excuses a running member, which must survive it.
     pub(crate) fn lacked_space(&mut self, node_index: usize, reason: &str) -> bool {
         let is_start = !self.nodes[node_index].is_up();
         if is_start && self.count_writes_without_space(node_index) > 0 && reason.contains(NO_SPACE) {

@@ -1,4 +1,5 @@
-//! Compares each member with the committed raft log and the model that applies it.
+//! Collects the entries that members report as committed into a single log, applies that log to the model, and compares
+//! each member's state with the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,7 @@ use crate::model::{ClusterState, Effect, Model};
 #[derive(Default)]
 pub struct StateChecker {
     entries: Vec<(Term, raft::EntryKind, Bytes)>,
-    /// For each entry, a term in which it was certainly committed.
+    /// For each entry, a term by which it is known to have been committed.
     committed_in: Vec<Term>,
     /// The request IDs of all entries.
     requests: BTreeSet<u64>,
@@ -312,8 +313,8 @@ pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// The data of an entry as all members must have it. Each first member writes the entries of term 1 itself, and release
-/// lines differ in whether they encode an ID of 0.
+/// Normalises an entry's data for comparison between members. Each initial member writes its own term 1 entries, and
+/// release lines differ in whether they encode a zero ID field, so that field is stripped.
 pub fn comparable_data(entry: &raft::Entry) -> Bytes {
     match entry.data[..] {
         [0x08, 0, ..] if entry.term == Term(1) && entry.kind != raft::EntryKind::Normal => {

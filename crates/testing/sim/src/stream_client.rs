@@ -38,7 +38,7 @@ struct OpenStream {
     call: StreamCall,
 }
 
-/// The request, with what has been received.
+/// A streaming request, and the response data received so far.
 enum StreamCall {
     /// The applied index when the client sent the request, and the received bytes.
     Snapshot(LogIndex, Vec<u8>),
@@ -185,8 +185,8 @@ impl Simulation {
             StreamCall::Snapshot(applied, bytes) => {
                 self.trace.count(Counter::SnapshotsSaved);
                 let result = self.check_snapshot(node_index, applied, bytes);
-                // The member sends the file without reading all pages. A client that restores the snapshot notices the
-                // damage.
+                // A member streams its data file without validating the pages, so a damaged member may send a damaged
+                // snapshot. The client finds out when it restores the snapshot.
                 if result.is_err() && !self.nodes[node_index].health.is_healthy() {
                     self.trace.count(Counter::SnapshotsOfDamagedFiles);
                     return Ok(());

@@ -7,7 +7,7 @@ use gocompat::log::{Level, LogLine};
 
 use crate::coverage::Counter;
 
-/// The first digit that is not a node.
+/// The exclusive upper bound on node numbers, as a digit.
 const NODES_END: char = '6';
 
 /// The length of the timeline.
@@ -27,7 +27,7 @@ impl Trace {
         self.log_unhashed(now, &text);
     }
 
-    /// Adds a line that is not part of the digest, because it depends on an option.
+    /// Adds a line to the timeline only. Use it for optional lines, which must not change the digest.
     pub fn log_unhashed(&mut self, now: Instant, text: &str) {
         if self.lines.len() >= LINES_MAX {
             self.lines.pop_front();
@@ -98,7 +98,7 @@ impl Trace {
     }
 }
 
-/// One column per node, with its digit if the line mentions the node.
+/// Builds the timeline's margin, which has one column per node and shows the nodes that the line mentions.
 fn gutter(text: &str) -> String {
     let names = |node_index: char| {
         let name = format!("m{node_index}");

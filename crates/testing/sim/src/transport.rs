@@ -18,7 +18,7 @@ pub(crate) struct SnapshotArrival {
     to: usize,
     message: raft::Message,
     content: Vec<u8>,
-    /// Whether the network was not cut when the transfer began.
+    /// Whether the receiver was reachable when the transfer began.
     reached: bool,
     /// The number of bytes after which the transfer was cut off.
     cut: Option<usize>,
@@ -249,7 +249,8 @@ impl Simulation {
     /// which is removed at once or at the next start.
     pub(crate) fn receive_snapshot(&mut self, mut arrival: SnapshotArrival) -> bool {
         arrival.content.truncate(arrival.cut.unwrap_or(usize::MAX));
-        // The transport knows the expected length. Here the member itself must reject a partial file.
+        // The real transport would notice a truncated file. Sometimes pass it on anyway, to check that the member
+        // rejects it too.
         let asks = arrival.cut.is_none() || self.rng.bool();
         let node = &mut self.nodes[arrival.to];
         let name = format!("tmp{}", self.sequence);

@@ -27,7 +27,7 @@ impl Simulation {
             running.is_some_and(|running| !running.member.shared.raft_status.is_learner())
         };
         let voters: Vec<usize> = (0..self.nodes.len()).filter(votes).collect();
-        // The others must be a quorum to decide which member differs.
+        // A majority is needed to tell which member differs, so there must be at least three voters.
         let Some(&node_index) = chance.choice(&voters).filter(|_| voters.len() > 2) else {
             return;
         };
@@ -53,7 +53,7 @@ impl Simulation {
             }
         }
         match self.differs(node_index, &voters) {
-            // A compaction may have removed the value, and hashes cover only rows of keys.
+            // The flip may be harmless: a compaction can have removed the value, and hashes cover only the key bucket.
             false => self.trace.count(Counter::BitflipsRemoved),
             true => {
                 self.flipped_node = None;

@@ -1,12 +1,13 @@
-//! The time of day that machines show. Request IDs begin with it, and it may be wrong: it jumps between two processes
-//! of a member, or is the same at each start. A running member uses a monotonic clock.
+//! Wall clock faults. A running member uses a monotonic clock, but it seeds its request IDs from the wall clock at
+//! startup. These faults try to provoke duplicate IDs by making the wall clock jump between restarts, or show the same
+//! time at every start.
 
 use crate::coverage::Counter;
 use crate::faults;
 use crate::simulation::Simulation;
 
-/// Request IDs wrap around after this many milliseconds: a request ID counts 48 bits, and each millisecond has 256 of
-/// them.
+/// Request IDs wrap around after this many milliseconds, because their counter has 48 bits and each millisecond
+/// accounts for 256 values.
 const WRAP_MS: u64 = 1 << 40;
 
 /// How long before the wrap-around some runs begin.
@@ -32,9 +33,9 @@ pub fn wraps_around(from_ms: u64, to_ms: u64) -> bool {
 /// The time of day of a node when a process starts.
 #[derive(Clone, Copy, Debug)]
 pub enum WallClock {
-    /// The right time plus this many milliseconds.
+    /// The true time plus this many milliseconds.
     Off(i64),
-    /// This time at each start, in Unix milliseconds: the machine has no clock that runs while it is off.
+    /// The same Unix time in milliseconds at every start, as on a machine without a battery-backed clock.
     Begins(u64),
 }
 
@@ -47,8 +48,9 @@ impl WallClock {
     }
 }
 
-/// Half of the runs that begin shortly before the wrap-around have no faults, and their processes run on while their
-/// own IDs wrap around. A process uses few IDs, so it starts in the last milliseconds.
+/// Makes request IDs wrap around within a running process, in half of the runs that start near the wrap-around. Faults
+/// are disabled so that the processes survive. A process uses few IDs, so its clock is set to just a few milliseconds
+/// before the wrap-around.
 pub(crate) fn set_up(sim: &mut Simulation) {
     let next = sim.start_unix_ms.next_multiple_of(WRAP_MS);
     if next == 0 || next - sim.start_unix_ms > LATE_MS || sim.rng.bool() {
@@ -61,7 +63,7 @@ pub(crate) fn set_up(sim: &mut Simulation) {
     sim.trace.count(Counter::RequestIdsExhausted);
 }
 
-/// Kills a process. The next process finds another time of day.
+/// Kills a process and changes the wall clock that its successor will see.
 pub(crate) fn set(sim: &mut Simulation, node_index: usize) {
     let rng = &mut sim.rng;
     let wall_clock = match rng.u8(0..8) {

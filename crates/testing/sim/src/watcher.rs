@@ -1,4 +1,4 @@
-//! Watchers. Each must receive every change of its range once and in order, over restarts of members.
+//! Watch clients. Each must receive every change in its range exactly once and in order, even across member restarts.
 
 use api::etcdserverpb as pb;
 use api::etcdserverpb::watch_create_request::FilterType;

@@ -1,8 +1,8 @@
-//! Checks the proposals of one front thread: a write is proposed at most once, only while its call is open, and after
-//! the earlier writes of its connection. The checker does not know how the write queue chooses a connection.
+//! Checks the proposals of one front thread. A write must be proposed at most once, only while its call is open, and
+//! after all earlier writes on its connection. The write queue is free to serve connections in any order.
 //!
-//! It follows puts and transactions, because their values identify them. The order in the raft log may differ from that
-//! of the proposals: the network reorders those that a follower forwards.
+//! The checker tracks only puts and transactions, because their unique values identify them. It looks at proposals
+//! instead of the raft log, since the network may reorder the proposals that a follower forwards.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::state_checker::text;
 
 #[derive(Default)]
 pub struct WriteChecker {
-    /// The open calls that are not proposed yet. Tokens rise with time.
+    /// Open calls that have not been proposed yet. Tokens increase, so this is also their order of arrival.
     waiting: BTreeMap<Token, Write>,
     pub counted: Vec<Counter>,
     pub violation: Option<String>,
@@ -25,8 +25,8 @@ pub struct WriteChecker {
 
 struct Write {
     value: Bytes,
-    /// `None` if the call may wait outside the queue: for the entry of its auth token, for current users if it is
-    /// anonymous, or for a NOSPACE alarm.
+    /// `None` exempts the call from the order check, because it may wait outside the write queue: for the entry that
+    /// granted its token, for up-to-date users if it is anonymous, or for a NOSPACE alarm.
     connection: Option<u64>,
     is_queued: bool,
 }
@@ -46,7 +46,8 @@ impl WriteChecker {
 
     /// Checks the whole output after an input: the proposed entries, and the calls with a response.
     pub fn check_output(&mut self, entries: Vec<Bytes>, ended: &[Token]) {
-        // The output begins with the proposals, but a timeout takes a write out of the queue before the others leave it.
+        // Handle failed writes first. Although proposals come first in the output, a write that timed out left the
+        // queue before they did.
         for token in ended {
             if self.waiting.get(token).is_some_and(|write| write.is_queued) {
                 self.end(*token, Counter::QueuedWritesFailed);

@@ -12,7 +12,7 @@ const SPAN: Duration = Duration::from_secs(30);
 
 /// Some coverage goals are reached by one seed in thirty.
 const SEEDS: u64 = 90;
-/// Each change of the product changes the runs, so further seeds run while a goal is missing.
+/// Any code change alters what each seed does, so more seeds are run, up to this limit, while a goal is missing.
 const SEEDS_MAX: u64 = 400;
 
 /// Runs the seeds on all cores. The reports come in the order of the seeds, so a test fails at the same seed on every

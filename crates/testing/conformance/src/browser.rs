@@ -1,5 +1,6 @@
-//! Drives a headless Chromium through the DevTools protocol: JSON messages on two pipes, each ended by a zero byte. Input
-//! arrives as real mouse and keyboard events. Every wait is for a condition of the page, never for a time.
+//! Drives headless Chromium for the console tests, using the DevTools protocol (NUL-terminated JSON messages over two
+//! pipes). Input is sent as real mouse and keyboard events. To keep the tests reliable on slow machines, they always
+//! wait for a condition on the page instead of sleeping.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -18,8 +19,8 @@ const FLAGS: &str = "--headless --remote-debugging-pipe --disable-gpu --disable-
     --disable-background-networking --disable-component-update --disable-sync --disable-dev-shm-usage \
     --force-prefers-reduced-motion";
 
-/// Returns the centre of a control. Live data can move the control before the click arrives, so `guard` drops a click that
-/// misses it.
+/// JavaScript that returns the centre of the control with the given text. Live updates can move the control before the
+/// click arrives, so the script also installs `guard`, which swallows a click that misses.
 const AIM: &str = "text => {
     for (const control of document.querySelectorAll('a, button:enabled, summary')) {
         if (control.innerText.trim() !== text) continue;
@@ -92,7 +93,8 @@ impl Browser {
 
     /// Sets the width of the window in pixels, and the theme of the system: `light` or `dark`.
     pub fn emulate(&mut self, width: u32, theme: &str) {
-        // A narrow window is tall. Otherwise the fonts would decide which control the menu at the bottom covers.
+        // Make narrow windows tall. Otherwise the bottom menu would cover a control, and which one would depend on the
+        // installed fonts.
         let height = 1280 * 1000 / width;
         let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
         self.call("Emulation.setDeviceMetricsOverride", size);
@@ -184,13 +186,14 @@ impl Browser {
         }
     }
 
-    /// The violations of WCAG 2.2 AA and of the best practices that axe-core, the script in `MAINSTAY_AXE`, finds.
+    /// Returns the WCAG 2.2 AA and best practice violations found by axe-core, which is loaded from `MAINSTAY_AXE`.
     pub fn accessibility_violations(&mut self) -> Value {
         if self.eval("'axe' in window") == false {
             let script = fs::read_to_string(variable("MAINSTAY_AXE")).expect("axe-core is readable");
             self.eval(&format!("{script}\n;0"));
         }
-        // axe-core misjudges elements that live data move during its run. A real violation is found twice.
+        // axe-core reports false positives if live updates move an element while it runs, so confirm them with a second
+        // run.
         self.eval(
             "{ const options = {resultTypes: ['violations'], preload: false, rules: {'target-size': {enabled: true}}};
                axe.run(options)
@@ -199,8 +202,8 @@ impl Browser {
         )
     }
 
-    /// The errors in the browser's console so far: exceptions, breaches of the security policy, and missing files.
-    /// Failed calls of the API are left out, as the page has to handle them.
+    /// The errors in the browser's console so far: exceptions, content security policy violations and missing files.
+    /// Failed API calls are excluded, because the page is expected to handle them.
     pub fn errors(&self) -> Vec<String> {
         let printed = self.events("Runtime.consoleAPICalled");
         let logged = self.events("Log.entryAdded").map(|event| &event["entry"]);
@@ -285,7 +288,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // `wait` closes the pipe, and Chromium then exits. A signal would only reach the script that started it.
+        // `wait` closes the pipe, which makes Chromium exit. A signal would only reach its launcher script.
         let _ = self.child.wait();
     }
 }

@@ -1,4 +1,4 @@
-//! A bucket with the API of S3, in memory, that fails on demand. It does not check signatures.
+//! An in-memory S3 server with fault injection, for the backup tests. It does not check request signatures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -9,23 +9,23 @@ use std::thread;
 /// A failure of the requests that [`Bucket::fail`] selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Responds with this status, and repeats the headers of the request in the error as S3 does.
+    /// Responds with this status. Like S3, it echoes the request headers in the error.
     Status(u16),
     /// Closes the connection in the middle of the response.
     Cut,
     /// Reports success and stores nothing.
     Discard,
-    /// Stores the object with one other byte.
+    /// Stores the object with one byte changed.
     Alter,
     /// Stores half of the object.
     Shorten,
-    /// Continues a listing with a token that does not fit into a URL.
+    /// Returns a listing whose continuation token is too long for a URL.
     LongToken,
     /// Does not respond until the fault ends.
     Stall,
 }
 
-/// A running server with the bucket `bucket`.
+/// A running S3 server with a single bucket, named `bucket`.
 #[derive(Clone)]
 pub struct Bucket {
     port: u16,
@@ -63,7 +63,7 @@ impl Bucket {
         format!("s3://bucket/prod?endpoint=http://127.0.0.1:{}", self.port)
     }
 
-    /// Lets the requests with this method and this end of their path fail. `None` ends the fault.
+    /// Injects a fault, given as (HTTP method, path suffix, fault), into all matching requests. `None` ends the fault.
     pub fn fail(&self, fault: Option<(&'static str, &'static str, Fault)>) {
         let mut state = self.state();
         state.fault = fault;

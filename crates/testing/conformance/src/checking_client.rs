@@ -1,5 +1,5 @@
-//! Client programs that run during a whole test, while members restart or are attacked, and check each response. Never
-//! starts or stops a member.
+//! Background clients that check every response for the duration of a test, for example while members are restarted or
+//! attacked.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -14,8 +14,8 @@ pub struct CheckingClient {
 }
 
 impl CheckingClient {
-    /// Starts a command of the interop tool: `endurance` loads and watches all members of a cluster, `steady` is one
-    /// client of one member.
+    /// Starts a command of the interop tool. `endurance` writes to and watches every member of a cluster, while
+    /// `steady` is a single client of one member.
     pub fn start(harness: &Harness, command: &str, endpoints: &[String], args: &[&str]) -> CheckingClient {
         let mut child = Command::new(harness.peers.join("tool"))
             .args([command, "-endpoint", &endpoints.join(",")])
@@ -51,7 +51,8 @@ impl CheckingClient {
         self.command("end")
     }
 
-    /// After a wrong response, the program exits with a message on its standard error.
+    /// Sends a command and returns the reply. No reply means that the client saw a wrong response, reported it on
+    /// stderr and exited.
     fn command(&mut self, command: &str) -> String {
         let sent = writeln!(self.input, "{command}");
         let mut line = String::new();

@@ -1,5 +1,6 @@
-//! A cluster whose members run Mainstay or etcd. Tests start, stop and replace its members, choose the leader, and send
-//! requests, also through etcdctl. The only check is that all members agree.
+//! A test cluster in which each member runs either Mainstay or etcd. Tests use it to start, stop and replace members,
+//! choose the leader, send requests, and check that the members agree. Members are identified by their index, which the
+//! methods call `at`.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -13,7 +14,7 @@ use crate::{Answer, Harness, Member, Program, Question, Server, Stop, eventually
 const HASH: &str = "etcdserverpb.Maintenance/HashKV";
 const LIST: &str = "etcdserverpb.Cluster/MemberList";
 
-/// When members make snapshots. With the defaults, a test would need thousands of writes.
+/// How often members take snapshots. With the defaults, a test would need thousands of writes to trigger a snapshot.
 #[derive(Clone, Copy, Debug)]
 pub struct SnapshotSettings {
     /// `--snapshot-count`: entries from one snapshot to the next.
@@ -22,7 +23,7 @@ pub struct SnapshotSettings {
     pub catchup_entries: u32,
 }
 
-/// With these, a follower that missed sixteen entries needs a snapshot.
+/// Settings under which a follower needs a snapshot after missing only sixteen entries.
 pub const FREQUENT_SNAPSHOTS: SnapshotSettings = SnapshotSettings {
     count: 10,
     catchup_entries: 5,
@@ -32,7 +33,7 @@ pub const FREQUENT_SNAPSHOTS: SnapshotSettings = SnapshotSettings {
 pub struct Cluster<'a> {
     /// The programs to run.
     pub harness: &'a Harness,
-    /// The program of each member. A change counts from the next start.
+    /// The program that each member runs. A change takes effect at the member's next start.
     pub programs: Vec<Program>,
     /// The directory and the addresses of each member.
     pub members: Vec<Member>,
@@ -70,22 +71,22 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// A cluster of Mainstay members that has not been started. Its client is ours too, so a test can do without etcd.
+    /// Creates a Mainstay cluster without starting it. It also uses Mainstay's etcdctl, so the test doesn't need etcd.
     pub fn own(harness: &'a Harness, name: &str, members: usize) -> Cluster<'a> {
         let mut cluster = Cluster::new(harness, name, &vec![Program::Mainstay("3.7"); members], &[]);
         cluster.has_own_client = true;
         cluster
     }
 
-    /// A cluster that serves.
+    /// Creates and starts a cluster, and waits until it serves requests.
     pub fn start(harness: &'a Harness, name: &str, programs: &[Program], flags: &[&str]) -> Cluster<'a> {
         let mut cluster = Cluster::new(harness, name, programs, flags);
         cluster.start_all();
         cluster
     }
 
-    /// Enables TLS for clients and peers before the first start. Clients have a certificate without a common name. The
-    /// directory also has a pair for each of the `users`.
+    /// Enables mTLS for clients and peers. Call it before the first start. The default client certificate has no common
+    /// name, and an additional certificate is created for each of `users`.
     pub fn enable_tls(&mut self, users: &[&str]) -> Keys {
         let keys = Keys::new(&self.members[0].dir);
         let ca = keys.authority("ca");
@@ -101,12 +102,12 @@ impl<'a> Cluster<'a> {
         keys
     }
 
-    /// The numbers of all members.
+    /// The indexes of all members.
     pub fn all(&self) -> Vec<usize> {
         (0..self.members.len()).collect()
     }
 
-    /// Starts all and waits until they serve.
+    /// Starts all members and waits until they serve requests.
     pub fn start_all(&mut self) {
         for at in 0..self.members.len() {
             self.spawn(at, &[]);
@@ -177,7 +178,8 @@ impl<'a> Cluster<'a> {
         server.stop(how);
     }
 
-    /// Kills all members, and restores a snapshot file for each with the tool of its program. The cluster ID stays the same.
+    /// Kills all members and restores each from the snapshot `file`, using the etcdutl that matches its program. The
+    /// cluster ID stays the same.
     pub fn restore(&mut self, file: &str) {
         for at in self.all() {
             self.stop(at, Stop::Kill);
@@ -252,7 +254,7 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// Sends requests to a member. Flags of the tool's `call` in `flags` replace those of all clients.
+    /// Sends requests to a member. `flags` go to the interop tool's `call` command and override `client_flags`.
     pub fn ask_as(&self, at: usize, flags: &[String], questions: &[Question]) -> Vec<Answer> {
         let flags = [self.client_flags.as_slice(), flags].concat();
         self.harness.ask_as(&self.endpoint(at), &flags, questions)
@@ -283,7 +285,7 @@ impl<'a> Cluster<'a> {
         format!("{:x}", status["header"]["member_id"].as_u64().expect("an ID"))
     }
 
-    /// The member that leads.
+    /// Waits for a leader and returns its index.
     pub fn leader(&self) -> usize {
         eventually("a member leads", || {
             (0..self.members.len()).find(|&at| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// A tab with its cookie and its token for editing.
+/// A simulated browser tab, with its session cookie and editing token.
 #[derive(Clone, Debug)]
 pub struct Console {
     port: u16,
@@ -95,7 +95,7 @@ impl Console {
         response
     }
 
-    /// Sends the cookie of a response from now on.
+    /// Stores the cookie from a response and sends it with all later requests.
     pub fn keep_cookie(&mut self, reply: &Reply) {
         let cookie = reply
             .header("set-cookie")

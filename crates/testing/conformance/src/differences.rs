@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::{Harness, Program};
 
-/// The behaviour of one program: a short text for each flag, metric or request.
+/// One program's observed behaviour, as a short text for each flag, metric or request.
 pub type Observations = BTreeMap<String, String>;
 
 /// Observes etcd and Mainstay at the same time.
@@ -21,8 +21,8 @@ pub fn observe_both(
     })
 }
 
-/// Fails if a difference is not listed, or if a listed difference no longer exists. If only one program has a name, the
-/// text of the other one is "-".
+/// Fails if a difference is not listed, or if a listed difference no longer exists. A name that one program lacks is
+/// shown as "-" for that program.
 pub fn check_differences(kind: &str, theirs: &Observations, ours: &Observations) {
     assert!(
         theirs.len() > 5,
@@ -41,8 +41,8 @@ pub fn check_differences(kind: &str, theirs: &Observations, ours: &Observations)
     Differences::of(kind).check(&found);
 }
 
-/// Removes differences in white space. Go's protobuf separates words by one or two spaces, plain or non-breaking, so
-/// that no program relies on the text.
+/// Normalises whitespace. Go's protobuf library deliberately varies the spaces in its text (single, double or
+/// non-breaking) to stop programs from depending on it.
 pub fn words(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -66,7 +66,8 @@ impl Differences {
         }
     }
 
-    /// Compares the differences that a test found with the page. `found` has the texts of etcd and Mainstay by name.
+    /// Fails unless the page matches the differences that a test found. `found` maps each name to etcd's text and
+    /// Mainstay's text.
     pub fn check(&self, found: &BTreeMap<String, (String, String)>) {
         let text = self.violations(found);
         assert!(text.is_empty(), "docs/reference/differences.md is outdated:\n{text}");

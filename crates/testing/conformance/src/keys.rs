@@ -1,5 +1,5 @@
-//! Certificates for tests: a directory with authorities, the pairs of certificate and private key that they signed, and
-//! the flags that name these files. Never starts a member.
+//! Generates certificate authorities and certificates for tests, along with the flags that refer to them. A "pair" is a
+//! certificate and its private key, stored as `NAME.crt` and `NAME.key`.
 
 use std::fs;
 use std::path::Path;
@@ -9,14 +9,14 @@ use rcgen::{
     IsCa, KeyPair,
 };
 
-/// An authority that signs pairs.
+/// A certificate authority (CA).
 pub type Authority = CertifiedIssuer<'static, KeyPair>;
 
 /// A directory with certificates and their private keys.
 pub struct Keys(String);
 
 impl Keys {
-    /// The directory `keys` in `parent`, which may exist.
+    /// Uses the directory `keys` in `parent`, creating it if necessary.
     pub fn new(parent: &Path) -> Keys {
         let dir = parent.join("keys");
         fs::create_dir_all(&dir).expect("a directory");
@@ -39,8 +39,8 @@ impl Keys {
         ca
     }
 
-    /// Writes `NAME.crt` and `NAME.key` for a server or a client on this machine. The certificate names `user` unless that
-    /// is empty.
+    /// Writes `NAME.crt` and `NAME.key`, valid for a server or client on localhost. A non-empty `user` becomes the
+    /// certificate's common name.
     pub fn pair(&self, name: &str, ca: &Authority, user: &str) {
         self.pair_with(name, ca, |params| {
             if !user.is_empty() {
@@ -49,12 +49,12 @@ impl Keys {
         });
     }
 
-    /// Writes a pair as [`Keys::pair`] does, after `change` to its certificate.
+    /// Like [`Keys::pair`], but lets `change` modify the certificate before it is signed.
     pub fn pair_with(&self, name: &str, ca: &Authority, change: impl FnOnce(&mut CertificateParams)) {
         let hosts = ["localhost", "127.0.0.1"].map(String::from);
         let mut params = CertificateParams::new(hosts).expect("valid names");
         params.distinguished_name = DistinguishedName::new();
-        // A member is a server and a client of its peers.
+        // A member acts as both server and client towards its peers.
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
@@ -66,8 +66,8 @@ impl Keys {
         fs::write(self.path(&format!("{name}.key")), key.serialize_pem()).expect("written");
     }
 
-    /// Flags of a member for its client URLs, or for its peer URLs with the prefix `peer-`. The member shows `pair` and
-    /// demands certificates of the authority `ca`, or none if that is empty.
+    /// TLS flags for a member. `prefix` is empty for the client port and `peer-` for the peer port. The member presents
+    /// the certificate `pair`. Unless `ca` is empty, it also requires client certificates signed by that CA.
     pub fn server(&self, prefix: &str, ca: &str, pair: &str) -> Vec<String> {
         let mut flags = vec![
             format!("--{prefix}cert-file={}.crt", self.path(pair)),
@@ -80,8 +80,8 @@ impl Keys {
         flags
     }
 
-    /// Flags of etcdctl and of the interop tool. The client trusts the authority `ca` and shows `pair` unless that is
-    /// empty.
+    /// TLS flags for etcdctl and the interop tool. The client trusts `ca` and, unless `pair` is empty, presents that
+    /// certificate.
     pub fn client(&self, ca: &str, pair: &str) -> Vec<String> {
         let mut flags = vec![format!("--cacert={}.crt", self.path(ca))];
         if !pair.is_empty() {

@@ -1,5 +1,17 @@
-//! The harness of the black-box tests. It starts the built binary and etcd on the same data directories, stops them in
-//! different ways, and sends requests with the interop tool. Tests see only what clients and operators see.
+//! The harness for the black-box tests, which check that Mainstay is a drop-in replacement for etcd.
+//!
+//! The tests run the built `mainstay` binary and real etcd releases as processes, often on the same data directory or
+//! in the same cluster, and see only what clients and operators would see. Many run one scenario against both programs
+//! and compare the results, so that etcd itself defines the expected behaviour.
+//!
+//! Most requests go through etcdctl or through the interop tool, a Go test client. `cargo xtask interop` builds that
+//! tool and the etcd releases, and runs the tests that need them. With `--all` it runs the "long form", which covers
+//! more release lines and more data.
+//!
+//! Start with [`Harness`], which locates the programs. A [`Member`] is a directory with its ports, and a [`Server`] is
+//! a process running there. The `cluster` module combines several members, `keys` generates certificates, and `bucket`
+//! is a fake S3 server. `console` and `browser` drive the web console, `checking_client` runs background load, and
+//! `differences` checks results against the documented differences from etcd.
 
 pub mod browser;
 pub mod bucket;
@@ -26,7 +38,7 @@ pub struct Harness {
     pub peers: PathBuf,
     /// Whether the tests run in their long form: `cargo xtask interop --all`.
     pub is_long: bool,
-    /// Further environment variables of servers.
+    /// Extra environment variables for the servers.
     pub env: Vec<(&'static str, String)>,
 }
 
@@ -54,8 +66,8 @@ impl Harness {
         }
     }
 
-    /// The programs of mixed clusters: etcd and Mainstay. The long form has all release lines, and etcd's next one, whose
-    /// members take part in a cluster of 3.7.
+    /// The (etcd, Mainstay) pairs to use in mixed clusters. The short form tests only 3.7. The long form adds 3.5, 3.6,
+    /// and etcd's upcoming 3.8 as a member of a 3.7 cluster.
     pub fn pairs(&self) -> &'static [(Program, Program)] {
         const PAIRS: [(Program, Program); 4] = [
             (Program::Etcd("3.7"), Program::Mainstay("3.7")),
@@ -91,7 +103,7 @@ impl Harness {
         self.ask_as(endpoint, &[], questions)
     }
 
-    /// Sends requests as [`Harness::ask`] does, with flags of the tool's `call`: for example a user or a certificate.
+    /// Like [`Harness::ask`], with extra flags for the tool's `call` command, such as a user or a certificate.
     pub fn ask_as(&self, endpoint: &str, flags: &[String], questions: &[Question]) -> Vec<Answer> {
         let mut child = Command::new(self.peers.join("tool"))
             .args(["call", "-endpoint", endpoint])
@@ -285,7 +297,7 @@ impl BackgroundTool {
 pub enum Program {
     /// etcd of a release line: "3.5", "3.6", "3.7", or "3.8" in the long form.
     Etcd(&'static str),
-    /// Mainstay with `--emulated-version`. Without a line, it serves as the release of its cluster.
+    /// Mainstay with this `--emulated-version`. With an empty string, it follows its cluster's version.
     Mainstay(&'static str),
 }
 
@@ -307,7 +319,7 @@ pub enum Stop {
     Kill,
 }
 
-/// A member with its directory and with the addresses that it keeps over restarts.
+/// A member's directory and ports, which stay the same across restarts.
 pub struct Member {
     /// The directory of the member. It holds the data directory, the server log and the journal of the load.
     pub dir: PathBuf,
@@ -330,7 +342,7 @@ impl Member {
         }
     }
 
-    /// The same member with another, empty directory. Only one of the two may run at a time.
+    /// A member with the same ports but a new, empty directory. Only one of the two can run at a time.
     pub fn twin(&self, name: &str) -> Member {
         Member {
             dir: Member::new(name).keep(),
@@ -383,7 +395,8 @@ impl Member {
         self.client
     }
 
-    /// The page `/metrics`. The server must respond, because a test may check that a metric is absent.
+    /// Fetches `/metrics`. Panics if the server doesn't respond, so that a check for an absent metric can't pass by
+    /// accident.
     pub fn metrics(&self) -> String {
         let page = page(self.client, "/metrics");
         assert!(page.contains("# TYPE "), "no metrics: {page:?}");
@@ -516,7 +529,8 @@ impl Drop for Member {
     }
 }
 
-/// Runs a scenario with etcd and then with Mainstay. Both must return the same facts.
+/// Runs a scenario against etcd and then against Mainstay, and asserts that it returns the same observations ("facts")
+/// for both.
 pub fn agree(name: &str, scenario: fn(&Harness, &Member, Program) -> Vec<serde_json::Value>) {
     let harness = Harness::find();
     let theirs = Member::new(&format!("{name}-go"));
@@ -533,7 +547,7 @@ pub fn agree(name: &str, scenario: fn(&Harness, &Member, Program) -> Vec<serde_j
     assert_eq!(expected.len(), found.len(), "{name}: the number of facts");
 }
 
-/// A fact in which all messages of JSON parsers are equal. Each program has its own.
+/// Replaces JSON parser errors with a fixed text, because each program words them differently.
 fn without_parser_messages(fact: &serde_json::Value) -> serde_json::Value {
     let mut fact = fact.clone();
     for part in fact.as_array_mut().into_iter().flatten() {
@@ -648,7 +662,7 @@ pub fn http(port: u16, request: &str) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
-/// The response to a `GET`, or nothing while the server does not respond.
+/// The response to a `GET` request, or an empty string if the server doesn't respond.
 pub fn page(port: u16, path: &str) -> String {
     http(port, &format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n")).unwrap_or_default()
 }
@@ -678,8 +692,8 @@ pub fn signal(child: &Child, name: &str) {
     );
 }
 
-/// A free port below the range that the kernel assigns to outgoing connections. One of these could otherwise take the
-/// port while the server restarts.
+/// Finds a free port below the kernel's ephemeral range. An outgoing connection could grab an ephemeral port while the
+/// server is restarting.
 pub fn free_port() -> u16 {
     static TAKEN: AtomicU32 = AtomicU32::new(0);
     // Test programs that run at the same time begin with different ports.
@@ -693,7 +707,7 @@ pub fn free_port() -> u16 {
     }
 }
 
-/// The interval at which another process is checked.
+/// Sleeps for one polling interval.
 fn pause() {
     std::thread::sleep(Duration::from_millis(10));
 }

@@ -37,7 +37,7 @@ fn a_member_under_attack_serves_other_clients() {
     let metrics = format!("http://127.0.0.1:{}", free_port());
     let peer = member.peer().replace("http", "https");
     let mut flags = vec![
-        // The health check and the first users come without TLS.
+        // A plain HTTP URL, for the health check and for creating the first users.
         format!("--listen-client-urls={client},{}", member.endpoint()),
         format!("--listen-metrics-urls={metrics}"),
         format!("--listen-peer-urls={peer}"),
@@ -49,7 +49,7 @@ fn a_member_under_attack_serves_other_clients() {
             keys.path("member.key")
         ),
     ];
-    // Clients need no certificate: an attacker would not get further than the handshake.
+    // Don't require client certificates, or the attacks would all end at the handshake.
     flags.extend(keys.server("", "", "member"));
     flags.extend(keys.server("peer-", "ca", "member"));
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
@@ -111,7 +111,7 @@ fn large_and_unread_responses_need_bounded_memory() {
             .expect("a number")
             >> 10
     };
-    // The tool compares each pair of the 16 lists, which have 800 MB together.
+    // The tool fetches 16 lists, 800 MB in total, and compares them with each other.
     harness.tool(&["lists", "-clients=16", "-endpoint", &endpoint]);
     assert!(highest_megabytes() < 400, "{}", highest_megabytes());
     assert_eq!(send("attack", "unread", "-seconds=0")["sent"], 1);
@@ -135,7 +135,7 @@ fn large_and_unread_responses_need_bounded_memory() {
     server.stop(Stop::Term);
 }
 
-/// With failpoints, any local process could end the server.
+/// A release must not contain failpoints, because they would let any local process crash the server.
 #[test]
 fn a_normal_build_has_no_failpoints() {
     let program = Harness::find().mainstay.display().to_string();

@@ -10,11 +10,11 @@ use serde_json::Value;
 
 pub(crate) const OURS: Program = Program::Mainstay("3.7");
 const SAVED: &str = "saved a verified backup";
-/// No second period begins during a test.
+/// An interval so long that only one scheduled backup happens during a test.
 pub(crate) const ONCE: &str = "--backup-interval=36500d";
 const TOKEN: &str = "secret-token";
 
-/// Programs whose environment has a target and credentials.
+/// A harness that passes a backup target and S3 credentials in the environment.
 pub(crate) fn with_target(url: &str) -> Harness {
     let env = [
         ("ETCD_BACKUP_TARGET", url),
@@ -28,8 +28,7 @@ pub(crate) fn with_target(url: &str) -> Harness {
     }
 }
 
-/// Runs `mainstay LINE` in the directory of a member, and checks its exit code. Returns its output, and its errors if it
-/// fails.
+/// Runs `mainstay LINE` in a member's directory and checks the exit code. Returns stdout, plus stderr if it failed.
 #[track_caller]
 pub(crate) fn tool(harness: &Harness, member: &Member, line: &str, code: i32) -> String {
     let mut command = Command::new(&harness.mainstay);
@@ -52,7 +51,7 @@ pub(crate) fn hash(harness: &Harness, member: &Member) -> Value {
     json(&member.ctl(harness, &["endpoint", "hashkv", "-w", "json"]))[0]["HashKV"]["hash"].clone()
 }
 
-/// Waits for a verified backup with the present data of a member.
+/// Waits for a verified backup that contains the member's current data.
 fn wait_for_current(harness: &Harness, member: &Member, bucket: &Bucket) {
     let hash = hash(harness, member);
     eventually("a backup has the newest data", || {
@@ -90,7 +89,7 @@ fn restore_with_etcd(line: &'static str) {
     let bucket = Bucket::start();
     let mut harness = with_target(&bucket.url());
     harness.env.push(("ETCD_BACKUP_INTERVAL", "1s".to_owned()));
-    // With two voters, each verified backup needs the hash of etcd.
+    // With only two voters, a backup can only be verified if the etcd member confirms its hash.
     let programs = [Program::Etcd(line), Program::Mainstay(line)];
     let cluster = Cluster::start(&harness, &format!("backup-{line}"), &programs, &[]);
     for key in ["a", "a", "b"] {
@@ -284,7 +283,7 @@ fn deleted_keys_come_back_from_encrypted_backups() {
     check(&format!("{get} --yes"), 0);
     assert_eq!(keys(), "app/a secret-a app/b newer z 2 ");
 
-    // The period has its backup, so a restart makes no other one.
+    // This interval already has a backup, so a restart must not take another.
     server.stop(Stop::Kill);
     let server = member.start(&harness, OURS, &[&encrypt, ONCE]);
     eventually("the member lists the target", || {
@@ -297,7 +296,7 @@ fn deleted_keys_come_back_from_encrypted_backups() {
         3
     );
 
-    // The log archive needs a backup that a new key can read.
+    // After a key change, the log archive needs a new base backup that the new key can decrypt.
     server.stop(Stop::Term);
     let encrypt = format!("--backup-encrypt-to={}", check("backup keygen new", 0).trim());
     let server = member.start(&harness, OURS, &[&encrypt, ONCE]);
@@ -345,7 +344,7 @@ fn a_malformed_credential_url_fails_the_backup_and_not_the_member() {
 fn the_preflight_tries_the_settings_and_the_target() {
     let (bucket, member) = (Bucket::start(), Member::new("backup-preflight"));
     let harness = with_target(&bucket.url());
-    // A WAL directory that cannot be used saves the time of the disk test.
+    // An unusable WAL directory makes `doctor` skip its slow disk test.
     let line = format!(
         "doctor --preflight -- --wal-dir=/proc/wal {}",
         crate::doctor::listeners(&member).join(" ")

@@ -201,7 +201,7 @@ fn all_pages_show_their_data_and_pass_the_audit() {
 #[ignore = "needs a browser: cargo xtask console"]
 fn a_member_without_a_quorum_accepts_a_password_and_names_the_missing_members() {
     visit(3, &[], |visit| {
-        // A member knows since when a peer is down only if it has seen that peer.
+        // A member can only report how long a peer has been down if it saw that peer up first.
         visit.open("cluster");
         visit.tab.see("tr", &["m1", "Up", "3.7."]);
         visit.tab.see("tr", &["m2", "Up", "3.7."]);
@@ -307,7 +307,7 @@ fn saving_a_key_that_has_changed_writes_nothing_and_shows_three_versions() {
         visit.tab.fill("textarea", "green");
         visit.put("/color", "blue");
         visit.audit();
-        // The page behind the dialog learns the new revision. The dialog must not use it.
+        // Wait until the page behind the dialog shows the new revision. The dialog must still detect the conflict.
         visit.tab.see("pre", &["blue"]);
         visit.tab.click("Review changes");
         visit.tab.see("ins", &["green"]);
@@ -472,7 +472,8 @@ fn watch_shows_each_event_once_after_a_lost_connection_and_a_pause() {
     });
 }
 
-/// Presses a key until the focus is on this text, and then Enter. The focus must be visible at each stop.
+/// Presses `key` until the element with this text has the focus, then presses Enter. The focus indicator must be
+/// visible after every step.
 fn choose(tab: &mut Browser, key: &str, text: &str) {
     for _ in 0..30 {
         tab.press(key);
@@ -520,7 +521,7 @@ fn the_keyboard_alone_finds_a_key_compares_revisions_and_returns() {
 #[ignore = "needs a browser: cargo xtask console"]
 fn a_copied_address_opens_the_same_view_in_another_browser_after_sign_in() {
     visit(1, &[], |visit| {
-        // The second name has escapes, so its address has base64.
+        // The second key contains characters that need escaping, so its URL uses base64.
         let keys = [
             ("/payroll//../a&b=#%+é", "/payroll//../a&b=#%+é"),
             ("/payroll/\u{202e}\x01", r"/payroll/\u{202e}\x01"),

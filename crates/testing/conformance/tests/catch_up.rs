@@ -44,7 +44,7 @@ fn join(harness: &Harness, writes: u32) {
     fill(harness, &mut cluster, &endpoints, writes);
     cluster.make_leader(0);
     let load = harness.start_tool(&["overwrite", "-endpoint", &endpoints, "-clients=64"]);
-    // The measurement starts when the raft log in memory has its full length and the load has its buffers.
+    // Let memory use level off before measuring: the in-memory raft log and the load's buffers need time to fill.
     wait_for_revisions(&cluster, 7_000);
 
     let member = Member::new("catch-up-learner");
@@ -75,8 +75,8 @@ fn join(harness: &Harness, writes: u32) {
         eventually("the learner is promoted", || {
             cluster.ask(0, PROMOTE, &format!("ID: {id}"))
         });
-        // A promotion needs a complete raft log only. The new voter may still be installing the snapshot and applying
-        // later entries.
+        // Promotion only requires the raft log to be up to date, so the new voter may still be installing the snapshot
+        // and applying later entries.
         eventually("the new voter is healthy", || member.healthy().then_some(()));
         drop(end);
         (
@@ -110,8 +110,8 @@ fn join(harness: &Harness, writes: u32) {
     );
 }
 
-/// Writes large requests, replaces them in the raft log by small ones, and restarts all members. The memory for the
-/// large requests must not count.
+/// Fills the store using large batches. Then pushes those batches out of the raft log with small writes and restarts
+/// all members, so that they don't distort the memory measurement.
 fn fill(harness: &Harness, cluster: &mut Cluster<'_>, endpoints: &str, writes: u32) {
     let began = Instant::now();
     let write = |args: &[&str]| harness.tool(&[&["overwrite", "-endpoint", endpoints], args].concat());

@@ -43,7 +43,7 @@ fn a_member_is_cut_off_when_its_peer_certificate_is_revoked() {
             params.serial_number = Some((at as u64 + 10).into())
         });
         let mut flags = keys.server("peer-", "ca", name);
-        // Only one member has the list, so it must end both the connections that it has opened and those it has accepted.
+        // Only one member has the revocation list, so it must close both its outgoing and its incoming connections.
         flags.extend((at == 0).then(|| format!("--peer-crl-file={}", keys.path("crl"))));
         cluster.spawn(at, &flags.iter().map(String::as_str).collect::<Vec<_>>());
     }
@@ -154,7 +154,7 @@ fn preflight_names_what_the_client_port_would_refuse() {
         ("ca", "good", "unusual", Some("as the certificate of a client")),
         ("short", "good", "", Some("less than 2,048 bits")),
     ] {
-        // A WAL directory that cannot be used saves the time of the disk test.
+        // An unusable WAL directory makes `doctor` skip its slow disk test.
         let end = ["--", "--wal-dir=/proc/wal"].map(String::from).into();
         let flags = [keys.client(ca, of_client), end, keys.server("", ca, own)].concat();
         let args = ["doctor", "--preflight"]

@@ -1,4 +1,4 @@
-//! The console's rules of access over HTTP, and `ctl console`.
+//! Tests the console's access control over HTTP, and the `ctl console` proxy.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -186,7 +186,7 @@ fn a_session_follows_the_changes_of_its_user() {
         Some(cluster.server(0).log()).filter(|log| log.matches("sign-in failed").count() == 7)
     });
     assert!(!log.contains("SECRET"));
-    // gRPC accepts no password with this flag.
+    // An empty `--auth-token` disables password logins over gRPC, so the console must refuse them too.
     cluster.flags.push("--auth-token=".to_owned());
     cluster.restart(0, Stop::Term);
     assert_eq!(attempt("root", "pw").0, 401);

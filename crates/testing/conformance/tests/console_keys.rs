@@ -135,7 +135,7 @@ fn all_lists(tab: &Console) -> String {
         .concat()
 }
 
-/// The responses of all calls about one key. The changes expect the wrong revision.
+/// The responses of every call that takes a key. Modifying calls pass a wrong expected revision, so nothing changes.
 fn all_about(tab: &Console, key: &str, revision: i64) -> Vec<(u16, Value)> {
     let request = json!({"key": key, "revision": revision, "from": revision, "expected": 1, "all": true});
     let mut edited = request.clone();
@@ -476,7 +476,7 @@ fn watch_misses_nothing_across_a_restart_and_reports_a_compaction() {
     gateway(&tab, "kv/compaction", json!({"revision": 4}));
     grant(&tab, 1);
     gateway(&tab, "kv/put", json!({"key": b64("/lock/1"), "lease": 1}));
-    // The rest needs no quorum.
+    // The remaining calls must work without a quorum.
     (1..3).for_each(|at| cluster.stop(at, Stop::Kill));
     let late = tab.ok("watch", json!({"key": "/a/2", "from": 2}));
     assert_eq!(

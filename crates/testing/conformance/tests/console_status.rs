@@ -1,4 +1,4 @@
-//! Overview, Cluster and the events of the console, with clusters in trouble.
+//! Tests the console's Overview and Cluster pages and its event list against unhealthy clusters.
 
 use std::path::Path;
 
@@ -168,7 +168,7 @@ fn the_steps_for_a_full_store_make_it_writable() {
         &cluster,
         &steps
             .filter_map(|step| Some(text(&step["command"]).split_once("mainstay ctl ")?.1))
-            // This runs the etcdctl of etcd, which has no `top`.
+            // These lines run with etcd's own etcdctl, which has no `top` command.
             .filter(|line| !line.starts_with("top "))
             .collect::<Vec<_>>(),
     );
@@ -193,7 +193,7 @@ fn the_slow_disk_of_another_member_is_blamed() {
         ..harness.clone()
     };
     let mut cluster = Cluster::new(&harness, "console-disk", &[OURS; 3], &[]);
-    // The real disk may be slow as well.
+    // Turn off fsync on the other members, so that a slow test machine can't get them blamed too.
     (0..2).for_each(|at| cluster.spawn(at, &["--unsafe-no-fsync"]));
     cluster.harness = &slow;
     cluster.spawn(2, &[]);

@@ -1,5 +1,5 @@
-//! Many connections with many watches each, like those of Kubernetes' API servers. Each watch must receive each of its
-//! events once and in order, and progress notifications that overtake no event.
+//! Many connections with many watches each, as Kubernetes API servers create. Each watch must receive its events
+//! exactly once and in order, and a progress notification must never overtake an event.
 
 use conformance::{Harness, Member, Program, Stop};
 use serde_json::Value;

@@ -1,5 +1,5 @@
-//! Limits on file descriptors. Idle clients may open as many connections as they like: the member keeps descriptors for
-//! its own files, and further connections have to wait.
+//! Tests file descriptor limits. However many connections clients open, the member must keep enough descriptors for its
+//! own files and make the extra connections wait.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -12,7 +12,7 @@ use conformance::{Harness, Member, Program, Stop, eventually};
 /// This limit leaves descriptors for 150 clients.
 const LIMIT: u32 = 300;
 const CLIENTS: usize = 400;
-/// A response that takes longer will never arrive.
+/// A response that takes longer than this is considered lost.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const REQUEST: &str = "GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n";
@@ -24,8 +24,8 @@ fn with_descriptor_limit(mut harness: Harness, member: &Member, limit: u32) -> H
         "#!/bin/sh\nulimit -n {limit}\nexec '{}' \"$@\"\n",
         harness.mainstay.display()
     );
-    // Another process writes the script. If this process wrote it, a test that starts a program at the same moment
-    // would pass the open file on, and the system does not execute a file that is open for writing.
+    // Write the script from a child process. If this process had it open, a concurrent test that forks would inherit
+    // the descriptor, and running the script would fail with ETXTBSY.
     let mut writer = Command::new("/bin/sh");
     writer
         .args(["-c", "cat > \"$0\" && chmod 755 \"$0\""])
@@ -77,7 +77,7 @@ fn idle_clients_leave_descriptors_for_the_files_of_the_member() {
     let mut served = clients.remove(0);
     assert!(read_response(&mut served).contains("\"health\":\"true\""));
 
-    // 120 requests of 0.75 MB fill more than one WAL segment. One segment is created in advance.
+    // Force the member to open new files: 120 requests of 0.75 MB overflow the current WAL segment.
     let value = "A".repeat(4 << 18);
     let body = format!("{{\"key\":\"YQ==\",\"value\":\"{value}\"}}");
     for number in 0..120 {

@@ -1,5 +1,5 @@
-//! Sends the same calls to etcd and to Mainstay, for each release line and in the same state. Codes, messages and
-//! responses must be equal, even for odd calls.
+//! Differential tests: for each release line, etcd and Mainstay get the same calls in the same state. Their status
+//! codes, messages and responses must match, even for unusual or invalid calls.
 
 use conformance::{Answer, Harness, Member, Program, Question, Stop, without};
 use serde_json::{Value, json};
@@ -20,8 +20,8 @@ const RANDOM_FIELDS: &[&str] = &[
     "memberID",
 ];
 
-/// Makes responses comparable. Go's protobuf uses one or two spaces, plain or non-breaking, so that no program relies
-/// on its texts. Errors of the JSON parsers are compared by code only.
+/// Makes responses comparable. Whitespace is normalised because Go's protobuf library varies it on purpose, and JSON
+/// parser errors are reduced to their status code.
 fn normalize(value: &mut Value) {
     match value {
         Value::String(text) => *text = text.split_whitespace().collect::<Vec<_>>().join(" "),
@@ -40,7 +40,7 @@ fn normalize(value: &mut Value) {
     }
 }
 
-/// Requests that make real etcd 3.5 exit, and JSON that only its older parser refuses or accepts.
+/// Skipped for 3.5: requests that crash the real etcd 3.5, and JSON that its older parser treats differently.
 const NOT_FOR_3_5: &[&str] = &[
     "sort_order: 7",
     "sort_order: 8",
@@ -55,8 +55,9 @@ const NOT_FOR_3_5: &[&str] = &[
     ": 1e0",
 ];
 
-/// A transaction that is refused because its range is compacted. Before 3.7, all members of Mainstay store its put, but the
-/// members of etcd differ from each other (etcd issue 18667, docs/reference/differences.md).
+/// A transaction that fails because it reads a compacted revision. It is skipped before 3.7, where etcd's members
+/// disagree on whether its put is stored and Mainstay's members all store it (etcd issue 18667,
+/// docs/reference/differences.md).
 const NOT_BELOW_3_7: &str =
     "success: { request_put: { key: 'a' } } success: { request_range: { key: 'a' revision: 4 } }";
 
@@ -430,8 +431,8 @@ fn kv_calls_return_the_same_as_in_etcd() {
         format!("{} {}", many(128), many(1).replace("success", "failure")),
         format!("success: {{ request_txn: {{ {} }} }}", many(129)),
         format!("success: {{ request_txn: {{ {} }} }}", compares(129)),
-        // These have too many operations, and the operations lack a key. Both programs must report the same one of the
-        // two errors.
+        // These requests have two faults: too many operations, and operations without a key. Both programs must pick
+        // the same error.
         "success: { request_put: {} } ".repeat(129),
         "compare: {} ".repeat(129),
     ] {
@@ -814,8 +815,8 @@ fn odd_gateway_bodies_return_the_same_as_in_etcd() {
                 .map(move |(route, _)| Question::new(&format!("POST /v3/{route}"), body))
         })
         .collect();
-    // If one program accepts a body and the other refuses it, revisions and counts differ in all later responses. One
-    // report is enough.
+    // If only one program accepts a body, revisions and counts differ in all later responses. Ignore those fields, so
+    // that the difference is reported only once.
     let ignored = [
         RANDOM_FIELDS,
         &[

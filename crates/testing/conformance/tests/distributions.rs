@@ -1,5 +1,6 @@
-//! Our own equivalents of how well-known installers start etcd. With each of them, the members must serve clients,
-//! `doctor` must give the right verdict, and `recover` must bring the keys back from a backup after all disks are lost.
+//! Starts members with settings modelled on well-known etcd installers, such as kubeadm and Talos. In each setup, the
+//! members must serve clients, `doctor` must give the right verdict, and `recover` must restore the keys from a backup
+//! after all disks are lost.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -17,9 +18,11 @@ use serde_json::Value;
 use crate::doctor::{OF_TEST_MACHINE, forward};
 use crate::doctor_commands::Machine;
 
-// In these settings, a word that begins with `--` is a flag, and one that begins with `ETCD_` is a variable. Settings
-// that begin with `#` are a configuration file. `Deployment::new` replaces the words in braces. Nothing listens at
-// `{inside}`, which stands for an address that exists only in a container network, and `{service}` leads to all members.
+// In these templates, words starting with `--` are flags and words starting with `ETCD_` are environment variables. A
+// template starting with `#` is a configuration file.
+//
+// `Deployment::new` fills in the placeholders in braces. `{service}` is a load balancer in front of all members.
+// `{inside}` stands for an address in a container network, so nothing listens there.
 
 const KUBEADM: &str = "--name={name} --data-dir={data} --initial-cluster={cluster}
     --listen-client-urls=https://{client},https://{spare} --advertise-client-urls=https://{client}
@@ -195,7 +198,7 @@ impl Drop for Process {
 }
 
 impl Deployment {
-    /// With `is_ours`, the members also make backups, and have one fault for `doctor` to find.
+    /// If `is_ours` is set, the members also take backups, and each has one deliberate problem for `doctor` to find.
     fn new((template, count, pki, reach): Distribution, is_ours: bool) -> Deployment {
         let harness = Harness::find();
         let members: Vec<Member> = (0..count).map(|_| Member::new("distribution")).collect();
@@ -323,8 +326,8 @@ impl Deployment {
         output
     }
 
-    /// `doctor` must find the fault that we have planted in each of `count` members, which shows that it has checked them,
-    /// and no other error or gap.
+    /// Expects `doctor` to report the deliberate problem on each of `count` members, which proves that it checked them.
+    /// It must report no other error and no incomplete check.
     fn expect_verdict(&self, command: &str, count: usize) {
         eventually(command, || {
             let line =

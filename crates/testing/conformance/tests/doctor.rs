@@ -1,4 +1,5 @@
-//! `mainstay doctor` and `GET /doctor` with real members, files and sockets. The crate `doctor` tests the limits of each check.
+//! Tests `mainstay doctor` and `GET /doctor` with real members, files and sockets. The thresholds of the individual
+//! checks are tested in the `doctor` crate.
 
 use std::fs::{self, Permissions};
 use std::io::{Read, Write};
@@ -53,7 +54,7 @@ fn get(port: u16, path: &str) -> Option<String> {
     Some(response.split_once("\r\n\r\n")?.1.to_owned())
 }
 
-/// Waits until `/doctor` has findings of exactly these checks.
+/// Waits until `/doctor` reports findings from exactly the `expected` checks.
 fn page_with(port: u16, expected: &str) -> Value {
     let mut last = String::new();
     eventually(expected, || {
@@ -247,7 +248,7 @@ fn bundles_have_no_secrets() {
     let read = |path: &str| fs::read_to_string(path).expect("a file");
     assert_eq!(read(&online).matches("etcd_mvcc_put_total 1").count(), 2);
     let private_key = read(&keys.path("peer.key"));
-    // The word as text, in base64, in hexadecimal and as a list of bytes. Then the start of a password hash.
+    // "SECRET" as text, base64, hex and a list of bytes, followed by the prefix of a bcrypt hash.
     let secrets = ["SECRET", "U0VDUkVU", "534543524554", "83,69,67", "$2a$"];
     for text in [read(&online), read(&preflight)] {
         let text: String = text.split_whitespace().collect();
@@ -273,7 +274,7 @@ fn the_preflight_reaches_peers_only_with_their_authority() {
         let mut flags = keys.server("peer-", "ca", pair);
         flags.extend(listeners(&member));
         flags.push(format!("{},default={}", cluster.initial(&[0, 1]), member.peer()));
-        // A WAL directory that cannot be used saves the time of the disk test.
+        // An unusable WAL directory makes `doctor` skip its slow disk test.
         let mut args = vec![
             "--preflight",
             "--ignore=data-dir,file-rights",
@@ -313,7 +314,7 @@ fn a_machine_is_examined_before_the_start_and_after_the_stop() {
     );
     assert_eq!(fs::read_dir(&member.dir).expect("a directory").count(), 0);
     assert_eq!(preflight(&["--no-such-flag"]), "1: ");
-    // A name with an empty label fails without a DNS server.
+    // A host name with an empty label fails to resolve without any DNS query.
     let others = format!("--initial-cluster=b={},c=http://a..b:1", peer_with_wrong_clock());
     assert_eq!(
         preflight(&[
@@ -537,7 +538,7 @@ fn the_preflight_finds_the_v2_api_while_etcd_runs() {
     assert_eq!(preflight(&[]), "7: data-dir files");
     server.stop(Stop::Term);
 
-    // The write is now behind the newest snapshot, and the key is in its file.
+    // Take a snapshot, which moves the v2 key from the WAL into the snapshot file.
     let server = member.start(&harness, Program::Etcd("3.5"), &["--snapshot-count=1"]);
     eventually("a snapshot", || {
         server.log().contains("saved snapshot").then_some(())
@@ -560,7 +561,7 @@ fn the_preflight_tries_each_permission_that_backups_need() {
     let initial = format!("--initial-cluster=default={}", member.peer());
     let complaints = |fault| {
         bucket.fail(fault);
-        // A WAL directory that cannot be used saves the time of the disk test.
+        // An unusable WAL directory makes `doctor` skip its slow disk test.
         let args = [
             "--preflight",
             "--ignore=data-dir",

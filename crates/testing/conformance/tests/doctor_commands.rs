@@ -1,5 +1,5 @@
-//! Takes every command from the findings of `doctor` and of the console, and pastes it into a shell on a machine with an
-//! installed member. The clusters demand client certificates and a login, and the shell knows only the password.
+//! Checks that the commands suggested by `doctor` and the console work when pasted into a shell on a member's machine.
+//! The clusters require client certificates and a login, and the shell is given only the password.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -47,7 +47,8 @@ impl Machine {
         let top: PathBuf = dir.components().take(2).collect();
         symlink(&top, root.join(top.file_name().expect("a name"))).expect("a link");
         symlink(&harness.mainstay, root.join("tools/mainstay")).expect("a link");
-        // A member reports whatever runs the tests as its supervisor, and that must be left alone.
+        // Stub out the supervisors. A member reports whatever is running the tests as its supervisor, and the pasted
+        // commands must not touch that.
         for supervisor in ["systemctl", "journalctl", "docker", "podman", "kubectl", "crictl"] {
             symlink("/bin/true", root.join("tools").join(supervisor)).expect("a link");
         }
@@ -102,7 +103,7 @@ impl Machine {
         })
     }
 
-    /// Runs each distinct command, in order. All must succeed, and `expected` must be among their words.
+    /// Runs each distinct command in order. All must succeed, and each text in `expected` must occur in one of them.
     #[track_caller]
     fn paste<'a>(&self, commands: impl Iterator<Item = &'a str>, expected: &[&str]) {
         let mut done = BTreeSet::new();
@@ -141,7 +142,7 @@ fn commands_in_console(cluster: &Cluster<'_>, check: &str) -> Vec<String> {
     let mut commands: Vec<String> = steps
         .map(|step| step["command"].as_str().expect("a text").to_owned())
         .collect();
-    // The pages put this in front of their own examples.
+    // Also test the command prefix that the console uses for its examples.
     let session = console.ok("session", json!({}));
     commands.push(format!(
         "{} get --consistency=s greeting",
@@ -150,7 +151,7 @@ fn commands_in_console(cluster: &Cluster<'_>, check: &str) -> Vec<String> {
     commands
 }
 
-/// Starts three members with TLS and authentication. Also returns the start of a command that reaches the first one.
+/// Starts three members with TLS and authentication. Also returns a command prefix for talking to the first member.
 fn start<'a>(harness: &'a Harness, flags: &[&str]) -> (Cluster<'a>, Machine, String) {
     let ignored = format!("--doctor-ignore={OF_TEST_MACHINE}");
     let mut cluster = Cluster::new(
@@ -220,7 +221,7 @@ fn the_commands_of_doctor_and_of_the_console_repair_a_full_store() {
 fn the_commands_work_while_members_are_down() {
     let harness = Harness::find();
     let (mut cluster, machine, ctl) = start(&harness, &["--strict-reconfig-check=false"]);
-    // The member that hangs keeps its data file locked, so its peers have to name their client URLs.
+    // A hung member keeps its data file locked, so `doctor` has to learn the client URLs from its peers.
     cluster.server(0).signal("STOP");
     machine.report_with(&["m0 does not respond", "Not checked at all: m0."]);
     cluster.server(0).signal("CONT");
@@ -247,7 +248,7 @@ fn the_commands_work_while_members_are_down() {
     let report = machine.report_with(&["First start the stopped members"]);
     machine.paste(commands_in(&report), &["recover --plan"]);
     let mut commands = commands_in_console(&cluster, "no-leader");
-    // The example reads a key, and its login needs a leader.
+    // Skip the example that reads a key, because logging in requires a leader.
     commands.retain(|command| !command.ends_with(" greeting"));
     machine.paste(commands.iter().map(String::as_str), &["recover --plan"]);
 }
@@ -312,7 +313,7 @@ fn a_removed_member_is_reported_on_its_machine_until_it_can_join() {
         errors.contains("Skipping an endpoint").then_some(())
     });
 
-    // `recover --join` leaves this marker, with which a member starts only if it is told to join.
+    // Create the marker that `recover --join` leaves behind. It stops the member from starting unless told to join.
     let wal = cluster.members[0].data().join("member/wal");
     fs::remove_dir_all(cluster.members[0].data()).expect("removed");
     fs::create_dir_all(wal.join("fffffffffffffffe-0000000000000000.wal")).expect("created");

@@ -1,5 +1,5 @@
-//! A member that emulates a release line must answer and store the same as etcd of that line, and must refuse the same
-//! data directories.
+//! Checks that a member emulating a release line gives the same responses and stores the same data as that etcd
+//! release, and refuses the same data directories.
 
 use conformance::cluster::Cluster;
 use conformance::{
@@ -239,7 +239,7 @@ fn a_cluster_keeps_its_release_when_mainstay_takes_over() {
     }
 }
 
-/// etcd 3.5 reads the cluster version only from the snapshot file.
+/// The restore must write the cluster version to the snapshot file, because etcd 3.5 reads it from nowhere else.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_restored_snapshot_of_3_5_keeps_its_cluster_version() {
@@ -258,7 +258,7 @@ fn a_restored_snapshot_of_3_5_keeps_its_cluster_version() {
     assert_eq!(version(), "3.5.0");
 }
 
-/// etcd's restore writes no version into the snapshot file.
+/// etcd's own restore leaves the cluster version out of the snapshot file, so the leader has to supply it.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_leader_tells_restored_members_of_3_5_the_cluster_version() {
@@ -280,7 +280,7 @@ fn a_leader_tells_restored_members_of_3_5_the_cluster_version() {
     });
 }
 
-/// Without a leader, the new member receives no entry, and so no cluster version.
+/// The cluster has no leader, so the new member cannot learn the cluster version from the raft log.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_member_that_restarts_directly_after_its_join_keeps_the_release_line() {
@@ -325,7 +325,7 @@ fn an_upgrade_that_only_the_wal_contains_is_followed() {
     let server = member.start(&harness, Program::Mainstay("3.7"), &[]);
     version("etcdcluster", "3.7");
     server.stop(Stop::Kill);
-    // As after a power failure: the data file has not been written since.
+    // Put back the older data file, as if a power failure had lost the writes since then.
     std::fs::copy(&older, member.db()).expect("the older data file");
     let server = member.start(&harness, DEFAULT, &[]);
     version("etcdserver", "3.7");

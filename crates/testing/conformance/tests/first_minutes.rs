@@ -170,7 +170,7 @@ fn version_and_health_are_served_over_http() {
         let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
         conformance::http(member.client_port(), &request).expect("an answer")
     };
-    // The storage version follows the cluster version at the next check of the member, as in etcd.
+    // As in etcd, the storage version only catches up with the cluster version at the member's next periodic check.
     conformance::eventually("the storage version follows", || {
         let version = get("/version");
         let wanted = r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#;

@@ -1,5 +1,5 @@
-//! `etcd grpc-proxy`: clients get the same responses from the proxy as from its member, and the watches of many clients
-//! cost the member one.
+//! Tests `etcd grpc-proxy`. Clients must get the same responses from the proxy as from the member behind it, and
+//! identical watches must be coalesced into a single watch on the member.
 
 use std::process::{Child, Command, Stdio};
 
@@ -191,7 +191,7 @@ fn proxies_with_a_leasing_prefix_never_show_an_old_value() {
         harness.ask_one(&writer.endpoint(), "etcdserverpb.KV/Put", &put);
         let direct = r#"key: "tenant/k""#;
         let expected = harness.ask_one(&member.endpoint(), "etcdserverpb.KV/Range", direct);
-        // Each proxy reads twice: it acquires the key, and then responds from memory.
+        // Read twice through each proxy. The first read acquires the key, and the second is served from memory.
         for proxy in proxies.iter().chain(&proxies) {
             let found = harness.ask_one(&proxy.endpoint(), "etcdserverpb.KV/Range", read);
             assert_eq!(found["kvs"][0]["value"], expected["kvs"][0]["value"], "{number}");

@@ -16,7 +16,7 @@ fn a_member_passes_all_of_h2spec_with_and_without_tls() {
         "--listen-client-urls={},https://127.0.0.1:{secure_port}",
         member.endpoint()
     ));
-    // One case opens a stream more than the limit, which would take long with the default.
+    // One test case exceeds the stream limit, which would take a long time with the default limit.
     flags.push("--max-concurrent-streams=200".to_owned());
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let server = member.start(&harness, Program::Mainstay("3.7"), &flags);

@@ -1,5 +1,5 @@
-//! Members that join a running cluster, that must not join, or that were removed: Mainstay in clusters of etcd, and the
-//! reverse.
+//! Tests members that join a running cluster, must be refused, or were removed. The cases cover Mainstay members in
+//! etcd clusters and the reverse.
 
 use std::fs;
 
@@ -77,7 +77,8 @@ fn a_member_of_the_lower_release_joins_after_a_downgrade() {
             (version["etcdcluster"] == "3.6.0").then_some(())
         });
     }
-    // No member can join during a downgrade. One member of 3.6 keeps the cluster version after its end.
+    // Members cannot join during a downgrade, so cancel it. Switch one member to 3.6 first, to keep the cluster version
+    // from rising again.
     cluster.programs[1] = Program::Mainstay("3.6");
     cluster.restart(1, Stop::Term);
     cluster.ctl_until_success(0, &["downgrade", "cancel"]);
@@ -162,8 +163,8 @@ fn a_member_that_cannot_join_exits_with_etcds_error() {
     }
 }
 
-/// The words of an error, sorted, because Go lists members in any order. Quoted URLs are left out: they belong to the
-/// member that Go compared last.
+/// The words of an error, sorted because etcd lists members in random order. Quoted URLs are dropped, because they
+/// depend on which member etcd happened to compare last.
 fn sorted_words(error: &Value) -> Vec<String> {
     let text = error.as_str().unwrap_or_default();
     let mut words: Vec<String> = text
@@ -192,7 +193,7 @@ fn a_removed_member_exits_and_says_why() {
         let log = cluster.server(2).log();
         let words = "the member has been permanently removed from the cluster";
         assert!(log.contains(words), "{others:?}, {gone:?}: {status}\n{log}");
-        // etcd exits with 0 or 1, depending on which of its threads is first.
+        // etcd's exit code is 0 or 1, depending on a race between its threads.
         assert!(
             gone == ETCD || status.code() == Some(0),
             "{others:?}, {gone:?}: {status}"
@@ -265,7 +266,7 @@ fn a_member_whose_data_differs_does_not_start() {
             .collect();
         assert!(!places.is_empty());
         for at in places {
-            // Keys and values change alike, so that only the hash is wrong.
+            // Change every copy in the same way, so that the file stays valid and only its hash differs.
             bytes[at + 1] ^= 1;
         }
         fs::write(&db, bytes).expect("written");

@@ -1,4 +1,4 @@
-//! SIGKILL under load, again and again. Acknowledged writes must survive.
+//! Repeatedly kills a member with SIGKILL under load, and checks that acknowledged writes survive.
 
 use conformance::{Harness, Member, Program, Stop};
 

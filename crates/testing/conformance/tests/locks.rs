@@ -20,7 +20,7 @@ fn request(path: &str, body: &Value) -> String {
 
 fn ask(port: u16, request: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    // No client waits longer for a lock in these tests.
+    // No lock in these tests takes this long to acquire.
     stream.set_read_timeout(Some(Duration::from_secs(60)))?;
     stream.write_all(request.as_bytes())?;
     let mut answer = String::new();
@@ -31,7 +31,7 @@ fn ask(port: u16, request: &str) -> std::io::Result<String> {
 /// The HTTP status and the response, without the fields that differ between two runs of one program.
 fn post(port: u16, path: &str, body: &Value) -> Value {
     let answer = ask(port, &request(path, body)).expect("the server answers");
-    // Go's protobuf uses plain or non-breaking spaces, so that no program relies on its texts.
+    // Go's protobuf library deliberately mixes plain and non-breaking spaces in its messages.
     let answer = answer.replace('\u{a0}', " ");
     let (head, body) = answer.split_once("\r\n\r\n").expect("an answer has a head");
     let status = head.split(' ').nth(1).unwrap_or_default().to_string();
@@ -189,7 +189,7 @@ fn elections_behave_as_in_etcd() {
     agree("elections", elections);
 }
 
-/// The deletion for a cancelled call can arrive after the client has repeated that call through another member.
+/// A cancelled call deletes its key, but that deletion can arrive after the client has retried through another member.
 #[test]
 fn a_cancelled_call_does_not_delete_the_key_of_a_repeated_one() {
     let harness = Harness::find();
@@ -216,7 +216,7 @@ fn a_cancelled_call_does_not_delete_the_key_of_a_repeated_one() {
         let repeated = wait_for(port, path, body(2));
         eventually("the key is written again", || (version() == "2").then_some(()));
         drop(first);
-        // This key is deleted after the deletion for the first call was proposed.
+        // Cancel another call as a barrier. Once its key is gone, the first call's deletion has been proposed too.
         let last = leaver(3);
         wait_for_queue(port, name, 3);
         drop(last);
@@ -231,8 +231,8 @@ fn a_cancelled_call_does_not_delete_the_key_of_a_repeated_one() {
     server.stop(Stop::Term);
 }
 
-/// The call that has written the key last may be cancelled at any time. Its deletion depends on the revision of its own
-/// write, so the winner must not leave the key at that revision.
+/// Two calls with the same lease share a key. If the later call is cancelled, it deletes the key provided that the mod
+/// revision is still that of its own write. The winner must therefore rewrite the key to keep it safe.
 #[test]
 fn a_winner_disarms_the_deletion_of_a_later_call_with_its_lease() {
     let harness = Harness::find();
@@ -246,7 +246,7 @@ fn a_winner_disarms_the_deletion_of_a_later_call_with_its_lease() {
         post(port, path, &body(1));
         let winner = wait_for(port, path, body(2));
         wait_for_queue(port, name, 2);
-        // These two requests are those of the late call.
+        // Play the part of the later call by hand: first its write, and then its conditional deletion.
         post(port, "kv/put", &json!({ "key": key, "lease": 2 }));
         let written = post(port, "kv/range", &json!({ "key": key }))[2]["kvs"][0]["mod_revision"].clone();
         post(port, "lease/revoke", &json!({ "ID": 1 }));
@@ -330,7 +330,7 @@ fn etcdctl_and_the_lock_service_share_one_queue() {
     server.stop(Stop::Term);
 }
 
-/// A signed token is invalid after any change of users, so the tool has to log in again before it releases the lock.
+/// Any change to users invalidates signed tokens, so etcdctl has to log in again before it can release the lock.
 #[test]
 fn a_lock_is_released_after_a_change_of_users() {
     let harness = Harness::find();
@@ -378,7 +378,7 @@ fn the_command_under_a_lock_is_stopped_when_the_lease_ends() {
     let server = member.start(&harness, Program::Mainstay("3.7"), &[]);
     let endpoints = format!("--endpoints={}", member.endpoint());
     let program = harness.mainstay.to_string_lossy();
-    // The work happens in a child of the command, as in any shell script.
+    // Do the work in a subshell, to check that the command's child processes are killed too.
     let revoke = format!("{program} ctl {endpoints} lease revoke ${{ETCD_LOCK_KEY#t/}}");
     let script = format!("({revoke} && sleep 25 && echo still working); true");
     let (done, text) = run(

@@ -19,7 +19,7 @@ fn long_form() -> Option<Duration> {
     Some(Duration::from_secs(minutes * 60))
 }
 
-/// The numbers of at least this many rounds, and more in the long form.
+/// Yields `count` round numbers, and in the long form continues until its time is up.
 fn rounds(count: usize) -> impl Iterator<Item = usize> {
     let end = Instant::now() + long_form().unwrap_or_default();
     (0..).take_while(move |round| *round < count || Instant::now() < end)
@@ -35,7 +35,7 @@ fn check(cluster: &Cluster<'_>, line: &str, code: i32) -> String {
     tool(cluster.harness, &cluster.members[0], line, code)
 }
 
-/// Waits until the first member has found all acknowledged writes in the target. Returns the revision.
+/// Waits until the first member sees that all acknowledged writes are in the backup target. Returns the revision.
 fn wait_for_archive(cluster: &Cluster<'_>) -> u64 {
     cluster.ctl_until_success(0, &["get", "a"]);
     let status = &json(&cluster.ctl(0, &["endpoint", "status", "-w", "json"]))[0]["Status"];
@@ -186,7 +186,8 @@ fn the_archive_has_no_gap_while_its_uploader_is_killed_under_load() {
             );
         }
     }
-    // The default interval is as long as the limit of the next wait.
+    // The long form uses the default archive interval, which is as long as the timeout below. Sleep first so that the
+    // wait doesn't time out.
     thread::sleep(long_form().map_or(Duration::ZERO, |_| Duration::from_secs(30)));
     let revision = wait_for_archive(&cluster);
     let at = format!("--rev={revision}");
@@ -254,7 +255,7 @@ fn keys_that_no_backup_has_come_back_from_an_encrypted_archive() {
     get(&format!("--before={} --put --yes", found[0]["revision"]));
     assert_eq!(check(&cluster, "ctl get a --from-key", 0), "app/a\n1\napp/b\n2\n");
 
-    // A member that has lost the setting saves neither a backup nor a log file.
+    // Without its encryption setting, the member must refuse to upload both backups and log files.
     cluster.flags = vec![EACH_SECOND[1].to_owned(), "--backup-interval=1s".to_owned()];
     cluster.restart(0, Stop::Term);
     for is_of_archive in [false, true] {
@@ -359,7 +360,7 @@ fn a_backup_follows_a_gap() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
     let mut cluster = write_during_outage(&harness, &bucket, 2, "128MB");
-    // The held segment cannot close the gap, and the backup may need its space.
+    // The member must release the held WAL segment, because it can't close the gap and the backup may need the space.
     eventually("the backup has begun", || {
         let log = cluster.server(0).log();
         let (_, rest) = log.split_once("the log archive needs a new backup")?;
@@ -390,7 +391,7 @@ fn a_stalled_target_delays_no_write_and_loses_no_second() {
     bucket.fail(Some(("PUT", ".log", Fault::Stall)));
     cluster.put(0, "a");
     eventually("the upload stalls", || bucket.is_stalled().then_some(()));
-    // The first second may end before the member has sampled the write.
+    // Wait two seconds, because the first may end before the member has noticed the write.
     let write = |round: usize| {
         (
             cluster.ctl(0, &["put", "a", &round.to_string()]),
@@ -420,7 +421,7 @@ fn a_cluster_that_goes_back_to_old_files_begins_another_chain() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
     let mut cluster = Cluster::start(&harness, "archive-fork", &[OURS], &EACH_SECOND);
-    // `--at=latest` refuses a history that has lost half of its revisions.
+    // Add some shared revisions, because `--at=latest` refuses a history that has lost half of its revisions.
     for _ in 0..4 {
         cluster.ctl(0, &["put", "a", "zero"]);
     }
@@ -428,9 +429,10 @@ fn a_cluster_that_goes_back_to_old_files_begins_another_chain() {
     let (data, old) = (cluster.members[0].data(), cluster.members[0].dir.join("old"));
     cluster.stop(0, Stop::Term);
     conformance::copy(&data, &old);
-    // A second selects one history, so the first backup must not share it with later writes.
+    // Restore points have one-second resolution, so keep the later writes out of the first backup's second.
     next_second();
-    // The second history has the indexes, terms and revisions of the first one. The third one is shorter.
+    // Fork the history three times. The second fork reuses the first fork's indexes, terms and revisions, and the third
+    // is shorter.
     let times = [("one", 2), ("two", 2), ("three", 1)].map(|(value, puts)| {
         fs::remove_dir_all(&data).expect("the data");
         conformance::copy(&old, &data);
@@ -480,7 +482,7 @@ fn one_member_archives_a_cluster_of_etcd_and_etcd_restores_the_result() {
     cluster.snapshots = Some(FREQUENT_SNAPSHOTS);
     cluster.start_all();
     wait_for_archive(&cluster);
-    // The member receives a snapshot in place of these entries.
+    // The member misses these entries and catches up by snapshot, so it can't archive them.
     cluster.stop(0, Stop::Term);
     (0..30).for_each(|_| cluster.put(1, "c"));
     cluster.spawn(0, &[]);
@@ -524,7 +526,7 @@ fn a_member_that_stops_uploads_its_last_changes_or_warns() {
         server.wait();
         server.log().contains("may lack the last changes")
     };
-    // An overloaded machine may need longer for an upload than the member waits.
+    // Allow a few attempts, because on an overloaded machine the final upload can outlast the shutdown timeout.
     assert!((0..5).any(|_| !stop_warns("1", None)));
     assert_eq!(tool(&harness, &member, "backup get a", 0), "a\n1\n");
     assert!(stop_warns("2", Some(("PUT", ".log", Fault::Stall))));

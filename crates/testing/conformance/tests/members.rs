@@ -69,8 +69,8 @@ fn learners(harness: &Harness, member: &Member, first: Program, then: Program) -
     );
     assert_eq!(added["member"]["peerURLs"], json!(["http://127.0.0.1:9"]));
     let learner = id_of(&added["member"]);
-    // A URL that is in use, and more learners than permitted. The first request needs a second URL: with the same URL
-    // in the same second, the new member would have the ID of the learner, which is another error.
+    // Try a URL that is in use, and then one learner too many. Member IDs derive from the URLs and the current second,
+    // so the first request adds a second URL to avoid failing with a duplicate ID instead.
     ask(
         harness,
         member,
@@ -120,9 +120,9 @@ fn learners(harness: &Harness, member: &Member, first: Program, then: Program) -
     let server = member.start(harness, first, &[]);
     ask(harness, member, &mut seen, LIST, "linearizable: true");
     ask(harness, member, &mut seen, "etcdserverpb.KV/Range", "key: 'k'");
-    // Changes that the apply stage refuses come after the last restart, because etcd accepts them when it replays its
-    // WAL. The URLs are new because an ID depends on the URL and the second: the URL of the first learner could give
-    // the same ID again.
+    // Changes that are refused at apply time must come after the last restart, because etcd accepts them when it
+    // replays its WAL. They use new URLs, since reusing the first learner's URL within the same second would produce
+    // the same member ID.
     ask(
         harness,
         member,

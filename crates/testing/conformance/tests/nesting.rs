@@ -1,5 +1,5 @@
-//! Entries that members of etcd take from clients and put into the raft log, although most protobuf decoders refuse
-//! them: deeply nested transactions, and fields of wrong wire types. Every member must apply them, also after a
+//! etcd accepts some requests that most protobuf decoders refuse, namely deeply nested transactions and fields with the
+//! wrong wire type. Once they are in the raft log of a mixed cluster, Mainstay must apply them too, including after a
 //! restart.
 
 use conformance::cluster::Cluster;
@@ -33,7 +33,7 @@ fn check(harness: &Harness, line: &'static str) {
             let found = cluster.ask(1, RANGE, &format!("key: '{key}'")).expect("a range");
             assert_eq!(found["count"], "1", "{line} {key}");
         }
-        // More levels than a transaction may have operations.
+        // Nest deeper than the limit on operations per transaction allows.
         let question = Question::new(TXN, &nested(129, "no"));
         let refused = harness.ask(&cluster.members[0].endpoint(), &[question]).remove(0);
         assert_eq!(refused.message, "etcdserver: too many operations in txn request");

@@ -58,7 +58,7 @@ fn without_ids(series: &str) -> String {
     out
 }
 
-/// A text in which the value of a label is empty.
+/// Returns `text` with the value of `label` removed.
 fn blank(text: &str, label: &str) -> String {
     let start = format!("{label}=\"");
     let Some(at) = text.find(&start) else {
@@ -213,7 +213,7 @@ fn count_requests(harness: &Harness, member: &Member, program: Program) -> BTree
         let page = Page::of(member.client_port());
         (page.value("etcd_debugging_server_lease_expired_total") >= 1.0).then_some(())
     });
-    // The series of a page are read one after the other, and some are counted after the entry is applied.
+    // Some metrics are updated just after an entry is applied, so send one more request to let them settle.
     member.ctl(harness, &["del", "nothing"]);
     let page = Page::of(member.client_port());
     check_sizes(harness, member, &page);
@@ -308,7 +308,7 @@ fn metrics_have_etcds_values_after_the_same_requests() {
     let harness = Harness::find();
     let member = Member::new("metrics-values-go");
     let theirs = count_requests(&harness, &member, Program::Etcd("3.7"));
-    // With the same addresses, the member has the same ID, which takes as many bytes.
+    // Reuse the addresses so that the member ID, and with it the encoded size of responses, is the same.
     let twin = member.twin("metrics-values-ours");
     let ours = count_requests(&harness, &twin, Program::Mainstay("3.7"));
     let names: BTreeSet<&String> = theirs.keys().chain(ours.keys()).collect();
@@ -689,7 +689,7 @@ fn a_data_file_with_much_free_space_is_defragmented_at_the_start() {
     );
 }
 
-/// A rolling restart must not go on to the next member.
+/// Reporting readiness here would let a rolling restart move on to the next member too early.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn systemd_is_not_notified_by_a_member_that_accepts_clients_without_a_leader() {

@@ -1,5 +1,5 @@
-//! Checks what each kind of client may do with each method. etcd 3.7 and Mainstay have the same users, roles and keys,
-//! and get the same requests. Code, message and response must be equal, unless docs/reference/differences.md lists the
+//! Checks RBAC by calling each method as each kind of client. etcd 3.7 and Mainstay get the same users, roles, keys and
+//! requests, and must return the same code, message and response unless docs/reference/differences.md lists the
 //! difference.
 
 use std::collections::BTreeSet;
@@ -81,7 +81,7 @@ struct Caller {
     header: Option<(&'static str, &'static str)>,
     /// The common name in its certificate.
     certificate: Option<&'static str>,
-    /// Requests that root sends after the login of the client.
+    /// Requests that root sends after this client has logged in.
     then: &'static [(&'static str, &'static str)],
 }
 
@@ -591,7 +591,7 @@ struct Subject<'a> {
     keys: Keys,
     secure: String,
     server: Server,
-    /// The prefix of all names of this member's responses.
+    /// A prefix for the names under which this member's responses are recorded.
     prefix: &'static str,
 }
 
@@ -736,7 +736,7 @@ impl<'a> Subject<'a> {
         observations: &mut Observations,
     ) {
         let (header, before) = caller.header.unwrap_or((header, ""));
-        // Without `Accept`, etcd may treat a request to the gateway as one of the server's own user.
+        // Without an `Accept` header, etcd may run a gateway request as the user in the server's own certificate.
         let mut flags = vec!["-header=Accept=*/*".to_owned()];
         flags.extend(token.map(|token| format!("-header={header}={before}{token}")));
         let mut endpoint = self.member.endpoint();
@@ -805,7 +805,7 @@ fn signed_tokens(harness: &Harness, program: Program) -> Observations {
     observations
 }
 
-/// Each use extends the life of a simple token, so the test waits longer than that between two uses.
+/// Each use extends a simple token's lifetime, so the test waits for longer than the TTL between uses.
 fn expired_tokens(harness: &Harness, program: Program) -> Observations {
     const TTL: Duration = Duration::from_secs(1);
     let mut observations = Observations::new();

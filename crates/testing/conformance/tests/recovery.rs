@@ -1,4 +1,4 @@
-//! `mainstay recover` after the loss of members, and on clusters that only look lost.
+//! Tests `mainstay recover`, both after real losses of members and on clusters that only appear to be lost.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
@@ -19,7 +19,7 @@ const HAS_LEADER: &str = "the cluster has a leader; nothing was changed";
 const UNCLEAR: &str = "may be a member; nothing was changed";
 const UNCONFIRMED: &str = "must name exactly";
 
-/// Starts the command with the settings of a member. `line` has its own flags.
+/// Starts `recover` with the flags in `line`, followed by the settings of member `at`.
 fn spawn(cluster: &Cluster, at: usize, line: &str) -> Child {
     Command::new(&cluster.harness.mainstay)
         .arg("recover")
@@ -35,7 +35,7 @@ fn spawn(cluster: &Cluster, at: usize, line: &str) -> Child {
         .expect("it runs")
 }
 
-/// Starts the command, and waits for its question.
+/// Starts `recover` and waits for its confirmation prompt.
 fn until_question(cluster: &Cluster, at: usize, line: &str) -> Child {
     let mut child = spawn(cluster, at, line);
     let mut lines = BufReader::new(child.stdout.as_mut().expect("a pipe")).lines();
@@ -59,7 +59,7 @@ fn answer(mut child: Child, typed: &str, expected: &str) -> String {
     text
 }
 
-/// Runs the command, and names all other members as gone.
+/// Runs `recover`, and confirms at the prompt that all other members are gone.
 #[track_caller]
 fn recover(cluster: &Cluster, at: usize, line: &str, expected: &str) -> String {
     let others = cluster.all().into_iter().filter(|other| *other != at);
@@ -70,7 +70,8 @@ fn recover(cluster: &Cluster, at: usize, line: &str, expected: &str) -> String {
     )
 }
 
-/// Like [`recover`]. The directory must stay as it is; that of a running member must keep its entries.
+/// Like [`recover`], but expects a refusal that leaves the data directory unchanged. For a running member, only the
+/// file names are compared.
 #[track_caller]
 fn refuses(cluster: &Cluster, at: usize, line: &str, expected: &str) {
     let (data, before) = (cluster.members[at].data(), cluster.members[at].dir.join("before"));
@@ -108,7 +109,7 @@ fn cluster_id(response: &Value) -> String {
     format!("{:x}", response["header"]["cluster_id"].as_u64().expect("an ID"))
 }
 
-/// Starts a member with an empty disk and the password of root, and prints the time until it votes.
+/// Wipes a member's disk, rejoins it using root's password, and prints how long it took to become a voter.
 fn join_without_data(cluster: &mut Cluster, at: usize) {
     fs::remove_dir_all(cluster.members[at].data()).expect("its data is removed");
     let password = cluster.members[at].dir.join("password");
@@ -123,7 +124,7 @@ fn join_without_data(cluster: &mut Cluster, at: usize) {
             &password,
         ],
     );
-    // A learner refuses this request.
+    // Learners refuse this request, so it succeeds only after the promotion.
     cluster.ctl_until_success(at, &["member", "list"]);
     eprintln!("an empty member votes after {:?}", began.elapsed());
 }
@@ -203,7 +204,7 @@ fn lose_two(program: Program) {
     let errors = watch.wait_with_output().expect("it has ended").stderr;
     assert!(String::from_utf8_lossy(&errors).contains("has been compacted"));
 
-    // The other disks turn up again.
+    // The disks of the lost members reappear.
     let join = format!("--join={}", cluster.endpoint(0));
     refuses(&cluster, 1, "", "another cluster responds");
     recover(&cluster, 1, &join, "ETCD_JOIN");
@@ -243,7 +244,7 @@ fn a_survivor_keeps_its_wal_tail_and_its_users_and_loses_its_alarms() {
     let usual = if harness.is_long { 1000 } else { 2 };
     let megabytes =
         std::env::var("MAINSTAY_RECOVERY_MEGABYTES").map_or(usual, |text| text.parse().expect("a number"));
-    // The last changes are only in the WAL.
+    // A long batch interval keeps the last changes out of the data file, so that only the WAL has them.
     let flags = [
         "--backend-batch-interval=5s",
         "--auto-disarm=false",
@@ -270,7 +271,7 @@ fn a_survivor_keeps_its_wal_tail_and_its_users_and_loses_its_alarms() {
     cluster.client_flags.push("--user=root:secret".to_owned());
     cluster.ctl(0, &["del", "doomed"]);
     kill(&mut cluster, &[0, 1, 2]);
-    // Only root can give files away.
+    // Changing a file's owner only works as root, so ignore a failure.
     let _ = std::os::unix::fs::chown(cluster.members[0].db(), Some(4242), None);
     let owner = |cluster: &Cluster| fs::metadata(cluster.members[0].db()).expect("a file").uid();
     let (old_owner, began) = (owner(&cluster), Instant::now());
@@ -366,7 +367,8 @@ fn the_data_file_of_another_cluster_counts_as_damage() {
     refuses(&cluster, 0, "", "belongs to another cluster");
 }
 
-/// The WAL adds this member after the last entry of the data file, so the data file need not name it.
+/// This member was added by a WAL entry that the data file hasn't applied yet, so its absence from the data file's
+/// member list proves nothing.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_member_that_has_joined_refuses_the_data_file_of_another_cluster() {
@@ -451,7 +453,7 @@ fn an_encrypted_target_continues_a_survivor_replaces_all_members_and_goes_back_i
     refuses(&cluster, 0, &format!("{identity} --plan"), "the backup as of");
     refuses(&cluster, 1, "--plan", "all entries of this member");
 
-    // Uploads during the question come from members that this machine cannot reach.
+    // If uploads appear while the prompt is open, some members are still running where this machine can't reach them.
     let away = outside.dir.join("away");
     fs::rename(&dir, &away).expect("renamed");
     let asking = until_question(&cluster, 1, "");
@@ -553,7 +555,7 @@ fn the_history_from_before_a_restore_does_not_replace_the_writes_after_it() {
     );
 }
 
-/// The first two states are those of the original cluster, and the last is that of its successor.
+/// `first` and `second` are states of the original cluster, and `fourth` is a state of the recovered cluster.
 fn lose_all_and_go_back(mut cluster: Cluster, identity: &str, first: Value, second: Value, fourth: Value) {
     kill(&mut cluster, &[0]);
     fs::remove_dir_all(cluster.members[0].data()).expect("removed");
@@ -575,7 +577,7 @@ fn lose_all_and_go_back(mut cluster: Cluster, identity: &str, first: Value, seco
             "{flags}: {now}"
         );
         kill(&mut cluster, &[0]);
-        // The successors of a successor must be named, too.
+        // Each recovery creates a new cluster, and the next one must confirm that all of them are gone.
         (gone, last) = (format!("m1 m2 {gone} {}", cluster_id(&last)), now);
     }
 }
@@ -655,7 +657,7 @@ fn a_cluster_with_stopped_members_is_left_alone() {
         r#""gone":["m1","m2"]"#,
     );
     drop(balancer);
-    // A member returns while the question is open.
+    // The other members come back while the prompt is open.
     let asking = until_question(&cluster, 0, "");
     refuses(&cluster, 0, "", "another recovery runs");
     cluster.spawn(2, &[]);
@@ -680,7 +682,7 @@ fn a_cluster_with_bad_certificates_or_closed_ports_is_left_alone() {
     // The first member must have the client URLs of the others on its disk.
     cluster.ctl_until_success(0, &["get", "a"]);
     cluster.stop(0, Stop::Term);
-    // A wrong clock has the same effect as the wrong dates.
+    // Expired and not yet valid certificates also stand in for a wrong clock.
     keys.pair_with("expired", &ca, |params| {
         params.not_after = rcgen::date_time_ymd(2001, 1, 1)
     });
@@ -739,7 +741,7 @@ fn damaged_files_need_a_choice_and_no_server_starts_during_an_exchange() {
     refuses(&cluster, 0, "", "give the --wal-dir");
     cluster.flags = flags;
 
-    // A reader of the old data file stops the exchange after its commit.
+    // Holding a lock on the old data file interrupts the recovery after it has committed to swapping the files.
     let reader = fs::File::open(cluster.members[0].db()).expect("a file");
     reader.lock_shared().expect("a lock");
     let line = format!("--snapshot={} --confirm={}", file.display(), cluster_id(&old));
@@ -803,21 +805,21 @@ fn repair(damaged: Option<&str>) {
         Some(name) => {
             let path = cluster.members[0].data().join("member").join(name);
             let file = fs::File::options().write(true).open(path).expect("a file");
-            // Both meta pages, or the records after the IDs of the cluster and the member.
+            // Overwrite both meta pages of the data file, or the WAL records that follow the cluster and member IDs.
             let (offset, bytes) = if name == "snap/db" { (0, 8192) } else { (128, 64) };
             file.write_all_at(&vec![0x55; bytes], offset).expect("written");
             does_not_start(&mut cluster, 0, OURS, "mainstay recover --join");
         }
         None => line = format!("{line} --confirm={id}"),
     }
-    // The command refuses during an election.
+    // Retry, because `recover` refuses to run during an election.
     eventually("the files are moved aside", || {
         recover(&cluster, 0, &line, "")
             .contains("Start this member")
             .then_some(())
     });
     cluster.spawn(0, &[]);
-    // A learner refuses this request.
+    // Learners refuse writes, so this also waits for the promotion.
     cluster.put(0, "repaired");
     assert_eq!(cluster.agree(&cluster.all()), 3);
     let keys = all_keys(&cluster, 0);
@@ -855,7 +857,7 @@ fn the_last_copy_is_kept_after_a_quorum_has_started_without_data() {
     keys.pair("foreign", &keys.authority("other"), "");
     (cluster.scheme, cluster.flags) = ("https", keys.server("peer-", "ca", "member"));
     cluster.start_all();
-    // Elections and starts add far fewer entries to the empty cluster.
+    // Write far more entries than the empty cluster will accumulate from its starts and elections.
     (0..60).for_each(|_| cluster.put(0, "a"));
     let old = all_keys(&cluster, 0);
     cluster.stop(0, Stop::Term);
@@ -881,7 +883,8 @@ fn the_last_copy_is_kept_after_a_quorum_has_started_without_data() {
         });
     }
 
-    // This certificate cuts the member off. Otherwise the terms would decide whether it follows, leads or exits.
+    // Isolate the member with an untrusted certificate. Otherwise it would follow, lead or exit, depending on the
+    // terms.
     cluster.flags = keys.server("peer-", "other", "foreign");
     cluster.spawn(0, &[]);
     let endpoints = format!("--endpoints={}", cluster.endpoint(1));

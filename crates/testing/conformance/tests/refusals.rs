@@ -34,7 +34,7 @@ fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     fs::write(path, bytes).expect("the file is written");
 }
 
-/// Where the last record of a preallocated segment ends.
+/// The offset at which the last record ends in a preallocated WAL segment.
 fn used(bytes: &[u8]) -> usize {
     bytes
         .iter()
@@ -105,7 +105,7 @@ const DAMAGES: &[Damage] = &[
         "the segment is truncated",
         |data| {
             change(&segments(data)[0], |bytes| {
-                // Records begin at multiples of eight, so this is never the end of one.
+                // Records are aligned to eight bytes, so this always cuts through a record.
                 let half = used(bytes) / 16 * 8 + 4;
                 bytes.truncate(half);
             });
@@ -275,7 +275,7 @@ fn damaged_directories_of_mainstay_are_refused() {
     check_damages(Program::Mainstay("3.7"), DAMAGES, "damage-ours");
 }
 
-/// etcd does not start without the data file of the newest snapshot.
+/// Mainstay goes further than etcd here, which refuses to start without the data file for its newest snapshot.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_missing_or_empty_data_file_is_rebuilt_from_a_complete_wal() {
@@ -374,7 +374,7 @@ fn a_member_waits_for_a_locked_directory() {
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn an_unwritable_directory_is_refused() {
     let harness = Harness::find();
-    // The tests may run as root, who can write to every directory. A file in place of the directory stops root as well.
+    // Put a file in place of the directory. Removing write permission would not work when the tests run as root.
     for (case, program) in [("go", Program::Etcd("3.7")), ("ours", Program::Mainstay("3.7"))] {
         let member = Member::new(&format!("unwritable-{case}"));
         fs::write(member.data(), "a file").expect("written");

@@ -8,10 +8,11 @@ use std::process::{Command, Stdio};
 use conformance::cluster::{Cluster, FREQUENT_SNAPSHOTS};
 use conformance::{Harness, Member, Program, Stop, eventually};
 
-/// Serves as the release of its cluster.
+/// Mainstay without an emulated version, so that it follows the cluster that it joins.
 const JOINER: Program = Program::Mainstay("");
 
-/// Each release line of the run, once with etcd as the leader. The long form also lets Mainstay lead.
+/// The (leader, follower) programs to test: etcd leading on each release line, and in the long form also Mainstay
+/// leading.
 fn leaders_and_followers(harness: &Harness) -> Vec<(Program, Program)> {
     let mut pairs = harness.pairs().to_vec();
     pairs.retain(|(etcd, _)| etcd.line() != "3.8");
@@ -21,7 +22,7 @@ fn leaders_and_followers(harness: &Harness) -> Vec<(Program, Program)> {
     pairs
 }
 
-/// Adds a directory and addresses for a server that is no member yet, and returns its number.
+/// Adds a directory and ports for a server that is not yet a member, and returns its index.
 fn add_machine(cluster: &mut Cluster<'_>, name: &str, program: Program) -> usize {
     cluster.members.push(Member::new(name));
     cluster.programs.push(program);
@@ -79,7 +80,7 @@ fn replace(cluster: &Cluster<'_>, through: usize, old: &str, new: usize) -> Comm
 fn kill_after(command: &mut Command, text: &str) {
     let mut child = command.stdout(Stdio::piped()).spawn().expect("it runs");
     let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
-    // A fast run may have taken the next step before it was killed.
+    // Also accept the final line, because the previous run may have completed this step before it was killed.
     let found =
         lines.any(|line| line.is_ok_and(|line| line.starts_with(text) || line.starts_with("the voters")));
     let _ = child.kill();
@@ -111,7 +112,8 @@ fn a_member_with_an_empty_disk_replaces_itself_although_it_is_killed_at_each_ste
         cluster.stop(2, Stop::Kill);
         cluster.programs[2] = JOINER;
 
-        // Wrong settings remove no member: a wrong WAL directory, and the settings of m2 on another machine.
+        // Wrong settings must not cause a member's removal. Try a wrong WAL directory, then m2's settings on another
+        // machine.
         let wal = format!("--wal-dir={}", cluster.members[2].dir.join("other").display());
         run_until(&mut cluster, 2, &[&join, &wal], "check --wal-dir");
         let other = add_machine(&mut cluster, "rejoin-other", JOINER);
@@ -230,7 +232,7 @@ fn a_lost_member_is_replaced_although_the_command_is_killed_at_each_step() {
         );
         expect_voters(&cluster, &[0, 1]);
         kill_after(&mut command, "start the new member");
-        // A new member of etcd reads the member list from any other one.
+        // A joining etcd member may fetch the member list from any peer, so make sure that member 1 is up to date.
         cluster.ctl(1, &["member", "list"]);
         cluster.spawn(
             2,
@@ -274,7 +276,7 @@ fn the_leader_is_moved_with_tls_and_authentication() {
             new,
             &[&join, "--join-user=root", &password, "--auto-promote=false"],
         );
-        // Each run observes the new member for five seconds.
+        // Only in the long form, because each run spends five seconds watching the new member.
         if harness.is_long {
             kill_after(&mut command, "promoted");
             kill_after(command.arg("--resume"), "transferred leadership");
@@ -285,7 +287,7 @@ fn the_leader_is_moved_with_tls_and_authentication() {
         expect_voters(&cluster, &[1, 2, new]);
         assert!(!cluster.server(new).log().contains("secret"));
 
-        // The old machine returns for a lost member, with a certificate in place of the password.
+        // Reuse the old machine to replace a lost member, this time authenticating with a certificate.
         cluster.make_leader(2);
         lose_disk(&mut cluster, 1);
         fs::remove_dir_all(cluster.members[0].data()).expect("its data is removed");

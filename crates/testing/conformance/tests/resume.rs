@@ -236,7 +236,7 @@ fn a_mirror_survives_a_restart_of_its_destination() {
         eventually("the change is copied", || {
             to.ctl(&harness, &["get", "k"]).contains(value).then_some(())
         });
-        // An orderly stop lets the response reach the mirror.
+        // Stop gracefully, so that the mirror still receives the response to its last write.
         destination.stop(Stop::Term);
         destination = start(&to);
     }
@@ -334,7 +334,7 @@ fn renewals_continue_although_standard_error_cannot_be_written() {
     tool.wait_for_renewal(renewed);
 }
 
-/// As in etcd, so that scheduled jobs do not accumulate during an outage.
+/// The command must fail quickly, as etcd's does, so that scheduled jobs don't pile up during an outage.
 #[test]
 fn a_lock_with_a_password_does_not_wait_for_a_member() {
     let args = [

@@ -1,5 +1,6 @@
-//! Mainstay replaces the members of an etcd cluster under load, one by one on the same data directories, and etcd
-//! replaces them in turn. Each member leads in each mix. Clients must not notice any of this.
+//! Rolling migration under load: Mainstay replaces the members of an etcd cluster one by one on the same data
+//! directories, and then etcd replaces them again. After each step, every member takes a turn as leader. Clients must
+//! not notice any of this.
 
 use std::time::Instant;
 
@@ -61,7 +62,7 @@ fn lead_all(cluster: &Cluster<'_>, client: &mut CheckingClient, last: usize) {
     }
 }
 
-/// Replaces the first members by Mainstay, and then by etcd again.
+/// The steps that switch the first `members` members to Mainstay and then back to etcd.
 fn there_and_back(members: usize, etcd: Program, ours: Program) -> Vec<(usize, Program)> {
     let there = (0..members).map(|at| (at, ours));
     there.chain((0..members).map(|at| (at, etcd))).collect()

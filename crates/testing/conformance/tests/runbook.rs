@@ -1,5 +1,5 @@
-//! Emergencies on machines that have an installed member. The operator types `mainstay recover` without settings, and
-//! pastes the commands that it prints.
+//! Follows the disaster recovery runbooks on simulated machines with an installed member. Like an operator, the tests
+//! run `mainstay recover` without any settings and paste the commands that it prints.
 
 use std::fs;
 use std::net::TcpListener;
@@ -32,7 +32,7 @@ fn install_unit(cluster: &Cluster, at: usize, more: &str) {
         cluster.peer(at),
         cluster.endpoint(at)
     );
-    // Each member's directory is the root of its machine, and the certificates are in that of the first one.
+    // Each member's directory acts as its machine's root, so link to the certificates in the first member's directory.
     if at != 0 {
         let keys = cluster.members[0].dir.join("keys");
         let link = cluster.members[at]
@@ -143,7 +143,7 @@ fn the_printed_commands_recover_a_static_pod_and_a_systemd_service_from_quorum_l
     let answers = after(&plan, "A script confirms this by");
     assert!(answers.starts_with("--gone=m1 "), "{plan}");
     let steps = paste(&cluster, 0, &format!("mainstay recover {answers}"));
-    // The operator may have missed the end of that run.
+    // Running the command again must repeat the next steps, in case the operator missed them.
     let again = paste(&cluster, 0, "mainstay recover || true");
     assert_eq!(after(&again, "usual settings:"), after(&steps, "usual settings:"));
     paste(&cluster, 0, after(&steps, "usual settings:"));
@@ -181,7 +181,7 @@ fn a_damaged_data_file_is_rebuilt_from_the_wal_or_from_a_backup_and_the_wal() {
         install_unit(&cluster, 0, &format!("ETCD_BACKUP_TARGET={dir}/target"));
         cluster.put(0, "early");
         if is_restored {
-            // The keys of a recovered cluster are in no entry of its WAL.
+            // Recover from a snapshot first, so that the keys exist only in the data file and not in the WAL.
             let file = format!("{dir}/saved.db");
             cluster.ctl(0, &["snapshot", "save", &file]);
             cluster.stop(0, Stop::Term);
@@ -269,7 +269,7 @@ fn a_lone_member_keeps_all_keys_when_its_wal_or_a_snapshot_file_is_damaged() {
         let member = cluster.members[0].data().join("member");
         match damage {
             "zeros" => {
-                // The last write is only in the WAL, behind the damage.
+                // Restore the old data file, so that the last write exists only in the WAL, after the damaged part.
                 fs::copy(&old, &db).expect("copied");
                 overwrite(&cluster, 0, SEGMENT, 512, &[0; 512]);
             }

@@ -13,7 +13,8 @@ use rcgen::SanType;
 const MAINSTAY: Program = Program::Mainstay("3.7");
 const ETCD: Program = Program::Etcd("3.7");
 
-/// Two authorities. `ca` signed all pairs except `stranger`; `elsewhere` is for other addresses.
+/// Creates the test certificates. `stranger` is signed by a different CA than the rest, and `elsewhere` is valid only
+/// for other IP addresses.
 fn keys(member: &Member) -> Keys {
     let keys = Keys::new(&member.dir);
     let ca = keys.authority("ca");
@@ -144,7 +145,7 @@ fn clients_of_both_programs_connect_to_servers_of_both() {
             .concat();
             expect_success(&harness, &member, client, &skip);
             let text = expect_failure(&harness, &member, client, &keys.client("other", "client"));
-            // Our client makes no other attempt.
+            // Our client fails at once, whereas etcd's retries until its deadline.
             assert!(
                 text.contains(unknown) && text.contains("context deadline exceeded") == (client == ETCD),
                 "{client:?} at {server:?}: {text}"
@@ -303,7 +304,7 @@ fn rejected_connections_are_logged_as_in_etcd() {
             connect(port, &keys, "other", "client");
             connect(port, &keys, "ca", "");
             connect(port, &keys, "ca", "stranger");
-            // Only the peer port compares addresses.
+            // Only the peer port checks the certificate against the remote address.
             connect(port, &keys, "ca", "elsewhere");
             connect(port, &keys, "ca", "expired");
         }
@@ -456,7 +457,7 @@ fn unix_sockets_support_tls() {
     for program in [ETCD, MAINSTAY] {
         let member = Member::new("tls-unix");
         let keys = keys(&member);
-        // Clients take the name of the file for the host name, which the certificate must have.
+        // Clients use the socket's file name as the host name, so it must match the certificate.
         let (secure, plain) = (member.dir.join("localhost"), member.dir.join("plain"));
         let urls = format!("unixs://{},unix://{}", secure.display(), plain.display());
         let mut flags = flags(&keys, &member);

@@ -293,7 +293,7 @@ fn etcdctl_prints_the_same_as_etcds() {
     check_outputs("ctl", CTL, &said[0], &said[1]);
 }
 
-/// The values change from call to call.
+/// Only the field names are compared, because the values change from call to call.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_status_of_an_endpoint_has_the_same_fields_as_etcds() {
@@ -429,9 +429,12 @@ fn etcdutl_prints_the_same_as_etcds() {
     check_outputs("utl", UTL, &said[0], &said[1]);
 }
 
-/// The commands of `etcdutl bbolt`. `raw` is the data file of etcd, `data` a compacted copy, whose pages are always the
-/// same, and `torn` a copy of it with damaged pages. In `data`, page 4 is a leaf with overflow, 25 a branch, 55 the leaf
-/// with the buckets, and 56 the freelist.
+/// The `etcdutl bbolt` commands to compare. They use three files:
+///
+/// - `raw` is etcd's data file.
+/// - `data` is a compacted copy with a predictable layout. Page 4 is a leaf with overflow, 25 a branch, 55 the leaf
+///   that lists the buckets, and 56 the freelist.
+/// - `torn` is a copy of `data` with damaged pages.
 const BBOLT: &[&str] = &[
     "check raw",
     "check data",
@@ -542,7 +545,7 @@ fn etcdutl_bbolt_prints_the_same_as_bbolt() {
     let done = Command::new(&bbolt).args(compact).output().expect("bbolt runs");
     assert!(done.status.success(), "{done:?}");
     let mut torn = std::fs::read(&compacted).expect("a copy");
-    // The checksum of the second meta page, and the number in the header of the first leaf.
+    // Damage the second meta page's checksum, and the page number in the first leaf's header.
     torn[4096 + 72] ^= 1;
     torn[4 * 4096] ^= 1;
     let said = [ETCD, MAINSTAY].map(|which| {

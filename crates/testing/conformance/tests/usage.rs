@@ -1,4 +1,5 @@
-//! The figures of Space and Traffic with real members: through the console's API, `top` and the metrics.
+//! Tests the numbers on the console's Space and Traffic pages with real members, through the console's API, `top` and
+//! the metrics.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -114,7 +115,7 @@ fn traffic_adds_up_the_clients_of_all_members() {
             row["count"]["writes"] == writes && row["client"] == first["client"]
         });
     }
-    // The other member took the last write, so this one knows only the user.
+    // The last write went through another member, so this member knows its user but nothing else about the client.
     row(&root, "space", json!({}), |row| {
         row["last_write"]["by"] == "alice"
     });
@@ -217,7 +218,7 @@ fn space_counts_as_etcdctl_does_and_shows_only_readable_prefixes() {
         (json!({"by": "kind"}), json!(20)),
         (json!({"open": first["open"]}), Value::Null),
     ] {
-        // The response for root is in the cache.
+        // Put root's response in the cache first, to check that it doesn't leak to alice.
         root.ok("space", request.clone());
         let own = alice.ok("space", request);
         assert_eq!(
@@ -316,7 +317,7 @@ fn top_space_counts_again_after_a_burst() {
     eventually("the data file has grown", || {
         (cluster.members[0].metric("etcd_mvcc_db_total_size_in_use_in_bytes") > 1_000_000).then_some(())
     });
-    // The same request again would get a cached response for a moment.
+    // Vary the request, because an identical one could be answered from the cache.
     let (_, text) = top(&cluster, 0, &["space", "--sort=keys"]);
     assert!(text.contains("/burst/"), "{text}");
 }

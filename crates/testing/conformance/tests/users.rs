@@ -84,8 +84,8 @@ fn rows(harness: &Harness, db: &Path, bucket: &str) -> Vec<(String, String)> {
     keys.lines().map(value).collect()
 }
 
-/// A cluster with authentication. Each call of [`SecuredCluster::change_users`] replaces the user and the role of the
-/// last one.
+/// A cluster with authentication. Each call to [`SecuredCluster::change_users`] replaces the user and role that the
+/// previous call created.
 struct SecuredCluster<'a> {
     cluster: Cluster<'a>,
     keys: Keys,
@@ -94,7 +94,7 @@ struct SecuredCluster<'a> {
 
 impl<'a> SecuredCluster<'a> {
     fn start(harness: &'a Harness, programs: [Program; 3], signs_tokens: bool) -> SecuredCluster<'a> {
-        // The cheapest hash of passwords makes logins fast.
+        // Use the lowest bcrypt cost to keep logins fast.
         let mut cluster = Cluster::new(harness, "users", &programs, &["--bcrypt-cost=4"]);
         cluster.snapshots = Some(FREQUENT_SNAPSHOTS);
         let keys = cluster.enable_tls(&["certified"]);
@@ -115,7 +115,8 @@ impl<'a> SecuredCluster<'a> {
         }
     }
 
-    /// Writes keys, and changes users and roles, through one member. These are at least sixteen entries.
+    /// Writes keys and changes users and roles through one member. This produces at least sixteen entries, so a stopped
+    /// member will need a snapshot.
     fn change_users(&mut self, at: usize) {
         let (cluster, round) = (&self.cluster, self.rounds);
         eventually("a leader commits writes", || {
@@ -131,7 +132,7 @@ impl<'a> SecuredCluster<'a> {
 
         let (user, role) = (format!("user-{round}"), format!("role-{round}"));
         let mut changes = vec![format!("Auth/RoleAdd name: '{role}'")];
-        // Go's sort is not stable from thirteen elements on, and some permissions have the same key.
+        // Add enough permissions with equal keys to expose Go's sort, which is unstable for thirteen or more elements.
         changes.extend((0..16).map(|n| {
             let range = format!("key: 'k{}' range_end: 'l{}'", 7 * n % 4, 5 * n % 7);
             format!("Auth/RoleGrantPermission name: '{role}' perm {{ permType: READWRITE {range} }}")
@@ -181,7 +182,7 @@ impl<'a> SecuredCluster<'a> {
         self.compare_answers(&[ROOT.to_owned()]);
         self.compare_answers(&[USER.to_owned()]);
         self.compare_answers(&[last_user]);
-        // The certificate of all clients has no common name.
+        // The default client certificate has no common name, so this client is anonymous.
         self.compare_answers(&[NO_USER.to_owned()]);
         let mut certified = self.keys.client("ca", "certified");
         certified.push(NO_USER.to_owned());
@@ -198,7 +199,7 @@ impl<'a> SecuredCluster<'a> {
             "Lease/LeaseLeases",
             "Maintenance/Snapshot",
         ];
-        // Over plain HTTP: etcd takes a certificate without a common name for a user with an empty name.
+        // Use plain HTTP, because etcd treats a certificate without a common name as a user with an empty name.
         let plain = self.cluster.members[at].endpoint();
         let answers = self.cluster.harness.ask(&plain, &requests.map(question));
         for (request, answer) in requests.iter().zip(answers) {
@@ -312,8 +313,8 @@ fn check(harness: &Harness, programs: [Program; 3], signs_tokens: bool) {
         secured.expire_lease(at);
         secured.cluster.restart(at, Stop::Kill);
         secured.change_users(1);
-        // The other program sends the snapshot. etcd keeps its raft log for 30 s after it has sent one, and would then
-        // send entries to the second member.
+        // Make the other program the leader, so that it sends the snapshot. Reusing a leader wouldn't work: etcd keeps
+        // its raft log for 30 s after sending a snapshot, and would catch up the next member with entries instead.
         secured.cluster.make_leader(2 - at);
         secured.cluster.stop(at, Stop::Kill);
         secured.change_users(1);
@@ -325,8 +326,8 @@ fn check(harness: &Harness, programs: [Program; 3], signs_tokens: bool) {
         });
         secured.compare_members();
     }
-    // The second exchange restores the first programs. Its order is reversed, so that both programs always run: a
-    // cluster of only etcd 3.8 would have version 3.8, which Mainstay refuses.
+    // Swap the programs of members 0 and 2, then swap them back in reverse order so that both programs are always
+    // present. A cluster of only etcd 3.8 would move to version 3.8, which Mainstay refuses.
     for order in [[0, 2], [2, 0]] {
         for at in order {
             secured.cluster.stop(at, Stop::Term);

@@ -1,5 +1,5 @@
-//! Reads the bytes of the fuzzer as choices, and builds protobuf messages from them. Never fails: an input that has
-//! ended gives zeros.
+//! Interprets the fuzzer's bytes as a sequence of choices, and builds protobuf messages from them. Reading never fails,
+//! because an exhausted input yields zeros.
 
 use std::sync::LazyLock;
 
@@ -62,7 +62,7 @@ impl<'a> Input<'a> {
         self.0.split_off(..self.0.len().min(count.into())).unwrap()
     }
 
-    /// A length, and as many bytes.
+    /// Reads a length byte, followed by that many bytes.
     pub fn bytes(&mut self) -> &'a [u8] {
         let count = self.byte();
         self.take(count)
@@ -80,7 +80,8 @@ impl<'a> Input<'a> {
         self.fields(&method.input(), 0).into()
     }
 
-    /// Most messages are well-formed. Their values are extreme, or so few that requests meet each other's keys.
+    /// Builds a message that is usually well-formed. Values are either extreme or drawn from a small set, so that
+    /// different requests often touch the same keys.
     fn fields(&mut self, message: &MessageDescriptor, depth: usize) -> Vec<u8> {
         let fields: Vec<_> = message.fields().collect();
         let mut out = Vec::new();

@@ -1,5 +1,11 @@
-//! Tests with hostile input: the targets of `cargo xtask fuzz`, and a member in memory for them and for the test of
-//! damaged data directories. The server never links this crate. docs/contributing/verification.md has the results.
+//! Tests that feed hostile input to the parsers and to whole members. The server never links this crate.
+//!
+//! `targets` holds the fuzz targets that `cargo xtask fuzz` runs. They are plain functions, so ordinary tests can
+//! replay the saved corpus without libFuzzer. Purely random bytes would rarely get past a parser, so most targets use
+//! `input` to turn them into nearly valid messages and files.
+//!
+//! `node` runs a member in memory, and `sample` provides small data directories for it. Both are shared with the test
+//! that starts members on damaged directories. The results are in docs/contributing/verification.md.
 
 #![allow(clippy::unwrap_used)] // A panic is the way in which a target reports a finding.
 
@@ -8,7 +14,8 @@ pub mod node;
 pub mod sample;
 mod targets;
 
-// These two parsers are private to `server`. An instrumented build of that whole crate would take minutes longer.
+// These two parsers are private to `server`. Including their source also avoids an instrumented build of that whole
+// crate, which would take minutes.
 #[allow(dead_code)]
 #[path = "../../../programs/server/src/peer_codec.rs"]
 mod peer_codec;
@@ -16,7 +23,7 @@ mod peer_codec;
 #[path = "../../../programs/server/src/http/protojson.rs"]
 mod protojson;
 
-// Instrumented code calls libFuzzer, also in the tests.
+// Instrumented code calls into libFuzzer, so even the tests must link it.
 #[cfg(feature = "libfuzzer")]
 use libfuzzer_sys as _;
 pub use targets::{TARGETS, Target};

@@ -1,7 +1,7 @@
-//! Runs libFuzzer on the target that `FUZZ_TARGET` names during the build.
+//! Runs libFuzzer on one target, chosen at build time by `FUZZ_TARGET`.
 //!
-//! libFuzzer reads all coverage counters after each input, which can take longer than a parser. With a constant target, the
-//! linker drops the counters of the others.
+//! libFuzzer scans all coverage counters after each input, which can take longer than the parser under test. Fixing the
+//! target at build time lets the linker drop the other targets' counters.
 
 #![no_main]
 
@@ -12,7 +12,7 @@ const TARGET: Option<fuzz::Target> = match option_env!("FUZZ_TARGET") {
 
 const fn find(wanted: &str, targets: &[(&str, fuzz::Target)]) -> Option<fuzz::Target> {
     match targets {
-        // A constant cannot use `==` on strings.
+        // `==` on strings is not available in a const context.
         [(name, target), ..] if name.eq_ignore_ascii_case(wanted) => Some(*target),
         [_, rest @ ..] => find(wanted, rest),
         [] => None,

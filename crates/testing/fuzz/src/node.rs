@@ -16,7 +16,7 @@ use member::{Config, Fatal, Job, Member, Router, ToApply, ToBackend, ToFront, To
 
 use crate::protojson::Requests;
 
-/// A member that handles more messages while no time passes counts as hanging.
+/// A member that handles more than this many messages without time passing is considered stuck in a loop.
 const STEPS_MAX: usize = 100_000;
 const TICK: Duration = Duration::from_millis(100);
 const CALL_TICKS_MAX: usize = 30;

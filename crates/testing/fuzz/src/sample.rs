@@ -115,7 +115,7 @@ fn read_files(disk: &dyn Disk, member_dir: &Path) -> Files {
             files.insert(Path::new("/data/member").join(path), bytes);
         }
     }
-    // The next segment is empty, and a start removes it.
+    // Drop the preallocated next WAL segment. It is empty, and a starting member deletes it anyway.
     files.retain(|path, _| path.extension() != Some("tmp".as_ref()));
     files
 }

@@ -1,4 +1,5 @@
-//! The faults, and how they are injected into a running process. Never changes a program, a mount or the machine's clock.
+//! The faults, and how each is injected into a running process. They affect only that process, so there is no need to
+//! modify a binary, a mount or the machine's clock.
 
 use std::fs;
 use std::io::Read;
@@ -31,7 +32,7 @@ pub const FAULTS: [(&str, Fault); 13] = [
 
 #[derive(Clone, Copy)]
 pub enum Fault {
-    /// The files, their system calls, and the effect in the syntax of strace.
+    /// The files to affect, the system calls to intercept, and the effect in strace's `inject` syntax.
     Disk(Files, &'static str, &'static str),
     Stopped,
     Clock {
@@ -60,10 +61,11 @@ impl Files {
 }
 
 impl Fault {
-    /// Returns the flags without which the member would not notice the fault, and the reader of its server log.
+    /// Returns the extra flags that the member needs in order to run into the fault. For `BlockedLog`, also starts the
+    /// process that reads the member's log.
     pub fn prepare(self, member: &Member) -> (Vec<String>, Option<Shell>) {
         match self {
-            // Each snapshot opens a file.
+            // Frequent snapshots make the member open new files.
             Fault::NoDescriptors => (vec!["--snapshot-count=100".to_owned()], None),
             Fault::BlockedLog => {
                 let pipe = member.dir.join("pipe");
@@ -76,7 +78,7 @@ impl Fault {
                 );
                 let flags = vec![
                     format!("--log-outputs=stderr,{}", pipe.display()),
-                    // Each request logs a line.
+                    // Make every request log a line.
                     "--warning-apply-duration=1ns".to_owned(),
                 ];
                 let read = "cat <> pipe > /dev/null & echo $! > reader";
@@ -127,11 +129,12 @@ impl Fault {
     }
 }
 
-/// A shell that undoes its commands when its input is closed. The kernel closes it even if this program is killed.
+/// A shell that undoes its commands when its stdin closes. The kernel closes the pipe even if this program is killed,
+/// so a fault is never left behind.
 pub struct Shell(Child);
 
 impl Shell {
-    /// Returns when `begin` has succeeded in the directory of the member.
+    /// Runs `begin` in the member's directory, and returns once it has succeeded.
     fn start(member: &Member, begin: &str, undo: &str) -> Shell {
         let script = format!(
             "undo() {{ set +e; {undo}; wait; }}; trap 'undo 2> /dev/null' EXIT; trap '' HUP INT TERM PIPE
@@ -153,7 +156,7 @@ impl Shell {
 
 impl Drop for Shell {
     fn drop(&mut self) {
-        // This closes the input first.
+        // `wait` closes the shell's stdin first, which triggers the undo.
         let _ = self.0.wait();
     }
 }

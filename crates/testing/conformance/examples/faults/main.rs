@@ -1,5 +1,6 @@
-//! `cargo xtask faults`: injects faults into the leaders of clusters of Mainstay and of etcd, and prints the figures of
-//! docs/concepts/failures.md. Never asserts a duration.
+//! `cargo xtask faults` injects faults into the leader of a Mainstay cluster and of an etcd cluster, and prints the
+//! measurements for docs/concepts/failures.md. Durations depend on the machine, so they are reported but never
+//! asserted.
 
 #![allow(clippy::print_stdout)] // A command-line tool prints.
 
@@ -57,7 +58,8 @@ fn main() -> ExitCode {
     code
 }
 
-/// Member 0 leads and has the fault. Panics after a wrong response, or if a member does not take writes afterwards.
+/// Injects the fault into member 0, the leader. Panics on a wrong response, or if a member doesn't accept writes once
+/// the fault has ended.
 fn run(harness: &Harness, name: &str, fault: Fault, program: Program) -> Outcome {
     let mut cluster = Cluster::new(harness, name, &[program; 3], &[]);
     let (flags, _log_reader) = fault.prepare(&cluster.members[0]);
@@ -77,7 +79,8 @@ fn run(harness: &Harness, name: &str, fault: Fault, program: Program) -> Outcome
         assert_eq!(clock_offset_hours(&cluster.members[0]), hours);
         assert_eq!(clock_offset_hours(&cluster.members[1]), 0);
     }
-    // A member without descriptors cannot accept this connection, and must not try it in a busy loop.
+    // A member that is out of descriptors cannot accept this connection. The CPU time shows whether it retries in a
+    // busy loop.
     let waiting = TcpStream::connect(("127.0.0.1", cluster.members[0].client_port()));
     thread::sleep(FAULT_DURATION);
     let mut outcome = Outcome {

@@ -1,4 +1,4 @@
-//! The rows of the tables, in Markdown. Checks nothing.
+//! Formats the results as rows of Markdown tables.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,8 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// A cell has the figure of member 0, and the worse one of the other two.
+    /// Formats the measurements. Each cell shows member 0's value, followed by the worse value of the other two
+    /// members.
     pub fn figures(&self) -> String {
         let cell = |kind: &str, field: &str, digits: usize| {
             let [own, second, third] = [0, 1, 2].map(|at| self.probes[at][kind][field].as_f64());

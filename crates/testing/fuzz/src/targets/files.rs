@@ -1,4 +1,5 @@
-//! Targets for the formats of files. They compute the checksums, so that inputs reach the code behind them.
+//! Fuzz targets for the file formats. They compute valid checksums, so that inputs reach the parsing code beyond the
+//! checksum test.
 
 use std::io;
 use std::path::Path;
@@ -16,8 +17,8 @@ use wal::{HardState, SnapshotRecord, Wal, snapfile};
 use crate::input::Input;
 use crate::sample::disk_with;
 
-/// The input is a list of records, raw bytes and ends of segments. A WAL that opens must keep its content and one more
-/// write.
+/// The input is a sequence of records, raw bytes and segment boundaries. If the WAL opens, it must preserve its content
+/// and a further write.
 pub fn wal(data: &[u8]) {
     let mut input = Input(data);
     let from = SnapshotRecord {
@@ -72,7 +73,7 @@ pub fn wal(data: &[u8]) {
     assert_eq!((after.entries, after.hard_state), (before.entries, state));
 }
 
-/// The input is a snapshot file, its content, or the v2 store in that.
+/// The input is a whole snapshot file, its payload, or the v2 store inside the payload.
 pub fn snap(data: &[u8]) {
     let mut input = Input(data);
     let file = match input.byte() % 3 {
@@ -160,7 +161,7 @@ pub fn manifest(data: &[u8]) {
 
 /// The input is the header of a file in the log archive, a newline, and the entries.
 pub fn log_file(data: &[u8]) {
-    // A gzip header, and the beginning of the longest block without compression.
+    // A gzip header, followed by the header of an uncompressed block of maximum length.
     const GZIP: &[u8] = b"\x1f\x8b\x08\0\0\0\0\0\0\0\x01\xff\xff\0\0";
     let header_bytes = data
         .iter()
@@ -175,8 +176,8 @@ pub fn log_file(data: &[u8]) {
     }
 }
 
-/// The input is an encrypted file. It tests our limits on the header, and that `age` never panics, which would stop a
-/// member. The MAC is not computed, because no parser comes after it.
+/// The input is an encrypted file. This tests our limits on the header, and that the `age` crate never panics, which
+/// would stop a member. There is no need to compute a valid MAC, because nothing is parsed after it.
 pub fn age(data: &[u8]) {
     static IDENTITIES: LazyLock<Vec<Identity>> = LazyLock::new(|| {
         Identity::read_file(concat!(

@@ -67,7 +67,7 @@ pub fn peer_calls(data: &[u8]) {
     }
 }
 
-/// The input is a list of frames and raw bytes of a client, and of actions of the server.
+/// The input is a sequence of client frames, raw client bytes and server actions.
 pub fn http2(data: &[u8]) {
     let mut input = Input(data);
     let mut connection = Connection::new(Limits {

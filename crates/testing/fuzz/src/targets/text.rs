@@ -59,7 +59,7 @@ impl Log for NoLog {
     fn log(&self, _: LogLine) {}
 }
 
-/// The input is a forged token, which must be refused, or the header and claims of a token that gets a valid signature.
+/// The input is either a forged token, which must be refused, or a header and claims that the target signs correctly.
 pub fn token(data: &[u8]) {
     const KEY_FILE: &str = concat!(
         env!("CARGO_MANIFEST_DIR"),

@@ -21,7 +21,7 @@ fn each_target_passes_its_corpus() {
     }
 }
 
-/// The name of a file begins with its target. The directory exists only after a finding.
+/// Each file name starts with the name of its target. The directory doesn't exist until the fuzzer has found a bug.
 #[test]
 fn past_findings_stay_fixed() {
     for file in fs::read_dir(Path::new(CRATE).join("findings"))

@@ -16,9 +16,9 @@ use member::Config;
 use member::frontend::Context;
 use types::{MemberId, Term};
 
-/// The distance between the cases of the sample. It is a prime, so that it meets all fields of pages and records.
+/// By default only every 53rd case is tried. A prime step avoids always hitting the same field of a page or record.
 const STEP: usize = 53;
-/// No sample has a higher revision.
+/// The highest revision in any sample directory.
 const REVISIONS: usize = 27;
 
 #[derive(Clone, Copy, Debug)]
@@ -32,15 +32,17 @@ enum Damage {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
     RightData,
-    /// The error names the file, or the directory of the WAL, and the repair.
+    /// The member refuses to start, with an error that names the file or WAL directory and explains the repair.
     Refused,
-    /// A stored version has become another valid one. The error names the file, and asks for that release.
+    /// The damage turned a stored version into another valid version. The error names the file and asks for that
+    /// release.
     RefusedAsOtherRelease,
     /// The last segment is cut or missing, as if the last writes had never happened.
     ShorterWal,
-    /// The data file follows all rules of its format. The hash that members compare has changed.
+    /// The data file is still valid, but its hash changed, so the hash check between members would find the damage.
     ValidFileOtherHash,
-    /// The same, in data that this hash does not cover: leases, users, members, the consistent index.
+    /// The data file is still valid, and the damage is in data that the hash doesn't cover: leases, users, members or
+    /// the consistent index.
     ValidFileSameHash,
 }
 
@@ -77,7 +79,8 @@ static CALLS: LazyLock<Vec<(Method, Bytes)>> = LazyLock::new(|| {
         .collect()
 });
 
-/// The error is the text with which the member refuses to start, or stops.
+/// Starts a member on these files and records its responses. Fails with the member's error if it refuses to start or
+/// stops.
 fn observe(files: &Files, config: &Config, from: &wal::SnapshotRecord) -> Result<Observation, String> {
     let disk = disk_with(files);
     member::release_line(&disk.shared(), &config.data_dir).map_err(|error| error.to_string())?;
@@ -108,7 +111,8 @@ struct Directory {
 }
 
 impl Directory {
-    /// Flips one bit of each byte, and all bits of the length and type of a WAL record, which no checksum covers.
+    /// The damage to try: truncation at each length, and one flipped bit in each byte. In the length and type of a WAL
+    /// record, every bit is flipped, because no checksum covers them.
     fn damages(&self, path: &Path, step: usize) -> Vec<Damage> {
         let positions = 0..self.files[path].len();
         let mut damages: Vec<_> = positions.clone().map(Damage::Cut).collect();

@@ -213,7 +213,7 @@ fn acknowledged_writes_survive_sigterm() {
             &member.journal(),
             &["-seed", &round.to_string()],
         );
-        // As etcd, the server ignores these signals.
+        // Like etcd, the server ignores these signals.
         server.signal(["USR1", "USR2", "ALRM"][round]);
         load.wait_for_lines(&member.journal(), 200);
         let status = server.stop(Stop::Term);

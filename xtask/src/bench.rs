@@ -1,5 +1,8 @@
-//! Compares Mainstay with etcd: CPU per operation, memory, and the time of a restart. Both run on the same machine one
-//! after the other, so the ratios are comparable between machines.
+//! Benchmarks Mainstay against etcd on CPU time per operation, memory and restart time.
+//!
+//! Both servers run one after the other on the same machine under the same load, so the ratios carry over to other
+//! machines better than the absolute numbers do. The submodules measure the cost of the console, latency during
+//! maintenance work, and behaviour under overload.
 
 mod console;
 mod disturbance;
@@ -18,7 +21,7 @@ use clap::builder::{PossibleValuesParser, RangedU64ValueParser};
 
 use crate::{peers, release_binary, run, target};
 
-/// The rows of the table: how many members, the name of the scenario, and what it measures.
+/// The rows of the results table, as (cluster size, scenario name, description).
 const ROWS: &[(usize, &str, &str)] = &[
     (3, "put-64", "put, 64 clients"),
     (3, "put-512", "put, 512 clients"),
@@ -89,10 +92,10 @@ const ROWS: &[(usize, &str, &str)] = &[
     ),
 ];
 
-/// CPU times are measured this often, with the servers in turn. The table has the round with the median ratio.
+/// How many times CPU time is measured, alternating between the servers. The round with the median ratio is reported.
 const ROUNDS: usize = 3;
 
-/// The time that a server gets to free the memory of a compaction or a start.
+/// How long a server gets to release the memory that it used for a compaction or for starting up.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
 
 /// The largest cluster that the benchmark starts.
@@ -148,7 +151,7 @@ fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
         false => !(is_overload(name) && protected),
     };
     if names.is_empty() {
-        // Any larger cluster is measured like one of three.
+        // Clusters of any size above one use the three-member rows.
         let rows = ROWS
             .iter()
             .filter(|row| size.is_none_or(|size| (row.0 > 1) == (size > 1)))
@@ -217,9 +220,9 @@ fn median_round(round: impl Fn() -> [Result<Figure, String>; 2]) -> Result<[Figu
     Ok(rounds.swap_remove(ROUNDS / 2))
 }
 
-/// A figure of one server.
+/// One measurement of one server.
 struct Figure {
-    /// The difference to the other figures of the row.
+    /// A label that distinguishes this measurement from the others of the same scenario.
     detail: &'static str,
     value: f64,
     unit: &'static str,
@@ -242,7 +245,7 @@ impl Figure {
     }
 }
 
-/// Measures a scenario on a new cluster: the CPU time of all members for an operation.
+/// Runs a scenario on a new cluster and measures the CPU time per operation, summed over all members.
 fn requests(
     binary: &Path,
     tool: &Path,
@@ -273,8 +276,8 @@ pub fn field(text: &str, name: &str) -> Result<f64, String> {
         .map_err(|error| format!("{name}: {error}"))
 }
 
-/// Measures the anonymous memory with the data set of a scenario. For the large ones, also the time from a start after SIGKILL to the
-/// first response, and the memory then.
+/// Measures anonymous memory with a scenario's data set. For large data sets, it also restarts the server after
+/// SIGKILL, and measures the time to the first response and the memory after the restart.
 fn memory(binary: &Path, tool: &Path, data: &str, options: &Options) -> Result<Vec<Figure>, String> {
     let dir = Scratch::new()?;
     let mut server = Server::start(binary, &dir.0, options.protection)?;
@@ -332,7 +335,7 @@ impl Scratch {
         Scratch::under(&target())
     }
 
-    /// A directory for large files that must not delay the syncs of a member.
+    /// A directory in RAM, for large files whose I/O would otherwise slow down the member's syncs.
     pub fn in_memory() -> Result<Scratch, String> {
         Scratch::under(Path::new("/dev/shm"))
     }
@@ -364,7 +367,7 @@ pub struct Server {
 
 impl Server {
     pub fn start(binary: &Path, dir: &Path, protection: Protection) -> Result<Server, String> {
-        // Only a new directory takes this peer URL. An existing member keeps the one it has.
+        // This peer URL only applies to a new data directory. An existing member keeps its stored URL.
         let peer = url(free_port()?, protection);
         let cluster = format!("default={peer}");
         let mut server = Server::spawn(Command::new(binary), dir, "default", &peer, &cluster, protection)?;
@@ -400,7 +403,7 @@ impl Server {
             command.args(["--auto-tls", "--peer-auto-tls"]);
         }
         let child = command
-            // The command `crowd` waits for progress notifications. etcd 3.5 ignores the variable.
+            // The load tool's `crowd` command waits for progress notifications. etcd 3.5 ignores this variable.
             .env("ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL", "5s")
             .stdout(Stdio::null())
             .stderr(log)
@@ -430,7 +433,7 @@ impl Server {
         Err("the server was not ready within 60 s".to_string())
     }
 
-    /// The memory that belongs to no file.
+    /// The resident memory that is not backed by a file, which excludes the page cache.
     pub fn anonymous_megabytes(&self) -> Result<f64, String> {
         self.status_megabytes("RssAnon:")
     }
@@ -523,7 +526,8 @@ fn url(port: u16, protection: Protection) -> String {
     format!("{scheme}://127.0.0.1:{port}")
 }
 
-/// A free port that no earlier call has returned. It is below the ports that the kernel gives to outgoing connections.
+/// Returns a free port that no earlier call has returned. It lies below the kernel's ephemeral range, so outgoing
+/// connections can't take it.
 fn free_port() -> Result<u16, String> {
     static NEXT: AtomicU16 = AtomicU16::new(7000);
     std::iter::repeat_with(|| NEXT.fetch_add(1, Ordering::Relaxed))

@@ -1,5 +1,6 @@
-//! Tests client libraries of other languages. Each has a program in `interop/clients`, which runs against etcd first: a
-//! mistake in the program fails there. Everything that the programs need is installed below `target/clients`.
+//! Tests etcd client libraries for other languages, each with a program in `interop/clients`. Every program runs
+//! against etcd first, so that a bug in the program isn't blamed on Mainstay. All dependencies are installed under
+//! `target/clients`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,8 +13,8 @@ use crate::{root, run, target};
 struct Client {
     name: &'static str,
     tools: &'static [&'static str],
-    /// Installs the program. Takes the directories of its sources and of the installation, and returns the command that
-    /// runs it. The program connects to the URL in `ENDPOINT`.
+    /// Installs the program, given its source and installation directories, and returns the command that runs it. The
+    /// program connects to the URL in `ENDPOINT`.
     install: fn(&Path, &Path) -> Result<Command, String>,
 }
 

@@ -33,7 +33,7 @@ pub fn run_all(prefix: &str) -> Result<(), String> {
 }
 
 fn find_browser() -> Option<PathBuf> {
-    // Ubuntu has a script named `chromium-browser` that only fails, so each candidate has to run.
+    // Try running each candidate, because Ubuntu ships a `chromium-browser` stub that always fails.
     let runs = |name: &&str| {
         let output = Command::new(name).arg("--version").output();
         output.is_ok_and(|output| output.status.success())

@@ -1,7 +1,8 @@
-//! Runs libFuzzer on the targets of `crates/testing/fuzz`, one process at a time, and the long form of the damage test.
+//! Runs libFuzzer on the targets in `crates/testing/fuzz`, one at a time. Also runs the exhaustive damage test.
 //!
-//! `target/fuzz/work` keeps the inputs and the counts of all runs. A file in `crates/testing/fuzz/corpus` is a list of inputs,
-//! each after its length as a little-endian u16.
+//! Inputs and counts accumulate across runs in `target/fuzz/work`. The repository keeps a smaller corpus in
+//! `crates/testing/fuzz/corpus`, with one file per target. In those files, each input is prefixed with its length as a
+//! little-endian `u16`.
 
 use std::fs::{self, File};
 use std::io;
@@ -66,7 +67,7 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     }
 }
 
-/// Only the first target needs a whole build. Each further one is linked.
+/// Builds the fuzzer for one target. Only the first build is slow, because later targets just need relinking.
 fn build(name: &str) -> Result<(), String> {
     run(Command::new("cargo")
         .args(["build", "--package", "fuzz", "--features", "libfuzzer"])
@@ -129,7 +130,7 @@ impl Fuzzer {
         Ok(())
     }
 
-    /// Packs a small set of inputs that reaches the same edges. If it exceeds the limits, the largest are left out.
+    /// Saves a minimal set of inputs with the same edge coverage, dropping the largest if the set exceeds the limits.
     fn save(&self) -> io::Result<()> {
         let minimal = self.work.join("minimal");
         fs::create_dir_all(&minimal)?;

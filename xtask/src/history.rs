@@ -1,5 +1,5 @@
-//! Checks docs/contributing/bug-history.md: each test that the page names must exist, and its name or its comment must have the
-//! number of the defect.
+//! Checks docs/contributing/bug-history.md against the sources. Every test that the page names must exist, and must
+//! have the bug's issue number in its name or doc comment.
 
 use std::fs;
 use std::path::Path;
@@ -24,7 +24,7 @@ fn check(page: &str, read: impl Fn(&str) -> Option<String>) -> Vec<String> {
             found.push(format!("{PAGE}: a row needs three cells: {line}"));
             continue;
         };
-        // `bbolt 34` and `34` have the same number.
+        // Strip a project prefix, as in `bbolt 34`.
         let number = row.rsplit(' ').next().unwrap_or(row);
         for test in tests.split('`').skip(1).step_by(2) {
             let Some((path, name)) = test.split_once("::") else {

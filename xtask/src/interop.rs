@@ -65,8 +65,9 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks our formats with the original implementations: the bbolt tool reads our data files, etcd's WAL package takes
-/// turns with ours, etcd's Raft library runs next to ours, and the age program decrypts our backups.
+/// Cross-checks our formats against the original implementations. The bbolt tool reads our data files, etcd's WAL
+/// package and ours take turns on the same WAL, etcd's Raft library runs alongside ours, and `age` decrypts our
+/// backups.
 fn formats(peers: &Path) -> Result<(), String> {
     let sources = root().join("crates/storage/wal/tests/go");
     let source = |name: &str| sources.join(name).display().to_string();
@@ -87,7 +88,7 @@ fn formats(peers: &Path) -> Result<(), String> {
     run_selected(&mut cargo_test(&["--tests", "--", "--ignored"]), &["real_age"])
 }
 
-/// Runs the long tests of the log archive. They run at the same time, so the whole takes little more than `minutes`.
+/// Runs the long log archive tests. They run concurrently, so the total time is little more than `minutes`.
 pub fn archive(minutes: u32) -> Result<(), String> {
     let mut tests = cargo_test(&["--tests", "--", "--include-ignored", "--test-threads=8"]);
     tests
@@ -97,7 +98,7 @@ pub fn archive(minutes: u32) -> Result<(), String> {
     run_selected(&mut tests, &["random_moments", "forks::", "log_archive::"])
 }
 
-/// Runs the long form of the comparison of our Raft core with etcd's, with both versions of the Go module.
+/// Runs the long differential test of our Raft core against both versions of etcd's Raft library.
 pub fn oracle(steps: u64, first_seed: u64) -> Result<(), String> {
     /// Each seed is one cluster with its own settings.
     const STEPS_PER_SEED: u64 = 10_000;

@@ -1,6 +1,8 @@
-//! Runs the storage tests of Kubernetes' API server against the built binary. These tests normally run etcd in their
-//! own process. In a copy of the module, `interop/kubernetes/testserver` replaces that package and starts a program.
-//! One test of a recovery is added, and everything else stays as it is.
+//! Runs the Kubernetes API server's storage tests against the built binary.
+//!
+//! These tests normally embed etcd in their own process. We copy the Go module and replace its test server package with
+//! `interop/kubernetes/testserver`, which starts an external program instead. The only other change is one added
+//! recovery test.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -48,7 +50,7 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     test_decoder(options.quick)
 }
 
-/// Tests the console's decoder on all kinds of the module k8s.io/api. The long form also uses more random input.
+/// Tests the console's decoder on every Kubernetes object kind in k8s.io/api. The long form uses more random inputs.
 fn test_decoder(quick: bool) -> Result<(), String> {
     let module = module_folder(&root().join("interop/kubernetes"), "k8s.io/api")?;
     run(Command::new("cargo")

@@ -1,8 +1,10 @@
-//! Checks which crates may depend on which. ARCHITECTURE.md draws the same table.
+//! Enforces the layering of the crates, that is, which crates may depend on which. ARCHITECTURE.md shows the same
+//! rules.
 
 use std::collections::BTreeMap;
 
-/// Each folder below `crates`, and the other folders whose crates it may use. A crate may always use its own folder.
+/// Each layer (a folder in `crates`) with the layers that it may depend on. Dependencies within a layer are always
+/// allowed.
 const LAYERS: &[(&str, &[&str])] = &[
     ("base", &[]),
     ("storage", &["base"]),
@@ -17,7 +19,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// The one edge that crosses the table: the peer protocol carries Raft messages.
+/// The only permitted exception, needed because the peer protocol carries Raft messages.
 const EXCEPTION: (&str, &str) = ("rafthttp", "raft");
 
 /// `member` is large and changes often, so below `programs` only these crates may depend on it.
@@ -64,7 +66,7 @@ pub fn violations(crates: &BTreeMap<String, Crate>) -> Vec<String> {
     found
 }
 
-/// The names in all dependency tables of a manifest, except those for tests, which may use any crate.
+/// The dependency names in a manifest. Dev-dependencies are skipped, because tests may use any crate.
 fn dependencies(manifest: &str) -> impl Iterator<Item = &str> {
     let tables = manifest.split("\n[").filter_map(|table| table.split_once("]\n"));
     tables

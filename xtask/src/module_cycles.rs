@@ -1,5 +1,5 @@
-//! Finds modules of one crate that import each other in a cycle. Only modules directly below `src` count, so a folder
-//! is one module. Such a cycle means that none of its modules can be read or changed alone.
+//! Finds import cycles between the modules of a crate, since modules in a cycle can't be understood or changed
+//! separately. Only top-level modules are considered, so a folder counts as one module.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 const EXCEPTIONS: &[&str] = &[
     // A snapshot opens cursors and streams, and both hold the snapshot.
     "crates/storage/bbolt/src/snapshot.rs",
-    // The help of each tool names the commands of the other one.
+    // The help texts of `ctl` and `utl` refer to each other's commands.
     "crates/programs/cli/src/utl/",
     // The commands in `ops` share the connection and the flags of `ctl`, which dispatches to them.
     "crates/programs/cli/src/ops/",
-    // Faults and clients act on the whole simulated world, which contains them.
+    // Faults and clients operate on the `Simulation` that owns them.
     "crates/testing/sim/src/",
 ];
 
@@ -43,7 +43,7 @@ impl Imports {
         self.0.entry(module).or_default().extend(imported);
     }
 
-    /// One line for each module that is part of a cycle, or between two cycles.
+    /// Returns one line for each module that is part of a cycle or lies on a path between two cycles.
     pub fn cycles(mut self) -> Vec<String> {
         let mut count = usize::MAX;
         while self.0.len() < count {
@@ -64,7 +64,7 @@ impl Imports {
     }
 }
 
-/// The first name of a path, or of each path in braces.
+/// The first segment of a path, or of each path in a `{...}` group.
 fn first_names(rest: &str) -> Vec<&str> {
     let Some(group) = rest.strip_prefix('{') else {
         return vec![first_name(rest)];

@@ -1,5 +1,10 @@
-//! Mutants: deliberate defects, which the tests or the simulation must find. A mutant that survives shows what the
-//! tests do not check. The defects exist only in a copy of the sources.
+//! Mutation testing with hand-written bugs ("mutants"), each of which the tests or the simulator must catch. A mutant
+//! that survives reveals a gap in the tests.
+//!
+//! A mutant is a text replacement in one source file, together with the "judges" that should fail because of it. The
+//! mutants are applied to a copy of the sources, never to the working tree. `switch` puts each behind a run-time switch
+//! so that one build serves them all, and `judge` builds and runs the judges. The other submodules list the mutants by
+//! area.
 
 mod auth;
 mod backup;
@@ -24,7 +29,7 @@ use judge::Judges;
 
 /// One defect.
 pub struct Mutant {
-    /// A short description, with the rows of docs/contributing/bug-history.md that the mutant repeats.
+    /// A short description, including any rows of docs/contributing/bug-history.md that the mutant reproduces.
     name: &'static str,
     /// The path of the file in the repository.
     file: &'static str,
@@ -32,8 +37,9 @@ pub struct Mutant {
     from: &'static str,
     /// The new text.
     to: &'static str,
-    /// One of these must fail: a list of `PACKAGE/lib [FILTER]` for unit tests and `PACKAGE/tests [FILTER]` for
-    /// integration tests, such as `state-machine/tests users::, member/lib frontend`.
+    /// The tests that should catch the mutant, of which at least one must fail. This is a comma-separated list of
+    /// `PACKAGE/lib [FILTER]` for unit tests and `PACKAGE/tests [FILTER]` for integration tests, such as
+    /// `state-machine/tests users::, member/lib frontend`.
     judges: &'static str,
 }
 
@@ -66,9 +72,9 @@ const GROUPS: &[(&str, &[Mutant])] = &[
     ("sim", sim::MUTANTS),
 ];
 
-/// The rows of docs/contributing/bug-history.md that no defect of this code can repeat.
+/// The rows of docs/contributing/bug-history.md that can't be reproduced by changing our code.
 const WITHOUT_MUTANT: [&str; 3] = [
-    // These are faults of the disk. The simulation causes them.
+    // These are disk faults, which the simulator injects directly.
     "14102",
     "bbolt 562",
     // rustls has no insecure cipher suites.
@@ -147,7 +153,8 @@ fn first_failure(judges: &Judges, mutant: &Mutant) -> Result<Option<(&'static st
     Ok(None)
 }
 
-/// For tidy: mutants that no longer match the sources or share a name, and past defects of etcd without a mutant.
+/// Checks run by `tidy`. Reports mutants that no longer match the sources, duplicate names, and past etcd bugs that
+/// have no mutant.
 pub fn violations(root: &Path) -> Vec<String> {
     let read = |file: &str| fs::read_to_string(root.join(file)).unwrap_or_default();
     let (mut found, mut names) = (Vec::new(), BTreeSet::new());

@@ -52,7 +52,7 @@ fn build_line(line: &str, peers: &Path) -> Result<(), String> {
     fs::write(&stamp, wanted).map_err(|error| format!("{}: {error}", stamp.display()))
 }
 
-/// The directory of the Go module that selects the release of a line.
+/// The directory of the Go module that pins the tested etcd release for a release line.
 fn module(line: &str) -> PathBuf {
     root().join("interop/peers").join(line)
 }

@@ -23,7 +23,7 @@ pub fn run_all(options: &Options) -> Result<(), String> {
             .args(&options.args)
             .current_dir(root()));
     }
-    // Selecting a test of the whole workspace gives the features of `cargo test`, so that nothing is built twice.
+    // Include a workspace test, so that cargo selects the same features as `cargo test` and can reuse its build.
     cargo(&["build", "--workspace", "--bin=sim", "--test=conformance"])?;
     let mut command = Command::new(target().join("debug/sim"));
     match options.args.is_empty() {

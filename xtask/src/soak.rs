@@ -1,5 +1,5 @@
-//! Runs a member for a long time under everything that could make it grow: puts, compactions, watchers that come and go,
-//! snapshots and defragmentations. Prints its memory, descriptors, file size and latencies every minute.
+//! A soak test for leaks. It runs a member for a long time under puts, compactions, short-lived watchers, snapshots and
+//! defragmentations, and prints its memory, descriptors, file size and latencies every minute.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -40,7 +40,7 @@ pub fn run_all(minutes: u32, against: Option<PathBuf>) -> Result<(), String> {
     client.end()
 }
 
-/// One round of everything.
+/// Runs one minute's workload.
 fn one_minute(peers: &Path, server: &Server) -> Result<(), String> {
     let tool = |args: &[&str]| {
         let mut command = Command::new(peers.join("tool"));

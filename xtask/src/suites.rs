@@ -1,8 +1,8 @@
-//! Runs etcd's own end-to-end suites, its packages `tests/e2e` and `tests/common`, against the built binary. They use
-//! etcdctl and etcdutl of etcd, and see only what these programs and the server print.
+//! Runs etcd's own end-to-end suites (`tests/e2e` and `tests/common`) against the built binary. They use etcd's etcdctl
+//! and etcdutl, and see only what those tools and the server print. A "scope" is a list of tests in `interop/suites`.
 //!
-//! Each test runs in its own process, with a time limit and an empty directory. The tests use fixed ports, so each also
-//! has its own network and process namespaces, if the system permits that.
+//! Each test runs in its own process, with a time limit and an empty directory. The tests use fixed ports, so to run
+//! them in parallel we give each its own network and process namespaces, where the system allows it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs;
@@ -14,16 +14,18 @@ use std::time::{Duration, Instant};
 
 use crate::{peers, root, run, target};
 
-/// With etcd, the slowest test takes half of this time. Tests that are marked `long` have another limit.
+/// The time limit for tests that aren't marked `long`. Against etcd, the slowest takes half as long.
 const TEST_SECONDS_MAX: u64 = 120;
 
-/// With etcd, TestMemberAdd takes a third of this time. It starts about a hundred members.
+/// The time limit for `long` tests. Against etcd, `TestMemberAdd` starts about a hundred members and takes a third as
+/// long.
 const LONG_SECONDS_MAX: u64 = 900;
 
 /// How long a test program may run after its own time limit, to print where it hangs.
 const GRACE_SECONDS: u64 = 15;
 
-/// This environment variable marks all processes of a run. The suites pass on variables with the prefix `EXPECT_`.
+/// An environment variable that tags a run's processes, so that leftovers can be found. It needs the `EXPECT_` prefix,
+/// or the suites wouldn't pass it on to their child processes.
 const MARK: &str = "EXPECT_SUITES_MARK";
 
 /// The tests of this scope need a build with failpoints.
@@ -69,9 +71,9 @@ enum Kind {
     Usual,
     /// The quick form skips it, and its time limit is higher.
     Long,
-    /// Always runs. If it fails, it runs again alone, because it has a race that a busy machine can lose.
+    /// Always runs, but has a race that can fail it on a busy machine. After a failure it is retried on its own.
     Race,
-    /// Measures time. The quick form skips it, and it runs again alone if it fails.
+    /// Depends on timing. The quick form skips it, and after a failure it is retried on its own.
     Clock,
     /// Never runs, for this reason.
     Skip(String),
@@ -312,11 +314,11 @@ fn check_names(site: &Site, tests: &[Test]) -> Result<(), String> {
     Ok(())
 }
 
-/// A command that runs a program in its own network and process namespaces, if the system permits that.
+/// A command prefix that runs a program in its own network and process namespaces, if the system allows it.
 ///
-/// 8.8.8.8 becomes an address of the namespace: TestEtcdPeerLocalAddr takes the address from which it would reach
-/// 8.8.8.8 for that of the machine. There is no default route, so queries to name servers fail at once instead of
-/// timing out. Go's gRPC queries them for service records of localhost.
+/// The namespace gets the address 8.8.8.8, because `TestEtcdPeerLocalAddr` finds the machine's address by looking up
+/// its route to 8.8.8.8. We avoid a default route so that DNS queries fail at once instead of timing out, since Go's
+/// gRPC looks up service records even for localhost.
 fn isolation() -> Option<Vec<String>> {
     let script = "ip link set lo up && ip addr add 8.8.8.8/32 dev lo && exec \"$@\"";
     let alone = ["--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
@@ -560,9 +562,9 @@ fn result_of(name: &str, ended: Option<bool>, log: &str) -> Outcome {
     let mut parts = verdicts.iter().filter(|(_, of)| *of != name).peekable();
     // If all subtests were skipped, the test has checked nothing, although Go reports a success.
     let nothing_ran = parts.peek().is_some() && parts.all(|(word, _)| *word == "SKIP");
-    // At the end of its process, the suite reports goroutines that are still running. Some tests stop a program without
-    // waiting for it. In etcd's own runs, only the last test of a process would fail because of that. Here, every test
-    // is the last one.
+    // Ignore the suite's goroutine leak check, which runs when the process exits. Some tests stop a program without
+    // waiting for it. That rarely matters in etcd's own runs, where many tests share a process, but here every test is
+    // the last in its process.
     let leak = "\nPASS\nUnexpected goroutines running after all test(s).";
     match top {
         Some("PASS" | "SKIP") if ended != Some(true) && !log.contains(leak) => Outcome::Fail,

@@ -1,5 +1,5 @@
-//! Checks the rules of the source tree: the layering and the other rules of ARCHITECTURE.md, module headers, test files
-//! that would not run, and marks of unfinished work.
+//! Lints the source tree. It enforces the layering and the other rules in ARCHITECTURE.md, requires module docs, and
+//! rejects test files that would never run and markers of unfinished work.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +9,7 @@ use crate::layers::{self, Crate};
 use crate::module_cycles::Imports;
 use crate::{history, root};
 
-/// Words that the code of a crate must not use, and the reason.
+/// A rule that bans certain words from the code in some folders.
 struct Absence {
     folders: &'static [&'static str],
     /// Directories that the rule does not cover.
@@ -87,7 +87,7 @@ const ABSENCES: &[Absence] = &[
     },
     Absence {
         folders: &["crates/storage/mvcc/src"],
-        // The bucket `alarm` stores such a message.
+        // The `alarm` bucket stores an `etcdserverpb` message.
         except: &["crates/storage/mvcc/src/schema"],
         words: &["etcdserverpb"],
         reason: "wire types of clients and peers do not reach `mvcc`",
@@ -161,7 +161,7 @@ fn violations(root: &Path) -> Result<Vec<String>, String> {
     Ok(found)
 }
 
-/// Whether this file is next to a `tests/main.rs` that does not declare it. Cargo would ignore it without a word.
+/// Whether this file is next to a `tests/main.rs` that does not declare it, so that Cargo would silently ignore it.
 fn is_orphaned_test(path: &Path) -> bool {
     let name = path.file_stem().unwrap_or_default().display().to_string();
     let is_module = name != "main" && path.parent().is_some_and(|dir| dir.ends_with("tests"));
@@ -238,7 +238,7 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
     }
 }
 
-/// The part of a file before its unit tests. Empty if the whole file has tests.
+/// The part of a file before its unit tests, or nothing if it is a test file.
 fn code<'a>(name: &str, text: &'a str) -> &'a str {
     if name.contains("/tests/") || name.ends_with("/tests.rs") {
         return "";

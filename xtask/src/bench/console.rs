@@ -1,4 +1,4 @@
-//! The cost of the console: Mainstay with `--console=off`, with default settings, and with ten open consoles.
+//! Measures the console's overhead by comparing `--console=off`, the default settings, and ten open consoles.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -32,7 +32,7 @@ const PAGES: [(&str, &str); 10] = [
 /// Each console refreshes its page and its health bar this often.
 const REFRESH: Duration = Duration::from_secs(5);
 
-/// The differences are small, so they need more rounds than those to etcd.
+/// The differences are small, so they need more rounds than the comparison with etcd.
 const ROUNDS: usize = 7;
 
 /// Prints the medians of each row.
@@ -46,7 +46,7 @@ pub(super) fn compare(
     println!("|---|---|---|---|---|---|---|");
     for row @ (members, name) in rows {
         let mut results: [[Vec<f64>; 3]; 3] = Default::default();
-        // Each round begins with another variant.
+        // Rotate the order of the variants in each round, so that it doesn't bias the results.
         for at in (0..3 * ROUNDS).map(|run| (run + run / 3) % 3) {
             let figures = measure(binary, tool, row, VARIANTS[at], options)?;
             results[at]

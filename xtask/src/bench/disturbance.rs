@@ -1,7 +1,7 @@
-//! Measures the puts of one client while the member does long work, and compares them with the puts before it.
+//! Measures how much long-running work, such as a compaction or a backup, raises the put latency of a single client.
 //!
-//! The programs that cause the work would run on other machines. Here they have the lowest priority, and keep their
-//! files in memory.
+//! In production, the programs that trigger the work would run on other machines. To approximate that, they run at the
+//! lowest priority and keep their files in memory.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -48,7 +48,8 @@ pub fn measure(binary: &Path, peers: &Path, work: &str) -> Result<Vec<Figure>, S
     latencies(&undisturbed, &disturbed)
 }
 
-/// Starts the member in `dir` with a backup target. etcd has no such setting, so `backup now` saves its backup.
+/// Measures puts during a backup of the member in `dir`. etcd has no scheduled backups, so we take its backup with
+/// `mainstay backup now`.
 fn backup(
     binary: &Path,
     tool: &Path,
@@ -113,7 +114,7 @@ fn latencies(undisturbed: &str, disturbed: &str) -> Result<Vec<Figure>, String> 
     Ok(vec![figure(": p99", "p99_us")?, figure(": slowest", "max_us")?])
 }
 
-/// Returns the latencies as JSON.
+/// Runs `work` while a client sends puts, and returns the put latencies as JSON.
 pub(super) fn puts_during(
     mut tool: Command,
     endpoint: &str,
@@ -131,10 +132,10 @@ pub(super) fn puts_during(
     output.read_line(&mut text).map_err(failed)?;
     let worked = work();
     if worked.is_err() {
-        // The server may have exited, and the client would wait for it.
+        // Kill the client, because it would wait forever if the server has exited.
         client.kill().map_err(failed)?;
     }
-    // This closes the standard input of the client first.
+    // `wait` closes the client's stdin first, which tells it to finish.
     client.wait().map_err(failed)?;
     output.read_to_string(&mut text).map_err(failed)?;
     worked.map(|()| text)

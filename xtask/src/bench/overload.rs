@@ -1,8 +1,8 @@
-//! Measures the capacity of a cluster for one kind of request, and then offers its leader ten times as many, while a
-//! normal client puts.
+//! Measures behaviour under overload. It finds a cluster's capacity for one kind of request, then sends the leader ten
+//! times that rate while measuring the put latency of a well-behaved client.
 //!
-//! Clients would run on other machines. Here the members have one half of the processors and the clients the other, where
-//! the load has the lowest priority.
+//! In production, the clients would run on other machines. To approximate that, the members and the clients each get
+//! half of the processors, and the load generator runs at the lowest priority.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,10 +10,10 @@ use std::process::Command;
 use super::disturbance::{output, puts_during, undisturbed_puts};
 use super::{Figure, Protection, Scratch, Server, field, page, start_cluster};
 
-/// A member that needs more memory exits, before it endangers the machine.
+/// The memory limit for each member, so that a runaway member exits before it takes the machine down.
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
 
-/// The differences between the figures of a row, and their units.
+/// The label and unit of each measurement.
 const FIGURES: [(&str, &str); 6] = [
     (": p99 at capacity", "ms"),
     (": p99 at ten times the capacity", "ms"),
@@ -23,7 +23,7 @@ const FIGURES: [(&str, &str); 6] = [
     (": memory afterwards", "MB"),
 ];
 
-/// Returns the [`FIGURES`]. Those after the exit of a member are not a number.
+/// Returns the [`FIGURES`]. If a member exits, the remaining values are NaN.
 pub fn measure(binary: &Path, tool: &Path, kind: &str, members: usize) -> Result<Vec<Figure>, String> {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let pinned = |first: usize, end: usize| {
@@ -47,7 +47,7 @@ pub fn measure(binary: &Path, tool: &Path, kind: &str, members: usize) -> Result
     let mut servers = start_cluster(&member, &dir.0, members, Protection::default())?;
     let mut values = Vec::new();
     if let Err(error) = overload(&servers, &client, kind, &mut values) {
-        // A process closes its sockets shortly before it has exited.
+        // A dying process closes its sockets before it exits, so wait before checking for an exit.
         std::thread::sleep(super::SETTLING_TIME);
         if servers
             .iter_mut()
@@ -93,7 +93,7 @@ fn overload(
     let note = format!("undisturbed: {undisturbed:.1} ms; {capacity:.0} requests/s; {memory:.0} MB");
     values.push((latency, note));
 
-    // A rate of 0 would measure the capacity again.
+    // Keep the rate above 0, which the tool would take as a request to measure the capacity again.
     let (latency, counts) = load(&format!("-rate={}", (10.0 * capacity).max(1.0)))?;
     values.push((latency, counts.trim().to_owned()));
     values.push((leader.status_megabytes("VmHWM:")?, String::new()));

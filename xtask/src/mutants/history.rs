@@ -1,4 +1,5 @@
-//! Defects that etcd once had, by their row in docs/contributing/bug-history.md. The group `sim` has more of them.
+//! Mutants that reproduce past etcd bugs, named after their rows in docs/contributing/bug-history.md. The `sim` group
+//! has more of them.
 
 use super::{Mutant, mutant};
 

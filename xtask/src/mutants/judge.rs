@@ -1,4 +1,4 @@
-//! Builds and runs the programs that must find mutants.
+//! Builds and runs the judges, which are the test programs and the simulator that must catch the mutants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
@@ -12,16 +12,16 @@ use crate::target;
 /// `PACKAGE/tests [FILTER]`.
 pub const SIMULATION: &str = "sim/sim";
 
-/// The number of seeds that must find a defect.
+/// The simulator must catch a mutant within this many seeds.
 const SEEDS_MAX: &str = "600";
-/// The number of seeds that must pass without a defect.
+/// The number of seeds that must pass with no mutant active.
 const SOUND_SEEDS: &str = "20";
-/// A judge that runs for longer than this has no result.
+/// The time limit for a judge. A run that exceeds it is inconclusive.
 const TIME_MAX: &str = "30m";
 /// The exit code of `timeout` in that case.
 const TIMED_OUT: i32 = 124;
 
-/// The built judges: their directory and their program, by `PACKAGE/TARGET`.
+/// The working directory and executable of each built judge, by `PACKAGE/TARGET`.
 pub struct Judges(BTreeMap<String, (PathBuf, PathBuf)>);
 
 impl Judges {
@@ -81,7 +81,7 @@ impl Judges {
             .env(switch::VARIABLE, mutant.unwrap_or_default());
         command.stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn().map_err(|error| format!("timeout: {error}"))?;
-        // The pipe closes after the first failure, which ends the judge at its next output.
+        // Dropping the reader at the first failure closes the pipe, which stops the judge when it next prints.
         let failure = BufReader::new(child.stdout.take().expect("it is piped"))
             .lines()
             .map_while(Result::ok)
@@ -101,7 +101,7 @@ impl Judges {
     }
 }
 
-/// The part of a judge that has reported a failure: one test, or the whole judge after a crash or a failed seed.
+/// Narrows a judge to the single test that failed. After a crash or a failed seed, returns the whole judge.
 pub fn narrowed(judge: &str, failure: &str) -> String {
     match judge.split(' ').next() {
         Some(name) if !failure.contains(' ') => format!("{name} {failure}"),
@@ -109,7 +109,7 @@ pub fn narrowed(judge: &str, failure: &str) -> String {
     }
 }
 
-/// The judge that a message of cargo announces.
+/// Extracts a judge's name, directory and executable from one of cargo's JSON messages.
 fn artifact(message: &str) -> Option<(String, (PathBuf, PathBuf))> {
     let field = |name: &str| message.split_once(&format!("\"{name}\":\""))?.1.split('"').next();
     let dir = Path::new(field("manifest_path")?).parent()?;
@@ -117,7 +117,7 @@ fn artifact(message: &str) -> Option<(String, (PathBuf, PathBuf))> {
     let target = match source {
         _ if source.ends_with("lib.rs") => "lib",
         _ if source.starts_with("tests") => "tests",
-        // The unit tests of a program.
+        // Skip the unit test build of a binary.
         _ if message.contains("\"test\":true},\"features") => return None,
         _ => field("name")?,
     };

@@ -1,4 +1,4 @@
-//! Defects of a whole member that only show when machines crash, messages are lost, or the membership changes.
+//! Mutants that only show up in a whole member, when machines crash, messages are lost or the membership changes.
 
 use super::Mutant;
 

@@ -1,7 +1,7 @@
-//! Puts defects into a copy of a source file, behind a switch, so that one build serves all mutants.
+//! Inserts mutants into a source file behind a run-time switch, so that one build serves all mutants.
 //!
-//! The function around a defect gets a second body with the defect. That body runs if the environment names the mutant.
-//! The functions are found by their indentation, so the file must be formatted.
+//! The function that contains the mutation gets a second, mutated copy of its body, which runs when an environment
+//! variable names that mutant. Functions are located by indentation, so the file must be formatted with rustfmt.
 
 use std::ops::Range;
 

@@ -20,7 +20,8 @@ use crate::single_run::SingleRun;
 use crate::source::{Member, PeerState};
 use crate::surroundings::in_parallel;
 
-/// Three front threads use a lane with one thread for the first time. A thread that outlives the pool is a deadlock.
+/// Three front threads race to be the first user of a single-threaded lane, and must all get the same worker. A worker
+/// that outlives the pool shows up as a deadlock.
 pub fn console_pool() {
     let pool = LazyPool::default();
     let threads = in_parallel(3, move |_| {
@@ -45,7 +46,7 @@ pub fn console_cache() {
     });
 }
 
-/// A peer that responds only while it has two requests. The response is the number of the request.
+/// A peer that responds only when two requests are in flight. It returns the request's sequence number.
 struct SlowPeer(Barrier, AtomicU64);
 
 impl Member for SlowPeer {
@@ -55,7 +56,7 @@ impl Member for SlowPeer {
     }
 }
 
-/// Four consoles ask for two reports. Each is requested once, and neither waits for the other.
+/// Four consoles ask for two different reports. Each report must be fetched once, and the two fetches must overlap.
 pub fn console_reports() {
     let (peers, member) = (Peers::default(), SlowPeer(Barrier::new(2), AtomicU64::new(0)));
     let values: Vec<u64> = in_parallel(4, move |number| {
@@ -79,7 +80,7 @@ pub fn doctor() {
     });
 }
 
-/// A server with one front thread. Each reading of its clock takes a second, so every reader collects a batch.
+/// A server with one front thread. Its clock advances a second on every read, so every reader collects a new batch.
 struct Host {
     seconds: AtomicU64,
     views: mvcc::ViewSource,
@@ -106,7 +107,8 @@ impl usage_stats::Host for Host {
     }
 }
 
-/// Readers wait for the front thread while they hold the tables. That thread counts a write and reads the metrics first.
+/// Checks for a deadlock. Readers hold the usage tables while they wait for the front thread, which counts a write and
+/// reads the metrics before it answers them.
 pub fn usage() {
     const COLLECTIONS: u64 = 4;
     let ((front, questions), timeline) = (mpsc::channel(), Arc::<Timeline>::default());

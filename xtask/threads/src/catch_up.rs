@@ -30,7 +30,8 @@ impl Router for Threads {
     }
 }
 
-/// Three reads for one follower overlap with its release. Each finds its entry, and no file stays open.
+/// Three WAL reads for a follower race with the release of its read position. Each read must find its entry, and no
+/// file may stay open.
 pub fn positions() {
     let (disk, dir) = (MemDisk::new(), Path::new("/wal"));
     let mut wal = Wal::create(&disk.shared(), dir, b"").unwrap();

@@ -1,4 +1,4 @@
-//! Scenarios for the table of peers, for host names, for the limits of connections, and for their calls.
+//! Scenarios for the peer table, host name lookups, connection limits, and waking a connection's calls.
 
 use std::future::poll_fn;
 use std::net::IpAddr;
@@ -69,7 +69,8 @@ fn empty_table() -> (Arc<Shared>, Arc<IsActive>) {
     (Arc::new(table), handler)
 }
 
-/// The apply stage adds a member while the transport's thread takes it for a remote, and uses connections to it.
+/// The apply stage adds a member while the transport thread registers the same ID as a remote (a peer that is not a
+/// known member yet) and connects to it.
 pub fn peer_table() {
     let (table, handler) = empty_table();
     let was_remote = Arc::new(AtomicBool::new(false));
@@ -100,7 +101,8 @@ pub fn peer_table() {
     );
 }
 
-/// The start of a remote can arrive after that of the member which replaces it. Only the tasks of the member run at the end.
+/// The command to start a remote's tasks can arrive after the command for the member that replaces it. Only the
+/// member's tasks may be running at the end.
 pub fn peer_tasks() {
     let ((table, _), (commands, queue)) = (empty_table(), mpsc::channel());
     let (shared, starter) = (table.clone(), commands.clone());
@@ -165,7 +167,8 @@ pub fn host_names() {
     });
 }
 
-/// The limit is four connections, and three for one address. Two stay open while four threads open and close more.
+/// The limits are four connections in total and three per address. Two connections stay open while four threads open
+/// and close more.
 pub fn descriptors() {
     let limit = ConnectionLimits::within(RESERVED + 4, 0).unwrap().clients;
     let connect = move |host: u8| block_on(limit.acquire(Some([10, 0, 0, host].into())));

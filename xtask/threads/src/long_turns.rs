@@ -1,5 +1,5 @@
-//! A random scheduler that lets a thread take many steps in a row. Some races need one thread to pause for that long,
-//! which hardly happens if each step draws a new thread.
+//! A random scheduler that lets a thread take many steps in a row. Some races only occur when another thread pauses for
+//! that long, which is very unlikely if a new thread is picked at every step.
 
 use shuttle::scheduler::{RandomScheduler, Schedule, Scheduler, Task, TaskId};
 

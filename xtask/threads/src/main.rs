@@ -1,5 +1,10 @@
-//! Runs structures that threads share under many schedules. The source files are those of the product, unchanged: only
-//! `std` is replaced. A lost wake-up shows as a deadlock.
+//! Concurrency tests for the data structures that the server's threads share. The simulator is single-threaded, so it
+//! cannot find races in them.
+//!
+//! This program compiles the product's source files unchanged against a replacement `std` built on shuttle, which
+//! controls when each thread runs. It then runs each scenario under thousands of schedules. A race fails an assertion,
+//! and a lost wake-up shows up as a deadlock. `scenarios` lists the tests, and `surroundings` has stubs for the types
+//! that the product's files import.
 
 #![allow(dead_code)] // The scenarios use only a part of each file.
 
@@ -66,7 +71,7 @@ use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, Runner};
 use surroundings::{Driver, clock, dial, headers, message, router, source};
 
-/// A schedule with priorities changes them fewer than this many times.
+/// The bug depth for shuttle's PCT scheduler, which changes thread priorities fewer than this many times per schedule.
 const DEPTH: usize = 4;
 
 fn main() {

@@ -22,7 +22,7 @@ use crate::surroundings::{Driver, in_parallel};
 /// The revision after the two puts of [`views`].
 const LAST_REVISION: i64 = 3;
 
-/// Three front threads write, read and watch. A read has at least the newest revision that any of them has seen.
+/// Three front threads write, read and watch. No read may return an older revision than any thread has already seen.
 pub fn views() {
     let (driver, fronts) = start(Config::default());
     let (fronts, seen, shared) = (Mutex::new(fronts), AtomicI64::new(0), driver.clone());
@@ -36,7 +36,8 @@ pub fn views() {
         if front.number == 0 {
             return front.watch(&seen);
         }
-        // Both requests have the key as their first field, and both responses have the header.
+        // These types also work for the put, because both requests start with the key and both responses with the
+        // header.
         let request = pb::RangeRequest {
             key: "key".into(),
             ..Default::default()
@@ -52,7 +53,7 @@ pub fn views() {
     driver.workers.close();
 }
 
-/// A follower syncs and applies a committed entry at the same time. The commit of the data file must follow both.
+/// A follower syncs a committed entry to its WAL while also applying it. The data file may only commit after both.
 pub fn durable_index() {
     let member = |name: &str| InitialMember {
         name: name.to_owned(),

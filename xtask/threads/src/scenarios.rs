@@ -24,7 +24,7 @@ use crate::tokens::Tokens;
 use crate::worker_parker::WorkerParker;
 use crate::{background, connections, real_member, timer};
 
-/// The rule of each scenario, and its number of schedules.
+/// Each scenario, as (property checked, number of schedules, function).
 pub const ALL: &[(&str, usize, fn())] = &[
     ("a stage handles each message once and in order", 10_000, stage),
     ("parked workers wake up for each message", 10_000, workers),
@@ -189,8 +189,8 @@ fn mailbox() {
     });
 }
 
-/// After the requests of two clients, the raft stage has work for the three other stages. Each of them then blocks,
-/// as on a frozen disk, until all three run.
+/// After two client requests, the raft stage hands work to the other three stages. Each of those blocks, as if on a
+/// frozen disk, until all three are running. The scenario deadlocks if one blocked stage holds up another.
 fn hand_over() {
     let (driver, (done, wait)) = (Driver::new(), mpsc::channel());
     let (all_run, mut requests) = (Arc::new(shuttle::sync::Barrier::new(3)), 0);
@@ -218,7 +218,7 @@ fn hand_over() {
     driver.start_workers();
     let shared = driver.clone();
     in_parallel(2, move |number| {
-        // Earlier work keeps workers awake.
+        // Start with some other work, so that workers are already awake when the requests arrive.
         match number {
             0 => shared.wal.make_ready(),
             _ => shared.backend.make_ready(),
@@ -326,7 +326,7 @@ fn peer_budget() {
     assert!(shared.0.try_reserve(&shared.2));
 }
 
-/// Each use extends the life of a token, which must not bring it back.
+/// Using a token extends its lifetime, but a use that races with a revocation must not revive the token.
 fn tokens() {
     let (tokens, now) = (Tokens::new(Duration::from_secs(1)), crate::clock::Clock.now());
     let is_revoked = AtomicBool::new(false);
@@ -379,7 +379,8 @@ fn recent_revisions() {
     }
 }
 
-/// Each commit gives all keys the same value. A page that is reused too early shows another one, or is invalid.
+/// Each commit sets all keys to the same value, so a reader sees a different value or an invalid page if a page is
+/// reused too early.
 fn pins() {
     const KEYS: u8 = 6;
     const COMMITS: u8 = 4;

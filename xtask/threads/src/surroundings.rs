@@ -1,4 +1,4 @@
-//! Minimal forms of the types that the files under test import, and the threads of a scenario.
+//! Minimal stand-ins for the types that the files under test import, and a helper that runs a scenario's threads.
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
@@ -93,7 +93,7 @@ pub mod source {
 pub mod clock {
     use api::clock::Instant;
 
-    /// A clock that stands still, so no tick can make up for a lost wake-up.
+    /// A frozen clock, so that a timer tick can't hide a lost wake-up.
     #[derive(Clone, Copy)]
     pub struct Clock;
 

@@ -1,4 +1,4 @@
-//! The standard library with the threads, locks and atomics of shuttle.
+//! A replacement for the standard library that uses shuttle's threads, locks and atomics.
 
 pub use std::*;
 
@@ -8,7 +8,7 @@ pub mod sync {
     };
     pub use std::sync::*;
 
-    /// Another thread may run before each access.
+    /// A `OnceLock` that lets the scheduler switch threads before each access.
     #[derive(Clone, Debug)]
     pub struct OnceLock<T>(std::sync::OnceLock<T>);
 
@@ -37,7 +37,7 @@ pub mod thread {
 
     pub use shuttle::thread::*;
 
-    /// The builder of shuttle has no scoped threads.
+    /// Wraps shuttle's thread builder, which lacks `spawn_scoped`.
     pub struct Builder(shuttle::thread::Builder);
 
     impl Builder {
@@ -66,7 +66,7 @@ pub mod thread {
 pub mod time {
     pub use std::time::*;
 
-    /// A clock that stands still, so that a seed repeats its schedules on a slow machine.
+    /// A frozen clock, so that a seed produces the same schedules regardless of the machine's speed.
     #[derive(Clone, Copy, Debug)]
     pub struct Instant;
 

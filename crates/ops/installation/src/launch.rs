@@ -286,6 +286,17 @@ impl Installation {
         }
     }
 
+    /// Starts a plain process with one more flag, given without dashes. Such a member has no file in which
+    /// [`set`](Self::set) could store the setting. Returns `None` for other members, and if the flag is already set.
+    pub fn start_with(&self, flag: &str, value: &str) -> Option<Step> {
+        let is_plain = matches!(
+            (&self.kind, &self.launch.place),
+            (Kind::Process { .. }, Place::Unknown)
+        );
+        (is_plain && self.config_file.is_none() && !self.launch.sets(flag))
+            .then(|| Step::Run(self.relaunch(&format!("server --{flag}={}", quote(value)))))
+    }
+
     /// Changes a setting, given as a flag without dashes, for the member's next start.
     pub fn set(&self, flag: &str, value: &str) -> Step {
         let append =

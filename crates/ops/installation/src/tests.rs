@@ -106,6 +106,7 @@ fn the_unit_of_our_docs_is_found() {
     assert_eq!(member.owner, Some(Owner { uid: 998, gid: 997 }));
     assert!(member.origin.contains("etc/default/etcd"), "{}", member.origin);
     assert_eq!(member.start(), Step::Run("systemctl start etcd".into()));
+    assert_eq!(member.start_with("join", "http://m2:2379"), None);
     assert_eq!(member.command("recover"), "mainstay recover");
 }
 
@@ -242,6 +243,12 @@ fn given_settings_choose_amend_or_replace_the_installed_member() {
         ("cp1", 8, &dir)
     );
     let other = host.find("--data-dir /elsewhere").unwrap();
+    let joining = "mainstay server --join=http://m1:2379 --data-dir /elsewhere";
+    assert_eq!(
+        other.start_with("join", "http://m1:2379"),
+        Some(Step::Run(joining.into()))
+    );
+    assert_eq!(other.start_with("data-dir", "/new"), None);
     assert_eq!(
         (other.config.name.as_str(), other.kind),
         ("default", Kind::Process { pid: None })

@@ -402,7 +402,7 @@ impl Recovery<'_> {
         self.show(format!(
             "  2. On each other machine, old or new:          mainstay recover --join {url}"
         ));
-        self.show("     Then run the commands that it prints, which set ETCD_JOIN and start that member.");
+        self.show("     Then run the commands that it prints, which start that member and make it join.");
         self.show("  3. Check the result:                           mainstay doctor");
         self.show("Clients: watches end with \"compacted\", and must read again. Restart clients that hold a lock or a lease.");
         advice.iter().for_each(|text| self.show(text));
@@ -412,6 +412,9 @@ impl Recovery<'_> {
     }
 
     pub(super) fn show_join_steps(&self, url: &str) {
+        if let Some(start) = self.installation.start_with("join", url) {
+            return self.show(format!("Start this member:  {start}"));
+        }
         let start = self.installation.start();
         if self.config.join.endpoints.join(",") != url {
             self.show(format!(

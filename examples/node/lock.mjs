@@ -23,7 +23,7 @@ async function job(signal, client, claim, steps) {
   try {
     for (let step = 1; step <= steps; step++) {
       await sleep(1000, null, { signal }); // Do the real work here.
-      // Repeating this write is harmless, so we can retry it after a timeout.
+      // The write is idempotent, so we can retry it after a timeout.
       if (!(await retry(signal, () => write(client, claim, `step ${step}`)))) {
         console.log(`write refused: token ${claim.token} is stale`);
         throw new Error('a newer holder has written');

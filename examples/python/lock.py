@@ -36,7 +36,7 @@ async def main(client, steps):
         try:
             for step in range(1, steps + 1):
                 await asyncio.sleep(1)  # Do the real work here.
-                # Repeating this write is harmless, so we can retry it after a timeout.
+                # The write is idempotent, so we can retry it after a timeout.
                 if not await retry(functools.partial(write, client, claim, f"step {step}")):
                     print(f"write refused: token {claim.token} is stale")
                     raise Lost("a newer holder has written")

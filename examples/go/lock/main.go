@@ -36,7 +36,7 @@ func job(ctx context.Context, client *clientv3.Client, claim *coordination.Claim
 		if err := coordination.Sleep(ctx, time.Second); err != nil {
 			return err
 		}
-		// Repeating this write is harmless, so we can retry it after a timeout.
+		// The write is idempotent, so we can retry it after a timeout.
 		var written bool
 		err := coordination.Retry(ctx, func() (err error) {
 			written, err = write(ctx, client, claim, fmt.Sprint("step ", step))

@@ -207,7 +207,7 @@ fn lose_two(program: Program) {
     // The disks of the lost members reappear.
     let join = format!("--join={}", cluster.endpoint(0));
     refuses(&cluster, 1, "", "another cluster responds");
-    recover(&cluster, 1, &join, "ETCD_JOIN");
+    recover(&cluster, 1, &join, "mainstay server --join=");
     cluster.spawn(1, &[&format!("--join={}", cluster.endpoint(2))]);
     eventually("a join by a wrong URL fails", || {
         let server = cluster.servers[1].as_ref().expect("it was started");
@@ -844,7 +844,7 @@ fn intact_files_are_not_given_up_for_a_stale_leader_or_an_unrelated_cluster() {
     kill(&mut cluster, &[1]);
     let foreign = format!("--join={}", unrelated.endpoint(0));
     refuses(&cluster, 0, &foreign, "the last intact files");
-    recover(&cluster, 0, &format!("{foreign} {confirm}"), "ETCD_JOIN");
+    recover(&cluster, 0, &format!("{foreign} {confirm}"), "mainstay server --join=");
 }
 
 #[test]
